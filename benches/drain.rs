@@ -41,7 +41,7 @@ struct Backlog {
 }
 
 /// Result of draining a backlog.
-struct Drained {
+struct DrainResult {
     events_per_s: f64,
     /// The sender's CPU time per event.
     cpu_us: f64,
@@ -100,7 +100,7 @@ fn argument(name: &str, default: u64) -> u64 {
 }
 
 /// Fills an outbox without an uplink, starts the edge again with one, and times until all is confirmed.
-fn drain(dir: &Path, broker: &Broker, backlog: Backlog) -> Drained {
+fn drain(dir: &Path, broker: &Broker, backlog: Backlog) -> DrainResult {
     let node = format!("[node]\nid = \"bench\"\ndata_dir = {:?}\n{ROOM}", dir.join("data"));
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir, &node);
     edge.wait_ready(Duration::from_secs(30));
@@ -113,7 +113,7 @@ fn drain(dir: &Path, broker: &Broker, backlog: Backlog) -> Drained {
     let start = Instant::now();
     edge.wait_drained(Duration::from_secs(300));
     let events = backlog.events as f64;
-    let drained = Drained {
+    let drained = DrainResult {
         events_per_s: events / start.elapsed().as_secs_f64(),
         // Includes the process's startup.
         cpu_us: Usage::of(edge.pid().expect("it runs")).cpu_s * 1e6 / events,
@@ -161,11 +161,11 @@ fn ask_official(client: &str, broker: &Broker, arguments: &[&str]) -> serde_json
         .unwrap_or_else(|e| panic!("the official client: {e}: {}", String::from_utf8_lossy(&out.stderr)))
 }
 
-fn official(client: &str, broker: &Broker, backlog: Backlog) -> Drained {
+fn official(client: &str, broker: &Broker, backlog: Backlog) -> DrainResult {
     let [events, bytes, devices] = [backlog.events, backlog.bytes, backlog.devices].map(|n| n.to_string());
     let said = ask_official(client, broker, &["-events", &events, "-bytes", &bytes, "-devices", &devices]);
     let number = |name: &str| said[name].as_f64().expect(name);
-    Drained { events_per_s: number("events_per_s"), cpu_us: number("cpu_us") }
+    DrainResult { events_per_s: number("events_per_s"), cpu_us: number("cpu_us") }
 }
 
 /// Mean time from a call of its `SendAsync` to the receipt, in ms.

@@ -39,11 +39,11 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_edge::downlink::commands::Commands;
 use tidegate_edge::ingest::Router;
-use tidegate_edge::ingest::http::{Gateway, Listener};
-use tidegate_edge::ingest::mqtt::upstream::Upstream;
-use tidegate_storage::journal::Meters;
+use tidegate_edge::ingest::http::{HttpContext, Listener};
+use tidegate_edge::ingest::mqtt::event_forwarder::EventForwarder;
+use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
-use tidegate_storage::state::State;
+use tidegate_storage::state::StateStore;
 use tokio::net::TcpListener;
 use warp::{Filter, Reply};
 
@@ -193,18 +193,18 @@ async fn tidegate(dir: PathBuf) {
     let (clock, metrics) = (Clock::system(), Metrics::default());
     let outbox = Outbox::open(&config, &clock, &metrics).unwrap();
     let router = Router::new(&config.lanes, &outbox).unwrap();
-    let journals = Meters::new(&metrics);
+    let journals = JournalMetricsFamily::new(&metrics);
     let commands =
         Commands::open(&config, &clock, &metrics, journals.of("commands"), Arc::new(router.clone())).unwrap();
-    let state = State::open(&config, &clock, &metrics, journals.of("state")).unwrap();
+    let state = StateStore::open(&config, &clock, &metrics, journals.of("state")).unwrap();
     let listener = Listener::bind(&config.http).unwrap();
     println!("{}", listener.local_addr());
     let inference = tidegate_edge::inference::Inference::new(&config, &metrics);
-    let upstream = Upstream::new(&config, &router, clock.clone(), inference.clone());
+    let upstream = EventForwarder::new(&config, &router, clock.clone(), inference.clone());
     let tasks = Tasks::new();
     listener.start(
         &tasks,
-        Gateway {
+        HttpContext {
             node: config.node.id.clone(),
             scoring: tidegate_edge::ingest::scoring::Scoring::new(inference, router.clone()),
             router,
@@ -219,7 +219,7 @@ async fn tidegate(dir: PathBuf) {
             max_event: config.outbox.max_event,
             bridges: Default::default(),
             local: None,
-            gate: tidegate_edge::ingest::identity::Gate::open(),
+            authenticator: tidegate_edge::ingest::identity::Authenticator::open(),
             tls: None,
             ready: Arc::new(AtomicBool::new(true)),
             downlink: Default::default(),

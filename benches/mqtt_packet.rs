@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use bytes::{Buf, Bytes, BytesMut};
 use mqtt_protocol_core::mqtt::packet::{DecodeResult, VariableByteInteger, v3_1_1, v5_0};
 use mqtt_protocol_core::mqtt::{Arc as CrateArc, ArcPayload};
-use tidegate_mqtt::packet::{Ack, Decoder, Packet, Publish, QoS, Reason, Version, encode};
+use tidegate_mqtt::packet::{Ack, Decoder, Packet, Publish, QoS, ReasonCode, Version, encode};
 
 const TOPIC: &str = "devices/press-7/telemetry";
 const PAYLOAD: usize = 256;
@@ -35,7 +35,7 @@ fn main() {
         row("  crate, checked and converted", ours, shim);
     }
     let id = NonZeroU16::new(0x1234).unwrap();
-    let ack = Packet::Puback(Ack { packet_id: id, reason: Reason::SUCCESS, reason_string: None });
+    let ack = Packet::Puback(Ack { packet_id: id, reason: ReasonCode::SUCCESS, reason_string: None });
     let ours = median(rounds, || encode_ours(&ack, run));
     let theirs = median(rounds, || {
         measure(run, 1, || {

@@ -75,14 +75,18 @@ fn a_gateways_role_can_do_what_a_gateway_has_to_until_it_is_taken_away() {
             .contains("press-7 does not yet have permission to\n  produce telemetry/telemetry\n")
     );
     assert_eq!(press.backlog(), Some(1));
-    assert!(tidegate(&["access", "grant", "press-7"]).contains("press-7 now has permission to\n  produce telemetry/telemetry\n"));
+    assert!(
+        tidegate(&["access", "grant", "press-7"])
+            .contains("press-7 now has permission to\n  produce telemetry/telemetry\n")
+    );
     let is_whole = |edge: &Tidegate| {
         let status = edge.get("/v1/status").unwrap_or_default();
         status["downlink"]["link"]["state"] == "up" && edge.backlog() == Some(0)
     };
     press.wait_for("to deliver, and to hear", WITHIN, is_whole);
     assert!(
-        tidegate(&["access", "grant", "press-7"]).contains("press-7 already had permission to\n  produce telemetry/telemetry\n")
+        tidegate(&["access", "grant", "press-7"])
+            .contains("press-7 already had permission to\n  produce telemetry/telemetry\n")
     );
 
     let wishes = [
@@ -103,7 +107,8 @@ fn a_gateways_role_can_do_what_a_gateway_has_to_until_it_is_taken_away() {
     other.wait_for("to be connected", WITHIN, is_whole);
     let out = tidegate(&["access", "revoke", "press-7"]);
     assert!(
-        out.contains("press-7 no longer has permission to\n  produce telemetry/telemetry\n") && !out.contains("still has"),
+        out.contains("press-7 no longer has permission to\n  produce telemetry/telemetry\n")
+            && !out.contains("still has"),
         "{out}"
     );
     post(&press);

@@ -21,20 +21,20 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_config::cloud::{FilesSink, Http, Sink};
 use tidegate_config::edge::{ClientCertificates, Tls};
-use tidegate_fleet::artefact::Digest;
+use tidegate_fleet::artifact::Sha256Digest;
 
-struct Running {
+struct RunningCloud {
     tasks: Tasks,
     address: SocketAddr,
     config: CloudConfig,
     _dir: tempfile::TempDir,
 }
 
-fn running() -> Running {
+fn running() -> RunningCloud {
     running_with(|_| {})
 }
 
-fn running_with(change: impl FnOnce(&mut CloudConfig)) -> Running {
+fn running_with(change: impl FnOnce(&mut CloudConfig)) -> RunningCloud {
     let dir = tempfile::tempdir().unwrap();
     let mut config = CloudConfig::default();
     config.pulsar.service = format!("pulsar://127.0.0.1:{}", free_port()); // nobody listens there
@@ -45,10 +45,10 @@ fn running_with(change: impl FnOnce(&mut CloudConfig)) -> Running {
     let listener = cloud::api::bind(&config.http).unwrap();
     let (tasks, address) = (Tasks::new(), listener.local_addr());
     cloud::start(&tasks, &config, listener, Clock::system(), &Metrics::default()).unwrap();
-    Running { tasks, address, config, _dir: dir }
+    RunningCloud { tasks, address, config, _dir: dir }
 }
 
-impl Running {
+impl RunningCloud {
     /// Returns the authorization header with the local token.
     fn token(&self) -> String {
         let token = std::fs::read_to_string(self.config.models.dir.join("local.token")).unwrap();
@@ -113,7 +113,7 @@ async fn who_connects_and_says_nothing_keeps_others_out_for_seconds_at_most() {
 
 /// Configures one viewer with this token and disables anonymous access.
 fn with_viewer(config: &mut CloudConfig, file: &Path, token: &str) {
-    let hash = Digest::of(token.as_bytes());
+    let hash = Sha256Digest::of(token.as_bytes());
     std::fs::write(file, format!("wall = {{ role = \"viewer\", token = \"{hash}\" }}\n")).unwrap();
     config.control.operators_file = Some(file.to_owned());
     config.http.anonymous_view = false;
@@ -140,10 +140,11 @@ async fn a_wrong_token_waits_and_does_not_lock_out_the_right_one() {
 async fn no_role_may_more_than_it_says() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("operators.toml");
-    let line = |role: &str| format!("{role} = {{ role = {role:?}, token = \"{}\" }}\n", Digest::of(role.as_bytes()));
+    let line =
+        |role: &str| format!("{role} = {{ role = {role:?}, token = \"{}\" }}\n", Sha256Digest::of(role.as_bytes()));
     std::fs::write(&file, ["viewer", "operator", "admin"].map(line).concat()).unwrap();
     let running = running_with(|config| config.control.operators_file = Some(file));
-    let document = format!("/v1/documents/{}", Digest::of(b"it may hold credentials"));
+    let document = format!("/v1/documents/{}", Sha256Digest::of(b"it may hold credentials"));
     for (method, path, statuses) in [
         ("GET", "/v1/status", vec![200, 200, 200, 200]),
         ("GET", &*document, vec![401, 403, 404, 404]),
@@ -192,7 +193,8 @@ async fn with_a_certificate_it_speaks_https_alone_and_an_operators_certificate_i
     let dir = tempfile::tempdir().unwrap();
     let [certificate, key, authority] = certificates(dir.path(), &["localhost"]);
     let [carl, carls_key] = ["gateway.pem", "gateway.key"].map(|file| dir.path().join(file));
-    let (file, hash) = (dir.path().join("operators.toml"), Digest::of(&CertificateDer::from_pem_file(&carl).unwrap()));
+    let (file, hash) =
+        (dir.path().join("operators.toml"), Sha256Digest::of(&CertificateDer::from_pem_file(&carl).unwrap()));
     std::fs::write(&file, format!("carl = {{ role = \"operator\", certificate = \"{hash}\" }}\n")).unwrap();
     let running = running_with(|config| {
         config.tls = Tls {
@@ -216,7 +218,7 @@ async fn with_a_certificate_it_speaks_https_alone_and_an_operators_certificate_i
         let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\n{headers}\r\n");
         said(StreamOwned::new(client, connect()), &request, end)
     };
-    let document = format!("/v1/documents/{}", Digest::of(b"for operators"));
+    let document = format!("/v1/documents/{}", Sha256Digest::of(b"for operators"));
     let of_carl = Some((&*carl, &*carls_key));
     for (shown, path, status) in [
         (of_carl, "/v1/status", "200"),

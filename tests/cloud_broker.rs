@@ -25,13 +25,13 @@ const OF_TABLE: &str = "tidegate-cloud-postgres";
 
 /// Events that were sent and must appear in the sinks.
 #[derive(Default)]
-struct Sent {
+struct SentEvents {
     /// Sequence numbers by stream.
     events: BTreeMap<String, Vec<u64>>,
     duplicates: u64,
 }
 
-impl Sent {
+impl SentEvents {
     fn count(&self) -> usize {
         self.events.values().map(Vec::len).sum()
     }
@@ -110,7 +110,7 @@ impl Listener {
 }
 
 /// Sends sequence numbers `from..to` of three streams, skipping every 997th and duplicating every 50th.
-async fn send(gateway: &mut Gateway, lane: &str, from: u64, to: u64, sent: &mut Sent) {
+async fn send(gateway: &mut Gateway, lane: &str, from: u64, to: u64, sent: &mut SentEvents) {
     for seq in from..to {
         for node in ["press-1", "press-2", "oven"] {
             let stream = format!("{node}.00ff00ff00ff00ff.{lane}");
@@ -145,7 +145,7 @@ async fn each_event_is_in_files_and_table_once_across_kill_nine_of_cloud_broker_
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
 
     let mut gateway = Gateway::connect(&broker, "t", "telemetry").await;
-    let mut sent = Sent::default();
+    let mut sent = SentEvents::default();
     for round in 0..6 {
         let from = round * 1000 + 1;
         send(&mut gateway, "telemetry", from, from + 1000, &mut sent).await;
@@ -225,7 +225,7 @@ async fn a_value_that_no_table_holds(gateway: &mut Gateway, cloud: &mut Cloud, d
 }
 
 /// A sink added later starts at the first event. It connects over TLS.
-fn a_sink_that_comes_later_and_alone(broker: &Broker, database: &Postgres, sent: &Sent) {
+fn a_sink_that_comes_later_and_alone(broker: &Broker, database: &Postgres, sent: &SentEvents) {
     let dir = tempfile::tempdir().unwrap();
     let sink = database.sink_with_tls() + "table = \"later\"\n";
     let mut cloud = Cloud::start_second(broker, "t", &["telemetry"], dir.path(), &sink);
@@ -291,7 +291,7 @@ async fn a_lane_that_cannot_store_acknowledges_nothing_says_so_and_disturbs_no_o
 
     // A directory at the path of the state file makes every commit fail.
     fs::create_dir(cloud.events.join("bad/state.new")).unwrap();
-    let (mut bad, mut good) = (Sent::default(), Sent::default());
+    let (mut bad, mut good) = (SentEvents::default(), SentEvents::default());
     let listener = Listener::connect(&cloud, "/v1/stream?lane=good&node=oven&device=dev-1&type=reading");
     send(&mut Gateway::connect(&broker, "t", "bad").await, "bad", 1, 500, &mut bad).await;
     send(&mut Gateway::connect(&broker, "t", "good").await, "good", 1, 500, &mut good).await;
@@ -452,7 +452,7 @@ async fn a_broker_with_tls_is_trusted_by_its_own_authority_and_by_no_other() {
 
     let mut cloud = Cloud::start_with_ca(&broker, "t", &["telemetry"], dir.path(), &tls[2]);
     cloud.wait_for("/v1/status", |status| status["ready"] == true);
-    let mut sent = Sent::default();
+    let mut sent = SentEvents::default();
     send(&mut Gateway::connect(&broker, "t", "telemetry").await, "telemetry", 1, 100, &mut sent).await;
     cloud.wait_delivered(sent.count());
     cloud.stop();

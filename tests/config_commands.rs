@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use crate::support::process::run;
 
 /// A temporary directory in which CLI commands run.
-struct Desk(tempfile::TempDir);
+struct ConfigWorkspace(tempfile::TempDir);
 
-impl Desk {
+impl ConfigWorkspace {
     fn new() -> Self {
         Self(tempfile::tempdir().unwrap())
     }
@@ -73,7 +73,7 @@ const PRESS: &str =
 
 #[test]
 fn from_a_key_to_a_document_that_the_gateway_takes() {
-    let desk = Desk::new();
+    let desk = ConfigWorkspace::new();
     let (anna, anna_id) = desk.key("./anna.key", "artifact");
     let (cloud, _) = desk.key("./cloud.key", "controller");
     let (root, _) = desk.key("./root.key", "root");
@@ -125,7 +125,7 @@ fn from_a_key_to_a_document_that_the_gateway_takes() {
 /// A keyring revokes Anna's stolen key and adds Ben's, without access to the gateway.
 #[test]
 fn a_stolen_key_is_replaced_without_a_visit() {
-    let desk = Desk::new();
+    let desk = ConfigWorkspace::new();
     let (anna, anna_id) = desk.key("./anna.key", "artifact");
     let (cloud, _) = desk.key("./cloud.key", "controller");
     let (root, root_id) = desk.key("./root.key", "root");
@@ -167,7 +167,7 @@ fn a_stolen_key_is_replaced_without_a_visit() {
 
 #[test]
 fn a_policy_can_veto_a_document() {
-    let desk = Desk::new();
+    let desk = ConfigWorkspace::new();
     let policy = Path::new(env!("CARGO_MANIFEST_DIR")).join("config/policy.rego");
     fs::copy(policy, desk.path("policy.rego")).unwrap();
     desk.write("good.toml", &PRESS.replace("broker.example", "broker.example.com"));
@@ -187,7 +187,7 @@ fn a_policy_can_veto_a_document() {
 
 #[test]
 fn a_gateway_does_not_take_what_is_not_in_order() {
-    let desk = Desk::new();
+    let desk = ConfigWorkspace::new();
     let (anna, anna_id) = desk.key("./anna.key", "artifact");
     let (cloud, cloud_id) = desk.key("./cloud.key", "controller");
     let (root, _) = desk.key("./root.key", "root");
@@ -248,7 +248,7 @@ fn a_gateway_does_not_take_what_is_not_in_order() {
 #[test]
 fn a_key_can_be_read_by_the_service_whose_directory_it_is_in() {
     const SERVICE: u32 = 4242;
-    let desk = Desk::new();
+    let desk = ConfigWorkspace::new();
     fs::create_dir(desk.path("tls")).unwrap();
     if chown(desk.path("tls"), Some(SERVICE), Some(SERVICE)).is_err() {
         eprintln!("skipped: this user cannot give a directory away");
@@ -261,7 +261,7 @@ fn a_key_can_be_read_by_the_service_whose_directory_it_is_in() {
 
 #[test]
 fn a_wrong_command_line_is_answered_with_the_right_one() {
-    let desk = Desk::new();
+    let desk = ConfigWorkspace::new();
     desk.key("./a.key", "artifact");
     let before = fs::read(desk.path("a.key")).unwrap();
     assert!(desk.refused(&["signing", "./a.key"]).contains("already exists, and keys are never overwritten"));

@@ -13,7 +13,7 @@ use crate::support::{eventually, topic};
 use futures_util::future::join_all;
 use prost::Message as _;
 use pulsar::message::proto::MessageMetadata;
-use tidegate_edge::downlink::link::{COMMANDS_MAX, Heard, Settings};
+use tidegate_edge::downlink::link::{COMMANDS_MAX, LinkEvent, Settings};
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::wire::Connector;
 
@@ -80,11 +80,11 @@ async fn the_newest_message_comes_at_once_then_every_newer_and_nothing_older() {
     }
     // Offline: no Pulsar at all, then back.
     node.link.set(None, 2);
-    assert!(matches!(node.next().await, Heard::Disconnected { generation: 2, .. }));
+    assert!(matches!(node.next().await, LinkEvent::Disconnected { generation: 2, .. }));
     write(&client, &inbox("newest"), 2000..2010).await;
     node.link.set(Some(settings(&broker.service_url(), "link", "newest")), 3);
     node.until_connected(3).await;
-    assert!(matches!(node.next().await, Heard::Inbox { generation: 3, bytes, .. } if bytes == "2009"));
+    assert!(matches!(node.next().await, LinkEvent::Inbox { generation: 3, bytes, .. } if bytes == "2009"));
     node.quiet().await;
     // A broker's restart and an unload end the topic's open ledger: the last message is in one before it.
     broker.unload("link/control/inbox-newest");
@@ -146,11 +146,11 @@ async fn topics_need_not_exist_and_may_be_unloaded() {
         let (mut newest, mut command) = (false, false);
         while !(newest && command) {
             match node.next().await {
-                Heard::Inbox { bytes, .. } => newest |= bytes == n.to_string(),
-                Heard::Command { bytes, taken } => {
+                LinkEvent::Inbox { bytes, .. } => newest |= bytes == n.to_string(),
+                LinkEvent::Command { bytes, ack } => {
                     // The broker may forget an acknowledgement when the topic moves (4.0.7): the link does not.
                     assert_eq!(String::from_utf8(bytes.to_vec()).unwrap(), n.to_string(), "in round {round}");
-                    taken.done();
+                    ack.done();
                     command = true;
                 }
                 _ => {}
@@ -264,16 +264,16 @@ async fn what_other_tools_send_is_read_or_refused_in_words() {
     ] {
         by_tool(options, vec![text]).await.unwrap();
         let heard = node.next().await;
-        assert!(matches!(&heard, Heard::Unfit { reason: r, .. } if *r == reason), "{options}: {heard:?}");
+        assert!(matches!(&heard, LinkEvent::Unreadable { reason: r, .. } if *r == reason), "{options}: {heard:?}");
         // A chunked message causes several events.
         while tokio::time::timeout(Duration::from_millis(300), node.heard.recv()).await.is_ok() {}
     }
     // The link stays usable, even if such a message is the last one when it connects.
     node.link.set(None, 2);
-    while !matches!(node.next().await, Heard::Disconnected { generation: 2, .. }) {}
+    while !matches!(node.next().await, LinkEvent::Disconnected { generation: 2, .. }) {}
     node.link.set(Some(settings(&url, "link", "tools")), 3);
     node.until_connected(3).await;
-    assert!(matches!(node.next().await, Heard::Unfit { generation: 3, .. }));
+    assert!(matches!(node.next().await, LinkEvent::Unreadable { generation: 3, .. }));
     by_tool("none", vec!["after".to_owned()]).await.unwrap();
     assert_eq!(node.inbox().await, "after");
     // A permanently invalid command does not block the next one.
@@ -289,7 +289,7 @@ async fn a_second_gateway_of_the_same_name_is_refused_and_both_say_so() {
     let mut first = Node::connected("copied", &url, "link", 1).await;
     let mut second = Node::start("copied");
     second.link.set(Some(settings(&url, "link", "copied")), 1);
-    let Heard::Disconnected { why, .. } = second.next().await else { panic!("it connected") };
+    let LinkEvent::Disconnected { why, .. } = second.next().await else { panic!("it connected") };
     assert!(why.contains("copied disk"), "{why}");
     // The configuration still reaches it.
     write(&client, &inbox("copied"), 1..2).await;
@@ -318,7 +318,7 @@ async fn cuts_silence_kill_nine_and_a_change_of_brokers_are_survived() {
     // A half-open connection is detected, and reconnects fail until traffic resumes.
     while node.heard.try_recv().is_ok() {}
     broker.proxy().silence(true);
-    assert!(matches!(node.next().await, Heard::Disconnected { why, .. } if why.contains("received nothing from")));
+    assert!(matches!(node.next().await, LinkEvent::Disconnected { why, .. } if why.contains("received nothing from")));
     let refused = node.link.report(&crate::support::control::report("rough", 99)).await.unwrap_err();
     assert!(refused.to_string().starts_with("the control link is down: "), "{refused}");
     broker.proxy().silence(false);
@@ -329,7 +329,7 @@ async fn cuts_silence_kill_nine_and_a_change_of_brokers_are_survived() {
     let (_, taken) = node.command().await;
     let (_, forgotten) = node.command().await;
     broker.kill9();
-    assert!(matches!(node.next().await, Heard::Disconnected { .. }));
+    assert!(matches!(node.next().await, LinkEvent::Disconnected { .. }));
     taken.done();
     drop(forgotten);
     broker.restart();
@@ -345,11 +345,11 @@ async fn cuts_silence_kill_nine_and_a_change_of_brokers_are_survived() {
     write(&other_client, &inbox("rough"), 77..78).await;
     node.link.set(Some(settings(&other.service_url(), "link", "rough")), 2);
     node.until_connected(2).await;
-    assert!(matches!(node.next().await, Heard::Inbox { generation: 2, bytes, .. } if bytes == "77"));
+    assert!(matches!(node.next().await, LinkEvent::Inbox { generation: 2, bytes, .. } if bytes == "77"));
     node.report(5).await;
     node.link.set(Some(settings(&url, "link", "rough")), 3);
     node.until_connected(3).await;
-    assert!(matches!(node.next().await, Heard::Inbox { generation: 3, bytes, .. } if bytes == "2"));
+    assert!(matches!(node.next().await, LinkEvent::Inbox { generation: 3, bytes, .. } if bytes == "2"));
     node.report(6).await;
     let metrics = node.metrics.text().unwrap();
     assert!(metrics.contains("tidegate_control_connected 1\n"), "{metrics}");
@@ -387,7 +387,7 @@ async fn over_tls_with_a_token_a_broker_that_was_gone_is_found_again() {
     std::fs::write(&token_file, "not.a.token").unwrap();
     let mut node = Node::start("secure");
     node.link.set(Some(settings), 1);
-    assert!(matches!(node.next().await, Heard::Disconnected { why, .. } if why.contains("uplink.token_file")));
+    assert!(matches!(node.next().await, LinkEvent::Disconnected { why, .. } if why.contains("uplink.token_file")));
     let claims = serde_json::json!({ "sub": "gateway", "exp": 4_000_000_000_u64 });
     let key = jsonwebtoken::EncodingKey::from_base64_secret(SIGNING_KEY).unwrap();
     let token = jsonwebtoken::encode(&jsonwebtoken::Header::default(), &claims, &key).unwrap();
@@ -396,7 +396,7 @@ async fn over_tls_with_a_token_a_broker_that_was_gone_is_found_again() {
     assert_eq!(node.inbox().await, "0");
     node.report(1).await;
     broker.kill9();
-    assert!(matches!(node.next().await, Heard::Disconnected { .. }));
+    assert!(matches!(node.next().await, LinkEvent::Disconnected { .. }));
     broker.restart();
     node.until_connected(1).await;
     assert_eq!(node.inbox().await, "0");

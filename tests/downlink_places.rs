@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::broker::Broker;
-use crate::support::central::{Central, Decided, assignment, versioned};
+use crate::support::central::{Central, ReportedDecision, assignment, versioned};
 use crate::support::count::count;
 use crate::support::eventually;
 use crate::support::ports::free_ports;
 use crate::support::proxy::Proxy;
 use crate::support::tried::Node;
-use tidegate_fleet::artefact::model::Name;
-use tidegate_fleet::artefact::{Assignment, Digest, Message, Mode, ModelAssigned};
+use tidegate_fleet::artifact::model::ModelName;
+use tidegate_fleet::artifact::{Assignment, InboxMessage, Mode, ModelAssignment, Sha256Digest};
 use tidegate_fleet::report::{ModelOutcome, Outcome};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
@@ -54,15 +54,15 @@ impl Site {
     async fn push_with_model(&mut self, document: &str) -> u64 {
         let (name, central) = (&self.node.name, &mut self.central);
         let number = central.next(name);
-        let model = ModelAssigned {
-            name: Name::parse("anomaly").unwrap(),
+        let model = ModelAssignment {
+            name: ModelName::parse("anomaly").unwrap(),
             version: 1,
-            digest: Digest::of(b"its manifest"),
+            digest: Sha256Digest::of(b"its manifest"),
             mode: Mode::Off,
         };
         let text = versioned(document, number);
         let with_model = Assignment { models: vec![model], ..assignment(name, number, Some(&text)) };
-        let message = Message {
+        let message = InboxMessage {
             assignment: with_model.to_envelope().signed_by(&central.keys.controller),
             ..central.message(name, number, Some(document))
         };
@@ -138,7 +138,8 @@ async fn a_committed_document_whose_address_dies_is_taken_back() {
 
     // The previous document uses the address of the local configuration.
     let decisions = || site.central.decisions(&site.node.name, doomed).into_iter().last();
-    let is_taken_back = |last: &Option<Decided>| last.as_ref().is_some_and(|last| last.outcome == Outcome::Fallback);
+    let is_taken_back =
+        |last: &Option<ReportedDecision>| last.as_ref().is_some_and(|last| last.outcome == Outcome::Fallback);
     let last = eventually("a fallback", SOON, decisions, is_taken_back).await.unwrap();
     assert_eq!(
         (last.outcome, last.reason.as_str(), last.committed),

@@ -10,8 +10,8 @@ use crate::support::central::{Central, assignment, document_envelope, in_seconds
 use crate::support::count::count;
 use crate::support::mqtt::{Client, Options, Reply};
 use crate::support::tried::{Node, Step};
-use tidegate_fleet::artefact::{Command, Message};
-use tidegate_fleet::report::{Outcome, What};
+use tidegate_fleet::artifact::{Command, InboxMessage};
+use tidegate_fleet::report::{Outcome, ReportBody};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(90);
@@ -122,7 +122,7 @@ async fn a_good_document_is_kept_and_a_bad_one_undone_while_a_device_posts() {
 
     // A graceful shutdown is reported.
     assert_eq!(site.node.process.terminate(SOON), Some(0));
-    let left = || site.central.reports(&name).iter().any(|report| report.what == What::Leaving);
+    let left = || site.central.reports(&name).iter().any(|report| report.what == ReportBody::Leaving);
     crate::support::eventually("a good-bye", SOON, left, |left| *left).await;
 }
 
@@ -155,10 +155,10 @@ async fn what_nobody_may_assign_is_refused_and_reported_once() {
     let of = |node: &str, number: u64| assignment(node, number, Some(&text));
     let (central, keys) = (&site.central, &site.central.keys);
     let signed = document_envelope(&text).signed_by(&keys.artefact);
-    let with = |assignment, document| Message { keyring: None, assignment, document: Some(document) }.encode();
+    let with = |assignment, document| InboxMessage { keyring: None, assignment, document: Some(document) }.encode();
     let mut expired = of(&name, 9);
     expired.expires_at = Some(in_seconds(-60));
-    let ours = |assignment: tidegate_fleet::artefact::Assignment| assignment.to_envelope().signed_by(&keys.controller);
+    let ours = |assignment: tidegate_fleet::artifact::Assignment| assignment.to_envelope().signed_by(&keys.controller);
     let stranger = key(9);
     let messages = [
         ("no-message", "no message at all".to_owned()),

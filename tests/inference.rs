@@ -16,9 +16,9 @@ use crate::support::outbox::events_in;
 use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
 use tidegate_common::event::Event;
-use tidegate_edge::models::store::active::Active;
+use tidegate_edge::models::store::active::ActiveRecord;
 use tidegate_fleet::hash::Hash;
-use tidegate_fleet::manifest::{Format, Manifest, Name};
+use tidegate_fleet::manifest::{Format, Manifest, ModelName};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(60);
@@ -57,7 +57,7 @@ struct Gateway {
 fn put(data: &Path, version: u64, model: &[u8]) {
     let dir = data.join("models/anomaly").join(version.to_string());
     let manifest = Manifest {
-        name: Name::parse("anomaly").unwrap(),
+        name: ModelName::parse("anomaly").unwrap(),
         version,
         format: Format::Onnx,
         size: model.len() as u64,
@@ -98,7 +98,7 @@ impl Gateway {
         put(&data, 2, &model("one-row.onnx"));
         put(&data, 3, b"no model");
         put(&data, 4, &model("sum.onnx"));
-        let active = Active { current: Some(1), previous: Some(2), before: None };
+        let active = ActiveRecord { current: Some(1), previous: Some(2), before: None };
         fs::write(data.join("models/anomaly/active"), active.encode()).unwrap();
         switch(&data, "current", 1);
         switch(&data, "shadow", 3);

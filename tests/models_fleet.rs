@@ -13,7 +13,7 @@ use crate::support::central::Central;
 use crate::support::models::{Version, messages_out, noise};
 use crate::support::pulsar_client::client;
 use crate::support::tried::Node;
-use tidegate_fleet::artefact::Mode;
+use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::report::ModelOutcome;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");

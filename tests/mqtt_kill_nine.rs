@@ -15,13 +15,13 @@ use std::time::Duration;
 use crate::support::broker::Broker;
 use crate::support::mqtt::{Client, Options, split};
 use crate::support::mqtt_fleet::{DeviceLedger, Fleet, Ledger, Plan, name, payload, qos};
-use crate::support::mqtt_subscriber::{Received, Subscriber};
+use crate::support::mqtt_subscriber::{ReceivedMessages, Subscriber};
 use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
 use crate::support::random::Random;
 use crate::support::system;
 use crate::support::wait_for_count;
-use crate::support::witness::{Seen, Witness};
+use crate::support::witness::{Witness, WitnessedMessage};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -278,9 +278,9 @@ impl Verdict {
 }
 
 /// Compares the topic with the devices' records.
-fn judge(ledger: &Ledger, seen: &[Seen]) -> Verdict {
+fn judge(ledger: &Ledger, seen: &[WitnessedMessage]) -> Verdict {
     let mut verdict = Verdict::default();
-    let mut by_key: HashMap<&str, Vec<&Seen>> = HashMap::new();
+    let mut by_key: HashMap<&str, Vec<&WitnessedMessage>> = HashMap::new();
     let mut sequences = HashSet::new();
     for s in seen {
         by_key.entry(&s.key).or_default().push(s);
@@ -294,7 +294,7 @@ fn judge(ledger: &Ledger, seen: &[Seen]) -> Verdict {
             (1..=known.offered).map(|n| (crc32fast::hash(&payload(device, n)), n)).collect();
         assert_eq!(numbers.len(), known.offered as usize, "checksums tell messages apart");
         let all = by_key.remove(name(device).as_str()).unwrap_or_default();
-        let number = |s: &&Seen| Some((*numbers.get(&s.crc)?, copy(s)));
+        let number = |s: &&WitnessedMessage| Some((*numbers.get(&s.crc)?, copy(s)));
         let (arrived, copies): (Vec<u32>, Vec<String>) = all.iter().filter_map(number).unzip();
         verdict.unknown += (all.len() - arrived.len()) as u64;
         verdict.device(device, &known.acknowledged, &arrived, |_| 0, |at| copies[at].clone());
@@ -305,11 +305,11 @@ fn judge(ledger: &Ledger, seen: &[Seen]) -> Verdict {
 
 /// Describes one copy of a message. Copies differ in sequence number if stored twice, and in the ID prefix if stored by
 /// two sessions.
-fn copy(seen: &Seen) -> String {
+fn copy(seen: &WitnessedMessage) -> String {
     format!("{} with sequence {} of {} in {}", seen.id, seen.seq, seen.stream, seen.topic)
 }
 
-fn judge_downstream(ledger: &Ledger, received: &Received) -> Verdict {
+fn judge_downstream(ledger: &Ledger, received: &ReceivedMessages) -> Verdict {
     let mut verdict = Verdict { unknown: received.unexpected, ..Verdict::default() };
     let nothing = Vec::new();
     for (&device, known) in ledger {
@@ -388,7 +388,7 @@ fn the_judge_finds_every_kind_of_fault() {
     assert_eq!(judged(&[1, 2, 2, 3, 4]).examples, ["press-00 2 (QoS 2) came 2 times: as 1, and 2"]);
     assert_eq!(judged(&[1, 3, 2, 4]).out_of_order, 1);
     assert_eq!(judged(&[1, 2, 3, 4, 5]).unanswered_arrived, 1);
-    let seen = |seq, n| Seen {
+    let seen = |seq, n| WitnessedMessage {
         id: format!("a-{n}"),
         key: name(0),
         stream: "s".into(),

@@ -29,9 +29,9 @@ struct Outcome {
 }
 
 /// Prints the seed and case number when a check or the decoder panics.
-struct Named(u64, u64);
+struct CaseGuard(u64, u64);
 
-impl Drop for Named {
+impl Drop for CaseGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let Self(seed, number) = self;
@@ -49,7 +49,7 @@ fn damaged_packets_are_refused_or_valid() {
     let begun = Instant::now();
     let (mut accepted, mut refused, mut reasons) = (0u64, 0u64, std::collections::BTreeMap::new());
     for number in first..first + cases {
-        let named = Named(seed, number);
+        let named = CaseGuard(seed, number);
         let outcome = check(&case(seed, number), number);
         accepted += outcome.packets.len() as u64;
         if let Some(error) = outcome.error {
@@ -98,7 +98,7 @@ fn check(case: &Case, number: u64) -> Outcome {
     }
     if let Some(error) = &outcome.error {
         assert!(error.reason.is_error() && !error.what.is_empty(), "{error:?}");
-        if let Some((packet, version)) = error.answer_packet() {
+        if let Some((packet, version)) = error.reply_packet() {
             let mut answer = BytesMut::new();
             encode(&packet, version, &mut answer).unwrap();
             witness(&answer, version);

@@ -133,10 +133,7 @@ fn weaker_settings_are_raised_and_stronger_ones_left_alone() {
         "{text}"
     );
     assert!(text.contains("note: shared: mixed/telemetry keeps forever up to 10 GiB"), "{text}");
-    assert!(
-        text.contains("warning: shared: mixed/telemetry drops unconsumed events after 60 s"),
-        "{text}"
-    );
+    assert!(text.contains("warning: shared: mixed/telemetry drops unconsumed events after 60 s"), "{text}");
     assert!(text.contains("create subscription tidegate-cloud on telemetry-partition-3,"), "{text}");
     assert!(!text.contains("on telemetry-partition-2,"), "{text}");
 
@@ -228,7 +225,10 @@ fn nothing_is_changed_when_one_of_the_clusters_cannot_be_reached() {
     config.clusters = vec![at("shared", &broker.admin_url()), at("away", "http://127.0.0.1:1")];
     config.pulsar.clusters = vec!["shared".into(), "away".into()];
     let (error, code) = failure(&config);
-    assert!(error.starts_with("cannot access cluster away: cannot reach the Pulsar admin API at http://127.0.0.1:1/"), "{error}");
+    assert!(
+        error.starts_with("cannot access cluster away: cannot reach the Pulsar admin API at http://127.0.0.1:1/"),
+        "{error}"
+    );
     assert_eq!(code, 75);
     let api = api(&broker);
     assert_eq!(api.get::<Value>("tenants/half").unwrap(), None);
@@ -246,7 +246,11 @@ fn a_cluster_that_is_still_starting_is_waited_for() {
     assert!(begun.elapsed() >= Duration::from_secs(2), "gave up early");
     assert_eq!(error.exit_code(), 75);
     let text = String::from_utf8(out).unwrap();
-    assert_eq!(text.matches("waiting for standalone: cannot reach the Pulsar admin API at http://127.0.0.1:1/").count(), 1, "said once: {text}");
+    assert_eq!(
+        text.matches("waiting for standalone: cannot reach the Pulsar admin API at http://127.0.0.1:1/").count(),
+        1,
+        "said once: {text}"
+    );
 }
 
 /// HS256 over `{"sub":"admin"}` and `{"sub":"nobody"}` with the key below.

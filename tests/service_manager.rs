@@ -115,16 +115,16 @@ impl Disk {
     }
 
     /// Makes all writes block in the kernel.
-    fn freeze(&self) -> Frozen<'_> {
+    fn freeze(&self) -> FreezeGuard<'_> {
         assert!(run("fsfreeze", &["--freeze", self.0.to_str().unwrap()]));
-        Frozen(&self.0)
+        FreezeGuard(&self.0)
     }
 }
 
 /// Thaws the file system when dropped; a blocked process cannot be killed before that.
-struct Frozen<'a>(&'a Path);
+struct FreezeGuard<'a>(&'a Path);
 
-impl Drop for Frozen<'_> {
+impl Drop for FreezeGuard<'_> {
     fn drop(&mut self) {
         run("fsfreeze", &["--unfreeze", self.0.to_str().unwrap()]);
     }

@@ -68,8 +68,9 @@ async fn a_link_that_goes_silent_is_found_and_replaced() {
     // More than a batch: the timeout must not include the time to transmit it.
     edge.append(2000, 5, 100).await;
     let found = |s: &Option<String>| {
-        let seconds =
-            s.as_deref().and_then(|e| e.split_once("received nothing from ")?.1.split_once(" for ")?.1.split_once(" s")?.0.parse().ok());
+        let seconds = s.as_deref().and_then(|e| {
+            e.split_once("received nothing from ")?.1.split_once(" for ")?.1.split_once(" s")?.0.parse().ok()
+        });
         // 10 s plus slack for a busy machine; waiting for the batch would add 16 s.
         seconds.is_some_and(|seconds: u64| seconds < 15)
     };

@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use pulsar::message::proto::{BaseCommand, CommandConnect, CommandLookupTopic, CommandProducer, base_command::Type};
 use tidegate_common::event::record;
 use tidegate_config::edge::Compression;
-use tidegate_edge::uplink::wire::{self, Outgoing};
+use tidegate_edge::uplink::wire::{self, OutgoingEvent};
 use tidegate_pulsar::wire::frame::{self, Sender};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -77,7 +77,7 @@ impl Raw {
             let (event, _) = record::decode(&stored).unwrap();
             wire::batch_entry(
                 &mut entries,
-                &Outgoing { seq, late: false, stream: &self.tg_stream, event, traceparent: None },
+                &OutgoingEvent { seq, late: false, stream: &self.tg_stream, event, traceparent: None },
             );
         }
         let range = (lowest, highest, (highest - lowest + 1) as usize);
@@ -151,7 +151,8 @@ async fn the_uplink_in_the_same_situation_loses_nothing() {
 /// Runs `tidegate outbox dead-letters` for the running edge and returns its output.
 fn dead(edge: &Edge, words: &[&str]) -> String {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_tidegate"));
-    let out = command.args(["outbox", "dead-letters"]).args(words).arg("--data-dir").arg(edge.dir.path()).output().unwrap();
+    let out =
+        command.args(["outbox", "dead-letters"]).args(words).arg("--data-dir").arg(edge.dir.path()).output().unwrap();
     assert!(out.status.success(), "{words:?}: {}", String::from_utf8_lossy(&out.stderr));
     String::from_utf8(out.stdout).unwrap()
 }
@@ -193,7 +194,7 @@ async fn what_the_topic_refuses_for_its_size_becomes_a_dead_letter_and_the_rest_
     assert_eq!((counted.out_of_order, counted.altered), (0, 0), "{counted:?}");
 
     let (gateway, stopping) = (edge.outbox.clone(), edge.tasks.stopping().clone());
-    edge.tasks.spawn_contained("dead letters", async move { gateway.keep_dead_letters(stopping).await });
+    edge.tasks.spawn_contained("dead letters", async move { gateway.run_dead_letter_retries(stopping).await });
     let list = dead(&edge, &["list"]);
     assert!(list.contains("telemetry/301") && list.contains("telemetry/602"), "{list}");
     let shown: serde_json::Value = serde_json::from_str(&dead(&edge, &["show", "telemetry/301"])).unwrap();

@@ -11,7 +11,7 @@ use crate::support::eventually;
 use crate::support::process::Tidegate;
 use tidegate_common::observe::status::LinkState;
 use tidegate_storage::outbox::Codec;
-use tidegate_storage::outbox::dead::Letters;
+use tidegate_storage::outbox::dead_letters::DeadLetterDir;
 
 const WITHIN: Duration = Duration::from_secs(30);
 
@@ -123,10 +123,10 @@ async fn an_event_larger_than_the_broker_takes_becomes_a_dead_letter_and_holds_n
     edge.append(1, 1, 6 << 20).await;
     edge.append(1, 1, 100).await;
     delivers(&edge).await;
-    let letters = Letters::of(edge.dir.path(), Codec::default());
+    let letters = DeadLetterDir::of(edge.dir.path(), Codec::default());
     let [letter] = &letters.list().unwrap()[..] else { panic!("one letter") };
     assert_eq!(letter.id(), "telemetry/4");
-    let why = letters.about(letter).unwrap().reason;
+    let why = letters.info(letter).unwrap().reason;
     assert!(why.contains("the broker's limit is 5242880 (maxMessageSize in its broker.conf)"), "{why}");
     edge.disconnect().await;
     let counted = count(&broker.service_url(), "persistent://large/telemetry/telemetry");

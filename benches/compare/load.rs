@@ -21,7 +21,7 @@ pub struct Load {
 
 /// Result of one load run.
 #[derive(Default)]
-pub struct Done {
+pub struct LoadResult {
     /// Response latency of every request answered with 202.
     pub latencies: Vec<Duration>,
     /// Number of connections that closed early.
@@ -30,7 +30,7 @@ pub struct Done {
     pub acknowledged: Vec<(String, u64)>,
 }
 
-impl Done {
+impl LoadResult {
     pub fn events(&self) -> u64 {
         self.latencies.len() as u64
     }
@@ -61,7 +61,7 @@ const CONNECTING_MAX: u64 = 64;
 /// Response timeout, after which the server counts as failed.
 const ANSWER_MAX: Duration = Duration::from_secs(30);
 
-pub async fn run(address: SocketAddr, load: Load) -> Done {
+pub async fn run(address: SocketAddr, load: Load) -> LoadResult {
     let number = LOADS.fetch_add(1, Ordering::Relaxed);
     let mut devices = Vec::new();
     while (devices.len() as u64) < load.connections {
@@ -71,7 +71,7 @@ pub async fn run(address: SocketAddr, load: Load) -> Done {
     }
     let start = Instant::now();
     let work = devices.into_iter().zip(0..).map(|(device, i)| device.post(start, i, load));
-    let mut all = Done::default();
+    let mut all = LoadResult::default();
     for (name, latencies, broken) in futures_util::future::join_all(work).await {
         all.acknowledged.push((name, latencies.len() as u64));
         all.latencies.extend(latencies);

@@ -23,8 +23,8 @@ mod support {
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-use load::{Done, Load};
-use servers::{Arrived, Kind, Reader, Server};
+use load::{Load, LoadResult};
+use servers::{Deliveries, Kind, Reader, Server};
 use support::broker::Broker;
 
 /// As in benches/http_ingest.rs.
@@ -95,7 +95,7 @@ fn median(mut values: Vec<f64>) -> f64 {
 }
 
 /// Measurements of one load run.
-struct Measured {
+struct RunStats {
     answered_per_s: f64,
     /// Event rate measured until the broker has the last event.
     delivered_per_s: f64,
@@ -110,7 +110,7 @@ impl Bench {
         Server::start(kind, self.dir.path(), &self.broker)
     }
 
-    fn flood(&self, kind: Kind, bytes: usize) -> Measured {
+    fn flood(&self, kind: Kind, bytes: usize) -> RunStats {
         let mut server = self.start(kind);
         let load = Load { connections: CONNECTIONS, time: self.time, rate: None, bytes };
         self.runtime.block_on(load::run(server.address, Load { time: Duration::from_secs(1), ..load }));
@@ -121,7 +121,7 @@ impl Bench {
         server.settle();
         let (events, delivered) = (done.events() as f64, begun.elapsed());
         assert_eq!(done.broken, 0, "{} closed connections", kind.name());
-        let measured = Measured {
+        let measured = RunStats {
             answered_per_s: events / answered.as_secs_f64(),
             delivered_per_s: events / delivered.as_secs_f64(),
             p50: done.percentile(50),
@@ -147,7 +147,7 @@ impl Bench {
                 runs.push(self.flood(kind, 0));
             }
         }
-        let of = |value: fn(&Measured) -> f64| runs.each_ref().map(|runs| median(runs.iter().map(value).collect()));
+        let of = |value: fn(&RunStats) -> f64| runs.each_ref().map(|runs| median(runs.iter().map(value).collect()));
         row("events/s answered, 64 connections", of(|m| m.answered_per_s), 0);
         row("events/s until the broker has the last", of(|m| m.delivered_per_s), 0);
         row("answer, p50, ms", of(|m| ms(m.p50)), 2);
@@ -247,7 +247,7 @@ impl Bench {
         Fate::of(kind, &done, &reader.finish())
     }
 
-    fn flood_and_kill(&self, server: &mut Server, after: Duration) -> Done {
+    fn flood_and_kill(&self, server: &mut Server, after: Duration) -> LoadResult {
         let load = Load { connections: CONNECTIONS, time: after + Duration::from_secs(30), rate: None, bytes: 0 };
         let address = server.address;
         self.runtime.block_on(async {
@@ -269,7 +269,7 @@ struct Fate {
 }
 
 impl Fate {
-    fn of(kind: Kind, done: &Done, arrived: &Arrived) -> Self {
+    fn of(kind: Kind, done: &LoadResult, arrived: &Deliveries) -> Self {
         let mut fate = Self { answered: done.events(), ..Self::default() };
         for (device, events) in &done.acknowledged {
             let numbers = load::NUMBERS_FROM..load::NUMBERS_FROM + events;

@@ -157,7 +157,7 @@ pub fn new_subscription() -> String {
 
 /// Events that the reader received.
 #[derive(Default)]
-pub struct Arrived {
+pub struct Deliveries {
     /// Delivery count by device and event number.
     pub events: HashMap<(String, u64), u32>,
     /// Mean latency from device to reader.
@@ -178,10 +178,10 @@ impl Reader {
     }
 
     /// Reads all events delivered so far and stops the reader.
-    pub fn finish(mut self) -> Arrived {
+    pub fn finish(mut self) -> Deliveries {
         drop(self.child.stdin.take());
         assert!(self.child.wait().unwrap().success(), "the reader failed");
-        let mut arrived = Arrived::default();
+        let mut arrived = Deliveries::default();
         let mut total_us = 0;
         let text = fs::read_to_string(&self.file).unwrap();
         for line in text.lines() {

@@ -35,7 +35,13 @@ pub fn load(files: &[PathBuf]) -> Result<Option<Readings>, String> {
         for (i, line) in lines.enumerate().filter(|(_, l)| !l.is_empty()) {
             let values: Vec<&str> = line.split(',').collect();
             if values.len() != names.len() {
-                return Err(format!("{}:{}: the row has {} columns, but the header has {}", file.display(), i + 2, values.len(), names.len()));
+                return Err(format!(
+                    "{}:{}: the row has {} columns, but the header has {}",
+                    file.display(),
+                    i + 2,
+                    values.len(),
+                    names.len()
+                ));
             }
             let mut object = serde_json::Map::new();
             object.insert("series".into(), series.clone().into());

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use super::provision::exit_code;
 use super::{CliError, print, print_warnings, service_env};
 use tidegate_config::{CloudConfig, node_id};
-use tidegate_pulsar::provision::access::{self, Access, Right};
+use tidegate_pulsar::provision::access::{self, Permission, RolePermissions};
 
 const AFTER: &str = "\
   tidegate access grant press-7 --config cloud.toml
@@ -28,7 +28,7 @@ pub enum AccessCommand {
     #[command(after_long_help = AFTER)]
     Grant {
         #[command(flatten)]
-        who: Who,
+        who: GatewayRoleArgs,
         /// List the missing permissions without changing anything
         #[arg(long)]
         dry_run: bool,
@@ -37,12 +37,12 @@ pub enum AccessCommand {
     #[command(after_long_help = AFTER)]
     Revoke {
         #[command(flatten)]
-        who: Who,
+        who: GatewayRoleArgs,
     },
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct Who {
+pub struct GatewayRoleArgs {
     /// Name of the gateway (node.id)
     #[arg(value_parser = node_id)]
     node: String,
@@ -65,27 +65,27 @@ pub fn run(command: &AccessCommand) -> Result<(), CliError> {
         AccessCommand::Grant { .. } => (access::grant(&config, &who.node, role, false), GRANTED),
         AccessCommand::Revoke { .. } => (access::revoke(&config, &who.node, role), REVOKED),
     };
-    print(&told(&done.map_err(|e| CliError { code: exit_code(&e), message: e.to_string() })?, role, words));
+    print(&render(&done.map_err(|e| CliError { code: exit_code(&e), message: e.to_string() })?, role, words));
     Ok(())
 }
 
 /// Output phrases for three cases: permissions that changed, permissions that did not, and no permissions at all.
-type Words = [&'static str; 3];
-const WOULD: Words = ["does not yet have permission to", "already has permission to", ""];
-const GRANTED: Words = ["now has permission to", "already had permission to", ""];
-const REVOKED: Words = [
+type Phrases = [&'static str; 3];
+const WOULD: Phrases = ["does not yet have permission to", "already has permission to", ""];
+const GRANTED: Phrases = ["now has permission to", "already had permission to", ""];
+const REVOKED: Phrases = [
     "no longer has permission to",
     "still has namespace-wide permission (revoke it with pulsar-admin) to",
     "had no permissions",
 ];
 
-fn told(all: &[Access], role: &str, [changed, left, nothing]: Words) -> String {
+fn render(all: &[RolePermissions], role: &str, [changed, left, nothing]: Phrases) -> String {
     let mut out = String::new();
-    for Access { cluster, changed: done, left: others } in all {
+    for RolePermissions { cluster, changed: done, unchanged: others } in all {
         for (words, rights) in [(changed, done), (left, others)] {
             if !rights.is_empty() {
                 let rights: Vec<String> =
-                    rights.iter().map(|Right { action, of, .. }| format!("  {action} {of}")).collect();
+                    rights.iter().map(|Permission { action, resource: of, .. }| format!("  {action} {of}")).collect();
                 let _ = writeln!(out, "{cluster}: {role} {words}\n{}", rights.join("\n"));
             }
         }

@@ -3,7 +3,7 @@
 use clap::Args;
 use serde_json::Value;
 
-use super::cloud::{CloudArgs, EXIT_FAILED, encode, table};
+use super::cloud_client::{CloudArgs, EXIT_FAILED, encode, table};
 use super::{CliError, print};
 
 pub const AFTER: &str = "\
@@ -45,18 +45,20 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
         wanted.into_iter().filter_map(|(key, value)| Some(format!("&{key}={}", encode(value.as_ref()?)))).collect();
     // With a limit, the cloud returns the streams with the most missing events first.
     let audit = args.at.client()?.get(&format!("/v1/audit?limit=1000{query}"))?;
-    print(&if args.json { format!("{audit}\n") } else { shown(&audit) });
+    print(&if args.json { format!("{audit}\n") } else { render(&audit) });
     match audit["totals"]["missing"].as_u64() {
         Some(0) => Ok(()),
         Some(missing) => {
             let message = format!("{missing} events did not arrive, and no gateway has reported them lost");
             Err(CliError { code: EXIT_FAILED, message })
         }
-        None => Err(CliError::internal("unexpected response: the server is not a Tidegate cloud, or runs another version")),
+        None => {
+            Err(CliError::internal("unexpected response: the server is not a Tidegate cloud, or runs another version"))
+        }
     }
 }
 
-fn shown(audit: &Value) -> String {
+fn render(audit: &Value) -> String {
     let streams = audit["streams"].as_array().map(Vec::as_slice).unwrap_or_default();
     if streams.is_empty() {
         return "no events have arrived yet\n".to_owned();
@@ -95,12 +97,12 @@ mod tests {
             "node": "press-7", "lane": "telemetry", "incarnation": "00ff", "acknowledged": 20, "delivered": 12,
             "lost": { "full": 5, "thinned": 2 }, "missing": 6, "missing_ranges": [[1, 1], [3, 4], [6, 6], [8, 8], [10, 10]],
         });
-        let out = shown(&json!({ "streams": [stream], "streams_left_out": 0 }));
+        let out = render(&json!({ "streams": [stream], "streams_left_out": 0 }));
         let line: Vec<&str> = out.lines().nth(1).unwrap().split_whitespace().collect();
         assert_eq!(
             line,
             ["press-7", "telemetry", "00ff", "20", "12", "5", "full,", "2", "thinned", "6", "1,3-4,6,8,…"]
         );
-        assert_eq!(shown(&json!({ "streams": [] })), "no events have arrived yet\n");
+        assert_eq!(render(&json!({ "streams": [] })), "no events have arrived yet\n");
     }
 }

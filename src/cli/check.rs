@@ -5,14 +5,14 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use super::pushed::{self, InEffect};
-use super::{EXIT_TEMPORARY, EXIT_USAGE, SERVICE_UNKNOWN};
+use super::effective_config::{self, EffectiveConfig};
+use super::{EXIT_TEMPORARY, EXIT_USAGE, SERVICE_ENV_HINT};
 use tidegate_common::security::server;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::cloud::Sink;
-use tidegate_config::mode::{self, Loaded};
+use tidegate_config::mode::{self, LoadedConfig};
 use tidegate_config::units::format_size;
-use tidegate_config::{CloudConfig, ConfigErrors, EdgeConfig, Env, Mode, OwnFile, Warning};
+use tidegate_config::{CloudConfig, ConfigErrors, EdgeConfig, Env, LocalConfig, Mode, Warning};
 use tidegate_edge::ingest::identity::{Keys, devices_file};
 use tidegate_edge::ingest::mqtt::memory_bytes_max;
 
@@ -54,26 +54,28 @@ fn check(file: Option<&Path>, given: Option<Mode>, env: &Env) -> Report {
     let mut unread = String::new();
     match file.map(|path| env.add_service_of(path)) {
         Some(Ok(Some(variables))) => name += &format!(" with {}", variables.display()),
-        Some(Err(e)) => unread = format!("warning: {e}; {SERVICE_UNKNOWN}\n"),
+        Some(Err(e)) => unread = format!("warning: {e}; {SERVICE_ENV_HINT}\n"),
         Some(Ok(None)) | None => {}
     }
-    let report = judge(file, &name, given, &env);
+    let report = validate(file, &name, given, &env);
     Report { err: unread + &report.err, ..report }
 }
 
 /// Loads and validates the configuration. `name` identifies it in the output.
-fn judge(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> Report {
+fn validate(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> Report {
     let loaded = match (file, given) {
         (Some(path), _) => mode::load(path, given, env),
-        (None, Some(Mode::Cloud)) => CloudConfig::load(None, env).map(|(c, w)| Some((Loaded::Cloud(Box::new(c)), w))),
-        (None, _) => OwnFile::load(None, env.clone()).map(|own| {
+        (None, Some(Mode::Cloud)) => {
+            CloudConfig::load(None, env).map(|(c, w)| Some((LoadedConfig::Cloud(Box::new(c)), w)))
+        }
+        (None, _) => LocalConfig::load(None, env.clone()).map(|own| {
             let warnings = own.warnings().to_vec();
-            Some((Loaded::Edge(Box::new(own)), warnings))
+            Some((LoadedConfig::Edge(Box::new(own)), warnings))
         }),
     };
     match loaded {
-        Ok(Some((Loaded::Edge(own), warnings))) => {
-            let InEffect { config, notes, warnings: more } = pushed::in_effect(&own);
+        Ok(Some((LoadedConfig::Edge(own), warnings))) => {
+            let EffectiveConfig { config, notes, warnings: more } = effective_config::load(&own);
             let mut lines = notes;
             lines.extend(config.effective());
             lines.push(on_disk(&config));
@@ -82,16 +84,18 @@ fn judge(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> Rep
             report.err.extend(more.iter().map(|warning| format!("warning: {warning}\n")));
             with_files(report, name, &config)
         }
-        Ok(Some((Loaded::Cloud(config), warnings))) => {
+        Ok(Some((LoadedConfig::Cloud(config), warnings))) => {
             accept(name, &cloud_summary(&config), &config.effective(), &warnings)
         }
         Ok(None) => Report {
             ok: false,
             only_files: false,
             out: String::new(),
-            err: format!("{name}: cannot tell from the sections whether this is an edge or a cloud configuration; add --edge or --cloud\n"),
+            err: format!(
+                "{name}: cannot tell from the sections whether this is an edge or a cloud configuration; add --edge or --cloud\n"
+            ),
         },
-        Err(errors) => refuse(name, &errors),
+        Err(errors) => reject(name, &errors),
     }
 }
 
@@ -109,7 +113,7 @@ fn accept(name: &str, summary: &str, effective: &[String], warnings: &[Warning])
 
 /// Adds the errors and warnings that startup would report for the referenced devices file, keys and certificates.
 fn with_files(report: Report, name: &str, config: &EdgeConfig) -> Report {
-    let Files { mut wrong, doubtful } = files_of(config);
+    let FileProblems { errors: mut wrong, warnings: doubtful } = check_identity_files(config);
     let mut err = report.err;
     err.extend(doubtful.iter().map(|text| format!("warning: {text}\n")));
     if config.tls.certificate_file.is_some() {
@@ -128,36 +132,38 @@ fn with_files(report: Report, name: &str, config: &EdgeConfig) -> Report {
 }
 
 /// Errors and warnings about the files that `[identity]` refers to.
-pub struct Files {
+pub struct FileProblems {
     /// Invalid files. Clients that depend on them are denied, and a running gateway keeps the previous version.
-    pub wrong: Vec<String>,
+    pub errors: Vec<String>,
     /// Files that are valid but probably not what the operator intended.
-    pub doubtful: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// Loads and validates the files that `[identity]` refers to.
-pub fn files_of(config: &EdgeConfig) -> Files {
+pub fn check_identity_files(config: &EdgeConfig) -> FileProblems {
     let identity = &config.identity;
-    let mut files = Files { wrong: Vec::new(), doubtful: Vec::new() };
+    let mut files = FileProblems { errors: Vec::new(), warnings: Vec::new() };
     match identity.devices_file.as_deref().map(devices_file::load) {
-        Some(Err(e)) => files.wrong.push(e.to_string()),
+        Some(Err(e)) => files.errors.push(e.to_string()),
         Some(Ok((devices, _))) if devices.is_empty() && identity.jwt_key_file.is_none() => {
-            files.doubtful.push("identity.devices_file lists no devices yet; run `tidegate devices add NAME`".to_owned());
+            files
+                .warnings
+                .push("identity.devices_file lists no devices yet; run `tidegate devices add NAME`".to_owned());
         }
-        Some(Ok((_, warnings))) => files.doubtful.extend(warnings),
+        Some(Ok((_, warnings))) => files.warnings.extend(warnings),
         None => {}
     }
     if let Some(path) = &identity.jwt_key_file {
-        files.wrong.extend(Keys::load(path, identity).err().map(|e| e.to_string()));
+        files.errors.extend(Keys::load(path, identity).err().map(|e| e.to_string()));
     }
     files
 }
 
-fn refuse(name: &str, errors: &ConfigErrors) -> Report {
+fn reject(name: &str, errors: &ConfigErrors) -> Report {
     let count = errors.problems().len();
     let plural = if count == 1 { "" } else { "s" };
     let err = format!("{errors}\n{name}: {count} error{plural}\n");
-    Report { ok: false, only_files: errors.may_pass(), out: String::new(), err }
+    Report { ok: false, only_files: errors.is_transient(), out: String::new(), err }
 }
 
 fn edge_summary(config: &EdgeConfig) -> String {

@@ -14,8 +14,8 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use ureq::Agent;
 
-use super::cloud::{CloudArgs, encode, http_url};
-use super::{CliError, EXIT_TEMPORARY, local};
+use super::cloud_client::{CloudArgs, encode, http_url};
+use super::{CliError, EXIT_TEMPORARY, endpoint};
 use tidegate_common::sys::random;
 use tidegate_config::Mode;
 use tidegate_config::units::parse_duration;
@@ -24,14 +24,14 @@ use tidegate_config::units::parse_duration;
 const EXIT_NOT_DONE: u8 = 1;
 
 /// Timeout of one request to the gateway, including the connection. Longer than [`POLL_MAX`].
-const ANSWER_MAX: Duration = Duration::from_secs(35);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Maximum duration of one long poll, short enough for proxies. Longer waits use several requests.
 const POLL_MAX: Duration = Duration::from_secs(25);
 
 /// Maximum size of a response. Command lists come in pages of 256 KiB, but a single command may have 4 MiB, encoded in
 /// base64.
-const ANSWER_BYTES_MAX: u64 = 16 << 20;
+const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
 const AFTER_SEND: &str = "\
 Examples:
@@ -65,7 +65,7 @@ pub enum Action {
 
 /// Options that select the gateway's address and the operator's token.
 #[derive(Args, Clone, Debug)]
-pub struct Where {
+pub struct GatewayArgs {
     /// URL of the gateway's API [default: from the configuration]
     #[arg(long, value_name = "URL", env = "TIDEGATE_EDGE", value_parser = http_url)]
     url: Option<String>,
@@ -105,13 +105,13 @@ pub struct SendArgs {
     #[arg(long, value_name = "NODE", conflicts_with_all = ["wait", "url"])]
     node: Option<String>,
     #[command(flatten)]
-    at: Where,
+    at: GatewayArgs,
     #[command(flatten)]
-    cloud: CloudAt,
+    cloud: CloudUrlArg,
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct CloudAt {
+pub struct CloudUrlArg {
     /// With --node: URL of the cloud's API [default: from the configuration]
     #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
     cloud: Option<String>,
@@ -125,7 +125,7 @@ pub struct ListArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    at: Where,
+    at: GatewayArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -135,7 +135,7 @@ pub struct CancelArgs {
     /// ID of the command, as printed by `tidegate command send`
     id: String,
     #[command(flatten)]
-    at: Where,
+    at: GatewayArgs,
 }
 
 pub fn run(command: &Action) -> ExitCode {
@@ -156,7 +156,7 @@ fn send(args: &SendArgs) -> Result<ExitCode, CliError> {
     if let Some(node) = &args.node {
         return send_through_cloud(args, node);
     }
-    let gateway = Gateway::new(&args.at)?;
+    let gateway = GatewayClient::new(&args.at)?;
     let sent = gateway.call("POST", &path(&args.device, None), Some(body_of(args)?))?;
     let id = text(&sent["id"]);
     let Some(wait) = wait else {
@@ -193,8 +193,8 @@ fn send_through_cloud(args: &SendArgs, node: &str) -> Result<ExitCode, CliError>
     let mut args = args.clone();
     // A fixed ID makes the request idempotent if the response is lost.
     args.id.get_or_insert_with(random::uuid_v7);
-    let Where { config, token_file, .. } = args.at.clone();
-    let cloud = CloudArgs::at(args.cloud.cloud.clone(), config, token_file).client()?;
+    let GatewayArgs { config, token_file, .. } = args.at.clone();
+    let cloud = CloudArgs::new(args.cloud.cloud.clone(), config, token_file).client()?;
     let sent = cloud.post(&format!("/v1/nodes/{}{}", encode(node), cloud_path(&args.device)), &body_of(&args)?)?;
     print(&format!("{}\n", text(&sent["id"])));
     Ok(ExitCode::SUCCESS)
@@ -224,7 +224,7 @@ fn body_of(args: &SendArgs) -> Result<String, CliError> {
 }
 
 fn list(args: &ListArgs) -> Result<(), CliError> {
-    let gateway = Gateway::new(&args.at)?;
+    let gateway = GatewayClient::new(&args.at)?;
     let mut after = String::new();
     let mut any = false;
     loop {
@@ -254,7 +254,7 @@ fn list(args: &ListArgs) -> Result<(), CliError> {
 }
 
 fn cancel(args: &CancelArgs) -> Result<(), CliError> {
-    let gateway = Gateway::new(&args.at)?;
+    let gateway = GatewayClient::new(&args.at)?;
     gateway.call("DELETE", &path(&args.device, Some(&args.id)), None).map(drop)
 }
 
@@ -275,30 +275,30 @@ fn print(line: &str) {
 
 /// Fetches `/v1/status` from the gateway at `url`, with the same credentials as `tidegate command`.
 pub fn gateway_status(url: String, config: Option<PathBuf>, token_file: Option<PathBuf>) -> Result<Value, CliError> {
-    Gateway::new(&Where { url: Some(url), config, token_file })?.call("GET", "/v1/status", None)
+    GatewayClient::new(&GatewayArgs { url: Some(url), config, token_file })?.call("GET", "/v1/status", None)
 }
 
 /// Blocking client for a gateway's HTTP API.
-struct Gateway {
+struct GatewayClient {
     agent: Agent,
     url: String,
     /// The bearer token, or the reason why the local token is unavailable.
     token: Result<Option<String>, String>,
 }
 
-impl Gateway {
-    fn new(at: &Where) -> Result<Self, CliError> {
+impl GatewayClient {
+    fn new(at: &GatewayArgs) -> Result<Self, CliError> {
         let config = at.config.as_deref();
-        let url = local::url(at.url.as_deref(), config, Mode::Edge)?;
+        let url = endpoint::url(at.url.as_deref(), config, Mode::Edge)?;
         let token = match &at.token_file {
-            None => local::token(&url, config, Mode::Edge),
+            None => endpoint::token(&url, config, Mode::Edge),
             Some(file) => {
                 let text = fs::read_to_string(file)
                     .map_err(|e| CliError::usage(format!("cannot read {}: {e}", file.display())))?;
                 Ok(Some(text.trim().to_owned()))
             }
         };
-        let agent = Agent::config_builder().http_status_as_error(false).timeout_global(Some(ANSWER_MAX)).build();
+        let agent = Agent::config_builder().http_status_as_error(false).timeout_global(Some(RESPONSE_TIMEOUT)).build();
         Ok(Self { agent: agent.into(), url, token })
     }
 
@@ -306,8 +306,10 @@ impl Gateway {
     fn call(&self, method: &str, path: &str, body: Option<String>) -> Result<Value, CliError> {
         let url = format!("{}{path}", self.url);
         let unreachable = |e: ureq::Error| {
-            CliError::temporary(format!("cannot reach the gateway at {url}: {e}; check that it is running and that --url or --config is \
-                 correct"))
+            CliError::temporary(format!(
+                "cannot reach the gateway at {url}: {e}; check that it is running and that --url or --config is \
+                 correct"
+            ))
         };
         let mut request = ureq::http::Request::builder().method(method).uri(&url);
         if let Ok(Some(token)) = &self.token {
@@ -323,7 +325,7 @@ impl Gateway {
         };
         let mut answer = answered.map_err(unreachable)?;
         let status = answer.status();
-        let body = answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_vec().map_err(unreachable)?;
+        let body = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().map_err(unreachable)?;
         let body: Value = serde_json::from_slice(&body).unwrap_or_default();
         if status.is_success() {
             return Ok(body);
@@ -356,8 +358,8 @@ mod tests {
             wait: None,
             id: None,
             node: None,
-            cloud: CloudAt { cloud: None },
-            at: Where { url: None, config: None, token_file: None },
+            cloud: CloudUrlArg { cloud: None },
+            at: GatewayArgs { url: None, config: None, token_file: None },
         }
     }
 

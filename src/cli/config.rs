@@ -17,9 +17,9 @@ use clap::Subcommand;
 use zeroize::Zeroizing;
 
 use super::CliError;
-use tidegate_fleet::artefact::envelope::ENVELOPE_BYTES_MAX;
-use tidegate_fleet::artefact::keys::SECRET_KEY_FILE_BYTES_MAX;
-use tidegate_fleet::artefact::{Envelope, Kind, SecretKey};
+use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
+use tidegate_fleet::artifact::keys::SECRET_KEY_FILE_BYTES_MAX;
+use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey};
 
 const AFTER: &str = "\
 To push a configuration document to gateways:
@@ -90,19 +90,21 @@ pub(super) fn read(path: &Path, bytes_max: usize) -> Result<Zeroizing<Vec<u8>>, 
 }
 
 /// Contents of a document file: plain TOML or a signed envelope.
-enum Given {
+enum DocumentFile {
     Text(String),
     Signed(Envelope),
 }
 
-impl Given {
+impl DocumentFile {
     fn read(path: &Path) -> Result<Self, CliError> {
         let name = path.display();
         let bytes = read(path, ENVELOPE_BYTES_MAX)?;
         // A TOML file cannot start with a brace, so this is a JSON envelope.
         if bytes.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&b'{') {
             let envelope = Envelope::decode(&bytes).map_err(|e| {
-                CliError::usage(format!("{name} is not a valid signed file: {e}; create one with `tidegate config sign`"))
+                CliError::usage(format!(
+                    "{name} is not a valid signed file: {e}; create one with `tidegate config sign`"
+                ))
             })?;
             return Ok(Self::Signed(envelope));
         }
@@ -115,12 +117,13 @@ impl Given {
     fn document(path: &Path) -> Result<String, CliError> {
         match Self::read(path)? {
             Self::Text(text) => Ok(text),
-            Self::Signed(envelope) if envelope.kind() == Some(Kind::Config) => {
+            Self::Signed(envelope) if envelope.kind() == Some(PayloadKind::Config) => {
                 String::from_utf8(envelope.unverified_payload().to_vec())
                     .map_err(|_| CliError::usage(format!("{}: the signed document is not UTF-8", path.display())))
             }
             Self::Signed(envelope) => {
-                let kind = envelope.kind().map_or_else(|| "a payload of unknown type".to_owned(), |kind| format!("a {kind}"));
+                let kind =
+                    envelope.kind().map_or_else(|| "a payload of unknown type".to_owned(), |kind| format!("a {kind}"));
                 Err(CliError::usage(format!("{} contains {kind}, not a configuration document", path.display())))
             }
         }
@@ -133,7 +136,7 @@ pub(super) fn secret_key(path: &Path) -> Result<SecretKey, CliError> {
 }
 
 /// Writes `json` to the file `out`, or else returns it for stdout. `note` is a status line for the operator.
-pub(super) fn deliver(json: &str, out: Option<&Path>, note: &str) -> Result<String, CliError> {
+pub(super) fn write_output(json: &str, out: Option<&Path>, note: &str) -> Result<String, CliError> {
     let Some(path) = out else {
         eprintln!("{note}");
         return Ok(format!("{json}\n"));

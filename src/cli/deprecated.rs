@@ -112,7 +112,7 @@ mod tests {
         ] {
             let (line, warnings) = rewritten(old);
             assert_eq!((line.as_str(), warnings.len()), (new, 1));
-            crate::pages::command().try_get_matches_from(format!("tidegate {line}").split(' ')).unwrap();
+            crate::help::command().try_get_matches_from(format!("tidegate {line}").split(' ')).unwrap();
         }
     }
 
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn clap_knows_the_new_names_and_not_the_old_ones() {
-        let top = crate::pages::command();
+        let top = crate::help::command();
         for &(path, old, new) in RENAMED {
             let command = path.split_whitespace().fold(&top, |parent, name| parent.find_subcommand(name).unwrap());
             let exists = |name: &str| match name.strip_prefix("--") {

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::{CliError, print_warnings, service_env};
-use edit::{EditError, Text, hashes, quoted};
+use edit::{DevicesText, EditError, hashes, quoted};
 use tidegate_common::sys::files;
 use tidegate_config::EdgeConfig;
 use tidegate_edge::ingest::identity::devices_file::{Device, Role};
-use tidegate_edge::ingest::identity::verify::{self, NoRandomness};
+use tidegate_edge::ingest::identity::secrets::{self, NoRandomness};
 
 const AFTER: &str = "\
 The devices file is --file, or else identity.devices_file of --config (or TIDEGATE_CONFIG,
@@ -41,7 +41,7 @@ pub enum DevicesCommand {
     /// Add a device and print its token or password, which is shown only once
     Add(AddArgs),
     /// List the devices, without secrets
-    List(WhichFile),
+    List(DevicesFileArgs),
     /// Deny a device access and close its connections
     Disable(NameArgs),
     /// Allow a disabled device to connect again
@@ -54,7 +54,7 @@ pub enum DevicesCommand {
 
 /// Options that locate the devices file.
 #[derive(Args, Clone, Debug)]
-pub struct WhichFile {
+pub struct DevicesFileArgs {
     /// Devices file to use [default: identity.devices_file of the configuration]
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
@@ -68,7 +68,7 @@ pub struct NameArgs {
     /// Name of the device, as shown by `tidegate devices list`
     name: String,
     #[command(flatten)]
-    which: WhichFile,
+    which: DevicesFileArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -84,7 +84,7 @@ pub struct AddArgs {
     #[arg(long, value_enum, default_value_t = RoleArg::Device)]
     role: RoleArg,
     #[command(flatten)]
-    which: WhichFile,
+    which: DevicesFileArgs,
 }
 
 /// Mutually exclusive options for how a new device authenticates.
@@ -116,7 +116,7 @@ pub struct RotateArgs {
     #[arg(long)]
     revoke_old: bool,
     #[command(flatten)]
-    which: WhichFile,
+    which: DevicesFileArgs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -149,11 +149,11 @@ pub fn run(command: &DevicesCommand) -> Result<(), CliError> {
             let file = args.which.find()?;
             file.edit(|text| Ok(text.remove(&args.name)?))?;
             let (name, path) = (&args.name, file.path.display());
-            say(&format!(
+            print_note(&format!(
                 "removed {name}. An entry remains in {path} to block its credentials, including any certificate or \
                  JWT with this name"
             ));
-            say(&format!(
+            print_note(&format!(
                 "to restore access, run `tidegate devices enable {name}`, or `tidegate devices add {name}` for a new \
                  credential"
             ));
@@ -169,14 +169,14 @@ fn add(args: &AddArgs) -> Result<(), CliError> {
     let mut entries = Vec::new();
     let mut shown = None;
     if credential.password || credential.password_stdin {
-        let password = if credential.password_stdin { read_password()? } else { verify::new_password()? };
-        entries.push(("password", quoted(&verify::password_hash(password.as_bytes())?)));
+        let password = if credential.password_stdin { read_password()? } else { secrets::new_password()? };
+        entries.push(("password", quoted(&secrets::password_hash(password.as_bytes())?)));
         shown = credential.password.then_some(password);
     } else if credential.certificate {
         entries.extend(args.certificate_name.as_ref().map(|name| ("certificate", quoted(name))));
     } else {
-        let token = verify::new_token()?;
-        entries.push(("token_sha256", hashes(&[verify::token_hash(token.as_bytes())])));
+        let token = secrets::new_token()?;
+        entries.push(("token_sha256", hashes(&[secrets::token_hash(token.as_bytes())])));
         shown = Some(token);
     }
     if args.role == RoleArg::Operator {
@@ -187,18 +187,18 @@ fn add(args: &AddArgs) -> Result<(), CliError> {
         was_removed = text.is_removed(&args.name);
         Ok(text.add(&args.name, &entries)?)
     })?;
-    say(&format!("added {} to {}", args.name, file.path.display()));
+    print_note(&format!("added {} to {}", args.name, file.path.display()));
     if was_removed {
-        say(
+        print_note(
             "this device had been removed, so its old certificate or JWT is now valid again. If the device was \
              stolen, remove it again and give the new one a different name",
         );
     }
     if let Some(secret) = shown {
-        say("this is the device's credential; it will not be shown again:");
+        print_note("this is the device's credential; it will not be shown again:");
         print_secret(&secret)?;
     }
-    file.remind();
+    file.print_config_hint();
     Ok(())
 }
 
@@ -208,7 +208,7 @@ fn disable(args: &NameArgs, disabled: bool) -> Result<(), CliError> {
         let meant = Device { disabled, ..text.device(&args.name)?.clone() };
         Ok(text.set(&args.name, "disabled", disabled.then_some("true"), &meant)?)
     })?;
-    say(&format!("{} is {}", args.name, if disabled { "disabled" } else { "enabled" }));
+    print_note(&format!("{} is {}", args.name, if disabled { "disabled" } else { "enabled" }));
     Ok(())
 }
 
@@ -221,38 +221,41 @@ fn rotate(args: &RotateArgs) -> Result<(), CliError> {
             let value = hashes(&newest);
             Ok(text.set(&args.name, "token_sha256", Some(&value), &Device { tokens: newest, ..device.clone() })?)
         })?;
-        say(&format!("revoked all tokens of {} except the newest", args.name));
+        print_note(&format!("revoked all tokens of {} except the newest", args.name));
         return Ok(());
     }
-    let secret = if args.password { verify::new_password()? } else { verify::new_token()? };
+    let secret = if args.password { secrets::new_password()? } else { secrets::new_token()? };
     if args.password {
-        let hash = verify::password_hash(secret.as_bytes())?;
+        let hash = secrets::password_hash(secret.as_bytes())?;
         file.edit(|text| {
             let meant = Device { password: Some(hash.clone()), ..text.present(&args.name)?.clone() };
             Ok(text.set(&args.name, "password", Some(&quoted(&hash)), &meant)?)
         })?;
-        say("this is the new password; it will not be shown again:");
+        print_note("this is the new password; it will not be shown again:");
     } else {
         file.edit(|text| {
             let device = text.present(&args.name)?;
             // The newest token comes first in the list.
-            let tokens = [&[verify::token_hash(secret.as_bytes())][..], &device.tokens].concat();
+            let tokens = [&[secrets::token_hash(secret.as_bytes())][..], &device.tokens].concat();
             let value = hashes(&tokens);
             Ok(text.set(&args.name, "token_sha256", Some(&value), &Device { tokens, ..device.clone() })?)
         })?;
-        say(&format!("this is the new token; older tokens stay valid until you run `tidegate devices rotate {} --revoke-old`", args.name));
+        print_note(&format!(
+            "this is the new token; older tokens stay valid until you run `tidegate devices rotate {} --revoke-old`",
+            args.name
+        ));
     }
     print_secret(&secret)
 }
 
-fn list(file: &Devices) -> Result<(), CliError> {
+fn list(file: &DevicesFile) -> Result<(), CliError> {
     let name = file.path.display().to_string();
     let text = file.read()?.ok_or_else(|| {
         CliError::usage(format!(
             "the devices file {name} does not exist; check the path, or create it with `tidegate devices add`"
         ))
     })?;
-    let text = Text::new(&name, &text)?;
+    let text = DevicesText::new(&name, &text)?;
     let mut out = String::new();
     let width = text.devices().iter().map(|d| d.name.chars().count()).max().unwrap_or(0).max(4);
     out.push_str(&format!("{:width$}  {:8}  {:8}  credentials\n", "name", "role", "state"));
@@ -263,14 +266,14 @@ fn list(file: &Devices) -> Result<(), CliError> {
             true => "disabled",
             false => "enabled",
         };
-        out.push_str(&format!("{:width$}  {role:8}  {state:8}  {}\n", device.name, shows(device)));
+        out.push_str(&format!("{:width$}  {role:8}  {state:8}  {}\n", device.name, describe_credentials(device)));
     }
     // Ignore a closed pipe (`| head`).
     let _ = std::io::stdout().write_all(out.as_bytes());
     Ok(())
 }
 
-fn shows(device: &Device) -> String {
+fn describe_credentials(device: &Device) -> String {
     let tokens = match device.tokens.len() {
         0 => None,
         1 => Some("token".to_owned()),
@@ -285,13 +288,16 @@ fn shows(device: &Device) -> String {
 
 fn read_password() -> Result<String, CliError> {
     if std::io::stdin().is_terminal() {
-        say("type the password (it will be visible) and press Enter, or use --password-stdin < FILE");
+        print_note("type the password (it will be visible) and press Enter, or use --password-stdin < FILE");
     }
     let mut line = String::new();
-    std::io::stdin().lock().read_line(&mut line).map_err(|e| CliError::temporary(format!("cannot read standard input: {e}")))?;
+    std::io::stdin()
+        .lock()
+        .read_line(&mut line)
+        .map_err(|e| CliError::temporary(format!("cannot read standard input: {e}")))?;
     let password = line.trim_end_matches(['\r', '\n']);
-    if password.is_empty() || password.len() > verify::PASSWORD_BYTES_MAX {
-        let most = verify::PASSWORD_BYTES_MAX;
+    if password.is_empty() || password.len() > secrets::PASSWORD_BYTES_MAX {
+        let most = secrets::PASSWORD_BYTES_MAX;
         return Err(CliError::usage(format!("the password on standard input is empty or longer than {most} bytes")));
     }
     Ok(password.to_owned())
@@ -306,21 +312,21 @@ fn print_secret(secret: &str) -> Result<(), CliError> {
     })
 }
 
-fn say(text: &str) {
+fn print_note(text: &str) {
     eprintln!("tidegate: {text}");
 }
 
 #[derive(Debug)]
-struct Devices {
+struct DevicesFile {
     path: PathBuf,
     /// `true` if the file was given without a configuration, so the gateway may not be set up to use it yet.
     unnamed: bool,
 }
 
-impl WhichFile {
-    fn find(&self) -> Result<Devices, CliError> {
+impl DevicesFileArgs {
+    fn find(&self) -> Result<DevicesFile, CliError> {
         if let Some(path) = &self.file {
-            return Ok(Devices { path: path.clone(), unnamed: self.config.is_none() });
+            return Ok(DevicesFile { path: path.clone(), unnamed: self.config.is_none() });
         }
         let file = self.config.as_deref();
         let (config, warnings) = EdgeConfig::load(file, &service_env(file)).map_err(CliError::usage)?;
@@ -331,11 +337,11 @@ impl WhichFile {
                  [identity]\nmode = \"required\"\ndevices_file = \"/etc/tidegate/devices.toml\"",
             )
         })?;
-        Ok(Devices { path, unnamed: false })
+        Ok(DevicesFile { path, unnamed: false })
     }
 }
 
-impl Devices {
+impl DevicesFile {
     /// Returns the file's text, or `None` if it does not exist yet.
     fn read(&self) -> Result<Option<String>, CliError> {
         match std::fs::read_to_string(&self.path) {
@@ -345,7 +351,7 @@ impl Devices {
         }
     }
 
-    fn edit(&self, change: impl FnOnce(&Text<'_>) -> Result<String, CliError>) -> Result<(), CliError> {
+    fn edit(&self, change: impl FnOnce(&DevicesText<'_>) -> Result<String, CliError>) -> Result<(), CliError> {
         let name = self.path.display().to_string();
         let failed = |e: std::io::Error| CliError::temporary(format!("cannot write the devices file {name}: {e}"));
         let parent = self.path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
@@ -354,7 +360,7 @@ impl Devices {
         // lock, so also check for changes before writing.
         let _turn = files::lock_dir(parent).map_err(failed)?;
         let old = self.read()?;
-        let new = change(&Text::new(&name, old.as_deref().unwrap_or_default())?)?;
+        let new = change(&DevicesText::new(&name, old.as_deref().unwrap_or_default())?)?;
         if self.read()? != old {
             return Err(CliError::temporary(format!(
                 "the devices file {name} was modified during this edit; try again"
@@ -364,12 +370,14 @@ impl Devices {
         files::replace_private(&self.path, new.as_bytes(), 0o640).map_err(failed)
     }
 
-    fn remind(&self) {
+    fn print_config_hint(&self) {
         if self.unnamed {
             let path = std::path::absolute(&self.path).unwrap_or_else(|_| self.path.clone());
             let path = quoted(&path.display().to_string());
-            say(&format!("to use this file, add to the gateway's configuration:\n\n\
-                 [identity]\nmode = \"required\"\ndevices_file = {path}\n"));
+            print_note(&format!(
+                "to use this file, add to the gateway's configuration:\n\n\
+                 [identity]\nmode = \"required\"\ndevices_file = {path}\n"
+            ));
         }
     }
 }
@@ -382,7 +390,7 @@ mod tests {
     #[test]
     fn a_file_that_is_not_there_is_not_listed_as_an_empty_one_and_adding_makes_it() {
         let dir = tempfile::tempdir().unwrap();
-        let file = Devices { path: dir.path().join("devices.toml"), unnamed: true };
+        let file = DevicesFile { path: dir.path().join("devices.toml"), unnamed: true };
         let error = list(&file).unwrap_err();
         assert!(error.code == EXIT_USAGE && error.message.contains("does not exist; check the path"), "{error}");
         file.edit(|text| Ok(text.add("press-7", &[])?)).unwrap();

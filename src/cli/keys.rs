@@ -23,11 +23,11 @@ use super::CliError;
 use tidegate_common::security::certificates::Expiry;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::{files, random};
-use tidegate_mqtt::rules::is_name;
+use tidegate_mqtt::permissions::is_valid_name;
 use tidegate_storage::outbox::add_key;
 
 /// Validity of the private CA, chosen to outlast the machines that trust it.
-const AUTHORITY_DAYS: i64 = 20 * 365;
+const CA_DAYS: i64 = 20 * 365;
 
 /// Earliest plausible time (2024-01-01). An earlier clock was never set and would issue certificates that have already
 /// expired.
@@ -109,7 +109,7 @@ pub struct ServerArgs {
     #[arg(long, value_name = "ADDRESS")]
     ip: Vec<IpAddr>,
     #[command(flatten)]
-    place: Place,
+    place: CertificateArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -117,12 +117,12 @@ pub struct DeviceArgs {
     /// Name of the device, used as the certificate's common name
     name: String,
     #[command(flatten)]
-    place: Place,
+    place: CertificateArgs,
 }
 
 /// Options shared by `keys server` and `keys device`.
 #[derive(Args, Clone, Debug)]
-struct Place {
+struct CertificateArgs {
     /// Directory for the certificates and keys
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
@@ -161,7 +161,7 @@ fn server(args: &ServerArgs, clock: &Clock) -> Result<String, CliError> {
     params.subject_alt_names.extend(args.ip.iter().map(|ip| SanType::IpAddress(*ip)));
     params.distinguished_name.push(DnType::CommonName, &host);
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let authority = Authority::find_or_make(&args.place, now)?;
+    let authority = CertificateAuthority::load_or_create(&args.place, now)?;
     let until = authority.sign("server", params, &args.place, now)?;
     Ok(next_steps(&args.place.dir, &host, &until))
 }
@@ -169,7 +169,7 @@ fn server(args: &ServerArgs, clock: &Clock) -> Result<String, CliError> {
 fn device(args: &DeviceArgs, clock: &Clock) -> Result<String, CliError> {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let reserved = matches!(args.name.as_str(), "ca" | "server");
-    if !is_name(&args.name) || !args.name.chars().all(plain) || args.name.starts_with('.') || reserved {
+    if !is_valid_name(&args.name) || !args.name.chars().all(plain) || args.name.starts_with('.') || reserved {
         return Err(CliError::usage(format!(
             "{:?} is not valid as both a device name and a file name; use letters, digits, - _ and ., and avoid \
              \"ca\" and \"server\"",
@@ -177,7 +177,7 @@ fn device(args: &DeviceArgs, clock: &Clock) -> Result<String, CliError> {
         )));
     }
     let now = now(clock)?;
-    let authority = Authority::find(&args.place.dir)?.ok_or_else(|| {
+    let authority = CertificateAuthority::load(&args.place.dir)?.ok_or_else(|| {
         let dir = args.place.dir.display();
         CliError::usage(format!(
             "{dir} contains no CA certificate (ca.pem); create one with `tidegate keys server --dir {dir} --name \
@@ -245,12 +245,14 @@ Add a device, start the gateway with this configuration, and try:
 
 fn outbox_key(file: &Path) -> Result<String, CliError> {
     let keys = add_key(file).map_err(CliError::usage)?;
-    let (new, old) = (keys.writing().id, keys.ids().count() - 1);
+    let (new, old) = (keys.current().id, keys.ids().count() - 1);
     let what = match old {
         0 => "Set this in edge.toml and restart the gateway:".to_owned(),
         _ => {
-            format!("The key takes effect at the gateway's next start; {old} older keys still decrypt. edge.toml must \
-                 contain:")
+            format!(
+                "The key takes effect at the gateway's next start; {old} older keys still decrypt. edge.toml must \
+                 contain:"
+            )
         }
     };
     let path = absolute(file);
@@ -275,7 +277,7 @@ fn now(clock: &Clock) -> Result<DateTime<Utc>, CliError> {
 }
 
 /// Makes the certificate valid for `days` days from now. Validity starts yesterday, to tolerate clocks that are behind.
-fn valid(params: &mut CertificateParams, now: DateTime<Utc>, days: i64) {
+fn set_validity(params: &mut CertificateParams, now: DateTime<Utc>, days: i64) {
     let day = |at: DateTime<Utc>| {
         // Month and day numbers always fit in a `u8`.
         let small = |n: u32| u8::try_from(n).unwrap_or(1);
@@ -286,15 +288,15 @@ fn valid(params: &mut CertificateParams, now: DateTime<Utc>, days: i64) {
 }
 
 /// The private certificate authority stored in a key directory (`ca.pem` and `ca.key`).
-struct Authority {
+struct CertificateAuthority {
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
     expiry: Expiry,
 }
 
-impl Authority {
-    fn find_or_make(place: &Place, now: DateTime<Utc>) -> Result<Self, CliError> {
-        match Self::find(&place.dir) {
+impl CertificateAuthority {
+    fn load_or_create(place: &CertificateArgs, now: DateTime<Utc>) -> Result<Self, CliError> {
+        match Self::load(&place.dir) {
             Ok(Some(found)) => return Ok(found),
             Err(e) if !place.force => return Err(e),
             _ => {}
@@ -304,19 +306,19 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         // Use a random name: two CAs with the same name confuse clients that trust both.
         params.distinguished_name.push(DnType::CommonName, format!("Tidegate authority {}", &random::hex16()[..8]));
-        valid(&mut params, now, AUTHORITY_DAYS);
+        set_validity(&mut params, now, CA_DAYS);
         let key = KeyPair::generate().map_err(CliError::internal)?;
         let made = params.self_signed(&key).map_err(CliError::internal)?;
-        files::create_dir_durable(&place.dir).map_err(|e| failed(&place.dir, &e))?;
+        files::create_dir_durable(&place.dir).map_err(|e| failed_to_write(&place.dir, &e))?;
         // Write the key first: a certificate without its key is useless and would block the next run.
         write(&place.dir.join("ca.key"), &key.serialize_pem(), 0o600)?;
         write(&place.dir.join("ca.pem"), &made.pem(), 0o644)?;
         let missing = || CliError::internal("cannot find the CA files that were just created");
-        Self::find(&place.dir)?.ok_or_else(missing)
+        Self::load(&place.dir)?.ok_or_else(missing)
     }
 
     /// Loads the CA from `dir`. Returns `None` if there is no `ca.pem`.
-    fn find(dir: &Path) -> Result<Option<Self>, CliError> {
+    fn load(dir: &Path) -> Result<Option<Self>, CliError> {
         let (certificate_file, key_file) = (dir.join("ca.pem"), dir.join("ca.key"));
         let (certificate, key) = match (read(&certificate_file)?, read(&key_file)?) {
             (None, _) => return Ok(None),
@@ -334,7 +336,10 @@ impl Authority {
         let der = CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(|e| bad(&certificate_file, &e))?;
         let key = KeyPair::from_pem(&key).map_err(|e| bad(&key_file, &e))?;
         if public_key(&der).is_none_or(|public| public != key.public_key_raw()) {
-            return Err(bad(&key_file, &format!("the key does not match the certificate {}", certificate_file.display())));
+            return Err(bad(
+                &key_file,
+                &format!("the key does not match the certificate {}", certificate_file.display()),
+            ));
         }
         let expiry = Expiry::of(&certificate_file, std::slice::from_ref(&der));
         let expiry = expiry.ok_or_else(|| bad(&certificate_file, &"cannot parse the certificate"))?;
@@ -349,10 +354,10 @@ impl Authority {
         &self,
         name: &str,
         mut params: CertificateParams,
-        place: &Place,
+        place: &CertificateArgs,
         now: DateTime<Utc>,
     ) -> Result<String, CliError> {
-        if let Some(trouble) = self.expiry.trouble(now.timestamp()) {
+        if let Some(trouble) = self.expiry.validity_error(now.timestamp()) {
             return Err(CliError::usage(format!(
                 "{trouble} (to replace the CA, create one in another directory and give its ca.pem to all devices)"
             )));
@@ -360,7 +365,7 @@ impl Authority {
         let (certificate_file, key_file) =
             (place.dir.join(format!("{name}.pem")), place.dir.join(format!("{name}.key")));
         let ours = match (read(&certificate_file)?, read(&key_file)?) {
-            (Some(certificate), Some(key)) => self.made(&certificate, &key),
+            (Some(certificate), Some(key)) => self.issued_key(&certificate, &key),
             (None, None) => None,
             _ => None,
         };
@@ -375,7 +380,7 @@ impl Authority {
         }
         // A certificate must not outlive its CA.
         let days = place.days.min(self.expiry.days_left(now.timestamp()));
-        valid(&mut params, now, days);
+        set_validity(&mut params, now, days);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
         let kept = ours.is_some();
@@ -389,7 +394,7 @@ impl Authority {
     }
 
     /// Returns the key if it matches the certificate and this CA signed the certificate.
-    fn made(&self, certificate: &str, key: &str) -> Option<KeyPair> {
+    fn issued_key(&self, certificate: &str, key: &str) -> Option<KeyPair> {
         let der = CertificateDer::from_pem_slice(certificate.as_bytes()).ok()?;
         let key = KeyPair::from_pem(key).ok()?;
         let (_, leaf) = x509_parser::parse_x509_certificate(&der).ok()?;
@@ -417,9 +422,9 @@ fn failed_to_read(path: &Path, e: &io::Error) -> CliError {
 }
 
 fn write(path: &Path, pem: &str, mode: u32) -> Result<(), CliError> {
-    files::replace_private(path, pem.as_bytes(), mode).map_err(|e| failed(path, &e))
+    files::replace_private(path, pem.as_bytes(), mode).map_err(|e| failed_to_write(path, &e))
 }
 
-fn failed(path: &Path, e: &io::Error) -> CliError {
+fn failed_to_write(path: &Path, e: &io::Error) -> CliError {
     CliError::temporary(format!("cannot write {}: {e}", path.display()))
 }

@@ -3,22 +3,22 @@
 mod access;
 mod audit;
 mod check;
-mod cloud;
+mod cloud_client;
 mod command;
 mod config;
 mod deprecated;
 mod devices;
 mod doctor;
-mod here;
+mod effective_config;
+mod endpoint;
+mod help;
 mod keys;
-mod local;
+mod local_process;
 mod model;
 mod nodes;
-mod orders;
+mod operator_log;
 mod outbox;
-mod pages;
 pub mod provision;
-mod pushed;
 mod replay;
 mod rollout;
 mod run;
@@ -94,8 +94,8 @@ enum Command {
     #[command(after_long_help = audit::AFTER)]
     Audit(audit::AuditArgs),
     /// Show who changed what in the cloud
-    #[command(after_long_help = orders::AFTER)]
-    OperatorLog(orders::OrdersArgs),
+    #[command(after_long_help = operator_log::AFTER)]
+    OperatorLog(operator_log::OperatorLogArgs),
     /// Create the tenant, namespaces and topics in Pulsar
     #[command(after_long_help = provision::AFTER)]
     Provision(provision::ProvisionArgs),
@@ -121,9 +121,9 @@ enum Command {
     #[command(subcommand)]
     Replay(replay::ReplayCommand),
     /// Print a shell completion script
-    Completions(pages::CompletionsArgs),
+    Completions(help::CompletionsArgs),
     /// Print or install the manual pages
-    Man(pages::ManArgs),
+    Man(help::ManArgs),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -200,7 +200,7 @@ pub fn main() -> ExitCode {
     for warning in deprecated::rewrite(&mut arguments) {
         eprintln!("tidegate: warning: {warning}");
     }
-    let parsed = without_empty_variables(pages::command())
+    let parsed = without_empty_variables(help::command())
         .try_get_matches_from(arguments)
         .and_then(|mut found| Cli::from_arg_matches_mut(&mut found));
     let cli = match parsed {
@@ -225,7 +225,7 @@ pub fn main() -> ExitCode {
         Command::Rollout(command) => rollout::run(&command).map(|out| print(&out)),
         Command::Nodes(args) => nodes::run(&args).map(|out| print(&out)),
         Command::Audit(args) => audit::run(&args),
-        Command::OperatorLog(args) => orders::run(&args).map(|out| print(&out)),
+        Command::OperatorLog(args) => operator_log::run(&args).map(|out| print(&out)),
         Command::Provision(args) => run::provision(&args),
         Command::Access(command) => access::run(&command),
         Command::Outbox(command) => outbox::run(&command),
@@ -235,10 +235,10 @@ pub fn main() -> ExitCode {
         Command::Tail(args) => run::tail(&args),
         Command::Replay(command) => replay::run(&command),
         Command::Completions(args) => {
-            pages::completions(&args);
+            help::completions(&args);
             Ok(())
         }
-        Command::Man(args) => pages::man(&args),
+        Command::Man(args) => help::man(&args),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -258,13 +258,13 @@ fn without_empty_variables(command: clap::Command) -> clap::Command {
 }
 
 /// End of the warning that is printed when the service's environment file cannot be read.
-const SERVICE_UNKNOWN: &str = "run this command with sudo to include the service's environment variables";
+const SERVICE_ENV_HINT: &str = "run this command with sudo to include the service's environment variables";
 
 /// Returns this process's environment variables, supplemented by those of the service that runs with `config`.
 fn service_env(config: Option<&Path>) -> Env {
     let mut env = Env::of_process();
     if let Some(Err(e)) = config.map(|config| env.add_service_of(config)) {
-        eprintln!("tidegate: warning: {e}; {SERVICE_UNKNOWN}");
+        eprintln!("tidegate: warning: {e}; {SERVICE_ENV_HINT}");
     }
     env
 }
@@ -334,7 +334,7 @@ mod tests {
     #[test]
     fn every_client_command_accepts_a_configuration_file_or_a_url() {
         let mut clients = 0;
-        for (path, command) in leaves(&pages::command(), "") {
+        for (path, command) in leaves(&help::command(), "") {
             if STANDALONE.iter().any(|name| path == *name || path.starts_with(&format!("{name} "))) {
                 continue;
             }
@@ -344,7 +344,8 @@ mod tests {
             if ON_THIS_MACHINE.contains(&path.as_str()) {
                 continue;
             }
-            let urls: Vec<&clap::Arg> = ["cloud", "url"].into_iter().filter_map(|long| option(&command, long)).collect();
+            let urls: Vec<&clap::Arg> =
+                ["cloud", "url"].into_iter().filter_map(|long| option(&command, long)).collect();
             assert!(!urls.is_empty(), "{path} has neither --cloud nor --url");
             for url in urls {
                 let is_optional = !url.is_required_set() && url.get_default_values().is_empty();

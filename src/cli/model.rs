@@ -1,8 +1,8 @@
 //! `tidegate model`: signs models, publishes them to the catalog, and rolls them out to gateways.
 
 mod assign;
-mod here;
 mod list;
+mod local;
 mod manifest;
 mod publish;
 mod rollout;
@@ -10,7 +10,7 @@ mod rollout;
 use clap::Subcommand;
 
 use super::CliError;
-use tidegate_fleet::manifest::Name;
+use tidegate_fleet::manifest::ModelName;
 
 const AFTER: &str = "\
 The author of a model signs it with a key that both the gateways (downlink.artifact_keys) and the cloud
@@ -44,10 +44,10 @@ pub enum ModelCommand {
     /// Show the versions of a model with their publisher, date and parent version
     Show(list::ShowArgs),
     /// On a gateway: show the stored, active and downloading model versions
-    Status(here::StatusArgs),
+    Status(local::StatusArgs),
     /// On a gateway: switch back to the previous version immediately, even offline
-    #[command(after_long_help = here::AFTER)]
-    Rollback(here::RollbackArgs),
+    #[command(after_long_help = local::AFTER)]
+    Rollback(local::RollbackArgs),
 }
 
 pub fn run(command: &ModelCommand) -> Result<(), CliError> {
@@ -58,18 +58,18 @@ pub fn run(command: &ModelCommand) -> Result<(), CliError> {
         ModelCommand::Assign(args) => assign::run(args)?,
         ModelCommand::List(args) => list::list(args)?,
         ModelCommand::Show(args) => list::show(args)?,
-        ModelCommand::Status(args) => here::status(args)?,
-        ModelCommand::Rollback(args) => here::rollback(args)?,
+        ModelCommand::Status(args) => local::status(args)?,
+        ModelCommand::Rollback(args) => local::rollback(args)?,
     };
     super::print(&out);
     Ok(())
 }
 
-fn name(text: &str) -> Result<Name, String> {
+fn parse_name(text: &str) -> Result<ModelName, String> {
     let wrong = || {
         "a model name consists of 1 to 64 lowercase letters, digits or hyphens, with no hyphen at either end, such \
          as press-anomaly"
             .to_owned()
     };
-    Name::parse(text).ok_or_else(wrong)
+    ModelName::parse(text).ok_or_else(wrong)
 }

@@ -4,7 +4,7 @@ use clap::Args;
 use serde_json::Value;
 
 use super::CliError;
-use super::cloud::{CloudArgs, ago, encode, named, table};
+use super::cloud_client::{CloudArgs, ago, document_label, encode, table};
 
 pub const AFTER: &str = "\
   tidegate nodes
@@ -46,7 +46,7 @@ pub fn run(args: &NodesArgs) -> Result<String, CliError> {
         Some(node) => vec![cloud.get(&format!("/v1/nodes/{}", encode(node)))?],
         None => {
             let group = args.group.as_ref().map(|group| format!("&group={}", encode(group))).unwrap_or_default();
-            cloud.all("/v1/nodes", &group)?
+            cloud.get_all("/v1/nodes", &group)?
         }
     };
     if args.json {
@@ -61,8 +61,8 @@ pub fn run(args: &NodesArgs) -> Result<String, CliError> {
         let word = |key: &str| node[key].as_str().unwrap_or("-").to_owned();
         let groups = node["groups"].as_array().map(Vec::as_slice).unwrap_or_default();
         let groups: Vec<&str> = groups.iter().filter_map(Value::as_str).collect();
-        let is_to_run = if node["assignment"].is_null() { "-".to_owned() } else { named(&node["assignment"]) };
-        let runs = if node["committed"].is_null() { "-".to_owned() } else { named(&node["committed"]) };
+        let is_to_run = if node["assignment"].is_null() { "-".to_owned() } else { document_label(&node["assignment"]) };
+        let runs = if node["committed"].is_null() { "-".to_owned() } else { document_label(&node["committed"]) };
         vec![word("node"), groups.join(","), word("software"), ago(&node["last_seen_at"]), runs, is_to_run, state(node)]
     };
     let head = ["NODE", "GROUPS", "SOFTWARE", "LAST SEEN", "RUNNING", "ASSIGNED", "STATE"];
@@ -70,7 +70,7 @@ pub fn run(args: &NodesArgs) -> Result<String, CliError> {
 }
 
 /// Describes each assigned model that the gateway rejected or reverted, with the reason.
-fn models(models: &Value) -> impl Iterator<Item = String> {
+fn model_failures(models: &Value) -> impl Iterator<Item = String> {
     let list = |key: &str| models[key].as_array().map(Vec::as_slice).unwrap_or_default();
     let (assigned, told) = (list("assigned"), list("reported"));
     told.iter().filter_map(|told| {
@@ -107,13 +107,14 @@ pub fn state(node: &Value) -> String {
             (false, None) => "pending".to_owned(),
         });
     }
-    parts.extend(models(&node["models"]));
+    parts.extend(model_failures(&node["models"]));
     // The gateway reports this itself, so it may be forged. The cloud's status and rollouts explain the remedy.
     if let Some(how) = node["ahead"].as_str() {
         let taken = &node["accepted"];
         let epoch = taken["epoch"].as_u64().map(|epoch| format!(" of epoch {epoch}")).unwrap_or_default();
         let taken = taken["number"].as_u64().map(|n| format!(" {n}{epoch}")).unwrap_or_default();
-        let way_out = if how == "log" { "tidegate rollout raise-numbers --help" } else { "tidegate config keyring --help" };
+        let way_out =
+            if how == "log" { "tidegate rollout raise-numbers --help" } else { "tidegate config keyring --help" };
         parts.push(format!("accepted assignment{taken}, which this cloud never issued (see {way_out})"));
     }
     if parts.is_empty() { "ok".to_owned() } else { parts.join(", ") }

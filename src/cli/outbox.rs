@@ -1,6 +1,6 @@
 //! `tidegate outbox`: inspects the events on the disk of a running or stopped gateway.
 
-mod dead;
+mod dead_letters;
 mod import;
 mod peek;
 mod verify;
@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::cloud::http_url;
+use super::cloud_client::http_url;
 use super::command::gateway_status;
-use super::{CliError, ConfigArgs, here, print, print_warnings, service_env};
+use super::{CliError, ConfigArgs, local_process, print, print_warnings, service_env};
 use tidegate_config::EdgeConfig;
-use tidegate_storage::outbox::{Codec, Inspection, LaneStatus, Stopped, inspect};
+use tidegate_storage::outbox::{Codec, Inspection, LaneStatus, OfflineOutbox, inspect};
 
 /// CloudEvents 1.0 extension attribute that records the lane of an exported event.
 const LANE_ATTRIBUTE: &str = "tglane";
@@ -38,12 +38,12 @@ pub enum OutboxCommand {
     Import(import::ImportArgs),
     /// List, show, retry or drop events that Pulsar permanently rejected
     #[command(subcommand)]
-    DeadLetters(dead::DeadCommand),
+    DeadLetters(dead_letters::DeadLettersCommand),
 }
 
 /// Options that locate a gateway's outbox.
 #[derive(Args, Clone, Debug)]
-pub struct PlaceArgs {
+pub struct DataDirArgs {
     #[command(flatten)]
     config: ConfigArgs,
     /// Data directory of the gateway [default: node.data_dir of the configuration]
@@ -51,7 +51,7 @@ pub struct PlaceArgs {
     data_dir: Option<PathBuf>,
 }
 
-impl PlaceArgs {
+impl DataDirArgs {
     /// Loads the gateway's configuration and applies `--data-dir` to it.
     fn config(&self) -> Result<EdgeConfig, CliError> {
         let file = self.config.config.as_deref();
@@ -64,10 +64,10 @@ impl PlaceArgs {
     }
 
     /// Opens the outbox of a stopped gateway. No other process can use the outbox while it is open.
-    fn stopped(&self) -> Result<(EdgeConfig, Stopped), CliError> {
+    fn open_offline(&self) -> Result<(EdgeConfig, OfflineOutbox), CliError> {
         let config = self.config()?;
         let codec = Codec::new(&config.outbox).map_err(CliError::usage)?;
-        let stopped = Stopped::open(&config.node.data_dir, codec).map_err(CliError::temporary)?;
+        let stopped = OfflineOutbox::open(&config.node.data_dir, codec).map_err(CliError::temporary)?;
         let stopped = stopped.ok_or_else(|| no_outbox(&config.node.data_dir))?;
         Ok((config, stopped))
     }
@@ -81,7 +81,7 @@ fn no_outbox(dir: &Path) -> CliError {
 #[derive(Args, Clone, Debug)]
 pub struct StatusArgs {
     #[command(flatten)]
-    place: PlaceArgs,
+    place: DataDirArgs,
     /// URL of a running gateway to query [default: read the disk, or query the address in the configuration]
     #[arg(long, value_name = "URL", value_parser = http_url, conflicts_with = "data_dir")]
     url: Option<String>,
@@ -100,11 +100,11 @@ pub fn run(command: &OutboxCommand) -> Result<(), CliError> {
         OutboxCommand::Peek(args) => return peek::peek(args),
         OutboxCommand::Export(args) => return peek::export(args),
         OutboxCommand::Import(args) => return import::run(args),
-        OutboxCommand::DeadLetters(command) => return dead::run(command),
+        OutboxCommand::DeadLetters(command) => return dead_letters::run(command),
     };
     let status = match &args.url {
         Some(url) => remote_status(url, args)?,
-        None => look(&args.place.config()?, args.place.data_dir.as_deref())?,
+        None => read_status(&args.place.config()?, args.place.data_dir.as_deref())?,
     };
     print(&if args.json { format!("{status:#}\n") } else { table(&status) });
     Ok(())
@@ -120,11 +120,11 @@ fn remote_status(url: &str, args: &StatusArgs) -> Result<Value, CliError> {
 }
 
 /// Returns the output of `tidegate outbox status` for `config`, or the error message.
-pub fn shown(config: &EdgeConfig) -> String {
-    look(config, None).map_or_else(|e| format!("{e}\n"), |status| table(&status))
+pub fn render_status(config: &EdgeConfig) -> String {
+    read_status(config, None).map_or_else(|e| format!("{e}\n"), |status| table(&status))
 }
 
-fn look(config: &EdgeConfig, data_dir: Option<&Path>) -> Result<Value, CliError> {
+fn read_status(config: &EdgeConfig, data_dir: Option<&Path>) -> Result<Value, CliError> {
     let dir = data_dir.unwrap_or(&config.node.data_dir);
     if matches!(dir.try_exists(), Ok(false)) {
         let dir = dir.display();
@@ -133,14 +133,16 @@ fn look(config: &EdgeConfig, data_dir: Option<&Path>) -> Result<Value, CliError>
     }
     match inspect(dir) {
         Ok(Inspection { incarnation: None, .. }) => Err(no_outbox(dir)),
-        Ok(found) => Ok(stopped(dir, &found)),
+        Ok(found) => Ok(offline_status(dir, &found)),
         // The outbox is probably locked. Query the running gateway, unless --data-dir may belong to another one.
-        Err(e) if data_dir.is_none() => running(config).map_err(|asked| CliError::temporary(format!("{e}\n{asked}"))),
+        Err(e) if data_dir.is_none() => {
+            fetch_status(config).map_err(|asked| CliError::temporary(format!("{e}\n{asked}")))
+        }
         Err(e) => Err(CliError::temporary(e)),
     }
 }
 
-fn stopped(dir: &Path, found: &Inspection) -> Value {
+fn offline_status(dir: &Path, found: &Inspection) -> Value {
     let lanes: Vec<Value> = found.lanes.iter().map(|l| lane(&l.status)).collect();
     json!({ "running": false, "data_dir": dir.display().to_string(), "incarnation": found.incarnation, "lanes": lanes, "wear": found.wear })
 }
@@ -156,9 +158,11 @@ fn lane(s: &LaneStatus) -> Value {
 }
 
 /// Fetches the status from the running gateway.
-fn running(config: &EdgeConfig) -> Result<Value, String> {
-    let page = here::page(config.http.listen, "/v1/status").map_err(|e| format!("cannot query the running gateway either: {e}"))?;
-    let mut status: Value = serde_json::from_str(&page).map_err(|e| format!("the server at http.listen is not a Tidegate gateway: {e}"))?;
+fn fetch_status(config: &EdgeConfig) -> Result<Value, String> {
+    let page = local_process::get(config.http.listen, "/v1/status")
+        .map_err(|e| format!("cannot query the running gateway either: {e}"))?;
+    let mut status: Value =
+        serde_json::from_str(&page).map_err(|e| format!("the server at http.listen is not a Tidegate gateway: {e}"))?;
     status["running"] = json!(true);
     Ok(status)
 }

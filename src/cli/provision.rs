@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use super::{EXIT_INTERNAL, EXIT_TEMPORARY, EXIT_USAGE};
 use tidegate_config::CloudConfig;
-use tidegate_pulsar::admin_error::{AdminError, Class};
-use tidegate_pulsar::provision::desired::ClusterAt;
-use tidegate_pulsar::provision::{Plan, Progress, ProvisionError, Step, provision};
+use tidegate_pulsar::admin_error::{AdminError, ErrorClass};
+use tidegate_pulsar::provision::desired::ClusterEndpoint;
+use tidegate_pulsar::provision::{Progress, ProvisionError, ProvisionPlan, Step, provision};
 
 /// Maximum `--wait`. A larger value is probably in the wrong unit.
 const WAIT_SECONDS_MAX: u64 = 86_400;
@@ -62,18 +62,18 @@ impl RunError {
 /// Maps a provisioning error to the process exit code.
 pub fn exit_code(error: &ProvisionError) -> u8 {
     match error.class() {
-        Class::Refuse => EXIT_USAGE,
-        Class::Fatal => EXIT_INTERNAL,
-        Class::Retry => EXIT_TEMPORARY,
+        ErrorClass::Refuse => EXIT_USAGE,
+        ErrorClass::Fatal => EXIT_INTERNAL,
+        ErrorClass::Retry => EXIT_TEMPORARY,
     }
 }
 
 /// Provisions all clusters, writing the plan and the progress to `out`.
 pub fn run(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Write) -> Result<(), RunError> {
     let begun = Instant::now();
-    let mut report = Report { out, dry_run: args.dry_run, error: None, waiting: false, open: false };
+    let mut report = ProgressPrinter { out, dry_run: args.dry_run, error: None, waiting: false, line_open: false };
     let summary = provision(config, args.dry_run, args.grow_partitions, Duration::from_secs(args.wait), &mut report);
-    let Report { out, error, .. } = report;
+    let ProgressPrinter { out, error, .. } = report;
     let summary = summary.inspect_err(|_| {
         let _ = writeln!(out); // end the failed step's line; the provisioning error matters more than a write error
     })?;
@@ -94,16 +94,16 @@ fn steps(n: usize) -> String {
 }
 
 /// Prints provisioning progress. A failed write stops the output but not the work, to avoid a half-provisioned cluster.
-struct Report<'a> {
+struct ProgressPrinter<'a> {
     out: &'a mut dyn Write,
     dry_run: bool,
     error: Option<io::Error>,
     waiting: bool,
     /// `true` while the current step's output line is unfinished.
-    open: bool,
+    line_open: bool,
 }
 
-impl Report<'_> {
+impl ProgressPrinter<'_> {
     fn print(&mut self, text: std::fmt::Arguments<'_>) {
         if self.error.is_none() {
             self.error = self.out.write_fmt(text).and_then(|()| self.out.flush()).err();
@@ -111,8 +111,8 @@ impl Report<'_> {
     }
 }
 
-impl Progress for Report<'_> {
-    fn planned(&mut self, clusters: &[ClusterAt], plan: &Plan) {
+impl Progress for ProgressPrinter<'_> {
+    fn planned(&mut self, clusters: &[ClusterEndpoint], plan: &ProvisionPlan) {
         for remark in &plan.warnings {
             self.print(format_args!("warning: {}: {}\n", remark.cluster, remark.text));
         }
@@ -122,24 +122,29 @@ impl Progress for Report<'_> {
         if self.dry_run {
             let width = plan.steps.len().to_string().len();
             for (n, step) in plan.steps.iter().enumerate() {
-                self.print(format_args!("{:>width$}. {}: {}\n", n + 1, clusters[step.at].name, step.sentence));
+                self.print(format_args!(
+                    "{:>width$}. {}: {}\n",
+                    n + 1,
+                    clusters[step.cluster_index].name,
+                    step.description
+                ));
             }
         }
     }
 
-    fn begins(&mut self, n: usize, of: usize, cluster: &str, step: &Step) {
+    fn step_started(&mut self, n: usize, of: usize, cluster: &str, step: &Step) {
         let width = of.to_string().len();
-        self.print(format_args!("[{n:>width$}/{of}] {cluster}: {} …", step.sentence));
-        self.open = true;
+        self.print(format_args!("[{n:>width$}/{of}] {cluster}: {} …", step.description));
+        self.line_open = true;
     }
 
-    fn done(&mut self, took: Duration) {
+    fn step_finished(&mut self, took: Duration) {
         self.print(format_args!(" done ({} ms)\n", took.as_millis()));
-        self.open = false;
+        self.line_open = false;
     }
 
-    fn waits(&mut self, cluster: &str, error: &AdminError) {
-        if std::mem::take(&mut self.open) {
+    fn retrying(&mut self, cluster: &str, error: &AdminError) {
+        if std::mem::take(&mut self.line_open) {
             self.print(format_args!("\n"));
         }
         if !self.waiting {

@@ -6,12 +6,12 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
-use super::cloud::{Cloud, CloudArgs, EXIT_FAILED, ago, encode, table};
+use super::cloud_client::{CloudArgs, CloudClient, EXIT_FAILED, ago, encode, table};
 use super::tail::condition;
 use super::{CliError, print};
 
 /// Interval between requests for a replay's progress.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const AFTER: &str = "\
 Pulsar retains consumed events for the time set in [pulsar] retention (7 days by default). A replay reads them again
@@ -36,24 +36,24 @@ was lost.";
 #[command(after_long_help = AFTER)]
 pub enum ReplayCommand {
     /// Print events as one JSON object per line, in the format of the cloud's files
-    Read(WhatArgs),
+    Read(SelectionArgs),
     /// Count the events that match the filters
-    Count(WhatArgs),
+    Count(SelectionArgs),
     /// Copy events to another topic
     Copy(CopyArgs),
     /// List the replays of the cloud process, newest first
     List(ListArgs),
     /// Pause a running replay
-    Pause(OneArgs),
+    Pause(ReplayIdArgs),
     /// Resume a paused replay
-    Resume(OneArgs),
+    Resume(ReplayIdArgs),
     /// Stop a replay permanently
-    Stop(OneArgs),
+    Stop(ReplayIdArgs),
 }
 
 /// Options that select the events to replay.
 #[derive(Args, Clone, Debug)]
-pub struct WhatArgs {
+pub struct SelectionArgs {
     /// Lane to read; optional if there is only one
     #[arg(long, conflicts_with = "topic")]
     lane: Option<String>,
@@ -98,7 +98,7 @@ pub struct CopyArgs {
     #[arg(long)]
     detach: bool,
     #[command(flatten)]
-    what: WhatArgs,
+    what: SelectionArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -111,7 +111,7 @@ pub struct ListArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct OneArgs {
+pub struct ReplayIdArgs {
     /// ID of the replay, as shown by `tidegate replay list`
     id: String,
     #[command(flatten)]
@@ -123,13 +123,13 @@ pub fn run(command: &ReplayCommand) -> Result<(), CliError> {
         ReplayCommand::Read(what) => read(what),
         ReplayCommand::Count(what) => {
             let cloud = what.at.client()?;
-            let ended = wait(&cloud, begin(&cloud, what, "count")?)?;
+            let ended = wait(&cloud, start(&cloud, what, "count")?)?;
             print(&format!("{} of {} events, {} bytes of data\n", ended["events"], ended["read"], ended["bytes"]));
             Ok(())
         }
         ReplayCommand::Copy(CopyArgs { into, detach, what }) => {
             let cloud = what.at.client()?;
-            let begun = begin(&cloud, what, into)?;
+            let begun = start(&cloud, what, into)?;
             if *detach {
                 print(&format!("{}\n", begun["id"].as_str().unwrap_or_default()));
                 return Ok(());
@@ -141,16 +141,16 @@ pub fn run(command: &ReplayCommand) -> Result<(), CliError> {
         ReplayCommand::List(args) => list(args),
         ReplayCommand::Pause(one) => act(one, "/pause"),
         ReplayCommand::Resume(one) => act(one, "/resume"),
-        ReplayCommand::Stop(OneArgs { id, at }) => {
+        ReplayCommand::Stop(ReplayIdArgs { id, at }) => {
             at.client()?.delete(&format!("/v1/replays/{}", encode(id)))?;
             Ok(())
         }
     }
 }
 
-impl WhatArgs {
+impl SelectionArgs {
     /// Builds the JSON request body, omitting options that are not set.
-    fn order(&self, target: &str) -> String {
+    fn request_body(&self, target: &str) -> String {
         let conditions: Map<String, Value> =
             self.conditions.iter().map(|(path, value)| (path.clone(), value.as_str().into())).collect();
         let mut order = json!({
@@ -166,13 +166,13 @@ impl WhatArgs {
 }
 
 /// Starts a replay. Never retries, because a repeated request would start a second replay.
-fn begin(cloud: &Cloud, what: &WhatArgs, target: &str) -> Result<Value, CliError> {
-    cloud.post_once("/v1/replays", &what.order(target))
+fn start(cloud: &CloudClient, what: &SelectionArgs, target: &str) -> Result<Value, CliError> {
+    cloud.post_once("/v1/replays", &what.request_body(target))
 }
 
-fn read(what: &WhatArgs) -> Result<(), CliError> {
+fn read(what: &SelectionArgs) -> Result<(), CliError> {
     let cloud = what.at.client()?;
-    let (place, events) = cloud.download("/v1/replays", &what.order("download"))?;
+    let (place, events) = cloud.download("/v1/replays", &what.request_body("download"))?;
     let (mut events, mut out) = (BufReader::with_capacity(64 << 10, events), io::stdout().lock());
     let broken = |e: io::Error| {
         let replay = cloud.get(&place).unwrap_or_default();
@@ -196,7 +196,7 @@ fn read(what: &WhatArgs) -> Result<(), CliError> {
 }
 
 /// Polls a replay until it finishes. Fails unless it completed successfully.
-fn wait(cloud: &Cloud, begun: Value) -> Result<Value, CliError> {
+fn wait(cloud: &CloudClient, begun: Value) -> Result<Value, CliError> {
     let id = begun["id"].as_str().unwrap_or_default().to_owned();
     let mut now = begun;
     loop {
@@ -204,13 +204,14 @@ fn wait(cloud: &Cloud, begun: Value) -> Result<Value, CliError> {
             Some("running" | "paused") => {}
             Some("done") => return Ok(now),
             state => {
-                let (state, why) = (state.unwrap_or("gone"), now["problem"].as_str().unwrap_or("requested by an operator"));
+                let (state, why) =
+                    (state.unwrap_or("gone"), now["problem"].as_str().unwrap_or("requested by an operator"));
                 let at =
                     now["at"].as_str().map(|at| format!("; it completed all entries up to {at}")).unwrap_or_default();
                 return Err(CliError { code: EXIT_FAILED, message: format!("replay {id} is {state}: {why}{at}") });
             }
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
         now = cloud.get(&format!("/v1/replays/{id}"))?;
     }
 }
@@ -243,7 +244,7 @@ fn list(args: &ListArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-fn act(one: &OneArgs, action: &str) -> Result<(), CliError> {
+fn act(one: &ReplayIdArgs, action: &str) -> Result<(), CliError> {
     one.at.client()?.post(&format!("/v1/replays/{}{action}", encode(&one.id)), "{}")?;
     Ok(())
 }

@@ -7,9 +7,9 @@ use std::fmt::Write as _;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-pub use self::wait::{Wait, wait};
+pub use self::wait::{WaitArgs, wait};
 use super::CliError;
-use super::cloud::{CloudArgs, encode, named, table};
+use super::cloud_client::{CloudArgs, document_label, encode, table};
 use tidegate_common::event::Timestamp;
 
 /// Maximum number of failed gateways, and of pending gateways, that are listed by name.
@@ -55,19 +55,19 @@ pub enum RolloutCommand {
     /// Show a rollout's progress, failures and pending gateways
     Show(ShowArgs),
     /// Start a draft rollout
-    Start(ActArgs),
+    Start(ActionArgs),
     /// Stop sending a rollout to more gateways until it is resumed
-    Pause(ActArgs),
+    Pause(ActionArgs),
     /// Resume a paused rollout, accepting the failures so far
-    Resume(ActArgs),
+    Resume(ActionArgs),
     /// Abort a rollout and revert every gateway that received it
-    Abort(ActArgs),
+    Abort(ActionArgs),
     /// Approve the next wave of a rollout that requires approval
-    Approve(ActArgs),
+    Approve(ActionArgs),
     /// Start the next wave without waiting for the rest of the current one
-    Promote(ActArgs),
+    Promote(ActionArgs),
     /// Close a rollout, so that gateways that join later do not receive it
-    Close(ActArgs),
+    Close(ActionArgs),
     /// Raise assignment numbers above those that gateways have accepted, after the rollout log was lost
     #[command(after_long_help = AFTER_RAISE)]
     RaiseNumbers(RaiseArgs),
@@ -96,7 +96,7 @@ pub struct ShowArgs {
     /// ID of the rollout, as shown by `tidegate rollout list`
     id: String,
     #[command(flatten)]
-    wait: Wait,
+    wait: WaitArgs,
     /// Print the cloud's response as JSON
     #[arg(long, conflicts_with = "wait")]
     json: bool,
@@ -105,7 +105,7 @@ pub struct ShowArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct ActArgs {
+pub struct ActionArgs {
     /// ID of the rollout, as shown by `tidegate rollout list`
     id: String,
     /// Reason to record in the history
@@ -141,16 +141,14 @@ fn list(args: &ListArgs) -> Result<String, CliError> {
     }
     let items = answer["items"].as_array().cloned().unwrap_or_default();
     if items.is_empty() {
-        return Ok(
-            "no rollouts yet; start one with `tidegate config push` or `tidegate model rollout`\n".to_owned()
-        );
+        return Ok("no rollouts yet; start one with `tidegate config push` or `tidegate model rollout`\n".to_owned());
     }
     let number = |rollout: &Value, key: &str| rollout[key].as_u64().unwrap_or(0).to_string();
     let row = |r: &Value| {
         vec![
             text(r, "id"),
             stage(r),
-            brought(r),
+            target_label(r),
             format!("{} of {}", r["wave"].as_u64().unwrap_or(0) + 1, number(r, "waves")),
             number(r, "members"),
             number(r, "exposed"),
@@ -170,17 +168,17 @@ fn show(args: &ShowArgs) -> Result<String, CliError> {
         return wait(&cloud, std::slice::from_ref(&args.id), &[], args.wait.timeout);
     }
     let rollout = cloud.get(&format!("/v1/rollouts/{}", encode(&args.id)))?;
-    Ok(if args.json { format!("{rollout}\n") } else { described(&rollout) })
+    Ok(if args.json { format!("{rollout}\n") } else { describe(&rollout) })
 }
 
-fn act(args: &ActArgs, action: &str) -> Result<String, CliError> {
+fn act(args: &ActionArgs, action: &str) -> Result<String, CliError> {
     let mut order = json!({ "reason": args.reason });
     if let Some(wave) = args.wave {
         order["wave"] = json!(wave - 1);
     }
     let path = format!("/v1/rollouts/{}/{action}", encode(&args.id));
     let answer = args.at.client()?.post(&path, &order.to_string())?;
-    Ok(described(&answer["rollout"]))
+    Ok(describe(&answer["rollout"]))
 }
 
 fn raise(args: &RaiseArgs) -> Result<String, CliError> {
@@ -202,8 +200,8 @@ fn stage(rollout: &Value) -> String {
 }
 
 /// Formats a detailed, human-readable description of a rollout.
-pub fn described(rollout: &Value) -> String {
-    let mut out = format!("{}: {}\n", text(rollout, "id"), line(rollout));
+pub fn describe(rollout: &Value) -> String {
+    let mut out = format!("{}: {}\n", text(rollout, "id"), progress_line(rollout));
     let mut add = |text: String| {
         let _ = writeln!(out, "  {text}"); // writing to a string cannot fail
     };
@@ -219,7 +217,7 @@ pub fn described(rollout: &Value) -> String {
     if rollout["held"].as_u64().unwrap_or(0) > 0 {
         add(format!("{} gateways were skipped because they were in another rollout", rollout["held"]));
     }
-    if stage(rollout) == "completed" && wait::not_done(rollout) > 0 {
+    if stage(rollout) == "completed" && wait::incomplete_count(rollout) > 0 {
         let number = |key: &str| rollout[key].as_u64().unwrap_or(0);
         let spoken = number("succeeded") + number("failed") + number("absent");
         add(format!(
@@ -249,7 +247,7 @@ pub fn described(rollout: &Value) -> String {
     }
     let waiting = rollout["waiting"].as_array().map(Vec::as_slice).unwrap_or_default();
     for node in waiting.iter().take(FAILURES_SHOWN) {
-        add(waited_for(node));
+        add(describe_pending(node));
     }
     let more = rollout["waiting_for"].as_u64().unwrap_or(0).saturating_sub(waiting.len().min(FAILURES_SHOWN) as u64);
     if more > 0 {
@@ -265,10 +263,10 @@ pub fn described(rollout: &Value) -> String {
 }
 
 /// Returns a label for the document or model version that the rollout delivers.
-fn brought(rollout: &Value) -> String {
+fn target_label(rollout: &Value) -> String {
     let model = &rollout["model"];
     if !model.is_object() {
-        return named(&rollout["document"]);
+        return document_label(&rollout["document"]);
     }
     let (name, mode) = (text(model, "name"), text(model, "mode"));
     match &*mode {
@@ -283,7 +281,7 @@ fn name_of(rollout: &Value) -> String {
 }
 
 /// Describes a gateway that has been sent its assignment and has not reported a result yet.
-fn waited_for(node: &Value) -> String {
+fn describe_pending(node: &Value) -> String {
     let state = match (node["refused"].as_str(), node["present"] == true) {
         (Some(why), _) => format!("rejected the message: {why}"),
         (None, true) => match (node["model"].as_str(), node["scored"].as_u64()) {
@@ -297,9 +295,9 @@ fn waited_for(node: &Value) -> String {
 }
 
 /// Summarizes a rollout's progress in one line.
-fn line(rollout: &Value) -> String {
+fn progress_line(rollout: &Value) -> String {
     let number = |key: &str| rollout[key].as_u64().unwrap_or(0);
-    let document = brought(rollout);
+    let document = target_label(rollout);
     match &*stage(rollout) {
         "draft" => format!("{document}, a draft for {} gateways", number("members")),
         "completed" => format!("{document}, completed: {} of {} gateways", number("succeeded"), number("members")),

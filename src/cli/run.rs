@@ -42,28 +42,28 @@ Exit codes: 0 clean shutdown; 64 invalid command line or configuration; 70 inter
 
 #[cfg(feature = "edge")]
 pub fn edge(args: &super::EdgeArgs) -> Result<(), CliError> {
-    use tidegate_config::OwnFile;
-    use tidegate_edge::app::{self, Source};
+    use tidegate_config::LocalConfig;
+    use tidegate_edge::app::{self, ConfigInput};
 
     let file = args.config.config.clone();
-    let again = move || OwnFile::load(file.as_deref(), Env::of_process());
-    let own = again().map_err(unusable)?;
-    print_warnings(own.warnings());
-    let log = &own.alone().log;
+    let again = move || LocalConfig::load(file.as_deref(), Env::of_process());
+    let local = again().map_err(config_error)?;
+    print_warnings(local.warnings());
+    let log = &local.config().log;
     let logs = Logs::start(log.format, &log.level).map_err(CliError::usage)?;
-    let source = Source { own, again: Box::new(again), local_only: args.ignore_pushed };
+    let source = ConfigInput { local, reload: Box::new(again), ignore_pushed: args.ignore_pushed };
     app::edge(source, logs).map_err(CliError::from)
 }
 
 /// Maps configuration errors to an exit code. After exit code 64 the service manager does not restart the process, so
 /// transient errors use 75.
-fn unusable(errors: ConfigErrors) -> CliError {
-    if errors.may_pass() { CliError::temporary(errors) } else { CliError::usage(errors) }
+fn config_error(errors: ConfigErrors) -> CliError {
+    if errors.is_transient() { CliError::temporary(errors) } else { CliError::usage(errors) }
 }
 
 #[cfg(feature = "cloud")]
 pub fn cloud(args: &super::ConfigArgs) -> Result<(), CliError> {
-    let (config, warnings) = CloudConfig::load(args.config.as_deref(), &Env::of_process()).map_err(unusable)?;
+    let (config, warnings) = CloudConfig::load(args.config.as_deref(), &Env::of_process()).map_err(config_error)?;
     print_warnings(&warnings);
     Logs::start(config.log.format, &config.log.level).map_err(CliError::usage)?;
     tidegate_cloud::run::run(config).map_err(CliError::from)

@@ -13,14 +13,14 @@ use tokio::sync::oneshot;
 use ureq::Agent;
 
 use super::CliError;
-use super::cloud::{CloudArgs, CloudEndpoint, tame, words};
+use super::cloud_client::{CloudArgs, CloudEndpoint, error_text, escape_control};
 use tidegate_common::sys::tasks;
 
 /// Timeout for connecting and for receiving the response headers.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Idle time after which the connection is considered dead. The cloud sends data at least every 15 s.
-const SILENCE_MAX: Duration = Duration::from_secs(45);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Maximum length of a line in the stream. The cloud's lines are at most 64 KiB.
 const LINE_BYTES_MAX: u64 = 1 << 20;
@@ -72,17 +72,13 @@ pub enum TailError {
     Endpoint(CliError),
     /// The request is invalid or was denied, so a retry would fail too.
     #[error("cannot stream events from {url}: {reason}")]
-    Refused {
-        url: String,
-        reason: String,
-    },
+    Rejected { url: String, reason: String },
     /// The first connection attempt failed.
-    #[error("cannot reach the cloud at {url}: {reason}; check that `tidegate cloud` is running and that --cloud or \
-         --config is correct")]
-    Unreachable {
-        url: String,
-        reason: String,
-    },
+    #[error(
+        "cannot reach the cloud at {url}: {reason}; check that `tidegate cloud` is running and that --cloud or \
+         --config is correct"
+    )]
+    Unreachable { url: String, reason: String },
     #[error("cannot write to standard output: {0}")]
     Output(io::Error),
     /// Creating the runtime, the thread or the signal handler failed.
@@ -94,7 +90,7 @@ impl TailError {
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Endpoint(error) => error.code,
-            Self::Refused { .. } => 64,
+            Self::Rejected { .. } => 64,
             Self::Unreachable { .. } => 75,
             Self::Output(_) | Self::Start(_) => 70,
         }
@@ -104,7 +100,7 @@ impl TailError {
 /// Prints events until Ctrl-C or until the output pipe is closed.
 pub fn run(args: &TailArgs) -> Result<(), TailError> {
     let (ended, has_ended) = oneshot::channel();
-    let tail = Tail::new(args.clone())?;
+    let tail = StreamFollower::new(args.clone())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(TailError::Start)?;
     runtime.block_on(async {
         // Install the handler before printing anything, so that Ctrl-C works as soon as there is output.
@@ -123,11 +119,12 @@ pub fn run(args: &TailArgs) -> Result<(), TailError> {
 
 /// Parses a `--where` condition of the form `$.PATH=VALUE`.
 pub fn condition(text: &str) -> Result<(String, String), String> {
-    let (path, value) = text.split_once('=').filter(|(path, _)| path.starts_with('$')).ok_or("expected '$.PATH=VALUE'")?;
+    let (path, value) =
+        text.split_once('=').filter(|(path, _)| path.starts_with('$')).ok_or("expected '$.PATH=VALUE'")?;
     Ok((path.to_owned(), value.to_owned()))
 }
 
-struct Tail {
+struct StreamFollower {
     args: TailArgs,
     /// Base URL of the cloud, for error messages.
     cloud: String,
@@ -140,16 +137,16 @@ struct Tail {
     width: Option<usize>,
 }
 
-enum Cut {
+enum Disconnect {
     /// The reader of stdout closed the pipe.
-    Unread,
+    OutputClosed,
     /// A permanent error that ends the command.
     Fatal(TailError),
     /// A temporary connection failure, with its reason.
     Lost(String),
 }
 
-impl Tail {
+impl StreamFollower {
     fn new(args: TailArgs) -> Result<Self, TailError> {
         let CloudEndpoint { url: cloud, token, tls } = args.at.resolve().map_err(TailError::Endpoint)?;
         let url = url_of(&cloud, &args);
@@ -158,9 +155,9 @@ impl Tail {
         let agent = Agent::config_builder()
             .http_status_as_error(false)
             .tls_config(tls)
-            .timeout_connect(Some(ANSWER_TIMEOUT))
-            .timeout_recv_response(Some(ANSWER_TIMEOUT))
-            .timeout_per_read(Some(SILENCE_MAX))
+            .timeout_connect(Some(RESPONSE_TIMEOUT))
+            .timeout_recv_response(Some(RESPONSE_TIMEOUT))
+            .timeout_per_read(Some(IDLE_TIMEOUT))
             .build()
             .into();
         let width = io::stdout().is_terminal().then(|| terminal_size::terminal_size().map_or(80, |(w, _)| w.0.into()));
@@ -181,22 +178,22 @@ impl Tail {
                 Err(cut) => cut,
             };
             match cut {
-                Cut::Unread => return Ok(()),
-                Cut::Fatal(e) => return Err(e),
-                Cut::Lost(reason) if !was_connected => {
+                Disconnect::OutputClosed => return Ok(()),
+                Disconnect::Fatal(e) => return Err(e),
+                Disconnect::Lost(reason) if !was_connected => {
                     return Err(TailError::Unreachable { url: self.cloud.clone(), reason });
                 }
-                Cut::Lost(reason) if !told => {
+                Disconnect::Lost(reason) if !told => {
                     note(notes, &format!("lost the connection to the cloud ({reason}); reconnecting"));
                     told = true;
                 }
-                Cut::Lost(_) => {}
+                Disconnect::Lost(_) => {}
             }
             std::thread::sleep(RETRY);
         }
     }
 
-    fn connect(&self) -> Result<impl Read + use<>, Cut> {
+    fn connect(&self) -> Result<impl Read + use<>, Disconnect> {
         let mut request = self.agent.get(&self.url).header("accept", "text/event-stream");
         if let Some(token) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));
@@ -206,9 +203,9 @@ impl Tail {
         }
         let mut response = request.call().map_err(|e| match e {
             ureq::Error::BadUri(_) | ureq::Error::Http(_) | ureq::Error::RequireHttpsOnly(_) => {
-                Cut::Fatal(TailError::Refused { url: self.cloud.clone(), reason: e.to_string() })
+                Disconnect::Fatal(TailError::Rejected { url: self.cloud.clone(), reason: e.to_string() })
             }
-            e => Cut::Lost(words(&e, &self.cloud)),
+            e => Disconnect::Lost(error_text(&e, &self.cloud)),
         })?;
         let status = response.status();
         if status.is_success() {
@@ -217,22 +214,26 @@ impl Tail {
         let mut text = String::new();
         let _ = response.body_mut().as_reader().take(PROBLEM_BYTES_MAX).read_to_string(&mut text);
         let problem: Problem = serde_json::from_str(&text).unwrap_or_default();
-        let reason = problem.detail.unwrap_or_else(|| format!("the server responded with {status}; check that this is the cloud's address"));
+        let reason = problem
+            .detail
+            .unwrap_or_else(|| format!("the server responded with {status}; check that this is the cloud's address"));
         match status.is_client_error() {
-            true => Err(Cut::Fatal(TailError::Refused { url: self.cloud.clone(), reason })),
-            false => Err(Cut::Lost(reason)),
+            true => Err(Disconnect::Fatal(TailError::Rejected { url: self.cloud.clone(), reason })),
+            false => Err(Disconnect::Lost(reason)),
         }
     }
 
     /// Prints the events of one connection until it ends.
-    fn print(&self, mut body: impl BufRead, out: &mut dyn Write, notes: &mut dyn Write) -> Cut {
+    fn print(&self, mut body: impl BufRead, out: &mut dyn Write, notes: &mut dyn Write) -> Disconnect {
         let (mut line, mut lagged) = (Vec::new(), false);
         loop {
             line.clear();
             match (&mut body).take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
-                Err(e) => return Cut::Lost(e.to_string()),
-                Ok(0) => return Cut::Lost("the cloud closed the connection".to_owned()),
-                Ok(_) if !line.ends_with(b"\n") => return Cut::Lost("the stream ended in the middle of a line".to_owned()),
+                Err(e) => return Disconnect::Lost(e.to_string()),
+                Ok(0) => return Disconnect::Lost("the cloud closed the connection".to_owned()),
+                Ok(_) if !line.ends_with(b"\n") => {
+                    return Disconnect::Lost("the stream ended in the middle of a line".to_owned());
+                }
                 Ok(_) => {}
             }
             let text = String::from_utf8_lossy(&line);
@@ -246,8 +247,8 @@ impl Tail {
                 };
                 match printed {
                     Ok(()) => {}
-                    Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Cut::Unread,
-                    Err(e) => return Cut::Fatal(TailError::Output(e)),
+                    Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Disconnect::OutputClosed,
+                    Err(e) => return Disconnect::Fatal(TailError::Output(e)),
                 }
             }
             if let Some(id) = text.strip_prefix("id: ") {
@@ -260,7 +261,7 @@ impl Tail {
 
     fn event(&self, json: &str, out: &mut dyn Write) -> io::Result<()> {
         let text = match serde_json::from_str::<Event<'_>>(json) {
-            Ok(event) if !self.args.json => Cow::Owned(cut(&event.line(), self.width)),
+            Ok(event) if !self.args.json => Cow::Owned(truncate(&event.line(), self.width)),
             _ => Cow::Borrowed(json),
         };
         writeln!(out, "{text}")?;
@@ -290,8 +291,10 @@ fn skipped(data: &str) -> String {
     }
     match serde_json::from_str(data) {
         Ok(Lagged { skipped: Some(skipped) }) => {
-            format!("skipped {skipped} events that arrived faster than they could be printed; use a filter to reduce the \
-                 rate")
+            format!(
+                "skipped {skipped} events that arrived faster than they could be printed; use a filter to reduce the \
+                 rate"
+            )
         }
         _ => "events that arrived while disconnected are stored, but not shown here".to_owned(),
     }
@@ -345,8 +348,8 @@ impl Event<'_> {
 }
 
 /// Escapes control characters and truncates the line to `width` characters.
-fn cut(line: &str, width: Option<usize>) -> String {
-    let mut shown = tame(line);
+fn truncate(line: &str, width: Option<usize>) -> String {
+    let mut shown = escape_control(line);
     if let Some(width) = width
         && let Some((at, _)) = shown.char_indices().nth(width)
     {
@@ -374,17 +377,17 @@ mod tests {
             lane: Some("a&b".into()),
             conditions: vec![condition("$.c=9 9").unwrap()],
             json: false,
-            at: CloudArgs::at(Some(cloud.to_owned()), None, None),
+            at: CloudArgs::new(Some(cloud.to_owned()), None, None),
         }
     }
 
     /// Output that accepts `lines` lines and then behaves like a closed pipe.
-    struct Reader {
+    struct ClosingPipe {
         text: Vec<u8>,
         lines: usize,
     }
 
-    impl Write for Reader {
+    impl Write for ClosingPipe {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             if self.text.iter().filter(|b| **b == b'\n').count() >= self.lines {
                 return Err(io::ErrorKind::BrokenPipe.into());
@@ -425,8 +428,10 @@ mod tests {
         );
         let second = format!("event: lagged\ndata: {{\"skipped\":null}}\n\ndata: {EVENT}\n\ndata: {EVENT}\n\n");
         let (url, cloud) = cloud(vec![events(&first), events(&second)]);
-        let (mut out, mut notes) = (Reader { text: Vec::new(), lines: 3 }, Vec::new());
-        Tail { width: None, ..Tail::new(args(&url)).unwrap() }.follow(&mut out, &mut notes).unwrap();
+        let (mut out, mut notes) = (ClosingPipe { text: Vec::new(), lines: 3 }, Vec::new());
+        StreamFollower { width: None, ..StreamFollower::new(args(&url)).unwrap() }
+            .follow(&mut out, &mut notes)
+            .unwrap();
         let text = String::from_utf8(out.text).unwrap();
         let line = "2026-01-31T12:00:00Z  press-7  alarms 42 (late)  dev-1  hot  {\"c\":99}\n";
         assert_eq!(text, line.repeat(3));
@@ -444,7 +449,7 @@ mod tests {
         let problem = r#"{"title":"Not Found","detail":"there is no lane \"a&b\""}"#;
         let answer = format!("HTTP/1.1 404 Not Found\r\ncontent-length: {}\r\n\r\n{problem}", problem.len());
         let (url, cloud) = cloud(vec![answer]);
-        let error = Tail::new(args(&url)).unwrap().follow(&mut Vec::new(), &mut Vec::new()).unwrap_err();
+        let error = StreamFollower::new(args(&url)).unwrap().follow(&mut Vec::new(), &mut Vec::new()).unwrap_err();
         assert!(error.to_string().contains("there is no lane") && error.exit_code() == 64, "{error}");
         cloud.join().unwrap();
     }
@@ -452,10 +457,12 @@ mod tests {
     #[test]
     fn a_cloud_that_is_not_there_is_a_temporary_failure_and_a_bad_url_a_usage_error() {
         let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let error =
-            Tail::new(args(&format!("http://{free}"))).unwrap().follow(&mut Vec::new(), &mut Vec::new()).unwrap_err();
+        let error = StreamFollower::new(args(&format!("http://{free}")))
+            .unwrap()
+            .follow(&mut Vec::new(), &mut Vec::new())
+            .unwrap_err();
         assert!(error.to_string().contains("--cloud") && error.exit_code() == 75, "{error}");
-        let error = Tail::new(args("no url")).unwrap().follow(&mut Vec::new(), &mut Vec::new()).unwrap_err();
+        let error = StreamFollower::new(args("no url")).unwrap().follow(&mut Vec::new(), &mut Vec::new()).unwrap_err();
         assert_eq!(error.exit_code(), 64, "{error}");
     }
 
@@ -467,7 +474,7 @@ mod tests {
         let text = format!("[http]\nlisten = \"127.0.0.1:8912\"\n[models]\ndir = {models:?}\n{rest}");
         std::fs::write(&file, text).unwrap();
         local_token::LocalToken::load(&models);
-        let tail = Tail::new(TailArgs { at: CloudArgs::at(None, Some(file), None), ..args("") }).unwrap();
+        let tail = StreamFollower::new(TailArgs { at: CloudArgs::new(None, Some(file), None), ..args("") }).unwrap();
         assert_eq!(tail.cloud, "http://127.0.0.1:8912");
         assert!(tail.token.is_some());
         assert_eq!(tail.token, local_token::read(&models).unwrap());
@@ -475,9 +482,9 @@ mod tests {
 
     #[test]
     fn lines_fit_the_terminal_and_cannot_steer_it() {
-        assert_eq!(cut("abcdef", Some(6)), "abcdef");
-        assert_eq!(cut("äbcdefg", Some(6)), "äbcde…");
-        assert_eq!(cut("a\u{1b}[2J\u{9b}", None), "a\u{fffd}[2J\u{fffd}");
+        assert_eq!(truncate("abcdef", Some(6)), "abcdef");
+        assert_eq!(truncate("äbcdefg", Some(6)), "äbcde…");
+        assert_eq!(truncate("a\u{1b}[2J\u{9b}", None), "a\u{fffd}[2J\u{fffd}");
     }
 
     #[test]

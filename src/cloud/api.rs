@@ -28,34 +28,34 @@ use tokio::sync::oneshot;
 use warp::Filter as _;
 use warp::http::{HeaderMap, Method, StatusCode, header};
 
-pub(super) use self::access::Access;
-use self::answer::{Problem, Query, json, typed};
-use self::body::{Bodies, Body};
-pub(super) use self::record::Record;
-use self::routes::{Route, Takes};
-use self::stream::{Held, until_the_end};
-use super::board::{LaneBoard, LaneStatus};
+pub(super) use self::access_control::AccessControl;
+use self::body::{Body, BodyBudget};
+pub(super) use self::operator_log::OperatorLog;
+use self::response::{Problem, Query, json, typed};
+use self::routes::{BodyKind, Route};
+use self::stream::{ConnectionSlot, run_until_shutdown};
 use super::control::Control;
 use super::control::views::StatusView;
+use super::lane_monitor::{LaneMonitor, LaneStatus};
 use super::models::Models;
 use super::replay::Replays;
-use super::stream::Live;
+use super::stream::LiveStream;
 use tidegate_common::console::Page;
-use tidegate_common::listen::{BindError, Bound};
+use tidegate_common::listen::{BindError, BoundListener};
 use tidegate_common::observe::metrics::{self, Metrics};
-use tidegate_common::security::places::{Place, Places};
+use tidegate_common::security::connection_limit::{ConnectionLimit, ConnectionPermit};
 use tidegate_common::security::server::ServerTls;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::cloud::Http;
 
-mod access;
-pub(super) mod answer;
+mod access_control;
 mod audit;
 pub(super) mod body;
 #[cfg(test)]
 mod openapi;
+mod operator_log;
 mod operators;
-mod record;
+pub(super) mod response;
 mod routes;
 mod stream;
 
@@ -69,51 +69,51 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const OPENAPI: &str = include_str!("api/openapi.json");
 
 /// Time that responses in progress get to finish at shutdown.
-const GOOD_BYE: Duration = Duration::from_secs(2);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
-pub(super) struct Shared {
-    pub boards: Arc<[LaneBoard]>,
-    pub live: Live,
+pub(super) struct ApiContext {
+    pub monitors: Arc<[LaneMonitor]>,
+    pub live: LiveStream,
     pub metrics: Metrics,
     /// Task group for connections and for requests that change state.
     pub tasks: Tasks,
     pub control: Control,
     pub models: Models,
     pub replays: Replays,
-    pub bodies: Bodies,
-    pub access: Access,
+    pub bodies: BodyBudget,
+    pub access: AccessControl,
     pub tls: Option<ServerTls>,
-    pub record: Record,
+    pub operator_log: OperatorLog,
 }
 
 /// Binds the API's address early, so that a port in use is reported before any slow startup work.
-pub fn bind(config: &Http) -> Result<Bound, BindError> {
-    Bound::bind("HTTP", "http.listen", config.listen)
+pub fn bind(config: &Http) -> Result<BoundListener, BindError> {
+    BoundListener::bind("HTTP", "http.listen", config.listen)
 }
 
 /// Serves requests on `listener` until the task group stops.
-pub(super) fn serve(listener: Bound, shared: Shared) {
+pub(super) fn serve(listener: BoundListener, shared: ApiContext) {
     let group = shared.tasks.clone();
     group.clone().spawn("cloud api", async move {
         let stopping = group.stopping().clone();
         let accepted = |stream, peer: SocketAddr, place| {
-            let connected = connected(stream, peer.ip(), place, shared.clone(), group.clone());
+            let connected = handle_connection(stream, peer.ip(), place, shared.clone(), group.clone());
             group.spawn_contained("cloud connection", connected);
         };
-        listener.accept(Places::new(CONNECTIONS_MAX), &stopping, &Counter::default(), accepted).await
+        listener.accept(ConnectionLimit::new(CONNECTIONS_MAX), &stopping, &Counter::default(), accepted).await
     });
 }
 
-async fn connected(stream: TcpStream, from: IpAddr, place: Place, shared: Shared, group: Tasks) {
-    let held = Held::new(place);
+async fn handle_connection(stream: TcpStream, from: IpAddr, place: ConnectionPermit, shared: ApiContext, group: Tasks) {
+    let held = ConnectionSlot::new(place);
     match shared.tls.clone() {
-        None => connection_of(stream, Peer { from, certificate: None }, shared, held.clone()).await,
+        None => serve_connection(stream, Peer { from, certificate: None }, shared, held.clone()).await,
         Some(tls) => match tls.accept(stream, HEADER_TIMEOUT).await {
             Ok((stream, certificate)) => {
                 let certificate = certificate.and_then(|leaf| digest(&SHA256, &leaf).as_ref().try_into().ok());
                 // Boxed because the TLS future is larger, and plain connections should not pay for that.
-                Box::pin(connection_of(stream, Peer { from, certificate }, shared, held.clone())).await;
+                Box::pin(serve_connection(stream, Peer { from, certificate }, shared, held.clone())).await;
             }
             Err(error) => return tracing::debug!(%from, %error, "TLS handshake failed"),
         },
@@ -129,7 +129,7 @@ struct Peer {
 }
 
 /// Serves one connection until it closes or is handed over to the live stream.
-async fn connection_of<S>(stream: S, peer: Peer, shared: Shared, held: Held)
+async fn serve_connection<S>(stream: S, peer: Peer, shared: ApiContext, held: ConnectionSlot)
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -143,7 +143,7 @@ where
         ended = connection.as_mut() => ended,
         () = stopping.cancelled() => {
             connection.as_mut().graceful_shutdown();
-            match tokio::time::timeout(GOOD_BYE, connection).await {
+            match tokio::time::timeout(SHUTDOWN_GRACE, connection).await {
                 Ok(ended) => ended,
                 Err(_) => return,
             }
@@ -156,9 +156,9 @@ where
 
 /// Builds a single catch-all route, because warp would answer its own rejections in plain text.
 fn routes(
-    shared: Shared,
+    shared: ApiContext,
     peer: Peer,
-    held: Held,
+    held: ConnectionSlot,
 ) -> impl warp::Filter<Extract = (warp::reply::Response,), Error = Infallible> + Clone {
     let query = warp::query::raw().or(warp::any().map(String::new)).unify();
     let head = warp::method().and(warp::path::full()).and(query).and(warp::header::headers_cloned());
@@ -184,11 +184,11 @@ struct Request {
     headers: HeaderMap,
     peer: Peer,
     upgrade: Option<OnUpgrade>,
-    held: Held,
+    held: ConnectionSlot,
 }
 
 /// A request that has passed routing and access control.
-pub(super) struct Asked<'r> {
+pub(super) struct AuthorizedRequest<'r> {
     /// The HTTP method, with HEAD mapped to GET.
     pub method: &'static str,
     /// Path segments without the version prefix.
@@ -199,29 +199,29 @@ pub(super) struct Asked<'r> {
 }
 
 async fn respond<B: Buf + Send + 'static>(
-    shared: Shared,
+    shared: ApiContext,
     request: Request,
     body: impl Stream<Item = Result<B, warp::Error>> + Send + 'static,
 ) -> Result<warp::reply::Response, Problem> {
     let path = request.path.as_str();
     if let (&(Method::GET | Method::HEAD), Some(file)) =
-        (&request.method, Page::Cloud.answer(path, request.headers.get(header::IF_NONE_MATCH)))
+        (&request.method, Page::Cloud.respond(path, request.headers.get(header::IF_NONE_MATCH)))
     {
         return Ok(file.map(Into::into));
     }
     let (route, path) = routes::find(&request.method, path)?;
-    let by = shared.access.admit(route, &request)?;
+    let by = shared.access.authorize(route, &request)?;
     let query = Query::parse(&request.query)?;
-    query.only(route.query)?;
+    query.reject_unknown(route.query)?;
     let tasks = shared.tasks.clone();
     // Boxed because some handlers' futures are too large for a thread's stack, and stream subscribers do not need that
     // memory.
     let answered = Box::pin(async move {
         let path: Vec<&str> = path.iter().map(String::as_str).collect();
-        let asked = Asked { method: route.method, path: &path, query: &query, by: &by };
-        let answer = carry_out(&shared, &request, route, &asked, body).await;
+        let asked = AuthorizedRequest { method: route.method, path: &path, query: &query, by: &by };
+        let answer = dispatch(&shared, &request, route, &asked, body).await;
         if route.method != "GET" {
-            shared.record.write(&request, &by, &answer).await;
+            shared.operator_log.write(&request, &by, &answer).await;
         }
         answer
     });
@@ -235,68 +235,73 @@ async fn respond<B: Buf + Send + 'static>(
         // The client may have disconnected.
         let _ = tell.send(answered.await);
     };
-    tasks.spawn_contained("order", until_the_end(tasks.stopping().clone(), order));
+    tasks.spawn_contained("order", run_until_shutdown(tasks.stopping().clone(), order));
     told.await.unwrap_or_else(|_| {
-        let text =
-            "the process stopped or failed before the result of the request was known; check the current state \
+        let text = "the process stopped or failed before the result of the request was known; check the current state \
              before you retry";
         Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, text))
     })
 }
 
-async fn carry_out<B: Buf>(
-    shared: &Shared,
+async fn dispatch<B: Buf>(
+    shared: &ApiContext,
     request: &Request,
     route: &Route,
-    asked: &Asked<'_>,
+    asked: &AuthorizedRequest<'_>,
     body: impl Stream<Item = Result<B, warp::Error>>,
 ) -> Result<warp::reply::Response, Problem> {
-    let body = match route.takes {
-        Takes::Nothing => Body::default(),
-        Takes::Json(bytes_max) => {
+    let body = match route.body {
+        BodyKind::Nothing => Body::default(),
+        BodyKind::Json(bytes_max) => {
             body::expect_json(&request.headers, bytes_max)?;
-            shared.bodies.gather(body, bytes_max).await?
+            shared.bodies.read(body, bytes_max).await?
         }
-        Takes::Model => {
+        BodyKind::Model => {
             body::expect_model(&request.headers)?;
-            return Box::pin(shared.models.take_in(asked, body)).await;
+            return Box::pin(shared.models.accept_upload(asked, body)).await;
         }
     };
     match asked.path {
-        ["models", ..] => Box::pin(shared.models.answer(asked, &body.bytes)).await,
-        ["replays" | "trigger", ..] => shared.replays.answer(asked, &body.bytes),
+        ["models", ..] => Box::pin(shared.models.handle(asked, &body.bytes)).await,
+        ["replays" | "trigger", ..] => shared.replays.handle(asked, &body.bytes),
         ["nodes" | "documents" | "keyrings" | "rollouts" | "history" | "log", ..] => {
-            Box::pin(shared.control.answer(asked, &body.bytes)).await
+            Box::pin(shared.control.handle(asked, &body.bytes)).await
         }
         _ => get(shared, request, asked),
     }
 }
 
-fn get(shared: &Shared, request: &Request, asked: &Asked<'_>) -> Result<warp::reply::Response, Problem> {
+fn get(
+    shared: &ApiContext,
+    request: &Request,
+    asked: &AuthorizedRequest<'_>,
+) -> Result<warp::reply::Response, Problem> {
     match asked.path {
-        ["audit"] => Ok(json(StatusCode::OK, &audit::answer(shared, asked.query)?)),
-        ["stream"] => stream::answer(shared, request, asked),
+        ["audit"] => Ok(json(StatusCode::OK, &audit::handle(shared, asked.query)?)),
+        ["stream"] => stream::subscribe(shared, request, asked),
         ["status"] => Ok(json(StatusCode::OK, &Status::of(shared))),
         ["operator"] => Ok(json(StatusCode::OK, &shared.access.operator(request)?)),
         [name @ ("operator-log" | "orders")] => {
             if *name == "orders" {
                 static LOGGED: std::sync::Once = std::sync::Once::new();
-                LOGGED.call_once(|| tracing::warn!("a client requested the deprecated route /v1/orders; use /v1/operator-log"));
+                LOGGED.call_once(|| {
+                    tracing::warn!("a client requested the deprecated route /v1/orders; use /v1/operator-log")
+                });
             }
-            Ok(json(StatusCode::OK, &shared.record.newest(asked.query.limit()?)?))
+            Ok(json(StatusCode::OK, &shared.operator_log.newest(asked.query.limit()?)?))
         }
         // Liveness ignores the broker: a broker outage must not get the cloud process restarted.
         ["healthz"] => Ok(json(StatusCode::OK, &serde_json::json!({"status": "alive"}))),
         ["readyz"] => ready(shared),
         ["metrics"] => metrics_text(shared),
         ["openapi.json"] => Ok(typed(StatusCode::OK, "application/json", OPENAPI.to_owned())),
-        _ => Err(nothing_there(asked)),
+        _ => Err(no_handler(asked)),
     }
 }
 
 /// Returns a 404 for a route that is in the route table but has no handler. A test of the whole API checks that no such
 /// route exists.
-pub(super) fn nothing_there(asked: &Asked<'_>) -> Problem {
+pub(super) fn no_handler(asked: &AuthorizedRequest<'_>) -> Problem {
     Problem::new(StatusCode::NOT_FOUND, format!("no handler for {} {}", asked.method, asked.path.join("/")))
 }
 
@@ -311,8 +316,8 @@ struct Status {
 }
 
 impl Status {
-    fn of(shared: &Shared) -> Self {
-        let lanes: Vec<_> = shared.boards.iter().map(LaneBoard::status).collect();
+    fn of(shared: &ApiContext) -> Self {
+        let lanes: Vec<_> = shared.monitors.iter().map(LaneMonitor::status).collect();
         let ready = lanes.iter().all(|lane| lane.ready);
         Self {
             ready,
@@ -324,7 +329,7 @@ impl Status {
     }
 }
 
-fn ready(shared: &Shared) -> Result<warp::reply::Response, Problem> {
+fn ready(shared: &ApiContext) -> Result<warp::reply::Response, Problem> {
     let status = Status::of(shared);
     if status.ready {
         return Ok(json(StatusCode::OK, &serde_json::json!({"status": "ready"})));
@@ -337,17 +342,17 @@ fn ready(shared: &Shared) -> Result<warp::reply::Response, Problem> {
     Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, reasons.collect::<Vec<_>>().join(" | ")))
 }
 
-fn metrics_text(shared: &Shared) -> Result<warp::reply::Response, Problem> {
+fn metrics_text(shared: &ApiContext) -> Result<warp::reply::Response, Problem> {
     let text = shared.metrics.text();
     let text = text.map_err(|_| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "the metrics could not be written"))?;
     Ok(typed(StatusCode::OK, metrics::CONTENT_TYPE, text))
 }
 
-fn lane_exists(shared: &Shared, lane: Option<&str>) -> Result<(), Problem> {
-    let known = |name: &str| shared.boards.iter().any(|board| &**board.lane() == name);
+fn lane_exists(shared: &ApiContext, lane: Option<&str>) -> Result<(), Problem> {
+    let known = |name: &str| shared.monitors.iter().any(|board| &**board.lane() == name);
     match lane {
         Some(name) if !known(name) => {
-            let mut lanes: Vec<_> = shared.boards.iter().map(|board| board.lane().to_string()).collect();
+            let mut lanes: Vec<_> = shared.monitors.iter().map(|board| board.lane().to_string()).collect();
             lanes.sort();
             lanes.dedup();
             Err(Problem::new(

@@ -6,9 +6,9 @@
 
 use std::collections::HashMap;
 
+use super::dedup_cache::DedupCache;
 use super::intervals::{Intervals, Outcome};
 use super::losses::{self, LOSSES_MAX, Loss, REASON_BYTES_MAX};
-use super::recent::Recent;
 
 /// Maximum number of streams in one lane's audit. A gateway has one stream per lane and incarnation, so this is ten
 /// times the fleet size we design for. The limit bounds memory if a producer invents stream names. Further streams are
@@ -49,13 +49,13 @@ pub enum Verdict {
 
 /// Where and when an event arrived in Pulsar.
 #[derive(Clone, Copy, Debug)]
-pub struct Arrival {
+pub struct EventArrival {
     pub partition: u32,
     /// Time at which the broker accepted the event, in Unix milliseconds.
     pub at_ms: i64,
     /// Whether the broker is redelivering a message that was not acknowledged in time. A redelivery is not counted as a
     /// duplicate.
-    pub again: bool,
+    pub is_redelivery: bool,
 }
 
 /// Audit counters of one stream.
@@ -94,7 +94,7 @@ pub const RANGES_MAX: usize = 16;
 
 /// Delivery audit of all streams of one lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Audit {
+pub struct LaneAudit {
     names: HashMap<Box<str>, usize>,
     /// Number of streams per gateway.
     nodes: HashMap<Box<str>, usize>,
@@ -104,7 +104,7 @@ pub struct Audit {
     /// Indices of the streams that changed since the last [`LaneAudit::take_changed`].
     changed: Vec<usize>,
     /// Duplicate detection for streams beyond the audit's limits. Not part of snapshots.
-    recent: Recent,
+    dedup_cache: DedupCache,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -124,25 +124,27 @@ struct StreamAudit {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the audit snapshot is corrupt or has an unsupported version (this Tidegate supports up to version \
-     {SNAPSHOT_VERSION})")]
+#[error(
+    "the audit snapshot is corrupt or has an unsupported version (this Tidegate supports up to version \
+     {SNAPSHOT_VERSION})"
+)]
 pub struct SnapshotError;
 
-impl Audit {
+impl LaneAudit {
     /// Records the arrival of sequence number `seq` of `stream`, and returns whether the event is new.
-    pub fn observe(&mut self, stream: &str, seq: u64, arrival: Arrival) -> Verdict {
+    pub fn observe(&mut self, stream: &str, seq: u64, arrival: EventArrival) -> Verdict {
         let Some(index) = self.index(stream, arrival.at_ms) else {
-            let is_known = stream.len() <= STREAM_BYTES_MAX && self.recent.observe(stream, seq);
+            let is_known = stream.len() <= STREAM_BYTES_MAX && self.dedup_cache.observe(stream, seq);
             return if is_known { Verdict::Duplicate } else { Verdict::Unchecked };
         };
         let is_full = self.intervals >= INTERVALS_MAX;
         let stream = self.change(index);
-        let before = stream.seen.intervals();
+        let before = stream.seen.interval_count();
         let verdict = stream.observe(seq, arrival);
-        if is_full && stream.seen.intervals() > before {
-            stream.seen.forget_over(INTERVALS_FAIR);
+        if is_full && stream.seen.interval_count() > before {
+            stream.seen.shrink_to(INTERVALS_FAIR);
         }
-        let now = stream.seen.intervals();
+        let now = stream.seen.interval_count();
         self.intervals = self.intervals + now - before;
         verdict
     }
@@ -236,7 +238,7 @@ impl Audit {
                 return Err(SnapshotError);
             }
             *audit.nodes.entry(node_of(&stream.name).into()).or_default() += 1;
-            audit.intervals += stream.seen.intervals();
+            audit.intervals += stream.seen.interval_count();
             audit.streams.push(stream);
         }
         if bytes.is_empty() { Ok(audit) } else { Err(SnapshotError) }
@@ -249,15 +251,15 @@ fn node_of(stream: &str) -> &str {
 }
 
 impl StreamAudit {
-    fn observe(&mut self, seq: u64, arrival: Arrival) -> Verdict {
+    fn observe(&mut self, seq: u64, arrival: EventArrival) -> Verdict {
         match self.seen.insert(seq) {
             Outcome::Known => {
-                self.duplicates += u64::from(!arrival.again);
+                self.duplicates += u64::from(!arrival.is_redelivery);
                 return Verdict::Duplicate;
             }
             // A redelivered event was stored on its first delivery, because entries are accepted without gaps (see
             // `contiguity`).
-            Outcome::Forgotten if arrival.again => return Verdict::Duplicate,
+            Outcome::Forgotten if arrival.is_redelivery => return Verdict::Duplicate,
             Outcome::Forgotten => {
                 self.seen.count_forgotten();
                 self.unchecked += 1;
@@ -278,7 +280,7 @@ impl StreamAudit {
     }
 
     fn summary(&self) -> Summary {
-        let settled = losses::settle(&self.seen, &self.losses, RANGES_MAX);
+        let settled = losses::reconcile(&self.seen, &self.losses, RANGES_MAX);
         Summary {
             first: self.seen.lowest(),
             last: self.seen.highest(),
@@ -312,7 +314,7 @@ impl StreamAudit {
         }
         put(out, self.seen.floor());
         put(out, self.seen.count());
-        put(out, self.seen.intervals() as u64);
+        put(out, self.seen.interval_count() as u64);
         let mut before = self.seen.floor();
         for (start, end) in self.seen.iter() {
             put(out, start - before);
@@ -422,8 +424,8 @@ mod tests {
 
     use super::*;
 
-    fn arrival(partition: u32) -> Arrival {
-        Arrival { partition, at_ms: 5, again: false }
+    fn arrival(partition: u32) -> EventArrival {
+        EventArrival { partition, at_ms: 5, is_redelivery: false }
     }
 
     /// Reference model of the audit that keeps every sequence number.
@@ -456,16 +458,16 @@ mod tests {
             events in proptest::collection::vec((0u8..3, 0u32..3, 1u64..40, any::<bool>()), 0..200),
             cut in 0usize..200,
         ) {
-            let (mut audit, mut model) = (Audit::default(), Model::default());
+            let (mut audit, mut model) = (LaneAudit::default(), Model::default());
             for (i, (stream, partition, seq, again)) in events.into_iter().enumerate() {
                 let stream = format!("node{stream}.life.lane");
-                let arrival = Arrival { partition, at_ms: i as i64, again };
+                let arrival = EventArrival { partition, at_ms: i as i64, is_redelivery: again };
                 let expected = model.observe(&stream, partition, seq, again);
                 prop_assert_eq!(audit.observe(&stream, seq, arrival), expected);
                 if i == cut {
                     let mut bytes = Vec::new();
                     audit.snapshot(&mut bytes);
-                    audit = Audit::restore(&bytes).unwrap();
+                    audit = LaneAudit::restore(&bytes).unwrap();
                 }
             }
             for (name, summary) in audit.summaries() {
@@ -486,7 +488,7 @@ mod tests {
         ) {
             // Any interleaving of partitions that keeps each one's order.
             let mut queues: Vec<Vec<u64>> = (0..partitions).map(|p| (1..80).filter(|s| s % partitions == p).rev().collect()).collect();
-            let mut audit = Audit::default();
+            let mut audit = LaneAudit::default();
             for pick in seqs {
                 let p = (pick % partitions) as usize;
                 if let Some(seq) = queues[p].pop() {
@@ -499,53 +501,53 @@ mod tests {
 
         #[test]
         fn a_damaged_snapshot_is_an_error_or_another_audit_but_never_a_panic(at in 0usize..80, bit in 0u8..8) {
-            let mut audit = Audit::default();
+            let mut audit = LaneAudit::default();
             for seq in [1, 2, 3, 7, 9, 10] {
                 audit.observe("press.00ff.alarms", seq, arrival((seq % 2) as u32));
             }
             let mut bytes = Vec::new();
             audit.snapshot(&mut bytes);
             for cut in 0..bytes.len() {
-                prop_assert!(Audit::restore(&bytes[..cut]).is_err());
+                prop_assert!(LaneAudit::restore(&bytes[..cut]).is_err());
             }
             if let Some(byte) = bytes.get_mut(at) {
                 *byte ^= 1 << bit;
-                let _ = Audit::restore(&bytes);
+                let _ = LaneAudit::restore(&bytes);
             }
         }
     }
 
     #[test]
     fn what_a_gateway_reports_lost_is_not_missing_and_is_remembered() {
-        let mut audit = Audit::default();
+        let mut audit = LaneAudit::default();
         let loss = |last| vec![Loss { first: 3, last, events: last - 2, reason: "full".into() }];
         for seq in [1, 2, 7] {
             audit.observe("a.b.c", seq, arrival(0));
         }
         let of =
-            |audit: &Audit| audit.summaries().map(|(_, s)| (s.acknowledged, s.delivered, s.lost, s.missing)).next();
+            |audit: &LaneAudit| audit.summaries().map(|(_, s)| (s.acknowledged, s.delivered, s.lost, s.missing)).next();
         assert_eq!(of(&audit), Some((7, 3, 0, 4)));
         assert!(audit.report("a.b.c", loss(5), 1));
         assert_eq!(of(&audit), Some((7, 3, 3, 1)));
         assert!(!audit.report("a.b.c", loss(4), 1), "an older report that is read again");
         let mut bytes = Vec::new();
         audit.snapshot(&mut bytes);
-        let again = Audit::restore(&bytes).unwrap();
+        let again = LaneAudit::restore(&bytes).unwrap();
         assert_eq!(of(&again), Some((7, 3, 3, 1)));
         // Version 1 of the snapshot format had no losses.
-        let mut audit = Audit::default();
+        let mut audit = LaneAudit::default();
         audit.observe("a.b.c", 1, arrival(0));
         let mut bytes = Vec::new();
         audit.snapshot(&mut bytes);
         (bytes[0], _) = (1, bytes.pop());
-        assert_eq!(of(&Audit::restore(&bytes).unwrap()), Some((1, 1, 0, 0)));
+        assert_eq!(of(&LaneAudit::restore(&bytes).unwrap()), Some((1, 1, 0, 0)));
     }
 
     #[test]
     fn a_redelivery_is_removed_but_is_no_duplicate() {
-        let mut audit = Audit::default();
+        let mut audit = LaneAudit::default();
         assert_eq!(audit.observe("a.b.c", 1, arrival(0)), Verdict::New);
-        let again = Arrival { again: true, ..arrival(0) };
+        let again = EventArrival { is_redelivery: true, ..arrival(0) };
         assert_eq!(audit.observe("a.b.c", 1, again), Verdict::Duplicate);
         assert_eq!(audit.summaries().next().unwrap().1.duplicates_removed, 0);
     }
@@ -553,20 +555,20 @@ mod tests {
     /// One partition was read far ahead of another, and then the process stopped.
     #[test]
     fn a_redelivery_is_removed_where_single_numbers_are_forgotten() {
-        let mut audit = Audit::default();
+        let mut audit = LaneAudit::default();
         for gap in 0..crate::intervals::INTERVALS_MAX as u64 + 2 {
             audit.observe("a.1.x", 2 * gap + 1, arrival(0));
         }
-        let delivered = |audit: &Audit| audit.summaries().next().unwrap().1.delivered;
+        let delivered = |audit: &LaneAudit| audit.summaries().next().unwrap().1.delivered;
         let before = delivered(&audit);
         assert_eq!(audit.observe("a.1.x", 2, arrival(1)), Verdict::Unchecked);
-        assert_eq!(audit.observe("a.1.x", 2, Arrival { again: true, ..arrival(1) }), Verdict::Duplicate);
+        assert_eq!(audit.observe("a.1.x", 2, EventArrival { is_redelivery: true, ..arrival(1) }), Verdict::Duplicate);
         assert_eq!(delivered(&audit), before + 1);
     }
 
     #[test]
     fn only_changed_streams_are_reported_again() {
-        let mut audit = Audit::default();
+        let mut audit = LaneAudit::default();
         audit.observe("a.b.c", 1, arrival(0));
         audit.observe("d.e.f", 2, arrival(0));
         assert_eq!(audit.take_changed().count(), 2);
@@ -577,10 +579,10 @@ mod tests {
 
     #[test]
     fn streams_with_a_gap_behind_every_event_take_a_bounded_memory_and_nothing_from_others() {
-        let mut audit = Audit::default();
-        let leave_gaps = |audit: &mut Audit, stream: &str| {
+        let mut audit = LaneAudit::default();
+        let leave_gaps = |audit: &mut LaneAudit, stream: &str| {
             (0..100).for_each(|n| assert_eq!(audit.observe(stream, 2 * n + 1, arrival(0)), Verdict::New));
-            audit.streams[audit.names[stream]].seen.intervals()
+            audit.streams[audit.names[stream]].seen.interval_count()
         };
         assert_eq!(leave_gaps(&mut audit, "good.b.c"), 100);
         // Other streams have used up the remaining intervals.
@@ -594,15 +596,15 @@ mod tests {
 
     #[test]
     fn a_gateway_that_begins_anew_without_end_uses_up_its_own_streams_only() {
-        let mut audit = Audit::default();
-        let unchecked = |audit: &mut Audit| {
+        let mut audit = LaneAudit::default();
+        let unchecked = |audit: &mut LaneAudit| {
             let bad = |n: usize| format!("bad.{n}.c");
             (0..2 * STREAMS_MAX).filter(|n| audit.observe(&bad(*n), 1, arrival(0)) == Verdict::Unchecked).count()
         };
         assert_eq!(unchecked(&mut audit), 2 * STREAMS_MAX - STREAMS_OF_NODE_MAX);
         let mut bytes = Vec::new();
         audit.snapshot(&mut bytes);
-        audit = Audit::restore(&bytes).unwrap();
+        audit = LaneAudit::restore(&bytes).unwrap();
         assert_eq!(audit.observe("bad.new.c", 1, arrival(0)), Verdict::Unchecked);
         for verdict in [Verdict::New, Verdict::Duplicate] {
             assert_eq!(audit.observe("good.b.c", 1, arrival(0)), verdict);
@@ -611,7 +613,7 @@ mod tests {
 
     #[test]
     fn beyond_the_limit_of_streams_events_are_kept_unchecked() {
-        let mut audit = Audit::default();
+        let mut audit = LaneAudit::default();
         for i in 0..STREAMS_MAX {
             audit.observe(&format!("n{i}.b.c"), 1, arrival(0));
         }
@@ -622,8 +624,8 @@ mod tests {
 
     #[test]
     fn what_a_new_gateway_repeats_is_found_although_invented_ones_have_used_up_the_streams() {
-        let mut audit = Audit::default();
-        let invent = |audit: &mut Audit, streams: std::ops::Range<usize>| {
+        let mut audit = LaneAudit::default();
+        let invent = |audit: &mut LaneAudit, streams: std::ops::Range<usize>| {
             streams.for_each(|i| assert_ne!(audit.observe(&format!("odd{i}.b.c"), 1, arrival(0)), Verdict::Duplicate));
         };
         invent(&mut audit, 0..STREAMS_MAX);

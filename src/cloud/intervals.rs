@@ -47,7 +47,7 @@ impl Intervals {
             } else {
                 self.lower.insert(start, end);
                 self.top = Some((n, n));
-                self.forget_over(INTERVALS_MAX);
+                self.shrink_to(INTERVALS_MAX);
             }
             self.count += 1;
             return Outcome::New;
@@ -56,7 +56,7 @@ impl Intervals {
             return Outcome::Known;
         }
         self.count += 1;
-        self.forget_over(INTERVALS_MAX);
+        self.shrink_to(INTERVALS_MAX);
         Outcome::New
     }
 
@@ -87,7 +87,7 @@ impl Intervals {
     }
 
     /// Drops the lowest intervals and raises the floor until at most `most` intervals remain.
-    pub fn forget_over(&mut self, most: usize) {
+    pub fn shrink_to(&mut self, most: usize) {
         while self.lower.len() >= most {
             match self.lower.pop_first() {
                 Some((_, end)) => self.floor = end,
@@ -134,7 +134,7 @@ impl Intervals {
         self.floor
     }
 
-    pub fn intervals(&self) -> usize {
+    pub fn interval_count(&self) -> usize {
         self.lower.len() + usize::from(self.top.is_some())
     }
 
@@ -205,7 +205,7 @@ mod tests {
                 }
                 prop_assert_eq!(set.absent_below_floor(), 0);
                 prop_assert_eq!(set.lowest(), *model.first().unwrap_or(&0));
-                prop_assert_eq!(set.intervals(), naive_gaps(&model).len() + usize::from(set.lowest() == 1));
+                prop_assert_eq!(set.interval_count(), naive_gaps(&model).len() + usize::from(set.lowest() == 1));
             }
             let again = Intervals::from_parts(set.floor(), set.count(), set.iter());
             prop_assert_eq!(again, Some(set));
@@ -218,8 +218,8 @@ mod tests {
         for n in 1..=5 {
             set.insert(n * 10);
         }
-        set.forget_over(2);
-        assert_eq!((set.floor(), set.intervals(), set.count()), (30, 2, 5));
+        set.shrink_to(2);
+        assert_eq!((set.floor(), set.interval_count(), set.count()), (30, 2, 5));
         assert_eq!((set.absent_below_floor(), set.absent(1, 60)), (27, 28));
         assert_eq!(set.insert(7), Outcome::Forgotten);
         assert_eq!(set.insert(30), Outcome::Forgotten);
@@ -233,7 +233,7 @@ mod tests {
         for n in 1..=(INTERVALS_MAX as u64 + 1000) {
             set.insert(n * 2);
         }
-        assert_eq!(set.intervals(), INTERVALS_MAX);
+        assert_eq!(set.interval_count(), INTERVALS_MAX);
         assert!(set.floor() > 0);
     }
 

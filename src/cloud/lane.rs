@@ -12,12 +12,12 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::board::LaneBoard;
-use super::consume;
 use super::control::wire::{Cluster, TopicError};
-use super::sinks::{self, Claim, Opened, SinkError};
-use super::store::{Chunk, Position, Store};
-use super::stream::Live;
+use super::lane_monitor::LaneMonitor;
+use super::lane_writer::{LaneWriter, MessageChunk, Position};
+use super::partition_consumer;
+use super::sinks::{self, LaneLock, OpenOutcome, SinkError};
+use super::stream::LiveStream;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::{random, tasks};
@@ -29,30 +29,30 @@ use tidegate_pulsar::wire::LinkError;
 pub const CHUNKS: usize = 8;
 
 /// Interval between queries of the topic's partition count, which can grow.
-const PARTITIONS_EVERY: Duration = Duration::from_secs(60);
+const PARTITION_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Delay between attempts to take over a lane from another process. With a database sink, each attempt also waits for
 /// the lock.
-const ASK_EVERY: Duration = Duration::from_millis(500);
+const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time without any connected partition after which a process releases the lane, because another process may be able to
 /// reach Pulsar.
-const CUT_OFF_MAX: Duration = Duration::from_secs(30);
+const DISCONNECTED_MAX: Duration = Duration::from_secs(30);
 
 /// Pause after releasing a lane, so that another process can take it. Longer than [`TAKEOVER_POLL_INTERVAL`].
-const LET_GO: Duration = Duration::from_secs(3);
+const RELEASE_PAUSE: Duration = Duration::from_secs(3);
 
 /// Run time after which a lane writer counts as stable, and its next failure resets the backoff.
-const LONG_LIFE: Duration = Duration::from_secs(60);
+const STABLE_AFTER: Duration = Duration::from_secs(60);
 
-pub struct Setup {
-    pub consume: consume::Lane,
+pub struct LaneSetup {
+    pub consume: partition_consumer::LaneContext,
     pub sink: Sink,
     /// The lock on the lane's directory, if the sink writes files.
-    pub claim: Claim,
+    pub claim: LaneLock,
     /// Source of the timestamps in file names.
     pub clock: Clock,
-    pub live: Live,
+    pub live: LiveStream,
 }
 
 /// An error that ends a session of the lane.
@@ -69,41 +69,41 @@ enum LaneError {
 }
 
 /// The reason why a session of the lane ended without an error.
-enum Turn {
+enum LaneExit {
     /// The process is stopping, or another process stores the lane.
-    Over,
+    Finished,
     /// This process released the lane because it cannot reach Pulsar.
-    LetGo,
+    Released,
 }
 
 /// Runs the lane until the process ends.
-pub async fn run(setup: Setup) -> Result<(), std::convert::Infallible> {
+pub async fn run(setup: LaneSetup) -> Result<(), std::convert::Infallible> {
     let (mut backoff, mut overtaken) = (Backoff::default(), None::<Instant>);
     let stopping = setup.consume.stopping.clone();
     while !stopping.is_cancelled() {
         let begun = Instant::now();
-        let ended = life(&setup).await;
+        let ended = run_session(&setup).await;
         // Being fenced once is a normal takeover. Repeated fencing means that two processes compete for the lane.
         let is_takeover = matches!(&ended, Err(LaneError::Storing(e)) if e.is_overtaken())
-            && overtaken.replace(Instant::now()).is_none_or(|at| at.elapsed() >= LONG_LIFE);
+            && overtaken.replace(Instant::now()).is_none_or(|at| at.elapsed() >= STABLE_AFTER);
         let wait = match ended {
             // The process is stopping, or another process stores the lane.
-            Ok(Turn::Over) => ASK_EVERY,
-            Ok(Turn::LetGo) => LET_GO,
-            Err(LaneError::Opening(_)) if stopping.is_cancelled() => ASK_EVERY,
+            Ok(LaneExit::Finished) => TAKEOVER_POLL_INTERVAL,
+            Ok(LaneExit::Released) => RELEASE_PAUSE,
+            Err(LaneError::Opening(_)) if stopping.is_cancelled() => TAKEOVER_POLL_INTERVAL,
             Err(e) if is_takeover => {
-                tracing::info!(lane = &**setup.consume.board.lane(), sink = setup.sink.name(), "{e}");
-                ASK_EVERY
+                tracing::info!(lane = &**setup.consume.monitor.lane(), sink = setup.sink.name(), "{e}");
+                TAKEOVER_POLL_INTERVAL
             }
             Err(e) => {
-                if begun.elapsed() >= LONG_LIFE {
+                if begun.elapsed() >= STABLE_AFTER {
                     backoff.reset();
                 }
-                setup.consume.meters.sink_failures.inc();
+                setup.consume.metrics.sink_failures.inc();
                 // A sink may open and still fail to write, so only a successful commit clears a write problem.
                 let storing = setup.sink.name().to_owned();
                 let part = if matches!(e, LaneError::Opening(_)) { opening(&setup.sink) } else { storing };
-                setup.consume.board.problem(&part, e.to_string());
+                setup.consume.monitor.set_problem(&part, e.to_string());
                 backoff.after_failure(random::bits())
             }
         };
@@ -121,12 +121,12 @@ fn opening(sink: &Sink) -> String {
 }
 
 /// Opens the lane writer and runs it with its consumers until it ends.
-async fn life(setup: &Setup) -> Result<Turn, LaneError> {
+async fn run_session(setup: &LaneSetup) -> Result<LaneExit, LaneError> {
     let (chunks, from_consumers) = mpsc::channel(CHUNKS);
     let (opened, is_open) = oneshot::channel();
     let (ended, mut has_ended) = oneshot::channel();
     let runtime = Handle::current();
-    let open = open_store(setup, &runtime);
+    let open = open_writer(setup, &runtime);
     let thread = tasks::thread("store", move || match open() {
         Ok(Some(store)) => {
             let _ = opened.send(store.through().clone());
@@ -136,10 +136,10 @@ async fn life(setup: &Setup) -> Result<Turn, LaneError> {
         Err(e) => _ = ended.send(Err(LaneError::Opening(e))),
     })?;
     if let Ok(through) = is_open.await {
-        setup.consume.board.solved(&opening(&setup.sink));
+        setup.consume.monitor.clear_problem(&opening(&setup.sink));
         let store_failed = CancellationToken::new();
-        let lane = consume::Lane { store_failed: store_failed.clone(), ..setup.consume.clone() };
-        let mut consumers = std::pin::pin!(consumers(lane, through, chunks));
+        let lane = partition_consumer::LaneContext { writer_failed: store_failed.clone(), ..setup.consume.clone() };
+        let mut consumers = std::pin::pin!(run_consumers(lane, through, chunks));
         tokio::select! {
             () = &mut consumers => {}
             result = &mut has_ended => {
@@ -150,26 +150,26 @@ async fn life(setup: &Setup) -> Result<Turn, LaneError> {
                     store_failed.cancel();
                 }
                 consumers.await;
-                return result.map(|()| Turn::Over);
+                return result.map(|()| LaneExit::Finished);
             }
-            () = cut_off(&setup.consume.board) => {
+            () = wait_until_disconnected(&setup.consume.monitor) => {
                 store_failed.cancel();
                 consumers.await;
                 finished(has_ended.await)?;
                 setup.claim.release();
-                return Ok(Turn::LetGo);
+                return Ok(LaneExit::Released);
             }
         }
     }
     drop(thread);
-    finished(has_ended.await).map(|()| Turn::Over)
+    finished(has_ended.await).map(|()| LaneExit::Finished)
 }
 
 /// Returns once no partition has been connected for [`DISCONNECTED_MAX`].
-async fn cut_off(board: &LaneBoard) {
+async fn wait_until_disconnected(board: &LaneMonitor) {
     let mut since = tokio::time::Instant::now();
-    while since.elapsed() < CUT_OFF_MAX {
-        tokio::time::sleep(CUT_OFF_MAX / 30).await;
+    while since.elapsed() < DISCONNECTED_MAX {
+        tokio::time::sleep(DISCONNECTED_MAX / 30).await;
         if board.is_connected() {
             since = tokio::time::Instant::now();
         }
@@ -182,21 +182,24 @@ fn finished(result: Result<Result<(), LaneError>, oneshot::error::RecvError>) ->
 }
 
 /// Returns a closure that opens the lane writer. The closure yields `None` if another process stores the lane.
-fn open_store(setup: &Setup, runtime: &Handle) -> impl FnOnce() -> Result<Option<Store>, SinkError> + Send + use<> {
+fn open_writer(
+    setup: &LaneSetup,
+    runtime: &Handle,
+) -> impl FnOnce() -> Result<Option<LaneWriter>, SinkError> + Send + use<> {
     let (sink, claim, subscription) =
         (setup.sink.clone(), setup.claim.clone(), setup.consume.pulsar.subscription.clone());
     let (clock, live, runtime) = (setup.clock.clone(), setup.live.clone(), runtime.clone());
     let stopping = setup.consume.stopping.clone();
-    let (board, meters) = (setup.consume.board.clone(), setup.consume.meters.clone());
+    let (board, meters) = (setup.consume.monitor.clone(), setup.consume.metrics.clone());
     move || {
         let opened = sinks::open((&sink, &claim), &subscription, board.lane(), &clock, &runtime, &stopping)?;
-        board.stored_elsewhere(matches!(opened, Opened::Elsewhere(_)));
+        board.set_standby(matches!(opened, OpenOutcome::OwnedByOther(_)));
         match opened {
-            Opened::Here(lane, account) => {
-                Ok(Some(Store::new((lane, account), sinks::commit_after(&sink), board, meters, live)))
+            OpenOutcome::Owned(lane, account) => {
+                Ok(Some(LaneWriter::new((lane, account), sinks::commit_after(&sink), board, meters, live)))
             }
-            Opened::Elsewhere(account) => {
-                let missing = board.streams(account.audit.summaries(), account.without_stream);
+            OpenOutcome::OwnedByOther(account) => {
+                let missing = board.update_streams(account.audit.summaries(), account.without_stream);
                 meters.missing.set(missing.try_into().unwrap_or(i64::MAX));
                 Ok(None)
             }
@@ -206,13 +209,17 @@ fn open_store(setup: &Setup, runtime: &Handle) -> impl FnOnce() -> Result<Option
 
 /// Waits for the topic to exist, then consumes all its partitions. `through` holds the stored position of each
 /// partition.
-pub async fn consumers(lane: consume::Lane, through: BTreeMap<u32, Position>, chunks: mpsc::Sender<Chunk>) {
+pub async fn run_consumers(
+    lane: partition_consumer::LaneContext,
+    through: BTreeMap<u32, Position>,
+    chunks: mpsc::Sender<MessageChunk>,
+) {
     let mut chunks = Some(chunks);
     let mut running = FuturesUnordered::new();
     let mut known = 0;
     let mut backoff = Backoff::default();
-    let (stopping, store_failed) = (lane.stopping.clone(), lane.store_failed.clone());
-    let mut ask = std::pin::pin!(ask_after(lane.clone(), Duration::ZERO));
+    let (stopping, store_failed) = (lane.stopping.clone(), lane.writer_failed.clone());
+    let mut ask = std::pin::pin!(partition_count_after(lane.clone(), Duration::ZERO));
     loop {
         tokio::select! {
             () = stopping.cancelled(), if chunks.is_some() => chunks = None,
@@ -221,26 +228,26 @@ pub async fn consumers(lane: consume::Lane, through: BTreeMap<u32, Position>, ch
             answer = &mut ask, if chunks.is_some() => {
                 let wait = match answer {
                     Ok(partitions) => {
-                        lane.board.solved("topic");
-                        lane.board.partitions(partitions);
+                        lane.monitor.clear_problem("topic");
+                        lane.monitor.set_partitions(partitions);
                         let Some(chunks) = &chunks else { continue };
                         for index in known..partitions {
                             let through = through.get(&index).copied();
-                            running.push(consume::partition(lane.clone(), index, through, chunks.clone()));
+                            running.push(partition_consumer::consume_partition(lane.clone(), index, through, chunks.clone()));
                         }
                         known = known.max(partitions);
                         backoff.reset();
-                        PARTITIONS_EVERY
+                        PARTITION_POLL_INTERVAL
                     }
                     // Running consumers are not affected by a failed partition query.
                     Err(problem) => {
                         if known == 0 {
-                            lane.board.problem("topic", problem);
+                            lane.monitor.set_problem("topic", problem);
                         }
                         backoff.after_failure(random::bits())
                     }
                 };
-                ask.set(ask_after(lane.clone(), wait));
+                ask.set(partition_count_after(lane.clone(), wait));
             }
         }
         if chunks.is_none() && running.is_empty() {
@@ -250,7 +257,7 @@ pub async fn consumers(lane: consume::Lane, through: BTreeMap<u32, Position>, ch
 }
 
 /// Sleeps for `wait`, then queries the partition count of the lane's topic.
-async fn ask_after(lane: consume::Lane, wait: Duration) -> Result<u32, String> {
+async fn partition_count_after(lane: partition_consumer::LaneContext, wait: Duration) -> Result<u32, String> {
     tokio::time::sleep(wait).await;
     let answer = async { Cluster::of(&lane.pulsar)?.partitions(&lane.topic).await };
     // Subscribing to a missing topic could auto-create it without partitions, which would make provisioning fail.

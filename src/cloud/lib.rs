@@ -16,28 +16,28 @@
 //! one to which Pulsar assigns the partitions (`partition_consumer`). The others stay on standby and still serve the
 //! live stream (`standby_stream`).
 
-mod account;
 pub mod api;
 pub mod audit;
-pub mod board;
-mod consume;
+mod checkpoint;
+mod contiguity;
 pub mod control;
-mod gap;
+mod dedup_cache;
+mod gap_reader;
 mod intervals;
-mod joint;
 mod lane;
-mod line;
+pub mod lane_monitor;
+mod lane_writer;
 mod losses;
-mod meters;
+mod metrics;
 pub mod models;
+mod ndjson;
+mod partition_consumer;
 pub mod policy;
-mod recent;
 mod replay;
 pub mod rollout;
 pub mod run;
-mod show;
 pub mod sinks;
-mod store;
+mod standby_stream;
 mod stream;
 mod unpack;
 
@@ -46,16 +46,16 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use self::board::LaneBoard;
-use self::consume::Purpose;
 use self::control::Control;
-use self::meters::{AllMeters, Storing};
+use self::lane_monitor::LaneMonitor;
+use self::metrics::{CloudMetrics, StoringCollector};
 use self::models::Models;
+use self::partition_consumer::Purpose;
 use self::replay::Replays;
-use self::sinks::Claim;
-use self::sinks::bucket::Uploads;
-use self::stream::Live;
-use tidegate_common::listen::Bound;
+use self::sinks::LaneLock;
+use self::sinks::bucket::Uploader;
+use self::stream::LiveStream;
+use tidegate_common::listen::BoundListener;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::security::server::{ServerTls, ServerTlsError};
 use tidegate_common::sys::clock::Clock;
@@ -69,10 +69,7 @@ use tidegate_pulsar::names;
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("cannot use directory {} of [[sink]]: {source}", dir.display())]
-    Directory {
-        dir: PathBuf,
-        source: std::io::Error,
-    },
+    Directory { dir: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Control(#[from] control::SetupError),
     #[error("invalid pulsar.service: {0}")]
@@ -88,56 +85,56 @@ pub enum StartError {
 pub fn start(
     tasks: &Tasks,
     config: &CloudConfig,
-    listener: Bound,
+    listener: BoundListener,
     clock: Clock,
     metrics: &Metrics,
-) -> Result<Arc<[LaneBoard]>, StartError> {
-    config.sinks.iter().try_for_each(directory)?;
-    let board = |sink: &Sink, lane: &cloud::Lane| LaneBoard::new(&lane.name, sink.name(), clock.clone());
+) -> Result<Arc<[LaneMonitor]>, StartError> {
+    config.sinks.iter().try_for_each(create_sink_directory)?;
+    let board = |sink: &Sink, lane: &cloud::Lane| LaneMonitor::new(&lane.name, sink.name(), clock.clone());
     let of_sink = |sink| config.lanes.iter().map(move |lane| board(sink, lane));
-    let boards: Arc<[LaneBoard]> = config.sinks.iter().flat_map(of_sink).collect();
+    let boards: Arc<[LaneMonitor]> = config.sinks.iter().flat_map(of_sink).collect();
     let control = Control::start(tasks, config, boards.clone(), &clock, metrics)?;
     let models = Models::start(tasks, config, control.clone(), &clock, metrics)?;
     let replays = Replays::new(tasks, config, &clock)?;
-    let record = api::Record::start(tasks, config, &clock)?;
+    let operator_log = api::OperatorLog::start(tasks, config, &clock)?;
     let has_certificate = config.tls.certificate_file.is_some();
     let tls = has_certificate.then(|| ServerTls::load(&config.tls, &clock)).transpose()?;
     tls.as_ref().map_or(Ok(()), |tls| tls.watch(tasks, metrics))?;
-    metrics.register(|r| r.register_collector(Box::new(Storing(boards.clone()))));
-    let (meters, live) = (AllMeters::new(metrics), Live::new(config.http.max_listeners, metrics));
+    metrics.register(|r| r.register_collector(Box::new(StoringCollector(boards.clone()))));
+    let (meters, live) = (CloudMetrics::new(metrics), LiveStream::new(config.http.max_listeners, metrics));
     tasks.spawn_contained("live stream", live.clone().pump(tasks.stopping().clone()));
     let mut free = boards.iter().cloned();
     for (at, sink) in config.sinks.iter().enumerate() {
         // Only the first sink feeds the live stream, so that subscribers get each event once.
-        let live = if at == 0 { live.clone() } else { Live::default() };
+        let live = if at == 0 { live.clone() } else { LiveStream::default() };
         let mut uploads = Vec::new();
-        for (lane, board) in config.lanes.iter().zip(free.by_ref()) {
-            let claim = Claim::default();
-            uploads.push((board.clone(), meters.of((&*lane.name, sink.name())), claim.clone()));
-            let consume = consume::Lane {
+        for (lane, monitor) in config.lanes.iter().zip(free.by_ref()) {
+            let claim = LaneLock::default();
+            uploads.push((monitor.clone(), meters.of((&*lane.name, sink.name())), claim.clone()));
+            let consume = partition_consumer::LaneContext {
                 pulsar: cloud::Pulsar { subscription: config.subscription(sink), ..config.pulsar.clone() },
                 purpose: Purpose::store(),
                 topic: names::lane_topic(&config.pulsar.tenant, &lane.name),
-                board,
-                meters: meters.of((&*lane.name, sink.name())),
+                monitor,
+                metrics: meters.of((&*lane.name, sink.name())),
                 stopping: tasks.stopping().clone(),
-                store_failed: CancellationToken::new(),
+                writer_failed: CancellationToken::new(),
             };
             if at == 0 {
-                tasks.spawn_contained("standby live stream", show::run(consume.clone(), live.clone()));
+                tasks.spawn_contained("standby live stream", standby_stream::run(consume.clone(), live.clone()));
             }
             let (clock, live) = (clock.clone(), live.clone());
-            tasks.spawn("cloud lane", lane::run(lane::Setup { consume, sink: sink.clone(), claim, clock, live }));
+            tasks.spawn("cloud lane", lane::run(lane::LaneSetup { consume, sink: sink.clone(), claim, clock, live }));
         }
         if let Sink::Files(config) = sink {
-            let uploads = Uploads { config: config.clone(), lanes: uploads };
+            let uploads = Uploader { config: config.clone(), lanes: uploads };
             tasks.spawn_contained("completed files", uploads.run(tasks.stopping().clone()));
         }
     }
     api::serve(
         listener,
-        api::Shared {
-            boards: boards.clone(),
+        api::ApiContext {
+            monitors: boards.clone(),
             live,
             metrics: metrics.clone(),
             tasks: tasks.clone(),
@@ -145,16 +142,16 @@ pub fn start(
             models,
             replays,
             bodies: Default::default(),
-            access: api::Access::new(config),
+            access: api::AccessControl::new(config),
             tls,
-            record,
+            operator_log,
         },
     );
     Ok(boards)
 }
 
 /// Creates the directory of a file sink. Does nothing for other sinks.
-fn directory(sink: &Sink) -> Result<(), StartError> {
+fn create_sink_directory(sink: &Sink) -> Result<(), StartError> {
     let Sink::Files(sink) = sink else { return Ok(()) };
     files::create_dir_durable(&sink.dir).map_err(|source| StartError::Directory { dir: sink.dir.clone(), source })
 }

@@ -34,7 +34,7 @@ struct Region {
 
 /// The result of reconciling a stream's reported losses with its received events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Settled {
+pub struct Reconciliation {
     /// Number of sequence numbers that the gateway is known to have assigned.
     pub acknowledged: u64,
     /// Number of events that did not arrive and were reported as lost.
@@ -58,7 +58,7 @@ pub fn sorted(losses: impl IntoIterator<Item = Loss>) -> Vec<Loss> {
 }
 
 /// Reconciles the sorted `losses` with the sequence numbers in `seen`. Lists at most `ranges_max` gaps.
-pub fn settle(seen: &Intervals, losses: &[Loss], ranges_max: usize) -> Settled {
+pub fn reconcile(seen: &Intervals, losses: &[Loss], ranges_max: usize) -> Reconciliation {
     let regions = regions(losses);
     // Events lost after the last received one were also acknowledged to their senders.
     let is_whole = |region: &&Region| region.events > region.last - region.first;
@@ -82,7 +82,7 @@ pub fn settle(seen: &Intervals, losses: &[Loss], ranges_max: usize) -> Settled {
     let missing = acknowledged.saturating_sub(seen.count()).saturating_sub(lost);
     let gaps = seen.gaps().flat_map(|gap| without(gap, &told));
     let missing_ranges = if missing == 0 { Vec::new() } else { gaps.take(ranges_max).collect() };
-    Settled { acknowledged, lost, reasons: reasons(losses, lost), missing, missing_ranges }
+    Reconciliation { acknowledged, lost, reasons: reasons(losses, lost), missing, missing_ranges }
 }
 
 fn regions(losses: &[Loss]) -> Vec<Region> {
@@ -156,23 +156,23 @@ mod tests {
 
     #[test]
     fn what_was_reported_and_did_not_come_is_lost_and_the_rest_is_missing() {
-        let settled = settle(&seen((1..=10).chain(21..=29).chain([31])), &[loss(11, 20, 10, "full")], 16);
+        let settled = reconcile(&seen((1..=10).chain(21..=29).chain([31])), &[loss(11, 20, 10, "full")], 16);
         assert_eq!((settled.acknowledged, settled.lost, settled.missing), (31, 10, 1));
         assert_eq!((settled.missing_ranges, settled.reasons), (vec![(30, 30)], vec![("full".into(), 10)]));
     }
 
     #[test]
     fn an_event_that_came_although_it_was_given_up_was_delivered() {
-        let settled = settle(&seen(1..=12), &[loss(11, 20, 10, "full")], 16);
+        let settled = reconcile(&seen(1..=12), &[loss(11, 20, 10, "full")], 16);
         assert_eq!((settled.acknowledged, settled.lost, settled.missing), (20, 8, 0));
     }
 
     #[test]
     fn losses_at_the_end_count_and_survivors_that_are_on_their_way_are_not_missing() {
-        assert_eq!(settle(&seen([]), &[loss(1, 7, 7, "full")], 16).acknowledged, 7);
+        assert_eq!(reconcile(&seen([]), &[loss(1, 7, 7, "full")], 16).acknowledged, 7);
         // Thinning left half of events 1 to 100, and ten of those arrived.
         let halves = (1..=19).step_by(2);
-        let settled = settle(&seen(halves), &[loss(1, 100, 50, "thinned")], 16);
+        let settled = reconcile(&seen(halves), &[loss(1, 100, 50, "thinned")], 16);
         assert_eq!((settled.acknowledged, settled.lost, settled.missing), (19, 9, 0));
     }
 
@@ -191,7 +191,7 @@ mod tests {
             came.insert(fates.len() as u64 + 1);
             let reported = of(&[3, 4]);
             let single: Vec<Loss> = reported.iter().map(|seq| loss(*seq, *seq, 1, "full")).collect();
-            let exact = settle(&seen(came.iter().copied()), &single, usize::MAX);
+            let exact = reconcile(&seen(came.iter().copied()), &single, usize::MAX);
             let lost: Vec<u64> = of(&[3]).into_iter().collect();
             let missing: Vec<u64> = of(&[5]).into_iter().collect();
             prop_assert_eq!(exact.acknowledged, fates.len() as u64 + 1);
@@ -201,7 +201,7 @@ mod tests {
             // With losses merged into counted ranges, every event is still counted exactly once.
             let merged: Vec<Loss> = reported.iter().copied().collect::<Vec<_>>().chunks(width)
                 .map(|part| loss(part[0], part[part.len() - 1], part.len() as u64, "thinned")).collect();
-            let merged = settle(&seen(came.iter().copied()), &merged, 16);
+            let merged = reconcile(&seen(came.iter().copied()), &merged, 16);
             prop_assert_eq!(merged.acknowledged, came.len() as u64 + merged.lost + merged.missing);
             prop_assert!(merged.lost >= exact.lost && merged.missing <= exact.missing);
             let by_reason: u64 = merged.reasons.iter().map(|(_, events)| events).sum();

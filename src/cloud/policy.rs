@@ -7,7 +7,7 @@
 use regorus::{Engine, Value};
 
 use tidegate_config::diff::policy_input;
-use tidegate_config::overlay::Overlaid;
+use tidegate_config::overlay::OverlaidConfig;
 
 /// Maximum size of a policy, in bytes. Real policies have a few hundred lines.
 pub const POLICY_BYTES_MAX: usize = 64 * 1024;
@@ -26,10 +26,7 @@ const DENY: &str = "data.tidegate.deny";
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyError {
     #[error("{name}: the policy has {bytes} bytes, the limit is {POLICY_BYTES_MAX}")]
-    TooLarge {
-        name: String,
-        bytes: usize,
-    },
+    TooLarge { name: String, bytes: usize },
     #[error("{name}:{line}: brackets are nested more than {NESTING_MAX} levels deep; split the rule")]
     TooDeep {
         name: String,
@@ -46,9 +43,7 @@ pub enum PolicyError {
         "{name}: the policy has no set \"deny\" in package tidegate; start with `package tidegate` and add rules \
          such as: deny contains \"why\" if {{ … }}"
     )]
-    NoDeny {
-        name: String,
-    },
+    NoDeny { name: String },
     #[error("{name}: the policy cannot be evaluated, so the document is rejected: {why}")]
     Failed {
         name: String,
@@ -58,13 +53,13 @@ pub enum PolicyError {
 }
 
 /// A parsed Rego policy for configuration documents.
-pub struct Policy {
+pub struct DocumentPolicy {
     name: String,
     // Parsed once. Each evaluation uses a clone, so that no state carries over between documents.
     engine: Engine,
 }
 
-impl Policy {
+impl DocumentPolicy {
     /// Parses the policy in `text`. `name` identifies it in error messages.
     pub fn read(name: &str, text: &str) -> Result<Self, PolicyError> {
         let named = || name.to_owned();
@@ -88,7 +83,7 @@ impl Policy {
     }
 
     /// Returns the reasons why the policy denies `document`. An empty list means that it passes.
-    pub fn reasons(&self, document: &Overlaid) -> Result<Vec<String>, PolicyError> {
+    pub fn reasons(&self, document: &OverlaidConfig) -> Result<Vec<String>, PolicyError> {
         let input = Value::from_json_str(&policy_input(document).to_string())
             .map_err(|e| PolicyError::Failed { name: self.name.clone(), why: e.to_string() })?;
         self.evaluate(input)
@@ -134,13 +129,13 @@ fn too_deep(text: &str) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_config::overlay::{Pushed, check_alone};
+    use tidegate_config::overlay::{PushedDocument, check_alone};
 
     const EXAMPLE: &str = include_str!("../../config/policy.rego");
 
     fn reasons(policy: &str, text: &str) -> Vec<String> {
-        let document = check_alone(Pushed { name: "p", text }).unwrap();
-        Policy::read("policy.rego", policy).unwrap().reasons(&document).unwrap()
+        let document = check_alone(PushedDocument { name: "p", text }).unwrap();
+        DocumentPolicy::read("policy.rego", policy).unwrap().reasons(&document).unwrap()
     }
 
     #[test]
@@ -177,7 +172,7 @@ mod tests {
     fn what_a_policy_sees_is_what_the_document_sets() {
         let text = "[http]\nmax_body = \"8MiB\"\nbody_timeout = \"90s\"\n[uplink]\npulsar = [\"pulsar://a\"]\ntoken = \"s3cret\"\n\
                     [mqtt]\nmax_connections = 7\n[[lane]]\nname = \"a\"\n[document]\nversion = 3\n";
-        let document = check_alone(Pushed { name: "p", text }).unwrap();
+        let document = check_alone(PushedDocument { name: "p", text }).unwrap();
         assert_eq!(
             policy_input(&document),
             serde_json::json!({
@@ -194,7 +189,8 @@ mod tests {
 
     #[test]
     fn a_policy_that_says_nothing_lets_nothing_pass() {
-        let read = |text: &str| Policy::read("policy.rego", text).err().map(|e| e.to_string()).unwrap_or_default();
+        let read =
+            |text: &str| DocumentPolicy::read("policy.rego", text).err().map(|e| e.to_string()).unwrap_or_default();
         let no_deny = "policy.rego: has no set \"deny\" in package tidegate";
         for (text, words) in [
             ("", "policy.rego: invalid Rego policy"),
@@ -222,16 +218,16 @@ mod tests {
         );
         // An error in a builtin is a veto.
         let policy = "package tidegate\ndeny contains \"x\" if { to_number(input.log.level) > 3 }";
-        let document = check_alone(Pushed { name: "p", text: "[log]\nlevel = \"warn\"" }).unwrap();
-        let failed = Policy::read("p.rego", policy).unwrap().reasons(&document);
+        let document = check_alone(PushedDocument { name: "p", text: "[log]\nlevel = \"warn\"" }).unwrap();
+        let failed = DocumentPolicy::read("p.rego", policy).unwrap().reasons(&document);
         assert!(matches!(failed, Err(PolicyError::Failed { .. })), "{failed:?}");
     }
 
     /// The result for a document does not depend on earlier evaluations.
     #[test]
     fn a_policy_is_used_again() {
-        let policy = Policy::read("policy.rego", EXAMPLE).unwrap();
-        let read = |text| check_alone(Pushed { name: "p", text }).unwrap();
+        let policy = DocumentPolicy::read("policy.rego", EXAMPLE).unwrap();
+        let read = |text| check_alone(PushedDocument { name: "p", text }).unwrap();
         let (bad, good) = (read("[outbox]\nmax_bytes = \"16MiB\""), read("[log]\nlevel = \"warn\""));
         for _ in 0..3 {
             assert_eq!(policy.reasons(&bad).unwrap().len(), 1);

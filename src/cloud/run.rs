@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::board::{LaneBoard, LaneStatus};
+use super::lane_monitor::{LaneMonitor, LaneStatus};
 use super::{StartError, api};
-use tidegate_common::listen::Bound;
+use tidegate_common::listen::BoundListener;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::spans::{self, Collector};
 use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::machine;
-use tidegate_common::sys::run::{self, AppError, Stop, ended, setup, unavailable};
+use tidegate_common::sys::run::{self, AppError, StopSignals, exit_result, setup, unavailable};
 use tidegate_common::sys::service::Service;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
@@ -39,8 +39,8 @@ pub fn run(config: CloudConfig) -> Result<(), AppError> {
     run::run(run_cloud(config, listener))
 }
 
-async fn run_cloud(config: CloudConfig, listener: Bound) -> Result<(), AppError> {
-    let stop = Stop::listen()?;
+async fn run_cloud(config: CloudConfig, listener: BoundListener) -> Result<(), AppError> {
+    let stop = StopSignals::listen()?;
     let (tasks, spans) = (Tasks::new(), Tasks::new());
     let (address, clock) = (listener.local_addr(), Clock::system());
     let metrics = Metrics::of_process(&clock);
@@ -49,10 +49,10 @@ async fn run_cloud(config: CloudConfig, listener: Bound) -> Result<(), AppError>
     tracing::info!(pulsar = config.pulsar.service, http = %address, version = env!("CARGO_PKG_VERSION"), "cloud started");
     // The service is ready once the API listens. A Pulsar outage shows in the status line and is no reason for a
     // restart.
-    stop.requested(&[&tasks], Service::ready(&tasks, move || line(&boards))).await;
+    stop.requested(&[&tasks], Service::ready(&tasks, move || status_line(&boards))).await;
     let in_time = tasks.stop(STOP_CLOUD_MAX).await;
     spans.stop(STOP_SPANS_MAX).await;
-    ended(&[&tasks], in_time)
+    exit_result(&[&tasks], in_time)
 }
 
 /// Returns the span collector settings. A cloud process has no name, so host and API `port` identify it, as they do in
@@ -61,12 +61,12 @@ fn collector(config: &CloudConfig, port: u16) -> Collector {
     let Trace { otlp, token_file, ca_file } = config.trace.clone();
     let instance = format!("{}:{port}", machine::name().unwrap_or_default());
     let trust = move || tls::web(ca_file.as_deref()).map_err(|e| format!("{e}; check trace.ca_file"));
-    Collector { url: otlp, token_file, trust: Box::new(trust), sample: 0.0, mode: "cloud", instance }
+    Collector { url: otlp, token_file, load_tls: Box::new(trust), sample: 0.0, mode: "cloud", instance }
 }
 
 /// Returns a one-line status for the service manager.
-fn line(boards: &[LaneBoard]) -> String {
-    let lanes: Vec<LaneStatus> = boards.iter().map(LaneBoard::status).collect();
+fn status_line(boards: &[LaneMonitor]) -> String {
+    let lanes: Vec<LaneStatus> = boards.iter().map(LaneMonitor::status).collect();
     match lanes.iter().find(|lane| !lane.ready) {
         None => {
             let names: BTreeSet<&str> = lanes.iter().map(|lane| lane.lane.as_str()).collect();

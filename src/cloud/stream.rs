@@ -23,9 +23,9 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub use self::filter::{Filter, Seen};
-pub use self::ring::{Place, Wire};
-use self::ring::{Ring, Shown};
+pub use self::filter::{Filter, FilterInput};
+use self::ring::{EncodedEvent, EventRing};
+pub use self::ring::{StreamPosition, Transport};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::{limits, random};
 
@@ -42,13 +42,13 @@ pub const LINE_BYTES_MAX: usize = 64 << 10;
 const LAGS_MAX: u32 = 16;
 
 /// Maximum number of events sent to a subscriber in one write.
-const TAKE_MAX: usize = 64;
+const BATCH_MAX: usize = 64;
 
 /// Idle time after which a keep-alive is sent, so that both ends notice a dead connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 /// Minimum interval between wake-ups of subscribers. Events that arrive faster are sent together.
-const PACE: Duration = Duration::from_millis(10);
+const WAKE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Number of wake-up groups. With 100,000 subscribers, each group has 49.
 const GROUPS: usize = 2048;
@@ -57,11 +57,11 @@ const GROUPS: usize = 2048;
 const WOKEN_MAX: usize = 32;
 
 /// Maximum number of SSE subscribers. Each needs over ten times the memory of a WebSocket subscriber.
-const BY_EVENTS_MAX: usize = 10_000;
+const SSE_SUBSCRIBERS_MAX: usize = 10_000;
 
 /// Minimum time for which events stay buffered after the last subscriber leaves, so that it can resume. The maximum is
 /// twice this.
-const KEPT_FOR: Duration = Duration::from_secs(60);
+const IDLE_RETENTION: Duration = Duration::from_secs(60);
 
 /// File descriptors reserved for uses other than subscribers: files, Pulsar connections and API requests.
 const OTHER_FILES: u64 = 1000;
@@ -78,128 +78,133 @@ pub struct LiveEvent {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the live stream has reached its limit of {0} subscribers; raise http.max_listeners or the open file limit"
-)]
-pub struct Full(pub usize);
+#[error("the live stream has reached its limit of {0} subscribers; raise http.max_listeners or the open file limit")]
+pub struct SubscriberLimitError(pub usize);
 
 /// Fans events out to all live subscribers. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Live(Arc<Inner>);
+pub struct LiveStream(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    ring: RwLock<Ring>,
+    ring: RwLock<EventRing>,
     /// Whether there is a subscriber, or was one recently.
-    is_wanted: AtomicBool,
-    is_over: AtomicBool,
+    is_active: AtomicBool,
+    is_closed: AtomicBool,
     /// Wakes the pump when an event arrives.
-    news: Notify,
+    new_event: Notify,
     /// One notifier per wake-up group of subscribers.
     groups: Box<[Notify]>,
     joined: AtomicUsize,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// Additional limit that applies to SSE subscribers.
-    by_events: Arc<Semaphore>,
+    sse_permits: Arc<Semaphore>,
     listeners_max: usize,
-    meters: Meters,
+    metrics: StreamMetrics,
 }
 
 tidegate_common::metrics! {
-    struct Meters {
+    struct StreamMetrics {
         listeners: Gauge = "cloud_listeners", "Subscribers connected to the live stream";
         dropped: Counter = "cloud_listeners_dropped", "Live stream subscribers disconnected for being too slow";
     }
 }
 
-impl Default for Live {
+impl Default for LiveStream {
     fn default() -> Self {
-        Self::with_room(256, Meters::new(&Metrics::default()))
+        Self::with_capacity(256, StreamMetrics::new(&Metrics::default()))
     }
 }
 
-impl Live {
+impl LiveStream {
     /// Creates a stream for up to `listeners_max` subscribers, or fewer if the open file limit requires it.
     pub fn new(listeners_max: usize, metrics: &Metrics) -> Self {
         let files = limits::raise_open_files(listeners_max as u64 + OTHER_FILES).unwrap_or(OTHER_FILES);
         let possible = files.saturating_sub(OTHER_FILES).max(files / 4);
         let listeners_max = listeners_max.min(usize::try_from(possible).unwrap_or(usize::MAX));
-        Self::with_room(listeners_max, Meters::new(metrics))
+        Self::with_capacity(listeners_max, StreamMetrics::new(metrics))
     }
 
-    fn with_room(listeners_max: usize, meters: Meters) -> Self {
+    fn with_capacity(listeners_max: usize, metrics: StreamMetrics) -> Self {
         Self(Arc::new(Inner {
-            ring: RwLock::new(Ring::new(new_run())),
-            is_wanted: AtomicBool::new(false),
-            is_over: AtomicBool::new(false),
-            news: Notify::new(),
+            ring: RwLock::new(EventRing::new(new_run())),
+            is_active: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
+            new_event: Notify::new(),
             groups: std::iter::repeat_with(Notify::new).take(GROUPS).collect(),
             joined: AtomicUsize::new(0),
-            places: Arc::new(Semaphore::new(listeners_max)),
-            by_events: Arc::new(Semaphore::new(listeners_max.min(BY_EVENTS_MAX))),
+            permits: Arc::new(Semaphore::new(listeners_max)),
+            sse_permits: Arc::new(Semaphore::new(listeners_max.min(SSE_SUBSCRIBERS_MAX))),
             listeners_max,
-            meters,
+            metrics,
         }))
     }
 
     /// Returns whether the stream needs events. Check this before building a [`LiveEvent`].
-    pub fn wanted(&self) -> bool {
-        self.0.is_wanted.load(Ordering::Relaxed)
+    pub fn is_active(&self) -> bool {
+        self.0.is_active.load(Ordering::Relaxed)
     }
 
     pub fn listeners(&self) -> usize {
-        self.0.listeners_max - self.0.places.available_permits()
+        self.0.listeners_max - self.0.permits.available_permits()
     }
 
     /// Publishes `event` to all subscribers without waiting for any of them.
     pub fn send(&self, event: LiveEvent) {
-        self.change().push(event);
-        self.0.news.notify_one();
+        self.ring_mut().push(event);
+        self.0.new_event.notify_one();
     }
 
     /// Adds a subscriber. It resumes after `after` if that position is still known, and otherwise starts with the next
     /// event.
-    pub fn join(&self, wire: Wire, filter: Filter, after: Option<Place>) -> Result<Feed, Full> {
+    pub fn subscribe(
+        &self,
+        wire: Transport,
+        filter: Filter,
+        after: Option<StreamPosition>,
+    ) -> Result<Subscription, SubscriberLimitError> {
         let (rooms, most) = match wire {
-            Wire::Messages => (vec![&self.0.places], self.0.listeners_max),
-            Wire::Events => (vec![&self.0.places, &self.0.by_events], self.0.listeners_max.min(BY_EVENTS_MAX)),
+            Transport::WebSocket => (vec![&self.0.permits], self.0.listeners_max),
+            Transport::Sse => {
+                (vec![&self.0.permits, &self.0.sse_permits], self.0.listeners_max.min(SSE_SUBSCRIBERS_MAX))
+            }
         };
         let places = rooms.into_iter().map(|room| room.clone().try_acquire_owned());
-        let places = places.collect::<Result<Box<[_]>, _>>().map_err(|_| Full(most))?;
-        let ring = self.change();
-        self.0.is_wanted.store(true, Ordering::Relaxed);
-        self.0.meters.listeners.inc();
-        let resumed = after.filter(|place| ring.knows(*place));
-        Ok(Feed {
+        let places = places.collect::<Result<Box<[_]>, _>>().map_err(|_| SubscriberLimitError(most))?;
+        let ring = self.ring_mut();
+        self.0.is_active.store(true, Ordering::Relaxed);
+        self.0.metrics.listeners.inc();
+        let resumed = after.filter(|place| ring.is_valid_position(*place));
+        Ok(Subscription {
             live: self.clone(),
             wire,
             filter,
             at: resumed.unwrap_or_else(|| ring.end()),
             is_new: true,
-            is_torn: after.is_some() && resumed.is_none(),
+            resume_failed: after.is_some() && resumed.is_none(),
             is_behind: false,
             lags: 0,
             group: self.0.joined.fetch_add(1, Ordering::Relaxed) % GROUPS,
-            guest: None,
+            recheck: None,
             _places: places,
         })
     }
 
     /// Wakes the subscribers whenever new events arrive, until shutdown.
     pub async fn pump(self, stopping: CancellationToken) {
-        let mut rest = tokio::time::interval(KEPT_FOR);
+        let mut rest = tokio::time::interval(IDLE_RETENTION);
         let mut joined = 0;
         loop {
             tokio::select! {
                 () = stopping.cancelled() => break,
-                () = self.0.news.notified() => {
+                () = self.0.new_event.notified() => {
                     self.wake().await;
-                    tokio::time::sleep(PACE).await;
+                    tokio::time::sleep(WAKE_INTERVAL).await;
                 }
-                _ = rest.tick() => joined = self.rest(joined),
+                _ = rest.tick() => joined = self.clear_if_idle(joined),
             }
         }
-        self.0.is_over.store(true, Ordering::Relaxed);
+        self.0.is_closed.store(true, Ordering::Relaxed);
         self.wake().await;
     }
 
@@ -217,22 +222,22 @@ impl Live {
 
     /// Clears the ring buffer if there has been no subscriber since the previous call. Takes and returns the running
     /// count of subscriptions.
-    fn rest(&self, joined: usize) -> usize {
-        let mut ring = self.change();
+    fn clear_if_idle(&self, joined: usize) -> usize {
+        let mut ring = self.ring_mut();
         let now = self.0.joined.load(Ordering::Relaxed);
-        if now == joined && self.wanted() && self.listeners() == 0 {
-            self.0.is_wanted.store(false, Ordering::Relaxed);
-            let forgotten = std::mem::replace(&mut *ring, Ring::new(new_run()));
+        if now == joined && self.is_active() && self.listeners() == 0 {
+            self.0.is_active.store(false, Ordering::Relaxed);
+            let forgotten = std::mem::replace(&mut *ring, EventRing::new(new_run()));
             drop((ring, forgotten)); // unlock first: the lane writer may be waiting
         }
         now
     }
 
-    fn ring(&self) -> RwLockReadGuard<'_, Ring> {
+    fn ring(&self) -> RwLockReadGuard<'_, EventRing> {
         self.0.ring.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self) -> RwLockWriteGuard<'_, Ring> {
+    fn ring_mut(&self) -> RwLockWriteGuard<'_, EventRing> {
         self.0.ring.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -242,51 +247,52 @@ fn new_run() -> u32 {
 }
 
 /// A periodic check that a subscriber's credentials are still valid.
-struct Guest {
-    may_stay: Box<dyn FnMut() -> bool + Send + Sync>,
-    asked: Instant,
-    is_out: bool,
+struct AccessRecheck {
+    is_allowed: Box<dyn FnMut() -> bool + Send + Sync>,
+    checked_at: Instant,
+    is_revoked: bool,
 }
 
-impl fmt::Debug for Guest {
+impl fmt::Debug for AccessRecheck {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("AccessRecheck").field("is_revoked", &self.is_out).finish_non_exhaustive()
+        out.debug_struct("AccessRecheck").field("is_revoked", &self.is_revoked).finish_non_exhaustive()
     }
 }
 
 /// One subscriber's filter and position in the live stream.
 #[derive(Debug)]
-pub struct Feed {
-    live: Live,
-    wire: Wire,
+pub struct Subscription {
+    live: LiveStream,
+    wire: Transport,
     filter: Filter,
     /// Position of the last event that was sent or filtered out.
-    at: Place,
+    at: StreamPosition,
     is_new: bool,
     /// Whether the subscriber asked to resume from a position that is no longer known.
-    is_torn: bool,
+    resume_failed: bool,
     /// Whether the ring buffer may hold more events for this subscriber.
     is_behind: bool,
     lags: u32,
     group: usize,
-    guest: Option<Guest>,
+    recheck: Option<AccessRecheck>,
     _places: Box<[OwnedSemaphorePermit]>,
 }
 
-impl Feed {
+impl Subscription {
     /// Ends the subscription once `may_stay` returns `false`. The check runs every [`KEEP_ALIVE`], even while events
     /// flow.
     pub fn only_while(&mut self, may_stay: impl FnMut() -> bool + Send + Sync + 'static) {
-        self.guest = Some(Guest { may_stay: Box::new(may_stay), asked: Instant::now(), is_out: false });
+        self.recheck =
+            Some(AccessRecheck { is_allowed: Box::new(may_stay), checked_at: Instant::now(), is_revoked: false });
     }
 
-    fn is_out(&mut self) -> bool {
-        let Some(guest) = &mut self.guest else { return false };
-        if guest.asked.elapsed() >= KEEP_ALIVE {
-            guest.asked = Instant::now();
-            guest.is_out = !(guest.may_stay)();
+    fn is_revoked(&mut self) -> bool {
+        let Some(guest) = &mut self.recheck else { return false };
+        if guest.checked_at.elapsed() >= KEEP_ALIVE {
+            guest.checked_at = Instant::now();
+            guest.is_revoked = !(guest.is_allowed)();
         }
-        guest.is_out
+        guest.is_revoked
     }
 
     /// Waits for output and appends it to `out`. Returns `false` if the subscription ends after this output. Cancel
@@ -294,7 +300,7 @@ impl Feed {
     pub async fn fill(&mut self, out: &mut VecDeque<Bytes>) -> bool {
         // A subscriber that never catches up must not starve other tasks on this thread.
         tokio::task::coop::consume_budget().await;
-        if self.is_out() {
+        if self.is_revoked() {
             return false;
         }
         let live = self.live.clone();
@@ -303,7 +309,7 @@ impl Feed {
             let mut news = std::pin::pin!(live.0.groups[self.group].notified());
             // Register before reading the ring buffer, so that no wake-up is missed.
             news.as_mut().enable();
-            let goes_on = self.take(out) && !self.is_over();
+            let goes_on = self.read_batch(out) && !self.is_closed();
             if !goes_on || !out.is_empty() {
                 return goes_on;
             }
@@ -315,33 +321,33 @@ impl Feed {
                 tokio::time::timeout_at(silent_until, news).await.is_err()
             };
             if is_silent {
-                out.push_back(self.wire.sign("still here", self.at));
+                out.push_back(self.wire.keep_alive("still here", self.at));
                 return true;
             }
         }
     }
 
     /// Counts a subscriber that is disconnected for being too slow.
-    fn dropped(&self) {
-        self.live.0.meters.dropped.inc();
+    fn count_dropped(&self) {
+        self.live.0.metrics.dropped.inc();
     }
 
     /// Returns whether the process is shutting down.
-    fn is_over(&self) -> bool {
-        self.live.0.is_over.load(Ordering::Relaxed)
+    fn is_closed(&self) -> bool {
+        self.live.0.is_closed.load(Ordering::Relaxed)
     }
 
     /// Appends the next batch of buffered events to `out`. Returns `false` if the subscriber is too slow.
-    fn take(&mut self, out: &mut VecDeque<Bytes>) -> bool {
+    fn read_batch(&mut self, out: &mut VecDeque<Bytes>) -> bool {
         if std::mem::take(&mut self.is_new) {
             // Response headers go out with the first bytes, so send the start position right away to confirm the
             // subscription.
-            out.push_back(self.wire.sign("listening", self.at));
+            out.push_back(self.wire.keep_alive("listening", self.at));
         }
-        if std::mem::take(&mut self.is_torn) {
+        if std::mem::take(&mut self.resume_failed) {
             out.push_back(self.wire.notice("lagged", self.at, "{\"skipped\":null}"));
         }
-        let (skipped, events) = self.live.ring().after(self.at.number, TAKE_MAX);
+        let (skipped, events) = self.live.ring().after(self.at.number, BATCH_MAX);
         if skipped > 0 {
             self.at.number += skipped;
             self.lags += 1;
@@ -349,17 +355,17 @@ impl Feed {
             let name = if is_too_slow { "dropped" } else { "lagged" };
             out.push_back(self.wire.notice(name, self.at, &format!("{{\"skipped\":{skipped}}}")));
             if is_too_slow {
-                self.dropped();
+                self.count_dropped();
                 tracing::info!("disconnecting a live stream subscriber that is too slow");
                 return false;
             }
         }
-        self.is_behind = events.len() == TAKE_MAX;
+        self.is_behind = events.len() == BATCH_MAX;
         if !self.is_behind {
             self.lags = 0;
         }
         self.at.number += events.len() as u64;
-        let is_wanted = |shown: &&Arc<Shown>| self.filter.matches(shown.event.seen());
+        let is_wanted = |shown: &&Arc<EncodedEvent>| self.filter.matches(shown.event.filter_input());
         out.extend(events.iter().filter(is_wanted).map(|shown| shown.text(self.wire)));
         true
     }
@@ -375,9 +381,9 @@ impl Feed {
     }
 }
 
-impl Drop for Feed {
+impl Drop for Subscription {
     fn drop(&mut self) {
-        self.live.0.meters.listeners.dec();
+        self.live.0.metrics.listeners.dec();
     }
 }
 

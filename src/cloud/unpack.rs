@@ -1,7 +1,7 @@
 //! Unpacks topic entries, such as compressed batches, within the limits of the cloud mode. [pure]
 
 use tidegate_pulsar::wire::entry::Limits;
-use tidegate_pulsar::wire::{Payload, Unreadable};
+use tidegate_pulsar::wire::{EntryError, Payload};
 
 /// Brokers accept entries of 5 MB, possibly compressed. `messages` is the largest value of `uplink.batch_events`; each message
 /// takes half a kilobyte besides its data.
@@ -9,7 +9,7 @@ const LIMITS: Limits = Limits { bytes: 64 << 20, messages: 100_000, metadata_byt
 
 /// Unpacks an entry. Encrypted messages and chunks of larger messages are returned unchanged, because only a matching consumer
 /// can read them.
-pub fn messages(entry: Payload) -> Result<Vec<Payload>, Unreadable> {
+pub fn messages(entry: Payload) -> Result<Vec<Payload>, EntryError> {
     if entry.is_opaque() { Ok(vec![entry]) } else { entry.messages(&LIMITS) }
 }
 

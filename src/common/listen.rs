@@ -11,9 +11,9 @@ use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::security::places::{Place, Places};
+use crate::security::connection_limit::{ConnectionLimit, ConnectionPermit};
 use crate::sys::limits;
-use crate::sys::pulse::Work;
+use crate::sys::watchdog::WatchedWork;
 
 /// Number of connections the kernel queues while the connection limit is reached. Linux caps the value at
 /// `net.core.somaxconn` (4096 by default).
@@ -47,30 +47,30 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(60);
 const SEND_BUFFER_BYTES: usize = 256 << 10;
 
 #[derive(Debug, thiserror::Error)]
-#[error("cannot listen for {protocol} on {listen}: {reason}; {way_out}")]
+#[error("cannot listen for {protocol} on {listen}: {reason}; {remedy}")]
 pub struct BindError {
     pub protocol: &'static str,
     pub listen: SocketAddr,
     pub reason: io::Error,
-    pub way_out: String,
+    pub remedy: String,
 }
 
 /// A bound TCP socket. Clients can already connect, and wait in the kernel's backlog until [`Self::accept`] runs.
 #[derive(Debug)]
-pub struct Bound {
+pub struct BoundListener {
     socket: StdListener,
     local: SocketAddr,
     protocol: &'static str,
 }
 
-impl Bound {
+impl BoundListener {
     /// Binds `address`, the value of the configuration key `key`. Needs no async runtime, so a port conflict is
     /// reported before the slow parts of startup.
     pub fn bind(protocol: &'static str, key: &str, address: SocketAddr) -> Result<Self, BindError> {
         let bound = listen(address).and_then(|socket| Ok((socket.local_addr()?, socket)));
         let (local, socket) = bound.map_err(|reason| {
-            let way_out = way_out(&reason, key);
-            BindError { protocol, listen: address, reason, way_out }
+            let way_out = remedy(&reason, key);
+            BindError { protocol, listen: address, reason, remedy: way_out }
         })?;
         Ok(Self { socket, local, protocol })
     }
@@ -83,16 +83,16 @@ impl Bound {
     /// Accepts connections until `stopping` is canceled, and passes each one to `connection` together with its permit.
     pub async fn accept(
         self,
-        places: Arc<Places>,
+        places: Arc<ConnectionLimit>,
         stopping: &CancellationToken,
         errors: &Counter,
-        mut connection: impl FnMut(TcpStream, SocketAddr, Place),
+        mut connection: impl FnMut(TcpStream, SocketAddr, ConnectionPermit),
     ) -> io::Result<()> {
         let socket = TcpListener::from_std(self.socket)?;
-        let (work, mut trouble) = (Work::new(format!("accepting {}", self.protocol)), Trouble::default());
+        let (work, mut trouble) = (WatchedWork::new(format!("accepting {}", self.protocol)), AcceptBackoff::default());
         let next = || async {
             // Acquire the permit first, so that a connection that cannot be served stays in the kernel's backlog.
-            let free = places.free().await;
+            let free = places.acquire().await;
             (free, socket.accept().await)
         };
         loop {
@@ -102,16 +102,16 @@ impl Bound {
             };
             match next {
                 (Ok(free), Ok((stream, peer))) => {
-                    trouble.over();
-                    let _piece = work.begin();
-                    match places.give(free, peer.ip()) {
+                    trouble.reset();
+                    let _piece = work.start();
+                    match places.assign(free, peer.ip()) {
                         Some(place) => {
                             tune(&stream);
                             connection(stream, peer, place);
                         }
                         None => {
                             errors.inc();
-                            trouble.crowded(peer.ip(), self.protocol);
+                            trouble.log_over_share(peer.ip(), self.protocol);
                         }
                     }
                 }
@@ -149,7 +149,7 @@ fn listen(address: SocketAddr) -> io::Result<StdListener> {
     Ok(socket.into())
 }
 
-fn way_out(reason: &io::Error, key: &str) -> String {
+fn remedy(reason: &io::Error, key: &str) -> String {
     match reason.kind() {
         io::ErrorKind::AddrInUse => {
             format!("stop the program that uses this address (possibly another tidegate), or change {key}")
@@ -204,23 +204,23 @@ fn share(limit: u64, wanted: usize, all: u64) -> usize {
 
 /// Backoff and log rate limiting for `accept` errors.
 #[derive(Default)]
-struct Trouble {
+struct AcceptBackoff {
     pause: Option<Duration>,
     logged: Option<Instant>,
-    unlogged: u64,
-    told: Option<Instant>,
+    suppressed: u64,
+    share_logged: Option<Instant>,
 }
 
-impl Trouble {
-    fn over(&mut self) {
+impl AcceptBackoff {
+    fn reset(&mut self) {
         self.pause = None;
     }
 
-    fn crowded(&mut self, source: IpAddr, protocol: &str) {
-        if self.told.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
+    fn log_over_share(&mut self, source: IpAddr, protocol: &str) {
+        if self.share_logged.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
             tracing::warn!(%source, "rejecting {protocol} connections from this address because it has used up its fair share of the \
                  connection limit");
-            self.told = Some(Instant::now());
+            self.share_logged = Some(Instant::now());
         }
     }
 
@@ -230,10 +230,10 @@ impl Trouble {
         if matches!(e.kind(), ConnectionAborted | ConnectionReset | Interrupted) {
             return None;
         }
-        self.unlogged += 1;
+        self.suppressed += 1;
         if self.logged.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
-            tracing::warn!(reason = %e, times = self.unlogged, "cannot accept {protocol} connections; retrying");
-            (self.logged, self.unlogged) = (Some(Instant::now()), 0);
+            tracing::warn!(reason = %e, times = self.suppressed, "cannot accept {protocol} connections; retrying");
+            (self.logged, self.suppressed) = (Some(Instant::now()), 0);
         }
         // Out of descriptors or memory (EMFILE, ENFILE, ENOBUFS, ENOMEM). The connection stays in the backlog, so
         // without a delay `accept` would fail in a busy loop.
@@ -249,7 +249,7 @@ mod tests {
 
     #[test]
     fn a_taken_port_is_named_with_the_way_out() {
-        let bind = |address| Bound::bind("HTTP", "http.listen", address);
+        let bind = |address| BoundListener::bind("HTTP", "http.listen", address);
         let first = bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
         let e = bind(first.local_addr()).unwrap_err().to_string();
         assert!(e.contains(&first.local_addr().to_string()) && e.contains("tidegate), or change http.listen"), "{e}");
@@ -261,7 +261,7 @@ mod tests {
     /// long.
     #[tokio::test]
     async fn a_connection_whose_peer_is_gone_is_given_up_soon() {
-        let bound = Bound::bind("HTTP", "http.listen", SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
+        let bound = BoundListener::bind("HTTP", "http.listen", SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
         let (address, stopping, errors) = (bound.local_addr(), CancellationToken::new(), Counter::default());
         let mut given_up = None;
         let accepted = |stream: TcpStream, _, _| {
@@ -269,7 +269,7 @@ mod tests {
             given_up = Some((socket.tcp_user_timeout().unwrap(), socket.keepalive().unwrap()));
             stopping.cancel();
         };
-        let accepting = bound.accept(Places::new(1), &stopping, &errors, accepted);
+        let accepting = bound.accept(ConnectionLimit::new(1), &stopping, &errors, accepted);
         let (client, ended) = tokio::join!(TcpStream::connect(address), accepting);
         assert!(client.is_ok() && ended.is_ok());
         assert_eq!(given_up, Some((Some(Duration::from_secs(60)), true)));
@@ -286,16 +286,16 @@ mod tests {
 
     #[test]
     fn pauses_grow_to_a_bound_and_lost_connections_cause_none() {
-        let mut trouble = Trouble::default();
+        let mut trouble = AcceptBackoff::default();
         let out_of_files = io::Error::from(rustix::io::Errno::MFILE);
         assert_eq!(trouble.pause_after(&out_of_files, "HTTP"), Some(PAUSE_MIN));
         for _ in 0..20 {
             assert!(trouble.pause_after(&out_of_files, "HTTP").is_some());
         }
         assert_eq!(trouble.pause_after(&out_of_files, "HTTP"), Some(PAUSE_MAX));
-        assert_eq!(trouble.unlogged, 21, "one line was logged, the rest counted for the next");
+        assert_eq!(trouble.suppressed, 21, "one line was logged, the rest counted for the next");
         assert_eq!(trouble.pause_after(&io::ErrorKind::ConnectionAborted.into(), "HTTP"), None);
-        trouble.over();
+        trouble.reset();
         assert_eq!(trouble.pause_after(&out_of_files, "HTTP"), Some(PAUSE_MIN));
     }
 }

@@ -75,7 +75,7 @@ pub fn content(what: &str) -> Value {
 }
 
 /// Returns a `$ref` to the shared error response that [`document`] defines.
-pub fn refused() -> Value {
+pub fn error_response() -> Value {
     json!({ "$ref": "#/components/responses/Refused" })
 }
 
@@ -108,7 +108,7 @@ fn write(out: &mut String, value: &Value, depth: usize) {
 
 /// Asserts that the file at `path` (relative to the repository root) contains the document `made`. With
 /// `TIDEGATE_REWRITE_OPENAPI=1`, rewrites the file first.
-pub fn is_kept(path: &str, made: &Value) {
+pub fn assert_up_to_date(path: &str, made: &Value) {
     let path = &Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).join(path);
     if std::env::var_os("TIDEGATE_REWRITE_OPENAPI").is_some() {
         let mut text = String::new();

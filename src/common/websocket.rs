@@ -36,7 +36,7 @@ mod code {
 
 /// Status code for a close that the server initiates before the normal end of the stream (RFC 6455 §7.4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Farewell {
+pub enum CloseCode {
     /// The server is shutting down.
     GoingAway = 1001,
     /// The client violated a server policy.
@@ -45,7 +45,7 @@ pub enum Farewell {
 
 /// A WebSocket protocol violation by the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum WebSocketError {
     /// MQTT packets must be sent in binary frames (MQTT-6.0.0-1).
     #[error("received a text frame, but MQTT requires binary frames (MQTT 5.0 section 6)")]
     Text,
@@ -55,13 +55,13 @@ pub enum Fault {
 
 /// Inline buffer for an outgoing frame header or control frame, which is written before any further payload.
 #[derive(Clone, Copy, Debug)]
-pub struct Small {
+pub struct FrameBuf {
     bytes: [u8; OUT_HEADER_BYTES_MAX + CONTROL_BYTES_MAX],
     from: u8,
     to: u8,
 }
 
-impl Small {
+impl FrameBuf {
     pub const EMPTY: Self = Self { bytes: [0; OUT_HEADER_BYTES_MAX + CONTROL_BYTES_MAX], from: 0, to: 0 };
 
     fn push(&mut self, bytes: &[u8]) {
@@ -113,51 +113,51 @@ impl Small {
     }
 
     /// Returns a close frame with status 1000 (normal closure).
-    pub fn goodbye() -> Self {
+    pub fn close_normal() -> Self {
         Self::closing(code::NORMAL)
     }
 
     /// Returns a close frame with a status code and a reason text.
-    pub fn farewell(why: Farewell, text: &str) -> Self {
+    pub fn close_with(why: CloseCode, text: &str) -> Self {
         let mut payload = (why as u16).to_be_bytes().to_vec();
         payload.extend_from_slice(text.as_bytes());
         Self::control(opcode::CLOSE, &payload)
     }
 
     /// Returns the close frame that reports a protocol violation to the client.
-    pub fn refusal(fault: Fault) -> Self {
+    pub fn close_for_error(fault: WebSocketError) -> Self {
         Self::closing(match fault {
-            Fault::Text => code::UNSUPPORTED,
-            Fault::Frame(_) => code::PROTOCOL_ERROR,
+            WebSocketError::Text => code::UNSUPPORTED,
+            WebSocketError::Frame(_) => code::PROTOCOL_ERROR,
         })
     }
 
     /// Returns the bytes that have not been written yet.
-    pub fn left(&self) -> &[u8] {
+    pub fn remaining(&self) -> &[u8] {
         &self.bytes[usize::from(self.from)..usize::from(self.to)]
     }
 
     /// Marks `n` bytes as written.
     pub fn advance(&mut self, n: usize) {
-        let n = n.min(self.left().len());
+        let n = n.min(self.remaining().len());
         self.from += n as u8; // fewer than 136
     }
 }
 
 /// The result of decoding one buffer with [`FrameDecoder::feed`].
 #[derive(Debug, Default)]
-pub struct Fed {
+pub struct DecodedInput {
     /// Number of payload bytes, now unmasked and moved to the front of the buffer.
     pub payload: usize,
     /// Control frame to send back: a pong for the last ping (RFC 6455 §5.5.3), or the reply to a close frame.
-    pub answer: Option<Small>,
+    pub reply: Option<FrameBuf>,
     /// Whether the client sent a close frame. Any later input is ignored.
     pub closed: bool,
 }
 
 /// The decoder's position within the current frame.
 #[derive(Clone, Copy, Debug)]
-enum State {
+enum DecoderState {
     /// Reading the header; the value is the number of bytes received so far.
     Header(u8),
     Data {
@@ -175,40 +175,40 @@ enum State {
 
 /// Incremental decoder for the WebSocket frames that a client sends.
 #[derive(Debug)]
-pub struct Reader {
-    state: State,
+pub struct FrameDecoder {
+    state: DecoderState,
     /// Buffer for the frame header, or for the payload of a control frame.
-    gathered: [u8; CONTROL_BYTES_MAX],
+    buffer: [u8; CONTROL_BYTES_MAX],
     /// Whether a fragmented message is in progress, so that the next data frame must be a continuation.
-    goes_on: bool,
-    takes_text: bool,
+    fragmented: bool,
+    accepts_text: bool,
 }
 
 /// Creates a decoder that accepts only binary messages, as MQTT requires.
-impl Default for Reader {
+impl Default for FrameDecoder {
     fn default() -> Self {
-        Self { state: State::Header(0), gathered: [0; CONTROL_BYTES_MAX], goes_on: false, takes_text: false }
+        Self { state: DecoderState::Header(0), buffer: [0; CONTROL_BYTES_MAX], fragmented: false, accepts_text: false }
     }
 }
 
-impl Reader {
+impl FrameDecoder {
     /// Creates a decoder that accepts both text and binary messages.
-    pub fn of_any() -> Self {
-        Self { takes_text: true, ..Self::default() }
+    pub fn accepting_text() -> Self {
+        Self { accepts_text: true, ..Self::default() }
     }
 
     /// Decodes the next received bytes in place, moving their unmasked payload to the front of `bytes`.
-    pub fn feed(&mut self, bytes: &mut [u8]) -> Result<Fed, Fault> {
-        let (mut fed, mut at) = (Fed::default(), 0);
+    pub fn feed(&mut self, bytes: &mut [u8]) -> Result<DecodedInput, WebSocketError> {
+        let (mut fed, mut at) = (DecodedInput::default(), 0);
         while at < bytes.len() {
             match self.state {
-                State::Header(have) => {
-                    self.gathered[usize::from(have)] = bytes[at];
+                DecoderState::Header(have) => {
+                    self.buffer[usize::from(have)] = bytes[at];
                     at += 1;
-                    self.state = State::Header(have + 1);
+                    self.state = DecoderState::Header(have + 1);
                     self.header(usize::from(have) + 1, &mut fed)?;
                 }
-                State::Data { left, mask } => {
+                DecoderState::Data { left, mask } => {
                     let n = (bytes.len() - at).min(usize::try_from(left).unwrap_or(usize::MAX));
                     bytes.copy_within(at..at + n, fed.payload);
                     unmask(&mut bytes[fed.payload..fed.payload + n], mask);
@@ -217,29 +217,29 @@ impl Reader {
                     let left = left - n as u64;
                     let mut mask = mask;
                     mask.rotate_left(n % 4);
-                    self.state = if left == 0 { State::Header(0) } else { State::Data { left, mask } };
+                    self.state = if left == 0 { DecoderState::Header(0) } else { DecoderState::Data { left, mask } };
                 }
-                State::Control { opcode, have, len, mask } => {
-                    self.gathered[usize::from(have)] = bytes[at] ^ mask[usize::from(have % 4)];
+                DecoderState::Control { opcode, have, len, mask } => {
+                    self.buffer[usize::from(have)] = bytes[at] ^ mask[usize::from(have % 4)];
                     at += 1;
-                    self.state = State::Control { opcode, have: have + 1, len, mask };
+                    self.state = DecoderState::Control { opcode, have: have + 1, len, mask };
                     if have + 1 == len {
                         self.control(opcode, usize::from(len), &mut fed);
                     }
                 }
-                State::Closed => break,
+                DecoderState::Closed => break,
             }
         }
-        fed.closed = matches!(self.state, State::Closed);
+        fed.closed = matches!(self.state, DecoderState::Closed);
         Ok(fed)
     }
 
     /// Validates the buffered header and, once it is complete, advances to the payload.
-    fn header(&mut self, have: usize, fed: &mut Fed) -> Result<(), Fault> {
+    fn header(&mut self, have: usize, fed: &mut DecodedInput) -> Result<(), WebSocketError> {
         if have < 2 {
             return Ok(());
         }
-        let [first, second] = [self.gathered[0], self.gathered[1]];
+        let [first, second] = [self.buffer[0], self.buffer[1]];
         let short = second & !MASKED;
         let extended = match short {
             126 => 2,
@@ -253,19 +253,19 @@ impl Reader {
             return Ok(());
         }
         debug_assert!(have <= HEADER_BYTES_MAX);
-        let len = self.gathered[2..2 + extended].iter().fold(0, |len: u64, byte| len << 8 | u64::from(*byte));
+        let len = self.buffer[2..2 + extended].iter().fold(0, |len: u64, byte| len << 8 | u64::from(*byte));
         let len = if extended == 0 { u64::from(short) } else { len };
         if extended == 2 && len < 126 || extended == 8 && (len <= u64::from(u16::MAX) || len > i64::MAX as u64) {
-            return Err(Fault::Frame("the payload length is not minimally encoded"));
+            return Err(WebSocketError::Frame("the payload length is not minimally encoded"));
         }
         let mut mask = [0; 4];
-        mask.copy_from_slice(&self.gathered[2 + extended..2 + extended + 4]);
+        mask.copy_from_slice(&self.buffer[2 + extended..2 + extended + 4]);
         let opcode = first & 0x0F;
         if opcode < opcode::CLOSE {
-            self.goes_on = first & FIN == 0;
-            self.state = if len == 0 { State::Header(0) } else { State::Data { left: len, mask } };
+            self.fragmented = first & FIN == 0;
+            self.state = if len == 0 { DecoderState::Header(0) } else { DecoderState::Data { left: len, mask } };
         } else {
-            self.state = State::Control { opcode, have: 0, len: short, mask };
+            self.state = DecoderState::Control { opcode, have: 0, len: short, mask };
             if len == 0 {
                 self.control(opcode, 0, fed);
             }
@@ -274,8 +274,8 @@ impl Reader {
     }
 
     /// Validates the first two bytes of a frame header (RFC 6455 §5.2, §5.4, §5.5).
-    fn check(&self, first: u8, second: u8) -> Result<(), Fault> {
-        let fault = |what| Err(Fault::Frame(what));
+    fn check(&self, first: u8, second: u8) -> Result<(), WebSocketError> {
+        let fault = |what| Err(WebSocketError::Frame(what));
         if first & RESERVED != 0 {
             return fault("a reserved bit is set, but no extension was negotiated");
         }
@@ -283,9 +283,11 @@ impl Reader {
             return fault("the client frame is not masked");
         }
         match first & 0x0F {
-            opcode::CONTINUATION if !self.goes_on => fault("continuation frame without a preceding fragment"),
-            opcode::TEXT | opcode::BINARY if self.goes_on => fault("a new message starts before the fragmented one has ended"),
-            opcode::TEXT if !self.takes_text => Err(Fault::Text),
+            opcode::CONTINUATION if !self.fragmented => fault("continuation frame without a preceding fragment"),
+            opcode::TEXT | opcode::BINARY if self.fragmented => {
+                fault("a new message starts before the fragmented one has ended")
+            }
+            opcode::TEXT if !self.accepts_text => Err(WebSocketError::Text),
             opcode::CONTINUATION | opcode::TEXT | opcode::BINARY => Ok(()),
             opcode::CLOSE | opcode::PING | opcode::PONG => {
                 match first & FIN == 0 || usize::from(second & !MASKED) > CONTROL_BYTES_MAX {
@@ -298,15 +300,15 @@ impl Reader {
     }
 
     /// Handles a complete control frame and prepares the reply to a ping or close.
-    fn control(&mut self, opcode: u8, len: usize, fed: &mut Fed) {
-        let payload = &self.gathered[..len];
-        self.state = State::Header(0);
+    fn control(&mut self, opcode: u8, len: usize, fed: &mut DecodedInput) {
+        let payload = &self.buffer[..len];
+        self.state = DecoderState::Header(0);
         match opcode {
-            opcode::PING => fed.answer = Some(Small::control(opcode::PONG, payload)),
+            opcode::PING => fed.reply = Some(FrameBuf::control(opcode::PONG, payload)),
             opcode::CLOSE => {
                 // Echo the status code, as §5.5.1 suggests. A payload shorter than two bytes has no code.
-                fed.answer = Some(Small::control(opcode::CLOSE, if len >= 2 { &payload[..2] } else { &[] }));
-                self.state = State::Closed;
+                fed.reply = Some(FrameBuf::control(opcode::CLOSE, if len >= 2 { &payload[..2] } else { &[] }));
+                self.state = DecoderState::Closed;
             }
             _ => {}
         }
@@ -352,20 +354,20 @@ mod tests {
     }
 
     #[derive(Clone, Debug)]
-    enum Piece {
+    enum TestFrame {
         /// One message, split into these fragments.
         Message(Vec<Vec<u8>>),
         Ping(Vec<u8>),
         Pong(Vec<u8>),
     }
 
-    fn piece() -> impl Strategy<Value = Piece> {
+    fn piece() -> impl Strategy<Value = TestFrame> {
         let bytes = |max: usize| prop::collection::vec(any::<u8>(), 0..max);
         prop_oneof![
-            4 => prop::collection::vec(bytes(300), 1..4).prop_map(Piece::Message),
-            1 => (65_530..65_540_usize).prop_map(|n| Piece::Message(vec![vec![7; n]])),
-            2 => bytes(126).prop_map(Piece::Ping),
-            1 => bytes(126).prop_map(Piece::Pong),
+            4 => prop::collection::vec(bytes(300), 1..4).prop_map(TestFrame::Message),
+            1 => (65_530..65_540_usize).prop_map(|n| TestFrame::Message(vec![vec![7; n]])),
+            2 => bytes(126).prop_map(TestFrame::Ping),
+            1 => bytes(126).prop_map(TestFrame::Pong),
         ]
     }
 
@@ -381,20 +383,20 @@ mod tests {
             let (mut sent, mut wanted, mut pings) = (Vec::new(), Vec::<u8>::new(), Vec::new());
             for piece in &pieces {
                 match piece {
-                    Piece::Message(frames) => for (at, payload) in frames.iter().enumerate() {
+                    TestFrame::Message(frames) => for (at, payload) in frames.iter().enumerate() {
                         let fin = if at + 1 == frames.len() { FIN } else { 0 };
                         let opcode = if at == 0 { opcode::BINARY } else { opcode::CONTINUATION };
                         sent.extend(frame(fin | opcode, payload, mask));
                         wanted.extend(payload);
                     },
-                    Piece::Ping(payload) => {
+                    TestFrame::Ping(payload) => {
                         sent.extend(frame(FIN | opcode::PING, payload, mask));
                         pings.push(payload.clone());
                     }
-                    Piece::Pong(payload) => sent.extend(frame(FIN | opcode::PONG, payload, mask)),
+                    TestFrame::Pong(payload) => sent.extend(frame(FIN | opcode::PONG, payload, mask)),
                 }
             }
-            let (mut reader, mut got, mut answers, mut cuts) = (Reader::default(), Vec::<u8>::new(), Vec::new(), cuts.iter().cycle());
+            let (mut reader, mut got, mut answers, mut cuts) = (FrameDecoder::default(), Vec::<u8>::new(), Vec::new(), cuts.iter().cycle());
             let mut rest = &sent[..];
             while !rest.is_empty() {
                 let n = *cuts.next().unwrap() * if rest.len() > 10_000 { 50 } else { 1 };
@@ -402,7 +404,7 @@ mod tests {
                 let mut now = now.to_vec();
                 let fed = reader.feed(&mut now).unwrap();
                 got.extend(&now[..fed.payload]);
-                answers.extend(fed.answer.map(|answer| answer.left()[2..].to_vec()));
+                answers.extend(fed.reply.map(|answer| answer.remaining()[2..].to_vec()));
                 prop_assert!(!fed.closed);
                 rest = later;
             }
@@ -416,7 +418,7 @@ mod tests {
         #[test]
         fn whatever_comes_it_ends_in_order(mut bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             let len = bytes.len();
-            if let Ok(fed) = Reader::default().feed(&mut bytes) {
+            if let Ok(fed) = FrameDecoder::default().feed(&mut bytes) {
                 prop_assert!(fed.payload <= len);
             }
         }
@@ -425,7 +427,7 @@ mod tests {
     #[test]
     fn what_the_standard_forbids_is_refused() {
         let fed = |bytes: &[&[u8]]| {
-            let mut reader = Reader::default();
+            let mut reader = FrameDecoder::default();
             bytes.iter().map(|bytes| reader.feed(&mut bytes.to_vec()).map(|fed| fed.payload)).last().unwrap()
         };
         let begun = frame(opcode::BINARY, b"x", [1; 4]);
@@ -440,13 +442,13 @@ mod tests {
             ("127 for 65535", &[0x82, 0x80 | 127, 0, 0, 0, 0, 0, 0, 0xFF, 0xFF, 0, 0, 0, 0]),
             ("63 bits", &[0x82, 0x80 | 127, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]),
         ] {
-            assert!(matches!(fed(&[bytes]), Err(Fault::Frame(_))), "{what}");
+            assert!(matches!(fed(&[bytes]), Err(WebSocketError::Frame(_))), "{what}");
         }
-        assert!(matches!(fed(&[&begun, &frame(FIN | opcode::BINARY, b"y", [1; 4])]), Err(Fault::Frame(_))));
-        assert_eq!(fed(&[&frame(FIN | opcode::TEXT, b"y", [1; 4])]), Err(Fault::Text));
-        assert_eq!(Small::refusal(Fault::Text).left(), [0x88, 2, 0x03, 0xEB]);
+        assert!(matches!(fed(&[&begun, &frame(FIN | opcode::BINARY, b"y", [1; 4])]), Err(WebSocketError::Frame(_))));
+        assert_eq!(fed(&[&frame(FIN | opcode::TEXT, b"y", [1; 4])]), Err(WebSocketError::Text));
+        assert_eq!(FrameBuf::close_for_error(WebSocketError::Text).remaining(), [0x88, 2, 0x03, 0xEB]);
         let text = frame(FIN | opcode::TEXT, b"y", [1; 4]);
-        assert_eq!(Reader::of_any().feed(&mut text.clone()).unwrap().payload, 1);
+        assert_eq!(FrameDecoder::accepting_text().feed(&mut text.clone()).unwrap().payload, 1);
     }
 
     #[test]
@@ -455,10 +457,10 @@ mod tests {
             let mut bytes = frame(FIN | opcode::BINARY, b"last", [9; 4]);
             bytes.extend(frame(FIN | opcode::CLOSE, payload, [8, 7, 6, 5]));
             bytes.extend(frame(FIN | opcode::BINARY, b"more", [9; 4]));
-            let mut reader = Reader::default();
+            let mut reader = FrameDecoder::default();
             let fed = reader.feed(&mut bytes).unwrap();
             assert_eq!((&bytes[..fed.payload], fed.closed), (&b"last"[..], true));
-            assert_eq!(fed.answer.unwrap().left(), answer);
+            assert_eq!(fed.reply.unwrap().remaining(), answer);
             let fed = reader.feed(&mut bytes).unwrap();
             assert_eq!((fed.payload, fed.closed), (0, true));
         }
@@ -466,12 +468,15 @@ mod tests {
 
     #[test]
     fn headers_of_each_length() {
-        let header = |n| Small::header(n).left().to_vec();
+        let header = |n| FrameBuf::header(n).remaining().to_vec();
         assert_eq!(header(125), [0x82, 125]);
         assert_eq!(header(126), [0x82, 126, 0, 126]);
         assert_eq!(header(65_535), [0x82, 126, 0xFF, 0xFF]);
         assert_eq!(header(65_536), [0x82, 127, 0, 0, 0, 0, 0, 1, 0, 0]);
-        assert_eq!(Small::text_header(125).left(), [0x81, 125]);
-        assert_eq!(Small::farewell(Farewell::Policy, "slow").left(), [0x88, 6, 0x03, 0xF0, b's', b'l', b'o', b'w']);
+        assert_eq!(FrameBuf::text_header(125).remaining(), [0x81, 125]);
+        assert_eq!(
+            FrameBuf::close_with(CloseCode::Policy, "slow").remaining(),
+            [0x88, 6, 0x03, 0xF0, b's', b'l', b'o', b'w']
+        );
     }
 }

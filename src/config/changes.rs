@@ -23,28 +23,28 @@ pub struct Changes {
     pub downlink: bool,
     pub log_level: bool,
     /// Changes that only take effect after a restart, as `section.key = value` with secrets hidden.
-    pub at_restart: Vec<String>,
+    pub needs_restart: Vec<String>,
 }
 
 impl Changes {
     /// Computes the changes from the running configuration `now` to `new`.
     pub fn between(now: &EdgeConfig, new: &EdgeConfig) -> Self {
         let lanes = now.lanes != new.lanes;
-        let mut at_restart = Vec::new();
+        let mut needs_restart = Vec::new();
         // Apply the live changes first, so that only the differences that need a restart remain.
         let hot = now.clone().with_changes_of(new.clone());
-        later(&hot.node, &new.node, &mut at_restart);
-        later(&hot.http, &new.http, &mut at_restart);
-        later(&hot.mqtt, &new.mqtt, &mut at_restart);
-        later(&hot.tls, &new.tls, &mut at_restart);
-        later(&hot.identity, &new.identity, &mut at_restart);
-        later(&hot.commands, &new.commands, &mut at_restart);
-        later(&hot.state, &new.state, &mut at_restart);
-        later(&hot.outbox, &new.outbox, &mut at_restart);
-        later(&hot.models, &new.models, &mut at_restart);
-        at_restart.extend((now.model != new.model).then(|| "[[model]]".to_owned()));
-        later(&hot.trace, &new.trace, &mut at_restart);
-        later(&hot.log, &new.log, &mut at_restart);
+        collect_restart_changes(&hot.node, &new.node, &mut needs_restart);
+        collect_restart_changes(&hot.http, &new.http, &mut needs_restart);
+        collect_restart_changes(&hot.mqtt, &new.mqtt, &mut needs_restart);
+        collect_restart_changes(&hot.tls, &new.tls, &mut needs_restart);
+        collect_restart_changes(&hot.identity, &new.identity, &mut needs_restart);
+        collect_restart_changes(&hot.commands, &new.commands, &mut needs_restart);
+        collect_restart_changes(&hot.state, &new.state, &mut needs_restart);
+        collect_restart_changes(&hot.outbox, &new.outbox, &mut needs_restart);
+        collect_restart_changes(&hot.models, &new.models, &mut needs_restart);
+        needs_restart.extend((now.model != new.model).then(|| "[[model]]".to_owned()));
+        collect_restart_changes(&hot.trace, &new.trace, &mut needs_restart);
+        collect_restart_changes(&hot.log, &new.log, &mut needs_restart);
         let unmapped = now.mqtt.unmapped != hot.mqtt.unmapped;
         Self {
             lanes,
@@ -57,15 +57,15 @@ impl Changes {
             budget: now.outbox != hot.outbox,
             downlink: now.downlink != new.downlink,
             log_level: now.log.level != new.log.level,
-            at_restart,
+            needs_restart,
         }
     }
 
     /// Marks every live setting as changed, to force it to be applied again. `identity` is left as it is, because
     /// applying it disconnects clients.
-    pub fn all_at_once(&mut self) {
-        let at_restart = std::mem::take(&mut self.at_restart);
-        *self = Self { at_restart, identity: self.identity, ..Self::everything() };
+    pub fn mark_all_live(&mut self) {
+        let needs_restart = std::mem::take(&mut self.needs_restart);
+        *self = Self { needs_restart, identity: self.identity, ..Self::everything() };
     }
 
     fn everything() -> Self {
@@ -80,12 +80,12 @@ impl Changes {
             budget: true,
             downlink: true,
             log_level: true,
-            at_restart: Vec::new(),
+            needs_restart: Vec::new(),
         }
     }
 
     /// Returns the names of the changed settings that apply without a restart.
-    pub fn at_once(&self) -> Vec<&'static str> {
+    pub fn applied_live(&self) -> Vec<&'static str> {
         let all = [
             (self.lanes, "lane"),
             (self.mappings && !self.lanes, "mapping"),
@@ -133,7 +133,7 @@ impl EdgeConfig {
     }
 }
 
-fn later<S: Section + PartialEq>(now: &S, new: &S, lines: &mut Vec<String>) {
+fn collect_restart_changes<S: Section + PartialEq>(now: &S, new: &S, lines: &mut Vec<String>) {
     if now == new {
         return;
     }
@@ -159,25 +159,25 @@ mod tests {
         new.downlink.revoked.push("0123456789abcdef".into());
         new.log.level = "debug".into();
         let changes = Changes::between(&now, &new);
-        assert_eq!(changes.at_once(), ["lane", "uplink", "downlink", "log.level"]);
+        assert_eq!(changes.applied_live(), ["lane", "uplink", "downlink", "log.level"]);
         assert!(changes.mappings, "a topic may name a lane");
-        assert!(changes.at_restart.is_empty());
+        assert!(changes.needs_restart.is_empty());
 
         let mut new = now.clone();
         new.http.max_connections = 5;
         new.http.max_batch = 5;
         new.mqtt.receive_max = 7;
-        new.mqtt.unmapped = crate::edge::Unmapped::Local;
+        new.mqtt.unmapped = crate::edge::UnmappedPolicy::Local;
         let changes = Changes::between(&now, &new);
-        assert_eq!(changes.at_once(), ["mapping", "limits"]);
-        assert_eq!(changes.at_restart, ["http.max_connections = 5", "mqtt.receive_max = 7"]);
+        assert_eq!(changes.applied_live(), ["mapping", "limits"]);
+        assert_eq!(changes.needs_restart, ["http.max_connections = 5", "mqtt.receive_max = 7"]);
 
         let mut new = now.clone();
         new.identity.max_events_per_second = 5;
         new.identity.audit_bytes += 1;
         new.outbox.max_bytes += 1;
         let changes = Changes::between(&now, &new);
-        assert_eq!(changes.at_once(), ["identity", "outbox.max_bytes"]);
-        assert_eq!(changes.at_restart.len(), 1, "{:?}", changes.at_restart);
+        assert_eq!(changes.applied_live(), ["identity", "outbox.max_bytes"]);
+        assert_eq!(changes.needs_restart.len(), 1, "{:?}", changes.needs_restart);
     }
 }

@@ -9,14 +9,14 @@ use super::document::Document;
 use super::edge::{EXAMPLE_KEYS, KEYS_MAX, Tls};
 use super::env::Env;
 use super::key_text::{RevokedId, TrustedKey};
-use super::kinds::{Address, Choice, Count, FilePath, Flag, List, Optional, SecretText, Size, Time, TokenFile};
 use super::log::Log;
 use super::names::{ACCESS_KEY, LANE_NAME, PULSAR_NAME, REGION, TABLE_NAME};
 use super::problem::{ConfigErrors, Warning};
-use super::reader::{Fields, OtherMode, Reader};
+use super::reader::{ConfigReader, OtherMode, TableReader};
 use super::secret::Secret;
 use super::table::{Key, Section, changes, key, section};
 use super::urls::{AdminUrl, BucketUrl, CLICKHOUSE_URL, COLLECTOR_URL, PostgresUrl, ServiceUrl, SourceUrl};
+use super::value_types::{Address, Count, FilePath, Flag, List, OneOf, Optional, SecretText, Size, Time, TokenFile};
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -296,11 +296,11 @@ section! {
 }
 
 /// The valid values of `kind` in a `[[sink]]` table.
-const SINK_KINDS: Choice<Stored> =
-    Choice(&[(FILES, Stored::Files), ("postgres", Stored::Postgres), ("clickhouse", Stored::ClickHouse)]);
+const SINK_KINDS: OneOf<SinkKind> =
+    OneOf(&[(FILES, SinkKind::Files), ("postgres", SinkKind::Postgres), ("clickhouse", SinkKind::ClickHouse)]);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stored {
+enum SinkKind {
     Files,
     Postgres,
     ClickHouse,
@@ -331,7 +331,7 @@ impl CloudConfig {
 
     pub(super) fn read(document: &Document, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
         let root = document.parse().map_err(ConfigErrors::new)?;
-        let mut reader = Reader::new(document, &root, env);
+        let mut reader = ConfigReader::new(document, &root, env);
         let default = Self::default();
         let config = Self {
             pulsar: reader.section(),
@@ -410,28 +410,31 @@ fn non_empty<T>(read: Option<Vec<T>>, default: Vec<T>) -> Vec<T> {
 }
 
 /// Reads one `[[sink]]` table. Returns `None`, without checking the other keys, if `kind` is missing or invalid.
-fn read_sink(fields: &mut Fields<'_, '_>) -> Option<Sink> {
+fn read_sink(fields: &mut TableReader<'_, '_>) -> Option<Sink> {
     Some(match fields.take("kind", &key(SINK_KINDS).required())? {
-        Stored::Files => Sink::Files(FilesSink::read(fields)),
-        Stored::Postgres => Sink::Postgres(PostgresSink::read(fields)),
-        Stored::ClickHouse => Sink::ClickHouse(ClickHouseSink::read(fields)),
+        SinkKind::Files => Sink::Files(FilesSink::read(fields)),
+        SinkKind::Postgres => Sink::Postgres(PostgresSink::read(fields)),
+        SinkKind::ClickHouse => Sink::ClickHouse(ClickHouseSink::read(fields)),
     })
 }
 
 /// Returns the keys of a file sink for the generated file, starting with `kind`.
 pub(super) fn files_keys() -> Vec<Key> {
-    sink_keys::<FilesSink>(Stored::Files, vec![" Type of the sink. \"files\" writes events to compressed NDJSON files."])
+    sink_keys::<FilesSink>(
+        SinkKind::Files,
+        vec![" Type of the sink. \"files\" writes events to compressed NDJSON files."],
+    )
 }
 
 pub(super) fn postgres_keys() -> Vec<Key> {
-    sink_keys::<PostgresSink>(Stored::Postgres, vec![" Type of the sink."])
+    sink_keys::<PostgresSink>(SinkKind::Postgres, vec![" Type of the sink."])
 }
 
 pub(super) fn clickhouse_keys() -> Vec<Key> {
-    sink_keys::<ClickHouseSink>(Stored::ClickHouse, vec![" Type of the sink."])
+    sink_keys::<ClickHouseSink>(SinkKind::ClickHouse, vec![" Type of the sink."])
 }
 
-fn sink_keys<S: Section>(kind: Stored, doc: Vec<&'static str>) -> Vec<Key> {
+fn sink_keys<S: Section>(kind: SinkKind, doc: Vec<&'static str>) -> Vec<Key> {
     let kind = Key::new("kind", doc, &key(SINK_KINDS).required(), Some(&kind));
     std::iter::once(kind).chain(S::keys()).collect()
 }

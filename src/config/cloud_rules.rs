@@ -5,7 +5,7 @@ use std::path::Path;
 use super::cloud::{
     ClickHouseSink, CloudConfig, Cluster, Control, FilesSink, Lane, Models, PostgresSink, Pulsar, Sink, Trace,
 };
-use super::reader::{KeyPath, Reader};
+use super::reader::{ConfigReader, KeyPath};
 use super::rules::{Credentials, PULSAR_SCHEMES, names_differ};
 use super::table::Section;
 
@@ -13,7 +13,7 @@ use super::table::Section;
 const OBJECT_BYTES_MAX: u64 = 5 << 30;
 
 /// Runs all cross-key checks and records the problems in `reader`.
-pub(super) fn check(config: &CloudConfig, reader: &mut Reader<'_>) {
+pub(super) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
     names_differ::<Lane>(config.lanes.iter().map(|lane| lane.name.as_str()), reader);
     names_differ::<Cluster>(config.clusters.iter().map(|cluster| cluster.name.as_str()), reader);
     clusters(config, reader);
@@ -37,7 +37,7 @@ pub(super) fn check(config: &CloudConfig, reader: &mut Reader<'_>) {
 }
 
 /// Checks that the files in `[control]` are readable and that its settings are consistent.
-fn control(control: &Control, reader: &mut Reader<'_>) {
+fn control(control: &Control, reader: &mut ConfigReader<'_>) {
     for (key, path) in [
         ("controller_key", &control.controller_key),
         ("policy", &control.policy),
@@ -47,7 +47,7 @@ fn control(control: &Control, reader: &mut Reader<'_>) {
     }
     if control.absent_after < control.present_for {
         let text = "is less than present_for: a gateway would be both online and offline; write at least the value of present_for";
-        reader.wrong(KeyPath::of::<Control>("absent_after"), text);
+        reader.error(KeyPath::of::<Control>("absent_after"), text);
     }
     if control.controller_key.is_some() && control.artifact_keys.is_empty() {
         let text = "is empty, and controller_key is set: no document can be stored; name the keys that sign them";
@@ -55,22 +55,22 @@ fn control(control: &Control, reader: &mut Reader<'_>) {
     }
 }
 
-fn clusters(config: &CloudConfig, reader: &mut Reader<'_>) {
+fn clusters(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
     let key = KeyPath::of::<Pulsar>("clusters");
-    if reader.is_wrong(key) || reader.is_wrong_in::<Cluster>() {
+    if reader.has_error(key) || reader.has_error_in::<Cluster>() {
         return;
     }
     let names = &config.pulsar.clusters;
     if names.is_empty() {
-        reader.wrong(key, "is empty; write the name of the cluster, such as [\"standalone\"]");
+        reader.error(key, "is empty; write the name of the cluster, such as [\"standalone\"]");
     }
     if let Some((_, name)) = names.iter().enumerate().find(|(i, name)| names[..*i].contains(name)) {
-        reader.wrong(key, format!("names {name:?} twice; write every cluster once"));
+        reader.error(key, format!("names {name:?} twice; write every cluster once"));
     }
     for (index, cluster) in config.clusters.iter().enumerate() {
         let key = KeyPath::in_table::<Cluster>(index, "name");
         if !names.contains(&cluster.name) {
-            reader.wrong(
+            reader.error(
                 key,
                 format!("{:?} is not in pulsar.clusters; add it there, or remove this [[cluster]]", cluster.name),
             );
@@ -88,8 +88,8 @@ fn clusters(config: &CloudConfig, reader: &mut Reader<'_>) {
 }
 
 /// Checks each sink, and that no two sinks share a directory or table, where they would overwrite each other's data.
-fn sinks(sinks: &[Sink], reader: &mut Reader<'_>) {
-    if reader.is_wrong_in::<FilesSink>() {
+fn sinks(sinks: &[Sink], reader: &mut ConfigReader<'_>) {
+    if reader.has_error_in::<FilesSink>() {
         return;
     }
     for (index, sink) in sinks.iter().enumerate() {
@@ -100,7 +100,7 @@ fn sinks(sinks: &[Sink], reader: &mut Reader<'_>) {
                 if earlier.iter().any(same) {
                     let text =
                         format!("{} is the directory of an earlier [[sink]]; choose another", files.dir.display());
-                    reader.wrong(KeyPath::in_table::<FilesSink>(index, "dir"), text);
+                    reader.error(KeyPath::in_table::<FilesSink>(index, "dir"), text);
                 }
                 bucket(files, index, reader);
             }
@@ -109,7 +109,7 @@ fn sinks(sinks: &[Sink], reader: &mut Reader<'_>) {
                 let same = |other: &Sink| matches!(other, Sink::Postgres(other) if at(other) == at(table));
                 if earlier.iter().any(same) {
                     let text = format!("{} is the table of an earlier [[sink]]; choose another", table.table);
-                    reader.wrong(KeyPath::in_table::<PostgresSink>(index, "table"), text);
+                    reader.error(KeyPath::in_table::<PostgresSink>(index, "table"), text);
                 }
                 readable::<PostgresSink>(Some(index), "password_file", table.password_file.as_deref(), reader);
                 readable::<PostgresSink>(Some(index), "ca_file", table.ca_file.as_deref(), reader);
@@ -119,7 +119,7 @@ fn sinks(sinks: &[Sink], reader: &mut Reader<'_>) {
                 let same = |other: &Sink| matches!(other, Sink::ClickHouse(other) if at(other) == at(table));
                 if earlier.iter().any(same) {
                     let text = format!("{} is the table of an earlier [[sink]]; choose another", table.table);
-                    reader.wrong(KeyPath::in_table::<ClickHouseSink>(index, "table"), text);
+                    reader.error(KeyPath::in_table::<ClickHouseSink>(index, "table"), text);
                 }
                 readable::<ClickHouseSink>(Some(index), "password_file", table.password_file.as_deref(), reader);
                 readable::<ClickHouseSink>(Some(index), "ca_file", table.ca_file.as_deref(), reader);
@@ -130,20 +130,20 @@ fn sinks(sinks: &[Sink], reader: &mut Reader<'_>) {
 }
 
 /// Checks the S3 settings of a file sink.
-fn bucket(files: &FilesSink, index: usize, reader: &mut Reader<'_>) {
+fn bucket(files: &FilesSink, index: usize, reader: &mut ConfigReader<'_>) {
     readable::<FilesSink>(Some(index), "secret_key_file", files.secret_key_file.as_deref(), reader);
     readable::<FilesSink>(Some(index), "ca_file", files.ca_file.as_deref(), reader);
     if files.bucket.is_some() && files.rotate_bytes > OBJECT_BYTES_MAX {
         let text = "is more than the 5 GiB that S3 accepts in one upload; write at most 5GiB, or leave out bucket";
-        reader.wrong(KeyPath::in_table::<FilesSink>(index, "rotate_bytes"), text);
+        reader.error(KeyPath::in_table::<FilesSink>(index, "rotate_bytes"), text);
     }
 }
 
 /// Reports an error if this process cannot open the file that `key` names.
-fn readable<S: Section>(index: Option<usize>, key: &'static str, path: Option<&Path>, reader: &mut Reader<'_>) {
-    let Some(path) = path.filter(|_| reader.files_are_here()) else { return };
+fn readable<S: Section>(index: Option<usize>, key: &'static str, path: Option<&Path>, reader: &mut ConfigReader<'_>) {
+    let Some(path) = path.filter(|_| reader.checks_files()) else { return };
     if let Err(e) = std::fs::File::open(path) {
         let text = format!("{} cannot be read: {e}; name a file that this process can read", path.display());
-        reader.wrong(KeyPath { section: S::NAME, index, key }, text);
+        reader.error(KeyPath { section: S::NAME, index, key }, text);
     }
 }

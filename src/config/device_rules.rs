@@ -3,31 +3,31 @@
 use std::net::SocketAddr;
 
 use super::edge::{Bridge, ClientCertificates, Commands, EdgeConfig, Http, Identity, Lane, Mapping, Mqtt, Tls};
-use super::reader::{KeyPath, Reader};
+use super::reader::{ConfigReader, KeyPath};
 use super::rules::{collide, is_loopback, names_differ};
 
 /// Runs all checks of the device-facing sections and records the problems in `reader`.
-pub(super) fn check(config: &EdgeConfig, reader: &mut Reader<'_>) {
+pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     ports(config, reader);
     certificates(config, reader);
-    known(config, reader);
+    identity_mode(config, reader);
     mappings(config, reader);
     bridges(config, reader);
     command_topics(&config.commands, reader);
 }
 
-fn command_topics(commands: &Commands, reader: &mut Reader<'_>) {
+fn command_topics(commands: &Commands, reader: &mut ConfigReader<'_>) {
     for (key, topic) in [("topic", &commands.topic), ("config_topic", &commands.config_topic)] {
         if !topic.split('/').any(|level| level == "{device}") || topic.contains(['+', '#']) || topic.starts_with('$') {
             let text = format!("{topic:?} must have {{device}} as a level, no + or #, and not begin with $");
-            reader.wrong(KeyPath::of::<Commands>(key), text);
+            reader.error(KeyPath::of::<Commands>(key), text);
         }
     }
     let inside = commands.config_topic.strip_prefix(commands.topic.as_str());
     if inside.is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) {
         let text =
             format!("is below commands.topic, {:?}, where each level is a command; choose another", commands.topic);
-        reader.wrong(KeyPath::of::<Commands>("config_topic"), text);
+        reader.error(KeyPath::of::<Commands>("config_topic"), text);
     }
 }
 
@@ -47,22 +47,22 @@ fn listeners(config: &EdgeConfig) -> Vec<(KeyPath, SocketAddr)> {
 
 impl EdgeConfig {
     /// Returns whether any listener is reachable from other machines.
-    pub fn is_reached(&self) -> bool {
+    pub fn is_exposed(&self) -> bool {
         listeners(self).iter().any(|(_, address)| !address.ip().is_loopback())
     }
 }
 
-fn ports(config: &EdgeConfig, reader: &mut Reader<'_>) {
+fn ports(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     let all = listeners(config);
     for (i, (key, address)) in all.iter().enumerate() {
-        let earlier = all[..i].iter().find(|(other, taken)| collide(*address, *taken) && !reader.is_wrong(*other));
+        let earlier = all[..i].iter().find(|(other, taken)| collide(*address, *taken) && !reader.has_error(*other));
         if let Some((other, taken)) = earlier {
-            reader.wrong(*key, format!("uses the same port as {other} ({taken}); choose another"));
+            reader.error(*key, format!("uses the same port as {other} ({taken}); choose another"));
         }
     }
 }
 
-fn certificates(config: &EdgeConfig, reader: &mut Reader<'_>) {
+fn certificates(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     let tls = &config.tls;
     pair(tls, reader);
     let wants = [
@@ -72,66 +72,67 @@ fn certificates(config: &EdgeConfig, reader: &mut Reader<'_>) {
     ];
     for (key, _) in wants.into_iter().filter(|(_, address)| address.is_some() && tls.certificate_file.is_none()) {
         let text = "needs tls.certificate_file and tls.key_file; \"tidegate keys\" creates both".to_owned();
-        reader.wrong(key, text);
+        reader.error(key, text);
     }
 }
 
 /// Checks that the keys of `[tls]` that depend on each other are set together.
-pub(super) fn pair(tls: &Tls, reader: &mut Reader<'_>) {
+pub(super) fn pair(tls: &Tls, reader: &mut ConfigReader<'_>) {
     let (certificate, private) = (KeyPath::of::<Tls>("certificate_file"), KeyPath::of::<Tls>("key_file"));
     if tls.certificate_file.is_some() && tls.key_file.is_none() {
-        reader.wrong(certificate, "needs tls.key_file as well; \"tidegate keys\" creates both".to_owned());
+        reader.error(certificate, "needs tls.key_file as well; \"tidegate keys\" creates both".to_owned());
     }
     if tls.key_file.is_some() && tls.certificate_file.is_none() {
-        reader.wrong(private, "needs tls.certificate_file as well; \"tidegate keys\" creates both".to_owned());
+        reader.error(private, "needs tls.certificate_file as well; \"tidegate keys\" creates both".to_owned());
     }
     if tls.client_certificates != ClientCertificates::Off && tls.client_ca_file.is_none() {
-        let text = "needs tls.client_ca_file: the CA certificates that client certificates are verified against".to_owned();
-        reader.wrong(KeyPath::of::<Tls>("client_certificates"), text);
+        let text =
+            "needs tls.client_ca_file: the CA certificates that client certificates are verified against".to_owned();
+        reader.error(KeyPath::of::<Tls>("client_certificates"), text);
     }
 }
 
 /// Requires an explicit `identity.mode` if any listener is reachable from other machines.
-fn known(config: &EdgeConfig, reader: &mut Reader<'_>) {
+fn identity_mode(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     let mode = KeyPath::of::<Identity>("mode");
     let reached = listeners(config).into_iter().find(|(_, address)| !address.ip().is_loopback());
     if let (Some((key, address)), None) = (reached, config.identity.mode)
-        && !reader.is_wrong(mode)
-        && !reader.is_wrong(key)
+        && !reader.has_error(mode)
+        && !reader.has_error(key)
     {
         let text = format!(
             "{address} can be reached by other machines; set identity.mode = \"required\", or \"open\" \
              on a closed network"
         );
-        reader.wrong(key, text);
+        reader.error(key, text);
     }
 }
 
-fn mappings(config: &EdgeConfig, reader: &mut Reader<'_>) {
-    if reader.is_wrong_in::<Lane>() {
+fn mappings(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
+    if reader.has_error_in::<Lane>() {
         return;
     }
     for (index, mapping) in config.mappings.iter().enumerate() {
         let known = |name: &String| config.lanes.iter().any(|lane| lane.name == *name);
         if let Some(lane) = mapping.lane.as_ref().filter(|name| !known(name)) {
             let text = format!("there is no lane {lane:?}; write [[lane]] name = {lane:?}, or name another");
-            reader.wrong(KeyPath::in_table::<Mapping>(index, "lane"), text);
+            reader.error(KeyPath::in_table::<Mapping>(index, "lane"), text);
         }
         let topic = &mapping.topic;
-        if let Err(why) = names_levels(topic) {
-            reader.wrong(KeyPath::in_table::<Mapping>(index, "topic"), format!("{topic:?} {why}"));
+        if let Err(why) = check_named_levels(topic) {
+            reader.error(KeyPath::in_table::<Mapping>(index, "topic"), format!("{topic:?} {why}"));
             continue;
         }
         for (key, template) in [("type", &mapping.r#type), ("subject", &mapping.subject)] {
-            if let Some(Err(why)) = template.as_deref().map(|template| fills(template, topic)) {
-                reader.wrong(KeyPath::in_table::<Mapping>(index, key), why);
+            if let Some(Err(why)) = template.as_deref().map(|template| check_template(template, topic)) {
+                reader.error(KeyPath::in_table::<Mapping>(index, key), why);
             }
         }
     }
 }
 
 /// Placeholders that every mapping template can use, in addition to the named levels of its topic.
-const FILLED_IN: [&str; 2] = ["topic", "client"];
+const BUILTIN_PLACEHOLDERS: [&str; 2] = ["topic", "client"];
 
 /// Returns `name` if `level` has the form `{name}`.
 fn name_of(level: &str) -> Option<&str> {
@@ -139,7 +140,7 @@ fn name_of(level: &str) -> Option<&str> {
 }
 
 /// Checks that a mapping's topic filter can match, and that each placeholder is a whole level with a unique name.
-fn names_levels(topic: &str) -> Result<(), String> {
+fn check_named_levels(topic: &str) -> Result<(), String> {
     if topic.starts_with('$') && !topic.starts_with("$dapr/") {
         return Err(
             "never matches: topics that begin with $ are reserved for the broker; remove this [[mapping]]".to_owned()
@@ -154,7 +155,7 @@ fn names_levels(topic: &str) -> Result<(), String> {
                 "has the level {level:?}; a name is a whole level such as {{device}}: letters, digits, -, _"
             ));
         };
-        if FILLED_IN.contains(&name) {
+        if BUILTIN_PLACEHOLDERS.contains(&name) {
             return Err(format!("names a level {level}, which is a built-in placeholder; choose another name"));
         }
         if seen.contains(&name) {
@@ -166,7 +167,7 @@ fn names_levels(topic: &str) -> Result<(), String> {
 }
 
 /// Checks that the braces in `template` are balanced and that every placeholder is defined.
-fn fills(template: &str, topic: &str) -> Result<(), String> {
+fn check_template(template: &str, topic: &str) -> Result<(), String> {
     let unpaired = || format!("{template:?} has a {{ or }} that is not part of a {{name}}; remove it");
     let mut rest = template;
     while let Some((before, after)) = rest.split_once('{') {
@@ -175,7 +176,7 @@ fn fills(template: &str, topic: &str) -> Result<(), String> {
             return Err(unpaired());
         }
         let named = topic.split('/').any(|level| name_of(level) == Some(name));
-        if !named && !FILLED_IN.contains(&name) {
+        if !named && !BUILTIN_PLACEHOLDERS.contains(&name) {
             return Err(format!(
                 "{{{name}}} is not a level of the topic {topic:?}; name a level {{{name}}}, or use {{topic}} or {{client}}"
             ));
@@ -185,56 +186,57 @@ fn fills(template: &str, topic: &str) -> Result<(), String> {
     if rest.contains('}') { Err(unpaired()) } else { Ok(()) }
 }
 
-fn bridges(config: &EdgeConfig, reader: &mut Reader<'_>) {
+fn bridges(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     let bridges = &config.bridges;
-    if reader.is_wrong_in::<Bridge>() {
+    if reader.has_error_in::<Bridge>() {
         return;
     }
     names_differ::<Bridge>(bridges.iter().map(|bridge| bridge.name.as_str()), reader);
     for (index, bridge) in bridges.iter().enumerate() {
         let key = |name| KeyPath::in_table::<Bridge>(index, name);
         if bridge.password.is_some() && bridge.password_file.is_some() {
-            reader.wrong(key("password"), "is given twice, with password_file; keep one".to_owned());
+            reader.error(key("password"), "is given twice, with password_file; keep one".to_owned());
         }
         if bridge.certificate_file.is_some() != bridge.key_file.is_some() {
             let given = if bridge.key_file.is_some() { "key_file" } else { "certificate_file" };
-            reader.wrong(key(given), "certificate_file and key_file belong together; write both".to_owned());
+            reader.error(key(given), "certificate_file and key_file belong together; write both".to_owned());
         }
         let password = if bridge.password.is_some() { "password" } else { "password_file" };
         let has_password = bridge.password.is_some() || bridge.password_file.is_some();
         if has_password && bridge.user_name.is_none() {
             // MQTT 3.1.1 §3.1.2.9.
-            reader.wrong(key(password), "needs user_name as well: MQTT 3.1.1 does not allow a password without one".to_owned());
+            reader.error(
+                key(password),
+                "needs user_name as well: MQTT 3.1.1 does not allow a password without one".to_owned(),
+            );
         }
         if has_password && in_the_clear(&bridge.url) {
             reader.warn(key(password), format!("goes to {} unencrypted; write mqtts:// to use TLS", bridge.url));
         }
         let own = [("mqtt.listen", config.mqtt.listen), ("mqtt.tls_listen", config.mqtt.tls_listen)];
-        let own = own.into_iter().find(|(_, address)| address.is_some_and(|address| is_ours(&bridge.url, address)));
+        let own =
+            own.into_iter().find(|(_, address)| address.is_some_and(|address| is_own_listener(&bridge.url, address)));
         if let Some((listener, _)) = own {
-            let text = format!(
-                "is this gateway's own {listener}: messages would loop forever; name another broker"
-            );
-            reader.wrong(key("url"), text);
+            let text = format!("is this gateway's own {listener}: messages would loop forever; name another broker");
+            reader.error(key("url"), text);
         }
         if bridge.topics.is_empty() {
-            reader.wrong(key("topics"), "is empty; name at least one topic, or leave this [[bridge]] out".to_owned());
+            reader.error(key("topics"), "is empty; name at least one topic, or leave this [[bridge]] out".to_owned());
         }
         let twin = |other: &&Bridge| other.url == bridge.url && other.client_id == bridge.client_id;
         if bridge.client_id.is_some() && bridges[..index].iter().any(|other| twin(&other)) {
-            let text =
-                "is already used by an earlier [[bridge]] to the same broker, so they would disconnect each other; choose another";
-            reader.wrong(key("client_id"), text.to_owned());
+            let text = "is already used by an earlier [[bridge]] to the same broker, so they would disconnect each other; choose another";
+            reader.error(key("client_id"), text.to_owned());
         }
         let tls = bridge.ca_file.is_some() || bridge.certificate_file.is_some();
         if tls && bridge.url.starts_with("mqtt://") {
-            reader.wrong(key("url"), "has no TLS, but files for it are given; write mqtts://".to_owned());
+            reader.error(key("url"), "has no TLS, but files for it are given; write mqtts://".to_owned());
         }
     }
 }
 
 /// Returns whether `url` points at the gateway's own `listener`. Host names are not resolved.
-fn is_ours(url: &str, listener: SocketAddr) -> bool {
+fn is_own_listener(url: &str, listener: SocketAddr) -> bool {
     let place = url.split_once("://").map_or(url, |(_, rest)| rest);
     let Some((host, port)) = place.rsplit_once(':') else { return false };
     let (ip, any) = (listener.ip(), listener.ip().is_unspecified());

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::kinds::{Address, Choice, Count, FilePath, Flag, List, Optional, OrOff, SecretText, Size, Text, Time};
 use super::names::{LANE_NAME, TopicFilter};
 use super::secret::Secret;
 use super::table::{key, section};
 use super::urls::MqttUrl;
+use super::value_types::{Address, Count, FilePath, Flag, List, OneOf, Optional, OrOff, SecretText, Size, Text, Time};
 use tidegate_common::security::server;
 pub use tidegate_common::security::server::{ClientCertificates, TlsVersion};
 
@@ -71,8 +71,8 @@ section! {
         max_retained_bytes: u64 = 16 * MIB, key(Size(0, 64 * GIB));
         /// Handling of messages whose topic matches no `[[mapping]]` and no lane's `mqtt` list. "upstream" also sends
         /// them to Pulsar; "local" delivers them only to local subscribers.
-        unmapped: Unmapped = Unmapped::Upstream,
-            key(Choice(&[("upstream", Unmapped::Upstream), ("local", Unmapped::Local)]));
+        unmapped: UnmappedPolicy = UnmappedPolicy::Upstream,
+            key(OneOf(&[("upstream", UnmappedPolicy::Upstream), ("local", UnmappedPolicy::Local)]));
         /// MQTT topic on which events received over HTTP are also published to local subscribers. {device} and {type}
         /// are replaced with the event's values.
         http_topic: Option<String> = None, key(Optional(Text(1024))).example("\"http/{device}/{type}\"");
@@ -99,7 +99,7 @@ const DISK_FACTOR: u64 = 4;
 
 impl Mqtt {
     /// Returns the maximum size of the broker state that is kept across restarts.
-    pub fn alive_bytes_max(&self) -> u64 {
+    pub fn live_bytes_max(&self) -> u64 {
         let connections = CONNECTION_BYTES.saturating_mul(self.max_connections as u64);
         let sessions = SESSION_BYTES.saturating_mul(self.max_sessions as u64).saturating_add(self.max_state_bytes);
         // A single message is admitted even if it exceeds the total queue budget.
@@ -110,13 +110,13 @@ impl Mqtt {
 
     /// Returns the maximum disk space of the MQTT session store.
     pub fn disk_bytes_max(&self) -> u64 {
-        self.alive_bytes_max().saturating_mul(DISK_FACTOR)
+        self.live_bytes_max().saturating_mul(DISK_FACTOR)
     }
 }
 
 /// The destination of MQTT messages that match no mapping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unmapped {
+pub enum UnmappedPolicy {
     /// Send them to Pulsar as well as to local subscribers.
     Upstream,
     /// Deliver them only to local subscribers.
@@ -137,13 +137,13 @@ section! {
         /// Whether clients authenticate with a TLS certificate. "optional" verifies a certificate if the client
         /// presents one; "required" rejects clients without one. Both need `client_ca_file`.
         client_certificates: ClientCertificates = ClientCertificates::Off,
-            key(Choice(&[
+            key(OneOf(&[
                 ("off", ClientCertificates::Off),
                 ("optional", ClientCertificates::Optional),
                 ("required", ClientCertificates::Required),
             ]));
         /// Minimum TLS version that clients may use.
-        min_version: TlsVersion = TlsVersion::V12, key(Choice(&[("1.2", TlsVersion::V12), ("1.3", TlsVersion::V13)]));
+        min_version: TlsVersion = TlsVersion::V12, key(OneOf(&[("1.2", TlsVersion::V12), ("1.3", TlsVersion::V13)]));
     }
 }
 
@@ -162,7 +162,7 @@ section! {
         /// Must be set if any listener is reachable from other machines. If not set, any local program may act as a
         /// device, and sending commands to devices requires the token in the file `local.token` in `node.data_dir`.
         mode: Option<IdentityMode> = None,
-            key(Optional(Choice(&[("open", IdentityMode::Open), ("required", IdentityMode::Required)])))
+            key(Optional(OneOf(&[("open", IdentityMode::Open), ("required", IdentityMode::Required)])))
                 .default_note("\"open\" while everything listens on this machine only").example("\"required\"");
         /// File that lists the devices with their hashed tokens and passwords, certificates and permissions. Manage it
         /// with `tidegate devices`. Changes take effect without a restart.
@@ -178,7 +178,7 @@ section! {
         /// Field of a client certificate that contains the device name: the common name, the first DNS name or the
         /// first URI.
         certificate_name: CertificateName = CertificateName::CommonName,
-            key(Choice(&[
+            key(OneOf(&[
                 ("common-name", CertificateName::CommonName),
                 ("dns", CertificateName::Dns),
                 ("uri", CertificateName::Uri),
@@ -254,7 +254,7 @@ section! {
         content_type: Option<String> = None, key(Optional(Text(256))).example("\"application/json\"");
         /// Format of the payload. "data" uses it as the event's data. "cloudevents" parses it as a CloudEvent in JSON,
         /// which also happens for any message with the content type application/cloudevents+json.
-        payload: Payload = Payload::Data, key(Choice(&[("data", Payload::Data), ("cloudevents", Payload::CloudEvents)]));
+        payload: Payload = Payload::Data, key(OneOf(&[("data", Payload::Data), ("cloudevents", Payload::CloudEvents)]));
     }
 }
 
@@ -284,7 +284,7 @@ section! {
         qos: u8 = 1, key(Count(1, 2));
         /// MQTT protocol version used to connect to the remote broker.
         version: BridgeVersion = BridgeVersion::V311,
-            key(Choice(&[("3.1.1", BridgeVersion::V311), ("5.0", BridgeVersion::V5)]));
+            key(OneOf(&[("3.1.1", BridgeVersion::V311), ("5.0", BridgeVersion::V5)]));
         /// Client ID on the remote broker. Do not change it, or the messages that the broker has queued for this
         /// gateway are lost.
         client_id: Option<String> = None, key(Optional(Text(256))).default_note("tidegate-{node.id}-{name}").example("\"tidegate-press-7\"");

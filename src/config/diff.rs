@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde_json::{Map, Value as Json};
 
-use super::edge::{self, Bridge, EdgeConfig, Inference, Lane, Mapping, TAKES_NOTHING};
-use super::overlay::{Header, Overlaid};
+use super::edge::{self, Bridge, EdgeConfig, Inference, Lane, MATCHES_NOTHING, Mapping};
+use super::overlay::{Header, OverlaidConfig};
 use super::renamed::RENAMED;
 use super::table::Section;
 
@@ -38,7 +38,7 @@ pub fn configurations(old: &EdgeConfig, new: &EdgeConfig) -> Vec<Change> {
 }
 
 /// Returns the differences between two pushed documents, including keys that only one of them sets.
-pub fn documents(old: &Overlaid, new: &Overlaid) -> Vec<Change> {
+pub fn documents(old: &OverlaidConfig, new: &OverlaidConfig) -> Vec<Change> {
     compare(&named(old), &named(new), NOT_NAMED)
 }
 
@@ -96,12 +96,12 @@ fn entries(config: &EdgeConfig) -> Vec<Entry> {
     all.extend(plain(&config.trace));
     all.extend(plain(&config.log));
     // Hide the placeholder `types` that is added internally to lanes that only have MQTT topics.
-    let nothing = format!("[{TAKES_NOTHING:?}]");
+    let nothing = format!("[{MATCHES_NOTHING:?}]");
     all.retain(|entry| entry.key != "types" || entry.shown.as_ref() != Some(&nothing));
     all
 }
 
-fn named(document: &Overlaid) -> Vec<Entry> {
+fn named(document: &OverlaidConfig) -> Vec<Entry> {
     let is_named = |entry: &Entry| match entry.table {
         Some(_) => document.sets.contains(entry.section),
         None => document.sets.contains(&format!("{}.{}", entry.section, entry.key)),
@@ -231,8 +231,8 @@ pub fn version(header: &Header) -> String {
 /// `[[lane]]` and other arrays of tables.
 ///
 /// A renamed key appears under both names, whichever the document uses, so that a rule for either name applies.
-pub fn policy_input(document: &Overlaid) -> Json {
-    let Overlaid { config, header, sets, .. } = document;
+pub fn policy_input(document: &OverlaidConfig) -> Json {
+    let OverlaidConfig { config, header, sets, .. } = document;
     let mut input = Map::new();
     let mut section = |name: &str, values: Vec<(&str, Json)>| {
         let mut values = object(values);
@@ -278,12 +278,12 @@ fn object(values: Vec<(&str, Json)>) -> Map<String, Json> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::super::overlay::{Pushed, check_alone};
+    use super::super::overlay::{PushedDocument, check_alone};
     use super::*;
     use crate::Env;
 
     fn between(old: &str, new: &str) -> Vec<String> {
-        let read = |text| check_alone(Pushed { name: "p", text }).unwrap();
+        let read = |text| check_alone(PushedDocument { name: "p", text }).unwrap();
         documents(&read(old), &read(new)).iter().map(ToString::to_string).collect()
     }
 
@@ -348,7 +348,7 @@ mod tests {
             None => entry.name(),
         };
         let (header, sets) = (Header::default(), all.iter().map(set).collect());
-        let input = policy_input(&Overlaid { config, header, sets, warnings: Vec::new() });
+        let input = policy_input(&OverlaidConfig { config, header, sets, warnings: Vec::new() });
         for section in compared {
             let is_the_gateways_own = ["node", "downlink", "models"].contains(&section);
             assert_eq!(input.get(section).is_none(), is_the_gateways_own, "{section}");

@@ -7,7 +7,7 @@ use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::problem::{ConfigErrors, Place, Problem};
+use super::problem::{ConfigErrors, Problem, SourceLocation};
 
 /// Maximum size of a configuration file. Real files have a few KiB; the limit protects against a wrong path.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -30,10 +30,10 @@ pub(super) struct Document {
 }
 
 /// The reason a configuration file could not be read.
-struct Unopened {
+struct OpenError {
     text: String,
     /// Whether a later attempt may succeed; see [`ConfigErrors::is_transient`].
-    may_pass: bool,
+    is_transient: bool,
 }
 
 /// TOML text and the file name used for it in error messages.
@@ -50,29 +50,29 @@ impl Document {
     }
 
     /// Adds the text of a pushed document as an overlay.
-    pub(super) fn under(self, name: &str, text: String) -> Self {
+    pub(super) fn with_overlay(self, name: &str, text: String) -> Self {
         Self { pushed: Some(Source { name: Some(name.to_owned()), text }), ..self }
     }
 
     /// Reads the file at `path`. Without a path, returns an empty document in which every key has its default.
     pub(super) fn load(path: Option<&Path>) -> Result<Self, ConfigErrors> {
         match path {
-            Some(path) => Self::open(path).map_err(|Unopened { text, may_pass }| {
-                let place = Place::File(path.display().to_string());
-                let problems = vec![Problem { place, key: String::new(), text }];
-                if may_pass { ConfigErrors::of_files(problems) } else { ConfigErrors::new(problems) }
+            Some(path) => Self::open(path).map_err(|OpenError { text, is_transient: may_pass }| {
+                let place = SourceLocation::File(path.display().to_string());
+                let problems = vec![Problem { location: place, key: String::new(), text }];
+                if may_pass { ConfigErrors::transient(problems) } else { ConfigErrors::new(problems) }
             }),
             None => Ok(Self { base: Source { name: None, text: String::new() }, pushed: None }),
         }
     }
 
     /// Reads a file and checks that it is UTF-8, not empty and at most [`FILE_BYTES_MAX`] long.
-    fn open(path: &Path) -> Result<Self, Unopened> {
-        let wrong = |text: String| Unopened { text, may_pass: false };
+    fn open(path: &Path) -> Result<Self, OpenError> {
+        let wrong = |text: String| OpenError { text, is_transient: false };
         let mut bytes = Vec::new();
         std::fs::File::open(path)
             .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
-            .map_err(|e| Unopened { text: unreadable(&e), may_pass: true })?;
+            .map_err(|e| OpenError { text: unreadable(&e), is_transient: true })?;
         if bytes.len() as u64 > FILE_BYTES_MAX {
             return Err(wrong(format!(
                 "has more than {}; a configuration file is a few KiB of TOML",
@@ -95,16 +95,16 @@ impl Document {
     }
 
     /// Converts a byte offset into a file name, line and column.
-    pub(super) fn place(&self, offset: usize) -> Place {
+    pub(super) fn location(&self, offset: usize) -> SourceLocation {
         match (offset.checked_sub(self.pushed_start()), &self.pushed) {
-            (Some(offset), Some(pushed)) => pushed.place(offset),
-            _ => self.base.place(offset),
+            (Some(offset), Some(pushed)) => pushed.location(offset),
+            _ => self.base.location(offset),
         }
     }
 
     /// Returns the location for a problem that concerns the base file as a whole.
-    pub(super) fn whole(&self) -> Place {
-        self.base.name.clone().map_or(Place::Default, Place::File)
+    pub(super) fn file_location(&self) -> SourceLocation {
+        self.base.name.clone().map_or(SourceLocation::Default, SourceLocation::File)
     }
 
     /// Parses the base file, returning its syntax errors on failure.
@@ -148,16 +148,16 @@ fn moved<T>(spanned: Spanned<T>, by: usize, inside: impl FnOnce(T) -> T) -> Span
 }
 
 impl Source {
-    fn place(&self, offset: usize) -> Place {
+    fn location(&self, offset: usize) -> SourceLocation {
         let before = self.text.get(..offset.min(self.text.len())).unwrap_or_default();
         let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
         match &self.name {
-            Some(file) => Place::At {
+            Some(file) => SourceLocation::At {
                 file: file.clone(),
                 line: 1 + before.matches('\n').count(),
                 column: 1 + before[line_start..].chars().count(),
             },
-            None => Place::Default,
+            None => SourceLocation::Default,
         }
     }
 
@@ -172,7 +172,7 @@ impl Source {
             .map(|e| {
                 let span = e.span().unwrap_or_default();
                 let text = format!("is not valid TOML: {}\n{}", reason(e.message(), &span), self.excerpt(&span));
-                Problem { place: self.place(span.start), key: String::new(), text }
+                Problem { location: self.location(span.start), key: String::new(), text }
             })
             .collect())
     }
@@ -264,10 +264,10 @@ mod tests {
     #[test]
     fn columns_count_characters() {
         let document = Document::new("f", "a = 1\nä = ü2".to_owned());
-        let at = |line, column| Place::At { file: "f".into(), line, column };
-        assert_eq!(document.place(0), at(1, 1));
-        assert_eq!(document.place("a = 1\nä = ".len()), at(2, 5));
-        assert_eq!(document.place(999), at(2, 7));
+        let at = |line, column| SourceLocation::At { file: "f".into(), line, column };
+        assert_eq!(document.location(0), at(1, 1));
+        assert_eq!(document.location("a = 1\nä = ".len()), at(2, 5));
+        assert_eq!(document.location(999), at(2, 7));
     }
 
     #[test]

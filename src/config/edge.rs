@@ -6,24 +6,21 @@ use std::time::Duration;
 
 pub use super::devices::{
     Bridge, BridgeVersion, CONNECTION_BYTES, CertificateName, ClientCertificates, Commands, Identity, IdentityMode,
-    Mapping, Mqtt, Payload, SESSION_BYTES, Tls, TlsVersion, Unmapped,
+    Mapping, Mqtt, Payload, SESSION_BYTES, Tls, TlsVersion, UnmappedPolicy,
 };
 use super::document::Document;
 use super::edge_rules;
 use super::env::Env;
 pub use super::inference::Inference;
 use super::key_text::{RevokedId, TrustedKey};
-use super::kinds::{
-    Address, Choice, Count, FilePath, Flag, List, Optional, OrOff, SecretText, Size, Text, Time, TokenFile,
-};
 pub use super::link::Hours;
 use super::link::{HoursOfDay, Rate};
 pub use super::log::{Log, LogFormat};
 pub use super::models::{Model, Models};
 use super::names::{LANE_NAME, NODE_ID, PULSAR_NAME, TopicFilter, TypePattern};
-use super::overlay::{self, CheckedOn, Overlaid, Pushed};
+use super::overlay::{self, FileChecks, OverlaidConfig, PushedDocument};
 use super::problem::{ConfigErrors, Warning};
-use super::reader::{OtherMode, Reader};
+use super::reader::{ConfigReader, OtherMode};
 pub use super::secret::Secret;
 use super::standby::StandbyUrl;
 pub use super::standby::{Cluster, Standby};
@@ -31,6 +28,9 @@ pub use super::state::State;
 use super::table::{Section, changes, key, section};
 pub use super::trace::Trace;
 use super::urls::ServiceUrl;
+use super::value_types::{
+    Address, Count, FilePath, Flag, List, OneOf, Optional, OrOff, SecretText, Size, Text, Time, TokenFile,
+};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -53,7 +53,7 @@ pub(super) const KEYS_MAX: usize = 16;
 pub(super) const EXAMPLE_KEYS: &str = "[\"tidegate-pub-ed25519:e8J+esSsJx/0oLQpTErXA3+L1Lzu4vSS2VxRN2bX7OM=\"]";
 
 /// A type pattern that matches no event, because event types are never empty.
-pub(super) const TAKES_NOTHING: &str = "";
+pub(super) const MATCHES_NOTHING: &str = "";
 
 pub(super) const SECTIONS: [&str; 18] = [
     "node",
@@ -159,7 +159,7 @@ section! {
         /// loss is then unknown, up to 200,000 events are reported as lost for each lane that received events since
         /// startup.
         durability: Durability = Durability::Disk,
-            key(Choice(&[("disk", Durability::Disk), ("os", Durability::Os)]));
+            key(OneOf(&[("disk", Durability::Disk), ("os", Durability::Os)]));
         /// Maximum size of one event as stored on disk. Pulsar accepts messages of up to 5 MiB by default. If its
         /// `maxMessageSize` is lower, events that exceed it become dead letters.
         max_event: u64 = 4 * MIB, key(Size(KIB, 4 * MIB));
@@ -226,7 +226,7 @@ section! {
         /// Eviction starts with the devices that use the most space. Evicted events are counted and reported to the
         /// cloud.
         on_full: OnFull = OnFull::Refuse,
-            key(Choice(&[("refuse", OnFull::Refuse), ("drop-oldest", OnFull::DropOldest), ("thin", OnFull::Thin)]));
+            key(OneOf(&[("refuse", OnFull::Refuse), ("drop-oldest", OnFull::DropOldest), ("thin", OnFull::Thin)]));
         /// Priority of the lane, where 1 is the highest. New events of higher-priority lanes are sent to Pulsar first,
         /// and priority 1 is exempt from the uplink's `max_per_day`, `max_per_month` and `quiet_hours`. When the shared
         /// disk budget is used up, lower-priority lanes are evicted first if their `on_full` allows it. See
@@ -314,7 +314,7 @@ section! {
         /// Compression of Pulsar batches. Every Pulsar client can read all choices. "zstd" shrinks typical readings to
         /// a ninth; "lz4" shrinks them to a fifth and needs a third less CPU time. See docs/link.md.
         compression: Compression = Compression::Zstd,
-            key(Choice(&[("none", Compression::None), ("lz4", Compression::Lz4), ("zstd", Compression::Zstd)]));
+            key(OneOf(&[("none", Compression::None), ("lz4", Compression::Lz4), ("zstd", Compression::Zstd)]));
         /// Timeout for connecting to a broker, including the TLS handshake.
         connect_timeout: Duration = Duration::from_secs(10),
             key(Time(Duration::from_millis(100), Duration::from_secs(300)));
@@ -405,23 +405,27 @@ impl EdgeConfig {
 
     /// Loads `path` and overlays the pushed `document`. The result is validated like a local file, and the document may
     /// not set local-only keys.
-    pub fn load_with(path: Option<&Path>, document: Pushed<'_>, env: &Env) -> Result<Overlaid, ConfigErrors> {
-        overlay::read(Document::load(path)?, document, env, CheckedOn::Gateway)
+    pub fn load_with(
+        path: Option<&Path>,
+        document: PushedDocument<'_>,
+        env: &Env,
+    ) -> Result<OverlaidConfig, ConfigErrors> {
+        overlay::read(Document::load(path)?, document, env, FileChecks::Local)
     }
 
     pub(super) fn read(document: &Document, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
         let root = document.parse().map_err(ConfigErrors::new)?;
-        Self::read_by(Reader::new(document, &root, env), env)
+        Self::read_by(ConfigReader::new(document, &root, env), env)
     }
 
-    pub(super) fn read_by(mut reader: Reader<'_>, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
+    pub(super) fn read_by(mut reader: ConfigReader<'_>, env: &Env) -> Result<(Self, Vec<Warning>), ConfigErrors> {
         let config = Self::read_sections(&mut reader, env);
         let other =
             OtherMode { file: "cloud.toml", sections: &super::cloud::SECTIONS, variables: super::cloud::variables() };
         reader.finish(config, &other)
     }
 
-    fn read_sections(reader: &mut Reader<'_>, env: &Env) -> Self {
+    fn read_sections(reader: &mut ConfigReader<'_>, env: &Env) -> Self {
         let mut config = Self {
             node: reader.section(),
             http: reader.section(),
@@ -442,14 +446,14 @@ impl EdgeConfig {
             trace: reader.section(),
             log: reader.section(),
         };
-        edge_rules::name_the_node(&mut config.node, reader, env);
-        let first = reader.problems_so_far();
+        edge_rules::default_node_id(&mut config.node, reader, env);
+        let first = reader.problem_count();
         edge_rules::check(&config, reader);
-        if !reader.files_are_here() {
+        if !reader.checks_files() {
             // A document replaces arrays of tables as a whole, so their errors do not depend on the local file.
-            reader.unless_the_gateway_says_otherwise(first, |reader, problem| match problem.key.split_once('.') {
+            reader.downgrade_to_warnings(first, |reader, problem| match problem.key.split_once('.') {
                 Some((Lane::NAME | Bridge::NAME | Inference::NAME, _)) => false,
-                Some((Mapping::NAME, "lane")) => !reader.is_there::<Lane>(),
+                Some((Mapping::NAME, "lane")) => !reader.has_section::<Lane>(),
                 Some((Mapping::NAME, _)) => false,
                 _ => true,
             });
@@ -475,7 +479,7 @@ impl EdgeConfig {
         lines.extend(changes(&self.state, &default.state));
         lines.extend(changes(&self.outbox, &default.outbox));
         lines.extend(self.lanes.iter().map(|lane| {
-            let types = lane.types.iter().filter(|t| *t != TAKES_NOTHING).cloned();
+            let types = lane.types.iter().filter(|t| *t != MATCHES_NOTHING).cloned();
             let topics = lane.mqtt.iter().map(|t| format!("MQTT {t}"));
             let full = match lane.on_full {
                 OnFull::Refuse => "",
@@ -497,12 +501,12 @@ impl EdgeConfig {
     }
 }
 
-fn read_lanes(reader: &mut Reader<'_>) -> Vec<Lane> {
+fn read_lanes(reader: &mut ConfigReader<'_>) -> Vec<Lane> {
     let lanes = reader.tables(Lane::NAME, |fields| {
         let mut lane = Lane::read(fields);
         if fields.has("mqtt") && !fields.has("types") {
             // An empty `types` list would match every event.
-            lane.types = vec![TAKES_NOTHING.to_owned()];
+            lane.types = vec![MATCHES_NOTHING.to_owned()];
         }
         Some(lane)
     });

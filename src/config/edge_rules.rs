@@ -1,10 +1,10 @@
 //! Validation rules that involve several keys of `edge.toml`.
 
 use super::device_rules;
-use super::edge::{Downlink, EdgeConfig, Http, Lane, Mqtt, Node, Outbox, TAKES_NOTHING, Uplink};
+use super::edge::{Downlink, EdgeConfig, Http, Lane, MATCHES_NOTHING, Mqtt, Node, Outbox, Uplink};
 use super::env::Env;
 use super::inference;
-use super::reader::{KeyPath, Reader};
+use super::reader::{ConfigReader, KeyPath};
 use super::rules::{Credentials, PULSAR_SCHEMES, names_differ};
 use super::units::format_size;
 
@@ -13,7 +13,7 @@ const COMMON_HOST_NAMES: [&str; 9] =
     ["localhost", "raspberrypi", "debian", "ubuntu", "buildroot", "openwrt", "armbian", "beaglebone", "none"];
 
 /// Sets `node.id` from the host name if it is not configured, and warns if that name is unlikely to be unique.
-pub(super) fn name_the_node(node: &mut Node, reader: &mut Reader<'_>, env: &Env) {
+pub(super) fn default_node_id(node: &mut Node, reader: &mut ConfigReader<'_>, env: &Env) {
     let key = KeyPath::of::<Node>("id");
     if reader.is_set(key) {
         return;
@@ -29,7 +29,7 @@ pub(super) fn name_the_node(node: &mut Node, reader: &mut Reader<'_>, env: &Env)
 }
 
 /// Runs all cross-key checks and records the problems in `reader`.
-pub(super) fn check(config: &EdgeConfig, reader: &mut Reader<'_>) {
+pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     device_rules::check(config, reader);
     lanes(&config.lanes, reader);
     limits(config, reader);
@@ -42,37 +42,44 @@ pub(super) fn check(config: &EdgeConfig, reader: &mut Reader<'_>) {
 }
 
 /// Checks that every lane can receive events and that every event type has a lane.
-fn lanes(lanes: &[Lane], reader: &mut Reader<'_>) {
-    if reader.is_wrong_in::<Lane>() {
+fn lanes(lanes: &[Lane], reader: &mut ConfigReader<'_>) {
+    if reader.has_error_in::<Lane>() {
         return;
     }
     names_differ::<Lane>(lanes.iter().map(|lane| lane.name.as_str()), reader);
-    for (index, lane) in lanes.iter().enumerate().filter(|(_, lane)| lane.types != [TAKES_NOTHING]) {
+    for (index, lane) in lanes.iter().enumerate().filter(|(_, lane)| lane.types != [MATCHES_NOTHING]) {
         let taken: Vec<(&str, &str)> = patterns(lane)
             .into_iter()
-            .filter_map(|pattern| Some((pattern, taker(&lanes[..index], pattern)?)))
+            .filter_map(|pattern| Some((pattern, covering_lane(&lanes[..index], pattern)?)))
             .collect();
         let key = KeyPath::in_table::<Lane>(index, if lane.types.is_empty() { "name" } else { "types" });
         if taken.len() == patterns(lane).len() {
             let text = format!(
                 "can never match: the earlier lane {:?} matches {}; move this [[lane]] before that one",
                 taken[0].1,
-                if taken.iter().all(|(_, taker)| *taker == taken[0].1) { "all of its events" } else { "its events, together with other lanes" }
+                if taken.iter().all(|(_, taker)| *taker == taken[0].1) {
+                    "all of its events"
+                } else {
+                    "its events, together with other lanes"
+                }
             );
-            reader.wrong(key, text);
+            reader.error(key, text);
         } else if let Some((pattern, taker)) = taken.first() {
-            reader.warn(key, format!("{pattern:?} can never match: the earlier lane {taker:?} matches all of its events"));
+            reader.warn(
+                key,
+                format!("{pattern:?} can never match: the earlier lane {taker:?} matches all of its events"),
+            );
         }
     }
     let last = lanes.len().saturating_sub(1);
     if !lanes.iter().any(|lane| patterns(lane).iter().any(|pattern| covers(pattern, "*"))) {
         let text = "no lane receives the remaining event types; add a last [[lane]] with a name and without types";
-        reader.wrong(KeyPath::in_table::<Lane>(last, "types"), text);
+        reader.error(KeyPath::in_table::<Lane>(last, "types"), text);
     }
 }
 
 /// Returns the first of `lanes` that matches every event type that `pattern` matches.
-fn taker<'l>(lanes: &'l [Lane], pattern: &str) -> Option<&'l str> {
+fn covering_lane<'l>(lanes: &'l [Lane], pattern: &str) -> Option<&'l str> {
     let lane = lanes.iter().find(|lane| patterns(lane).iter().any(|wider| covers(wider, pattern)))?;
     Some(&lane.name)
 }
@@ -109,7 +116,7 @@ fn covers(wider: &str, narrower: &str) -> bool {
 }
 
 /// Reports size limits that contradict each other.
-fn limits(config: &EdgeConfig, reader: &mut Reader<'_>) {
+fn limits(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     let (http, uplink) = (&config.http, &config.uplink);
     let body = (KeyPath::of::<Http>("max_body"), http.max_body);
     let inflated = (KeyPath::of::<Http>("max_inflated"), http.max_inflated);
@@ -121,7 +128,7 @@ fn limits(config: &EdgeConfig, reader: &mut Reader<'_>) {
         (body, memory, "such a body would never fit into memory"),
         (batch, window, "such a batch could never be sent"),
     ];
-    broken.retain(|(small, large, _)| small.1 > large.1 && !reader.is_wrong(small.0) && !reader.is_wrong(large.0));
+    broken.retain(|(small, large, _)| small.1 > large.1 && !reader.has_error(small.0) && !reader.has_error(large.0));
     for (small, large, why) in broken {
         // Report the error at the key that the operator actually set.
         let (written, other, is, make) = if reader.is_set(large.0) {
@@ -130,12 +137,15 @@ fn limits(config: &EdgeConfig, reader: &mut Reader<'_>) {
             (small, large, "more", "decrease this value")
         };
         let (given, limit) = (format_size(written.1), format_size(other.1));
-        reader.wrong(written.0, format!("{given} is {is} than {} ({limit}): {why}; {make} or change the other key", other.0));
+        reader.error(
+            written.0,
+            format!("{given} is {is} than {} ({limit}): {why}; {make} or change the other key", other.0),
+        );
     }
 }
 
 /// Warns about outbox settings that weaken delivery of MQTT messages.
-fn mqtt(config: &EdgeConfig, reader: &mut Reader<'_>) {
+fn mqtt(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     let (mqtt, outbox) = (&config.mqtt, &config.outbox);
     if mqtt.max_packet > outbox.max_event {
         let (packet, event) = (format_size(mqtt.max_packet), format_size(outbox.max_event));
@@ -150,7 +160,7 @@ fn mqtt(config: &EdgeConfig, reader: &mut Reader<'_>) {
     }
 }
 
-fn uplink(uplink: &Uplink, reader: &mut Reader<'_>) {
+fn uplink(uplink: &Uplink, reader: &mut ConfigReader<'_>) {
     Credentials {
         token: uplink.token.as_ref(),
         token_file: uplink.token_file.as_deref(),
@@ -168,7 +178,7 @@ fn uplink(uplink: &Uplink, reader: &mut Reader<'_>) {
     .check::<Uplink>(reader);
     if uplink.certificate_file.is_some() != uplink.key_file.is_some() {
         let given = if uplink.key_file.is_some() { "key_file" } else { "certificate_file" };
-        reader.wrong(KeyPath::of::<Uplink>(given), "certificate_file and key_file belong together; write both");
+        reader.error(KeyPath::of::<Uplink>(given), "certificate_file and key_file belong together; write both");
     }
     let twice = uplink.pulsar.iter().enumerate().find(|(i, url)| uplink.pulsar[..*i].contains(url));
     if let Some((_, url)) = twice {
@@ -179,12 +189,12 @@ fn uplink(uplink: &Uplink, reader: &mut Reader<'_>) {
 
 /// Checks the standby clusters. Delivery progress is tracked by cluster name, so an address must belong to only one
 /// name.
-fn standby(uplink: &Uplink, reader: &mut Reader<'_>) {
+fn standby(uplink: &Uplink, reader: &mut ConfigReader<'_>) {
     if !uplink.standby.is_empty() && uplink.pulsar.is_empty() {
         let text = "has no effect without uplink.pulsar; name the first cluster's address there".to_owned();
         return reader.warn(KeyPath::of::<Uplink>("standby"), text);
     }
-    let mut wrong = |text: String| reader.wrong(KeyPath::of::<Uplink>("standby"), text);
+    let mut wrong = |text: String| reader.error(KeyPath::of::<Uplink>("standby"), text);
     if uplink.standby.iter().any(|standby| standby.cluster == uplink.cluster) {
         let text = format!(
             "names {}, which is uplink.cluster: write that cluster's addresses into uplink.pulsar, or give each cluster its own name",
@@ -202,7 +212,7 @@ fn standby(uplink: &Uplink, reader: &mut Reader<'_>) {
 }
 
 /// Checks the health command, and warns if the cloud's controller key could also sign the documents that it assigns.
-fn downlink(downlink: &Downlink, reader: &mut Reader<'_>) {
+fn downlink(downlink: &Downlink, reader: &mut ConfigReader<'_>) {
     let both = downlink.controller_keys.iter().find(|key| downlink.artifact_keys.contains(key));
     if let Some(key) = both {
         let text = format!(
@@ -213,11 +223,11 @@ fn downlink(downlink: &Downlink, reader: &mut Reader<'_>) {
     let Some(program) = downlink.health_command.first() else { return };
     if !program.starts_with('/') {
         let text = format!("{program:?} is not an absolute path; write the program's full path, starting with /");
-        reader.wrong(KeyPath::of::<Downlink>("health_command"), text);
+        reader.error(KeyPath::of::<Downlink>("health_command"), text);
     }
     if downlink.health_timeout >= downlink.trial_timeout {
         let text = "is not shorter than trial_timeout, within which the health command must succeed; make it shorter";
-        reader.wrong(KeyPath::of::<Downlink>("health_timeout"), text);
+        reader.error(KeyPath::of::<Downlink>("health_timeout"), text);
     }
 }
 

@@ -26,7 +26,7 @@ const NOT_CONFIGURATION: [&str; 11] = [
 ];
 
 /// Prefixes of variables for tests and benchmarks, which the configuration ignores.
-const NOT_OURS: [&str; 2] = ["TIDEGATE_TEST_", "TIDEGATE_BENCH_"];
+const IGNORED_PREFIXES: [&str; 2] = ["TIDEGATE_TEST_", "TIDEGATE_BENCH_"];
 
 /// The `TIDEGATE_…` environment variables and the host name.
 #[derive(Clone, Default)]
@@ -101,10 +101,9 @@ impl Env {
 
     /// Returns the names of the variables that may be intended as configuration overrides.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
-        self.variables
-            .keys()
-            .map(String::as_str)
-            .filter(|name| !NOT_CONFIGURATION.contains(name) && !NOT_OURS.iter().any(|prefix| name.starts_with(prefix)))
+        self.variables.keys().map(String::as_str).filter(|name| {
+            !NOT_CONFIGURATION.contains(name) && !IGNORED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+        })
     }
 
     /// Derives a node ID from the first label of the host name, replacing invalid characters with `-`.

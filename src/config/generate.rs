@@ -93,7 +93,7 @@ fn keys<S: Section>(out: &mut String, header: Header, keys: &[Key]) {
     for (i, line) in S::DOC.iter().enumerate() {
         // Drop the section name at the start of the first line, because the header follows below.
         let line = if i == 0 { line.split_once(": ").map_or(*line, |(_, rest)| rest) } else { line };
-        comment(out, &if i == 0 { capitalised(line) } else { line.to_owned() });
+        comment(out, &if i == 0 { capitalized(line) } else { line.to_owned() });
     }
     let name = S::NAME;
     out.push_str(&match header {
@@ -132,7 +132,7 @@ fn comment(out: &mut String, line: &str) {
     let _ = writeln!(out, "# {}", line.trim());
 }
 
-fn capitalised(line: &str) -> String {
+fn capitalized(line: &str) -> String {
     let mut chars = line.trim().chars();
     chars.next().map_or_else(String::new, |first| first.to_uppercase().chain(chars).collect())
 }

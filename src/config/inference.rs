@@ -6,11 +6,11 @@ use serde_json::Value as Json;
 use toml::de::DeValue;
 
 use super::edge::EdgeConfig;
-use super::kinds::{Count, Fault, Kind, List, Optional, Text, Time, echo, quoted, wrong_type};
 use super::models::MODEL_NAME;
 use super::names::TypePattern;
-use super::reader::{KeyPath, Reader};
+use super::reader::{ConfigReader, KeyPath};
 use super::table::{key, section};
+use super::value_types::{Count, List, Optional, Text, Time, ValueError, ValueType, echo, quoted, wrong_type};
 use tidegate_common::event::ATTRIBUTE_BYTES_MAX;
 
 /// Maximum number of scoring models per gateway. Each needs one thread, and a second one while it has a shadow version.
@@ -37,14 +37,14 @@ section! {
         fields: Vec<String> = Vec::new(),
             key(List(Pointer, FIELDS_MAX)).required().example("[\"/temperature\", \"/vibration/rms\"]");
         /// Value to use for a field that is missing or null. If not set, such events are not scored.
-        missing: Option<f64> = None, key(Optional(Number)).example("0.0");
+        missing: Option<f64> = None, key(Optional(Float)).example("0.0");
         /// Name of the model output that contains the score. If not set, the last output is used.
         output: Option<String> = None, key(Optional(Text(256))).example("\"probabilities\"");
         /// Column of the model output that contains the score, starting at 0. If not set, the last column is used.
         column: Option<usize> = None, key(Optional(Count(0, 65_535))).example("1");
         /// Alarm threshold. A higher score creates an additional alarm event with the same subject. If not set, no
         /// alarms are created.
-        alarm_above: Option<f64> = None, key(Optional(Number)).example("0.8");
+        alarm_above: Option<f64> = None, key(Optional(Float)).example("0.8");
         /// Event type of the alarms, which also determines their lane.
         alarm_type: String = "tidegate.inference.alarm".into(), key(Text(ATTRIBUTE_BYTES_MAX));
         /// Maximum time that an event waits for its score before it is stored without one.
@@ -58,33 +58,33 @@ section! {
 }
 
 /// Value type for a finite number within the range of a 32-bit float.
-pub(super) struct Number;
+pub(super) struct Float;
 
-impl Kind for Number {
+impl ValueType for Float {
     type Value = f64;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         "a number such as 0.8, without quotes".to_owned()
     }
 
-    fn text(&self, text: &str) -> Result<f64, String> {
+    fn parse_text(&self, text: &str) -> Result<f64, String> {
         let number = text.trim().parse::<f64>().ok();
         number.filter(|n| n.abs() <= f64::from(f32::MAX)).ok_or_else(|| {
             let text = echo(text);
-            format!("{text} is not a number in the range of a 32-bit float; write {}", self.takes())
+            format!("{text} is not a number in the range of a 32-bit float; write {}", self.expected())
         })
     }
 
-    fn toml(&self, value: &DeValue<'_>) -> Result<f64, Vec<Fault>> {
+    fn parse_toml(&self, value: &DeValue<'_>) -> Result<f64, Vec<ValueError>> {
         let text = match value {
             DeValue::Float(number) => number.as_str(),
             DeValue::Integer(number) => number.as_str(),
-            other => return Err(wrong_type(other, &self.takes())),
+            other => return Err(wrong_type(other, &self.expected())),
         };
-        self.text(text).map_err(|text| vec![Fault { span: None, text }])
+        self.parse_text(text).map_err(|text| vec![ValueError { span: None, text }])
     }
 
-    fn show(&self, value: &f64) -> Option<String> {
+    fn render(&self, value: &f64) -> Option<String> {
         // `{:?}` always prints a decimal point, which TOML requires for a float.
         Some(format!("{value:?}"))
     }
@@ -97,20 +97,20 @@ impl Kind for Number {
 /// Value type for a JSON pointer (RFC 6901).
 struct Pointer;
 
-impl Kind for Pointer {
+impl ValueType for Pointer {
     type Value = String;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         "a JSON pointer such as \"/motor/temperature\"".to_owned()
     }
 
-    fn text(&self, text: &str) -> Result<String, String> {
+    fn parse_text(&self, text: &str) -> Result<String, String> {
         let levels = text.matches('/').count();
         let escapes = text.split('~').skip(1).all(|rest| rest.starts_with(['0', '1']));
         if !text.starts_with('/') || !escapes || text.len() > ATTRIBUTE_BYTES_MAX || text.chars().any(char::is_control)
         {
             let text = echo(text);
-            return Err(format!("{text} is not a valid JSON pointer; write {}", self.takes()));
+            return Err(format!("{text} is not a valid JSON pointer; write {}", self.expected()));
         }
         if levels > POINTER_LEVELS_MAX {
             return Err(format!("{} has {levels} levels; at most {POINTER_LEVELS_MAX} are supported", echo(text)));
@@ -118,34 +118,34 @@ impl Kind for Pointer {
         Ok(text.to_owned())
     }
 
-    fn show(&self, value: &String) -> Option<String> {
+    fn render(&self, value: &String) -> Option<String> {
         Some(quoted(value))
     }
 }
 
 /// Validates the `[[inference]]` tables.
-pub(super) fn check(config: &EdgeConfig, reader: &mut Reader<'_>) {
+pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     let all = &config.inferences;
-    if reader.is_wrong_in::<Inference>() || all.is_empty() {
+    if reader.has_error_in::<Inference>() || all.is_empty() {
         return;
     }
-    if cfg!(not(feature = "inference")) && reader.files_are_here() {
+    if cfg!(not(feature = "inference")) && reader.checks_files() {
         let text = "this build of tidegate has no inference; remove the section, or use a build with the feature \
                     \"inference\" (cargo build --release --features inference)";
-        return reader.wrong(KeyPath::in_table::<Inference>(0, "model"), text);
+        return reader.error(KeyPath::in_table::<Inference>(0, "model"), text);
     }
     if all.len() > INFERENCES_MAX {
         let text = format!("occurs {} times; write at most {INFERENCES_MAX}", all.len());
-        reader.wrong(KeyPath::in_table::<Inference>(INFERENCES_MAX, "model"), text);
+        reader.error(KeyPath::in_table::<Inference>(INFERENCES_MAX, "model"), text);
     }
     for (index, inference) in all.iter().enumerate() {
         if all[..index].iter().any(|earlier| earlier.model == inference.model) {
             let text = format!("{:?} is the model of an earlier [[inference]]; write it once", inference.model);
-            reader.wrong(KeyPath::in_table::<Inference>(index, "model"), text);
+            reader.error(KeyPath::in_table::<Inference>(index, "model"), text);
         }
         for (key, list) in [("types", &inference.types), ("fields", &inference.fields)] {
             if list.is_empty() {
-                reader.wrong(
+                reader.error(
                     KeyPath::in_table::<Inference>(index, key),
                     "is empty: nothing could be scored; write at least one",
                 );
@@ -161,10 +161,10 @@ mod tests {
     #[test]
     fn pointers_are_rfc_6901s_and_bounded() {
         for good in ["/a", "/", "/a/0/b~1c~0d", "/ä b"] {
-            assert_eq!(Pointer.text(good).as_deref(), Ok(good));
+            assert_eq!(Pointer.parse_text(good).as_deref(), Ok(good));
         }
         for bad in ["", "a", "a/b", "/a~2", "/a~", "/a\nb", &"/a".repeat(17), &format!("/{}", "x".repeat(1024))] {
-            assert!(Pointer.text(bad).is_err(), "{bad}");
+            assert!(Pointer.parse_text(bad).is_err(), "{bad}");
         }
     }
 
@@ -204,10 +204,13 @@ mod tests {
 
     #[test]
     fn numbers_are_finite_and_shown_as_toml() {
-        assert_eq!((Number.text("0.8"), Number.text("-3"), Number.text("1e3")), (Ok(0.8), Ok(-3.0), Ok(1000.0)));
+        assert_eq!(
+            (Float.parse_text("0.8"), Float.parse_text("-3"), Float.parse_text("1e3")),
+            (Ok(0.8), Ok(-3.0), Ok(1000.0))
+        );
         for bad in ["nan", "inf", "-inf", "1e39", "", "x"] {
-            assert!(Number.text(bad).is_err(), "{bad}");
+            assert!(Float.parse_text(bad).is_err(), "{bad}");
         }
-        assert_eq!(Number.show(&3.0).as_deref(), Some("3.0"));
+        assert_eq!(Float.render(&3.0).as_deref(), Some("3.0"));
     }
 }

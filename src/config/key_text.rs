@@ -3,8 +3,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use super::kinds::{Kind, echo, quoted};
-use tidegate_common::sys::hex::{parse_hex, show_hex};
+use super::value_types::{ValueType, echo, quoted};
+use tidegate_common::sys::hex::{parse_hex, to_hex};
 
 /// Prefix of a public key in text form, which makes it easy to recognize and to tell from a private key.
 pub const PUBLIC_KEY_PREFIX: &str = "tidegate-pub-ed25519:";
@@ -49,7 +49,7 @@ pub fn parse_public_key(text: &str) -> Result<[u8; PUBLIC_KEY_BYTES], String> {
         return Err("is a secret key; write the public text that \"tidegate keys signing\" printed".to_owned());
     }
     let Some(encoded) = text.strip_prefix(PUBLIC_KEY_PREFIX) else {
-        return Err(format!("{} is not a public key; write {}", echo(text), TrustedKey.takes()));
+        return Err(format!("{} is not a public key; write {}", echo(text), TrustedKey.expected()));
     };
     let raw: [u8; PUBLIC_KEY_BYTES] =
         STANDARD.decode(encoded).ok().and_then(|bytes| bytes.try_into().ok()).ok_or_else(|| {
@@ -58,36 +58,39 @@ pub fn parse_public_key(text: &str) -> Result<[u8; PUBLIC_KEY_BYTES], String> {
     let mut unsigned = raw;
     unsigned[PUBLIC_KEY_BYTES - 1] &= 0x7f;
     if SMALL_ORDER.contains(&unsigned) {
-        return Err(format!("{} is a weak key for which anyone can forge signatures; write a real public key", echo(text)));
+        return Err(format!(
+            "{} is a weak key for which anyone can forge signatures; write a real public key",
+            echo(text)
+        ));
     }
     Ok(raw)
 }
 
 /// Formats a raw public key as `tidegate-pub-ed25519:` followed by base64.
-pub fn show_public_key(raw: &[u8; PUBLIC_KEY_BYTES]) -> String {
+pub fn format_public_key(raw: &[u8; PUBLIC_KEY_BYTES]) -> String {
     format!("{PUBLIC_KEY_PREFIX}{}", STANDARD.encode(raw))
 }
 
 /// Parses a key ID of 16 hexadecimal digits. The error message includes a remedy.
 pub fn parse_key_id(text: &str) -> Result<[u8; KEY_ID_BYTES], String> {
-    parse_hex(text.trim()).ok_or_else(|| format!("{} is not a key ID; write {}", echo(text), RevokedId.takes()))
+    parse_hex(text.trim()).ok_or_else(|| format!("{} is not a key ID; write {}", echo(text), RevokedId.expected()))
 }
 
 /// Value type for a trusted public key.
 pub(super) struct TrustedKey;
 
-impl Kind for TrustedKey {
+impl ValueType for TrustedKey {
     type Value = String;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         format!("the text of a public key, \"{PUBLIC_KEY_PREFIX}…\"; \"tidegate keys signing\" prints it")
     }
 
-    fn text(&self, text: &str) -> Result<String, String> {
-        parse_public_key(text).map(|raw| show_public_key(&raw))
+    fn parse_text(&self, text: &str) -> Result<String, String> {
+        parse_public_key(text).map(|raw| format_public_key(&raw))
     }
 
-    fn show(&self, value: &String) -> Option<String> {
+    fn render(&self, value: &String) -> Option<String> {
         Some(quoted(value))
     }
 }
@@ -95,18 +98,18 @@ impl Kind for TrustedKey {
 /// Value type for the ID of a revoked key.
 pub(super) struct RevokedId;
 
-impl Kind for RevokedId {
+impl ValueType for RevokedId {
     type Value = String;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         "a key id, 16 hexadecimal digits such as \"0123456789abcdef\"".to_owned()
     }
 
-    fn text(&self, text: &str) -> Result<String, String> {
-        parse_key_id(text).map(|id| show_hex(&id))
+    fn parse_text(&self, text: &str) -> Result<String, String> {
+        parse_key_id(text).map(|id| to_hex(&id))
     }
 
-    fn show(&self, value: &String) -> Option<String> {
+    fn render(&self, value: &String) -> Option<String> {
         Some(quoted(value))
     }
 }
@@ -119,7 +122,7 @@ mod tests {
 
     #[test]
     fn what_is_no_key_is_refused_in_words() {
-        let zeroes = show_public_key(&[0; 32]);
+        let zeroes = format_public_key(&[0; 32]);
         let short = format!("{PUBLIC_KEY_PREFIX}AAAA");
         for (text, words) in [
             ("", "is not a public key"),
@@ -132,10 +135,10 @@ mod tests {
             assert!(error.contains(words), "{text}: {error}");
         }
         for weak in SMALL_ORDER {
-            assert!(parse_public_key(&show_public_key(&weak)).is_err());
+            assert!(parse_public_key(&format_public_key(&weak)).is_err());
             let mut negative = weak;
             negative[31] |= 0x80;
-            assert!(parse_public_key(&show_public_key(&negative)).is_err());
+            assert!(parse_public_key(&format_public_key(&negative)).is_err());
         }
         assert!(parse_key_id("0123456789ABCDEF").is_err() && parse_key_id("0123456789abcde").is_err());
     }
@@ -143,10 +146,10 @@ mod tests {
     proptest! {
         #[test]
         fn keys_and_ids_are_read_as_written(raw: [u8; 32], id: [u8; 8], text in ".{0,40}") {
-            if let Ok(key) = parse_public_key(&show_public_key(&raw)) {
+            if let Ok(key) = parse_public_key(&format_public_key(&raw)) {
                 prop_assert_eq!(key, raw);
             }
-            prop_assert_eq!(parse_key_id(&show_hex(&id)), Ok(id));
+            prop_assert_eq!(parse_key_id(&to_hex(&id)), Ok(id));
             let _ = (parse_public_key(&text), parse_key_id(&text), parse_hex::<4>(&text));
         }
     }

@@ -17,14 +17,13 @@ pub mod env;
 pub mod generate;
 pub mod inference;
 pub mod key_text;
-mod kinds;
 mod link;
+mod local_config;
 pub mod log;
 pub mod mode;
 pub mod models;
 mod names;
 pub mod overlay;
-mod own_file;
 pub mod problem;
 mod reader;
 pub mod renamed;
@@ -37,14 +36,15 @@ mod table;
 pub mod trace;
 pub mod units;
 mod urls;
+mod value_types;
 
 pub use changes::Changes;
 pub use cloud::CloudConfig;
 pub use edge::EdgeConfig;
 pub use env::Env;
+pub use local_config::LocalConfig;
 pub use mode::Mode;
 pub use names::node_id;
-pub use own_file::OwnFile;
 pub use problem::{ConfigErrors, Warning};
 
 #[cfg(test)]

@@ -4,8 +4,8 @@ use std::fmt;
 
 use toml::de::DeValue;
 
-use super::kinds::{Fault, Kind, echo, quoted, wrong_type};
 use super::units::{format_rate, parse_rate};
+use super::value_types::{ValueError, ValueType, echo, quoted, wrong_type};
 
 /// Number of minutes in a day.
 const DAY: u16 = 24 * 60;
@@ -32,7 +32,7 @@ impl Hours {
     }
 
     /// Returns whether the range contains `minute`, counted from midnight.
-    pub fn has(self, minute: u16) -> bool {
+    pub fn contains(self, minute: u16) -> bool {
         if self.from < self.to {
             (self.from..self.to).contains(&minute)
         } else {
@@ -51,18 +51,18 @@ impl fmt::Display for Hours {
 /// Value type for a daily time range ([`Hours`]).
 pub(super) struct HoursOfDay;
 
-impl Kind for HoursOfDay {
+impl ValueType for HoursOfDay {
     type Value = Hours;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         "hours of the day such as \"22:00-06:00\"".to_owned()
     }
 
-    fn text(&self, text: &str) -> Result<Hours, String> {
-        Hours::parse(text).ok_or_else(|| format!("{} is not a valid time range; write {}", echo(text), self.takes()))
+    fn parse_text(&self, text: &str) -> Result<Hours, String> {
+        Hours::parse(text).ok_or_else(|| format!("{} is not a valid time range; write {}", echo(text), self.expected()))
     }
 
-    fn show(&self, value: &Hours) -> Option<String> {
+    fn render(&self, value: &Hours) -> Option<String> {
         Some(quoted(&value.to_string()))
     }
 }
@@ -70,10 +70,10 @@ impl Kind for HoursOfDay {
 /// Value type for a data rate in bytes per second, with an inclusive minimum and maximum.
 pub(super) struct Rate(pub(super) u64, pub(super) u64);
 
-impl Kind for Rate {
+impl ValueType for Rate {
     type Value = u64;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         "a rate such as \"256kbit/s\" or \"32kB/s\"".to_owned()
     }
 
@@ -81,7 +81,7 @@ impl Kind for Rate {
         Some(format!("From {} to {}.", format_rate(self.0), format_rate(self.1)))
     }
 
-    fn text(&self, text: &str) -> Result<u64, String> {
+    fn parse_text(&self, text: &str) -> Result<u64, String> {
         let rate = parse_rate(text)?;
         if (self.0..=self.1).contains(&rate) {
             return Ok(rate);
@@ -90,17 +90,17 @@ impl Kind for Rate {
         Err(format!("{given} is out of range; write a rate from {low} to {high}"))
     }
 
-    fn toml(&self, value: &DeValue<'_>) -> Result<u64, Vec<Fault>> {
+    fn parse_toml(&self, value: &DeValue<'_>) -> Result<u64, Vec<ValueError>> {
         let text = match value {
             // Parse a bare integer as text, so that the error mentions the missing unit instead of the wrong type.
             DeValue::Integer(n) => n.to_string(),
             DeValue::String(text) => text.to_string(),
-            other => return Err(wrong_type(other, &self.takes())),
+            other => return Err(wrong_type(other, &self.expected())),
         };
-        self.text(&text).map_err(|text| vec![Fault { span: None, text }])
+        self.parse_text(&text).map_err(|text| vec![ValueError { span: None, text }])
     }
 
-    fn show(&self, value: &u64) -> Option<String> {
+    fn render(&self, value: &u64) -> Option<String> {
         Some(quoted(&format_rate(*value)))
     }
 
@@ -119,11 +119,14 @@ mod tests {
             [("06:00-18:30", 18 * 60 + 29, 18 * 60 + 30), ("22:00-06:00", 5 * 60, 6 * 60), ("18:00-24:00", 1439, 0)]
         {
             let hours = Hours::parse(text).unwrap();
-            assert_eq!((hours.has(inside), hours.has(outside), hours.to_string().as_str()), (true, false, text));
+            assert_eq!(
+                (hours.contains(inside), hours.contains(outside), hours.to_string().as_str()),
+                (true, false, text)
+            );
         }
         for text in ["", "6-18", "06:00", "06:00-06:00", "24:00-06:00", "25:00-26:00", "06:60-07:00", "+6:00-07:00"] {
             assert_eq!(Hours::parse(text), None, "{text}");
         }
-        assert!((0..DAY).all(|minute| Hours::parse("00:00-24:00").unwrap().has(minute)));
+        assert!((0..DAY).all(|minute| Hours::parse("00:00-24:00").unwrap().contains(minute)));
     }
 }

@@ -8,7 +8,7 @@ use super::document::Document;
 use super::env::Env;
 use super::problem::{ConfigErrors, Warning};
 use super::suggest::closest;
-use super::{CloudConfig, OwnFile, cloud, edge};
+use super::{CloudConfig, LocalConfig, cloud, edge};
 
 /// Whether a process runs as a gateway or in the cloud.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,8 +19,8 @@ pub enum Mode {
 
 /// A loaded gateway or cloud configuration.
 #[derive(Clone, Debug)]
-pub enum Loaded {
-    Edge(Box<OwnFile>),
+pub enum LoadedConfig {
+    Edge(Box<LocalConfig>),
     Cloud(Box<CloudConfig>),
 }
 
@@ -28,19 +28,19 @@ pub enum Loaded {
 /// mode cannot be detected.
 ///
 /// The file is read only once, because it may be a pipe.
-pub fn load(path: &Path, given: Option<Mode>, env: &Env) -> Result<Option<(Loaded, Vec<Warning>)>, ConfigErrors> {
+pub fn load(path: &Path, given: Option<Mode>, env: &Env) -> Result<Option<(LoadedConfig, Vec<Warning>)>, ConfigErrors> {
     let document = Document::load(Some(path))?;
     let mode = match given {
         Some(mode) => Some(mode),
         None => detect(path, &document)?,
     };
     match mode {
-        Some(Mode::Edge) => OwnFile::of(document, env.clone()).map(|own| {
+        Some(Mode::Edge) => LocalConfig::of(document, env.clone()).map(|own| {
             let warnings = own.warnings().to_vec();
-            Some((Loaded::Edge(Box::new(own)), warnings))
+            Some((LoadedConfig::Edge(Box::new(own)), warnings))
         }),
         Some(Mode::Cloud) => CloudConfig::read(&document, env)
-            .map(|(config, warnings)| Some((Loaded::Cloud(Box::new(config)), warnings))),
+            .map(|(config, warnings)| Some((LoadedConfig::Cloud(Box::new(config)), warnings))),
         None => Ok(None),
     }
 }

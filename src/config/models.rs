@@ -4,18 +4,18 @@
 use std::time::Duration;
 
 use super::edge::EdgeConfig;
-use super::kinds::{List, Optional, Size, Text, Time};
-use super::names::{Name, TopicFilter};
-use super::reader::{KeyPath, Reader};
+use super::names::{NameRule, TopicFilter};
+use super::reader::{ConfigReader, KeyPath};
 use super::rules::names_differ;
 use super::table::{key, section};
+use super::value_types::{List, Optional, Size, Text, Time};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
 /// Naming rule for models. It must match the rule for manifests (`ModelName`), which a test verifies.
-pub(super) const MODEL_NAME: Name = Name::new(
+pub(super) const MODEL_NAME: NameRule = NameRule::new(
     64,
     |c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-',
     "1 to 64 lower-case letters, digits or -",
@@ -67,36 +67,37 @@ section! {
 }
 
 /// Validates the `[[model]]` tables.
-pub(super) fn check(config: &EdgeConfig, reader: &mut Reader<'_>) {
-    if reader.is_wrong_in::<Model>() {
+pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
+    if reader.has_error_in::<Model>() {
         return;
     }
     names_differ::<Model>(config.model.iter().map(|model| model.name.as_str()), reader);
     for (index, model) in config.model.iter().enumerate() {
         for (key, command) in [("hook", &model.hook), ("health", &model.health)] {
             if let Some(program) = command.first().filter(|program| !program.starts_with('/')) {
-                let text = format!("{program:?} is not an absolute path; write the program's full path, starting with /");
-                reader.wrong(KeyPath::in_table::<Model>(index, key), text);
+                let text =
+                    format!("{program:?} is not an absolute path; write the program's full path, starting with /");
+                reader.error(KeyPath::in_table::<Model>(index, key), text);
             }
         }
-        if let Some(url) = model.http.as_deref().filter(|url| !is_here(url)) {
+        if let Some(url) = model.http.as_deref().filter(|url| !is_loopback_url(url)) {
             let text = format!("{url:?} is not on this machine; write http://127.0.0.1:PORT/…");
-            reader.wrong(KeyPath::in_table::<Model>(index, "http"), text);
+            reader.error(KeyPath::in_table::<Model>(index, "http"), text);
         }
         let Some(topic) = model.topic.as_deref() else { continue };
         let earlier = config.model.iter().take(index).any(|other| other.topic.as_deref() == Some(topic));
         if topic.contains(['+', '#']) || topic.starts_with('$') {
             let text = format!("{topic:?} must have no + or #, and not begin with $: it is a topic name, not a filter");
-            reader.wrong(KeyPath::in_table::<Model>(index, "topic"), text);
+            reader.error(KeyPath::in_table::<Model>(index, "topic"), text);
         } else if earlier {
             let text = format!("{topic:?} is already another model's topic; choose another");
-            reader.wrong(KeyPath::in_table::<Model>(index, "topic"), text);
+            reader.error(KeyPath::in_table::<Model>(index, "topic"), text);
         }
     }
 }
 
 /// Returns whether `url` is a plain HTTP URL with a loopback host.
-fn is_here(url: &str) -> bool {
+fn is_loopback_url(url: &str) -> bool {
     let Some(rest) = url.strip_prefix("http://") else { return false };
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let host = authority.rsplit_once(':').map_or(authority, |(host, port)| {
@@ -110,14 +111,14 @@ fn is_here(url: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kinds::Kind as _;
-    use tidegate_fleet::artefact::model;
+    use crate::value_types::ValueType as _;
+    use tidegate_fleet::artifact::model;
 
     #[test]
     fn a_model_has_here_the_names_that_it_has_elsewhere() {
         let long = ["a".repeat(64), "a".repeat(65)];
         for name in ["a", "press-anomaly", "", "-a", "a-", "A", "lock", "a-partition-1", "ä", &long[0], &long[1]] {
-            assert_eq!(MODEL_NAME.text(name).is_ok(), model::Name::parse(name).is_some(), "{name}");
+            assert_eq!(MODEL_NAME.parse_text(name).is_ok(), model::ModelName::parse(name).is_some(), "{name}");
         }
     }
 
@@ -126,7 +127,7 @@ mod tests {
         for here in
             ["http://127.0.0.1:9000/model", "http://localhost/", "http://[::1]:80", "http://127.1.2.3", "http://[::1]"]
         {
-            assert!(is_here(here), "{here}");
+            assert!(is_loopback_url(here), "{here}");
         }
         for away in [
             "https://127.0.0.1/",
@@ -136,7 +137,7 @@ mod tests {
             "http://",
             "",
         ] {
-            assert!(!is_here(away), "{away}");
+            assert!(!is_loopback_url(away), "{away}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Value types for names and patterns: node IDs, lanes, Pulsar names, event types and MQTT topic filters. [pure]
 
-use super::kinds::{Kind, echo, quoted};
+use super::value_types::{ValueType, echo, quoted};
 use tidegate_common::event::ATTRIBUTE_BYTES_MAX;
 use tidegate_common::event::topic::Filter;
 
@@ -8,45 +8,45 @@ use tidegate_common::event::topic::Filter;
 pub(super) const NODE_ID_MAX: usize = 64;
 
 /// Value type for a name with a maximum length, an allowed character set and reserved forms.
-pub(super) struct Name {
-    most: usize,
+pub(super) struct NameRule {
+    max_len: usize,
     allowed: fn(char) -> bool,
     rule: &'static str,
-    taken: fn(&str) -> Option<&'static str>,
+    reserved: fn(&str) -> Option<&'static str>,
 }
 
-impl Name {
+impl NameRule {
     /// Creates a naming rule. `rule` describes it in error messages, and `taken` returns the reason if a name is
     /// reserved.
     pub(super) const fn new(
-        most: usize,
+        max_len: usize,
         allowed: fn(char) -> bool,
         rule: &'static str,
-        taken: fn(&str) -> Option<&'static str>,
+        reserved: fn(&str) -> Option<&'static str>,
     ) -> Self {
-        Self { most, allowed, rule, taken }
+        Self { max_len, allowed, rule, reserved }
     }
 }
 
 /// Naming rule for gateways. Dots are forbidden because they separate the parts of `node.incarnation.lane`.
-pub(super) const NODE_ID: Name = Name {
-    most: NODE_ID_MAX,
+pub(super) const NODE_ID: NameRule = NameRule {
+    max_len: NODE_ID_MAX,
     allowed: |c| c.is_ascii_alphanumeric() || c == '-' || c == '_',
     rule: "1 to 64 letters, digits, - or _ (no dots)",
-    taken: |_| None,
+    reserved: |_| None,
 };
 
 /// Validates a node ID given on the command line. The error message states the naming rule.
 pub fn node_id(text: &str) -> Result<String, String> {
-    NODE_ID.text(text)
+    NODE_ID.parse_text(text)
 }
 
 /// Naming rule for lanes, whose names become part of topic and directory names.
-pub(super) const LANE_NAME: Name = Name {
-    most: 32,
+pub(super) const LANE_NAME: NameRule = NameRule {
+    max_len: 32,
     allowed: |c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-',
     rule: "1 to 32 lower-case letters, digits or -",
-    taken: |name| match name {
+    reserved: |name| match name {
         _ if name.starts_with('-') || name.ends_with('-') => Some("starts or ends with -"),
         _ if name.ends_with("-dead") => Some("ends with -dead, which is the lane's dead-letter topic"),
         _ if name.contains("-partition-") => Some("has -partition- in it, which Pulsar reserves for partitions"),
@@ -55,56 +55,56 @@ pub(super) const LANE_NAME: Name = Name {
 };
 
 /// Naming rule for Pulsar tenants, clusters and subscriptions.
-pub(super) const PULSAR_NAME: Name = Name {
-    most: 64,
+pub(super) const PULSAR_NAME: NameRule = NameRule {
+    max_len: 64,
     allowed: |c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '=' | ':' | '.'),
     rule: "1 to 64 letters, digits or - _ = : .",
-    taken: |_| None,
+    reserved: |_| None,
 };
 
 /// Naming rule for SQL tables. Names need no quoting and leave room for suffixes within PostgreSQL's limit of 63 bytes.
-pub(super) const TABLE_NAME: Name = Name {
-    most: 48,
+pub(super) const TABLE_NAME: NameRule = NameRule {
+    max_len: 48,
     allowed: |c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_',
     rule: "1 to 48 lower-case letters, digits or _",
-    taken: |name| name.starts_with(|c: char| c.is_ascii_digit()).then_some("starts with a digit"),
+    reserved: |name| name.starts_with(|c: char| c.is_ascii_digit()).then_some("starts with a digit"),
 };
 
 /// Naming rule for S3 regions.
-pub(super) const REGION: Name = Name {
-    most: 64,
+pub(super) const REGION: NameRule = NameRule {
+    max_len: 64,
     allowed: |c| c.is_ascii_alphanumeric() || c == '-',
     rule: "1 to 64 letters, digits or -",
-    taken: |_| None,
+    reserved: |_| None,
 };
 
 /// Naming rule for the access key IDs of S3 and compatible servers.
-pub(super) const ACCESS_KEY: Name = Name {
-    most: 128,
+pub(super) const ACCESS_KEY: NameRule = NameRule {
+    max_len: 128,
     allowed: |c| c.is_ascii_graphic() && !matches!(c, '"' | '\\'),
     rule: "1 to 128 printable characters",
-    taken: |_| None,
+    reserved: |_| None,
 };
 
-impl Kind for Name {
+impl ValueType for NameRule {
     type Value = String;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         format!("{}, in quotes", self.rule)
     }
 
-    fn text(&self, text: &str) -> Result<String, String> {
+    fn parse_text(&self, text: &str) -> Result<String, String> {
         let length = text.chars().count();
-        if length == 0 || length > self.most || !text.chars().all(self.allowed) {
+        if length == 0 || length > self.max_len || !text.chars().all(self.allowed) {
             return Err(format!("{} is not a valid name; write {}", echo(text), self.rule));
         }
-        match (self.taken)(text) {
+        match (self.reserved)(text) {
             Some(why) => Err(format!("{} {why}; choose another name", echo(text))),
             None => Ok(text.to_owned()),
         }
     }
 
-    fn show(&self, value: &String) -> Option<String> {
+    fn render(&self, value: &String) -> Option<String> {
         Some(quoted(value))
     }
 }
@@ -112,21 +112,21 @@ impl Kind for Name {
 /// Value type for an event type pattern, in which `*` matches any sequence of characters.
 pub(super) struct TypePattern;
 
-impl Kind for TypePattern {
+impl ValueType for TypePattern {
     type Value = String;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         "an event type such as \"*.alarm\"".to_owned()
     }
 
-    fn text(&self, text: &str) -> Result<String, String> {
+    fn parse_text(&self, text: &str) -> Result<String, String> {
         if text.is_empty() || text.len() > ATTRIBUTE_BYTES_MAX || text.chars().any(char::is_control) {
-            return Err(format!("{} can match no event type; write {}", echo(text), self.takes()));
+            return Err(format!("{} can match no event type; write {}", echo(text), self.expected()));
         }
         Ok(text.to_owned())
     }
 
-    fn show(&self, value: &String) -> Option<String> {
+    fn render(&self, value: &String) -> Option<String> {
         Some(quoted(value))
     }
 }
@@ -134,23 +134,23 @@ impl Kind for TypePattern {
 /// Value type for an MQTT topic filter (MQTT 5.0 §4.7). Shared subscriptions are rejected.
 pub(super) struct TopicFilter;
 
-impl Kind for TopicFilter {
+impl ValueType for TopicFilter {
     type Value = String;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         "an MQTT topic filter such as \"devices/+/alarm\"".to_owned()
     }
 
-    fn text(&self, text: &str) -> Result<String, String> {
+    fn parse_text(&self, text: &str) -> Result<String, String> {
         let wrong = match Filter::parse(text) {
             Ok(filter) if filter.group().is_none() => return Ok(text.to_owned()),
             Ok(_) => "shared subscriptions are not allowed here".to_owned(),
             Err(error) => error.to_string(),
         };
-        Err(format!("{} is not a valid topic filter: {wrong}; write {}", echo(text), self.takes()))
+        Err(format!("{} is not a valid topic filter: {wrong}; write {}", echo(text), self.expected()))
     }
 
-    fn show(&self, value: &String) -> Option<String> {
+    fn render(&self, value: &String) -> Option<String> {
         Some(quoted(value))
     }
 }

@@ -14,11 +14,11 @@ use toml::de::{DeTable, DeValue};
 use super::document::Document;
 use super::edge::EdgeConfig;
 use super::env::Env;
-use super::kinds::{Count, Instant, Optional};
 use super::problem::{ConfigErrors, Problem, Warning};
-use super::reader::{OtherMode, Reader, bare};
+use super::reader::{ConfigReader, OtherMode, bare};
 use super::renamed::{current_name, spellings};
 use super::table::{Section, key, section, variable};
+use super::value_types::{Count, Instant, Optional};
 use tidegate_common::event::time::Timestamp;
 
 /// Maximum size of a pushed document. Base64-encoded, with its signature and an assignment, it must fit into one 1 MiB
@@ -84,7 +84,7 @@ const ALTERNATIVES: [(&str, [&str; 2]); 1] = [("uplink", ["token", "token_file"]
 
 /// The result of overlaying a pushed document on the local configuration.
 #[derive(Clone, Debug)]
-pub struct Overlaid {
+pub struct OverlaidConfig {
     pub config: EdgeConfig,
     /// The document's version and expiry time.
     pub header: Header,
@@ -97,7 +97,7 @@ pub struct Overlaid {
 
 /// The TOML text of a pushed document and the name used for it in error messages.
 #[derive(Clone, Copy)]
-pub struct Pushed<'t> {
+pub struct PushedDocument<'t> {
     /// The file name or another description of the document's origin.
     pub name: &'t str,
     pub text: &'t str,
@@ -112,7 +112,7 @@ impl Header {
         let root: DeTable<'_> = own.into_iter().collect();
         // Environment variables must not override signed metadata.
         let env = Env::empty();
-        let mut reader = Reader::new(&document, &root, &env);
+        let mut reader = ConfigReader::new(&document, &root, &env);
         let header = reader.section();
         let nothing_else = OtherMode { file: "", sections: &[], variables: Vec::new() };
         reader.finish(header, &nothing_else).map(|(header, _)| header)
@@ -121,64 +121,64 @@ impl Header {
 
 /// Whether the files that a configuration names are on this machine and can be checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CheckedOn {
+pub enum FileChecks {
     /// The configuration is for this machine, so the files that it names must exist.
-    Gateway,
+    Local,
     /// The configuration is for another machine. Named files are not checked, and keys that a document omits are
     /// unknown.
-    Elsewhere,
+    Remote,
 }
 
 /// Validates a pushed document against the defaults, without any gateway's local file. Only warnings about the document
 /// itself are returned.
-pub fn check_alone(document: Pushed<'_>) -> Result<Overlaid, ConfigErrors> {
+pub fn check_alone(document: PushedDocument<'_>) -> Result<OverlaidConfig, ConfigErrors> {
     let nothing = Document::new("", String::new());
-    let mut overlaid = read(nothing, document, &Env::empty(), CheckedOn::Elsewhere)?;
-    overlaid.warnings.retain(|warning| warning.0.place.is_in(document.name));
+    let mut overlaid = read(nothing, document, &Env::empty(), FileChecks::Remote)?;
+    overlaid.warnings.retain(|warning| warning.0.location.is_in(document.name));
     Ok(overlaid)
 }
 
 /// Overlays `document` on `base` and validates the result like a local configuration.
 pub(super) fn read(
     base: Document,
-    document: Pushed<'_>,
+    document: PushedDocument<'_>,
     env: &Env,
-    checked_on: CheckedOn,
-) -> Result<Overlaid, ConfigErrors> {
+    checked_on: FileChecks,
+) -> Result<OverlaidConfig, ConfigErrors> {
     if document.text.len() > DOCUMENT_BYTES_MAX {
         let text = format!(
             "has {} bytes; a document has at most {DOCUMENT_BYTES_MAX}, or it does not fit into the gateway's inbox",
             document.text.len()
         );
-        let place = super::problem::Place::File(document.name.to_owned());
-        return Err(ConfigErrors::new(vec![Problem { place, key: String::new(), text }]));
+        let place = super::problem::SourceLocation::File(document.name.to_owned());
+        return Err(ConfigErrors::new(vec![Problem { location: place, key: String::new(), text }]));
     }
-    let both = base.under(document.name, document.text.to_owned());
-    let Merged { root, sets, mut problems, warnings } = merge(&both, env)?;
+    let both = base.with_overlay(document.name, document.text.to_owned());
+    let MergedTables { root, sets, mut problems, warnings } = merge(&both, env)?;
     let header = Header::of(document.name, document.text).unwrap_or_else(|errors| {
         problems.extend_from_slice(errors.problems());
         Header::default()
     });
-    let reader = Reader::new(&both, &root, env).files(checked_on).saying(problems, warnings);
+    let reader = ConfigReader::new(&both, &root, env).files(checked_on).with_problems(problems, warnings);
     let (config, warnings) = EdgeConfig::read_by(reader, env)?;
-    Ok(Overlaid { config, header, sets, warnings })
+    Ok(OverlaidConfig { config, header, sets, warnings })
 }
 
 /// The merged TOML table of the local file and the document, with the problems found while merging.
-struct Merged<'d> {
+struct MergedTables<'d> {
     root: DeTable<'d>,
     sets: BTreeSet<String>,
     problems: Vec<Problem>,
     warnings: Vec<Warning>,
 }
 
-fn merge<'d>(both: &'d Document, env: &Env) -> Result<Merged<'d>, ConfigErrors> {
+fn merge<'d>(both: &'d Document, env: &Env) -> Result<MergedTables<'d>, ConfigErrors> {
     let root = both.parse().map_err(ConfigErrors::new)?;
     let pushed = both.parse_pushed().map_err(ConfigErrors::new)?.unwrap_or_default();
-    let mut merged = Merged { root, sets: BTreeSet::new(), problems: Vec::new(), warnings: Vec::new() };
+    let mut merged = MergedTables { root, sets: BTreeSet::new(), problems: Vec::new(), warnings: Vec::new() };
     if let Some((own, _)) = merged.root.remove_entry(Header::NAME) {
         let text = "belongs in a pushed document; remove it from this file".to_owned();
-        merged.problems.push(Problem { place: both.place(own.span().start), key: Header::NAME.to_owned(), text });
+        merged.problems.push(Problem { location: both.location(own.span().start), key: Header::NAME.to_owned(), text });
     }
     for (name, value) in pushed {
         if name.get_ref() == Header::NAME {
@@ -186,7 +186,7 @@ fn merge<'d>(both: &'d Document, env: &Env) -> Result<Merged<'d>, ConfigErrors> 
         }
         let rule = RULES.iter().find(|(section, _)| *section == name.get_ref());
         match (rule, value.into_parts()) {
-            (Some((section, Rule::Never)), _) => merged.refuse(both, &name, (*section).to_owned()),
+            (Some((section, Rule::Never)), _) => merged.reject_local_only(both, &name, (*section).to_owned()),
             // Plain tables are merged key by key. Arrays of tables are replaced as a whole below.
             (Some((section, rule)), (span, DeValue::Table(table))) => {
                 merged.section(both, env, (section, rule), Spanned::new(span, table), name);
@@ -216,7 +216,7 @@ impl<T> IntoParts<T> for Spanned<T> {
 
 type Key<'d> = Spanned<toml::de::DeString<'d>>;
 
-impl<'d> Merged<'d> {
+impl<'d> MergedTables<'d> {
     fn section(
         &mut self,
         both: &Document,
@@ -241,7 +241,7 @@ impl<'d> Merged<'d> {
         for (key, value) in table {
             let word: &str = current_name(section, key.get_ref());
             if !rule.allows(word) {
-                self.refuse(both, &key, format!("{section}.{}", bare(word)));
+                self.reject_local_only(both, &key, format!("{section}.{}", bare(word)));
                 continue;
             }
             if (section, word) == ("uplink", "pulsar") && value.get_ref().as_array().is_some_and(|urls| urls.is_empty())
@@ -256,8 +256,8 @@ impl<'d> Merged<'d> {
                 .find(|name| env.get(name).is_some());
             if let Some(variable) = overriding {
                 let text = format!("has no effect here: {variable} is set on this gateway and overrides it");
-                let place = both.place(value.span().start);
-                self.warnings.push(Warning(Problem { place, key: format!("{section}.{}", bare(word)), text }));
+                let location = both.location(value.span().start);
+                self.warnings.push(Warning(Problem { location, key: format!("{section}.{}", bare(word)), text }));
             }
             for other in others(section, word) {
                 own.1.remove(other);
@@ -268,14 +268,13 @@ impl<'d> Merged<'d> {
         self.root.insert(name, Spanned::new(own.0, DeValue::Table(own.1)));
     }
 
-    fn refuse(&mut self, both: &Document, at: &Key<'_>, key: String) {
-        let text =
-            "is a local setting that a pushed document cannot change; remove it, or change it in the gateway's local configuration";
+    fn reject_local_only(&mut self, both: &Document, at: &Key<'_>, key: String) {
+        let text = "is a local setting that a pushed document cannot change; remove it, or change it in the gateway's local configuration";
         self.problem(both, at, key, text.to_owned());
     }
 
     fn problem<T>(&mut self, both: &Document, at: &Spanned<T>, key: String, text: String) {
-        self.problems.push(Problem { place: both.place(at.span().start), key, text });
+        self.problems.push(Problem { location: both.location(at.span().start), key, text });
     }
 }
 

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::super::edge::{self, Downlink};
-use super::super::key_text::show_public_key;
+use super::super::key_text::format_public_key;
 use super::super::table::Section as _;
 use super::*;
 use crate::devices::Mqtt;
@@ -11,7 +11,7 @@ use crate::edge::Http;
 
 /// Returns a local configuration with every setting that a document must not change.
 fn own() -> String {
-    let key = |n: u8| show_public_key(&[n; 32]);
+    let key = |n: u8| format_public_key(&[n; 32]);
     format!(
         "[node]\nid = \"press-7\"\ndata_dir = \"/data\"\ngroups = [\"plant-7\"]\n\
          [http]\nlisten = \"127.0.0.1:8001\"\nmax_batch = 77\n\
@@ -25,13 +25,13 @@ fn own() -> String {
     )
 }
 
-fn over_in(text: &str, env: &Env) -> Result<Overlaid, Vec<String>> {
+fn over_in(text: &str, env: &Env) -> Result<OverlaidConfig, Vec<String>> {
     let base = Document::new("edge.toml", own());
-    read(base, Pushed { name: "pushed.toml", text }, env, CheckedOn::Elsewhere)
+    read(base, PushedDocument { name: "pushed.toml", text }, env, FileChecks::Remote)
         .map_err(|errors| errors.problems().iter().map(ToString::to_string).collect())
 }
 
-fn over(text: &str) -> Result<Overlaid, Vec<String>> {
+fn over(text: &str) -> Result<OverlaidConfig, Vec<String>> {
     over_in(text, &Env::empty())
 }
 
@@ -105,10 +105,7 @@ fn mistakes_in_a_document_have_its_line_and_those_in_the_file_theirs() {
             "pushed.toml:2:10: uplink.pulsar: is empty: the gateway could never be reached again; name at least one address",
         ),
         ("http = 1", "pushed.toml:1:8: http: is a section; write [http] and its keys below"),
-        (
-            "[lane]\nname = \"a\"",
-            "pushed.toml:1:1: lane: is an array of tables; write [[lane]] with double brackets",
-        ),
+        ("[lane]\nname = \"a\"", "pushed.toml:1:1: lane: is an array of tables; write [[lane]] with double brackets"),
         (
             "[[lane]]\nname = \"a\"\ntypes = [\"x\"]",
             "pushed.toml:3:9: lane.types: no lane receives the remaining event types; add a last [[lane]] with a name and without types",
@@ -133,9 +130,9 @@ fn mistakes_in_a_document_have_its_line_and_those_in_the_file_theirs() {
         assert_eq!(over(text).unwrap_err(), [error], "{text}");
     }
     let base = Document::new("edge.toml", "[http]\nmax_bach = 1\n[document]\nversion = 1".to_owned());
-    let errors =
-        read(base, Pushed { name: "p", text: "[log]\nlevl = 1" }, &Env::empty(), CheckedOn::Elsewhere).unwrap_err();
-    let places: Vec<String> = errors.problems().iter().map(|p| format!("{} {}", p.place, p.key)).collect();
+    let errors = read(base, PushedDocument { name: "p", text: "[log]\nlevl = 1" }, &Env::empty(), FileChecks::Remote)
+        .unwrap_err();
+    let places: Vec<String> = errors.problems().iter().map(|p| format!("{} {}", p.location, p.key)).collect();
     assert_eq!(places, ["edge.toml:2:1 http.max_bach", "edge.toml:3:2 document", "p:2:1 log.levl"]);
     let huge = "#".repeat(DOCUMENT_BYTES_MAX + 1);
     assert!(over(&huge).unwrap_err()[0].starts_with("pushed.toml: has 524289 bytes; a document has at most 524288"));
@@ -159,18 +156,18 @@ fn a_variable_of_the_gateway_wins_and_that_is_said() {
 #[test]
 fn files_are_looked_at_on_the_gateway_only() {
     let document =
-        Pushed { name: "p", text: "[uplink]\npulsar = [\"pulsar+ssl://a\"]\nca_file = \"/nowhere/ca.pem\"\n" };
+        PushedDocument { name: "p", text: "[uplink]\npulsar = [\"pulsar+ssl://a\"]\nca_file = \"/nowhere/ca.pem\"\n" };
     assert!(check_alone(document).is_ok());
     let base = || Document::new("edge.toml", own());
-    assert!(read(base(), document, &Env::empty(), CheckedOn::Elsewhere).is_ok());
-    let errors = read(base(), document, &Env::empty(), CheckedOn::Gateway).unwrap_err();
+    assert!(read(base(), document, &Env::empty(), FileChecks::Remote).is_ok());
+    let errors = read(base(), document, &Env::empty(), FileChecks::Local).unwrap_err();
     assert!(errors.to_string().starts_with("p:3:11: uplink.ca_file: /nowhere/ca.pem cannot be read"), "{errors}");
 }
 
 /// A rule that involves both a document key and a local key can only be checked on the gateway.
 #[test]
 fn what_the_gateway_may_say_is_no_mistake_of_the_document() {
-    let alone = |text| check_alone(Pushed { name: "p", text });
+    let alone = |text| check_alone(PushedDocument { name: "p", text });
     let warnings = |text| -> Vec<String> { alone(text).unwrap().warnings.iter().map(ToString::to_string).collect() };
     let says = "unless the gateway's local configuration resolves it: ";
     for (text, warning) in [
@@ -255,7 +252,7 @@ proptest! {
         let text = lines.join("\n");
         match over(&text) {
             Err(errors) => prop_assert!(errors.iter().all(|error| error.starts_with("pushed.toml:")), "{:?}", errors),
-            Ok(Overlaid { config, .. }) => {
+            Ok(OverlaidConfig { config, .. }) => {
                 let (own, _) = EdgeConfig::read(&Document::new("edge.toml", own()), &Env::empty()).unwrap();
                 prop_assert_eq!(config.node.values(), own.node.values());
                 prop_assert_eq!(Downlink::values(&config.downlink), own.downlink.values());

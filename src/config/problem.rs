@@ -7,7 +7,7 @@ const SHOWN_MAX: usize = 50;
 
 /// The origin of a configuration value. Problems are reported in the sort order of this type.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum SourceLocation {
     /// A position in a file. Line and column start at 1, and columns count characters.
     At {
         file: String,
@@ -21,13 +21,13 @@ pub enum Place {
     Default,
 }
 
-impl Place {
+impl SourceLocation {
     pub fn is_in(&self, file: &str) -> bool {
         matches!(self, Self::At { file: at, .. } | Self::File(at) if at == file)
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for SourceLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::At { file, line, column } => write!(f, "{file}:{line}:{column}"),
@@ -41,7 +41,7 @@ impl fmt::Display for Place {
 /// One configuration error or warning.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
-    pub place: Place,
+    pub location: SourceLocation,
     /// The affected key as `section.key`, or empty if the problem is not about one key.
     pub key: String,
     /// The description of the problem, followed by the remedy.
@@ -50,7 +50,7 @@ pub struct Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: ", self.place)?;
+        write!(f, "{}: ", self.location)?;
         if !self.key.is_empty() {
             write!(f, "{}: ", self.key)?;
         }
@@ -72,25 +72,25 @@ impl fmt::Display for Warning {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigErrors {
     problems: Vec<Problem>,
-    may_pass: bool,
+    is_transient: bool,
 }
 
 impl ConfigErrors {
     pub(super) fn new(mut problems: Vec<Problem>) -> Self {
         problems.sort();
         problems.dedup();
-        Self { problems, may_pass: false }
+        Self { problems, is_transient: false }
     }
 
     /// Creates transient errors, for a configuration whose only problems are files that are currently unusable.
-    pub(super) fn of_files(problems: Vec<Problem>) -> Self {
-        Self { may_pass: true, ..Self::new(problems) }
+    pub(super) fn transient(problems: Vec<Problem>) -> Self {
+        Self { is_transient: true, ..Self::new(problems) }
     }
 
     /// Returns whether the errors may disappear without a configuration change, for example once a disk is mounted or a
     /// file is fully written.
-    pub fn may_pass(&self) -> bool {
-        self.may_pass
+    pub fn is_transient(&self) -> bool {
+        self.is_transient
     }
 
     pub fn problems(&self) -> &[Problem] {

@@ -8,12 +8,12 @@ use toml::de::{DeTable, DeValue};
 
 use super::document::Document;
 use super::env::Env;
-use super::kinds::{Fault, Kind, echo};
-use super::overlay::CheckedOn;
-use super::problem::{ConfigErrors, Place, Problem, Warning};
+use super::overlay::FileChecks;
+use super::problem::{ConfigErrors, Problem, SourceLocation, Warning};
 use super::renamed::{RENAMED, both_names_error, current_name, old_name, old_name_warning};
 use super::suggest::closest;
 use super::table::{Section, Spec, variable};
+use super::value_types::{ValueError, ValueType, echo};
 
 /// Maximum number of tables in an array such as `[[lane]]` or `[[sink]]`, because each one needs memory and
 /// connections.
@@ -65,32 +65,32 @@ pub(super) struct OtherMode {
 
 /// Reads one configuration and accumulates its errors and warnings.
 #[derive(Debug)]
-pub(super) struct Reader<'d> {
+pub(super) struct ConfigReader<'d> {
     document: &'d Document,
     root: &'d DeTable<'d>,
     env: &'d Env,
-    files: CheckedOn,
+    files: FileChecks,
     problems: Vec<Problem>,
     /// Number of entries in `problems` that are about files that are currently unusable.
     unusable_files: usize,
     warnings: Vec<Warning>,
-    places: BTreeMap<KeyPath, Place>,
-    headers: BTreeMap<(&'static str, Option<usize>), Place>,
+    locations: BTreeMap<KeyPath, SourceLocation>,
+    headers: BTreeMap<(&'static str, Option<usize>), SourceLocation>,
     sections: Vec<&'static str>,
     variables: Vec<String>,
 }
 
-impl<'d> Reader<'d> {
+impl<'d> ConfigReader<'d> {
     pub(super) fn new(document: &'d Document, root: &'d DeTable<'d>, env: &'d Env) -> Self {
         Self {
             document,
             root,
             env,
-            files: CheckedOn::Gateway,
+            files: FileChecks::Local,
             problems: Vec::new(),
             unusable_files: 0,
             warnings: Vec::new(),
-            places: BTreeMap::new(),
+            locations: BTreeMap::new(),
             headers: BTreeMap::new(),
             sections: Vec::new(),
             variables: Vec::new(),
@@ -98,22 +98,22 @@ impl<'d> Reader<'d> {
     }
 
     /// Sets whether the files that the configuration names are checked.
-    pub(super) fn files(self, files: CheckedOn) -> Self {
+    pub(super) fn files(self, files: FileChecks) -> Self {
         Self { files, ..self }
     }
 
     /// Starts with the errors and warnings that were found while merging a pushed document.
-    pub(super) fn saying(self, problems: Vec<Problem>, warnings: Vec<Warning>) -> Self {
+    pub(super) fn with_problems(self, problems: Vec<Problem>, warnings: Vec<Warning>) -> Self {
         Self { problems, warnings, ..self }
     }
 
-    pub(super) fn problems_so_far(&self) -> usize {
+    pub(super) fn problem_count(&self) -> usize {
         self.problems.len()
     }
 
     /// Downgrades to warnings the errors from index `first` on that `may_be` selects. The gateway's local
     /// configuration, which is not available here, may resolve them.
-    pub(super) fn unless_the_gateway_says_otherwise(&mut self, first: usize, may_be: impl Fn(&Self, &Problem) -> bool) {
+    pub(super) fn downgrade_to_warnings(&mut self, first: usize, may_be: impl Fn(&Self, &Problem) -> bool) {
         let (softer, problems) = self.problems.split_off(first).into_iter().partition(|problem| may_be(self, problem));
         self.problems.extend::<Vec<_>>(problems);
         let soften = |problem: Problem| {
@@ -124,14 +124,14 @@ impl<'d> Reader<'d> {
     }
 
     /// Returns whether the files that the configuration names are on this machine.
-    pub(super) fn files_are_here(&self) -> bool {
-        self.files == CheckedOn::Gateway
+    pub(super) fn checks_files(&self) -> bool {
+        self.files == FileChecks::Local
     }
 
     /// Reads the section `S`. Missing keys, or a missing section, get their defaults.
     pub(super) fn section<S: Section>(&mut self) -> S {
         let table = self.table(S::NAME);
-        let mut fields = Fields { reader: self, section: S::NAME, index: None, table, known: Vec::new() };
+        let mut fields = TableReader { reader: self, section: S::NAME, index: None, table, known: Vec::new() };
         let section = S::read(&mut fields);
         fields.finish();
         section
@@ -140,7 +140,7 @@ impl<'d> Reader<'d> {
     fn table(&mut self, name: &'static str) -> Option<&'d DeTable<'d>> {
         self.sections.push(name);
         let value = find(self.root, name)?;
-        let place = self.document.place(value.span().start);
+        let place = self.document.location(value.span().start);
         let text = match value.get_ref() {
             DeValue::Table(table) => {
                 self.headers.insert((name, None), place);
@@ -157,12 +157,12 @@ impl<'d> Reader<'d> {
     pub(super) fn tables<T>(
         &mut self,
         name: &'static str,
-        mut read: impl FnMut(&mut Fields<'_, 'd>) -> Option<T>,
+        mut read: impl FnMut(&mut TableReader<'_, 'd>) -> Option<T>,
     ) -> Option<Vec<T>> {
         let mut tables = Vec::new();
         for (index, table) in self.array(name)? {
             let mut fields =
-                Fields { reader: self, section: name, index: Some(index), table: Some(table), known: Vec::new() };
+                TableReader { reader: self, section: name, index: Some(index), table: Some(table), known: Vec::new() };
             let read = read(&mut fields);
             if read.is_some() {
                 fields.finish();
@@ -177,12 +177,12 @@ impl<'d> Reader<'d> {
         let value = find(self.root, name)?;
         let DeValue::Array(array) = value.get_ref() else {
             let text = format!("is an array of tables; write [[{name}]] with double brackets");
-            self.problem_at(self.document.place(value.span().start), name.to_owned(), text);
+            self.problem_at(self.document.location(value.span().start), name.to_owned(), text);
             return None;
         };
         let mut tables = Vec::new();
         for (index, item) in array.iter().enumerate() {
-            let place = self.document.place(item.span().start);
+            let place = self.document.location(item.span().start);
             if index == TABLES_MAX {
                 let text = format!("occurs {} times; write at most {TABLES_MAX}", array.len());
                 self.problem_at(place, name.to_owned(), text);
@@ -200,42 +200,42 @@ impl<'d> Reader<'d> {
     }
 
     /// Records an error about the value of `path`.
-    pub(super) fn wrong(&mut self, path: KeyPath, text: impl Into<String>) {
-        let place = self.place_of(path);
+    pub(super) fn error(&mut self, path: KeyPath, text: impl Into<String>) {
+        let place = self.location_of(path);
         self.problem_at(place, path.to_string(), text.into());
     }
 
     /// Records a transient error: the file that `path` names is currently unusable.
     pub(super) fn unusable(&mut self, path: KeyPath, text: impl Into<String>) {
-        self.wrong(path, text);
+        self.error(path, text);
         self.unusable_files += 1;
     }
 
     /// Records a warning about the value of `path`.
     pub(super) fn warn(&mut self, path: KeyPath, text: impl Into<String>) {
-        let place = self.place_of(path);
-        self.warnings.push(Warning(Problem { place, key: path.to_string(), text: text.into() }));
+        let location = self.location_of(path);
+        self.warnings.push(Warning(Problem { location, key: path.to_string(), text: text.into() }));
     }
 
     /// Returns whether `path` was set explicitly, in the file or in the environment.
     pub(super) fn is_set(&self, path: KeyPath) -> bool {
-        self.places.contains_key(&path)
+        self.locations.contains_key(&path)
     }
 
     /// Returns whether the document contains the section `S`.
-    pub(super) fn is_there<S: Section>(&self) -> bool {
+    pub(super) fn has_section<S: Section>(&self) -> bool {
         find(self.root, S::NAME).is_some()
     }
 
     /// Returns whether `path` already has an error. Its value is then only the default, so cross-key checks should skip
     /// it.
-    pub(super) fn is_wrong(&self, path: KeyPath) -> bool {
+    pub(super) fn has_error(&self, path: KeyPath) -> bool {
         let name = path.to_string();
         self.problems.iter().any(|problem| problem.key == name)
     }
 
     /// Returns whether any key of the section `S` has an error.
-    pub(super) fn is_wrong_in<S: Section>(&self) -> bool {
+    pub(super) fn has_error_in<S: Section>(&self) -> bool {
         let in_section = |key: &str| key.split('.').next() == Some(S::NAME);
         self.problems.iter().any(|problem| in_section(&problem.key))
     }
@@ -247,7 +247,7 @@ impl<'d> Reader<'d> {
         if !self.problems.is_empty() {
             let only_files = self.unusable_files == self.problems.len();
             return Err(if only_files {
-                ConfigErrors::of_files(self.problems)
+                ConfigErrors::transient(self.problems)
             } else {
                 ConfigErrors::new(self.problems)
             });
@@ -256,24 +256,24 @@ impl<'d> Reader<'d> {
         Ok((config, self.warnings))
     }
 
-    fn place_of(&self, path: KeyPath) -> Place {
-        self.places
+    fn location_of(&self, path: KeyPath) -> SourceLocation {
+        self.locations
             .get(&path)
             .or_else(|| self.headers.get(&(path.section, path.index)))
             .cloned()
-            .unwrap_or_else(|| self.document.whole())
+            .unwrap_or_else(|| self.document.file_location())
     }
 
-    fn problem_at(&mut self, place: Place, key: String, text: String) {
-        self.problems.push(Problem { place, key, text });
+    fn problem_at(&mut self, location: SourceLocation, key: String, text: String) {
+        self.problems.push(Problem { location, key, text });
     }
 
     /// Reports a setting that uses the old name of `new`: an error if `new` is set in the same source, else a warning.
-    fn report_old_name(&mut self, place: Place, key: String, new: &str, new_is_set: bool) {
+    fn report_old_name(&mut self, location: SourceLocation, key: String, new: &str, new_is_set: bool) {
         if new_is_set {
-            self.problem_at(place, key, both_names_error(new));
+            self.problem_at(location, key, both_names_error(new));
         } else {
-            self.warnings.push(Warning(Problem { place, key, text: old_name_warning(new) }));
+            self.warnings.push(Warning(Problem { location, key, text: old_name_warning(new) }));
         }
     }
 
@@ -289,7 +289,7 @@ impl<'d> Reader<'d> {
                 _ if is_table => format!("there is no such section; there are [{}]", self.sections.join("], [")),
                 _ => format!("is outside of any section; put it below one of [{}]", self.sections.join("], [")),
             };
-            self.problems.push(Problem { place: self.document.place(key.span().start), key: bare(name), text });
+            self.problems.push(Problem { location: self.document.location(key.span().start), key: bare(name), text });
         }
     }
 
@@ -309,8 +309,8 @@ impl<'d> Reader<'d> {
                 None => "has no effect: there is no such key; see config/*.toml for how variables are named".to_owned(),
             };
             let text = retired(|section, key| variable(section, key) == name).unwrap_or_else(unknown);
-            let place = Place::Variable(name.to_owned());
-            self.warnings.push(Warning(Problem { place, key: String::new(), text }));
+            let location = SourceLocation::Variable(name.to_owned());
+            self.warnings.push(Warning(Problem { location, key: String::new(), text }));
         }
     }
 }
@@ -318,18 +318,18 @@ impl<'d> Reader<'d> {
 /// Reads the keys of one TOML table and reports any that are left over.
 ///
 /// Code that does not depend on the value type is kept in non-generic methods, so that it is compiled only once.
-pub(super) struct Fields<'r, 'd> {
-    reader: &'r mut Reader<'d>,
+pub(super) struct TableReader<'r, 'd> {
+    reader: &'r mut ConfigReader<'d>,
     section: &'static str,
     index: Option<usize>,
     table: Option<&'d DeTable<'d>>,
     known: Vec<&'static str>,
 }
 
-impl<'d> Fields<'_, 'd> {
+impl<'d> TableReader<'_, 'd> {
     /// Returns the value of `key` from the environment, or else from the table. Returns `None` if it is unset or
     /// invalid.
-    pub(super) fn take<K: Kind>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
+    pub(super) fn take<K: ValueType>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
         self.known.push(key);
         // Parse both, so that an error in the file is reported even if a variable overrides the key.
         let of_file = self.table_value(key, spec);
@@ -345,14 +345,14 @@ impl<'d> Fields<'_, 'd> {
         KeyPath { section: self.section, index: self.index, key }
     }
 
-    fn table_value<K: Kind>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
+    fn table_value<K: ValueType>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
         let Some(value) = self.in_table(key) else {
             if spec.required {
-                self.missing(key, spec.example, spec.kind.takes());
+                self.missing(key, spec.example, spec.kind.expected());
             }
             return None;
         };
-        spec.kind.toml(value.get_ref()).map_err(|faults| self.wrong_in_table(key, value, faults)).ok()
+        spec.kind.parse_toml(value.get_ref()).map_err(|faults| self.wrong_in_table(key, value, faults)).ok()
     }
 
     fn in_table(&mut self, key: &'static str) -> Option<&'d Spanned<DeValue<'d>>> {
@@ -361,33 +361,33 @@ impl<'d> Fields<'_, 'd> {
         if let Some(old) = old_name(self.section, key)
             && let Some(old_value) = find(table, old)
         {
-            let (place, new) = (self.reader.document.place(old_value.span().start), self.path(key).to_string());
+            let (place, new) = (self.reader.document.location(old_value.span().start), self.path(key).to_string());
             self.reader.report_old_name(place, format!("{}.{old}", self.section), &new, value.is_some());
             value = value.or(Some(old_value));
         }
         let value = value?;
-        let (path, place) = (self.path(key), self.reader.document.place(value.span().start));
-        self.reader.places.insert(path, place);
+        let (path, place) = (self.path(key), self.reader.document.location(value.span().start));
+        self.reader.locations.insert(path, place);
         Some(value)
     }
 
     fn missing(&mut self, key: &'static str, example: Option<&str>, takes: String) {
         let (path, write) = (self.path(key), example.map_or(takes, |example| format!("{key} = {example}")));
-        self.reader.wrong(path, format!("is missing; write {write}"));
+        self.reader.error(path, format!("is missing; write {write}"));
     }
 
-    fn wrong_in_table(&mut self, key: &'static str, value: &Spanned<DeValue<'_>>, faults: Vec<Fault>) {
+    fn wrong_in_table(&mut self, key: &'static str, value: &Spanned<DeValue<'_>>, faults: Vec<ValueError>) {
         let path = self.path(key);
         for fault in faults {
             let start = fault.span.map_or(value.span().start, |span| span.start);
-            let place = self.reader.document.place(start);
+            let place = self.reader.document.location(start);
             self.reader.problem_at(place, path.to_string(), fault.text);
         }
     }
 
-    fn env_value<K: Kind>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
+    fn env_value<K: ValueType>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
         let (name, given) = self.in_env(key)?;
-        let read = given.map_err(str::to_owned).and_then(|text| spec.kind.text(text));
+        let read = given.map_err(str::to_owned).and_then(|text| spec.kind.parse_text(text));
         self.was_in_env(key, name, read.as_ref().err());
         read.ok()
     }
@@ -403,17 +403,17 @@ impl<'d> Fields<'_, 'd> {
         if let Some(old) = old_name(self.section, key).map(|old| variable(self.section, old))
             && let Some(old_value) = env.get(&old)
         {
-            self.reader.report_old_name(Place::Variable(old.clone()), String::new(), &name, given.is_some());
+            self.reader.report_old_name(SourceLocation::Variable(old.clone()), String::new(), &name, given.is_some());
             given = given.or(Some((old, old_value)));
         }
         given
     }
 
     fn was_in_env(&mut self, key: &'static str, name: String, problem: Option<&String>) {
-        let (path, place) = (self.path(key), Place::Variable(name));
+        let (path, place) = (self.path(key), SourceLocation::Variable(name));
         match problem {
             Some(text) => self.reader.problem_at(place, path.to_string(), text.clone()),
-            None => _ = self.reader.places.insert(path, place),
+            None => _ = self.reader.locations.insert(path, place),
         }
     }
 
@@ -423,17 +423,17 @@ impl<'d> Fields<'_, 'd> {
         let unknown = table.keys().filter(|key| !self.known.contains(&current_name(self.section, key.get_ref())));
         for key in unknown.take(UNKNOWN_MAX) {
             let name: &str = key.get_ref();
-            let place = self.reader.document.place(key.span().start);
+            let location = self.reader.document.location(key.span().start);
             if let Some(text) = retired(|section, key| (section, key) == (self.section, name)) {
                 let key = format!("{}.{name}", self.section);
-                self.reader.warnings.push(Warning(Problem { place, key, text }));
+                self.reader.warnings.push(Warning(Problem { location, key, text }));
                 continue;
             }
             let text = match closest(name, self.known.iter().copied()) {
                 Some(near) => format!("there is no such key; did you mean {near:?}?"),
                 None => format!("there is no such key; [{}] has {}", self.section, self.known.join(", ")),
             };
-            self.reader.problem_at(place, format!("{}.{}", self.section, bare(name)), text);
+            self.reader.problem_at(location, format!("{}.{}", self.section, bare(name)), text);
         }
     }
 }

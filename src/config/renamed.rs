@@ -54,13 +54,13 @@ mod tests {
     use super::*;
     use crate::diff::{documents, policy_input};
     use crate::document::Document;
-    use crate::overlay::{self, CheckedOn, Overlaid, Pushed, check_alone};
+    use crate::overlay::{self, FileChecks, OverlaidConfig, PushedDocument, check_alone};
     use crate::table::{Section, variable};
     use crate::{CloudConfig, ConfigErrors, EdgeConfig, Env, Warning, cloud, edge};
 
     /// Returns a valid value other than the default, as it is written in a variable and in TOML.
     fn sample(new: &str) -> (String, String) {
-        let key = crate::key_text::show_public_key(&[2; 32]);
+        let key = crate::key_text::format_public_key(&[2; 32]);
         match new {
             "root_keys" | "artifact_keys" => (key.clone(), format!("[{key:?}]")),
             "failover_resend" | "trial_timeout" => ("90s".to_owned(), "\"90s\"".to_owned()),
@@ -82,9 +82,9 @@ mod tests {
         }
     }
 
-    fn push(local: &str, text: &str, env: Env) -> Result<Overlaid, ConfigErrors> {
+    fn push(local: &str, text: &str, env: Env) -> Result<OverlaidConfig, ConfigErrors> {
         let base = Document::new("edge.toml", local.to_owned());
-        overlay::read(base, Pushed { name: "p", text }, &env.on_host("press-7"), CheckedOn::Gateway)
+        overlay::read(base, PushedDocument { name: "p", text }, &env.on_host("press-7"), FileChecks::Local)
     }
 
     #[test]
@@ -148,8 +148,8 @@ mod tests {
 
     #[test]
     fn a_policy_sees_both_names_whichever_the_document_uses() {
-        let old = check_alone(Pushed { name: "p", text: "[identity]\nmax_events = 5\n" }).unwrap();
-        let new = check_alone(Pushed { name: "p", text: "[identity]\nmax_events_per_second = 5\n" }).unwrap();
+        let old = check_alone(PushedDocument { name: "p", text: "[identity]\nmax_events = 5\n" }).unwrap();
+        let new = check_alone(PushedDocument { name: "p", text: "[identity]\nmax_events_per_second = 5\n" }).unwrap();
         let expected = json!({ "identity": { "max_events": 5, "max_events_per_second": 5 } });
         assert_eq!(policy_input(&old), expected);
         assert_eq!(policy_input(&new), expected);

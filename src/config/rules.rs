@@ -5,7 +5,7 @@ use std::io::Read;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use super::reader::{KeyPath, Reader};
+use super::reader::{ConfigReader, KeyPath};
 use super::secret::Secret;
 use super::table::Section;
 
@@ -31,19 +31,19 @@ pub(super) struct Credentials<'c> {
 pub(super) const PULSAR_SCHEMES: [&str; 2] = ["pulsar://", "pulsar+ssl://"];
 
 impl Credentials<'_> {
-    pub(super) fn check<S: Section>(&self, reader: &mut Reader<'_>) {
+    pub(super) fn check<S: Section>(&self, reader: &mut ConfigReader<'_>) {
         let [plain, tls] = self.schemes;
         if self.token.is_some() && self.token_file.is_some() {
-            reader.wrong(KeyPath::of::<S>("token"), "is set, and token_file too; keep one of them (better token_file)");
+            reader.error(KeyPath::of::<S>("token"), "is set, and token_file too; keep one of them (better token_file)");
         }
         if let Some(path) = self.token_file
-            && reader.files_are_here()
+            && reader.checks_files()
         {
             check_token_file(KeyPath::of::<S>("token_file"), path, self.without_token, reader);
         }
         let ca_key = KeyPath::of::<S>("ca_file");
         if let Some(path) = self.ca_file {
-            if let Some(why) = reader.files_are_here().then(|| read_ca(path).err()).flatten() {
+            if let Some(why) = reader.checks_files().then(|| read_ca(path).err()).flatten() {
                 let text = format!("{} {why}", path.display());
                 match self.are_optional {
                     true => reader.warn(ca_key, text),
@@ -66,7 +66,7 @@ impl Credentials<'_> {
 
 /// Warns if the token file is empty or unreadable. This is not an error, because the file may be mounted after startup
 /// and is read for every connection.
-fn check_token_file(key: KeyPath, path: &Path, without: &str, reader: &mut Reader<'_>) {
+fn check_token_file(key: KeyPath, path: &Path, without: &str, reader: &mut ConfigReader<'_>) {
     let (mut first, file) = ([0_u8; 1], path.display());
     match File::open(path).and_then(|mut file| file.read(&mut first)) {
         Ok(0) => reader.warn(key, format!("{file} is empty; {without} until it holds a token")),
@@ -95,15 +95,15 @@ pub(super) fn is_loopback(url: &str) -> bool {
 
 /// Reports duplicate `name` values among the tables of `S`. Skipped if the section has errors, because invalid names
 /// were replaced by defaults.
-pub(super) fn names_differ<'n, S: Section>(names: impl IntoIterator<Item = &'n str>, reader: &mut Reader<'_>) {
-    if reader.is_wrong_in::<S>() {
+pub(super) fn names_differ<'n, S: Section>(names: impl IntoIterator<Item = &'n str>, reader: &mut ConfigReader<'_>) {
+    if reader.has_error_in::<S>() {
         return;
     }
     let mut seen: Vec<&str> = Vec::new();
     for (index, name) in names.into_iter().enumerate() {
         let path = KeyPath::in_table::<S>(index, "name");
         if seen.contains(&name) {
-            reader.wrong(path, format!("{name:?} is the name of an earlier [[{}]]; choose another", S::NAME));
+            reader.error(path, format!("{name:?} is the name of an earlier [[{}]]; choose another", S::NAME));
         }
         seen.push(name);
     }

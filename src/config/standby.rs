@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::edge::Uplink;
-use super::kinds::{Kind, quoted};
 use super::names::PULSAR_NAME;
 use super::urls::ServiceUrl;
+use super::value_types::{ValueType, quoted};
 
 /// One item of `uplink.standby`: a cluster name and one of its service URLs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct Cluster {
 
 impl Uplink {
     /// Returns the period of confirmed events that are sent again after a failover, or zero without standby clusters.
-    pub fn repeats(&self) -> Duration {
+    pub fn resend_window(&self) -> Duration {
         if self.standby.is_empty() { Duration::ZERO } else { self.failover_resend }
     }
 
@@ -45,21 +45,21 @@ impl Uplink {
 /// Value type for a [`Standby`], written as the cluster name, a space and the URL.
 pub(super) struct StandbyUrl;
 
-impl Kind for StandbyUrl {
+impl ValueType for StandbyUrl {
     type Value = Standby;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         "a cluster's name and a service URL of it such as \"west pulsar://127.0.0.1:6650\"".to_owned()
     }
 
-    fn text(&self, text: &str) -> Result<Standby, String> {
+    fn parse_text(&self, text: &str) -> Result<Standby, String> {
         // The error does not quote the input, because a URL may contain a password.
         let (cluster, url) =
-            text.trim().split_once(' ').ok_or_else(|| format!("has one word; write {}", self.takes()))?;
-        Ok(Standby { cluster: PULSAR_NAME.text(cluster)?, url: ServiceUrl.text(url.trim())? })
+            text.trim().split_once(' ').ok_or_else(|| format!("has one word; write {}", self.expected()))?;
+        Ok(Standby { cluster: PULSAR_NAME.parse_text(cluster)?, url: ServiceUrl.parse_text(url.trim())? })
     }
 
-    fn show(&self, value: &Standby) -> Option<String> {
+    fn render(&self, value: &Standby) -> Option<String> {
         Some(quoted(&format!("{} {}", value.cluster, value.url)))
     }
 }
@@ -74,7 +74,7 @@ mod tests {
         let uplink = Uplink {
             cluster: "east".to_owned(),
             pulsar: vec!["pulsar://e:6650".to_owned()],
-            standby: standby.map(|text| StandbyUrl.text(text).unwrap()).into(),
+            standby: standby.map(|text| StandbyUrl.parse_text(text).unwrap()).into(),
             ..Uplink::default()
         };
         let clusters: Vec<_> =
@@ -85,7 +85,7 @@ mod tests {
             ("west http://w", "is the address of an admin interface"),
             ("we/st pulsar://w", "letters, digits"),
         ] {
-            let error = StandbyUrl.text(wrong).unwrap_err();
+            let error = StandbyUrl.parse_text(wrong).unwrap_err();
             assert!(error.contains(says) && !error.contains("secret"), "{error}");
         }
     }

@@ -1,7 +1,7 @@
 //! The `[state]` section: limits of the key-value store for programs on the gateway.
 
-use super::kinds::{Count, List, Size, Text};
 use super::table::{key, section};
+use super::value_types::{Count, List, Size, Text};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;

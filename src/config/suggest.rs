@@ -6,14 +6,14 @@ pub(super) fn closest<'k>(given: &str, known: impl IntoIterator<Item = &'k str>)
     let far = (given.chars().count() / 3).max(1);
     known
         .into_iter()
-        .map(|word| (distance(&plain(given), &plain(word)), word))
+        .map(|word| (distance(&normalize(given), &normalize(word)), word))
         .filter(|(distance, _)| *distance <= far)
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, word)| word)
 }
 
 /// Normalizes a word so that letter case and `-` versus `_` do not count as differences.
-fn plain(word: &str) -> Vec<char> {
+fn normalize(word: &str) -> Vec<char> {
     word.chars().map(|c| if c == '-' { '_' } else { c.to_ascii_lowercase() }).collect()
 }
 

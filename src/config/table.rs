@@ -3,11 +3,11 @@
 //! The struct, its defaults, the validating parser, the environment variables and the generated file are all derived
 //! from that declaration.
 
-use super::kinds::Kind;
-use super::reader::Fields;
+use super::reader::TableReader;
+use super::value_types::ValueType;
 
 /// The value type and options of one key, built with [`key`].
-pub(super) struct Spec<K: Kind> {
+pub(super) struct Spec<K: ValueType> {
     pub(super) kind: K,
     pub(super) required: bool,
     pub(super) example: Option<&'static str>,
@@ -15,11 +15,11 @@ pub(super) struct Spec<K: Kind> {
 }
 
 /// Declares a key whose value is parsed by `kind`.
-pub(super) fn key<K: Kind>(kind: K) -> Spec<K> {
+pub(super) fn key<K: ValueType>(kind: K) -> Spec<K> {
     Spec { kind, required: false, example: None, default_note: None }
 }
 
-impl<K: Kind> Spec<K> {
+impl<K: ValueType> Spec<K> {
     /// Makes the key mandatory.
     pub(super) fn required(self) -> Self {
         Self { required: true, ..self }
@@ -50,7 +50,7 @@ pub(super) struct Key {
 }
 
 impl Key {
-    pub(super) fn new<K: Kind>(
+    pub(super) fn new<K: ValueType>(
         name: &'static str,
         doc: Vec<&'static str>,
         spec: &Spec<K>,
@@ -60,7 +60,7 @@ impl Key {
             name,
             doc,
             bounds: spec.kind.bounds(),
-            default: default.and_then(|value| spec.kind.show(value)),
+            default: default.and_then(|value| spec.kind.render(value)),
             default_note: spec.default_note,
             example: spec.example,
             required: spec.required,
@@ -79,7 +79,7 @@ pub(super) trait Section: Sized {
     fn keys() -> Vec<Key>;
 
     /// Reads the section. Missing and invalid keys get their defaults, and errors are recorded in `fields`.
-    fn read(fields: &mut Fields<'_, '_>) -> Self;
+    fn read(fields: &mut TableReader<'_, '_>) -> Self;
 
     /// Returns each key with its value in TOML syntax, or `None` if unset. Secrets are hidden.
     fn values(&self) -> Vec<(&'static str, Option<String>)>;
@@ -153,20 +153,20 @@ macro_rules! section {
                 ]
             }
 
-            fn read(fields: &mut $crate::reader::Fields<'_, '_>) -> Self {
+            fn read(fields: &mut $crate::reader::TableReader<'_, '_>) -> Self {
                 Self { $( $key: fields.take($crate::table::plain(stringify!($key)), &$spec).unwrap_or_else(|| $default), )* }
             }
 
             fn values(&self) -> Vec<(&'static str, Option<String>)> {
-                vec![ $( ($crate::table::plain(stringify!($key)), $crate::kinds::Kind::show(&$spec.kind, &self.$key)), )* ]
+                vec![ $( ($crate::table::plain(stringify!($key)), $crate::value_types::ValueType::render(&$spec.kind, &self.$key)), )* ]
             }
 
             fn compared(&self) -> Vec<Option<String>> {
-                vec![ $( $crate::kinds::Kind::compared(&$spec.kind, &self.$key), )* ]
+                vec![ $( $crate::value_types::ValueType::comparison_key(&$spec.kind, &self.$key), )* ]
             }
 
             fn json(&self) -> Vec<(&'static str, serde_json::Value)> {
-                vec![ $( ($crate::table::plain(stringify!($key)), $crate::kinds::Kind::json(&$spec.kind, &self.$key)), )* ]
+                vec![ $( ($crate::table::plain(stringify!($key)), $crate::value_types::ValueType::json(&$spec.kind, &self.$key)), )* ]
             }
         }
     };

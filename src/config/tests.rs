@@ -50,7 +50,9 @@ const BAD_EDGE: &[(&str, &[&str])] = &[
     ),
     (
         "[http]\nlisten = \":8800\"",
-        &["edge.toml:2:10: http.listen: \":8800\" is not a valid address and port; write \"0.0.0.0:8800\" to listen everywhere"],
+        &[
+            "edge.toml:2:10: http.listen: \":8800\" is not a valid address and port; write \"0.0.0.0:8800\" to listen everywhere",
+        ],
     ),
     (
         "[http]\nlisten = \"localhost:80\"",
@@ -238,9 +240,7 @@ const BAD_CLOUD: &[(&str, &[&str])] = &[
     ),
     (
         "[[cluster]]\nname = \"east\"\nservice = \"pulsar://a\"\nadmin = \"http://a\"",
-        &[
-            "cloud.toml:2:8: cluster.name: \"east\" is not in pulsar.clusters; add it there, or remove this [[cluster]]",
-        ],
+        &["cloud.toml:2:8: cluster.name: \"east\" is not in pulsar.clusters; add it there, or remove this [[cluster]]"],
     ),
     (
         "[[lane]]\nname = \"a\"\npartitions = 0\n[[lane]]\nname = \"b\"\ntypes = []",
@@ -465,7 +465,7 @@ fn a_key_that_is_gone_is_accepted_with_a_warning() {
     assert_eq!(warnings, [format!("edge.toml:2:1: mqtt.max_subscriptions: {words}")]);
     let env = Env::of([("TIDEGATE_MQTT_MAX_SUBSCRIPTIONS", "500")]).on_host("press-7");
     assert_eq!(edge_in("", &env).unwrap().1, [format!("TIDEGATE_MQTT_MAX_SUBSCRIPTIONS: {words}")]);
-    let overlaid = super::overlay::check_alone(super::overlay::Pushed { name: "pushed.toml", text }).unwrap();
+    let overlaid = super::overlay::check_alone(super::overlay::PushedDocument { name: "pushed.toml", text }).unwrap();
     assert_eq!(overlaid.warnings.len(), 1, "{:?}", overlaid.warnings);
 }
 

@@ -6,12 +6,12 @@ use serde_json::Value as Json;
 use toml::de::DeValue;
 
 use super::edge::EdgeConfig;
-use super::inference::Number;
-use super::kinds::{Fault, FilePath, Kind, Optional, TokenFile, echo};
-use super::reader::{KeyPath, Reader};
+use super::inference::Float;
+use super::reader::{ConfigReader, KeyPath};
 use super::rules::Credentials;
 use super::table::{Section, key, section};
 use super::urls::COLLECTOR_URL;
+use super::value_types::{FilePath, Optional, TokenFile, ValueError, ValueType, echo};
 
 section! {
     /// `[trace]`: export of OpenTelemetry spans, available in builds with the "otlp" feature. The gateway adds spans
@@ -27,40 +27,42 @@ section! {
         ca_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/ca.pem\"");
         /// Fraction of the events without a trace context for which the gateway starts a trace, from 0 to 1. For
         /// example, 0.01 traces one event in a hundred.
-        sample: f64 = 0.0, key(Share);
+        sample: f64 = 0.0, key(Fraction);
     }
 }
 
 /// Value type for a fraction from 0 to 1.
-struct Share;
+struct Fraction;
 
-impl Kind for Share {
+impl ValueType for Fraction {
     type Value = f64;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         "a number from 0 to 1, such as 0.01, without quotes".to_owned()
     }
 
-    fn text(&self, text: &str) -> Result<f64, String> {
-        let number = Number.text(text).ok().filter(|n| (0.0..=1.0).contains(n));
-        number.ok_or_else(|| format!("{} is not a valid fraction; write {}", echo(text), self.takes()))
+    fn parse_text(&self, text: &str) -> Result<f64, String> {
+        let number = Float.parse_text(text).ok().filter(|n| (0.0..=1.0).contains(n));
+        number.ok_or_else(|| format!("{} is not a valid fraction; write {}", echo(text), self.expected()))
     }
 
-    fn toml(&self, value: &DeValue<'_>) -> Result<f64, Vec<Fault>> {
-        Number.toml(value).and_then(|n| self.text(&n.to_string()).map_err(|text| vec![Fault { span: None, text }]))
+    fn parse_toml(&self, value: &DeValue<'_>) -> Result<f64, Vec<ValueError>> {
+        Float
+            .parse_toml(value)
+            .and_then(|n| self.parse_text(&n.to_string()).map_err(|text| vec![ValueError { span: None, text }]))
     }
 
-    fn show(&self, value: &f64) -> Option<String> {
-        Number.show(value)
+    fn render(&self, value: &f64) -> Option<String> {
+        Float.render(value)
     }
 
     fn json(&self, value: &f64) -> Json {
-        Number.json(value)
+        Float.json(value)
     }
 }
 
 /// Validates the `[trace]` section of `edge.toml`.
-pub(super) fn check(config: &EdgeConfig, reader: &mut Reader<'_>) {
+pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     let Trace { otlp, token_file, ca_file, sample } = &config.trace;
     collector::<Trace>(otlp.as_deref(), token_file.as_deref(), ca_file.as_deref(), reader);
     if otlp.is_none() && *sample > 0.0 {
@@ -73,12 +75,12 @@ pub(super) fn collector<S: Section>(
     otlp: Option<&str>,
     token_file: Option<&Path>,
     ca_file: Option<&Path>,
-    reader: &mut Reader<'_>,
+    reader: &mut ConfigReader<'_>,
 ) {
-    if cfg!(not(feature = "otlp")) && otlp.is_some() && reader.files_are_here() {
+    if cfg!(not(feature = "otlp")) && otlp.is_some() && reader.checks_files() {
         let text = "this build of tidegate sends no spans; remove the key, or use a build with the feature \"otlp\" \
                     (cargo build --release --features otlp)";
-        reader.wrong(KeyPath::of::<S>("otlp"), text);
+        reader.error(KeyPath::of::<S>("otlp"), text);
     }
     Credentials {
         token: None,
@@ -100,9 +102,12 @@ mod tests {
 
     #[test]
     fn a_share_is_from_0_to_1() {
-        assert_eq!((Share.text("0.01"), Share.text("1"), Share.text("0")), (Ok(0.01), Ok(1.0), Ok(0.0)));
+        assert_eq!(
+            (Fraction.parse_text("0.01"), Fraction.parse_text("1"), Fraction.parse_text("0")),
+            (Ok(0.01), Ok(1.0), Ok(0.0))
+        );
         for bad in ["1.1", "-0.1", "nan", "1%", ""] {
-            assert!(Share.text(bad).unwrap_err().contains("from 0 to 1"), "{bad}");
+            assert!(Fraction.parse_text(bad).unwrap_err().contains("from 0 to 1"), "{bad}");
         }
     }
 

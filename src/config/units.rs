@@ -54,10 +54,12 @@ const FRACTION_DIGITS_MAX: usize = 6;
 
 /// Parses a size such as "64KiB", "1.5GB" or "4096" into bytes. The error message includes a remedy.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let (number, unit) = split(text).ok_or_else(|| format!("{text:?} is not a valid size; write one such as \"64MiB\""))?;
+    let (number, unit) =
+        split(text).ok_or_else(|| format!("{text:?} is not a valid size; write one such as \"64MiB\""))?;
     if unit.is_empty() {
-        return scale(number, 1)
-            .ok_or_else(|| format!("{text:?} is not a whole number of bytes; write it with a unit, such as \"64MiB\""));
+        return scale(number, 1).ok_or_else(|| {
+            format!("{text:?} is not a whole number of bytes; write it with a unit, such as \"64MiB\"")
+        });
     }
     match SIZES.iter().find(|(name, _)| *name == unit) {
         Some((_, factor)) => scale(number, *factor)
@@ -101,14 +103,12 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
             split(part).ok_or_else(|| format!("{text:?} is not a valid duration; write one such as \"30s\""))?;
         let factor = time_unit(text, number, unit)?;
         if factor >= previous {
-            return Err(format!(
-                "{text:?} has its units out of order; write the largest first, such as \"1h 30min\""
-            ));
+            return Err(format!("{text:?} has its units out of order; write the largest first, such as \"1h 30min\""));
         }
         previous = factor;
-        total = scale(number, factor)
-            .and_then(|ms| total.checked_add(ms))
-            .ok_or_else(|| format!("{text:?} is not a whole number of milliseconds, or too long; write a smaller unit"))?;
+        total = scale(number, factor).and_then(|ms| total.checked_add(ms)).ok_or_else(|| {
+            format!("{text:?} is not a whole number of milliseconds, or too long; write a smaller unit")
+        })?;
         rest = tail.trim_start();
     }
     Ok(Duration::from_millis(total))

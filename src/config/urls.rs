@@ -6,7 +6,7 @@ use std::error::Error as _;
 
 use tokio_postgres::config::{Config as PostgresConfig, Host};
 
-use super::kinds::{Kind, echo};
+use super::value_types::{ValueType, echo};
 
 /// OTLP's default port for HTTP (IANA).
 const OTLP_PORT: u16 = 4318;
@@ -29,14 +29,14 @@ const MQTT_TLS_PORT: u16 = 8883;
 /// Value type for `mqtt://host:port` or `mqtts://host:port`. A missing port is set to the default.
 pub(super) struct MqttUrl;
 
-impl Kind for MqttUrl {
+impl ValueType for MqttUrl {
     type Value = String;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         "a broker's address such as \"mqtt://127.0.0.1:1883\"".to_owned()
     }
 
-    fn text(&self, text: &str) -> Result<String, String> {
+    fn parse_text(&self, text: &str) -> Result<String, String> {
         let (scheme, rest) = scheme(text, "mqtt", "them as user_name and password_file")?;
         match scheme {
             "mqtt" => authority(text, rest, MQTT_PORT),
@@ -46,7 +46,7 @@ impl Kind for MqttUrl {
         .map(|rest| format!("{scheme}://{rest}"))
     }
 
-    fn show(&self, value: &String) -> Option<String> {
+    fn render(&self, value: &String) -> Option<String> {
         Some(format!("{value:?}"))
     }
 }
@@ -57,20 +57,20 @@ pub(super) struct ServiceUrl;
 /// Value type for the `http://` or `https://` URL of Pulsar's admin API. A missing port is set to the default.
 pub(super) struct AdminUrl;
 
-impl Kind for ServiceUrl {
+impl ValueType for ServiceUrl {
     type Value = String;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         "a service URL such as \"pulsar://127.0.0.1:6650\"".to_owned()
     }
 
-    fn text(&self, text: &str) -> Result<String, String> {
+    fn parse_text(&self, text: &str) -> Result<String, String> {
         let (scheme, rest) = scheme(text, "pulsar", TOKEN)?;
         match scheme {
             "pulsar" => authority(text, rest, SERVICE_PORT),
             "pulsar+ssl" => authority(text, rest, SERVICE_TLS_PORT),
             "http" | "https" => {
-                return Err(format!("{} is the address of an admin interface; write {}", echo(text), self.takes()));
+                return Err(format!("{} is the address of an admin interface; write {}", echo(text), self.expected()));
             }
             other => {
                 return Err(format!("{} has the scheme {other:?}; write pulsar:// or pulsar+ssl://", echo(text)));
@@ -79,32 +79,32 @@ impl Kind for ServiceUrl {
         .map(|rest| format!("{scheme}://{rest}"))
     }
 
-    fn show(&self, value: &String) -> Option<String> {
+    fn render(&self, value: &String) -> Option<String> {
         Some(format!("{value:?}"))
     }
 }
 
-impl Kind for AdminUrl {
+impl ValueType for AdminUrl {
     type Value = String;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         "an admin URL such as \"http://127.0.0.1:8080\"".to_owned()
     }
 
-    fn text(&self, text: &str) -> Result<String, String> {
+    fn parse_text(&self, text: &str) -> Result<String, String> {
         let (scheme, rest) = scheme(text, "http", TOKEN)?;
         match scheme {
             "http" => authority(text, rest, ADMIN_PORT),
             "https" => authority(text, rest, ADMIN_TLS_PORT),
             "pulsar" | "pulsar+ssl" => {
-                return Err(format!("{} is a service URL; write {}", echo(text), self.takes()));
+                return Err(format!("{} is a service URL; write {}", echo(text), self.expected()));
             }
             other => return Err(format!("{} has the scheme {other:?}; write http:// or https://", echo(text))),
         }
         .map(|rest| format!("{scheme}://{rest}"))
     }
 
-    fn show(&self, value: &String) -> Option<String> {
+    fn render(&self, value: &String) -> Option<String> {
         Some(format!("{value:?}"))
     }
 }
@@ -128,14 +128,14 @@ pub(super) const CLICKHOUSE_URL: WebUrl = WebUrl {
     credentials: "them as user and password_file",
 };
 
-impl Kind for WebUrl {
+impl ValueType for WebUrl {
     type Value = String;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         self.takes.to_owned()
     }
 
-    fn text(&self, text: &str) -> Result<String, String> {
+    fn parse_text(&self, text: &str) -> Result<String, String> {
         match scheme(text, "http", self.credentials)? {
             (scheme @ ("http" | "https"), rest) => {
                 authority(text, rest, self.port).map(|rest| format!("{scheme}://{rest}"))
@@ -144,7 +144,7 @@ impl Kind for WebUrl {
         }
     }
 
-    fn show(&self, value: &String) -> Option<String> {
+    fn render(&self, value: &String) -> Option<String> {
         Some(format!("{value:?}"))
     }
 }
@@ -152,16 +152,16 @@ impl Kind for WebUrl {
 /// Value type for a URL prefix, `https://host/…/` or `file:///…/`, below which models may be downloaded.
 pub(super) struct SourceUrl;
 
-impl Kind for SourceUrl {
+impl ValueType for SourceUrl {
     type Value = String;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         "a URL prefix such as \"https://models.example/anomaly/\" or \"file:///srv/models/\"".to_owned()
     }
 
-    fn text(&self, text: &str) -> Result<String, String> {
+    fn parse_text(&self, text: &str) -> Result<String, String> {
         let (scheme, rest) = scheme(text, "https", "no credentials, because models are downloaded without them")?;
-        let wrong = |why: &str| Err(format!("{} {why}; write {}", echo(text), self.takes()));
+        let wrong = |why: &str| Err(format!("{} {why}; write {}", echo(text), self.expected()));
         let is_plain = rest.bytes().all(|b| b.is_ascii_graphic() && !b"\\?#\"".contains(&b));
         match (scheme, rest.split_once('/')) {
             _ if !rest.ends_with('/') => wrong("does not end with a slash, so it would also match other paths"),
@@ -172,7 +172,7 @@ impl Kind for SourceUrl {
         }
     }
 
-    fn show(&self, value: &String) -> Option<String> {
+    fn render(&self, value: &String) -> Option<String> {
         Some(format!("{value:?}"))
     }
 }
@@ -180,14 +180,14 @@ impl Kind for SourceUrl {
 /// Value type for `https://host/bucket` with an optional key prefix. A trailing slash is removed.
 pub(super) struct BucketUrl;
 
-impl Kind for BucketUrl {
+impl ValueType for BucketUrl {
     type Value = String;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         "a bucket such as \"https://s3.eu-central-1.amazonaws.com/plant-events\"".to_owned()
     }
 
-    fn text(&self, text: &str) -> Result<String, String> {
+    fn parse_text(&self, text: &str) -> Result<String, String> {
         let (scheme, rest) = scheme(text, "https", "its keys as access_key and secret_key_file")?;
         let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
         let path = path.trim_end_matches('/');
@@ -199,12 +199,12 @@ impl Kind for BucketUrl {
         }
         authority(text, host, if scheme == "http" { 80 } else { 443 })?;
         if !path.split('/').all(is_plain) {
-            return Err(format!("{} names no bucket after the host; write {}", echo(text), self.takes()));
+            return Err(format!("{} names no bucket after the host; write {}", echo(text), self.expected()));
         }
         Ok(format!("{scheme}://{host}/{path}"))
     }
 
-    fn show(&self, value: &String) -> Option<String> {
+    fn render(&self, value: &String) -> Option<String> {
         Some(format!("{value:?}"))
     }
 }
@@ -213,47 +213,49 @@ impl Kind for BucketUrl {
 /// `require` otherwise.
 pub(super) struct PostgresUrl;
 
-impl Kind for PostgresUrl {
+impl ValueType for PostgresUrl {
     type Value = String;
 
-    fn takes(&self) -> String {
+    fn expected(&self) -> String {
         "a database's address such as \"postgres://tidegate@127.0.0.1/tidegate\"".to_owned()
     }
 
-    fn text(&self, text: &str) -> Result<String, String> {
+    fn parse_text(&self, text: &str) -> Result<String, String> {
         if !["postgres://", "postgresql://"].iter().any(|scheme| text.starts_with(scheme)) {
-            return Err(format!("is not a PostgreSQL URL; write {}", self.takes()));
+            return Err(format!("is not a PostgreSQL URL; write {}", self.expected()));
         }
         // Tidegate always verifies the certificate, so `require` is equivalent to `verify-full`.
         let url = text.replace("sslmode=verify-full", "sslmode=require");
         let config: PostgresConfig = url.parse().map_err(|e: tokio_postgres::Error| {
             let cause = e.source().map(ToString::to_string).unwrap_or_default();
-            format!("cannot be used: {cause}; write {}", self.takes())
+            format!("cannot be used: {cause}; write {}", self.expected())
         })?;
         if config.get_password().is_some() {
             return Err("has a password in it; put it in a file and name that as password_file".to_owned());
         }
         if config.get_hosts().is_empty() {
-            return Err(format!("names no host; write {}", self.takes()));
+            return Err(format!("names no host; write {}", self.expected()));
         }
         if url.contains("sslmode=prefer") {
-            return Err("has sslmode=prefer, which lets an attacker on the network disable TLS; write require or disable"
-                .to_owned());
+            return Err(
+                "has sslmode=prefer, which lets an attacker on the network disable TLS; write require or disable"
+                    .to_owned(),
+            );
         }
         if url.contains("sslmode=") {
             return Ok(url);
         }
-        let mode = if config.get_hosts().iter().all(is_here) { "disable" } else { "require" };
+        let mode = if config.get_hosts().iter().all(is_local) { "disable" } else { "require" };
         Ok(format!("{url}{}sslmode={mode}", if url.contains('?') { '&' } else { '?' }))
     }
 
-    fn show(&self, value: &String) -> Option<String> {
+    fn render(&self, value: &String) -> Option<String> {
         Some(format!("{value:?}"))
     }
 }
 
 /// Returns whether `host` is a Unix socket or a loopback address.
-fn is_here(host: &Host) -> bool {
+fn is_local(host: &Host) -> bool {
     match host {
         Host::Unix(_) => true,
         Host::Tcp(name) => name == "localhost" || name.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback()),
@@ -308,8 +310,8 @@ mod tests {
     use crate::{cloud, edge};
 
     /// Returns the keys of `S` that the error for a URL with credentials mentions.
-    fn keys_named<S: Section>(url: &impl Kind, text: &str) -> Vec<&'static str> {
-        let refusal = url.text(text).err().unwrap();
+    fn keys_named<S: Section>(url: &impl ValueType, text: &str) -> Vec<&'static str> {
+        let refusal = url.parse_text(text).err().unwrap();
         assert!(refusal.starts_with("contains credentials") && !refusal.contains("s3cret"), "{refusal}");
         let is_named = |name: &&str| refusal.split([' ', ',']).any(|word| word == *name);
         S::keys().into_iter().map(|key| key.name).filter(is_named).collect()
@@ -328,7 +330,7 @@ mod tests {
     #[test]
     fn a_place_of_models_is_a_whole_directory() {
         for text in ["https://models.example/", "https://models.example:8443/a/b/", "file:///srv/models/"] {
-            assert_eq!(SourceUrl.text(text).as_deref(), Ok(text));
+            assert_eq!(SourceUrl.parse_text(text).as_deref(), Ok(text));
         }
         for text in [
             "https://models.example",
@@ -341,7 +343,7 @@ mod tests {
             "file://host/a/",
             "/srv/models/",
         ] {
-            assert!(SourceUrl.text(text).is_err(), "{text}");
+            assert!(SourceUrl.parse_text(text).is_err(), "{text}");
         }
     }
 
@@ -354,7 +356,7 @@ mod tests {
             ("postgres://t@db/t?sslmode=verify-full", "postgres://t@db/t?sslmode=require"),
             ("postgres://t@db/t?sslmode=disable", "postgres://t@db/t?sslmode=disable"),
         ] {
-            assert_eq!(PostgresUrl.text(text).as_deref(), Ok(url));
+            assert_eq!(PostgresUrl.parse_text(text).as_deref(), Ok(url));
         }
         for (text, words) in [
             ("postgres://t:s3cret@db/t", "password_file"),
@@ -363,7 +365,7 @@ mod tests {
             ("postgres://t@db/t?sslmod=require", "sslmod"),
             ("postgres:///t", "names no host"),
         ] {
-            let refusal = PostgresUrl.text(text).unwrap_err();
+            let refusal = PostgresUrl.parse_text(text).unwrap_err();
             assert!(refusal.contains(words) && !refusal.contains("s3cret"), "{refusal}");
         }
     }
@@ -377,9 +379,9 @@ mod tests {
             ("pulsar://[::1]", "pulsar://[::1]:6650"),
             ("pulsar://[::1]:7", "pulsar://[::1]:7"),
         ] {
-            assert_eq!(ServiceUrl.text(text).as_deref(), Ok(url));
+            assert_eq!(ServiceUrl.parse_text(text).as_deref(), Ok(url));
         }
-        assert_eq!(AdminUrl.text("https://broker").as_deref(), Ok("https://broker:8443"));
+        assert_eq!(AdminUrl.parse_text("https://broker").as_deref(), Ok("https://broker:8443"));
     }
 
     #[test]
@@ -401,9 +403,12 @@ mod tests {
             ),
             ("pulsar://b:6650/x", r#""pulsar://b:6650/x" has extra text after the port; remove "/x""#),
             ("pulsar://a:1,b:2", r#""pulsar://a:1,b:2" holds several addresses; write one URL for each"#),
-            ("pulsar://me:s3cret@b:1", "contains credentials; write pulsar://host:port and give the token as token_file"),
+            (
+                "pulsar://me:s3cret@b:1",
+                "contains credentials; write pulsar://host:port and give the token as token_file",
+            ),
         ] {
-            assert_eq!(ServiceUrl.text(text), Err(answer.to_owned()));
+            assert_eq!(ServiceUrl.parse_text(text), Err(answer.to_owned()));
         }
     }
 
@@ -413,7 +418,7 @@ mod tests {
             ("https://s3.example/events", "https://s3.example/events"),
             ("http://127.0.0.1:9000/events/plant-7/", "http://127.0.0.1:9000/events/plant-7"),
         ] {
-            assert_eq!(BucketUrl.text(text).as_deref(), Ok(url));
+            assert_eq!(BucketUrl.parse_text(text).as_deref(), Ok(url));
         }
         for text in [
             "https://s3.example",
@@ -422,7 +427,7 @@ mod tests {
             "https://s3.example/a//b",
             "https://id:key@s3/a",
         ] {
-            assert!(BucketUrl.text(text).is_err(), "{text}");
+            assert!(BucketUrl.parse_text(text).is_err(), "{text}");
         }
     }
 }

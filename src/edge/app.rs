@@ -1,31 +1,31 @@
 //! Builds the edge from its configuration. Components start in dependency order, and stop in an order that loses no
 //! events.
 
-pub mod choice;
-pub mod keeper;
-mod line;
-mod live;
+pub mod config_agent;
 pub mod models;
+mod running_edge;
+pub mod startup;
+mod status_line;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use choice::{Choice, Kept};
-use live::Live;
+use running_edge::RunningEdge;
+use startup::{AgentContext, StartupPlan};
 use tokio::signal::unix::SignalKind;
 
+use crate::downlink::agent::Status;
 use crate::downlink::commands::Commands;
-use crate::downlink::keeper::Status;
 use crate::downlink::link::{self, Link};
 use crate::inference::Inference;
-use crate::ingest::bridge::Bridging;
-use crate::ingest::http::{Gateway, Listener, Settings};
-use crate::ingest::identity::Gate;
-use crate::ingest::mqtt::local::Local;
-use crate::ingest::mqtt::upstream::Upstream;
-use crate::ingest::mqtt::{self, Hub, Surroundings};
+use crate::ingest::bridge::BridgeManager;
+use crate::ingest::http::{HttpContext, Listener, Settings};
+use crate::ingest::identity::Authenticator;
+use crate::ingest::mqtt::event_forwarder::EventForwarder;
+use crate::ingest::mqtt::local_publisher::LocalPublisher;
+use crate::ingest::mqtt::{self, MqttContext, SharedBroker};
 use crate::ingest::router::Router;
 use crate::ingest::scoring::Scoring;
 use crate::uplink::Uplink;
@@ -33,17 +33,17 @@ use tidegate_common::observe::logs::Logs;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::spans::{self, Collector};
 use tidegate_common::observe::status::Links;
-use tidegate_common::security::certificates::Shown;
+use tidegate_common::security::certificates::ClientCertificateMonitor;
 use tidegate_common::security::server::{ServerTls, ServerTlsError};
 use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::run::{AppError, Stop, ended, listen, run, setup, unavailable};
+use tidegate_common::sys::run::{AppError, StopSignals, exit_result, listen, run, setup, unavailable};
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Trace;
-use tidegate_config::{EdgeConfig, OwnFile};
-use tidegate_storage::journal::Meters;
+use tidegate_config::{EdgeConfig, LocalConfig};
+use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
-use tidegate_storage::state::State as Programs;
+use tidegate_storage::state::StateStore as Programs;
 
 /// Time limit for finishing in-flight requests at shutdown.
 const STOP_INGEST_MAX: Duration = Duration::from_secs(10);
@@ -52,68 +52,82 @@ const STOP_UPLINK_MAX: Duration = Duration::from_secs(8);
 /// Time limit for exporting the remaining spans at shutdown.
 const STOP_SPANS_MAX: Duration = Duration::from_secs(2);
 
-pub struct Source {
-    pub own: OwnFile,
+pub struct ConfigInput {
+    pub local: LocalConfig,
     /// Reloads the local configuration from its file.
-    pub again: keeper::Reread,
+    pub reload: config_agent::ReloadFn,
     /// Whether the edge was started with `--ignore-pushed`.
-    pub local_only: bool,
+    pub ignore_pushed: bool,
 }
 
 /// Runs the edge until it receives a stop signal, and returns once all data is on disk and all files are closed.
 ///
 /// The trial record determines which configuration runs. SIGHUP reloads the local configuration and applies every
 /// change that needs no restart.
-pub fn edge(source: Source, logs: Logs) -> Result<(), AppError> {
+pub fn edge(source: ConfigInput, logs: Logs) -> Result<(), AppError> {
     // Bind the ports before any slow work, so that a wrong address fails immediately. A port in use may be free a
     // moment later, when the previous process has exited. A pushed document cannot change the addresses, so a failure
     // here does not count as a start of a document on trial.
-    let own = source.own.alone();
-    let http = Listener::bind(&own.http).map_err(unavailable)?.beside(own.mqtt.max_connections);
+    let own = source.local.config();
+    let http = Listener::bind(&own.http).map_err(unavailable)?.with_other_connections(own.mqtt.max_connections);
     let mqtt = mqtt::Listener::bind(&own.mqtt, own.http.max_connections).map_err(unavailable)?;
-    let choice = Choice::make(&source)?;
-    if choice.begun.config.log != own.log {
-        logs.set(&choice.begun.config.log.level).map_err(AppError::Setup)?;
+    let choice = StartupPlan::load(&source)?;
+    if choice.startup.config.log != own.log {
+        logs.set(&choice.startup.config.log.level).map_err(AppError::Setup)?;
     }
     run(run_edge(source, choice, Ports { http, mqtt }, logs))
 }
 
-async fn run_edge(source: Source, choice: Choice, Ports { http, mqtt }: Ports, logs: Logs) -> Result<(), AppError> {
-    let config = choice.begun.config.clone();
-    choice.say();
-    let (stop, hang_up) = (Stop::listen()?, listen(SignalKind::hangup())?);
+async fn run_edge(
+    source: ConfigInput,
+    choice: StartupPlan,
+    Ports { http, mqtt }: Ports,
+    logs: Logs,
+) -> Result<(), AppError> {
+    let config = choice.startup.config.clone();
+    choice.log();
+    let (stop, hang_up) = (StopSignals::listen()?, listen(SignalKind::hangup())?);
     let clock = Clock::system();
     let metrics = Metrics::of_process(&clock);
     let (links, status) = (Links::default(), Status::default());
     let (ingest, uplink, spans) = (Tasks::new(), Tasks::new(), start_spans(&config, &clock, &metrics));
-    let gate = Gate::start(&ingest, &config, clock.clone(), &metrics).map_err(setup)?;
+    let authenticator = Authenticator::start(&ingest, &config, clock.clone(), &metrics).map_err(setup)?;
     let tls = server_tls(&config, &ingest, &clock, &metrics).map_err(setup)?;
-    let State { outbox, router, commands, programs, hub, upstream, local, bridging, inference } =
-        State::open(&config, &clock, &metrics, (&ingest, &gate))?;
-    let mut live = Live {
+    let Components {
+        outbox,
+        router,
+        commands,
+        state_store: programs,
+        broker: hub,
+        forwarder: upstream,
+        local,
+        bridges: bridging,
+        inference,
+    } = Components::open(&config, &clock, &metrics, (&ingest, &authenticator))?;
+    let mut live = RunningEdge {
         outbox: outbox.clone(),
         router: router.clone(),
-        upstream: upstream.clone(),
+        forwarder: upstream.clone(),
         uplink: Uplink::new(links.clone(), clock.clone(), &metrics),
-        bridging,
+        bridges: bridging,
         inference: inference.clone(),
-        gate: gate.clone(),
-        hub: hub.clone(),
-        certificates: Shown::start(&ingest, &metrics),
+        authenticator: authenticator.clone(),
+        broker: hub.clone(),
+        certificates: ClientCertificateMonitor::start(&ingest, &metrics),
         http: Settings::new(&config.http),
         logs,
         tasks: ingest.clone(),
         uplink_tasks: uplink.clone(),
         config: config.clone(),
-        allowed: choice.allowed(&source.own),
+        allowlist: choice.address_allowlist(&source.local),
         on_trial: None,
         probes: Arc::default(),
-        unsure: false,
+        partly_applied: false,
     };
-    let around = around(&config, &live, &commands, tls.clone());
+    let around = mqtt_context(&config, &live, &commands, tls.clone());
     live.start().await.map_err(setup)?;
-    say_started(&config, http.local_addr());
-    let gateway = Gateway {
+    log_started(&config, http.local_addr());
+    let gateway = HttpContext {
         node: config.node.id.clone(),
         scoring: Scoring::new(inference.clone(), router.clone()),
         router,
@@ -127,19 +141,19 @@ async fn run_edge(source: Source, choice: Choice, Ports { http, mqtt }: Ports, l
         state: programs.clone(),
         upstream,
         local: Some(local),
-        gate,
+        authenticator,
         tls,
-        bridges: live.bridging.reports(),
+        bridges: live.bridges.statuses(),
         ready: Arc::new(AtomicBool::new(true)),
         downlink: status.clone(),
     };
     // Start the config agent first, so that the status shows the committed configuration as soon as the gateway is
     // ready.
-    choice.keep(source, kept(live, status, clock, commands.clone(), &metrics), &metrics, hang_up)?;
-    inference.settle().await;
+    choice.start_agents(source, agent_context(live, status, clock, commands.clone(), &metrics), &metrics, hang_up)?;
+    inference.wait_until_loaded().await;
     mqtt.start(&ingest, around, &metrics);
     http.start(&ingest, gateway);
-    stop.requested(&[&ingest, &uplink], line::service(&ingest, outbox.clone(), links)).await;
+    stop.requested(&[&ingest, &uplink], status_line::service(&ingest, outbox.clone(), links)).await;
     close([&ingest, &uplink, &spans], (&commands, &programs, &hub), &outbox).await
 }
 
@@ -150,33 +164,44 @@ fn start_spans(config: &EdgeConfig, clock: &Clock, metrics: &Metrics) -> Tasks {
     tasks
 }
 
-fn around<'c>(config: &'c EdgeConfig, live: &Live, commands: &Commands, tls: Option<ServerTls>) -> Surroundings<'c> {
-    Surroundings {
+fn mqtt_context<'c>(
+    config: &'c EdgeConfig,
+    live: &RunningEdge,
+    commands: &Commands,
+    tls: Option<ServerTls>,
+) -> MqttContext<'c> {
+    MqttContext {
         config,
-        hub: live.hub.clone(),
-        upstream: live.upstream.clone(),
+        broker: live.broker.clone(),
+        forwarder: live.forwarder.clone(),
         commands: commands.clone(),
         outbox: live.outbox.clone(),
         links: live.uplink.links().clone(),
-        gate: live.gate.clone(),
+        authenticator: live.authenticator.clone(),
         tls,
     }
 }
 
 /// Builds the config agent's context. The control link runs in the uplink's task group, so it outlives ingest and can
 /// send the final `Leaving` report.
-fn kept(live: Live, status: Status, clock: Clock, commands: Commands, metrics: &Metrics) -> Kept<Live> {
-    let link = Link::start(&live.uplink_tasks, clock.clone(), link::Meters::new(metrics));
-    let inference = live.inference.clone();
-    let publisher = Arc::new(live.hub.clone());
-    Kept { tasks: live.tasks.clone(), live, link, status, clock, commands, inference, publisher }
+fn agent_context(
+    edge: RunningEdge,
+    status: Status,
+    clock: Clock,
+    commands: Commands,
+    metrics: &Metrics,
+) -> AgentContext<RunningEdge> {
+    let link = Link::start(&edge.uplink_tasks, clock.clone(), link::ControlLinkMetrics::new(metrics));
+    let inference = edge.inference.clone();
+    let publisher = Arc::new(edge.broker.clone());
+    AgentContext { tasks: edge.tasks.clone(), edge, link, status, clock, commands, inference, publisher }
 }
 
 /// Shuts down in order: ingest first, which finishes and commits in-flight requests, then the uplink, and the outbox
 /// last.
 async fn close(
     [ingest, uplink, spans]: [&Tasks; 3],
-    kept: (&Commands, &Programs, &Hub),
+    kept: (&Commands, &Programs, &SharedBroker),
     outbox: &Outbox,
 ) -> Result<(), AppError> {
     let in_time = ingest.stop(STOP_INGEST_MAX).await & uplink.stop(STOP_UPLINK_MAX).await;
@@ -186,48 +211,48 @@ async fn close(
     hub.close().await;
     outbox.close().await;
     spans.stop(STOP_SPANS_MAX).await;
-    ended(&[ingest, uplink], in_time)
+    exit_result(&[ingest, uplink], in_time)
 }
 
 /// The edge's durable stores and the components that read and write them.
-struct State {
+struct Components {
     outbox: Outbox,
     router: Router,
     commands: Commands,
-    programs: Programs,
-    hub: Hub,
-    upstream: Upstream,
-    local: Local,
-    bridging: Bridging,
+    state_store: Programs,
+    broker: SharedBroker,
+    forwarder: EventForwarder,
+    local: LocalPublisher,
+    bridges: BridgeManager,
     inference: Inference,
 }
 
-impl State {
+impl Components {
     /// Opens all stores and starts their background tasks.
     fn open(
         config: &EdgeConfig,
         clock: &Clock,
         metrics: &Metrics,
-        (tasks, gate): (&Tasks, &Gate),
+        (tasks, gate): (&Tasks, &Authenticator),
     ) -> Result<Self, AppError> {
         let outbox = Outbox::open(config, clock, metrics).map_err(unavailable)?;
         let router = Router::new(&config.lanes, &outbox).map_err(setup)?;
-        let journals = Meters::new(metrics);
+        let journals = JournalMetricsFamily::new(metrics);
         let results = Arc::new(router.clone());
         let commands = Commands::open(config, clock, metrics, journals.of("commands"), results).map_err(unavailable)?;
-        let programs = Programs::open(config, clock, metrics, journals.of("state")).map_err(unavailable)?;
-        let hub = Hub::open(config, clock, &journals, gate).map_err(unavailable)?;
+        let state_store = Programs::open(config, clock, metrics, journals.of("state")).map_err(unavailable)?;
+        let broker = SharedBroker::open(config, clock, &journals, gate).map_err(unavailable)?;
         let inference = Inference::new(config, metrics);
-        let upstream = Upstream::new(config, &router, clock.clone(), inference.clone());
-        let local = Local::new(hub.clone(), config);
-        let bridging = Bridging::new(upstream.clone(), local.clone(), clock.clone(), metrics);
+        let forwarder = EventForwarder::new(config, &router, clock.clone(), inference.clone());
+        let local = LocalPublisher::new(broker.clone(), config);
+        let bridges = BridgeManager::new(forwarder.clone(), local.clone(), clock.clone(), metrics);
         let (letters, stopping) = (outbox.clone(), tasks.stopping().clone());
-        tasks.spawn_contained("dead letters", async move { letters.keep_dead_letters(stopping).await });
+        tasks.spawn_contained("dead letters", async move { letters.run_dead_letter_retries(stopping).await });
         gate.withdraw_commands(tasks, &commands);
         commands.start(tasks);
-        commands.publish_to(tasks, Arc::new(hub.clone()));
-        programs.start(tasks);
-        Ok(Self { outbox, router, commands, programs, hub, upstream, local, bridging, inference })
+        commands.publish_to(tasks, Arc::new(broker.clone()));
+        state_store.start(tasks);
+        Ok(Self { outbox, router, commands, state_store, broker, forwarder, local, bridges, inference })
     }
 }
 
@@ -236,7 +261,7 @@ struct Ports {
     mqtt: mqtt::Listener,
 }
 
-fn say_started(config: &EdgeConfig, http: SocketAddr) {
+fn log_started(config: &EdgeConfig, http: SocketAddr) {
     let (version, dir) = (env!("CARGO_PKG_VERSION"), config.node.data_dir.display());
     tracing::info!(node = config.node.id, %http, data_dir = %dir, version, "edge started");
     if config.uplink.pulsar.is_empty() {
@@ -262,5 +287,12 @@ fn server_tls(
 fn collector(config: &EdgeConfig) -> Collector {
     let Trace { otlp, token_file, ca_file, sample } = config.trace.clone();
     let trust = move || tls::web(ca_file.as_deref()).map_err(|e| format!("{e}; check trace.ca_file"));
-    Collector { url: otlp, token_file, trust: Box::new(trust), sample, mode: "edge", instance: config.node.id.clone() }
+    Collector {
+        url: otlp,
+        token_file,
+        load_tls: Box::new(trust),
+        sample,
+        mode: "edge",
+        instance: config.node.id.clone(),
+    }
 }

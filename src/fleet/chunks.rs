@@ -11,14 +11,14 @@ use super::hash::{Hash, Hasher};
 
 /// Minimum, average and maximum chunk length in bytes. All three must be even.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sizes {
+pub struct ChunkSizes {
     /// Minimum length. The last chunk of a file may be shorter.
     pub min: usize,
     pub avg: usize,
     pub max: usize,
 }
 
-impl Sizes {
+impl ChunkSizes {
     /// The chunk sizes used for packs. Shorter chunks deduplicate better, and longer ones need fewer index entries (42
     /// bytes each). At 64 KiB the index is about a thousandth of the model's size.
     pub const STANDARD: Self = Self { min: 16 << 10, avg: 64 << 10, max: 256 << 10 };
@@ -28,11 +28,11 @@ impl Sizes {
 pub const MODEL_BYTES_MAX: u64 = 1 << 30;
 
 /// Maximum number of chunks in a model: all of minimum length, plus a shorter last chunk.
-pub const CHUNKS_MAX: usize = (MODEL_BYTES_MAX / Sizes::STANDARD.min as u64) as usize + 1;
+pub const CHUNKS_MAX: usize = (MODEL_BYTES_MAX / ChunkSizes::STANDARD.min as u64) as usize + 1;
 
 /// A byte range of a model file, identified by the hash of its content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Chunk {
+pub struct FileChunk {
     pub hash: Hash,
     /// Offset from the start of the file, in bytes.
     pub offset: u64,
@@ -40,23 +40,23 @@ pub struct Chunk {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cut {
+pub struct ChunkedFile {
     /// All chunks, in file order.
-    pub chunks: Vec<Chunk>,
+    pub chunks: Vec<FileChunk>,
     pub size: u64,
     pub hash: Hash,
 }
 
 /// Reads `file` to the end and splits it into chunks, with at most two chunks in memory. Fails on a read error or if
 /// the file exceeds [`MODEL_BYTES_MAX`].
-pub fn cut(file: impl Read, sizes: Sizes) -> io::Result<Cut> {
+pub fn split(file: impl Read, sizes: ChunkSizes) -> io::Result<ChunkedFile> {
     let (mut chunks, mut size, mut whole) = (Vec::new(), 0_u64, Hasher::default());
     for found in StreamCDC::new(file.take(MODEL_BYTES_MAX + 1), sizes.min, sizes.avg, sizes.max) {
         let data = found?.data;
         let too_long = || io::Error::other("a chunk exceeds the maximum chunk size");
         let length =
             u32::try_from(data.len()).ok().filter(|length| *length as usize <= sizes.max).ok_or_else(too_long)?;
-        chunks.push(Chunk { hash: Hash::of(&data), offset: size, length });
+        chunks.push(FileChunk { hash: Hash::of(&data), offset: size, length });
         size += u64::from(length);
         whole.update(&data);
     }
@@ -64,5 +64,5 @@ pub fn cut(file: impl Read, sizes: Sizes) -> io::Result<Cut> {
         let message = format!("the model exceeds the limit of {MODEL_BYTES_MAX} bytes; use a smaller model");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
-    Ok(Cut { chunks, size, hash: whole.hash() })
+    Ok(ChunkedFile { chunks, size, hash: whole.hash() })
 }

@@ -3,19 +3,19 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use super::chunks::{Chunk, Cut};
+use super::chunks::{ChunkedFile, FileChunk};
 use super::hash::Hash;
-use super::index::{self, Entry, Index, PACKS_MAX, PackRef};
-use super::manifest::Signed;
+use super::index::{self, ChunkIndex, Entry, PACKS_MAX, PackRef};
+use super::manifest::SignedManifest;
 use super::pack::{self, PIECE_BYTES_MAX, PIECE_CHUNKS_MAX};
 
 /// The messages of a pack in publication order: first the pack header, then the pieces.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Layout {
+pub struct PackLayout {
     /// The index of the whole version, including chunks reused from earlier packs.
-    pub index: Index,
+    pub index: ChunkIndex,
     /// The chunks of each piece. Their data is read from the model file.
-    pub pieces: Vec<Vec<Chunk>>,
+    pub pieces: Vec<Vec<FileChunk>>,
     /// Number of messages that carry the pack header.
     pub heads: u32,
 }
@@ -26,29 +26,31 @@ pub enum DeltaError {
         "the model file ({found} bytes, hash {hash}) does not match its manifest; publish the file that the manifest \
          describes"
     )]
-    OtherFile {
-        found: u64,
-        hash: Hash,
-    },
+    FileMismatch { found: u64, hash: Hash },
     #[error("a chunk has {0} bytes, the limit per piece is {PIECE_BYTES_MAX}; split the file into smaller chunks")]
     ChunkTooLong(u32),
 }
 
-impl Layout {
+impl PackLayout {
     /// Lays out the pack for the chunked file `cut`.
     ///
     /// `kept` holds the indexes of versions whose packs, and all packs they reference, are still stored. Indexes of
     /// other models, and of this or later versions, are ignored. A piece has at most `piece_bytes_max` bytes, capped at
     /// [`PIECE_BYTES_MAX`].
-    pub fn of(signed: &Signed, cut: &Cut, kept: &[&Index], piece_bytes_max: usize) -> Result<Self, DeltaError> {
+    pub fn of(
+        signed: &SignedManifest,
+        cut: &ChunkedFile,
+        kept: &[&ChunkIndex],
+        piece_bytes_max: usize,
+    ) -> Result<Self, DeltaError> {
         let manifest = signed.manifest();
         if (cut.size, cut.hash) != (manifest.size, manifest.blake3) {
-            return Err(DeltaError::OtherFile { found: cut.size, hash: cut.hash });
+            return Err(DeltaError::FileMismatch { found: cut.size, hash: cut.hash });
         }
-        let earlier = |index: &&&Index| index.name == manifest.name && index.version < manifest.version;
-        let kept = carried(kept.iter().filter(earlier).copied(), manifest.version);
+        let earlier = |index: &&&ChunkIndex| index.name == manifest.name && index.version < manifest.version;
+        let kept = reusable_chunks(kept.iter().filter(earlier).copied(), manifest.version);
         let piece_bytes_max = piece_bytes_max.min(PIECE_BYTES_MAX);
-        let mut pieces = Pieces::default();
+        let mut pieces = PieceBuilder::default();
         let mut packs: Vec<PackRef> = vec![PackRef { version: manifest.version, heads: 0, pieces: 0 }];
         let mut pack_numbers: HashMap<u64, u16> = HashMap::new();
         let mut entries = Vec::with_capacity(cut.chunks.len());
@@ -66,7 +68,10 @@ impl Layout {
             entries.push(Entry { hash: chunk.hash, length: chunk.length, pack, piece });
         }
         let manifest_bytes = signed.envelope().encode().len();
-        let heads = pack::heads(manifest_bytes, index::encoded_bytes(&manifest.name, packs.len(), entries.len()));
+        let heads = pack::header_message_count(
+            manifest_bytes,
+            index::encoded_bytes(&manifest.name, packs.len(), entries.len()),
+        );
         let pieces = pieces.done;
         if let Some(own) = packs.first_mut() {
             *own = PackRef {
@@ -76,43 +81,43 @@ impl Layout {
             };
         }
         let (name, version) = (manifest.name.clone(), manifest.version);
-        let index = Index { name, version, size: cut.size, blake3: cut.hash, packs, entries };
+        let index = ChunkIndex { name, version, size: cut.size, blake3: cut.hash, packs, entries };
         Ok(Self { index, pieces, heads })
     }
 
     /// Reconstructs the layout from the index alone, to resume an interrupted publication. Returns `None` if the index
     /// does not place the chunks of its own pack the way [`PackLayout::of`] does.
-    pub fn again(index: &Index) -> Option<Self> {
+    pub fn from_index(index: &ChunkIndex) -> Option<Self> {
         let own = *index.packs.iter().find(|pack| pack.version == index.version)?;
-        let mut pieces: Vec<Vec<Chunk>> = vec![Vec::new(); own.pieces as usize]; // at most CHUNKS_MAX
+        let mut pieces: Vec<Vec<FileChunk>> = vec![Vec::new(); own.pieces as usize]; // at most CHUNKS_MAX
         let mut seen = HashSet::new();
         for (offset, &Entry { hash, length, piece, .. }) in
-            index.placed().filter(|(_, entry)| index.pack_of(entry) == Some(&own))
+            index.entries_with_offsets().filter(|(_, entry)| index.pack_of(entry) == Some(&own))
         {
             if seen.insert(hash) {
-                pieces.get_mut(piece as usize)?.push(Chunk { hash, offset, length });
+                pieces.get_mut(piece as usize)?.push(FileChunk { hash, offset, length });
             }
         }
-        let bytes = |piece: &Vec<Chunk>| piece.iter().map(|chunk| chunk.length as usize).sum::<usize>();
-        let fits = |piece: &Vec<Chunk>| {
+        let bytes = |piece: &Vec<FileChunk>| piece.iter().map(|chunk| chunk.length as usize).sum::<usize>();
+        let fits = |piece: &Vec<FileChunk>| {
             (1..=PIECE_CHUNKS_MAX).contains(&piece.len()) && (1..=PIECE_BYTES_MAX).contains(&bytes(piece))
         };
         pieces.iter().all(fits).then(|| Self { index: index.clone(), pieces, heads: own.heads })
     }
 
-    pub fn places(&self) -> u32 {
+    pub fn message_count(&self) -> u32 {
         self.heads.saturating_add(u32::try_from(self.pieces.len()).unwrap_or(u32::MAX))
     }
 
     /// Encodes the messages that carry the pack header.
-    pub fn head(&self, signed: &Signed) -> Vec<Vec<u8>> {
-        pack::encode_head(signed.envelope().encode().as_bytes(), &self.index, self.places())
+    pub fn head(&self, signed: &SignedManifest) -> Vec<Vec<u8>> {
+        pack::encode_head(signed.envelope().encode().as_bytes(), &self.index, self.message_count())
     }
 }
 
 /// Maps each reusable chunk to its pack and piece. Only the newest `PACKS_MAX - 1` packs count, since an index also
 /// references its own pack.
-fn carried<'i>(kept: impl Iterator<Item = &'i Index>, version: u64) -> HashMap<Hash, (PackRef, u32)> {
+fn reusable_chunks<'i>(kept: impl Iterator<Item = &'i ChunkIndex>, version: u64) -> HashMap<Hash, (PackRef, u32)> {
     let mut found: HashMap<Hash, (PackRef, u32)> = HashMap::new();
     let mut versions = BTreeSet::new();
     for index in kept {
@@ -130,15 +135,15 @@ fn carried<'i>(kept: impl Iterator<Item = &'i Index>, version: u64) -> HashMap<H
 
 /// Groups chunks into pieces, filling one piece at a time.
 #[derive(Default)]
-struct Pieces {
-    done: Vec<Vec<Chunk>>,
+struct PieceBuilder {
+    done: Vec<Vec<FileChunk>>,
     bytes: usize,
     carried: HashMap<Hash, u32>,
 }
 
-impl Pieces {
+impl PieceBuilder {
     /// Adds the chunk unless it is a duplicate, and returns the number of the piece that contains it.
-    fn add(&mut self, chunk: &Chunk, bytes_max: usize) -> Result<u32, DeltaError> {
+    fn add(&mut self, chunk: &FileChunk, bytes_max: usize) -> Result<u32, DeltaError> {
         if let Some(piece) = self.carried.get(&chunk.hash) {
             return Ok(*piece);
         }

@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::artefact::Mode;
+use crate::artifact::Mode;
 use crate::plan::{ALL_PPM, Ppm};
 
 /// Default number of events that a version must score on a node. With fewer, a share of 1 % is meaningless.
@@ -40,7 +40,7 @@ pub struct Gates {
 
 /// Counters that a node reports for one model version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Measured {
+pub struct Measurements {
     pub scored: u64,
     /// Number of events for which scoring failed.
     pub failed: u64,
@@ -57,9 +57,9 @@ pub struct Measured {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Judged {
+pub enum GateResult {
     /// The version has not scored enough events yet.
-    Waits,
+    Pending,
     Passed,
     /// A limit was exceeded. Contains a human-readable explanation.
     Failed(String),
@@ -79,9 +79,7 @@ impl Gates {
         match mode {
             _ if self.is_empty() => Ok(()),
             None => Err("gates apply only to model rollouts, not to configuration rollouts"),
-            Some(Mode::Off) => {
-                Err("gates do not apply to a rollout that removes a model version")
-            }
+            Some(Mode::Off) => Err("gates do not apply to a rollout that removes a model version"),
             Some(Mode::Active) if self.disagreed_share_max_ppm.is_some() => {
                 Err("the disagreement gate applies only to shadow versions; roll the version out as a shadow first")
             }
@@ -95,10 +93,10 @@ impl Gates {
     }
 
     /// Evaluates the gates against one node's measurements.
-    pub fn judge(&self, m: &Measured) -> Judged {
+    pub fn evaluate(&self, m: &Measurements) -> GateResult {
         let (min, asked) = (self.events_min(), m.scored.saturating_add(m.failed));
         if let Some(max) = self.backlog_growth_max_bytes.filter(|max| m.backlog_growth > *max) {
-            return Judged::Failed(format!(
+            return GateResult::Failed(format!(
                 "backlog: grew by {} bytes, the gate is {}",
                 thousands(m.backlog_growth),
                 thousands(max)
@@ -113,13 +111,16 @@ impl Gates {
             let Some(max) = max else { continue };
             if u128::from(count) * u128::from(ALL_PPM) > u128::from(max) * u128::from(all.max(min)) {
                 let (share, max) = (percent(count, all), percent(max.into(), ALL_PPM.into()));
-                return Judged::Failed(format!("{what}: {share} % of {} {of}, the gate is {max} %", thousands(all)));
+                return GateResult::Failed(format!(
+                    "{what}: {share} % of {} {of}, the gate is {max} %",
+                    thousands(all)
+                ));
             }
         }
         if let Some(max) = self.held_mean_max_us.filter(|_| asked > 0 && asked >= min)
             && u128::from(m.held_us) > u128::from(max) * u128::from(asked)
         {
-            return Judged::Failed(format!(
+            return GateResult::Failed(format!(
                 "latency: events waited {} µs on average over {} events, the gate is {} µs",
                 thousands(m.held_us / asked),
                 thousands(asked),
@@ -127,7 +128,7 @@ impl Gates {
             ));
         }
         let is_compared = self.disagreed_share_max_ppm.is_none() || m.compared >= min;
-        if m.scored >= min && is_compared { Judged::Passed } else { Judged::Waits }
+        if m.scored >= min && is_compared { GateResult::Passed } else { GateResult::Pending }
     }
 }
 
@@ -148,14 +149,14 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use tidegate_common::sys::histories::cases;
+    use tidegate_common::sys::proptest_runs::cases;
 
-    fn counts() -> impl Strategy<Value = Measured> {
+    fn counts() -> impl Strategy<Value = Measurements> {
         let n = || prop_oneof![4 => 0..400_u64, 1 => any::<u64>()];
         (n(), n(), n(), n(), n(), n(), n()).prop_map(
             |(scored, failed, alarms, compared, disagreed, held_us, growth)| {
                 let (alarms, disagreed) = (alarms.min(scored), disagreed.min(compared));
-                Measured { scored, failed, alarms, compared, disagreed, held_us, backlog_growth: growth }
+                Measurements { scored, failed, alarms, compared, disagreed, held_us, backlog_growth: growth }
             },
         )
     }
@@ -195,11 +196,11 @@ mod tests {
                 && gates.backlog_growth_max_bytes.is_none_or(|max| m.backlog_growth <= max)
                 && gates.held_mean_max_us.is_none_or(|max| asked < min || asked == 0 || m.held_us.div_ceil(asked) <= max);
             let enough = m.scored >= min && (gates.disagreed_share_max_ppm.is_none() || m.compared >= min);
-            let judged = gates.judge(&m);
-            prop_assert_eq!(matches!(judged, Judged::Failed(_)), !kept, "{:?}", judged);
-            prop_assert_eq!(judged == Judged::Passed, kept && enough);
+            let judged = gates.evaluate(&m);
+            prop_assert_eq!(matches!(judged, GateResult::Failed(_)), !kept, "{:?}", judged);
+            prop_assert_eq!(judged == GateResult::Passed, kept && enough);
             // The failure reason must fit in the log.
-            if let Judged::Failed(words) = judged {
+            if let GateResult::Failed(words) = judged {
                 prop_assert!(words.len() <= 512 && words.contains("the gate is"));
             }
         }
@@ -207,14 +208,14 @@ mod tests {
         #[test]
         fn what_is_worse_opens_no_gate(gates in gates(), m in counts(), more in 0..1_000_u64) {
             let worse = [
-                Measured { alarms: m.alarms.saturating_add(more).min(m.scored), ..m },
-                Measured { disagreed: m.disagreed.saturating_add(more).min(m.compared), ..m },
-                Measured { held_us: m.held_us.saturating_add(more), ..m },
-                Measured { backlog_growth: m.backlog_growth.saturating_add(more), ..m },
+                Measurements { alarms: m.alarms.saturating_add(more).min(m.scored), ..m },
+                Measurements { disagreed: m.disagreed.saturating_add(more).min(m.compared), ..m },
+                Measurements { held_us: m.held_us.saturating_add(more), ..m },
+                Measurements { backlog_growth: m.backlog_growth.saturating_add(more), ..m },
             ];
-            if matches!(gates.judge(&m), Judged::Failed(_)) {
+            if matches!(gates.evaluate(&m), GateResult::Failed(_)) {
                 for worse in worse {
-                    prop_assert!(matches!(gates.judge(&worse), Judged::Failed(_)), "{:?}", worse);
+                    prop_assert!(matches!(gates.evaluate(&worse), GateResult::Failed(_)), "{:?}", worse);
                 }
             }
         }
@@ -223,18 +224,18 @@ mod tests {
     #[test]
     fn it_says_what_fell_and_why() {
         let gates = Gates { alarms_share_max_ppm: Some(50_000), ..Gates::default() };
-        let measured = |scored, alarms| Measured { scored, alarms, ..Measured::default() };
+        let measured = |scored, alarms| Measurements { scored, alarms, ..Measurements::default() };
         let words = "alarms: 12.4 % of 1,034 events, the gate is 5 %".to_owned();
-        assert_eq!(gates.judge(&measured(1_034, 128)), Judged::Failed(words));
+        assert_eq!(gates.evaluate(&measured(1_034, 128)), GateResult::Failed(words));
         // Five of the first 100 events may be alarms. After a sixth, good events cannot compensate.
-        assert_eq!(gates.judge(&measured(7, 5)), Judged::Waits);
-        assert!(matches!(gates.judge(&measured(7, 6)), Judged::Failed(_)));
-        assert_eq!(gates.judge(&measured(100, 5)), Judged::Passed);
+        assert_eq!(gates.evaluate(&measured(7, 5)), GateResult::Pending);
+        assert!(matches!(gates.evaluate(&measured(7, 6)), GateResult::Failed(_)));
+        assert_eq!(gates.evaluate(&measured(100, 5)), GateResult::Passed);
         let backlog = Gates { backlog_growth_max_bytes: Some(1 << 20), ..Gates::default() };
-        assert_eq!(backlog.judge(&Measured::default()), Judged::Passed, "of what does not score as well");
-        let grown = Measured { backlog_growth: 1 << 21, ..Measured::default() };
+        assert_eq!(backlog.evaluate(&Measurements::default()), GateResult::Passed, "of what does not score as well");
+        let grown = Measurements { backlog_growth: 1 << 21, ..Measurements::default() };
         let words = "backlog: grew by 2,097,152 bytes, the gate is 1,048,576".to_owned();
-        assert_eq!(backlog.judge(&grown), Judged::Failed(words));
+        assert_eq!(backlog.evaluate(&grown), GateResult::Failed(words));
         for (gates, mode, is_right) in [
             (backlog, Some(Mode::Active), true),
             (backlog, None, false),

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use tidegate_common::sys::hex::{parse_hex, show_hex};
+use tidegate_common::sys::hex::{parse_hex, to_hex};
 
 pub const HASH_BYTES: usize = 32;
 
@@ -44,7 +44,7 @@ impl Hasher {
 
 impl fmt::Display for Hash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&show_hex(&self.0))
+        f.write_str(&to_hex(&self.0))
     }
 }
 

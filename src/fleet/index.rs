@@ -11,10 +11,10 @@
 
 use std::collections::HashMap;
 
-use super::chunks::Sizes;
+use super::chunks::ChunkSizes;
 use super::chunks::{CHUNKS_MAX, MODEL_BYTES_MAX};
 use super::hash::{HASH_BYTES, Hash};
-use super::manifest::{Manifest, NAME_BYTES_MAX, Name};
+use super::manifest::{Manifest, ModelName, NAME_BYTES_MAX};
 use super::pack::HEADS_MAX;
 use tidegate_common::sys::fields::FieldReader;
 use tidegate_config::overlay::VERSION_MAX;
@@ -58,8 +58,8 @@ pub struct Entry {
 /// The chunk list of one model version. Always valid, because only [`ChunkIndex::decode`] and [`super::delta`]
 /// construct it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Index {
-    pub(super) name: Name,
+pub struct ChunkIndex {
+    pub(super) name: ModelName,
     pub(super) version: u64,
     pub(super) size: u64,
     pub(super) blake3: Hash,
@@ -69,7 +69,7 @@ pub struct Index {
 
 /// Mutable access to the fields of an index, so that tests can corrupt it.
 #[cfg(any(test, feature = "testing"))]
-pub struct Parts<'i> {
+pub struct IndexFieldsMut<'i> {
     pub version: &'i mut u64,
     pub size: &'i mut u64,
     pub packs: &'i mut Vec<PackRef>,
@@ -77,28 +77,33 @@ pub struct Parts<'i> {
 }
 
 #[cfg(any(test, feature = "testing"))]
-impl Index {
-    pub fn parts(&mut self) -> Parts<'_> {
-        Parts { version: &mut self.version, size: &mut self.size, packs: &mut self.packs, entries: &mut self.entries }
+impl ChunkIndex {
+    pub fn parts(&mut self) -> IndexFieldsMut<'_> {
+        IndexFieldsMut {
+            version: &mut self.version,
+            size: &mut self.size,
+            packs: &mut self.packs,
+            entries: &mut self.entries,
+        }
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum IndexError {
     #[error("the data is not a model index, or its format is not supported by this version of tidegate")]
-    Foreign,
+    UnknownFormat,
     #[error("the model index has {0} bytes, the limit is {INDEX_BYTES_MAX}")]
     TooLarge(usize),
     #[error("the model index is damaged; download it again")]
     Damaged,
     #[error("the model index has an invalid {0}; publish the version again")]
-    Wrong(&'static str),
+    InvalidField(&'static str),
     #[error("the {0} in the model index does not match the manifest; publish the version again")]
-    OtherModel(&'static str),
+    ManifestMismatch(&'static str),
 }
 
-impl Index {
-    pub fn name(&self) -> &Name {
+impl ChunkIndex {
+    pub fn name(&self) -> &ModelName {
         &self.name
     }
 
@@ -122,7 +127,7 @@ impl Index {
     }
 
     /// Iterates over the entries together with their byte offsets in the file.
-    pub fn placed(&self) -> impl Iterator<Item = (u64, &Entry)> {
+    pub fn entries_with_offsets(&self) -> impl Iterator<Item = (u64, &Entry)> {
         self.entries.iter().scan(0, |end, entry| {
             let offset = *end;
             *end += u64::from(entry.length);
@@ -145,8 +150,8 @@ impl Index {
     }
 
     /// Checks that the name, version, size and hash match the manifest.
-    pub fn fits(&self, manifest: &Manifest) -> Result<(), IndexError> {
-        let other = |what| Err(IndexError::OtherModel(what));
+    pub fn check_manifest(&self, manifest: &Manifest) -> Result<(), IndexError> {
+        let other = |what| Err(IndexError::ManifestMismatch(what));
         match self {
             _ if self.name != manifest.name => other("name"),
             _ if self.version != manifest.version => other("version"),
@@ -192,13 +197,13 @@ impl Index {
         let (bytes, crc) = bytes.split_last_chunk::<4>().ok_or(IndexError::Damaged)?;
         let mut from = FieldReader(bytes);
         if from.take(MAGIC.len()).ok_or(IndexError::Damaged)? != MAGIC {
-            return Err(IndexError::Foreign);
+            return Err(IndexError::UnknownFormat);
         }
         if crc32fast::hash(bytes) != u32::from_le_bytes(*crc) {
             return Err(IndexError::Damaged);
         }
         let name = from.u8().and_then(|length| from.take(length.into())).ok_or(IndexError::Damaged)?;
-        let name = std::str::from_utf8(name).ok().and_then(Name::parse).ok_or(IndexError::Wrong("name"))?;
+        let name = std::str::from_utf8(name).ok().and_then(ModelName::parse).ok_or(IndexError::InvalidField("name"))?;
         let read = read(name, &mut from).filter(|_| from.0.is_empty()).ok_or(IndexError::Damaged)?;
         read.check()?;
         Ok(read)
@@ -206,7 +211,7 @@ impl Index {
 
     /// Validates the ranges of all fields and their consistency with each other.
     fn check(&self) -> Result<(), IndexError> {
-        let fits = |fits: bool, what| if fits { Ok(()) } else { Err(IndexError::Wrong(what)) };
+        let fits = |fits: bool, what| if fits { Ok(()) } else { Err(IndexError::InvalidField(what)) };
         fits((1..=VERSION_MAX).contains(&self.version), "version")?;
         fits((1..=MODEL_BYTES_MAX).contains(&self.size), "size")?;
         fits(self.packs.len() <= PACKS_MAX, "number of packs")?;
@@ -218,7 +223,7 @@ impl Index {
         }
         let (mut size, mut lengths) = (0, HashMap::with_capacity(self.entries.len()));
         for entry in &self.entries {
-            fits((1..=Sizes::STANDARD.max).contains(&(entry.length as usize)), "chunk length")?;
+            fits((1..=ChunkSizes::STANDARD.max).contains(&(entry.length as usize)), "chunk length")?;
             fits(self.pack_of(entry).is_some_and(|pack| entry.piece < pack.pieces), "chunk location")?;
             let one = (entry.length, entry.pack, entry.piece);
             fits(*lengths.entry(entry.hash).or_insert(one) == one, "duplicate chunk entry")?;
@@ -229,7 +234,7 @@ impl Index {
 }
 
 /// Reads the fields after the name. Allocates no more memory than the remaining bytes can fill.
-fn read(name: Name, from: &mut FieldReader<'_>) -> Option<Index> {
+fn read(name: ModelName, from: &mut FieldReader<'_>) -> Option<ChunkIndex> {
     let holds = |from: &FieldReader<'_>, count: usize, bytes| count.checked_mul(bytes).filter(|n| *n <= from.0.len());
     let (version, size, blake3) = (from.u64()?, from.u64()?, Hash::from_bytes(from.array()?));
     let packs = usize::from(from.u16()?);
@@ -244,10 +249,10 @@ fn read(name: Name, from: &mut FieldReader<'_>) -> Option<Index> {
         Some(Entry { hash, length: from.u32()?, pack: from.u16()?, piece: from.u32()? })
     };
     let entries = (0..entries).map(|_| entry(from)).collect::<Option<_>>()?;
-    Some(Index { name, version, size, blake3, packs, entries })
+    Some(ChunkIndex { name, version, size, blake3, packs, entries })
 }
 
 /// Returns the encoded size of an index with the given numbers of packs and entries.
-pub(super) fn encoded_bytes(name: &Name, packs: usize, entries: usize) -> usize {
+pub(super) fn encoded_bytes(name: &ModelName, packs: usize, entries: usize) -> usize {
     FIXED_BYTES + name.as_str().len() + packs * PACK_BYTES + entries * ENTRY_BYTES
 }

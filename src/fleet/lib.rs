@@ -1,7 +1,7 @@
 //! Formats that gateways, the cloud and its operators exchange: documents, assignments, reports, models with their packs, and
 //! rollout plans.
 
-pub mod artefact;
+pub mod artifact;
 pub mod chunks;
 pub mod delta;
 pub mod gates;

@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use super::chunks::MODEL_BYTES_MAX;
 use super::hash::Hash;
-use crate::artefact::envelope::{EnvelopeError, pae};
-pub use crate::artefact::model::{NAME_BYTES_MAX, Name};
-use crate::artefact::{Digest, Envelope, KeyId, Role, SecretKey, Trust, json};
+use crate::artifact::envelope::{EnvelopeError, pae};
+pub use crate::artifact::model::{ModelName, NAME_BYTES_MAX};
+use crate::artifact::{Envelope, KeyId, Role, SecretKey, Sha256Digest, TrustStore, json};
 use tidegate_config::overlay::VERSION_MAX;
 
 /// The DSSE payload type of a manifest. It is signed too, so a signature for another type is not valid for a model.
@@ -55,7 +55,7 @@ pub enum Format {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    pub name: Name,
+    pub name: ModelName,
     /// Starts at 1 and increases with each version of the model.
     pub version: u64,
     pub format: Format,
@@ -76,16 +76,18 @@ pub enum ManifestError {
     #[error("cannot read the model manifest: {0}; sign it again")]
     Envelope(#[from] EnvelopeError),
     #[error("the model manifest is signed as {found:?}; sign it as {MEDIA_TYPE:?}")]
-    OtherType { found: String },
-    #[error("the model manifest is not signed; sign it with a key from {}", Role::Artefact.key())]
+    WrongType { found: String },
+    #[error("the model manifest is not signed; sign it with a key from {}", Role::Artifact.key())]
     Unsigned,
     /// The signing key is unknown or has a different role.
-    #[error("the model manifest is signed by {key}, which is not in {}; sign it with a key listed there", Role::Artefact.key())]
+    #[error("the model manifest is signed by {key}, which is not in {}; sign it with a key listed there", Role::Artifact.key())]
     UnknownKey { key: String },
     #[error("the model manifest is signed by the revoked key {key}; sign it again with another key")]
     RevokedKey { key: KeyId },
-    #[error("the signature by {key} does not match the model manifest, which was modified; get the manifest again from \
-         its source")]
+    #[error(
+        "the signature by {key} does not match the model manifest, which was modified; get the manifest again from \
+         its source"
+    )]
     BadSignature { key: KeyId },
     #[error("the model manifest {why}; create and sign it again")]
     Malformed { why: String },
@@ -96,7 +98,7 @@ impl ManifestError {
     pub fn code(&self) -> &'static str {
         match self {
             Self::Envelope(_) | Self::Malformed { .. } => "malformed",
-            Self::OtherType { .. } => "wrong-type",
+            Self::WrongType { .. } => "wrong-type",
             Self::Unsigned => "unsigned",
             Self::UnknownKey { .. } => "unknown-key",
             Self::RevokedKey { .. } => "revoked-key",
@@ -160,18 +162,18 @@ impl Manifest {
 
 /// A manifest signed by a trusted key. Only [`SignedManifest::verify`] constructs it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Signed {
+pub struct SignedManifest {
     manifest: Manifest,
     envelope: Envelope,
     signer: KeyId,
 }
 
-impl Signed {
+impl SignedManifest {
     /// Parses an envelope and verifies that an unrevoked artifact key signed it.
     ///
     /// A signature's key ID is only a hint that selects the keys to try (DSSE protocol.md, KEYID). Without an ID, all
     /// keys are tried.
-    pub fn verify(bytes: &[u8], trust: &Trust) -> Result<Self, ManifestError> {
+    pub fn verify(bytes: &[u8], trust: &TrustStore) -> Result<Self, ManifestError> {
         if bytes.len() > ENVELOPE_BYTES_MAX {
             let why = format!("has {} bytes including signatures, the limit is {ENVELOPE_BYTES_MAX}", bytes.len());
             return Err(ManifestError::Malformed { why });
@@ -179,7 +181,7 @@ impl Signed {
         let envelope = Envelope::decode(bytes)?;
         if envelope.payload_type() != MEDIA_TYPE {
             let found = envelope.payload_type().chars().take(ECHO_MAX).collect();
-            return Err(ManifestError::OtherType { found });
+            return Err(ManifestError::WrongType { found });
         }
         let signer = signer(&envelope, trust)?;
         let manifest = Manifest::read(envelope.unverified_payload())?;
@@ -201,13 +203,13 @@ impl Signed {
     }
 
     /// Returns the digest of the signed payload, which assignments use to refer to the manifest.
-    pub fn digest(&self) -> Digest {
-        Digest::of(self.envelope.unverified_payload())
+    pub fn digest(&self) -> Sha256Digest {
+        Sha256Digest::of(self.envelope.unverified_payload())
     }
 }
 
 /// Returns the key with a valid signature, or else the error of the signature that came closest to being valid.
-fn signer(envelope: &Envelope, trust: &Trust) -> Result<KeyId, ManifestError> {
+fn signer(envelope: &Envelope, trust: &TrustStore) -> Result<KeyId, ManifestError> {
     let signed = envelope.signed_bytes();
     let mut failure = ManifestError::Unsigned;
     for signature in envelope.signatures() {
@@ -215,7 +217,7 @@ fn signer(envelope: &Envelope, trust: &Trust) -> Result<KeyId, ManifestError> {
         let mut this = ManifestError::UnknownKey {
             key: signature.key_id.as_deref().unwrap_or("a key without an id").chars().take(ECHO_MAX).collect(),
         };
-        for key in trust.keys(Role::Artefact).filter(|key| hint.is_none_or(|hint| hint == Some(key.id()))) {
+        for key in trust.keys(Role::Artifact).filter(|key| hint.is_none_or(|hint| hint == Some(key.id()))) {
             if trust.is_revoked(key.id()) {
                 this = ManifestError::RevokedKey { key: key.id() };
             } else if key.verifies(&signed, &signature.bytes) {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 ///
 /// Only a root key can raise the epoch. Doing so recovers from a stolen controller key that has used up the counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Number {
+pub struct AssignmentNumber {
     /// The keyring epoch. Omitted when 0, so that the previous release can read the number.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
@@ -17,14 +17,14 @@ pub struct Number {
     pub n: u64,
 }
 
-impl Number {
+impl AssignmentNumber {
     pub const fn new(epoch: u64, n: u64) -> Self {
         Self { epoch, n }
     }
 
     /// Returns the preceding number, so that `self` can be accepted again. For the first of an epoch, that is an unused
     /// number.
-    pub const fn before(self) -> Self {
+    pub const fn previous(self) -> Self {
         Self { n: self.n.saturating_sub(1), ..self }
     }
 
@@ -35,14 +35,14 @@ impl Number {
 }
 
 /// Creates a number in epoch 0, which applies until a keyring raises the epoch.
-impl From<u64> for Number {
+impl From<u64> for AssignmentNumber {
     fn from(n: u64) -> Self {
         Self::new(0, n)
     }
 }
 
 /// Formats the number as "7" or "7 of epoch 2".
-impl fmt::Display for Number {
+impl fmt::Display for AssignmentNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.epoch {
             0 => write!(f, "{}", self.n),
@@ -63,15 +63,21 @@ mod tests {
 
     #[test]
     fn an_epoch_is_above_every_number_of_the_one_before_and_epoch_0_is_written_as_before_there_were_any() {
-        assert!(Number::new(1, 1) > Number::new(0, u64::MAX) && Number::new(1, 2) > Number::new(1, 1));
-        assert!(Number::new(1, 1).before() > Number::new(0, u64::MAX) && Number::default().is_none());
-        let text = |number: Number| serde_json::to_string(&number).unwrap();
+        assert!(
+            AssignmentNumber::new(1, 1) > AssignmentNumber::new(0, u64::MAX)
+                && AssignmentNumber::new(1, 2) > AssignmentNumber::new(1, 1)
+        );
+        assert!(
+            AssignmentNumber::new(1, 1).previous() > AssignmentNumber::new(0, u64::MAX)
+                && AssignmentNumber::default().is_none()
+        );
+        let text = |number: AssignmentNumber| serde_json::to_string(&number).unwrap();
         assert_eq!(
-            (text(7.into()).as_str(), Number::new(2, 7).to_string().as_str()),
+            (text(7.into()).as_str(), AssignmentNumber::new(2, 7).to_string().as_str()),
             (r#"{"number":7}"#, "7 of epoch 2")
         );
-        for number in [Number::from(7), Number::new(2, 7)] {
-            assert_eq!(serde_json::from_str::<Number>(&text(number)).unwrap(), number);
+        for number in [AssignmentNumber::from(7), AssignmentNumber::new(2, 7)] {
+            assert_eq!(serde_json::from_str::<AssignmentNumber>(&text(number)).unwrap(), number);
         }
     }
 }

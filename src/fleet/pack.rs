@@ -12,7 +12,7 @@
 use std::io;
 
 use super::hash::Hash;
-use super::index::{INDEX_BYTES_MAX, Index, IndexError};
+use super::index::{ChunkIndex, INDEX_BYTES_MAX, IndexError};
 use super::manifest;
 
 /// Maximum size of one part of a pack header in bytes, chosen so that the message fits the gateway's limit
@@ -56,13 +56,9 @@ const PIECE: u8 = 2;
 #[derive(Debug, thiserror::Error)]
 pub enum PackError {
     #[error("the data is not a model pack message, or its format is not supported by this version of tidegate")]
-    Foreign,
+    UnknownFormat,
     #[error("the model pack has {found} {what}, the limit is {max}; publish the version again")]
-    TooMany {
-        what: &'static str,
-        found: usize,
-        max: usize,
-    },
+    TooMany { what: &'static str, found: usize, max: usize },
     /// The message is truncated or inconsistent.
     #[error("a message of the model pack is damaged: {0}; publish the version again")]
     Damaged(&'static str),
@@ -71,10 +67,10 @@ pub enum PackError {
 }
 
 #[derive(Debug)]
-pub struct Message<'b> {
+pub struct PackMessage<'b> {
     /// Zero-based position of the message in its pack.
-    pub place: u32,
-    pub places: u32,
+    pub position: u32,
+    pub message_count: u32,
     pub body: Body<'b>,
 }
 
@@ -82,17 +78,17 @@ pub struct Message<'b> {
 pub enum Body<'b> {
     /// A part of the pack header, to be passed to a [`PackHeaderReader`].
     Head(&'b [u8]),
-    Piece(Piece),
+    Piece(PackPiece),
 }
 
 /// The decompressed chunks of one message, with hashes computed from their actual content.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Piece {
+pub struct PackPiece {
     bytes: Vec<u8>,
     chunks: Vec<(Hash, usize)>,
 }
 
-impl Piece {
+impl PackPiece {
     pub fn chunks(&self) -> impl Iterator<Item = (Hash, &[u8])> {
         let mut rest = &self.bytes[..];
         self.chunks.iter().map_while(move |(hash, length)| {
@@ -108,7 +104,10 @@ pub fn encode_piece(place: u32, places: u32, chunks: &[&[u8]]) -> io::Result<Vec
     let raw = chunks.concat();
     let count = u16::try_from(chunks.len()).ok().filter(|n| (1..=PIECE_CHUNKS_MAX).contains(&usize::from(*n)));
     let (Some(count), 1..=PIECE_BYTES_MAX) = (count, raw.len()) else {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the chunks are empty or exceed the limits of one piece"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "the chunks are empty or exceed the limits of one piece",
+        ));
     };
     let mut to = header(PIECE, place, places);
     to.extend_from_slice(&count.to_le_bytes());
@@ -131,38 +130,38 @@ fn compress(raw: &[u8]) -> io::Result<Vec<u8>> {
 
 /// Decodes a pack message from untrusted bytes. Decompresses at most [`PIECE_BYTES_MAX`] bytes, whatever sizes it
 /// declares.
-pub fn decode(bytes: &[u8]) -> Result<Message<'_>, PackError> {
-    at_most("bytes in one message", bytes.len(), MESSAGE_BYTES_MAX)?;
-    let (magic, rest) = bytes.split_first_chunk::<5>().ok_or(PackError::Foreign)?;
+pub fn decode(bytes: &[u8]) -> Result<PackMessage<'_>, PackError> {
+    check_limit("bytes in one message", bytes.len(), MESSAGE_BYTES_MAX)?;
+    let (magic, rest) = bytes.split_first_chunk::<5>().ok_or(PackError::UnknownFormat)?;
     if magic != MAGIC {
-        return Err(PackError::Foreign);
+        return Err(PackError::UnknownFormat);
     }
     let short = PackError::Damaged("it is truncated");
     let Some(([kind], rest)) = rest.split_first_chunk::<1>() else { return Err(short) };
     let Some((place, rest)) = rest.split_first_chunk::<4>() else { return Err(short) };
     let Some((places, rest)) = rest.split_first_chunk::<4>() else { return Err(short) };
-    let (place, places) = (u32::from_le_bytes(*place), u32::from_le_bytes(*places));
-    if place >= places {
+    let (position, message_count) = (u32::from_le_bytes(*place), u32::from_le_bytes(*places));
+    if position >= message_count {
         return Err(PackError::Damaged("its position is past the end of the pack"));
     }
     let body = match *kind {
         HEAD => Body::Head(rest),
         PIECE => Body::Piece(decode_piece(rest)?),
-        _ => return Err(PackError::Foreign),
+        _ => return Err(PackError::UnknownFormat),
     };
-    Ok(Message { place, places, body })
+    Ok(PackMessage { position, message_count, body })
 }
 
-fn decode_piece(bytes: &[u8]) -> Result<Piece, PackError> {
+fn decode_piece(bytes: &[u8]) -> Result<PackPiece, PackError> {
     let short = || PackError::Damaged("it is truncated");
     let (count, rest) = bytes.split_first_chunk::<2>().ok_or_else(short)?;
     let count = usize::from(u16::from_le_bytes(*count));
-    at_most("chunks in one piece", count, PIECE_CHUNKS_MAX)?;
+    check_limit("chunks in one piece", count, PIECE_CHUNKS_MAX)?;
     let (lengths, compressed) = rest.split_at_checked(count * 4).ok_or_else(short)?;
     let (lengths, _) = lengths.as_chunks::<4>();
     let lengths: Vec<usize> = lengths.iter().map(|bytes| u32::from_le_bytes(*bytes) as usize).collect();
     let total = lengths.iter().try_fold(0_usize, |sum, length| sum.checked_add(*length)).unwrap_or(usize::MAX);
-    at_most("bytes in one piece", total, PIECE_BYTES_MAX)?;
+    check_limit("bytes in one piece", total, PIECE_BYTES_MAX)?;
     if lengths.is_empty() || lengths.contains(&0) {
         return Err(PackError::Damaged("it has no chunks, or an empty chunk"));
     }
@@ -178,25 +177,25 @@ fn decode_piece(bytes: &[u8]) -> Result<Piece, PackError> {
         chunks.push((Hash::of(chunk), length));
         rest = after;
     }
-    Ok(Piece { bytes: raw, chunks })
+    Ok(PackPiece { bytes: raw, chunks })
 }
 
 /// The manifest and index at the start of a pack. Neither has been verified or compared with the other.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct PackHeader {
     /// The encoded envelope, to be passed to [`manifest::SignedManifest::verify`].
     pub manifest: Vec<u8>,
-    pub index: Index,
+    pub index: ChunkIndex,
 }
 
 /// Returns the number of messages needed for a pack header with the given manifest and index sizes in bytes.
-pub(super) fn heads(manifest: usize, index: usize) -> u32 {
+pub(super) fn header_message_count(manifest: usize, index: usize) -> u32 {
     // At most HEADS_MAX, because both sizes are bounded.
     u32::try_from((8 + manifest + index).div_ceil(PART_BYTES_MAX)).unwrap_or(u32::MAX)
 }
 
 /// Encodes a pack header as one or more messages. `places` is the message count of the whole pack.
-pub fn encode_head(manifest: &[u8], index: &Index, places: u32) -> Vec<Vec<u8>> {
+pub fn encode_head(manifest: &[u8], index: &ChunkIndex, places: u32) -> Vec<Vec<u8>> {
     let index = index.encode();
     let length = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX).to_le_bytes(); // at most HEAD_BYTES_MAX
     let whole = [&length(4 + manifest.len() + index.len())[..], &length(manifest.len()), manifest, &index].concat();
@@ -206,22 +205,22 @@ pub fn encode_head(manifest: &[u8], index: &Index, places: u32) -> Vec<Vec<u8>> 
 
 /// Reassembles a pack header from its parts, in order. Buffers at most [`HEAD_BYTES_MAX`] bytes.
 #[derive(Debug, Default)]
-pub struct HeadReader {
+pub struct PackHeaderReader {
     bytes: Vec<u8>,
     next: u32,
 }
 
-impl HeadReader {
-    pub fn next(&self) -> u32 {
+impl PackHeaderReader {
+    pub fn next_position(&self) -> u32 {
         self.next
     }
 
     /// Adds the next part, and returns the pack header once it is complete. The reader must not be used after an error.
-    pub fn push(&mut self, place: u32, part: &[u8]) -> Result<Option<Head>, PackError> {
+    pub fn push(&mut self, place: u32, part: &[u8]) -> Result<Option<PackHeader>, PackError> {
         if place != self.next {
             return Err(PackError::Damaged("a part of the pack header is missing"));
         }
-        at_most("bytes in its header", self.bytes.len() + part.len(), HEAD_BYTES_MAX)?;
+        check_limit("bytes in its header", self.bytes.len() + part.len(), HEAD_BYTES_MAX)?;
         if part.is_empty() {
             return Err(PackError::Damaged("a part of the pack header is empty"));
         }
@@ -229,7 +228,7 @@ impl HeadReader {
         self.bytes.extend_from_slice(part);
         let Some((length, rest)) = self.bytes.split_first_chunk::<4>() else { return Ok(None) };
         let length = u32::from_le_bytes(*length) as usize;
-        at_most("bytes in its header", length, HEAD_BYTES_MAX - 4)?;
+        check_limit("bytes in its header", length, HEAD_BYTES_MAX - 4)?;
         if rest.len() < length {
             return Ok(None);
         }
@@ -241,7 +240,7 @@ impl HeadReader {
         if self.bytes.len() != 4 + length {
             return Err(wrong);
         }
-        Ok(Some(Head { manifest: manifest.to_vec(), index: Index::decode(index)? }))
+        Ok(Some(PackHeader { manifest: manifest.to_vec(), index: ChunkIndex::decode(index)? }))
     }
 }
 
@@ -254,6 +253,6 @@ fn header(kind: u8, place: u32, places: u32) -> Vec<u8> {
     to
 }
 
-fn at_most(what: &'static str, found: usize, max: usize) -> Result<(), PackError> {
+fn check_limit(what: &'static str, found: usize, max: usize) -> Result<(), PackError> {
     if found > max { Err(PackError::TooMany { what, found, max }) } else { Ok(()) }
 }

@@ -41,7 +41,7 @@ pub enum OnFailure {
 /// The waves of a rollout and its thresholds for success and failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Plan {
+pub struct RolloutPlan {
     /// The waves in order. The last one must cover all nodes.
     pub waves: Vec<Wave>,
     /// Maximum number of failed nodes.
@@ -61,7 +61,7 @@ pub struct Plan {
     pub gates: Gates,
 }
 
-impl Default for Plan {
+impl Default for RolloutPlan {
     /// Returns waves of 1, 10, 50 and 100 % with a ten-minute soak each. At most 5 % and 100 nodes may fail, and 90 %
     /// must succeed.
     fn default() -> Self {
@@ -92,7 +92,7 @@ pub enum PlanError {
     Soak(u64),
 }
 
-impl Plan {
+impl RolloutPlan {
     pub fn check(&self) -> Result<(), PlanError> {
         if self.waves.is_empty() || self.waves.len() > WAVES_MAX {
             return Err(PlanError::Waves(self.waves.len()));

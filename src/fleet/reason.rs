@@ -2,7 +2,7 @@
 
 /// The reason why a gateway rejected or reverted a configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reason {
+pub enum ConfigFailureReason {
     /// The gateway could not connect to Pulsar before the trial timed out.
     NotConnected,
     /// The gateway connected to Pulsar, but no probe event was confirmed in time.
@@ -26,7 +26,7 @@ pub enum Reason {
     LinkLost,
 }
 
-impl Reason {
+impl ConfigFailureReason {
     /// All reasons, in the order of their numeric codes on disk.
     pub const ALL: [Self; 11] = [
         Self::NotConnected,

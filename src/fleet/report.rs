@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use super::artefact::envelope::pae;
-use super::artefact::model::Name;
-use super::artefact::{Digest, PublicKey, SecretKey};
-use super::number::{Number, is_zero};
+use super::artifact::envelope::pae;
+use super::artifact::model::ModelName;
+use super::artifact::{PublicKey, SecretKey, Sha256Digest};
+use super::number::{AssignmentNumber, is_zero};
 
 /// The DSSE payload type under which a node signs its reports.
 pub const MEDIA_TYPE: &str = "application/vnd.tidegate.report.v1+json";
@@ -30,7 +30,7 @@ pub const MODELS_NOT_STORED: &str = "models-not-stored";
 
 /// A node's report to the cloud. Unknown fields from newer releases are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeReport {
+pub struct GatewayReport {
     /// The `node.id` of the sender.
     pub node: String,
     /// Random ID of the node's outbox. A change means that the disk was lost or replaced.
@@ -44,38 +44,38 @@ pub struct NodeReport {
     #[serde(default)]
     pub groups: Vec<String>,
     /// The committed configuration.
-    pub committed: Running,
+    pub committed: RunningConfig,
     /// The configuration on trial, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub trial: Option<Running>,
+    pub trial: Option<RunningConfig>,
     /// The last accepted assignment, whatever its outcome. The node accepts only newer ones. `None` if the node's
     /// release is too old to report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub accepted: Option<Number>,
-    pub what: What,
+    pub accepted: Option<AssignmentNumber>,
+    pub what: ReportBody,
 }
 
 /// Identifies a configuration that a node runs, by assignment and document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Running {
+pub struct RunningConfig {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
     /// The assignment's counter, or 0 for the initial local configuration.
     pub number: u64,
     /// Digest of the pushed document, or `None` if only the local configuration applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sha256: Option<Digest>,
+    pub sha256: Option<Sha256Digest>,
 }
 
-impl Running {
-    pub fn at(&self) -> Number {
-        Number::new(self.epoch, self.number)
+impl RunningConfig {
+    pub fn assignment_number(&self) -> AssignmentNumber {
+        AssignmentNumber::new(self.epoch, self.number)
     }
 }
 
 /// The second line of a report message: the node's public key and signature.
 #[derive(Serialize, Deserialize)]
-struct Proof {
+struct ReportSignature {
     key: PublicKey,
     /// The Ed25519 signature in base64.
     sig: String,
@@ -83,7 +83,7 @@ struct Proof {
 
 /// A received report whose signature has not been checked yet.
 #[derive(Clone, Debug)]
-pub struct Claim<'m> {
+pub struct UnverifiedReport<'m> {
     /// The first line of the message: the report as JSON.
     pub report: &'m [u8],
     /// The public key that the sender claims to have signed with.
@@ -91,28 +91,28 @@ pub struct Claim<'m> {
     signature: Vec<u8>,
 }
 
-impl<'m> Claim<'m> {
+impl<'m> UnverifiedReport<'m> {
     /// Splits a message into report and signature. Returns `None` if the signature line is missing or malformed.
-    pub fn of(message: &'m [u8]) -> Option<Self> {
+    pub fn parse(message: &'m [u8]) -> Option<Self> {
         let end = message.iter().position(|byte| *byte == b'\n')?;
         let (report, proof) = (message.get(..end)?, message.get(end + 1..)?);
-        let Proof { key, sig } = serde_json::from_slice(proof).ok()?;
+        let ReportSignature { key, sig } = serde_json::from_slice(proof).ok()?;
         Some(Self { report, key, signature: STANDARD.decode(sig).ok()? })
     }
 
     /// Returns `true` if the signature is valid for the report and the included key.
-    pub fn is_proven(&self) -> bool {
+    pub fn has_valid_signature(&self) -> bool {
         self.key.verifies(&pae(MEDIA_TYPE, self.report), &self.signature)
     }
 }
 
-impl NodeReport {
+impl GatewayReport {
     /// Encodes the report as a message signed with `key`. The cloud ignores unsigned reports.
     pub fn message(&self, key: Option<&SecretKey>) -> Vec<u8> {
         let mut message = serde_json::to_vec(self).unwrap_or_default(); // cannot fail for strings and numbers
         if let Some(key) = key {
             let sig = STANDARD.encode(key.sign(&pae(MEDIA_TYPE, &message)));
-            let proof = serde_json::to_vec(&Proof { key: key.public().clone(), sig }).unwrap_or_default();
+            let proof = serde_json::to_vec(&ReportSignature { key: key.public().clone(), sig }).unwrap_or_default();
             message.push(b'\n');
             message.extend_from_slice(&proof);
         }
@@ -123,7 +123,7 @@ impl NodeReport {
 /// The content of a report, by kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum What {
+pub enum ReportBody {
     /// A heartbeat, sent on every connect and periodically afterward.
     Present {
         /// Uptime of the process, in seconds.
@@ -132,10 +132,10 @@ pub enum What {
         next_s: u64,
         /// The backlog of each lane.
         #[serde(default)]
-        lanes: Vec<Lane>,
+        lanes: Vec<LaneBacklog>,
         /// The status of the node's models, at most [`MODELS_MAX`](super::artifact::model::MODELS_MAX) of them.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        models: Vec<ModelPresent>,
+        models: Vec<ModelStatus>,
     },
     /// The node is shutting down cleanly.
     Leaving,
@@ -161,7 +161,7 @@ pub enum What {
         #[serde(default, skip_serializing_if = "is_zero")]
         epoch: u64,
         number: u64,
-        name: Name,
+        name: ModelName,
         version: u64,
         outcome: ModelOutcome,
         /// Machine-readable reason code, empty unless the version was rejected or reverted.
@@ -173,13 +173,11 @@ pub enum What {
     },
     /// All losses of acknowledged events since the outbox was created. The previous release ignores this kind of
     /// report.
-    Lost {
-        losses: Vec<Lost>,
-    },
+    Lost { losses: Vec<LostEvents> },
     /// Another gateway is trying to deliver under the same identity. Sent with every heartbeat while that lasts. The
     /// previous release ignores this kind of report.
     #[serde(rename = "twin")]
-    Twin,
+    DuplicateIdentity,
     /// The inbox message was rejected, for example as unsigned, meant for another node, outdated or expired. Its
     /// assignment number cannot be trusted, so none is reported.
     Refused {
@@ -192,7 +190,7 @@ pub enum What {
 
 /// The size of one lane's backlog.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lane {
+pub struct LaneBacklog {
     pub name: String,
     /// Number of events that Pulsar has not confirmed yet.
     pub events: u64,
@@ -202,7 +200,7 @@ pub struct Lane {
 
 /// A range of a lane in which events were lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lost {
+pub struct LostEvents {
     pub lane: String,
     /// First sequence number of the range.
     pub first: u64,
@@ -218,8 +216,8 @@ pub struct Lost {
 
 /// The versions of one model on a node, and their scoring statistics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ModelPresent {
-    pub name: Name,
+pub struct ModelStatus {
+    pub name: ModelName,
     /// The active version, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
@@ -231,22 +229,22 @@ pub struct ModelPresent {
     pub shadow: Option<u64>,
     /// The version being downloaded, with its progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fetching: Option<Fetching>,
+    pub fetching: Option<FetchProgress>,
     /// Scoring statistics, or `None` if no version of the model scores events on the gateway.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub scores: Option<Scores>,
+    pub scores: Option<ModelScores>,
 }
 
 /// Scoring statistics of a model's active and shadow versions. Counters start when scoring starts in this process, so a
 /// decrease indicates a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Scores {
+pub struct ModelScores {
     /// Statistics of the active version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub active: Option<Run>,
+    pub active: Option<VersionScores>,
     /// Statistics of the shadow version. Its alarms are counted but not raised.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub shadow: Option<Run>,
+    pub shadow: Option<VersionScores>,
     /// Number of events scored by both the active and the shadow version.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub compared: u64,
@@ -257,7 +255,7 @@ pub struct Scores {
 
 /// Scoring statistics of one model version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Run {
+pub struct VersionScores {
     pub version: u64,
     pub scored: u64,
     /// Number of events left unscored because of an error, a timeout or overload.
@@ -272,7 +270,7 @@ pub struct Run {
 
 /// Download progress of a model version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fetching {
+pub struct FetchProgress {
     pub version: u64,
     /// Bytes of the model that are already on disk.
     pub bytes: u64,
@@ -349,16 +347,16 @@ mod tests {
 
     #[test]
     fn a_report_is_read_back_and_the_fields_of_later_versions_are_passed_over() {
-        let report = NodeReport {
+        let report = GatewayReport {
             node: "press-7".into(),
             incarnation: "00ff".into(),
             at_ms: None,
             software: "0.1.0".into(),
             groups: vec!["plant-7".into()],
-            committed: Running { epoch: 0, number: 0, sha256: None },
-            trial: Some(Running { epoch: 2, number: 9, sha256: Some(Digest::of(b"x")) }),
-            accepted: Some(Number::new(2, 9)),
-            what: What::Decided {
+            committed: RunningConfig { epoch: 0, number: 0, sha256: None },
+            trial: Some(RunningConfig { epoch: 2, number: 9, sha256: Some(Sha256Digest::of(b"x")) }),
+            accepted: Some(AssignmentNumber::new(2, 9)),
+            what: ReportBody::Decided {
                 seq: 1,
                 epoch: 2,
                 number: 9,
@@ -368,60 +366,62 @@ mod tests {
             },
         };
         let text = serde_json::to_string(&report).unwrap();
-        assert_eq!(serde_json::from_str::<NodeReport>(&text).unwrap(), report);
+        assert_eq!(serde_json::from_str::<GatewayReport>(&text).unwrap(), report);
         let later = text.replacen('{', "{\"later\":{},", 1);
-        assert_eq!(serde_json::from_str::<NodeReport>(&later).unwrap(), report);
+        assert_eq!(serde_json::from_str::<GatewayReport>(&later).unwrap(), report);
     }
 
     #[test]
     fn what_a_node_says_is_proven_by_its_key_and_by_no_other() {
-        let report = NodeReport {
+        let report = GatewayReport {
             node: "press-7".into(),
             incarnation: "00ff".into(),
             at_ms: None,
             software: "0.1.0\n".into(),
             groups: Vec::new(),
-            committed: Running { epoch: 0, number: 0, sha256: None },
+            committed: RunningConfig { epoch: 0, number: 0, sha256: None },
             trial: None,
             accepted: None,
-            what: What::Leaving,
+            what: ReportBody::Leaving,
         };
         let [key, other] = [1, 2].map(|n| SecretKey::from_seed(&[n; 32]).unwrap());
         let message = report.message(Some(&key));
-        let claim = Claim::of(&message).unwrap();
-        assert_eq!(serde_json::from_slice::<NodeReport>(claim.report).unwrap(), report);
-        assert!(claim.is_proven() && claim.key == *key.public());
-        assert!(!Claim { key: other.public().clone(), ..claim.clone() }.is_proven());
+        let claim = UnverifiedReport::parse(&message).unwrap();
+        assert_eq!(serde_json::from_slice::<GatewayReport>(claim.report).unwrap(), report);
+        assert!(claim.has_valid_signature() && claim.key == *key.public());
+        assert!(!UnverifiedReport { key: other.public().clone(), ..claim.clone() }.has_valid_signature());
         assert!(
-            Claim::of(&report.message(None)).is_none() && Claim::of(b"").is_none() && Claim::of(b"{}\n{}").is_none()
+            UnverifiedReport::parse(&report.message(None)).is_none()
+                && UnverifiedReport::parse(b"").is_none()
+                && UnverifiedReport::parse(b"{}\n{}").is_none()
         );
         // Changing any byte of the report invalidates the proof.
         for i in 0..claim.report.len() {
             let mut forged = message.clone();
             forged[i] ^= 1;
-            assert!(Claim::of(&forged).is_none_or(|claim| !claim.is_proven()), "byte {i}");
+            assert!(UnverifiedReport::parse(&forged).is_none_or(|claim| !claim.has_valid_signature()), "byte {i}");
         }
         // A signature made for another payload type is rejected.
         let sig = STANDARD.encode(key.sign(&pae("application/vnd.tidegate.command.v1+json", claim.report)));
-        let proof = serde_json::to_vec(&Proof { key: key.public().clone(), sig }).unwrap();
-        assert!(!Claim::of(&[claim.report, b"\n", &proof].concat()).unwrap().is_proven());
+        let proof = serde_json::to_vec(&ReportSignature { key: key.public().clone(), sig }).unwrap();
+        assert!(!UnverifiedReport::parse(&[claim.report, b"\n", &proof].concat()).unwrap().has_valid_signature());
     }
 
-    fn of(what: What) -> NodeReport {
-        let committed = Running { epoch: 0, number: 0, sha256: None };
+    fn of(what: ReportBody) -> GatewayReport {
+        let committed = RunningConfig { epoch: 0, number: 0, sha256: None };
         let (node, incarnation, software) = ("press-7".into(), "00ff".into(), "0.1.0".into());
         let groups = Vec::new();
-        NodeReport { node, incarnation, at_ms: None, software, groups, committed, trial: None, accepted: None, what }
+        GatewayReport { node, incarnation, at_ms: None, software, groups, committed, trial: None, accepted: None, what }
     }
 
     #[test]
     fn a_model_is_reported_as_agreed_with_the_cloud_and_nothing_is_said_where_there_is_none() {
-        let json = |what: &What| serde_json::to_string(what).unwrap();
-        let name = Name::parse("press-anomaly").unwrap();
-        let none = What::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() };
+        let json = |what: &ReportBody| serde_json::to_string(what).unwrap();
+        let name = ModelName::parse("press-anomaly").unwrap();
+        let none = ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() };
         assert_eq!(json(&none), r#"{"present":{"uptime_s":1,"next_s":60,"lanes":[]}}"#);
-        let fetching = Some(Fetching { version: 8, bytes: 5, of_bytes: 9 });
-        let model = ModelPresent {
+        let fetching = Some(FetchProgress { version: 8, bytes: 5, of_bytes: 9 });
+        let model = ModelStatus {
             name: name.clone(),
             version: Some(7),
             previous: None,
@@ -429,18 +429,18 @@ mod tests {
             fetching,
             scores: None,
         };
-        let some = What::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: vec![model] };
+        let some = ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: vec![model] };
         let models =
             r#"[{"name":"press-anomaly","version":7,"shadow":6,"fetching":{"version":8,"bytes":5,"of_bytes":9}}]"#;
         assert_eq!(json(&some), format!(r#"{{"present":{{"uptime_s":1,"next_s":60,"lanes":[],"models":{models}}}}}"#));
-        let run = Run { version: 7, scored: 3, failed: 0, alarms: 1, held_us: 900, held_us_max: 400 };
-        let scores = Scores { active: Some(run), compared: 2, ..Scores::default() };
+        let run = VersionScores { version: 7, scored: 3, failed: 0, alarms: 1, held_us: 900, held_us_max: 400 };
+        let scores = ModelScores { active: Some(run), compared: 2, ..ModelScores::default() };
         assert_eq!(
             serde_json::to_string(&scores).unwrap(),
             r#"{"active":{"version":7,"scored":3,"failed":0,"alarms":1,"held_us":900,"held_us_max":400},"compared":2}"#
         );
-        assert_eq!(serde_json::from_str::<Scores>("{}").unwrap(), Scores::default());
-        let told = What::Model {
+        assert_eq!(serde_json::from_str::<ModelScores>("{}").unwrap(), ModelScores::default());
+        let told = ReportBody::Model {
             seq: 3,
             epoch: 0,
             number: 9,
@@ -456,9 +456,12 @@ mod tests {
         );
         for what in [none, some, told] {
             let report = of(what);
-            assert_eq!(serde_json::from_str::<NodeReport>(&serde_json::to_string(&report).unwrap()).unwrap(), report);
+            assert_eq!(
+                serde_json::from_str::<GatewayReport>(&serde_json::to_string(&report).unwrap()).unwrap(),
+                report
+            );
         }
         // An older cloud rejects a report of an unknown kind.
-        assert!(serde_json::from_str::<What>(r#"{"later":{"seq":1}}"#).is_err());
+        assert!(serde_json::from_str::<ReportBody>(r#"{"later":{"seq":1}}"#).is_err());
     }
 }

@@ -3,8 +3,8 @@
 pub mod broker;
 pub mod limits;
 pub mod packet;
-pub mod rules;
-pub mod store;
+pub mod permissions;
+pub mod record_codec;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod topic;

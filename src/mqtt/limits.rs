@@ -1,6 +1,6 @@
 //! Derives the broker's limits from `edge.toml`. [pure]
 
-use crate::broker::{Limits, Share};
+use crate::broker::{Limits, MemoryLimit};
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{CONNECTION_BYTES, SESSION_BYTES};
 
@@ -33,7 +33,10 @@ pub fn limits(config: &EdgeConfig) -> Limits {
         max_queued_bytes: clamp(mqtt.max_queued_bytes, usize::MAX),
         max_total_bytes: clamp(mqtt.max_total_bytes.min(TOTAL_BYTES_MAX), usize::MAX),
         guaranteed_bytes: clamp(CONNECTION_BYTES, usize::MAX),
-        held_bytes: Share { own: clamp(SESSION_BYTES, usize::MAX), shared: clamp(mqtt.max_state_bytes, usize::MAX) },
+        session_memory: MemoryLimit {
+            own: clamp(SESSION_BYTES, usize::MAX),
+            shared: clamp(mqtt.max_state_bytes, usize::MAX),
+        },
         max_retained: mqtt.max_retained,
         max_retained_bytes: clamp(mqtt.max_retained_bytes, usize::MAX),
         deny_subscribe: config.identity.deny_subscribe.clone().into(),

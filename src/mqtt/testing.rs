@@ -4,14 +4,14 @@ use std::collections::HashSet;
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
-use crate::broker::{Rules, Who};
+use crate::broker::{ClientIdentity, TopicPermissions};
 use crate::packet::{Connect, Version};
 
 /// Permissions that allow everything except the listed topics and filters.
 #[derive(Debug, Default)]
-struct Except(HashSet<&'static str>);
+struct AllowAllExcept(HashSet<&'static str>);
 
-impl Rules for Except {
+impl TopicPermissions for AllowAllExcept {
     fn may_publish(&self, topic: &str) -> bool {
         !self.0.contains(topic)
     }
@@ -21,13 +21,13 @@ impl Rules for Except {
 }
 
 /// Returns an anonymous identity without restrictions.
-pub fn anybody() -> Who {
-    who("", &[])
+pub fn anonymous() -> ClientIdentity {
+    client_identity("", &[])
 }
 
 /// Returns the identity `owner`, which may use all topics and filters except `denied`.
-pub fn who(owner: &str, denied: &[&'static str]) -> Who {
-    Who { owner: owner.into(), rules: Arc::new(Except(denied.iter().copied().collect())) }
+pub fn client_identity(owner: &str, denied: &[&'static str]) -> ClientIdentity {
+    ClientIdentity { owner: owner.into(), rules: Arc::new(AllowAllExcept(denied.iter().copied().collect())) }
 }
 
 /// Returns an MQTT 5.0 CONNECT with a clean start and no session expiry.

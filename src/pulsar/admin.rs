@@ -24,7 +24,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a response body. The largest responses are a topic's internal statistics, with about 100 bytes for
 /// each of possibly thousands of ledgers.
-const ANSWER_BYTES_MAX: u64 = 4 << 20;
+const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 /// Maximum number of redirects to follow. Brokers redirect to the owner of a namespace, which usually takes two hops.
 const REDIRECTS_MAX: usize = 5;
 /// Maximum token length in bytes. Pulsar's web server accepts headers of up to 8 KiB.
@@ -53,7 +53,7 @@ pub enum Verb {
 pub enum Changed {
     Done,
     /// The resource already exists (HTTP 409). The next check finds out whether it has the desired settings.
-    WasThere,
+    AlreadyExists,
 }
 
 /// A client for the admin API of one Pulsar cluster.
@@ -106,13 +106,13 @@ impl Admin {
             return Ok(None);
         }
         if !answer.status.is_success() {
-            return Err(self.refusal(answer));
+            return Err(self.response_error(answer));
         }
         // Pulsar returns an empty body for a setting that was never set.
         let text: &[u8] = if answer.body.is_empty() { b"null" } else { &answer.body };
         serde_json::from_slice(text)
             .map(Some)
-            .map_err(|e| AdminError::Answer { url: answer.url.clone(), reason: e.to_string() })
+            .map_err(|e| AdminError::UnexpectedResponse { url: answer.url.clone(), reason: e.to_string() })
     }
 
     pub fn change(&self, change: &Change) -> Result<Changed, AdminError> {
@@ -123,8 +123,8 @@ impl Admin {
         let answer = self.send(&method, &change.path, change.body.as_ref())?;
         match answer.status {
             s if s.is_success() => Ok(Changed::Done),
-            StatusCode::CONFLICT => Ok(Changed::WasThere),
-            _ => Err(self.refusal(answer)),
+            StatusCode::CONFLICT => Ok(Changed::AlreadyExists),
+            _ => Err(self.response_error(answer)),
         }
     }
 
@@ -132,7 +132,7 @@ impl Admin {
     /// permissions, never for provisioning.
     pub fn delete(&self, path: &str) -> Result<(), AdminError> {
         let answer = self.send(&Method::DELETE, path, None)?;
-        if answer.status.is_success() { Ok(()) } else { Err(self.refusal(answer)) }
+        if answer.status.is_success() { Ok(()) } else { Err(self.response_error(answer)) }
     }
 
     /// Returns the namespace's own deduplication setting, or `None` if the namespace does not exist or uses the broker
@@ -142,7 +142,7 @@ impl Admin {
             .map(Option::flatten)
     }
 
-    fn send(&self, method: &Method, path: &str, body: Option<&Value>) -> Result<Answer, AdminError> {
+    fn send(&self, method: &Method, path: &str, body: Option<&Value>) -> Result<AdminResponse, AdminError> {
         let mut url = format!("{}/admin/v2/{path}", self.base);
         let bytes = body.map(|b| b.to_string().into_bytes()).unwrap_or_default();
         for _ in 0..=REDIRECTS_MAX {
@@ -155,7 +155,7 @@ impl Admin {
         Err(AdminError::Redirect { url, reason: format!("more than {REDIRECTS_MAX} redirects") })
     }
 
-    fn send_once(&self, method: &Method, url: &str, body: &[u8]) -> Result<Answer, AdminError> {
+    fn send_once(&self, method: &Method, url: &str, body: &[u8]) -> Result<AdminResponse, AdminError> {
         let mut request = Request::builder().method(method).uri(url).header(header::ACCEPT, "application/json");
         if let Some(value) = &self.authorization {
             request = request.header(header::AUTHORIZATION, value);
@@ -166,27 +166,27 @@ impl Admin {
             let request = request.header(header::CONTENT_TYPE, "application/json");
             request.body(body).map_err(ureq::Error::from).and_then(|r| self.agent.run(r))
         };
-        sent.and_then(|response| Answer::read(url, response)).map_err(|e| transport(url, &e))
+        sent.and_then(|response| AdminResponse::read(url, response)).map_err(|e| transport(url, &e))
     }
 
-    fn refusal(&self, answer: Answer) -> AdminError {
+    fn response_error(&self, answer: AdminResponse) -> AdminError {
         refused(&answer.url, answer.status.as_u16(), answer.reason(), self.authorization.is_some())
     }
 }
 
 /// An HTTP response with its complete body.
-struct Answer {
+struct AdminResponse {
     url: String,
     status: StatusCode,
     location: Option<String>,
     body: Vec<u8>,
 }
 
-impl Answer {
+impl AdminResponse {
     fn read(url: &str, response: Response<Body>) -> Result<Self, ureq::Error> {
         let status = response.status();
         let location = response.headers().get(header::LOCATION).and_then(|v| v.to_str().ok()).map(str::to_owned);
-        let body = response.into_body().into_with_config().limit(ANSWER_BYTES_MAX).read_to_vec()?;
+        let body = response.into_body().into_with_config().limit(RESPONSE_BYTES_MAX).read_to_vec()?;
         Ok(Self { url: url.to_owned(), status, location: location.filter(|_| status.is_redirection()), body })
     }
 
@@ -239,17 +239,17 @@ fn follow(from: &str, to: &str) -> Result<String, AdminError> {
 /// Loads CA certificates for ureq. ureq would silently skip unreadable ones, so [`tls::authorities`] rejects them
 /// first.
 fn roots(ca_file: &Path) -> Result<RootCerts, TlsError> {
-    let certificates = tls::authorities(ca_file)?;
+    let certificates = tls::ca_certificates(ca_file)?;
     Ok(RootCerts::from(certificates.iter().map(|der| Certificate::from_der(der).to_owned()).collect::<Vec<_>>()))
 }
 
 fn authorization(credentials: &Credentials) -> Result<Option<HeaderValue>, CredentialsError> {
     let Some(token) = credentials.token_blocking()? else { return Ok(None) };
     if token.reveal().len() > TOKEN_BYTES_MAX {
-        return Err(credentials.unfit("it exceeds 7 KiB, the limit of Pulsar's web server"));
+        return Err(credentials.invalid_token("it exceeds 7 KiB, the limit of Pulsar's web server"));
     }
     let mut value = HeaderValue::from_str(&format!("Bearer {}", token.reveal()))
-        .map_err(|_| credentials.unfit("it contains invalid characters"))?;
+        .map_err(|_| credentials.invalid_token("it contains invalid characters"))?;
     value.set_sensitive(true);
     Ok(Some(value))
 }

@@ -9,11 +9,11 @@ use tidegate_common::security::tls::TlsError;
 const REASON_CHARS_MAX: usize = 400;
 
 const UNKNOWN_HOST: &str = "the host name is not known";
-const UNKNOWN_HOST_WAY_OUT: &str = "check `admin`, and DNS";
+const UNKNOWN_HOST_REMEDY: &str = "check `admin`, and DNS";
 
 /// The class of an error, which alone determines how the caller reacts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Class {
+pub enum ErrorClass {
     /// The same request may succeed later.
     Retry,
     /// The request fails until the operator changes a setting.
@@ -25,10 +25,7 @@ pub enum Class {
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
     #[error("invalid Pulsar admin URL {url:?}: {reason}")]
-    Url {
-        url: String,
-        reason: String,
-    },
+    Url { url: String, reason: String },
     /// The CA certificates could not be loaded.
     #[error("cannot load the CA certificates: {0}; check pulsar.ca_file")]
     Trust(#[from] TlsError),
@@ -36,26 +33,18 @@ pub enum AdminError {
     #[error("{0}; check pulsar.{key}", key = .0.key())]
     Credentials(#[from] CredentialsError),
     /// The connection could not be established, or broke during the request.
-    #[error("cannot reach the Pulsar admin API at {url}: {reason}; {way_out}")]
-    Unreachable {
-        url: String,
-        reason: String,
-        way_out: &'static str,
-    },
-    #[error("TLS handshake with {url} failed: {reason}; {way_out}")]
-    Tls {
-        url: String,
-        reason: String,
-        way_out: &'static str,
-    },
+    #[error("cannot reach the Pulsar admin API at {url}: {reason}; {remedy}")]
+    Unreachable { url: String, reason: String, remedy: &'static str },
+    #[error("TLS handshake with {url} failed: {reason}; {remedy}")]
+    Tls { url: String, reason: String, remedy: &'static str },
     /// The server responded with an HTTP error status.
-    #[error("the admin request to {url} failed with HTTP {status}: {reason}; {way_out}")]
+    #[error("the admin request to {url} failed with HTTP {status}: {reason}; {remedy}")]
     Refused {
         url: String,
         status: u16,
         /// The error text from Pulsar's response.
         reason: String,
-        way_out: &'static str,
+        remedy: &'static str,
     },
     /// A redirect was unsafe, invalid, or exceeded the hop limit.
     #[error("the admin request to {url} was redirected {reason}; check the broker's advertised web addresses")]
@@ -65,10 +54,7 @@ pub enum AdminError {
         reason: String,
     },
     #[error("unexpected response from {url}: {reason}; check that this is Pulsar's admin API")]
-    Answer {
-        url: String,
-        reason: String,
-    },
+    UnexpectedResponse { url: String, reason: String },
 }
 
 impl AdminError {
@@ -81,12 +67,12 @@ impl AdminError {
         matches!(self, Self::Refused { status: 412, reason, .. } if reason.contains("Clusters do not exist"))
     }
 
-    pub fn class(&self) -> Class {
+    pub fn class(&self) -> ErrorClass {
         match self {
-            Self::Unreachable { .. } => Class::Retry,
-            Self::Refused { status: 408 | 429 | 500..=599, .. } => Class::Retry,
-            Self::Answer { .. } => Class::Fatal,
-            _ => Class::Refuse,
+            Self::Unreachable { .. } => ErrorClass::Retry,
+            Self::Refused { status: 408 | 429 | 500..=599, .. } => ErrorClass::Retry,
+            Self::UnexpectedResponse { .. } => ErrorClass::Fatal,
+            _ => ErrorClass::Refuse,
         }
     }
 }
@@ -95,18 +81,17 @@ impl AdminError {
 pub(super) fn transport(url: &str, error: &ureq::Error) -> AdminError {
     let url = url.to_owned();
     if let Some(tls) = tls_cause(error) {
-        return AdminError::Tls { url, reason: tls.to_string(), way_out: tls_way_out(tls) };
+        return AdminError::Tls { url, reason: tls.to_string(), remedy: tls_remedy(tls) };
     }
-    let (reason, way_out) = match error {
-        ureq::Error::HostNotFound => (UNKNOWN_HOST.to_owned(), UNKNOWN_HOST_WAY_OUT),
+    let (reason, remedy) = match error {
+        ureq::Error::HostNotFound => (UNKNOWN_HOST.to_owned(), UNKNOWN_HOST_REMEDY),
         // std has no `ErrorKind` for resolver failures, so match on its message.
         ureq::Error::Io(e) if e.to_string().starts_with("failed to lookup address") => {
-            (format!("{UNKNOWN_HOST} ({e})"), UNKNOWN_HOST_WAY_OUT)
+            (format!("{UNKNOWN_HOST} ({e})"), UNKNOWN_HOST_REMEDY)
         }
-        ureq::Error::Timeout(which) => (
-            format!("timed out ({which})"),
-            "check that the broker runs and that a firewall lets its web port through",
-        ),
+        ureq::Error::Timeout(which) => {
+            (format!("timed out ({which})"), "check that the broker runs and that a firewall lets its web port through")
+        }
         ureq::Error::Io(e) if e.kind() == io::ErrorKind::ConnectionRefused => (
             "connection refused".to_owned(),
             "is Pulsar running, and is `admin` its web port (8080, with TLS 8443), not the service port (6650)?",
@@ -121,7 +106,7 @@ pub(super) fn transport(url: &str, error: &ureq::Error) -> AdminError {
         ),
         e => (e.to_string(), "check `admin`"),
     };
-    AdminError::Unreachable { url, reason: clean(&reason), way_out }
+    AdminError::Unreachable { url, reason: clean(&reason), remedy }
 }
 
 /// Extracts the rustls error, even if it is wrapped in an I/O error.
@@ -139,7 +124,7 @@ fn tls_cause(error: &ureq::Error) -> Option<&rustls::Error> {
     }
 }
 
-fn tls_way_out(error: &rustls::Error) -> &'static str {
+fn tls_remedy(error: &rustls::Error) -> &'static str {
     use rustls::CertificateError as Bad;
     match error {
         rustls::Error::InvalidMessage(_) => "if this port does not use TLS, write http:// in `admin`",
@@ -156,20 +141,24 @@ fn tls_way_out(error: &rustls::Error) -> &'static str {
 
 /// Converts an HTTP error status into an [`AdminError`] with a remedy. `reason` is Pulsar's error text, if any.
 pub(super) fn refused(url: &str, status: u16, reason: Option<String>, with_token: bool) -> AdminError {
-    let way_out = match (status, with_token, reason.is_some()) {
+    let remedy = match (status, with_token, reason.is_some()) {
         (401, false, _) => "the cluster requires a token: set token_file to a superuser's token",
         (401, true, false) => "the token is wrong, expired, or signed with another key: create a new one",
         (403, false, _) => "the cluster denies this to anonymous clients: set token_file to a superuser's token",
         // 4.0.7 returns 401 with a reason if the role is authenticated but not authorized.
         (401 | 403, true, _) => "the token's role may not do this: use the token of one of the broker's superUserRoles",
         (404, _, false) => "this is not Pulsar's admin interface: check host, port and path of `admin`",
-        (404, ..) => "the resource was removed in the meantime, or `admin` points to another cluster: run the command again",
-        (408 | 429 | 500..=599, ..) => "this may be temporary: run the command again, and check the broker's log if it persists",
+        (404, ..) => {
+            "the resource was removed in the meantime, or `admin` points to another cluster: run the command again"
+        }
+        (408 | 429 | 500..=599, ..) => {
+            "this may be temporary: run the command again, and check the broker's log if it persists"
+        }
         (412, ..) => "check the names in the configuration",
         _ => "check the broker's log for details",
     };
     let reason = clean(&reason.unwrap_or_else(|| "no reason given".to_owned()));
-    AdminError::Refused { url: url.to_owned(), status, reason, way_out }
+    AdminError::Refused { url: url.to_owned(), status, reason, remedy }
 }
 
 /// Reduces a server's text to one bounded line without control characters, so that it is safe in terminals and logs.

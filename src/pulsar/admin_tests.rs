@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::thread::JoinHandle;
 
 use super::*;
-use crate::admin_error::Class;
+use crate::admin_error::ErrorClass;
 use tidegate_common::sys::tasks;
 use tidegate_config::edge::Secret;
 
@@ -89,17 +89,18 @@ fn answers_are_told_apart() {
     assert!(error.to_string().contains("not Pulsar's admin interface"), "{error}");
     let error = admin.get::<Value>("x").unwrap_err();
     assert!(error.to_string().contains("HTTP 503: try [31mlater;"), "no escape sequence may reach a terminal: {error}");
-    assert_eq!(error.class(), Class::Retry);
-    assert_eq!(admin.get::<Vec<String>>("x").unwrap_err().class(), Class::Fatal);
+    assert_eq!(error.class(), ErrorClass::Retry);
+    assert_eq!(admin.get::<Vec<String>>("x").unwrap_err().class(), ErrorClass::Fatal);
     let change = Change { verb: Verb::Post, path: "x".into(), body: None };
-    assert_eq!(admin.change(&change).unwrap(), Changed::WasThere);
+    assert_eq!(admin.change(&change).unwrap(), Changed::AlreadyExists);
     assert_eq!(admin.get::<Option<bool>>("x").unwrap(), Some(None));
     server.join().unwrap();
 }
 
 #[test]
 fn an_answer_without_end_is_cut() {
-    let endless = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{}", " ".repeat(ANSWER_BYTES_MAX as usize + 2));
+    let endless =
+        format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{}", " ".repeat(RESPONSE_BYTES_MAX as usize + 2));
     let (url, server) = serve(vec![endless]);
     assert!(Admin::new(&url, &Credentials::None, None).unwrap().get::<Value>("x").is_err());
     drop(server); // its write may fail because the client disconnects
@@ -112,7 +113,7 @@ fn urls_tokens_and_authorities_are_checked_before_any_request() {
     {
         let error = Admin::new(bad, &Credentials::None, None).unwrap_err();
         assert!(error.to_string().contains(bad), "{error}");
-        assert_eq!(error.class(), Class::Refuse);
+        assert_eq!(error.class(), ErrorClass::Refuse);
     }
     assert_eq!(Admin::new("http://a:1/admin/v2/", &Credentials::None, None).unwrap().url(), "http://a:1");
 
@@ -145,5 +146,5 @@ fn an_unknown_host_is_said_to_be_one() {
     let error = transport("http://a", &ureq::Error::Io(error));
     assert!(error.to_string().contains("the host name is not known"), "{error}");
     assert!(error.to_string().contains("DNS"), "{error}");
-    assert_eq!(error.class(), Class::Retry);
+    assert_eq!(error.class(), ErrorClass::Retry);
 }

@@ -31,19 +31,11 @@ pub enum Credentials {
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
     #[error("cannot read the token file {}: {reason}", path.display())]
-    Read {
-        path: PathBuf,
-        reason: io::Error,
-    },
+    Read { path: PathBuf, reason: io::Error },
     #[error("the token file {} does not contain a valid token: {reason}", path.display())]
-    Content {
-        path: PathBuf,
-        reason: &'static str,
-    },
+    Content { path: PathBuf, reason: &'static str },
     #[error("the configured token is invalid: {reason}")]
-    Configured {
-        reason: &'static str,
-    },
+    Configured { reason: &'static str },
 }
 
 impl CredentialsError {
@@ -81,7 +73,7 @@ impl Credentials {
     /// Returns the current token, reading the token file if there is one.
     pub async fn token(&self) -> Result<Option<Secret>, CredentialsError> {
         match self {
-            Self::File(path) => self.parse(&read(path).await.map_err(|e| unread(path, e))?).map(Some),
+            Self::File(path) => self.parse(&read(path).await.map_err(|e| read_error(path, e))?).map(Some),
             given => given.token_blocking(),
         }
     }
@@ -91,12 +83,12 @@ impl Credentials {
         match self {
             Self::None => Ok(None),
             Self::Token(token) => self.parse(token.reveal().as_bytes()).map(Some),
-            Self::File(path) => self.parse(&read_blocking(path).map_err(|e| unread(path, e))?).map(Some),
+            Self::File(path) => self.parse(&read_blocking(path).map_err(|e| read_error(path, e))?).map(Some),
         }
     }
 
     /// Builds the error for an invalid token from this source.
-    pub(super) fn unfit(&self, reason: &'static str) -> CredentialsError {
+    pub(super) fn invalid_token(&self, reason: &'static str) -> CredentialsError {
         match self {
             Self::File(path) => CredentialsError::Content { path: path.clone(), reason },
             Self::None | Self::Token(_) => CredentialsError::Configured { reason },
@@ -104,17 +96,17 @@ impl Credentials {
     }
 
     fn parse(&self, content: &[u8]) -> Result<Secret, CredentialsError> {
-        parse(content).map_err(|reason| self.unfit(reason))
+        parse(content).map_err(|reason| self.invalid_token(reason))
     }
 }
 
 /// Returns the `exp` claim of a JWT in Unix seconds, without verifying the token.
-pub fn end_s(token: &Secret) -> Option<i64> {
+pub fn expires_at_s(token: &Secret) -> Option<i64> {
     let claims = URL_SAFE_NO_PAD.decode(token.reveal().split('.').nth(1)?).ok()?;
     serde_json::from_slice::<serde_json::Value>(&claims).ok()?.get("exp")?.as_i64()
 }
 
-fn unread(path: &Path, reason: io::Error) -> CredentialsError {
+fn read_error(path: &Path, reason: io::Error) -> CredentialsError {
     CredentialsError::Read { path: path.to_owned(), reason }
 }
 

@@ -84,17 +84,17 @@ pub fn documents_topic(tenant: &str) -> String {
 
 /// Returns the topic used for leader election. It has no messages: the process with the exclusive producer is the
 /// leader.
-pub fn lead_topic(tenant: &str) -> String {
+pub fn leader_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/lead")
 }
 
 /// Returns the topic with the operator log, which records who requested each change and its result.
-pub fn orders_topic(tenant: &str) -> String {
+pub fn operator_log_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/orders")
 }
 
 /// Returns the topic with the model catalog, which lists all completely published versions.
-pub fn catalogue_topic(tenant: &str) -> String {
+pub fn catalog_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/models")
 }
 

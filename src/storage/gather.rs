@@ -12,14 +12,14 @@ const WAIT_MAX: Duration = Duration::from_micros(500);
 pub struct Gather {
     /// The wait ends as soon as this many appends are queued.
     pub appends: usize,
-    pub at_most: Duration,
+    pub timeout: Duration,
 }
 
 impl Gather {
     /// Returns the wait for the next commit, given the previous commit's number of `appends` and its duration `commit`.
     /// Returns `None` after a single append.
     pub fn after(appends: usize, commit: Duration) -> Option<Self> {
-        (appends > 1).then(|| Self { appends, at_most: (commit / 4).min(WAIT_MAX) })
+        (appends > 1).then(|| Self { appends, timeout: (commit / 4).min(WAIT_MAX) })
     }
 }
 
@@ -30,7 +30,7 @@ mod tests {
     #[test]
     fn only_those_who_came_together_wait_and_not_for_long() {
         assert_eq!(Gather::after(1, Duration::from_millis(1)), None);
-        let wait = |commit_us| Gather::after(9, Duration::from_micros(commit_us)).unwrap().at_most.as_micros();
+        let wait = |commit_us| Gather::after(9, Duration::from_micros(commit_us)).unwrap().timeout.as_micros();
         assert_eq!([wait(400), wait(90_000)], [100, 500]);
     }
 }

@@ -55,7 +55,7 @@ pub mod faults {
 
     pub fn is_refused(fd: i32) -> bool {
         let inode = REFUSED_INODE.load(Ordering::Acquire);
-        inode != 0 && is_of(fd, inode) && {
+        inode != 0 && has_inode(fd, inode) && {
             // Sets errno as a failed fdatasync would, because -1 is never a valid fd.
             super::sync(-1);
             true
@@ -81,15 +81,15 @@ pub mod faults {
     }
 
     /// The syncs that are skipped to simulate a bug: `events` for the files with events, `notes` for all other files.
-    static LEFT_OUT: OnceLock<String> = OnceLock::new();
+    static SKIPPED_SYNCS: OnceLock<String> = OnceLock::new();
 
     /// Skips all future syncs of the files selected by `what` (`events` or `notes`).
-    pub fn leave_out(what: &str) {
-        LEFT_OUT.set(what.to_owned()).unwrap();
+    pub fn skip_syncs(what: &str) {
+        SKIPPED_SYNCS.set(what.to_owned()).unwrap();
     }
 
-    fn is_left_out(fd: i32) -> bool {
-        LEFT_OUT.get().is_some_and(|what| {
+    fn is_sync_skipped(fd: i32) -> bool {
+        SKIPPED_SYNCS.get().is_some_and(|what| {
             let path = std::fs::read_link(format!("/proc/self/fd/{fd}")).unwrap_or_default();
             match what.as_str() {
                 "events" => path.ends_with("db"),
@@ -104,12 +104,12 @@ pub mod faults {
     const PAGE_BYTES: u64 = 4096;
 
     /// Makes reads of the page at offset `at` in the file `inode` fail. Replaces any earlier unreadable page.
-    pub fn spoil(inode: u64, at: u64) {
+    pub fn make_unreadable(inode: u64, at: u64) {
         UNREADABLE[1].store(at, Ordering::Release);
         UNREADABLE[0].store(inode, Ordering::Release);
     }
 
-    fn is_of(fd: i32, inode: u64) -> bool {
+    fn has_inode(fd: i32, inode: u64) -> bool {
         // SAFETY: the caller keeps the fd open.
         let file = unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) };
         rustix::fs::fstat(file).is_ok_and(|s| s.st_ino == inode)
@@ -118,7 +118,7 @@ pub mod faults {
     /// Returns how many of the `len` bytes at offset `at` precede the unreadable page.
     fn readable(fd: i32, at: u64, len: usize) -> usize {
         let [inode, page] = [0, 1].map(|i: usize| UNREADABLE[i].load(Ordering::Acquire));
-        if inode == 0 || at >= page + PAGE_BYTES || !is_of(fd, inode) {
+        if inode == 0 || at >= page + PAGE_BYTES || !has_inode(fd, inode) {
             return len;
         }
         len.min(usize::try_from(page.saturating_sub(at)).unwrap())
@@ -168,10 +168,10 @@ pub mod faults {
             return -1;
         }
         let watched = WATCHED[0].load(Ordering::Acquire);
-        if fd >= 0 && watched != 0 && is_of(fd, watched) {
+        if fd >= 0 && watched != 0 && has_inode(fd, watched) {
             WATCHED[1].fetch_add(1, Ordering::AcqRel);
         }
-        if is_left_out(fd) {
+        if is_sync_skipped(fd) {
             return 0;
         }
         // SAFETY: the caller's argument is forwarded unchanged.

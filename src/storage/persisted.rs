@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::journal::line::{Line, Millis};
-use crate::journal::time_line::Reading;
+use crate::journal::running_timeline::{Millis, RunningTimeline};
+use crate::journal::timeline::TimeSample;
 use crate::journal::{AppendError, Journal, JournalError, Position, Settings};
 
 /// Bytes of disk space per byte of state. The live records must fit comfortably into a third of the journal.
@@ -26,37 +26,41 @@ const PIECE_BYTES: usize = 256 << 10;
 const CLOSE_MAX: Duration = Duration::from_secs(10);
 
 /// State that can be restored from the records of its changes.
-pub trait Recorded {
+pub trait JournaledState {
     /// The journal record that describes one change of the state.
-    type Record;
+    type JournalRecord;
     /// The position at which a compaction continues reading the live records.
     type Cursor;
 
-    fn encode(record: &Self::Record) -> Vec<u8>;
+    fn encode(record: &Self::JournalRecord) -> Vec<u8>;
 
     /// Creates the record that persists the timeline across restarts.
-    fn of_time(reading: Reading) -> Self::Record;
+    fn time_record(reading: TimeSample) -> Self::JournalRecord;
 
     /// Returns the approximate size of all live records, in bytes.
-    fn alive_bytes(&self) -> u64;
+    fn live_bytes(&self) -> u64;
 
     /// Returns about `bytes_max` bytes of live records after `from`, and the cursor for the next call (`None` at the
     /// end).
-    fn alive(&self, from: Option<&Self::Cursor>, bytes_max: usize) -> (Vec<Self::Record>, Option<Self::Cursor>);
+    fn live_records(
+        &self,
+        from: Option<&Self::Cursor>,
+        bytes_max: usize,
+    ) -> (Vec<Self::JournalRecord>, Option<Self::Cursor>);
 }
 
 /// In-memory state together with the journal that makes it durable.
 #[derive(Debug)]
-pub struct Persisted<S> {
+pub struct PersistentState<S> {
     state: Mutex<S>,
     journal: Journal,
-    line: Line,
+    line: RunningTimeline,
     changed: Notify,
 }
 
 /// The result of [`PersistentState::change`] and the records that it appended.
 #[must_use]
-pub struct Changed<T, R> {
+pub struct ChangeOutcome<T, R> {
     pub result: T,
     pub records: Vec<R>,
     /// The journal position to wait for. Once it is durable, so are the change and all state that the change has read.
@@ -70,9 +74,9 @@ pub fn settings(durable: bool, bytes_max: u64) -> Settings {
     Settings { durable, segment_bytes_max, total_bytes_max }
 }
 
-impl<S: Recorded> Persisted<S> {
+impl<S: JournaledState> PersistentState<S> {
     /// Combines a journal with the state and timeline that were restored from it.
-    pub fn new(state: S, journal: Journal, line: Line) -> Self {
+    pub fn new(state: S, journal: Journal, line: RunningTimeline) -> Self {
         Self { state: Mutex::new(state), journal, line, changed: Notify::new() }
     }
 
@@ -81,7 +85,7 @@ impl<S: Recorded> Persisted<S> {
     }
 
     /// Returns the timeline that expiry times refer to.
-    pub fn line(&self) -> &Line {
+    pub fn timeline(&self) -> &RunningTimeline {
         &self.line
     }
 
@@ -91,23 +95,26 @@ impl<S: Recorded> Persisted<S> {
     }
 
     /// Changes the state and appends the records to the journal, without waiting for the disk.
-    pub fn change<T>(&self, work: impl FnOnce(&mut S, Millis) -> (T, Vec<S::Record>)) -> Changed<T, S::Record> {
+    pub fn change<T>(
+        &self,
+        work: impl FnOnce(&mut S, Millis) -> (T, Vec<S::JournalRecord>),
+    ) -> ChangeOutcome<T, S::JournalRecord> {
         let mut state = self.lock();
         let (result, records) = work(&mut state, self.line.now());
         let mut bytes: Vec<_> = records.iter().map(S::encode).collect();
         if !records.is_empty() {
-            bytes.extend(self.line.reading_if_due().map(|reading| S::encode(&S::of_time(reading))));
+            bytes.extend(self.line.sample_if_due().map(|reading| S::encode(&S::time_record(reading))));
         }
         let position = self.journal.append(&bytes);
         drop(state);
         if !records.is_empty() {
             self.changed.notify_one();
         }
-        Changed { result, records, position }
+        ChangeOutcome { result, records, position }
     }
 
     /// Reads the state with `work`, and returns the result once that state is durable.
-    pub async fn look<T, E>(&self, work: impl FnOnce(&S, Millis) -> T) -> Result<T, E>
+    pub async fn read_durable<T, E>(&self, work: impl FnOnce(&S, Millis) -> T) -> Result<T, E>
     where
         E: From<AppendError> + From<JournalError>,
     {
@@ -127,13 +134,13 @@ impl<S: Recorded> Persisted<S> {
 
     /// Rewrites all live records if the journal is due for compaction.
     pub async fn compact(&self) -> Result<(), String> {
-        let alive = self.lock().alive_bytes();
-        let Some(compaction) = self.journal.tidy(alive) else { return Ok(()) };
+        let alive = self.lock().live_bytes();
+        let Some(compaction) = self.journal.compact(alive) else { return Ok(()) };
         let text = |e: AppendError| e.to_string();
         let mut cursor = None;
         loop {
             {
-                let (records, next) = self.lock().alive(cursor.as_ref(), PIECE_BYTES);
+                let (records, next) = self.lock().live_records(cursor.as_ref(), PIECE_BYTES);
                 let bytes: Vec<_> = records.iter().map(S::encode).collect();
                 compaction.append(&bytes).map_err(text)?;
                 cursor = next;
@@ -141,11 +148,11 @@ impl<S: Recorded> Persisted<S> {
             if cursor.is_none() {
                 break;
             }
-            compaction.room().await;
+            compaction.wait_for_capacity().await;
             tokio::task::yield_now().await;
         }
-        if let Some(reading) = self.line.reading_after(0) {
-            compaction.append(&[S::encode(&S::of_time(reading))]).map_err(text)?;
+        if let Some(reading) = self.line.sample_after(0) {
+            compaction.append(&[S::encode(&S::time_record(reading))]).map_err(text)?;
         }
         let done = compaction.finish().map_err(text)?;
         self.journal.durable(done).await.map_err(|e| e.to_string())
@@ -155,7 +162,9 @@ impl<S: Recorded> Persisted<S> {
     /// messages.
     pub async fn close(&self, what: &str) {
         if tokio::time::timeout(CLOSE_MAX, self.journal.close()).await.is_err() {
-            tracing::error!("timed out after {CLOSE_MAX:?} while writing the state of {what} to disk; continuing to shut down");
+            tracing::error!(
+                "timed out after {CLOSE_MAX:?} while writing the state of {what} to disk; continuing to shut down"
+            );
         }
     }
 }

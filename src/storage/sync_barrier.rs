@@ -62,9 +62,9 @@ pub fn counts() -> Counts {
 
 /// Declares, until it is dropped, whether its owner needs sled's flushes to reach the disk.
 #[derive(Debug)]
-pub struct Say(&'static AtomicUsize);
+pub struct SyncModeGuard(&'static AtomicUsize);
 
-impl Say {
+impl SyncModeGuard {
     /// Requires durable flushes. While any strict guard exists, every flush in the process syncs.
     pub fn strict() -> Self {
         Self::new(&STRICT)
@@ -81,7 +81,7 @@ impl Say {
     }
 }
 
-impl Drop for Say {
+impl Drop for SyncModeGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn a_refused_sync_is_an_error_with_its_errno() {
-        let _strict = Say::strict();
+        let _strict = SyncModeGuard::strict();
         // A pipe cannot be synced (fdatasync(2): EINVAL).
         let (reader, _writer) = std::io::pipe().unwrap();
         let before = counts();
@@ -105,8 +105,8 @@ mod tests {
 
     #[test]
     fn one_strict_user_makes_the_barrier_strict_for_all() {
-        let _lax = Say::lax();
-        let strict = Say::strict();
+        let _lax = SyncModeGuard::lax();
+        let strict = SyncModeGuard::strict();
         let (reader, _writer) = std::io::pipe().unwrap();
         assert_eq!(sync(reader.as_raw_fd()), -1);
         drop(strict);

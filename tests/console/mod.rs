@@ -41,7 +41,9 @@ fn the_gateway_is_shown(site: &Site, browser: &Browser) {
     site.post(EVIL, 1);
     browser.open(&site.edge.url());
     browser.wait("h1", |text| text.starts_with("press-7"));
-    browser.wait("#numbers", |text| text.contains("connected") && !text.contains("disconnected") && text.contains("all delivered"));
+    browser.wait("#numbers", |text| {
+        text.contains("connected") && !text.contains("disconnected") && text.contains("all delivered")
+    });
     let devices = browser.wait("#devices", |text| text.contains(EVIL));
     assert!(devices.contains("press-1"), "{devices}");
     stays_text(browser);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tidegate_fleet::artefact::{Envelope, Kind, SecretKey};
+use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey};
 
 use crate::support::broker::Broker;
 use crate::support::central::{Keys, key};
@@ -70,7 +70,7 @@ impl Site {
     /// Creates a rollout to the gateway without starting it.
     pub fn draft(&self, id: &str) {
         let text = "[http]\nmax_batch = 5\n[document]\nversion = 1\n";
-        let document = Envelope::new(Kind::Config, text.as_bytes().to_vec()).signed_by(&key(2)).encode();
+        let document = Envelope::new(PayloadKind::Config, text.as_bytes().to_vec()).signed_by(&key(2)).encode();
         let stored = self.order("/v1/documents", document);
         let wave = |share: u32| json!({ "share_ppm": share, "soak_ms": 3_600_000, "approval": false });
         let plan = json!({

@@ -1,8 +1,8 @@
 //! Tests the output and exit codes of `tidegate config push|history|rollback`, `rollout` and `nodes`.
 
-use tidegate_cloud::control::wire::{Cluster, Heard, follow};
+use tidegate_cloud::control::wire::{Cluster, TopicEvent, tail};
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_fleet::artefact::{Command, Envelope, Kind, Trust};
+use tidegate_fleet::artifact::{Command, Envelope, PayloadKind, TrustStore};
 use tidegate_pulsar::names;
 
 use super::fleet::BAD;
@@ -68,10 +68,27 @@ async fn a_push_is_followed_to_its_end_seen_in_the_history_and_rolled_back() {
 
     let held = site.cli(
         0,
-        &["config", "push", &good, "--sign", &key, "--version", "1", "--group", "plant-7", "--require-approval", "--id", "slow"],
+        &[
+            "config",
+            "push",
+            &good,
+            "--sign",
+            &key,
+            "--version",
+            "1",
+            "--group",
+            "plant-7",
+            "--require-approval",
+            "--id",
+            "slow",
+        ],
     );
     told(&held, 0, &["slow", "running"]);
-    told(&site.cli(0, &["config", "rollback", "--node", "press-1"]), 64, &["in the unfinished rollout slow", "rollout abort slow"]);
+    told(
+        &site.cli(0, &["config", "rollback", "--node", "press-1"]),
+        64,
+        &["in the unfinished rollout slow", "rollout abort slow"],
+    );
     told(&site.cli(0, &["rollout", "list"]), 0, &["slow", "running", "completed"]);
     told(&site.cli(0, &["rollout", "pause", "slow", "--reason", "lunch"]), 0, &["paused: lunch"]);
     told(&site.cli(0, &["rollout", "show", "slow", "--wait"]), 1, &["paused: lunch"]);
@@ -100,15 +117,15 @@ async fn a_command_for_a_device_lies_signed_in_its_gateways_topic() {
     let (heard, hears) = std::sync::mpsc::channel();
     let tasks = Tasks::new();
     let topic = names::commands_topic("devices", "press-7");
-    let reader = follow(cluster, topic, tasks.stopping().clone(), move |h| drop(heard.send(h)));
+    let reader = tail(cluster, topic, tasks.stopping().clone(), move |h| drop(heard.send(h)));
     tasks.spawn_contained("reader", reader);
     let entry = loop {
-        if let Heard::Message(entry) = hears.recv_timeout(PATIENCE).unwrap() {
+        if let TopicEvent::Message(entry) = hears.recv_timeout(PATIENCE).unwrap() {
             break entry;
         }
     };
     let envelope = Envelope::decode(&entry.payload.unwrap()).unwrap();
-    let verified = Trust::of_controller(key(2).public()).verify(envelope, Kind::Command).unwrap();
+    let verified = TrustStore::of_controller(key(2).public()).verify(envelope, PayloadKind::Command).unwrap();
     let command = Command::of(&verified).unwrap();
     assert_eq!(
         (&*command.node, &*command.device, &*command.id, &*command.name),

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tidegate_cloud::control::wire::{Cluster, Heard, Outgoing, Writer, follow};
+use tidegate_cloud::control::wire::{Cluster, OutgoingMessage, TopicEvent, Writer, tail};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_fleet::artefact::{Accepted, Digest, Offer, SecretKey, Situation, Trust, judge};
-use tidegate_fleet::report::{NodeReport, Outcome, Running, What};
+use tidegate_fleet::artifact::{
+    DesiredState, LastAccepted, SecretKey, Sha256Digest, TrustStore, VerifyContext, verify_inbox_message,
+};
+use tidegate_fleet::report::{GatewayReport, Outcome, ReportBody, RunningConfig};
 use tidegate_pulsar::names;
 use tokio::sync::mpsc;
 
@@ -24,8 +26,8 @@ pub struct Gateway {
     /// Whether the gateway trusts none of the cloud's keys.
     pub distrusts: bool,
     pub groups: Vec<String>,
-    pub accepted: Accepted,
-    pub committed: Running0,
+    pub accepted: LastAccepted,
+    pub committed: CommittedConfig,
     /// Every decided assignment number, with its document version and outcome.
     pub decided: Vec<(u64, Option<u64>, &'static str)>,
     pub refused: Vec<String>,
@@ -35,19 +37,19 @@ pub struct Gateway {
 
 /// [`Running`] with a default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Running0 {
+pub struct CommittedConfig {
     pub epoch: u64,
     pub number: u64,
     pub version: Option<u64>,
-    sha256: Option<tidegate_fleet::artefact::Digest>,
+    sha256: Option<tidegate_fleet::artifact::Sha256Digest>,
 }
 
 pub struct Fleet {
     tasks: Tasks,
-    trust: Trust,
+    trust: TrustStore,
     tenant: String,
     gateways: Arc<Mutex<BTreeMap<String, Gateway>>>,
-    reports: mpsc::UnboundedSender<NodeReport>,
+    reports: mpsc::UnboundedSender<GatewayReport>,
     /// Gateways whose disk was replaced, and which therefore sign with a new key.
     replaced: Arc<Mutex<BTreeSet<String>>>,
     cluster: Cluster,
@@ -55,23 +57,23 @@ pub struct Fleet {
 
 /// Returns a gateway's signing key, before or after a disk replacement.
 pub fn key_of(node: &str, is_replaced: bool) -> SecretKey {
-    SecretKey::from_seed(&Digest::of(format!("{node} {is_replaced}").as_bytes()).bytes()).unwrap()
+    SecretKey::from_seed(&Sha256Digest::of(format!("{node} {is_replaced}").as_bytes()).bytes()).unwrap()
 }
 
 impl Fleet {
-    pub fn start(cluster: &Cluster, tenant: &str, trust: Trust) -> Self {
+    pub fn start(cluster: &Cluster, tenant: &str, trust: TrustStore) -> Self {
         let tasks = Tasks::new();
         let topic = names::reports_topic(tenant);
         let (writer, work) = Writer::new(cluster.clone(), topic, Clock::system(), tasks.stopping().clone());
         tasks.spawn_contained("reports", work);
-        let (reports, mut sends) = mpsc::unbounded_channel::<NodeReport>();
+        let (reports, mut sends) = mpsc::unbounded_channel::<GatewayReport>();
         let replaced = Arc::new(Mutex::new(BTreeSet::<String>::new()));
         let of = replaced.clone();
         tasks.spawn_contained("reporter", async move {
             while let Some(report) = sends.recv().await {
                 let is_replaced = of.lock().unwrap().contains(&report.node);
                 let payload = report.message(Some(&key_of(&report.node, is_replaced)));
-                let message = Outgoing { key: report.node, properties: Vec::new(), payload: payload.into() };
+                let message = OutgoingMessage { key: report.node, properties: Vec::new(), payload: payload.into() };
                 // Like a real gateway, retry until there is a receipt.
                 while writer.write(message.clone()).await.is_err() {
                     tokio::time::sleep(Duration::from_millis(200)).await;
@@ -95,7 +97,7 @@ impl Fleet {
         let (gateways, reports, trust) = (self.gateways.clone(), self.reports.clone(), self.trust.clone());
         let of = name.clone();
         let heard = move |heard| {
-            let Heard::Message(entry) = heard else { return };
+            let TopicEvent::Message(entry) = heard else { return };
             assert_eq!(entry.key.as_deref(), Some(&*of), "a message of somebody else");
             let mut gateways = gateways.lock().unwrap();
             let gateway = gateways.get_mut(&of).unwrap();
@@ -103,14 +105,14 @@ impl Fleet {
             take(gateway, &of, &trust, &reports);
         };
         let topic = names::inbox_topic(&self.tenant, &name);
-        let inbox = follow(self.cluster.clone(), topic, self.tasks.stopping().clone(), heard);
+        let inbox = tail(self.cluster.clone(), topic, self.tasks.stopping().clone(), heard);
         self.tasks.spawn_contained("inbox", inbox);
         let (gateways, reports, stop) = (self.gateways.clone(), self.reports.clone(), self.tasks.stopping().clone());
         self.tasks.spawn_contained("presence", async move {
             while !stop.is_cancelled() {
                 let gateway = gateways.lock().unwrap()[&name].clone();
                 if gateway.online {
-                    let present = What::Present { uptime_s: 1, next_s: 1, lanes: Vec::new(), models: Vec::new() };
+                    let present = ReportBody::Present { uptime_s: 1, next_s: 1, lanes: Vec::new(), models: Vec::new() };
                     let _ = reports.send(report(&name, &gateway, present));
                 }
                 let _ = tokio::time::timeout(PRESENT_EVERY, stop.cancelled()).await;
@@ -154,27 +156,27 @@ impl Drop for Fleet {
     }
 }
 
-fn take(gateway: &mut Gateway, name: &str, trust: &Trust, reports: &mpsc::UnboundedSender<NodeReport>) {
+fn take(gateway: &mut Gateway, name: &str, trust: &TrustStore, reports: &mpsc::UnboundedSender<GatewayReport>) {
     if !gateway.online {
         return;
     }
     let Some(bytes) = gateway.waiting.take() else { return };
-    let nobody = Trust::default();
+    let nobody = TrustStore::default();
     let trust = if gateway.distrusts { &nobody } else { trust };
-    let situation = Situation { node: name, trust, accepted: gateway.accepted, now: None };
-    let offer = match judge(&bytes, &situation).state {
+    let situation = VerifyContext { node: name, trust, accepted: gateway.accepted, now: None };
+    let offer = match verify_inbox_message(&bytes, &situation).state {
         Ok(offer) => offer,
         Err(refusal) => {
             gateway.refused.push(refusal.code().to_owned());
-            if refusal.is_news() {
-                let what = What::Refused { reason: refusal.code().to_owned(), detail: refusal.to_string() };
+            if refusal.should_report() {
+                let what = ReportBody::Refused { reason: refusal.code().to_owned(), detail: refusal.to_string() };
                 let _ = reports.send(report(name, gateway, what));
             }
             return;
         }
     };
-    let Offer { assignment, document, accepted } = offer;
-    assert!(assignment.at() > gateway.accepted.at(), "numbers only grow");
+    let DesiredState { assignment, document, accepted } = offer;
+    assert!(assignment.assignment_number() > gateway.accepted.assignment_number(), "numbers only grow");
     gateway.accepted = accepted;
     let version = document.as_ref().map(|document| document.version);
     let works = document.as_ref().is_none_or(|document| !document.text.contains(BAD));
@@ -184,28 +186,28 @@ fn take(gateway: &mut Gateway, name: &str, trust: &Trust, reports: &mpsc::Unboun
     };
     if works {
         let sha256 = document.as_ref().map(|document| document.sha256);
-        gateway.committed = Running0 { epoch: assignment.epoch, number: assignment.number, version, sha256 };
+        gateway.committed = CommittedConfig { epoch: assignment.epoch, number: assignment.number, version, sha256 };
     }
     gateway.decided.push((assignment.number, version, if works { "committed" } else { "reverted" }));
     let (seq, epoch, number) = (gateway.decided.len() as u64, assignment.epoch, assignment.number);
-    let what = What::Decided { seq, epoch, number, outcome, reason: reason.to_owned(), detail: String::new() };
+    let what = ReportBody::Decided { seq, epoch, number, outcome, reason: reason.to_owned(), detail: String::new() };
     let _ = reports.send(report(name, gateway, what));
 }
 
-pub fn report(name: &str, gateway: &Gateway, what: What) -> NodeReport {
-    NodeReport {
+pub fn report(name: &str, gateway: &Gateway, what: ReportBody) -> GatewayReport {
+    GatewayReport {
         node: name.to_owned(),
         incarnation: "00ff".into(),
         at_ms: None,
         software: "test".into(),
         groups: gateway.groups.clone(),
-        committed: Running {
+        committed: RunningConfig {
             epoch: gateway.committed.epoch,
             number: gateway.committed.number,
             sha256: gateway.committed.sha256,
         },
         trial: None,
-        accepted: Some(gateway.accepted.at()),
+        accepted: Some(gateway.accepted.assignment_number()),
         what,
     }
 }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use serde_json::json;
-use tidegate_cloud::control::wire::{Cluster, Outgoing, Writer};
+use tidegate_cloud::control::wire::{Cluster, OutgoingMessage, Writer};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_fleet::report::{Lane, NodeReport, Outcome, Running, What};
+use tidegate_fleet::report::{GatewayReport, LaneBacklog, Outcome, ReportBody, RunningConfig};
 use tidegate_pulsar::names;
 
 use super::fleet::{BAD, key_of};
@@ -15,17 +15,17 @@ use crate::support::provision::config_for;
 
 const TENANT: &str = "forged";
 
-fn decided(node: &str, number: u64, outcome: Outcome) -> NodeReport {
-    NodeReport {
+fn decided(node: &str, number: u64, outcome: Outcome) -> GatewayReport {
+    GatewayReport {
         node: node.to_owned(),
         incarnation: "00ff".into(),
         at_ms: None,
         software: "evil".into(),
         groups: Vec::new(),
-        committed: Running { epoch: 0, number, sha256: None },
+        committed: RunningConfig { epoch: 0, number, sha256: None },
         trial: None,
         accepted: None,
-        what: What::Decided { seq: 1, epoch: 0, number, outcome, reason: "evil".into(), detail: String::new() },
+        what: ReportBody::Decided { seq: 1, epoch: 0, number, outcome, reason: "evil".into(), detail: String::new() },
     }
 }
 
@@ -41,7 +41,7 @@ async fn a_forged_report_decides_nothing_and_a_replaced_disk_is_believed_when_an
     let (writer, work) = Writer::new(cluster, names::reports_topic(TENANT), Clock::system(), tasks.stopping().clone());
     tasks.spawn_contained("evil", work);
     let send = async |payload: Vec<u8>| {
-        let message = Outgoing { key: "press-7".into(), properties: Vec::new(), payload: payload.into() };
+        let message = OutgoingMessage { key: "press-7".into(), properties: Vec::new(), payload: payload.into() };
         writer.write(message).await.unwrap();
     };
 
@@ -118,13 +118,15 @@ async fn gateways_that_say_much_come_in_more_pages() {
     let (writer, work) = Writer::new(cluster, names::reports_topic(tenant), Clock::system(), tasks.stopping().clone());
     tasks.spawn_contained("talkers", work);
     let name = |n: usize| format!("{n:03}{}", "\"".repeat(80));
-    let lanes: Vec<Lane> = (0..40).map(|n| Lane { name: name(n), events: u64::MAX, bytes: u64::MAX }).collect();
+    let lanes: Vec<LaneBacklog> =
+        (0..40).map(|n| LaneBacklog { name: name(n), events: u64::MAX, bytes: u64::MAX }).collect();
     for n in 0..TALKERS {
         let node = format!("talker-{n}");
-        let what = What::Present { uptime_s: 1, next_s: 60, lanes: lanes.clone(), models: Vec::new() };
-        let report = NodeReport { groups: (0..80).map(name).collect(), what, ..decided(&node, 0, Outcome::Committed) };
+        let what = ReportBody::Present { uptime_s: 1, next_s: 60, lanes: lanes.clone(), models: Vec::new() };
+        let report =
+            GatewayReport { groups: (0..80).map(name).collect(), what, ..decided(&node, 0, Outcome::Committed) };
         let payload = report.message(Some(&key_of(&node, false))).into();
-        writer.write(Outgoing { key: node, properties: Vec::new(), payload }).await.unwrap();
+        writer.write(OutgoingMessage { key: node, properties: Vec::new(), payload }).await.unwrap();
     }
     site.wait(0, "/v1/status", |status| status["control"]["nodes"] == json!(TALKERS));
     let page = site.get(0, "/v1/nodes?limit=1000");

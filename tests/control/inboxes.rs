@@ -10,7 +10,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream;
 use pulsar::message::Codec;
 use pulsar::message::proto::{self, BaseCommand, base_command::Type};
-use tidegate_cloud::control::wire::{Cluster, Inboxes, NotSent, Outgoing};
+use tidegate_cloud::control::wire::{Cluster, FanoutWriter, OutgoingMessage, SendError};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
@@ -30,7 +30,7 @@ const WINDOW: usize = 256;
 
 const ALWAYS: fn() -> bool = || true;
 
-async fn send_all(inboxes: &Inboxes, messages: Vec<(String, Outgoing)>) -> Vec<Result<(), NotSent>> {
+async fn send_all(inboxes: &FanoutWriter, messages: Vec<(String, OutgoingMessage)>) -> Vec<Result<(), SendError>> {
     let sent =
         stream::iter(messages).map(|(topic, message)| async move { inboxes.send(&topic, &message, ALWAYS).await });
     sent.buffered(WINDOW).collect().await
@@ -42,7 +42,7 @@ async fn many_inboxes_get_their_messages_and_one_that_is_terminated_holds_nobody
     let (_, cluster) = ready(&broker, "many");
     let nodes = usize::try_from(setting("TIDEGATE_TEST_INBOXES", 300)).unwrap();
     let tasks = Tasks::new();
-    let inboxes = Inboxes::new(&tasks, cluster.clone(), Clock::system());
+    let inboxes = FanoutWriter::new(&tasks, cluster.clone(), Clock::system());
     let messages = |round: usize| {
         let message = move |n| (names::inbox_topic("many", &format!("node-{n}")), message(&format!("{round}-{n}")));
         (0..nodes).map(message).collect::<Vec<_>>()
@@ -57,11 +57,11 @@ async fn many_inboxes_get_their_messages_and_one_that_is_terminated_holds_nobody
     let begun = Instant::now();
     let sent = send_all(&inboxes, messages(3)).await;
     println!("one of them is terminated: {:?}", begun.elapsed());
-    assert!(matches!(&sent[0], Err(NotSent::Topic(why)) if why.contains("erminated")), "{:?}", sent[0]);
+    assert!(matches!(&sent[0], Err(SendError::Topic(why)) if why.contains("erminated")), "{:?}", sent[0]);
     assert!(sent[1..].iter().all(Result::is_ok), "{:?}", sent[1..].iter().find(|s| s.is_err()));
 
     let not_due = inboxes.send(&names::inbox_topic("many", "node-1"), &message("late"), || false).await;
-    assert_eq!(not_due, Err(NotSent::Stale));
+    assert_eq!(not_due, Err(SendError::Stale));
     for n in [1, nodes / 2, nodes - 1] {
         let heard = reader(&tasks, &cluster, &names::inbox_topic("many", &format!("node-{n}")));
         let expected: Vec<String> = (0..4).map(|round| format!("{round}-{n}")).collect();
@@ -76,7 +76,7 @@ async fn after_a_quiet_time_the_next_message_goes_out_at_once() {
     let broker = Broker::start_with(Options { conf, proxied: true, ..Options::default() });
     let (_, cluster) = ready(&broker, "quiet");
     let tasks = Tasks::new();
-    let inboxes = Inboxes::new(&tasks, cluster, Clock::system());
+    let inboxes = FanoutWriter::new(&tasks, cluster, Clock::system());
     let topic = names::commands_topic("quiet", "press-7");
     let send = async |text: &str| inboxes.send(&topic, &message(text), ALWAYS).await;
     assert_eq!(send("first").await, Ok(()));
@@ -94,7 +94,7 @@ async fn a_message_that_was_given_up_half_way_is_not_in_the_way_of_the_next_one(
     let broker = Broker::shared();
     let (_, cluster) = ready(&broker, "left");
     let (tasks, written) = (Tasks::new(), Notify::new());
-    let inboxes = Inboxes::new(&tasks, cluster, Clock::system());
+    let inboxes = FanoutWriter::new(&tasks, cluster, Clock::system());
     let (topic, first, next) = (names::commands_topic("left", "press-7"), message("first"), message("next"));
     // Called when the producer is open, right before the message is written.
     let is_due = || {
@@ -131,7 +131,7 @@ async fn an_inbox_that_never_answers_holds_nobody_up() {
         }
     });
     let pulsar = tidegate_config::cloud::Pulsar { service: url, ..CloudConfig::default().pulsar };
-    let inboxes = Inboxes::new(&tasks, Cluster::of(&pulsar).unwrap(), Clock::system());
+    let inboxes = FanoutWriter::new(&tasks, Cluster::of(&pulsar).unwrap(), Clock::system());
     let (told, tells) = mpsc::channel();
     let mute = inboxes.clone();
     tasks.spawn_contained("mute", async move {
@@ -144,7 +144,7 @@ async fn an_inbox_that_never_answers_holds_nobody_up() {
     assert!(sent.iter().all(Result::is_ok), "{:?}", sent.iter().find(|s| s.is_err()));
     assert_eq!(stored.load(Ordering::Relaxed), 2_000);
     let outcome = tokio::task::spawn_blocking(move || tells.recv_timeout(Duration::from_secs(90))).await.unwrap();
-    assert!(matches!(&outcome, Ok(Err(NotSent::Topic(why))) if why.contains("30 s")), "{outcome:?}");
+    assert!(matches!(&outcome, Ok(Err(SendError::Topic(why))) if why.contains("30 s")), "{outcome:?}");
     tasks.stopping().cancel();
 }
 

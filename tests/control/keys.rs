@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use tidegate_fleet::artefact::SecretKey;
+use tidegate_fleet::artifact::SecretKey;
 
 use super::site::{PATIENCE, Site, document, key, plan, signed};
 use crate::support::eventually;

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tidegate_fleet::artefact::assignment::NUMBER_MAX;
-use tidegate_fleet::artefact::{Assignment, Message, SecretKey};
+use tidegate_fleet::artifact::assignment::NUMBER_MAX;
+use tidegate_fleet::artifact::{Assignment, InboxMessage, SecretKey};
 use tidegate_pulsar::names;
 
 use super::site::{Site, key};
@@ -119,7 +119,7 @@ async fn after_a_controller_key_was_stolen_a_keyring_of_a_higher_epoch_heals_wit
         by: String::new(),
     };
     let assignment = stolen.to_envelope().signed_by(&key(CONTROLLER));
-    let message = Message { keyring: None, assignment, document: None }.encode();
+    let message = InboxMessage { keyring: None, assignment, document: None }.encode();
     let pulsar = client(&site.broker.service_url()).await;
     let topic = names::inbox_topic(&site.tenant, "press-7");
     send(&pulsar, &topic, "thief", &[("press-7".to_owned(), message)]).await;

@@ -105,7 +105,9 @@ async fn an_order_is_taken_once_and_refused_in_words() {
             == (&json!("anna (unverified)"), &json!("POST /v1/rollouts"), &json!(422))
             && order["what"].as_str().is_some_and(|why| why.contains("selects no gateway"))
     };
-    site.wait(0, "/v1/operator-log", |orders| orders["items"].as_array().is_some_and(|items| items.iter().any(is_refused)));
+    site.wait(0, "/v1/operator-log", |orders| {
+        orders["items"].as_array().is_some_and(|items| items.iter().any(is_refused))
+    });
 
     // Everything is in the log, and read again after kill -9.
     let lines = |site: &Site| {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tidegate_cloud::control::wire::Cluster;
 use tidegate_config::edge::Downlink;
-use tidegate_fleet::artefact::{Digest, Envelope, Kind, SecretKey, Trust};
+use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey, Sha256Digest, TrustStore};
 
 use super::fleet::Fleet;
 use crate::support::broker::Broker;
@@ -43,7 +43,7 @@ impl Site {
         provision(&config, false).unwrap();
         let cluster = Cluster::of(&config.pulsar).unwrap();
         let public = |n: u8| vec![key(n).public().to_string()];
-        let trust = Trust::new(&Downlink {
+        let trust = TrustStore::new(&Downlink {
             root_keys: public(ROOT),
             artifact_keys: public(ARTEFACT),
             controller_keys: public(CONTROLLER),
@@ -181,7 +181,7 @@ fn binary() -> &'static Path {
 
 /// Returns `text` in an envelope signed with the key of seed `by`.
 pub fn signed(text: &str, by: u8) -> String {
-    Envelope::new(Kind::Config, text.as_bytes().to_vec()).signed_by(&key(by)).encode()
+    Envelope::new(PayloadKind::Config, text.as_bytes().to_vec()).signed_by(&key(by)).encode()
 }
 
 pub fn document(version: u64, what: &str) -> String {
@@ -201,5 +201,5 @@ pub fn plan(shares: &[u32], soak_ms: u64) -> Value {
 }
 
 pub fn sha256(text: &str) -> String {
-    Digest::of(text.as_bytes()).to_string()
+    Sha256Digest::of(text.as_bytes()).to_string()
 }

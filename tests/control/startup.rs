@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use serde_json::json;
-use tidegate_cloud::control::wire::{Cluster, Outgoing, Writer};
+use tidegate_cloud::control::wire::{Cluster, OutgoingMessage, Writer};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_pulsar::names;
@@ -37,7 +37,8 @@ async fn a_process_that_starts_has_read_all_of_the_log_before_it_says_so() {
         let event = event.clone();
         writing.push(async move {
             for _ in (writer_of..entries).step_by(WRITERS) {
-                let message = Outgoing { key: "event".into(), properties: Vec::new(), payload: event.clone().into() };
+                let message =
+                    OutgoingMessage { key: "event".into(), properties: Vec::new(), payload: event.clone().into() };
                 writer.write(message).await.unwrap();
             }
         });

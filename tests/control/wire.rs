@@ -10,7 +10,7 @@ use crate::support::broker::Broker;
 use crate::support::eventually;
 use crate::support::provision::{config_for, provision};
 use crate::support::raw::{Checksum, Raw};
-use tidegate_cloud::control::wire::{Cluster, Entry, Heard, Lead, Outgoing, Writer, fetch, follow};
+use tidegate_cloud::control::wire::{Cluster, Entry, LeaderElection, OutgoingMessage, TopicEvent, Writer, fetch, tail};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
@@ -23,13 +23,13 @@ pub fn ready(broker: &Broker, tenant: &str) -> (CloudConfig, Cluster) {
     (config, cluster)
 }
 
-pub fn message(payload: &str) -> Outgoing {
-    Outgoing { key: "k".into(), properties: vec![("p", payload.to_owned())], payload: payload.to_owned().into() }
+pub fn message(payload: &str) -> OutgoingMessage {
+    OutgoingMessage { key: "k".into(), properties: vec![("p", payload.to_owned())], payload: payload.to_owned().into() }
 }
 
-pub fn reader(tasks: &Tasks, cluster: &Cluster, topic: &str) -> mpsc::Receiver<Heard> {
+pub fn reader(tasks: &Tasks, cluster: &Cluster, topic: &str) -> mpsc::Receiver<TopicEvent> {
     let (heard, hears) = mpsc::channel();
-    let work = follow(cluster.clone(), topic.to_owned(), tasks.stopping().clone(), move |h| drop(heard.send(h)));
+    let work = tail(cluster.clone(), topic.to_owned(), tasks.stopping().clone(), move |h| drop(heard.send(h)));
     tasks.spawn_contained("reader", work);
     hears
 }
@@ -41,14 +41,14 @@ fn writer(tasks: &Tasks, cluster: &Cluster, topic: &str) -> Writer {
 }
 
 /// Collects messages until the reader has caught up and at least `n` have arrived.
-pub fn take(hears: &mpsc::Receiver<Heard>, n: usize) -> Vec<Entry> {
+pub fn take(hears: &mpsc::Receiver<TopicEvent>, n: usize) -> Vec<Entry> {
     let mut entries = Vec::new();
     let mut caught_up = false;
     while entries.len() < n || !caught_up {
         match hears.recv_timeout(Duration::from_secs(60)).expect("too few messages") {
-            Heard::Message(entry) => entries.push(entry),
-            Heard::CaughtUp => caught_up = true,
-            Heard::Problem(why) => println!("{why}"),
+            TopicEvent::Message(entry) => entries.push(entry),
+            TopicEvent::CaughtUp => caught_up = true,
+            TopicEvent::Problem(why) => println!("{why}"),
         }
     }
     entries
@@ -111,7 +111,7 @@ async fn a_topic_whose_messages_were_trimmed_is_read_to_its_end_at_once() {
     broker.truncate("trimmed/rollouts/config");
     let heard = reader(&tasks, &cluster, &topic);
     let first = heard.recv_timeout(Duration::from_secs(60)).unwrap();
-    assert!(matches!(first, Heard::CaughtUp), "{first:?}");
+    assert!(matches!(first, TopicEvent::CaughtUp), "{first:?}");
     writer.write(message("after")).await.unwrap();
     assert_eq!(texts(&take(&reader(&tasks, &cluster, &topic), 1)), ["after"]);
     tasks.stop(Duration::from_secs(5)).await;
@@ -138,7 +138,7 @@ async fn no_message_that_a_broker_takes_keeps_later_ones_from_being_read() {
         loop {
             assert!(begun.elapsed() < Duration::from_secs(60), "nothing comes behind them");
             match hears.recv_timeout(Duration::from_secs(60)).unwrap() {
-                Heard::Message(entry) if entry.payload.as_deref() == Some(&b"after"[..]) => break,
+                TopicEvent::Message(entry) if entry.payload.as_deref() == Some(&b"after"[..]) => break,
                 heard => println!("{heard:?}"),
             }
         }
@@ -165,9 +165,9 @@ async fn a_topic_is_read_to_its_end_whatever_lies_there() {
         loop {
             assert!(begun.elapsed() < Duration::from_secs(50), "it is never said to be at its end");
             match hears.recv_timeout(Duration::from_secs(50)).unwrap() {
-                Heard::Message(_) => read += 1,
-                Heard::CaughtUp => break,
-                Heard::Problem(why) => println!("{why}"),
+                TopicEvent::Message(_) => read += 1,
+                TopicEvent::CaughtUp => break,
+                TopicEvent::Problem(why) => println!("{why}"),
             }
         }
         assert_eq!(read, messages);
@@ -181,7 +181,7 @@ async fn one_has_the_lead_and_the_next_one_gets_it_when_it_is_gone() {
     let (_, cluster) = ready(&broker, "lead");
     let compete = || {
         let (tasks, (held, holds)) = (Tasks::new(), mpsc::channel());
-        let lead = Lead::new(cluster.clone(), names::lead_topic("lead"));
+        let lead = LeaderElection::new(cluster.clone(), names::leader_topic("lead"));
         let work = lead.run(tasks.stopping().clone(), move |h| drop(held.send(h)), |why| println!("waits: {why:?}"));
         tasks.spawn_contained("lead", work);
         (tasks, holds)
@@ -190,15 +190,15 @@ async fn one_has_the_lead_and_the_next_one_gets_it_when_it_is_gone() {
     let held = holds.recv_timeout(Duration::from_secs(30)).unwrap();
     let (second, waits) = compete();
     assert!(waits.recv_timeout(Duration::from_secs(5)).is_err(), "two have the lead");
-    assert!(held.is_certain() && !held.over().is_cancelled());
+    assert!(held.is_certain() && !held.lost().is_cancelled());
     let begun = Instant::now();
     first.stop(Duration::from_secs(5)).await;
-    assert!(held.over().is_cancelled() && !held.is_certain());
+    assert!(held.lost().is_cancelled() && !held.is_certain());
     let next = waits.recv_timeout(Duration::from_secs(30)).unwrap();
     println!("the next one had the lead after {:?}", begun.elapsed());
     // The topic moves: the broker closes the producer.
     broker.unload("lead/rollouts/lead");
-    eventually("the lead is lost", Duration::from_secs(30), || next.over().is_cancelled(), |over| *over).await;
+    eventually("the lead is lost", Duration::from_secs(30), || next.lost().is_cancelled(), |over| *over).await;
     assert!(waits.recv_timeout(Duration::from_secs(30)).is_ok(), "and asked for again");
     second.stop(Duration::from_secs(5)).await;
 }

@@ -24,16 +24,16 @@ const KEYS: u64 = 20;
 
 /// The last acknowledged and the last attempted value of a key.
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
+struct KeyProgress {
     answered: u64,
     tried: u64,
 }
 
 /// Saves increasing numbers until `stop`. Each call writes two keys, which must never differ.
-fn program(url: String, id: u64, stop: Arc<AtomicBool>, saved: Arc<AtomicU64>) -> Vec<Known> {
+fn program(url: String, id: u64, stop: Arc<AtomicBool>, saved: Arc<AtomicU64>) -> Vec<KeyProgress> {
     let agent: ureq::Agent =
         ureq::Agent::config_builder().http_status_as_error(false).timeout_global(Some(SOON)).build().into();
-    let mut known = vec![Known::default(); KEYS as usize];
+    let mut known = vec![KeyProgress::default(); KEYS as usize];
     for n in 1.. {
         if stop.load(Ordering::Relaxed) {
             break;
@@ -88,7 +88,7 @@ fn state_that_was_answered_survives_kill_nine() {
     }
     edge.wait_ready(SOON);
     stop.store(true, Ordering::Relaxed);
-    let known: Vec<Vec<Known>> = programs.into_iter().map(|program| program.join().unwrap()).collect();
+    let known: Vec<Vec<KeyProgress>> = programs.into_iter().map(|program| program.join().unwrap()).collect();
     edge.kill9();
     edge.restart();
     edge.wait_ready(SOON);
@@ -97,7 +97,7 @@ fn state_that_was_answered_survives_kill_nine() {
     let context = || format!("seed {}\n{}", random.seed(), edge.log_tail());
     assert!(saved > rounds * 20, "too little load to mean anything: {saved}\n{}", context());
     for (id, keys) in known.iter().enumerate() {
-        for (key, Known { answered, tried }) in keys.iter().enumerate() {
+        for (key, KeyProgress { answered, tried }) in keys.iter().enumerate() {
             let [a, b] = ["a", "b"].map(|half| number(&edge, &format!("{id}-{key}-{half}")));
             assert_eq!(a, b, "half of a call: program {id}, key {key}\n{}", context());
             assert!(

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tidegate_common::sys::limits::raise_open_files;
-use tidegate_fleet::artefact::{Envelope, Kind, SecretKey};
+use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey};
 use tidegate_pulsar::names;
 
 use crate::support::broker::{Broker, Options};
@@ -16,7 +16,7 @@ use crate::support::central::key;
 use crate::support::load::{self, Usage};
 use crate::support::process::Tidegate;
 use crate::support::provision::{config_for, provision};
-use crate::support::simulated::{Place, Simulated};
+use crate::support::simulated::{FleetSettings, SimulatedGateway};
 
 const TENANT: &str = "fleet";
 
@@ -33,8 +33,8 @@ const ARTEFACT: u8 = 2;
 const CONTROLLER: u8 = 3;
 
 pub struct Site {
-    gateways: Vec<Simulated>,
-    place: Place,
+    gateways: Vec<SimulatedGateway>,
+    place: FleetSettings,
     cloud: Tidegate,
     broker: Broker,
     _dirs: [TempDir; 2],
@@ -87,19 +87,19 @@ impl Site {
             "[downlink]\nartifact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\ntrial_timeout = \"{confirm}s\"\n\
              health_command = [\"/bin/true\"]\nhealth_timeout = \"2s\"\n"
         );
-        let place = Place::new(broker.service_url(), TENANT, downlink, disks.path());
-        let gateways = (0..fleet).map(|n| Simulated::new(&format!("gw-{n:05}"), &place)).collect();
+        let place = FleetSettings::new(broker.service_url(), TENANT, downlink, disks.path());
+        let gateways = (0..fleet).map(|n| SimulatedGateway::new(&format!("gw-{n:05}"), &place)).collect();
         let site = Self { gateways, place, cloud, broker, _dirs: [dir, disks] };
         println!("{fleet} gateways, their disks in {}", site.place.dir.display());
         site
     }
 
     pub fn start_gateways(&mut self, which: Range<usize>) {
-        tokio::task::block_in_place(|| self.gateways[which].iter_mut().for_each(Simulated::start));
+        tokio::task::block_in_place(|| self.gateways[which].iter_mut().for_each(SimulatedGateway::start));
     }
 
     pub async fn stop_gateways(&mut self, which: Range<usize>) {
-        futures_util::future::join_all(self.gateways[which].iter_mut().map(Simulated::stop)).await;
+        futures_util::future::join_all(self.gateways[which].iter_mut().map(SimulatedGateway::stop)).await;
     }
 
     pub fn begin(&self, name: &'static str) -> Stage {
@@ -146,7 +146,7 @@ impl Site {
     /// Pushes a document with this `http.max_batch` to all gateways.
     pub fn push(&self, id: &'static str, max_batch: usize, plan: &Value) -> Push {
         let text = format!("[http]\nmax_batch = {max_batch}\n[document]\nversion = {max_batch}\n");
-        let signed = Envelope::new(Kind::Config, text.into_bytes()).signed_by(&key(ARTEFACT)).encode();
+        let signed = Envelope::new(PayloadKind::Config, text.into_bytes()).signed_by(&key(ARTEFACT)).encode();
         let at = Instant::now();
         let document = self.post("/v1/documents", &signed)["sha256"].clone();
         let order = json!({ "id": id, "document": document, "all": true, "plan": plan, "start": true });
@@ -178,7 +178,8 @@ impl Site {
                 return answer;
             }
             assert_eq!(self.cloud.exited(), None, "the cloud ended\n{}", self.cloud.log_tail());
-            let links = self.gateways.iter().filter(|g| g.runs()).take(3).map(Simulated::link).collect::<Vec<_>>();
+            let links =
+                self.gateways.iter().filter(|g| g.runs()).take(3).map(SimulatedGateway::link).collect::<Vec<_>>();
             assert!(begun.elapsed() < PATIENCE, "{path}: {answer:#}\n{links:#?}\n{}", self.cloud.log_tail());
             tokio::time::sleep(LOOK_EVERY).await;
         }
@@ -229,7 +230,7 @@ impl Site {
     /// Prints how long after the request the gateways started their trial and committed.
     pub fn tell(&self, push: &Push) {
         println!("push {:?}: the order was answered after {:.2} s", push.id, push.answered.as_secs_f64());
-        let of = |at: fn(&Simulated, usize) -> Option<Instant>| {
+        let of = |at: fn(&SimulatedGateway, usize) -> Option<Instant>| {
             let mut all: Vec<Duration> =
                 self.gateways.iter().filter_map(|g| at(g, push.max_batch)?.checked_duration_since(push.at)).collect();
             all.sort_unstable();

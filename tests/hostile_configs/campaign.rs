@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use tidegate_fleet::report::{NodeReport, What};
+use tidegate_fleet::report::{GatewayReport, ReportBody};
 use tokio::sync::Semaphore;
 
 use super::library::{Becomes, Entry, Maker, Push, retired};
 use super::places::Places;
-use super::site::{self, Counts, Devices, Promised, Steps};
+use super::site::{self, AcknowledgedEvents, Counts, Devices, Steps};
 use crate::support::central::{Central, PATIENCE, versioned};
 use crate::support::random::Random;
 use crate::support::tried::Node;
@@ -118,7 +118,7 @@ impl Campaign {
         seed: u64,
         queue: &Mutex<VecDeque<Work>>,
         swallows: bool,
-    ) -> (String, Promised, bool) {
+    ) -> (String, AcknowledgedEvents, bool) {
         let name = name_of(n);
         let trusted = self.central.keys.trusted(&format!("{}ms", self.confirm.as_millis()));
         let own = site::own_file(&trusted, &retired(), &self.places.broker.service_url(), &self.tenant);
@@ -144,7 +144,7 @@ impl Campaign {
         (name, promised, swallows)
     }
 
-    async fn count(&self, promised: Vec<(String, Promised, bool)>) {
+    async fn count(&self, promised: Vec<(String, AcknowledgedEvents, bool)>) {
         let expected: u64 =
             promised.iter().map(|(_, promised, swallows)| if *swallows { 0 } else { promised.len() }).sum();
         let (url, dir, tenant) = (self.places.broker.service_url(), self.places.dir().to_owned(), self.tenant.clone());
@@ -223,7 +223,7 @@ impl Worker {
             self.campaign.central.send(&self.node.name, message).await;
         }
         let number = *numbers.last().unwrap();
-        let verdict = |reports: &[NodeReport]| verdict(entry.becomes, number, &reports[heard..]);
+        let verdict = |reports: &[GatewayReport]| verdict(entry.becomes, number, &reports[heard..]);
         let (mut killed, mut result) = (false, None);
         let at_last = at_last || matches!(kill, Kill::AtTheEnd);
         while result.is_none() || (!killed && at_last) {
@@ -268,8 +268,8 @@ impl Worker {
         figures.steps_max = figures.steps_max.max(steps);
         if !expected {
             let reports = self.campaign.central.reports(&self.node.name);
-            let said: Vec<&What> =
-                reports[heard..].iter().map(|r| &r.what).filter(|w| !matches!(w, What::Present { .. })).collect();
+            let said: Vec<&ReportBody> =
+                reports[heard..].iter().map(|r| &r.what).filter(|w| !matches!(w, ReportBody::Present { .. })).collect();
             let log = self.node.process.log_tail();
             println!("{what}: {result:?} after {took:?}; wanted {:?}; reported {said:?}\n{log}\n", entry.becomes);
             figures.unreported.push(format!("{what}: {result:?}"));
@@ -368,15 +368,15 @@ impl Worker {
 }
 
 /// Checks the reported outcome of `number` against `wanted`. Returns `None` if there is no report yet.
-fn verdict(wanted: Becomes, number: u64, reports: &[NodeReport]) -> Option<Result<(), String>> {
+fn verdict(wanted: Becomes, number: u64, reports: &[GatewayReport]) -> Option<Result<(), String>> {
     reports.iter().find_map(|report| match &report.what {
-        What::Refused { reason, .. } => match wanted {
+        ReportBody::Refused { reason, .. } => match wanted {
             Becomes::Refused(code) if code == reason => Some(Ok(())),
             // This rejects the first of two messages, or a keyring sent with a valid assignment.
             Becomes::Tried(_) => None,
             _ => Some(Err(format!("refused as {reason}"))),
         },
-        What::Decided { number: of, outcome, reason, detail, .. } if *of == number => {
+        ReportBody::Decided { number: of, outcome, reason, detail, .. } if *of == number => {
             let told = if reason.is_empty() { outcome.text() } else { reason };
             let is_right = match wanted {
                 Becomes::Rejected(words) => told == "invalid" && detail.contains(words),

@@ -1,6 +1,6 @@
 //! The library of hostile configurations and their expected outcomes.
 
-use tidegate_fleet::artefact::{Assignment, Envelope, Keyring, Kind, Message, SecretKey};
+use tidegate_fleet::artifact::{Assignment, Envelope, InboxMessage, Keyring, PayloadKind, SecretKey};
 
 use super::places::Places;
 use crate::support::broker::Broker;
@@ -102,14 +102,14 @@ impl Maker<'_> {
     fn bytes(&self, bytes: Vec<u8>) -> String {
         let mut assignment = self.assigned("");
         if let Some(document) = &mut assignment.document {
-            document.sha256 = tidegate_fleet::artefact::Digest::of(&bytes);
+            document.sha256 = tidegate_fleet::artifact::Sha256Digest::of(&bytes);
         }
-        with(self.sign(&assignment), Some(Envelope::new(Kind::Config, bytes).signed_by(&self.keys.artefact)))
+        with(self.sign(&assignment), Some(Envelope::new(PayloadKind::Config, bytes).signed_by(&self.keys.artefact)))
     }
 }
 
 fn with(assignment: Envelope, document: Option<Envelope>) -> String {
-    Message { keyring: None, assignment, document }.encode()
+    InboxMessage { keyring: None, assignment, document }.encode()
 }
 
 fn uplink(url: &str) -> String {
@@ -370,9 +370,21 @@ fn doors() -> Vec<Entry> {
     const SHUT: Becomes = Becomes::Tried(&["unhealthy", "committed"]);
     const RESTART: Becomes = Becomes::Rejected("need a restart");
     vec![
-        document("rate-of-0", |_| "[identity]\nmax_events_per_second = 0\ntotal_events_per_second = 0\n".into(), COMMITTED),
-        document("rate-of-1", |_| "[identity]\nmax_events_per_second = 1\ntotal_events_per_second = 1\n".into(), COMMITTED),
-        document("one-byte-a-second", |_| "[identity]\nmax_bytes_per_second = \"1B\"\ntotal_bytes_per_second = \"1B\"\n".into(), SHUT),
+        document(
+            "rate-of-0",
+            |_| "[identity]\nmax_events_per_second = 0\ntotal_events_per_second = 0\n".into(),
+            COMMITTED,
+        ),
+        document(
+            "rate-of-1",
+            |_| "[identity]\nmax_events_per_second = 1\ntotal_events_per_second = 1\n".into(),
+            COMMITTED,
+        ),
+        document(
+            "one-byte-a-second",
+            |_| "[identity]\nmax_bytes_per_second = \"1B\"\ntotal_bytes_per_second = \"1B\"\n".into(),
+            SHUT,
+        ),
         document("one-connection", |_| "[identity]\nmax_connections = 1\n".into(), COMMITTED),
         document(
             "refuses-every-device",
@@ -540,7 +552,7 @@ fn keyring_by_a_stranger(m: &Maker<'_>) -> String {
         revoked: vec![m.keys.controller.public().id()],
     };
     let (assignment, document) = (m.sign(&m.assigned(&m.text())), Some(m.document(&m.text())));
-    Message { keyring: Some(keyring.to_envelope().signed_by(&key(9))), assignment, document }.encode()
+    InboxMessage { keyring: Some(keyring.to_envelope().signed_by(&key(9))), assignment, document }.encode()
 }
 
 /// Assignments for another gateway, or with a stale number or time.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::support::mqtt_fleet::{self, Fleet};
 use crate::support::tried::Node;
-use crate::support::witness::Seen;
+use crate::support::witness::WitnessedMessage;
 
 /// Every file whose change is a step of a trial.
 const FILES: [&str; 5] = ["accepted", "keyring", "slot-a", "slot-b", "trial"];
@@ -53,7 +53,7 @@ pub struct Devices {
 }
 
 /// Events that the gateway acknowledged to its devices.
-pub struct Promised {
+pub struct AcknowledgedEvents {
     posted: BTreeMap<String, u32>,
     mqtt: mqtt_fleet::Ledger,
 }
@@ -83,14 +83,14 @@ impl Devices {
         Self { poster: Poster::start(&node.name, &node.process.url()), mqtt: Fleet::start(plan, |_| false) }
     }
 
-    pub async fn stop(self) -> Promised {
+    pub async fn stop(self) -> AcknowledgedEvents {
         let mqtt = self.mqtt.stop().await;
         let posted = tokio::task::spawn_blocking(|| self.poster.stop()).await.unwrap();
-        Promised { posted, mqtt }
+        AcknowledgedEvents { posted, mqtt }
     }
 }
 
-impl Promised {
+impl AcknowledgedEvents {
     /// How many events must arrive at least.
     pub fn len(&self) -> u64 {
         self.posted.len() as u64 + self.mqtt_acknowledged().count() as u64
@@ -107,9 +107,9 @@ impl Promised {
 
     /// Compares the acknowledged events with those of `node` in Pulsar. Duplicates of unanswered QoS 1 messages are
     /// allowed, because the device resent them. `swallows` means that MQTT messages were configured to stay local.
-    pub fn judge(&self, node: &str, seen: &[Seen], swallows: bool) -> Counts {
+    pub fn judge(&self, node: &str, seen: &[WitnessedMessage], swallows: bool) -> Counts {
         let of_node = format!("{node}.");
-        let mine: Vec<&Seen> = seen.iter().filter(|seen| seen.stream.starts_with(&of_node)).collect();
+        let mine: Vec<&WitnessedMessage> = seen.iter().filter(|seen| seen.stream.starts_with(&of_node)).collect();
         let mut counts = Counts { acknowledged: self.len(), ..Counts::default() };
         let (mut by_id, mut by_crc, mut by_place) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         for seen in &mine {
@@ -131,7 +131,7 @@ impl Promised {
             let times = by_crc.get(&crc).copied().unwrap_or(0);
             counts.lost += u64::from(times == 0);
             if qos == 2 && times > 1 {
-                let places: Vec<&&Seen> = mine.iter().filter(|seen| seen.crc == crc).collect();
+                let places: Vec<&&WitnessedMessage> = mine.iter().filter(|seen| seen.crc == crc).collect();
                 println!("{node}: a message of QoS 2 arrived {times} times: {places:?}");
                 counts.duplicates += times - 1;
             }
@@ -201,7 +201,7 @@ impl Poster {
 }
 
 /// Returns a local configuration that lists `retired` as both trusted and revoked.
-pub fn own_file(trusted: &str, retired: &tidegate_fleet::artefact::SecretKey, url: &str, tenant: &str) -> String {
+pub fn own_file(trusted: &str, retired: &tidegate_fleet::artifact::SecretKey, url: &str, tenant: &str) -> String {
     let key = retired.public();
     let artefact = format!("artifact_keys = [\"{key}\", ");
     let trusted = trusted.replace("artifact_keys = [", &artefact);

@@ -10,7 +10,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
-use tidegate_edge::ingest::identity::verify;
+use tidegate_edge::ingest::identity::secrets;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -198,7 +198,7 @@ pub fn text(path: &Path) -> &str {
 
 /// Returns a devices file entry whose token is the reversed name.
 pub fn device(name: &str, more: &str) -> String {
-    let hash = verify::hex(&verify::token_hash(token(name).as_bytes()));
+    let hash = secrets::hex(&secrets::token_hash(token(name).as_bytes()));
     format!("[[device]]\nname = \"{name}\"\ntoken_sha256 = [\"{hash}\"]\n{more}\n\n")
 }
 

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use serde_json::json;
-use tidegate_edge::ingest::identity::verify;
+use tidegate_edge::ingest::identity::secrets;
 
 use super::harness::{Http, Site, bearer, device, subscribe, token};
 use crate::support::mqtt::{Options, Reply};
@@ -24,7 +24,7 @@ pub fn site() -> (Site, rcgen::KeyPair) {
     let dir = tempfile::tempdir().unwrap();
     let public = dir.keep().join("jwt.pem");
     std::fs::write(&public, key.public_key_pem()).unwrap();
-    let hash = verify::password_hash(b"open sesame").unwrap();
+    let hash = secrets::password_hash(b"open sesame").unwrap();
     let devices = device("press-7", "speaks_for = [\"press-7-*\"]")
         + &device("gone", "disabled = true")
         + &format!("[[device]]\nname = \"typed\"\npassword = \"{hash}\"\n\n")

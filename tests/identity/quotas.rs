@@ -25,7 +25,9 @@ fn check_told(answer: &Answer, of_whom: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn by_http_too_much_is_refused_with_the_time_to_wait() {
-    let devices = device("few", "max_events_per_second = 3") + &device("small", "max_bytes_per_second = 1000") + &device("free", "");
+    let devices = device("few", "max_events_per_second = 3")
+        + &device("small", "max_bytes_per_second = 1000")
+        + &device("free", "");
     let mut site = Site::required(&devices);
     let mut http = site.connect().await;
     let (sent, told) = until_told(&mut http, "few", "{}").await;
@@ -141,7 +143,8 @@ async fn by_mqtt_3_who_sends_too_much_is_slowed_down_and_loses_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn by_mqtt_who_connects_anew_for_each_message_is_slowed_down_and_loses_nothing() {
     const MESSAGES: u64 = 150;
-    let mut site = Site::start("mode = \"required\"\nmax_connections = 1", &device("few", "max_events_per_second = 50"), "");
+    let mut site =
+        Site::start("mode = \"required\"\nmax_connections = 1", &device("few", "max_events_per_second = 50"), "");
     for n in 0..MESSAGES {
         let options = if n % 2 == 0 { Options::new("c") } else { Options::v311("c") };
         let mut client = site.client(with_token(options.will("devices/few/x", "gone"), "few")).await;

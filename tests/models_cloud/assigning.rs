@@ -1,13 +1,13 @@
 //! Tests that model assignments reach the gateways' inboxes signed, and survive unrelated changes.
 
 use serde_json::{Value, json};
-use tidegate_fleet::artefact::{Assignment, Digest, Message};
+use tidegate_fleet::artifact::{Assignment, InboxMessage, Sha256Digest};
 
 use super::site::{CONTROLLER, PATIENCE, Site, key, signed, weights};
 
 fn newest(site: &Site, node: &str) -> Option<Assignment> {
     let entry = site.inbox(node).pop()?;
-    let message = Message::decode(&entry.payload.unwrap()).unwrap();
+    let message = InboxMessage::decode(&entry.payload.unwrap()).unwrap();
     let signed = message.assignment.signed_bytes();
     let signatures = message.assignment.signatures();
     assert!(signatures.iter().any(|signature| key(CONTROLLER).public().verifies(&signed, &signature.bytes)));
@@ -47,7 +47,7 @@ fn a_version_that_is_published_can_be_assigned_and_goes_out_signed() {
         let payload: Value = serde_json::from_str(&signed("press", version, &weights(50_000, version))).unwrap();
         use base64::Engine as _;
         let payload = base64::engine::general_purpose::STANDARD.decode(payload["payload"].as_str().unwrap()).unwrap();
-        Digest::of(&payload)
+        Sha256Digest::of(&payload)
     };
     assert_eq!((first.models[0].digest, first.document.is_none()), (digest(1), true));
 

@@ -32,7 +32,11 @@ fn what_is_not_signed_whole_and_new_is_refused_with_its_reason() {
     forged["signatures"] = serde_json::json!([]);
     expect(upload(&forged.to_string(), &file), 422, "unsigned");
     expect(upload("{}", &file), 422, "malformed-manifest");
-    expect(site.post("/v1/models/press/versions", "application/octet-stream", &[b'x'; 200_000]), 400, "the request body");
+    expect(
+        site.post("/v1/models/press/versions", "application/octet-stream", &[b'x'; 200_000]),
+        400,
+        "the request body",
+    );
 
     let mut flipped = file.clone();
     flipped[150_000] ^= 1;

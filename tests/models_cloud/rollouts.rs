@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use tidegate_fleet::artefact::{Assignment, Message};
+use tidegate_fleet::artifact::{Assignment, InboxMessage};
 use tidegate_fleet::manifest::{Format, Manifest};
 
 use super::site::{CONTROLLER, PATIENCE, Site, TRUSTED, key, manifest, weights};
@@ -87,7 +87,7 @@ impl Plant {
     /// Returns whether this version was ever assigned to the gateway.
     fn was_sent(&self, n: usize, version: u64) -> bool {
         self.site.inbox(&name(n)).into_iter().filter_map(|entry| entry.payload).any(|payload| {
-            let message = Message::decode(&payload).unwrap();
+            let message = InboxMessage::decode(&payload).unwrap();
             let assignment: Assignment = serde_json::from_slice(message.assignment.unverified_payload()).unwrap();
             assignment.models.iter().any(|model| model.version == version)
         })

@@ -10,12 +10,12 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tidegate_cloud::control::wire::{Cluster, Entry, read_all};
 use tidegate_config::edge::Downlink;
-use tidegate_edge::models::plan::Plan;
-use tidegate_fleet::artefact::{SecretKey, Trust};
+use tidegate_edge::models::plan::FetchPlan;
+use tidegate_fleet::artifact::{SecretKey, TrustStore};
 use tidegate_fleet::hash::Hash;
-use tidegate_fleet::index::Index;
-use tidegate_fleet::manifest::{Format, Manifest, Name, Signed};
-use tidegate_fleet::pack::{self, Body, HeadReader};
+use tidegate_fleet::index::ChunkIndex;
+use tidegate_fleet::manifest::{Format, Manifest, ModelName, SignedManifest};
+use tidegate_fleet::pack::{self, Body, PackHeaderReader};
 use tidegate_pulsar::names;
 
 use crate::support::broker::Broker;
@@ -47,9 +47,9 @@ pub fn key(n: u8) -> SecretKey {
     SecretKey::from_seed(&[n; 32]).unwrap()
 }
 
-pub fn trust() -> Trust {
+pub fn trust() -> TrustStore {
     let artifact_keys = vec![key(TRUSTED).public().to_string()];
-    Trust::new(&Downlink { artifact_keys, ..Downlink::default() }).unwrap()
+    TrustStore::new(&Downlink { artifact_keys, ..Downlink::default() }).unwrap()
 }
 
 impl Site {
@@ -167,12 +167,12 @@ impl Site {
     /// Rebuilds a version from packs alone. Returns the file and the number of packs used.
     pub fn assemble(&self, name: &str, version: u64) -> (Vec<u8>, usize) {
         let newest = self.pack(name, version);
-        let plan = Plan::of(&newest.index, |_| false);
+        let plan = FetchPlan::of(&newest.index, |_| false);
         let mut chunks: HashMap<Hash, Vec<u8>> = HashMap::new();
         for (of, wanted) in &plan.packs {
             let pack = if *of == version { newest.clone() } else { self.pack(name, *of) };
-            assert_eq!(pack.messages.len(), wanted.places as usize, "the pack of version {of} is whole");
-            for place in &wanted.lacking {
+            assert_eq!(pack.messages.len(), wanted.message_count as usize, "the pack of version {of} is whole");
+            for place in &wanted.positions {
                 let Body::Piece(piece) = pack::decode(&pack.messages[*place as usize]).unwrap().body else {
                     panic!("place {place} of {of} is a piece")
                 };
@@ -187,27 +187,27 @@ impl Site {
 
 #[derive(Clone)]
 pub struct Pack {
-    pub signed: Signed,
-    pub index: Index,
+    pub signed: SignedManifest,
+    pub index: ChunkIndex,
     pub messages: Vec<Vec<u8>>,
 }
 
 impl Pack {
     /// Parses a pack, asserting that each position appears once, in order and with the right publish time.
     fn read(entries: &[Entry]) -> Self {
-        let (mut reader, mut head) = (HeadReader::default(), None);
+        let (mut reader, mut head) = (PackHeaderReader::default(), None);
         let base_ms = entries[0].published_ms;
         for (n, entry) in entries.iter().enumerate() {
             let message = pack::decode(entry.payload.as_deref().unwrap()).unwrap();
-            assert_eq!((message.place as usize, message.places as usize), (n, entries.len()));
+            assert_eq!((message.position as usize, message.message_count as usize), (n, entries.len()));
             assert_eq!(entry.published_ms, base_ms + n as u64, "a reader finds place {n} by its time");
             if let Body::Head(part) = message.body {
-                head = reader.push(message.place, part).unwrap();
+                head = reader.push(message.position, part).unwrap();
             }
         }
         let head = head.expect("a whole head");
-        let signed = Signed::verify(&head.manifest, &trust()).unwrap();
-        assert_eq!(head.index.fits(signed.manifest()), Ok(()));
+        let signed = SignedManifest::verify(&head.manifest, &trust()).unwrap();
+        assert_eq!(head.index.check_manifest(signed.manifest()), Ok(()));
         let messages = entries.iter().map(|entry| entry.payload.clone().unwrap()).collect();
         Self { signed, index: head.index, messages }
     }
@@ -247,7 +247,7 @@ pub fn post(url: &str, token: &str, path: &str, kind: &str, body: &[u8]) -> (u16
 /// Returns a valid manifest for a test to corrupt.
 pub fn manifest(name: &str, version: u64, file: &[u8]) -> Manifest {
     Manifest {
-        name: Name::parse(name).unwrap(),
+        name: ModelName::parse(name).unwrap(),
         version,
         format: Format::Opaque,
         size: file.len() as u64,

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use tidegate_fleet::artefact::Mode;
+use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::report::ModelOutcome;
 
 use super::site::{MIB, SOON, Site, active};

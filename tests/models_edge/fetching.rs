@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use pulsar::producer::Message;
-use tidegate_fleet::artefact::Mode;
+use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::pack::PIECE_BYTES_MAX;
 
 use super::site::{MIB, Site, active};

@@ -3,8 +3,8 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use tidegate_edge::models::plan::Plan;
-use tidegate_fleet::artefact::Mode;
+use tidegate_edge::models::plan::FetchPlan;
+use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::report::ModelOutcome;
 
 use super::site::{MIB, SOON, Site, active};
@@ -80,10 +80,10 @@ fn on_disk(node: &Node, version: &Version) -> u64 {
     let read = |of: String, file: &str| fs::read(dir.join(of).join(file)).ok();
     if let Some(data) = read(format!("partial-{}", version.version), "data") {
         let placed: Vec<_> =
-            version.index.placed().map(|(at, e)| at as usize..at as usize + e.length as usize).collect();
+            version.index.entries_with_offsets().map(|(at, e)| at as usize..at as usize + e.length as usize).collect();
         let has =
             |n: u32| placed.get(n as usize).is_some_and(|at| data.get(at.clone()) == version.file.get(at.clone()));
-        return (version.messages.len() - Plan::of(&version.index, has).messages()) as u64;
+        return (version.messages.len() - FetchPlan::of(&version.index, has).messages()) as u64;
     }
     let is_whole = dir.join(version.version.to_string()).exists();
     if is_whole { version.messages.len() as u64 } else { 0 }

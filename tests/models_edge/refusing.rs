@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use tidegate_fleet::artefact::{Mode, ModelAssigned};
+use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::report::ModelOutcome;
 
 use super::site::{MIB, Site, active};
@@ -38,7 +38,7 @@ async fn what_is_not_what_was_signed_and_assigned_is_refused_with_its_reason() {
     // The pack's digest differs from the assigned one.
     let other = site.version("good", 3, noise(12, MIB), &[]);
     site.publish(&other).await;
-    let number = site.assign(vec![ModelAssigned { digest: good.digest, ..other.assigned(Mode::Active) }]).await;
+    let number = site.assign(vec![ModelAssignment { digest: good.digest, ..other.assigned(Mode::Active) }]).await;
     assert_eq!(site.outcome(number, &other).await, refused("digest-mismatch"));
 
     // Chunks that the manifest does not sign: the index and the pieces of another file of the same size.

@@ -1,6 +1,6 @@
 //! Tests that any kind of hook failure restores the previous version and is reported with its cause.
 
-use tidegate_fleet::artefact::Mode;
+use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::report::ModelOutcome;
 
 use super::site::{Site, active};

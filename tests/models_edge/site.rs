@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use tidegate_fleet::artefact::{Mode, ModelAssigned};
-use tidegate_fleet::report::{ModelOutcome, NodeReport, What};
+use tidegate_fleet::artifact::{Mode, ModelAssignment};
+use tidegate_fleet::report::{GatewayReport, ModelOutcome, ReportBody};
 
 use crate::support::broker::{Broker, Options};
 use crate::support::central::Central;
@@ -61,8 +61,10 @@ impl Site {
 
     /// Returns the outcome, reason and detail of each report for this assignment and version.
     pub fn told(&self, number: u64, version: u64) -> Vec<(ModelOutcome, String, String)> {
-        let of = |report: NodeReport| match report.what {
-            What::Model { seq, number: n, version: v, outcome, reason, detail, .. } if (n, v) == (number, version) => {
+        let of = |report: GatewayReport| match report.what {
+            ReportBody::Model { seq, number: n, version: v, outcome, reason, detail, .. }
+                if (n, v) == (number, version) =>
+            {
                 Some((seq, (outcome, reason, detail)))
             }
             _ => None,
@@ -81,7 +83,7 @@ impl Site {
         version.publish(&self.broker, &self.client, &self.node.name).await;
     }
 
-    pub async fn assign(&mut self, models: Vec<ModelAssigned>) -> u64 {
+    pub async fn assign(&mut self, models: Vec<ModelAssignment>) -> u64 {
         self.central.push_models(&self.node.name, models).await
     }
 

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use rumqttc::{AsyncClient, Event, EventLoop, MqttOptions, Packet, QoS};
 use serde_json::{Value, json};
-use tidegate_fleet::artefact::Mode;
-use tidegate_fleet::report::{ModelOutcome, NodeReport, What};
+use tidegate_fleet::artifact::Mode;
+use tidegate_fleet::report::{GatewayReport, ModelOutcome, ReportBody};
 
 use super::site::{MIB, SOON, Site, active};
 use crate::support::eventually;
@@ -76,8 +76,8 @@ async fn a_model_is_fetched_told_of_and_used_and_one_that_is_not_well_is_undone(
     // Outcomes survive a kill, and acknowledged ones are not reported again.
     let name = site.node.name.clone();
     let told = |site: &Site| {
-        let seq = |report: &NodeReport| match report.what {
-            What::Model { seq, .. } => Some(seq),
+        let seq = |report: &GatewayReport| match report.what {
+            ReportBody::Model { seq, .. } => Some(seq),
             _ => None,
         };
         site.central.reports(&name).iter().filter_map(seq).max().unwrap()
@@ -165,7 +165,10 @@ async fn a_version_that_is_taken_back_leaves_a_way_back_and_followers_on_mqtt_kn
     assert_eq!(follower.next().await, (said(&site, 1, None), false));
     assert!(site.current("anomaly").as_ref() == Some(&one.file));
     let (code, _, err) = site.cli(&["rollback", "anomaly"]);
-    assert!(code == 75 && err.contains("no previous version to roll back to; assign the version that you want"), "{err}");
+    assert!(
+        code == 75 && err.contains("no previous version to roll back to; assign the version that you want"),
+        "{err}"
+    );
 
     // Roll back on a stopped gateway; the retained message is correct after the restart.
     let number = site.assign(vec![two.assigned(Mode::Active)]).await;

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
-use tidegate_edge::ingest::identity::verify::password_hash;
+use tidegate_edge::ingest::identity::secrets::password_hash;
 
 use crate::support::certificates::certificates;
 use crate::support::ports::free_port;
@@ -78,13 +78,13 @@ impl Gate {
 }
 
 /// A client process whose output goes to a file.
-pub struct Running {
+pub struct ClientProcess {
     name: String,
     child: Child,
     output: PathBuf,
 }
 
-impl Running {
+impl ClientProcess {
     pub fn start(command: &mut Command, dir: &Path, name: &str) -> Self {
         let output = dir.join(format!("{name}.out"));
         let file = output_file(&output);
@@ -129,7 +129,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for ClientProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -138,6 +138,6 @@ impl Drop for Running {
 
 /// Runs a client scenario and asserts that it succeeds.
 pub fn succeeds(command: &mut Command, gate: &Gate, name: &str) {
-    let (code, said) = Running::start(command, gate.dir.path(), name).ends(PATIENCE);
+    let (code, said) = ClientProcess::start(command, gate.dir.path(), name).ends(PATIENCE);
     assert_eq!(code, 0, "{name}:\n{said}");
 }

@@ -7,15 +7,15 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use super::harness::{Gate, Running};
+use super::harness::{ClientProcess, Gate};
 
 /// One suite sleeps for two and a half minutes in all.
 const SUITE_MAX: Duration = Duration::from_secs(600);
 
-fn start(gate: &Gate, suite: &str, checkout: &std::path::Path) -> Running {
+fn start(gate: &Gate, suite: &str, checkout: &std::path::Path) -> ClientProcess {
     let mut command = Command::new("python3");
     command.arg("tests/mqtt_clients/paho_suites.py").arg(checkout).args([suite, &gate.tcp.to_string()]);
-    Running::start(&mut command, gate.dir.path(), suite)
+    ClientProcess::start(&mut command, gate.dir.path(), suite)
 }
 
 #[test]

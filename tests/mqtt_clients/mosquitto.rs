@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use super::harness::{Gate, PATIENCE, Running};
+use super::harness::{ClientProcess, Gate, PATIENCE};
 
 /// Messages to a shared subscription.
 const SHARED: usize = 20;
@@ -26,14 +26,14 @@ impl Site<'_> {
         command
     }
 
-    fn start(&mut self, program: &str, arguments: &[&str]) -> Running {
+    fn start(&mut self, program: &str, arguments: &[&str]) -> ClientProcess {
         self.clients += 1;
         let name = format!("{}-{}-{}", program, self.version, self.clients);
-        Running::start(&mut self.command(program, arguments), self.gate.dir.path(), &name)
+        ClientProcess::start(&mut self.command(program, arguments), self.gate.dir.path(), &name)
     }
 
     /// Starts `mosquitto_sub` and waits until it has subscribed.
-    fn subscribed(&mut self, arguments: &[&str]) -> Running {
+    fn subscribed(&mut self, arguments: &[&str]) -> ClientProcess {
         let mut sub = self.start("mosquitto_sub", &[&["-d", "-F", "got %t %p %q %r"], arguments].concat());
         sub.says("Subscribed (mid:");
         sub
@@ -128,9 +128,9 @@ fn a_shared_subscription_gets_each_message_once() {
         let status = command.stdin(std::fs::File::open(&file).unwrap()).status().unwrap();
         assert!(status.success());
         let end = std::time::Instant::now() + PATIENCE;
-        let all = |members: &[Running; 2]| {
+        let all = |members: &[ClientProcess; 2]| {
             let mut all: Vec<String> = Vec::new();
-            for said in members.iter().map(Running::said) {
+            for said in members.iter().map(ClientProcess::said) {
                 assert!(!got(&said).is_empty() || end > std::time::Instant::now(), "one got nothing");
                 all.extend(got(&said).iter().map(|line| (*line).to_owned()));
             }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Durability;
-use tidegate_edge::ingest::mqtt::transport::Kind;
+use tidegate_edge::ingest::mqtt::transport::TransportKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -55,7 +55,7 @@ async fn damaged_bytes_end_their_own_connection_and_nothing_else() {
     let panics = count_panics();
     let gate = Gate::start(small);
     let lane = gate.outbox.status()[0].lane.clone();
-    let (tcp, ws) = (gate.address(Kind::Tcp), gate.address(Kind::Ws));
+    let (tcp, ws) = (gate.address(TransportKind::Tcp), gate.address(TransportKind::Ws));
     let mut honest = Bystander::connect(tcp).await;
     let (begun, mut memory) = (Instant::now(), None);
     for batch in (first..first + cases).step_by(BATCH as usize) {

@@ -105,13 +105,13 @@ impl Gateway {
 /// A client that writes arbitrary bytes while a task reads and counts the replies.
 pub struct Flooder {
     write: OwnedWriteHalf,
-    read: JoinHandle<Heard>,
+    read: JoinHandle<ReceivedPackets>,
     so_far: watch::Receiver<[u64; 16]>,
 }
 
 /// Packets received until the connection closed.
 #[derive(Clone, Debug, Default)]
-pub struct Heard {
+pub struct ReceivedPackets {
     /// Packet counts by packet type.
     pub packets: [u64; 16],
     pub last: Vec<Reply>,
@@ -126,7 +126,7 @@ impl Flooder {
         let v5 = options.v5;
         let (tell, so_far) = watch::channel([0; 16]);
         let read = tokio::spawn(async move {
-            let (mut heard, mut buffer) = (Heard::default(), Vec::new());
+            let (mut heard, mut buffer) = (ReceivedPackets::default(), Vec::new());
             while read.read_buf(&mut buffer).await.is_ok_and(|n| n > 0) {
                 let mut taken = 0;
                 while let Some((first, body, used)) = split(&buffer[taken..]) {
@@ -154,7 +154,7 @@ impl Flooder {
     }
 
     /// Shuts down the write side and returns everything received until the server closes.
-    pub async fn end(mut self) -> Heard {
+    pub async fn end(mut self) -> ReceivedPackets {
         let _ = self.write.shutdown().await;
         timeout(RECOVERY, self.read).await.expect("an end in time").unwrap()
     }

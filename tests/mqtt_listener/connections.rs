@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::select_all;
-use tidegate_edge::ingest::mqtt::transport::Kind;
+use tidegate_edge::ingest::mqtt::transport::TransportKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -14,9 +14,9 @@ use crate::support::mqtt::{Client, Options, PATIENCE, Reply};
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connect_that_does_not_come_in_time_ends_the_connection() {
     let gate = Gate::start(|c| c.mqtt.connect_timeout = Duration::from_millis(300));
-    let silent = TcpStream::connect(gate.address(Kind::Tcp)).await.unwrap();
-    let slow = TcpStream::connect(gate.address(Kind::Tcp)).await.unwrap();
-    let upgrade = TcpStream::connect(gate.address(Kind::Ws)).await.unwrap();
+    let silent = TcpStream::connect(gate.address(TransportKind::Tcp)).await.unwrap();
+    let slow = TcpStream::connect(gate.address(TransportKind::Tcp)).await.unwrap();
+    let upgrade = TcpStream::connect(gate.address(TransportKind::Ws)).await.unwrap();
     let begun = Instant::now();
     let drip = |mut stream: TcpStream, bytes: Vec<u8>| async move {
         for byte in bytes.chunks(1) {
@@ -64,7 +64,7 @@ async fn a_message_that_is_too_large_costs_no_memory_and_is_not_waited_for() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connect_has_256_kib() {
     let gate = Gate::start(|_| {});
-    let mut client = Client::raw(TcpStream::connect(gate.address(Kind::Tcp)).await.unwrap(), true);
+    let mut client = Client::raw(TcpStream::connect(gate.address(TransportKind::Tcp)).await.unwrap(), true);
     let mut connect = Options::new("a").bytes();
     // A remaining length of 256 KiB.
     connect.splice(1..2, [0x80, 0x80, 0x10]);
@@ -108,7 +108,7 @@ async fn large_packets_of_one_address_that_do_not_end_leave_memory_for_those_of_
     select_all(hogs.iter_mut().map(|hog| Box::pin(hog.next_or_end()))).await;
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 2], 0).into()).unwrap();
-    let stream = socket.connect(gate.address(Kind::Tcp)).await.unwrap();
+    let stream = socket.connect(gate.address(TransportKind::Tcp)).await.unwrap();
     let mut other = Client::over(stream, Options::new("other")).await;
     other.publish_and_wait("t", vec![b'x'; 900_000]).await;
 }
@@ -117,7 +117,7 @@ async fn large_packets_of_one_address_that_do_not_end_leave_memory_for_those_of_
 async fn nonsense_ends_only_its_own_connection() {
     let gate = Gate::start(|_| {});
     let mut well = gate.connect(Options::new("well")).await;
-    let mut client = Client::raw(TcpStream::connect(gate.address(Kind::Tcp)).await.unwrap(), true);
+    let mut client = Client::raw(TcpStream::connect(gate.address(TransportKind::Tcp)).await.unwrap(), true);
     client.write(b"GET / HTTP/1.1\r\n\r\n").await;
     assert!(client.ends().await);
     let mut client = gate.connect(Options::new("a")).await;
@@ -130,7 +130,7 @@ async fn nonsense_ends_only_its_own_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_consumer_disturbs_nobody() {
     const MESSAGES: usize = 400;
-    let gate = Gate::start(|c| c.mqtt.unmapped = tidegate_config::edge::Unmapped::Local);
+    let gate = Gate::start(|c| c.mqtt.unmapped = tidegate_config::edge::UnmappedPolicy::Local);
     // It subscribes and never reads again.
     let mut slow = gate.connect(Options::new("slow")).await;
     slow.subscribe("t", 0).await;
@@ -155,7 +155,7 @@ async fn a_slow_consumer_disturbs_nobody() {
 async fn what_a_client_says_is_heard_while_much_waits_for_it() {
     const MESSAGES: usize = 200;
     let gate = Gate::start(|c| {
-        c.mqtt.unmapped = tidegate_config::edge::Unmapped::Local;
+        c.mqtt.unmapped = tidegate_config::edge::UnmappedPolicy::Local;
         c.mqtt.max_queued_bytes = 32 << 20;
     });
     let mut reader = gate.connect(Options::new("reader")).await;
@@ -182,7 +182,7 @@ async fn what_a_client_says_is_heard_while_much_waits_for_it() {
 async fn beyond_the_cap_connections_wait_and_are_served_later() {
     let gate = Gate::start(|c| c.mqtt.max_connections = 1);
     let first = gate.connect(Options::new("a")).await;
-    let mut second = Client::raw(TcpStream::connect(gate.address(Kind::Tcp)).await.unwrap(), true);
+    let mut second = Client::raw(TcpStream::connect(gate.address(TransportKind::Tcp)).await.unwrap(), true);
     second.write(&Options::new("b").bytes()).await;
     assert_eq!(second.within(Duration::from_millis(200)).await, None);
     first.disconnect().await;
@@ -216,7 +216,7 @@ async fn an_idle_connection_takes_little_memory() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_comes_with_connect_is_taken() {
     let gate = Gate::start(|_| {});
-    let mut client = Client::raw(TcpStream::connect(gate.address(Kind::Tcp)).await.unwrap(), true);
+    let mut client = Client::raw(TcpStream::connect(gate.address(TransportKind::Tcp)).await.unwrap(), true);
     let mut bytes = Options::new("a").bytes();
     bytes.extend(client.publish_bytes("devices/d/r", b"1", 1, false, false, 7));
     client.write(&bytes).await;

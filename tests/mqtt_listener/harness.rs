@@ -13,11 +13,11 @@ use tidegate_config::EdgeConfig;
 use tidegate_edge::downlink::commands::Commands;
 use tidegate_edge::inference::Inference;
 use tidegate_edge::ingest::Router;
-use tidegate_edge::ingest::identity::Gate as Identities;
-use tidegate_edge::ingest::mqtt::transport::Kind;
-use tidegate_edge::ingest::mqtt::upstream::Upstream;
-use tidegate_edge::ingest::mqtt::{Hub, Listener, Surroundings};
-use tidegate_storage::journal::Meters;
+use tidegate_edge::ingest::identity::Authenticator as Identities;
+use tidegate_edge::ingest::mqtt::event_forwarder::EventForwarder;
+use tidegate_edge::ingest::mqtt::transport::TransportKind;
+use tidegate_edge::ingest::mqtt::{Listener, MqttContext, SharedBroker};
+use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
 
 use crate::support::mqtt::{Client, Options};
@@ -25,10 +25,10 @@ use crate::support::outbox::events;
 
 pub struct Gate {
     pub tasks: Tasks,
-    pub hub: Hub,
+    pub hub: SharedBroker,
     pub outbox: Outbox,
     pub metrics: Metrics,
-    addresses: Vec<(Kind, SocketAddr)>,
+    addresses: Vec<(TransportKind, SocketAddr)>,
     _dir: TempDir,
 }
 
@@ -45,33 +45,33 @@ impl Gate {
         let (clock, metrics, links, tasks) = (Clock::system(), Metrics::default(), Links::default(), Tasks::new());
         let listener = Listener::bind(&config.mqtt, 0).unwrap();
         let outbox = Outbox::open(&config, &clock, &metrics).unwrap();
-        let (journals, router) = (Meters::new(&metrics), Router::new(&config.lanes, &outbox).unwrap());
-        let gate = Identities::open();
-        let hub = Hub::open(&config, &clock, &journals, &gate).unwrap();
+        let (journals, router) = (JournalMetricsFamily::new(&metrics), Router::new(&config.lanes, &outbox).unwrap());
+        let authenticator = Identities::open();
+        let hub = SharedBroker::open(&config, &clock, &journals, &authenticator).unwrap();
         let results = Arc::new(router.clone());
         let commands = Commands::open(&config, &clock, &metrics, journals.of("commands"), results).unwrap();
         commands.publish_to(&tasks, Arc::new(hub.clone()));
         let addresses = listener.local_addrs().collect();
-        let around = Surroundings {
+        let around = MqttContext {
             config: &config,
-            hub: hub.clone(),
-            upstream: Upstream::new(&config, &router, clock, Inference::new(&config, &metrics)),
+            broker: hub.clone(),
+            forwarder: EventForwarder::new(&config, &router, clock, Inference::new(&config, &metrics)),
             commands,
             outbox: outbox.clone(),
             links,
-            gate,
+            authenticator,
             tls: None,
         };
         listener.start(&tasks, around, &metrics);
         Self { tasks, hub, outbox, metrics, addresses, _dir: dir }
     }
 
-    pub fn address(&self, kind: Kind) -> SocketAddr {
+    pub fn address(&self, kind: TransportKind) -> SocketAddr {
         self.addresses.iter().find(|(k, _)| *k == kind).unwrap().1
     }
 
     pub async fn connect(&self, options: Options) -> Client {
-        Client::connect(self.address(Kind::Tcp), options).await
+        Client::connect(self.address(TransportKind::Tcp), options).await
     }
 
     /// The last sequence on disk.

@@ -66,7 +66,8 @@ async fn what_the_journal_does_not_take_is_not_acknowledged() {
         [(Options::new("kept").stays(), 0x88), (Options { clean: false, ..Options::v311("old") }, 3)]
     {
         let stream =
-            tokio::net::TcpStream::connect(gate.address(tidegate_edge::ingest::mqtt::transport::Kind::Tcp)).await;
+            tokio::net::TcpStream::connect(gate.address(tidegate_edge::ingest::mqtt::transport::TransportKind::Tcp))
+                .await;
         let mut client = Client::raw(stream.unwrap(), options.v5);
         client.write(&options.bytes()).await;
         assert_eq!(client.next().await, Reply::Connack { present: false, reason: refused });

@@ -1,7 +1,7 @@
 //! Tests that packets sent before a connection ends are processed, however it ends and however soon the client
 //! reconnects.
 
-use tidegate_edge::ingest::mqtt::transport::Kind;
+use tidegate_edge::ingest::mqtt::transport::TransportKind;
 use tokio::net::TcpStream;
 
 use super::harness::Gate;
@@ -52,7 +52,7 @@ async fn a_client_that_comes_back_at_once_loses_nothing_and_leaves_no_will() {
 async fn a_client_that_waits_for_no_answer_loses_nothing() {
     let gate = Gate::start(|_| {});
     for n in 0..CONNECTIONS {
-        let mut client = Client::raw(TcpStream::connect(gate.address(Kind::Tcp)).await.unwrap(), true);
+        let mut client = Client::raw(TcpStream::connect(gate.address(TransportKind::Tcp)).await.unwrap(), true);
         let mut all = Options::new("press-7").will("devices/d/state", "gone").bytes();
         all.extend(publish_bytes(true, "devices/d/r", n.to_string().as_bytes(), 0, false, false, 0));
         all.extend(DISCONNECT);

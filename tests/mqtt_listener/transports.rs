@@ -1,7 +1,7 @@
 //! WebSocket and TLS.
 
 use futures_util::{SinkExt, StreamExt};
-use tidegate_edge::ingest::mqtt::transport::Kind;
+use tidegate_edge::ingest::mqtt::transport::TransportKind;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
@@ -15,7 +15,7 @@ use crate::support::eventually;
 use crate::support::mqtt::{Options, PATIENCE, publish_bytes};
 
 async fn upgrade(gate: &Gate, offer: Option<&'static str>) -> Result<WebSocketStream<TcpStream>, Error> {
-    let address = gate.address(Kind::Ws);
+    let address = gate.address(TransportKind::Ws);
     let stream = TcpStream::connect(address).await.unwrap();
     let mut request = format!("ws://{address}/any/path").into_client_request().unwrap();
     if let Some(offer) = offer {

@@ -9,10 +9,11 @@ use pulsar::consumer::InitialPosition;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_fleet::artefact::{
-    Assignment, Command, Digest, DocumentRef, Envelope, Keyring, Kind, Message, ModelAssigned, SecretKey,
+use tidegate_fleet::artifact::{
+    Assignment, Command, DocumentRef, Envelope, InboxMessage, Keyring, ModelAssignment, PayloadKind, SecretKey,
+    Sha256Digest,
 };
-use tidegate_fleet::report::{Claim, ModelOutcome, NodeReport, Outcome, What};
+use tidegate_fleet::report::{GatewayReport, ModelOutcome, Outcome, ReportBody, UnverifiedReport};
 use tidegate_pulsar::names;
 
 use super::broker::Broker;
@@ -58,7 +59,7 @@ pub fn in_seconds(seconds: i64) -> Timestamp {
 
 /// A gateway's reported outcome of an assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Decided {
+pub struct ReportedDecision {
     pub number: u64,
     pub outcome: Outcome,
     pub reason: String,
@@ -73,7 +74,7 @@ pub struct Central {
     tenant: String,
     pub keys: Keys,
     numbers: BTreeMap<String, u64>,
-    heard: Arc<Mutex<Vec<NodeReport>>>,
+    heard: Arc<Mutex<Vec<GatewayReport>>>,
     tasks: Tasks,
 }
 
@@ -106,8 +107,8 @@ impl Central {
         let stopping = tasks.stopping().clone();
         tasks.spawn_contained("reports of gateways", async move {
             while let Some(Some(Ok(message))) = stopping.run_until_cancelled(reports.next()).await {
-                let claim = Claim::of(&message.payload.data).expect("a gateway proves what it reports");
-                assert!(claim.is_proven());
+                let claim = UnverifiedReport::parse(&message.payload.data).expect("a gateway proves what it reports");
+                assert!(claim.has_valid_signature());
                 let report = serde_json::from_slice(claim.report).unwrap();
                 kept.lock().unwrap().push(report);
                 let _ = reports.ack(&message).await;
@@ -134,17 +135,17 @@ impl Central {
     }
 
     /// Assigns models with the local configuration and returns the assignment number.
-    pub async fn push_models(&mut self, node: &str, models: Vec<ModelAssigned>) -> u64 {
+    pub async fn push_models(&mut self, node: &str, models: Vec<ModelAssignment>) -> u64 {
         let number = self.next(node);
         self.send(node, self.models_message(node, number, models)).await;
         number
     }
 
     /// Builds a message that assigns `models` under `number`.
-    pub fn models_message(&self, node: &str, number: u64, models: Vec<ModelAssigned>) -> String {
+    pub fn models_message(&self, node: &str, number: u64, models: Vec<ModelAssignment>) -> String {
         let assignment = Assignment { models, ..assignment(node, number, None) };
         let assignment = assignment.to_envelope().signed_by(&self.keys.controller);
-        Message { keyring: None, assignment, document: None }.encode()
+        InboxMessage { keyring: None, assignment, document: None }.encode()
     }
 
     /// Returns the outcomes and reasons that `node` reported for this assignment and version, in order and
@@ -152,7 +153,7 @@ impl Central {
     pub fn model(&self, node: &str, number: u64, version: u64) -> Vec<(ModelOutcome, String)> {
         let mut told = BTreeMap::new();
         for report in self.reports(node) {
-            if let What::Model { seq, number: n, version: v, outcome, reason, .. } = report.what
+            if let ReportBody::Model { seq, number: n, version: v, outcome, reason, .. } = report.what
                 && (n, v) == (number, version)
             {
                 told.insert(seq, (outcome, reason));
@@ -180,10 +181,10 @@ impl Central {
     }
 
     /// Returns a valid message for a test to corrupt.
-    pub fn message(&self, node: &str, number: u64, document: Option<&str>) -> Message {
+    pub fn message(&self, node: &str, number: u64, document: Option<&str>) -> InboxMessage {
         let text = document.map(|text| versioned(text, number));
         let assignment = assignment(node, number, text.as_deref());
-        Message {
+        InboxMessage {
             keyring: None,
             assignment: assignment.to_envelope().signed_by(&self.keys.controller),
             document: text.map(|text| document_envelope(&text).signed_by(&self.keys.artefact)),
@@ -246,20 +247,20 @@ impl Central {
         tokio::time::timeout(PATIENCE, found).await.unwrap_or_else(|_| panic!("no event with {wanted}"))
     }
 
-    pub fn reports(&self, node: &str) -> Vec<NodeReport> {
+    pub fn reports(&self, node: &str) -> Vec<GatewayReport> {
         self.heard.lock().unwrap().iter().filter(|report| report.node == node).cloned().collect()
     }
 
     /// Returns the first decision that `node` reported for assignment `number`.
-    pub fn decided(&self, node: &str, number: u64) -> Option<Decided> {
+    pub fn decided(&self, node: &str, number: u64) -> Option<ReportedDecision> {
         self.decisions(node, number).into_iter().next()
     }
 
     /// Returns all reported decisions for assignment `number`, including repeats.
-    pub fn decisions(&self, node: &str, number: u64) -> Vec<Decided> {
+    pub fn decisions(&self, node: &str, number: u64) -> Vec<ReportedDecision> {
         let decided = self.reports(node).into_iter().filter_map(|report| match report.what {
-            What::Decided { number: of, outcome, reason, detail, .. } if of == number => {
-                Some(Decided { number, outcome, reason, detail, committed: report.committed.number })
+            ReportBody::Decided { number: of, outcome, reason, detail, .. } if of == number => {
+                Some(ReportedDecision { number, outcome, reason, detail, committed: report.committed.number })
             }
             _ => None,
         });
@@ -269,14 +270,14 @@ impl Central {
     /// Reasons for which `node` has refused messages and commands.
     pub fn refused(&self, node: &str) -> Vec<String> {
         let refused = self.reports(node).into_iter().filter_map(|report| match report.what {
-            What::Refused { reason, .. } => Some(reason),
+            ReportBody::Refused { reason, .. } => Some(reason),
             _ => None,
         });
         refused.collect()
     }
 
     /// Waits for the outcome of assignment `number`. Calls `alive` periodically, which may fail the test.
-    pub async fn wait_report(&self, node: &str, number: u64, alive: impl FnMut() -> String) -> Decided {
+    pub async fn wait_report(&self, node: &str, number: u64, alive: impl FnMut() -> String) -> ReportedDecision {
         self.wait(&format!("the report of assignment {number}"), alive, || self.decided(node, number)).await
     }
 
@@ -312,7 +313,7 @@ pub fn versioned(document: &str, version: u64) -> String {
 
 /// The document's envelope, not signed.
 pub fn document_envelope(text: &str) -> Envelope {
-    Envelope::new(Kind::Config, text.as_bytes().to_vec())
+    Envelope::new(PayloadKind::Config, text.as_bytes().to_vec())
 }
 
 /// An assignment of the document `text`, whose version is its number.
@@ -323,7 +324,7 @@ pub fn assignment(node: &str, number: u64, text: Option<&str>) -> Assignment {
         number,
         issued_at: in_seconds(0),
         expires_at: None,
-        document: text.map(|text| DocumentRef { sha256: Digest::of(text.as_bytes()), version: number }),
+        document: text.map(|text| DocumentRef { sha256: Sha256Digest::of(text.as_bytes()), version: number }),
         models: Vec::new(),
         reason: "a test".to_owned(),
         by: "anna".to_owned(),

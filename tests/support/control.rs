@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_edge::downlink::link::{Heard, Link, Meters, NotSent, Settings, Taken};
-use tidegate_fleet::artefact::Digest;
-use tidegate_fleet::report::{NodeReport, Running, What};
+use tidegate_edge::downlink::link::{CommandAck, ControlLinkMetrics, Link, LinkEvent, ReportError, Settings};
+use tidegate_fleet::artifact::Sha256Digest;
+use tidegate_fleet::report::{GatewayReport, ReportBody, RunningConfig};
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::wire::{Address, Connector};
 use tokio::sync::mpsc;
@@ -20,12 +20,12 @@ pub const PATIENCE: Duration = Duration::from_secs(90);
 /// A link that stops when dropped.
 pub struct Node {
     pub link: Link,
-    pub heard: mpsc::Receiver<Heard>,
+    pub heard: mpsc::Receiver<LinkEvent>,
     pub metrics: Metrics,
     pub tasks: Tasks,
     pub name: String,
     /// Messages that arrived before the link reported its connection.
-    early: VecDeque<Heard>,
+    early: VecDeque<LinkEvent>,
 }
 
 /// Settings for `node` at the broker of `url`.
@@ -47,17 +47,17 @@ pub fn settings(url: &str, tenant: &str, node: &str) -> Settings {
 }
 
 /// Returns a report that is identified by `seq`.
-pub fn report(node: &str, seq: u64) -> NodeReport {
-    NodeReport {
+pub fn report(node: &str, seq: u64) -> GatewayReport {
+    GatewayReport {
         node: node.to_owned(),
         incarnation: "00ff".to_owned(),
         at_ms: None,
         software: "test".to_owned(),
         groups: Vec::new(),
-        committed: Running { epoch: 0, number: seq, sha256: Some(Digest::of(b"document")) },
+        committed: RunningConfig { epoch: 0, number: seq, sha256: Some(Sha256Digest::of(b"document")) },
         trial: None,
         accepted: None,
-        what: What::Leaving,
+        what: ReportBody::Leaving,
     }
 }
 
@@ -65,7 +65,7 @@ impl Node {
     /// Starts a link without connecting it.
     pub fn start(name: &str) -> Self {
         let (metrics, tasks) = (Metrics::default(), Tasks::new());
-        let (link, heard) = Link::start(&tasks, Clock::system(), Meters::new(&metrics));
+        let (link, heard) = Link::start(&tasks, Clock::system(), ControlLinkMetrics::new(&metrics));
         Self { link, heard, metrics, tasks, name: name.to_owned(), early: VecDeque::new() }
     }
 
@@ -78,14 +78,14 @@ impl Node {
     }
 
     /// Returns the next event, skipping notices of an empty inbox.
-    pub async fn next(&mut self) -> Heard {
+    pub async fn next(&mut self) -> LinkEvent {
         if let Some(early) = self.early.pop_front() {
             return early;
         }
         loop {
             let next = timeout(PATIENCE, self.heard.recv()).await;
             match next.unwrap_or_else(|_| panic!("{} hears nothing: {:?}", self.name, self.link.status())).unwrap() {
-                Heard::Empty { .. } => {}
+                LinkEvent::Empty { .. } => {}
                 heard => return heard,
             }
         }
@@ -98,13 +98,13 @@ impl Node {
         loop {
             assert!(begun.elapsed() < PATIENCE, "{} does not connect: {:?}", self.name, self.link.status());
             match self.next().await {
-                Heard::Connected { generation: g } if g == generation => break,
-                heard @ (Heard::Inbox { generation: g, .. } | Heard::Unfit { generation: g, .. })
+                LinkEvent::Connected { generation: g } if g == generation => break,
+                heard @ (LinkEvent::Inbox { generation: g, .. } | LinkEvent::Unreadable { generation: g, .. })
                     if g == generation =>
                 {
                     early.push_back(heard);
                 }
-                heard @ Heard::Command { .. } => early.push_back(heard),
+                heard @ LinkEvent::Command { .. } => early.push_back(heard),
                 _ => {}
             }
         }
@@ -114,7 +114,7 @@ impl Node {
     /// Returns the next inbox message, skipping other events.
     pub async fn inbox(&mut self) -> String {
         loop {
-            if let Heard::Inbox { bytes, .. } = self.next().await {
+            if let LinkEvent::Inbox { bytes, .. } = self.next().await {
                 return String::from_utf8(bytes.to_vec()).unwrap();
             }
         }
@@ -132,9 +132,9 @@ impl Node {
     }
 
     /// Returns the next command, skipping other events.
-    pub async fn command(&mut self) -> (String, Taken) {
+    pub async fn command(&mut self) -> (String, CommandAck) {
         loop {
-            if let Heard::Command { bytes, taken } = self.next().await {
+            if let LinkEvent::Command { bytes, ack: taken } = self.next().await {
                 return (String::from_utf8(bytes.to_vec()).unwrap(), taken);
             }
         }
@@ -146,7 +146,7 @@ impl Node {
         let others = async {
             loop {
                 match self.heard.recv().await {
-                    Some(Heard::Empty { .. }) => {}
+                    Some(LinkEvent::Empty { .. }) => {}
                     other => break other,
                 }
             }
@@ -162,7 +162,7 @@ impl Node {
             for failed in 0.. {
                 match self.link.report(&report).await {
                     Ok(()) => return failed,
-                    Err(NotSent::TooLarge(_) | NotSent::Stopped) => unreachable!(),
+                    Err(ReportError::TooLarge(_) | ReportError::Stopped) => unreachable!(),
                     Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
                 }
             }

@@ -8,7 +8,7 @@ use super::python::python;
 
 /// Output of count.py.
 #[derive(Debug, Deserialize)]
-pub struct Counted {
+pub struct TopicCounts {
     pub messages: u64,
     /// Number of distinct (stream, sequence number) pairs.
     pub distinct: u64,
@@ -28,7 +28,7 @@ pub struct Counted {
 }
 
 /// Reads all of `topic` from the beginning.
-pub fn count(service_url: &str, topic: &str) -> Counted {
+pub fn count(service_url: &str, topic: &str) -> TopicCounts {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/count.py");
     let out = Command::new(python()).args([script, service_url, topic]).output().unwrap();
     let text = String::from_utf8_lossy(&out.stdout);

@@ -9,7 +9,7 @@ use tidegate_common::observe::status::{LinkStatus, Links};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::EdgeConfig;
-use tidegate_edge::uplink::{Allowed, Uplink};
+use tidegate_edge::uplink::{AddressAllowlist, Uplink};
 use tidegate_storage::outbox::Outbox;
 
 pub struct Edge {
@@ -48,7 +48,7 @@ impl Edge {
     pub fn change(&mut self, config: &EdgeConfig) {
         let mut config = config.clone();
         config.node.data_dir = self.dir.path().to_owned();
-        let set = self.uplink.set(&self.tasks, &config, Allowed::All, &self.outbox);
+        let set = self.uplink.configure(&self.tasks, &config, AddressAllowlist::All, &self.outbox);
         set.now_or_never().expect("there is nothing to wait for").unwrap();
     }
 

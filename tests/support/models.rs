@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use tidegate_fleet::artefact::{Digest, Mode, ModelAssigned, SecretKey};
-use tidegate_fleet::chunks::{self, Sizes};
-use tidegate_fleet::delta::Layout;
+use tidegate_fleet::artifact::{Mode, ModelAssignment, SecretKey, Sha256Digest};
+use tidegate_fleet::chunks::{self, ChunkSizes};
+use tidegate_fleet::delta::PackLayout;
 use tidegate_fleet::hash::Hash;
-use tidegate_fleet::index::Index;
-use tidegate_fleet::manifest::{Format, Manifest, Name, Signed};
+use tidegate_fleet::index::ChunkIndex;
+use tidegate_fleet::manifest::{Format, Manifest, ModelName, SignedManifest};
 use tidegate_fleet::pack::{self, PIECE_BYTES_MAX};
 use tidegate_pulsar::names;
 
@@ -17,11 +17,11 @@ use super::pulsar_client::Client;
 /// A model version with its signed pack.
 #[derive(Clone)]
 pub struct Version {
-    pub name: Name,
+    pub name: ModelName,
     pub version: u64,
     pub file: Vec<u8>,
-    pub digest: Digest,
-    pub index: Index,
+    pub digest: Sha256Digest,
+    pub index: ChunkIndex,
     /// The messages of the version's pack.
     pub messages: Vec<Vec<u8>>,
 }
@@ -46,7 +46,7 @@ pub fn noise(seed: u64, bytes: usize) -> Vec<u8> {
 impl Version {
     /// Signs `file` with `key`. The pack omits chunks that the `kept` versions contain.
     pub fn new(key: &SecretKey, name: &str, version: u64, file: Vec<u8>, kept: &[&Self]) -> Self {
-        let name = Name::parse(name).unwrap();
+        let name = ModelName::parse(name).unwrap();
         let manifest = Manifest {
             name: name.clone(),
             version,
@@ -61,15 +61,15 @@ impl Version {
             artifact_keys: vec![key.public().to_string()],
             ..tidegate_config::edge::Downlink::default()
         };
-        let trust = tidegate_fleet::artefact::Trust::new(&trusting).unwrap();
-        let signed = Signed::verify(envelope.encode().as_bytes(), &trust).unwrap();
-        let cut = chunks::cut(&file[..], Sizes::STANDARD).unwrap();
-        let kept: Vec<&Index> = kept.iter().map(|version| &version.index).collect();
-        let layout = Layout::of(&signed, &cut, &kept, PIECE_BYTES_MAX).unwrap();
+        let trust = tidegate_fleet::artifact::TrustStore::new(&trusting).unwrap();
+        let signed = SignedManifest::verify(envelope.encode().as_bytes(), &trust).unwrap();
+        let cut = chunks::split(&file[..], ChunkSizes::STANDARD).unwrap();
+        let kept: Vec<&ChunkIndex> = kept.iter().map(|version| &version.index).collect();
+        let layout = PackLayout::of(&signed, &cut, &kept, PIECE_BYTES_MAX).unwrap();
         let mut messages = layout.head(&signed);
         for (place, chunks) in (layout.heads..).zip(&layout.pieces) {
             let chunks: Vec<&[u8]> = chunks.iter().map(|c| &file[c.offset as usize..][..c.length as usize]).collect();
-            messages.push(pack::encode_piece(place, layout.places(), &chunks).unwrap());
+            messages.push(pack::encode_piece(place, layout.message_count(), &chunks).unwrap());
         }
         Self { name, version, file, digest: signed.digest(), index: layout.index, messages }
     }
@@ -91,8 +91,8 @@ impl Version {
     }
 
     /// Returns an assignment of this version in `mode`.
-    pub fn assigned(&self, mode: Mode) -> ModelAssigned {
-        ModelAssigned { name: self.name.clone(), version: self.version, digest: self.digest, mode }
+    pub fn assigned(&self, mode: Mode) -> ModelAssignment {
+        ModelAssignment { name: self.name.clone(), version: self.version, digest: self.digest, mode }
     }
 }
 

@@ -19,7 +19,7 @@ use super::mqtt_fleet::{name, next, payload, qos};
 
 /// Messages that the subscriber received.
 #[derive(Clone, Debug, Default)]
-pub struct Received {
+pub struct ReceivedMessages {
     /// Message numbers by device, in arrival order. QoS 2 counts once per exchange, QoS 1 once per delivery.
     pub messages: BTreeMap<usize, Vec<u32>>,
     /// Number of messages whose QoS or payload differs from the published one.
@@ -36,7 +36,7 @@ pub struct Subscriber {
 struct Shared {
     stop: AtomicBool,
     count: AtomicU64,
-    received: Mutex<Received>,
+    received: Mutex<ReceivedMessages>,
 }
 
 struct State {
@@ -76,7 +76,7 @@ impl Subscriber {
     }
 
     /// Stops once `all` is satisfied, or after `bound`.
-    pub async fn stop(self, all: impl Fn(&BTreeMap<usize, Vec<u32>>) -> bool, bound: Duration) -> Received {
+    pub async fn stop(self, all: impl Fn(&BTreeMap<usize, Vec<u32>>) -> bool, bound: Duration) -> ReceivedMessages {
         let end = Instant::now() + bound;
         while Instant::now() < end && !all(&self.shared.received.lock().unwrap().messages) {
             tokio::time::sleep(Duration::from_millis(200)).await;

@@ -15,19 +15,19 @@ use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Downlink;
-use tidegate_config::{Changes, EdgeConfig, Env, OwnFile};
-use tidegate_edge::app::Source;
-use tidegate_edge::app::choice::{Choice, Kept};
-use tidegate_edge::app::keeper::doors::{Doors, Visits};
-use tidegate_edge::app::keeper::gateway::{Gateway, Probe};
-use tidegate_edge::downlink::commands::{Commands, NotStored, Publisher, Retained, Upstream};
-use tidegate_edge::downlink::keeper::{Status, status};
-use tidegate_edge::downlink::link::{Link, Meters};
-use tidegate_edge::downlink::trial::Record;
+use tidegate_config::{Changes, EdgeConfig, Env, LocalConfig};
+use tidegate_edge::app::ConfigInput;
+use tidegate_edge::app::config_agent::device_access::{AccessCounts, DeviceAccess};
+use tidegate_edge::app::config_agent::gateway::{ProbeRequest, Reconfigurable};
+use tidegate_edge::app::startup::{AgentContext, StartupPlan};
+use tidegate_edge::downlink::agent::{Status, status};
+use tidegate_edge::downlink::commands::{Commands, EventStore, EventStoreError, Publisher, Retained};
+use tidegate_edge::downlink::link::{ControlLinkMetrics, Link};
+use tidegate_edge::downlink::trial::TrialRecord;
 use tidegate_edge::downlink::trial::slots::Slots;
 use tidegate_edge::inference::Inference;
-use tidegate_edge::uplink::Allowed;
-use tidegate_fleet::report::{Lane, Lost, NodeReport, Running, What};
+use tidegate_edge::uplink::AddressAllowlist;
+use tidegate_fleet::report::{GatewayReport, LaneBacklog, LostEvents, ReportBody, RunningConfig};
 use tidegate_storage::journal;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -45,12 +45,12 @@ const AGAIN: Duration = Duration::from_millis(500);
 
 /// Trial and commit times of a gateway's documents, identified by their `http.max_batch`.
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct TrialTimes {
     tried: Mutex<Vec<(usize, Instant)>>,
     kept: Mutex<Vec<(usize, Instant)>>,
 }
 
-impl Seen {
+impl TrialTimes {
     /// Returns when the document's first trial started.
     pub fn tried(&self, max_batch: usize) -> Option<Instant> {
         first(&self.tried, max_batch)
@@ -68,7 +68,7 @@ fn first(all: &Mutex<Vec<(usize, Instant)>>, max_batch: usize) -> Option<Instant
 
 /// Settings shared by all simulated gateways.
 #[derive(Clone)]
-pub struct Place {
+pub struct FleetSettings {
     /// The broker's service URL.
     pub url: String,
     pub tenant: String,
@@ -80,12 +80,12 @@ pub struct Place {
     pub commands: Commands,
 }
 
-impl Place {
+impl FleetSettings {
     pub fn new(url: String, tenant: &str, downlink: String, dir: &Path) -> Self {
         let mut config = EdgeConfig::default();
         config.node.data_dir = dir.join("all");
         let (clock, metrics) = (Clock::system(), Metrics::default());
-        let journal = journal::Meters::new(&metrics).of("commands");
+        let journal = journal::JournalMetricsFamily::new(&metrics).of("commands");
         let commands = Commands::open(&config, &clock, &metrics, journal, Arc::new(Nowhere)).unwrap();
         Self { url, tenant: tenant.to_owned(), downlink, dir: dir.to_owned(), commands }
     }
@@ -94,17 +94,17 @@ impl Place {
 /// An event store that discards command results; there are no devices.
 struct Nowhere;
 
-impl Upstream for Nowhere {
-    fn store(&self, _: Event) -> BoxFuture<'_, Result<(), NotStored>> {
+impl EventStore for Nowhere {
+    fn store(&self, _: Event) -> BoxFuture<'_, Result<(), EventStoreError>> {
         async { Ok(()) }.boxed()
     }
 }
 
 /// A simulated gateway whose files survive restarts.
-pub struct Simulated {
+pub struct SimulatedGateway {
     pub name: String,
-    pub seen: Arc<Seen>,
-    place: Place,
+    pub seen: Arc<TrialTimes>,
+    place: FleetSettings,
     process: Option<Process>,
 }
 
@@ -115,11 +115,11 @@ struct Process {
     link: Link,
 }
 
-impl Simulated {
+impl SimulatedGateway {
     /// Creates a gateway's files without starting it.
-    pub fn new(name: &str, place: &Place) -> Self {
+    pub fn new(name: &str, place: &FleetSettings) -> Self {
         let this = Self { name: name.to_owned(), seen: Arc::default(), place: place.clone(), process: None };
-        let Place { url, tenant, downlink, .. } = place;
+        let FleetSettings { url, tenant, downlink, .. } = place;
         let dir = this.dir();
         std::fs::create_dir_all(&dir).unwrap();
         let toml = format!(
@@ -137,30 +137,30 @@ impl Simulated {
     pub fn start(&mut self) {
         assert!(self.process.is_none(), "{} runs", self.name);
         let path = self.dir().join("edge.toml");
-        let read = move || OwnFile::load(Some(&path), Env::empty());
-        let source = Source { own: read().unwrap(), again: Box::new(read), local_only: false };
-        let choice = Choice::make(&source).unwrap();
+        let read = move || LocalConfig::load(Some(&path), Env::empty());
+        let source = ConfigInput { local: read().unwrap(), reload: Box::new(read), ignore_pushed: false };
+        let choice = StartupPlan::load(&source).unwrap();
         let (tasks, link_tasks, clock) = (Tasks::new(), Tasks::new(), Clock::system());
         let metrics = Metrics::default();
-        let (link, heard) = Link::start(&link_tasks, clock.clone(), Meters::new(&metrics));
-        let live = Devices {
-            config: choice.begun.config.clone(),
+        let (link, heard) = Link::start(&link_tasks, clock.clone(), ControlLinkMetrics::new(&metrics));
+        let edge = Devices {
+            config: choice.startup.config.clone(),
             pushed: self.dir().join("downlink"),
             link: link.clone(),
             probes: Arc::default(),
             seen: self.seen.clone(),
         };
-        let kept = Kept {
-            live,
+        let kept = AgentContext {
+            edge,
             tasks: tasks.clone(),
             link: (link.clone(), heard),
             status: Status::default(),
             clock,
             commands: self.place.commands.clone(),
-            inference: Inference::new(&choice.begun.config, &metrics),
+            inference: Inference::new(&choice.startup.config, &metrics),
             publisher: Arc::new(NoBroker),
         };
-        choice.keep(source, kept, &metrics, signal(SignalKind::hangup()).unwrap()).unwrap();
+        choice.start_agents(source, kept, &metrics, signal(SignalKind::hangup()).unwrap()).unwrap();
         self.process = Some(Process { tasks, link_tasks, link });
     }
 
@@ -180,12 +180,12 @@ impl Simulated {
     }
 
     /// Reads the trial record from disk.
-    pub fn record(&self) -> Record {
+    pub fn record(&self) -> TrialRecord {
         record(&self.dir().join("downlink"))
     }
 }
 
-impl Drop for Simulated {
+impl Drop for SimulatedGateway {
     fn drop(&mut self) {
         if let Some(Process { tasks, link_tasks, .. }) = &self.process {
             tasks.stopping().cancel();
@@ -194,8 +194,8 @@ impl Drop for Simulated {
     }
 }
 
-fn record(pushed: &Path) -> Record {
-    Slots::open(pushed).unwrap().find().unwrap().record.unwrap().unwrap_or_default()
+fn record(pushed: &Path) -> TrialRecord {
+    Slots::open(pushed).unwrap().scan().unwrap().record.unwrap().unwrap_or_default()
 }
 
 /// Stand-in for the running edge that configurations are applied to.
@@ -204,17 +204,17 @@ struct Devices {
     pushed: PathBuf,
     link: Link,
     probes: Arc<AtomicU64>,
-    seen: Arc<Seen>,
+    seen: Arc<TrialTimes>,
 }
 
-impl Gateway for Devices {
-    type Marks = ();
+impl Reconfigurable for Devices {
+    type ReceiptMarks = ();
 
     fn check(_: &EdgeConfig) -> Result<(), String> {
         Ok(())
     }
 
-    fn wanted(&self) -> &EdgeConfig {
+    fn desired_config(&self) -> &EdgeConfig {
         &self.config
     }
 
@@ -222,59 +222,68 @@ impl Gateway for Devices {
         INCARNATION
     }
 
-    fn waiting(&self) -> Vec<Lane> {
-        vec![Lane { name: "telemetry".to_owned(), events: 0, bytes: 0 }]
+    fn backlog(&self) -> Vec<LaneBacklog> {
+        vec![LaneBacklog { name: "telemetry".to_owned(), events: 0, bytes: 0 }]
     }
 
-    fn lost(&self) -> Vec<Lost> {
+    fn lost(&self) -> Vec<LostEvents> {
         Vec::new()
     }
 
-    async fn apply(&mut self, new: EdgeConfig, _: Allowed) -> Result<Changes, String> {
+    async fn apply(&mut self, new: EdgeConfig, _: AddressAllowlist) -> Result<Changes, String> {
         let changes = Changes::between(&self.config, &new);
         self.config = new;
         Ok(changes)
     }
 
-    async fn try_out(&mut self, new: EdgeConfig) -> Result<Changes, String> {
+    async fn apply_provisionally(&mut self, new: EdgeConfig) -> Result<Changes, String> {
         self.seen.tried.lock().unwrap().push((new.http.max_batch, Instant::now()));
-        self.apply(new, Allowed::All).await
+        self.apply(new, AddressAllowlist::All).await
     }
 
-    async fn deliver(&mut self, _: Allowed) -> Result<(), String> {
+    async fn switch_uplink(&mut self, _: AddressAllowlist) -> Result<(), String> {
         Ok(())
     }
 
-    async fn allow(&mut self, _: Allowed) -> Result<(), String> {
+    async fn set_allowlist(&mut self, _: AddressAllowlist) -> Result<(), String> {
         Ok(())
     }
 
-    async fn keep(&mut self) -> Result<(), String> {
+    async fn commit(&mut self) -> Result<(), String> {
         self.seen.kept.lock().unwrap().push((self.config.http.max_batch, Instant::now()));
         Ok(())
     }
 
-    fn marks(&self, _: Option<&EdgeConfig>) -> Self::Marks {}
+    fn receipt_marks(&self, _: Option<&EdgeConfig>) -> Self::ReceiptMarks {}
 
-    fn doors(&self) -> Doors {
-        Doors::new(Visits::default)
+    fn device_access(&self) -> DeviceAccess {
+        DeviceAccess::new(AccessCounts::default)
     }
 
-    fn probe(&self, (): &(), probe: Probe) -> impl Future<Output = ()> + Send + 'static {
+    fn probe(&self, (): &(), probe: ProbeRequest) -> impl Future<Output = ()> + Send + 'static {
         let (link, pushed, count) = (self.link.clone(), self.pushed.clone(), self.probes.clone());
         let node = self.config.node.clone();
         async move {
             let uptime_s = count.fetch_add(1, Ordering::Relaxed);
             let record = tokio::task::spawn_blocking(move || record(&pushed)).await.unwrap();
-            let (committed, trial): (Running, Option<Running>) = status::running(&record);
-            let what = What::Present { uptime_s, next_s: 60, lanes: Vec::new(), models: Vec::new() };
+            let (committed, trial): (RunningConfig, Option<RunningConfig>) = status::running(&record);
+            let what = ReportBody::Present { uptime_s, next_s: 60, lanes: Vec::new(), models: Vec::new() };
             let (node, groups, incarnation) = (node.id, node.groups, INCARNATION.to_owned());
             let software = "simulated".to_owned();
             // The config agent's own reports carry the accepted number.
-            let report =
-                NodeReport { node, incarnation, at_ms: None, software, groups, committed, trial, accepted: None, what };
+            let report = GatewayReport {
+                node,
+                incarnation,
+                at_ms: None,
+                software,
+                groups,
+                committed,
+                trial,
+                accepted: None,
+                what,
+            };
             while let Err(reason) = link.report(&report).await {
-                probe.not_yet(reason.to_string()).await;
+                probe.report_delay(reason.to_string()).await;
                 tokio::time::sleep(AGAIN).await;
             }
             probe.acknowledged().await;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use tidegate_edge::downlink::trial::Record;
+use tidegate_edge::downlink::trial::TrialRecord;
 use tidegate_edge::downlink::trial::slots::Slots;
 
 use super::ports::free_port;
@@ -86,16 +86,17 @@ impl Node {
     }
 
     /// Reads the trial record from disk.
-    pub fn record(&self) -> Record {
-        let found = Slots::open(&self.pushed()).unwrap().find().unwrap();
+    pub fn record(&self) -> TrialRecord {
+        let found = Slots::open(&self.pushed()).unwrap().scan().unwrap();
         found.record.unwrap().unwrap_or_default()
     }
 
     /// Whether assignment `number` has come as far as `step`.
     pub fn has_reached(&self, step: Step, number: u64) -> bool {
         let pushed = self.pushed();
-        let found = || Slots::open(&pushed).unwrap().find().unwrap();
-        let on_trial = |record: &Record| record.candidate.as_ref().is_some_and(|c| c.config.number >= number.into());
+        let found = || Slots::open(&pushed).unwrap().scan().unwrap();
+        let on_trial =
+            |record: &TrialRecord| record.candidate.as_ref().is_some_and(|c| c.config.number >= number.into());
         let record = || found().record.ok().flatten().unwrap_or_default();
         match step {
             Step::Accepted => {

@@ -11,7 +11,7 @@ use super::python::python;
 
 /// A message recorded by the witness.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct WitnessedMessage {
     /// CloudEvents id.
     pub id: String,
     /// Partition key.
@@ -54,20 +54,20 @@ impl Witness {
     }
 
     /// Everything seen so far.
-    pub fn seen(&self) -> Vec<Seen> {
+    pub fn seen(&self) -> Vec<WitnessedMessage> {
         let text = fs::read_to_string(&self.output).unwrap_or_default();
         let complete = text.rfind('\n').map_or("", |end| &text[..end]);
         complete.lines().filter_map(parse).collect()
     }
 
     /// Waits until at least `count` messages were seen and none came for 2 s, at most `bound`.
-    pub fn settle(&self, count: u64, bound: Duration) -> Vec<Seen> {
+    pub fn settle(&self, count: u64, bound: Duration) -> Vec<WitnessedMessage> {
         settle(&[self], count, bound)
     }
 }
 
 /// Like [`Witness::settle`], for several witnesses together.
-pub fn settle(witnesses: &[&Witness], count: u64, bound: Duration) -> Vec<Seen> {
+pub fn settle(witnesses: &[&Witness], count: u64, bound: Duration) -> Vec<WitnessedMessage> {
     let end = Instant::now() + bound;
     let (mut lengths, mut since) = (Vec::new(), Instant::now());
     let seen = || witnesses.iter().flat_map(|witness| witness.seen()).collect::<Vec<_>>();
@@ -85,7 +85,7 @@ pub fn settle(witnesses: &[&Witness], count: u64, bound: Duration) -> Vec<Seen> 
 }
 
 /// Asserts that each stream's sequence numbers increase strictly within a partition.
-pub fn assert_sequences_increase(seen: &[Seen]) {
+pub fn assert_sequences_increase(seen: &[WitnessedMessage]) {
     let mut last = HashMap::new();
     for message in seen {
         let before = last.insert((&message.topic, &message.stream), message.seq);
@@ -94,15 +94,15 @@ pub fn assert_sequences_increase(seen: &[Seen]) {
 }
 
 /// Converts messages to the oracle's input.
-pub fn arrivals(seen: &[Seen]) -> Vec<Arrival> {
+pub fn arrivals(seen: &[WitnessedMessage]) -> Vec<Arrival> {
     seen.iter().map(|s| Arrival { id: s.id.clone(), crc: s.crc }).collect()
 }
 
-fn parse(line: &str) -> Option<Seen> {
+fn parse(line: &str) -> Option<WitnessedMessage> {
     let mut fields = line.split('\t');
     let mut next = || fields.next();
     let (id, key, stream) = (next()?.to_owned(), next()?.to_owned(), next()?.to_owned());
-    Some(Seen {
+    Some(WitnessedMessage {
         id,
         key,
         stream,

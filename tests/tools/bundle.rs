@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use tidegate_edge::downlink::keeper::Store;
-use tidegate_edge::downlink::trial::{Config, Place, Record, Slot};
-use tidegate_fleet::artefact::Digest;
+use tidegate_edge::downlink::agent::ConfigStore;
+use tidegate_edge::downlink::trial::{Config, ConfigSource, Slot, TrialRecord};
+use tidegate_fleet::artifact::Sha256Digest;
 
 use super::BINARY;
 use crate::support::process::Tidegate;
@@ -58,11 +58,11 @@ fn push(data: &Path) {
         "[uplink]\ntoken = \"{SECRET}-pushed\"\n[[bridge]]\nname = \"old\"\nurl = \"mqtt://127.0.0.1:1\"\nuser_name = \"me\"\npassword = \"{SECRET}-bridge\"\n\
          [document]\nversion = 12\n"
     );
-    let store = Store::open(data).unwrap();
-    let digest = Digest::of(text.as_bytes()).bytes();
+    let store = ConfigStore::open(data).unwrap();
+    let digest = Sha256Digest::of(text.as_bytes()).bytes();
     store.slots().write(Slot::A, 3.into(), digest, text.as_bytes()).unwrap();
-    let committed = Config { number: 3.into(), place: Place::Slot { slot: Slot::A, digest } };
-    store.slots().persist(&Record { committed, ..Record::default() }).unwrap();
+    let committed = Config { number: 3.into(), source: ConfigSource::Slot { slot: Slot::A, digest } };
+    store.slots().persist(&TrialRecord { committed, ..TrialRecord::default() }).unwrap();
 }
 
 #[test]

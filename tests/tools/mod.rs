@@ -14,12 +14,12 @@ use serde_json::Value;
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
 /// Exit code and findings of `tidegate doctor`.
-struct Found {
+struct DoctorOutput {
     code: i32,
     findings: Vec<Value>,
 }
 
-impl Found {
+impl DoctorOutput {
     /// Returns the finding of `check` and `level` whose text or remedy contains `words`. Panics if there is none.
     fn has(&self, check: &str, level: &str, words: &str) -> &Value {
         let of = |f: &&Value| f["check"] == check && f["level"] == level;
@@ -36,12 +36,12 @@ impl Found {
 }
 
 /// `tidegate doctor --json` on `config`, written to `dir/NAME.toml`.
-fn examined(dir: &Path, name: &str, config: &str) -> Found {
+fn examined(dir: &Path, name: &str, config: &str) -> DoctorOutput {
     let file = dir.join(format!("{name}.toml"));
     std::fs::write(&file, config).unwrap();
     let (code, out, err) = run(Path::new(BINARY), &["doctor", "--json", "--config", file.to_str().unwrap()]);
     let mut report: Value = serde_json::from_str(&out).unwrap_or_else(|e| panic!("{e}: {out}{err}"));
     assert_eq!(report["healthy"], code == 0, "{report:#}");
     let Value::Array(findings) = report["findings"].take() else { panic!("{report:#}") };
-    Found { code, findings }
+    DoctorOutput { code, findings }
 }

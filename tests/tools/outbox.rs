@@ -120,5 +120,8 @@ fn what_is_damaged_is_named_and_the_rest_is_exported() {
     let (code, out, err) = outbox(&dir, &["verify"]);
     assert!(code == 1 && out.contains("the blocks that held the events are damaged"), "{code} {out}{err}");
     let left = ok(&dir, &["export"]).lines().count();
-    assert!((45..50).contains(&left) && err.contains(&format!("{} events are damaged and cannot be read", 50 - left)), "{left} {err}");
+    assert!(
+        (45..50).contains(&left) && err.contains(&format!("{} events are damaged and cannot be read", 50 - left)),
+        "{left} {err}"
+    );
 }

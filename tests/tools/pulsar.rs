@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use super::{BINARY, Found, examined};
+use super::{BINARY, DoctorOutput, examined};
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
 use crate::support::ports::free_port;
@@ -60,7 +60,7 @@ impl Site {
     }
 
     /// Runs the doctor for the stopped gateway.
-    fn look(&self) -> Found {
+    fn look(&self) -> DoctorOutput {
         let text = format!("{}[http]\nlisten = \"127.0.0.1:{}\"\n[mqtt]\nlisten = \"off\"\n", self.node(), free_port());
         examined(self.dir.path(), "stopped", &text)
     }

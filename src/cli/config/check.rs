@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use super::{CliError, Given};
+use super::{CliError, DocumentFile};
 use crate::service_env;
-use tidegate_config::overlay::{Overlaid, Pushed, check_alone};
+use tidegate_config::overlay::{OverlaidConfig, PushedDocument, check_alone};
 use tidegate_config::{Changes, ConfigErrors, EdgeConfig, Env, diff};
 
 pub(super) const AFTER: &str = "\
@@ -42,19 +42,19 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    let text = Given::document(&args.file)?;
+    let text = DocumentFile::document(&args.file)?;
     let name = args.file.display().to_string();
-    let document = Pushed { name: &name, text: &text };
+    let document = PushedDocument { name: &name, text: &text };
     let own = args.config.as_deref();
     let env = service_env(own);
     let overlaid = match own {
         Some(path) => EdgeConfig::load_with(Some(path), document, &env),
         None => check_alone(document),
     };
-    let overlaid = overlaid.map_err(|errors| refusal(&name, &errors))?;
-    takes_effect(own, &env, &name, &overlaid)?;
+    let overlaid = overlaid.map_err(|errors| invalid_document(&name, &errors))?;
+    check_no_restart(own, &env, &name, &overlaid)?;
     #[cfg(feature = "cloud")]
-    policies(args, &name, &overlaid)?;
+    check_policies(args, &name, &overlaid)?;
     overlaid.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     Ok(summary(&name, &overlaid))
 }
@@ -62,14 +62,19 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
 /// Checks that the document changes no key that needs a restart, because gateways reject such documents.
 ///
 /// Without the local configuration, compares with the defaults and only prints a warning.
-pub(super) fn takes_effect(own: Option<&Path>, env: &Env, name: &str, overlaid: &Overlaid) -> Result<(), CliError> {
+pub(super) fn check_no_restart(
+    own: Option<&Path>,
+    env: &Env,
+    name: &str,
+    overlaid: &OverlaidConfig,
+) -> Result<(), CliError> {
     let base = match own {
         Some(path) => EdgeConfig::load(Some(path), env).map_err(CliError::usage)?.0,
         None => EdgeConfig::default(),
     };
     // A document cannot set `[node]` or `[downlink]`, so exclude them from the comparison.
     let new = EdgeConfig { node: base.node.clone(), downlink: base.downlink.clone(), ..overlaid.config.clone() };
-    let keys = Changes::between(&base, &new).at_restart.join("; ");
+    let keys = Changes::between(&base, &new).needs_restart.join("; ");
     match (keys.is_empty(), own) {
         (true, _) => Ok(()),
         (false, Some(_)) => Err(CliError::usage(format!(
@@ -77,8 +82,10 @@ pub(super) fn takes_effect(own: Option<&Path>, env: &Env, name: &str, overlaid: 
              trial: {keys}"
         ))),
         (false, None) => {
-            eprintln!("warning: these settings need a restart, so a gateway rejects the document unless its local \
-                 configuration matches: {keys}");
+            eprintln!(
+                "warning: these settings need a restart, so a gateway rejects the document unless its local \
+                 configuration matches: {keys}"
+            );
             Ok(())
         }
     }
@@ -86,28 +93,30 @@ pub(super) fn takes_effect(own: Option<&Path>, env: &Env, name: &str, overlaid: 
 
 /// Evaluates all `--policy` files, and fails with every reason for denial.
 #[cfg(feature = "cloud")]
-fn policies(args: &Args, name: &str, overlaid: &Overlaid) -> Result<(), CliError> {
-    use tidegate_cloud::policy::{POLICY_BYTES_MAX, Policy};
+fn check_policies(args: &Args, name: &str, overlaid: &OverlaidConfig) -> Result<(), CliError> {
+    use tidegate_cloud::policy::{DocumentPolicy, POLICY_BYTES_MAX};
 
     let mut denied = Vec::new();
     for path in &args.policy {
         let text = super::read(path, POLICY_BYTES_MAX)?;
         let rego = path.display().to_string();
-        let text = std::str::from_utf8(&text).map_err(|_| CliError::usage(format!("the policy {rego} is not valid UTF-8")))?;
-        let reasons = Policy::read(&rego, text).and_then(|policy| policy.reasons(overlaid)).map_err(CliError::usage)?;
+        let text =
+            std::str::from_utf8(&text).map_err(|_| CliError::usage(format!("the policy {rego} is not valid UTF-8")))?;
+        let reasons =
+            DocumentPolicy::read(&rego, text).and_then(|policy| policy.reasons(overlaid)).map_err(CliError::usage)?;
         denied.extend(reasons.into_iter().map(|reason| format!("{name}: denied by {rego}: {reason}")));
     }
     if denied.is_empty() { Ok(()) } else { Err(CliError::usage(denied.join("\n"))) }
 }
 
 /// Builds an error that lists all problems, followed by their count.
-pub(super) fn refusal(name: &str, errors: &ConfigErrors) -> CliError {
+pub(super) fn invalid_document(name: &str, errors: &ConfigErrors) -> CliError {
     let count = errors.problems().len();
     CliError::usage(format!("{errors}\n{name}: {count} error{}", if count == 1 { "" } else { "s" }))
 }
 
 /// Formats the output for a valid document: its version, its expiry and the keys that it sets.
-pub(super) fn summary(name: &str, overlaid: &Overlaid) -> String {
+pub(super) fn summary(name: &str, overlaid: &OverlaidConfig) -> String {
     let mut out = format!("{name}: ok (document, {}", diff::version(&overlaid.header));
     if let Some(expires) = overlaid.header.expires {
         // Writing to a string cannot fail.

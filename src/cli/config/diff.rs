@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use super::check::refusal;
-use super::{CliError, Given};
+use super::check::invalid_document;
+use super::{CliError, DocumentFile};
 use crate::service_env;
-use tidegate_config::overlay::{Overlaid, Pushed, check_alone};
+use tidegate_config::overlay::{OverlaidConfig, PushedDocument, check_alone};
 use tidegate_config::{EdgeConfig, Env, diff};
 
 pub(super) const AFTER: &str = "\
@@ -38,7 +38,11 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
             let (own, _) = EdgeConfig::load(Some(config), &env).map_err(CliError::usage)?;
             diff::configurations(&own, &read(new)?.config)
         }
-        _ => return Err(CliError::usage("pass two documents, or one document and the gateway's local configuration with --config")),
+        _ => {
+            return Err(CliError::usage(
+                "pass two documents, or one document and the gateway's local configuration with --config",
+            ));
+        }
     };
     if changes.is_empty() {
         return Ok("no difference\n".to_owned());
@@ -46,13 +50,13 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     Ok(changes.iter().map(|change| format!("{change}\n")).collect())
 }
 
-fn read(path: &Path, config: Option<&Path>, env: &Env) -> Result<Overlaid, CliError> {
+fn read(path: &Path, config: Option<&Path>, env: &Env) -> Result<OverlaidConfig, CliError> {
     let name = path.display().to_string();
-    let text = Given::document(path)?;
-    let document = Pushed { name: &name, text: &text };
+    let text = DocumentFile::document(path)?;
+    let document = PushedDocument { name: &name, text: &text };
     let read = match config {
         Some(config) => EdgeConfig::load_with(Some(config), document, env),
         None => check_alone(document),
     };
-    read.map_err(|errors| refusal(&name, &errors))
+    read.map_err(|errors| invalid_document(&name, &errors))
 }

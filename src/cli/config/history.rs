@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::super::cloud::{CloudArgs, encode, named, table};
+use super::super::cloud_client::{CloudArgs, document_label, encode, table};
 use super::CliError;
 
 pub(super) const AFTER: &str = "\
@@ -49,7 +49,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
             _ => {}
         }
         if line["document"].is_object() {
-            what += &format!(" {}", named(&line["document"]));
+            what += &format!(" {}", document_label(&line["document"]));
         }
         let why = match line["rejected"].as_str() {
             Some(void) => format!("(no effect: {void})"),
@@ -66,7 +66,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
             vec![
                 word(change, "at"),
                 number,
-                named(&change["document"]),
+                document_label(&change["document"]),
                 word(change, "rollout"),
                 outcome,
                 word(change, "reason"),

@@ -3,13 +3,13 @@
 
 use std::path::PathBuf;
 
-use super::super::cloud::CloudArgs;
-use super::{CliError, deliver, secret_key};
+use super::super::cloud_client::CloudArgs;
+use super::{CliError, secret_key, write_output};
 use tidegate_common::event::time::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::overlay::VERSION_MAX;
-use tidegate_fleet::artefact::assignment::NUMBER_MAX;
-use tidegate_fleet::artefact::{KeyId, Keyring, PublicKey, Trust};
+use tidegate_fleet::artifact::assignment::NUMBER_MAX;
+use tidegate_fleet::artifact::{KeyId, Keyring, PublicKey, TrustStore};
 
 pub(super) const AFTER: &str = "\
 A keyring is a complete list, not a change. The newest keyring replaces the previous one, and a key that it omits is no
@@ -93,11 +93,11 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let envelope = keyring.to_envelope().signed_by(&key);
     // Apply the checks of a gateway that trusts this root key, to catch too many keys or a root key that revokes
     // itself.
-    Trust::of_root(key.public()).with_keyring(envelope.clone()).map_err(CliError::usage)?;
+    TrustStore::of_root(key.public()).with_keyring(envelope.clone()).map_err(CliError::usage)?;
     let text = envelope.encode();
-    let said = deliver(&text, args.out.as_deref(), &format!("signed by {}", key.public().id()))?;
+    let said = write_output(&text, args.out.as_deref(), &format!("signed by {}", key.public().id()))?;
     if args.push {
-        super::push::warnings(&args.at.client()?.post("/v1/keyrings", &text)?);
+        super::push::print_cloud_warnings(&args.at.client()?.post("/v1/keyrings", &text)?);
         eprintln!("uploaded keyring {}, epoch {}", args.version, args.epoch);
     }
     Ok(said)

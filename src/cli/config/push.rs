@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use clap::{ArgGroup, ValueEnum};
 use serde_json::{Value, json};
 
-use super::super::cloud::{Cloud, CloudArgs};
-use super::super::rollout::{Wait, described, wait};
+use super::super::cloud_client::{CloudArgs, CloudClient};
+use super::super::rollout::{WaitArgs, describe, wait};
 use super::{CliError, secret_key, sign};
 use tidegate_common::sys::random;
 use tidegate_config::ConfigErrors;
-use tidegate_config::overlay::{Header, Pushed, VERSION_MAX, check_alone};
+use tidegate_config::overlay::{Header, PushedDocument, VERSION_MAX, check_alone};
 use tidegate_config::units::parse_duration;
-use tidegate_fleet::artefact::Digest;
-use tidegate_fleet::plan::{ALL_PPM, OnFailure, Plan, Ppm, Wave};
+use tidegate_fleet::artifact::Sha256Digest;
+use tidegate_fleet::plan::{ALL_PPM, OnFailure, Ppm, RolloutPlan, Wave};
 
 pub(super) const AFTER: &str = "\
 The document is validated and signed on this machine. The cloud validates it again, applies its policy, and stores it.
@@ -54,9 +54,9 @@ pub struct Args {
     #[arg(long, value_name = "TIME")]
     expires: Option<String>,
     #[command(flatten)]
-    to: To,
+    to: TargetArgs,
     #[command(flatten)]
-    how: How,
+    how: RolloutArgs,
     #[command(flatten)]
     at: CloudArgs,
 }
@@ -64,7 +64,7 @@ pub struct Args {
 /// Options that select the target gateways.
 #[derive(clap::Args, Clone, Debug)]
 #[command(group(ArgGroup::new("gateways").required(true).multiple(true).args(["node", "group", "all"])))]
-pub struct To {
+pub struct TargetArgs {
     /// Target this gateway (node.id); can be repeated
     #[arg(long, value_name = "NODE")]
     pub node: Vec<String>,
@@ -78,7 +78,7 @@ pub struct To {
 
 /// Options for a rollout's waves and failure limits.
 #[derive(clap::Args, Clone, Debug)]
-pub struct How {
+pub struct RolloutArgs {
     /// Cumulative share of the gateways in each wave, such as 1%,10%,50%,100%
     #[arg(long, value_name = "SHARES")]
     waves: Option<String>,
@@ -89,14 +89,14 @@ pub struct How {
     #[arg(long)]
     require_approval: bool,
     /// Maximum number of gateways that may fail
-    #[arg(long, value_name = "N", default_value_t = Plan::default().failures_max)]
+    #[arg(long, value_name = "N", default_value_t = RolloutPlan::default().failures_max)]
     failures_max: u32,
     /// Maximum share of failures among the gateways that received the rollout
     #[arg(long, value_name = "SHARE", default_value = "5%")]
     failures_share: String,
     /// Action when either failure limit is exceeded
-    #[arg(long, value_name = "ACTION", value_enum, default_value_t = Past::Abort)]
-    on_failure: Past,
+    #[arg(long, value_name = "ACTION", value_enum, default_value_t = OnFailureArg::Abort)]
+    on_failure: OnFailureArg,
     /// Reason to record in the history
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
@@ -107,11 +107,11 @@ pub struct How {
     #[arg(long)]
     skip_busy: bool,
     #[command(flatten)]
-    pub wait: Wait,
+    pub wait: WaitArgs,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Past {
+enum OnFailureArg {
     /// Abort the rollout and revert every gateway
     Abort,
     /// Pause the rollout until an operator resumes or aborts it
@@ -124,33 +124,33 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let cloud = args.at.client()?;
     let envelope = envelope(args, &cloud)?;
     let stored = cloud.post("/v1/documents", &envelope)?;
-    warnings(&stored);
+    print_cloud_warnings(&stored);
     let version = stored["version"].as_u64().unwrap_or(0);
     eprintln!("stored as version {version}, sha256 {}", stored["sha256"].as_str().unwrap_or_default());
     let id = args.how.id.clone().unwrap_or_else(|| format!("push-{version}-{}", &random::hex16()[..8]));
     let how = &args.how;
-    let order = Order { id: &id, document: &stored["sha256"], to: &args.to, plan: &plan, how, rollback: false };
-    let begun = order.give(&cloud)?;
+    let order = PushRequest { id: &id, document: &stored["sha256"], to: &args.to, plan: &plan, how, rollback: false };
+    let begun = order.send(&cloud)?;
     if !how.wait.wait {
-        return Ok(described(&begun));
+        return Ok(describe(&begun));
     }
     eprintln!("rollout {id}");
     wait(&cloud, &[id], &args.to.node, how.wait.timeout)
 }
 
 /// A request to create and start the rollout of a document.
-pub(super) struct Order<'o> {
+pub(super) struct PushRequest<'o> {
     pub id: &'o str,
     pub document: &'o Value,
-    pub to: &'o To,
-    pub plan: &'o Plan,
-    pub how: &'o How,
+    pub to: &'o TargetArgs,
+    pub plan: &'o RolloutPlan,
+    pub how: &'o RolloutArgs,
     pub rollback: bool,
 }
 
-impl Order<'_> {
+impl PushRequest<'_> {
     /// Sends the request and returns the rollout's initial state.
-    pub(super) fn give(&self, cloud: &Cloud) -> Result<Value, CliError> {
+    pub(super) fn send(&self, cloud: &CloudClient) -> Result<Value, CliError> {
         let order = json!({
             "id": self.id,
             "document": self.document,
@@ -163,33 +163,34 @@ impl Order<'_> {
             "rollback": self.rollback,
             "skip_busy": self.how.skip_busy,
         });
-        give(cloud, "/v1/rollouts", self.id, &order)
+        create_rollout(cloud, "/v1/rollouts", self.id, &order)
     }
 }
 
 /// Posts the request that creates rollout `id`, and returns the rollout's initial state.
-pub(crate) fn give(cloud: &Cloud, path: &str, id: &str, order: &Value) -> Result<Value, CliError> {
+pub(crate) fn create_rollout(cloud: &CloudClient, path: &str, id: &str, order: &Value) -> Result<Value, CliError> {
     let answer = cloud.post(path, &order.to_string()).map_err(|mut e| {
         // The response may have been lost after the cloud accepted the request.
         if e.code == super::super::EXIT_TEMPORARY {
-            e.message += &format!("\ncheck with `tidegate rollout show {id}`, or repeat the command with --id {id} to continue");
+            e.message +=
+                &format!("\ncheck with `tidegate rollout show {id}`, or repeat the command with --id {id} to continue");
         }
         e
     })?;
-    warnings(&answer);
+    print_cloud_warnings(&answer);
     Ok(answer["rollout"].clone())
 }
 
-pub(crate) fn warnings(answer: &Value) {
+pub(crate) fn print_cloud_warnings(answer: &Value) {
     for warning in answer["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
         eprintln!("warning: {warning}");
     }
 }
 
 /// Returns the signed document as JSON, signing it first if `--sign` is given.
-fn envelope(args: &Args, cloud: &Cloud) -> Result<String, CliError> {
+fn envelope(args: &Args, cloud: &CloudClient) -> Result<String, CliError> {
     let mut version = args.version;
-    let is_text = matches!(super::Given::read(&args.file)?, super::Given::Text(_));
+    let is_text = matches!(super::DocumentFile::read(&args.file)?, super::DocumentFile::Text(_));
     if !is_text && args.sign.is_none() {
         let envelope = sign::envelope(&args.file, version, args.expires.as_deref())?;
         return Ok(envelope.encode());
@@ -202,9 +203,9 @@ fn envelope(args: &Args, cloud: &Cloud) -> Result<String, CliError> {
     };
     let key = secret_key(key)?;
     if is_text && version.is_none() {
-        let (name, text) = (args.file.display().to_string(), super::Given::document(&args.file)?);
-        let refused = |errors: ConfigErrors| super::check::refusal(&name, &errors);
-        check_alone(Pushed { name: &name, text: &text }).map_err(refused)?;
+        let (name, text) = (args.file.display().to_string(), super::DocumentFile::document(&args.file)?);
+        let refused = |errors: ConfigErrors| super::check::invalid_document(&name, &errors);
+        check_alone(PushedDocument { name: &name, text: &text }).map_err(refused)?;
         if Header::of(&name, &text).map_err(refused)?.version.is_none() {
             version = Some(next_version(args, cloud)?);
         }
@@ -214,22 +215,22 @@ fn envelope(args: &Args, cloud: &Cloud) -> Result<String, CliError> {
 
 /// Returns the cloud's highest version plus one. Reuses the highest version if the text is identical, so that an
 /// interrupted push can resume.
-fn next_version(args: &Args, cloud: &Cloud) -> Result<u64, CliError> {
+fn next_version(args: &Args, cloud: &CloudClient) -> Result<u64, CliError> {
     let known = cloud.get("/v1/documents?limit=1")?;
     let highest = known["version_max"].as_u64().unwrap_or(0);
     if highest > 0 {
         let again = sign::envelope(&args.file, Some(highest), args.expires.as_deref())?;
-        if known["items"][0]["sha256"] == Digest::of(again.unverified_payload()).to_string() {
+        if known["items"][0]["sha256"] == Sha256Digest::of(again.unverified_payload()).to_string() {
             return Ok(highest);
         }
     }
     Ok(highest + 1)
 }
 
-impl How {
+impl RolloutArgs {
     /// Builds the waves and failure limits. `many` is `true` if the rollout targets a group or all gateways.
-    pub(crate) fn plan(&self, many: bool) -> Result<Plan, CliError> {
-        let mut plan = Plan::default();
+    pub(crate) fn plan(&self, many: bool) -> Result<RolloutPlan, CliError> {
+        let mut plan = RolloutPlan::default();
         let soak_ms = match &self.soak {
             Some(text) => {
                 let soak = parse_duration(text).map_err(|e| CliError::usage(format!("--soak: {e}")))?;
@@ -239,7 +240,7 @@ impl How {
             None => 0,
         };
         let shares: Vec<Ppm> = match &self.waves {
-            Some(text) => text.split(',').map(|part| share("--waves", part)).collect::<Result<_, _>>()?,
+            Some(text) => text.split(',').map(|part| parse_share("--waves", part)).collect::<Result<_, _>>()?,
             None if many => plan.waves.iter().map(|wave| wave.share_ppm).collect(),
             None => vec![ALL_PPM],
         };
@@ -247,12 +248,12 @@ impl How {
         plan.waves = shares.into_iter().enumerate().map(wave).collect();
         plan.wait_for_all = !many;
         plan.failures_max = self.failures_max;
-        plan.failures_share_max_ppm = share("--failures-share", &self.failures_share)?;
+        plan.failures_share_max_ppm = parse_share("--failures-share", &self.failures_share)?;
         // Lower the required success share to match: allowing 20% failures conflicts with waiting for 90% successes.
         plan.successes_share_min_ppm = plan.successes_share_min_ppm.min(ALL_PPM - plan.failures_share_max_ppm);
         plan.on_failure = match self.on_failure {
-            Past::Abort => OnFailure::Abort,
-            Past::Pause => OnFailure::Pause,
+            OnFailureArg::Abort => OnFailure::Abort,
+            OnFailureArg::Pause => OnFailure::Pause,
         };
         plan.check().map_err(|e| CliError::usage(format!("--waves: {e}")))?;
         Ok(plan)
@@ -273,13 +274,16 @@ impl How {
 }
 
 /// Parses a percentage such as `2.5%` into parts per million.
-pub(crate) fn share(option: &str, text: &str) -> Result<Ppm, CliError> {
+pub(crate) fn parse_share(option: &str, text: &str) -> Result<Ppm, CliError> {
     let number = text.trim().strip_suffix('%').and_then(|number| number.trim().parse::<f64>().ok());
     let number = number.filter(|percent| (0.0..=100.0).contains(percent));
     let ppm = number.map(|percent| (percent * f64::from(ALL_PPM / 100)).round());
     // The range check above keeps the value between 0 and 1,000,000.
     ppm.map(|ppm| ppm as Ppm).ok_or_else(|| {
-        CliError::usage(format!("{option}: {:?} is not a valid percentage; use a value such as 10% or 0.5%", text.trim()))
+        CliError::usage(format!(
+            "{option}: {:?} is not a valid percentage; use a value such as 10% or 0.5%",
+            text.trim()
+        ))
     })
 }
 
@@ -288,7 +292,9 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use tidegate_cloud::rollout::{Audience, Author, Event, NodeId, NodeReport, RolloutId, Rollouts, Verdict, What};
+    use tidegate_cloud::rollout::{
+        Audience, Author, Event, EventKind, NodeId, NodeVerdict, RolloutId, Rollouts, Verdict,
+    };
 
     #[derive(Parser)]
     struct Cli {
@@ -296,7 +302,7 @@ mod tests {
         args: Args,
     }
 
-    fn plan(more: &[&str]) -> Result<Plan, String> {
+    fn plan(more: &[&str]) -> Result<RolloutPlan, String> {
         let all = [&["push", "press.toml"], more].concat();
         let cli = Cli::try_parse_from(all).map_err(|e| e.to_string())?;
         cli.args.how.plan(!cli.args.to.group.is_empty() || cli.args.to.all).map_err(|e| e.message)
@@ -305,9 +311,10 @@ mod tests {
     #[test]
     fn named_gateways_get_it_at_once_and_many_in_waves() {
         assert!(plan(&["--node", "a"]).unwrap().wait_for_all);
-        let of = |plan: Plan| plan.waves.iter().map(|w| (w.share_ppm, w.soak_ms, w.approval)).collect::<Vec<_>>();
+        let of =
+            |plan: RolloutPlan| plan.waves.iter().map(|w| (w.share_ppm, w.soak_ms, w.approval)).collect::<Vec<_>>();
         assert_eq!(of(plan(&["--node", "a", "--node", "b"]).unwrap()), [(ALL_PPM, 0, false)]);
-        assert_eq!(plan(&["--all"]).unwrap(), Plan::default());
+        assert_eq!(plan(&["--all"]).unwrap(), RolloutPlan::default());
         assert_eq!(
             of(plan(&["--group", "g", "--waves", "0.5%, 100%", "--soak", "1h", "--require-approval"]).unwrap()),
             [(5_000, 3_600_000, false), (ALL_PPM, 3_600_000, true)]
@@ -317,9 +324,9 @@ mod tests {
     }
 
     /// Returns whether a rollout of `plan` continues after `failed` of its ten gateways fail in one wave.
-    fn goes_on(plan: Plan, failed: usize) -> bool {
+    fn goes_on(plan: RolloutPlan, failed: usize) -> bool {
         let mut state = Rollouts::default();
-        let order = |state: &mut Rollouts, what: What| {
+        let order = |state: &mut Rollouts, what: EventKind| {
             let event = Event { at_ms: 0, by: Author::Operator { name: "anna".into() }, what };
             state.apply(&event).unwrap()
         };
@@ -328,14 +335,14 @@ mod tests {
         let id = rollout.clone();
         order(
             &mut state,
-            What::Created { rollout, target: None, model: None, plan, reason, audience, rollback: false },
+            EventKind::Created { rollout, target: None, model: None, plan, reason, audience, rollback: false },
         );
-        order(&mut state, What::Enrolled { rollout: id.clone(), nodes });
-        let given = order(&mut state, What::Started { rollout: id });
+        order(&mut state, EventKind::Enrolled { rollout: id.clone(), nodes });
+        let given = order(&mut state, EventKind::Started { rollout: id });
         let number = state.index();
-        let fails = |node| NodeReport { node, number, model: None, verdict: Verdict::Failure, reason: String::new() };
+        let fails = |node| NodeVerdict { node, number, model: None, verdict: Verdict::Failure, reason: String::new() };
         let reports = given.into_iter().take(failed).map(fails).collect();
-        order(&mut state, What::Reported { reports });
+        order(&mut state, EventKind::Reported { reports });
         state.decide(0).is_empty()
     }
 

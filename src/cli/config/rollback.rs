@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use super::super::cloud::{Cloud, CloudArgs, encode, named};
-use super::super::rollout::{described, wait};
+use super::super::cloud_client::{CloudArgs, CloudClient, document_label, encode};
+use super::super::rollout::{describe, wait};
 use super::CliError;
-use super::push::{How, Order, To};
+use super::push::{PushRequest, RolloutArgs, TargetArgs};
 use tidegate_common::sys::random;
 
 pub(super) const AFTER: &str = "\
@@ -30,12 +30,12 @@ is unreachable, or --timeout expired; 130 interrupted by Ctrl-C. With several ro
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
     #[command(flatten)]
-    to_whom: To,
+    to_whom: TargetArgs,
     /// Document to return to: a version, a SHA-256, or "local" for the local configuration
     #[arg(long, value_name = "VERSION")]
     to: Option<String>,
     #[command(flatten)]
-    how: How,
+    how: RolloutArgs,
     #[command(flatten)]
     at: CloudArgs,
 }
@@ -46,20 +46,20 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let (targets, ends) = match &args.to {
         // This rollout has the same audience, so no earlier rollout needs to be closed.
         Some(to) => (vec![(document(&cloud, to)?, args.to_whom.clone())], BTreeSet::new()),
-        None => before(&cloud, &args.to_whom)?,
+        None => previous_documents(&cloud, &args.to_whom)?,
     };
     let id = args.how.id().map_or_else(|| format!("rollback-{}", &random::hex16()[..8]), str::to_owned);
     // Start all rollouts before waiting for any. A rejected one does not prevent the others.
     let (mut begun, mut out, mut failed) = (Vec::new(), String::new(), None);
     for (i, (document, to)) in targets.iter().enumerate() {
         let id = if targets.len() == 1 { id.clone() } else { format!("{id}-{}", i + 1) };
-        let order = Order { id: &id, document, to, plan: &plan, how: &args.how, rollback: true };
-        match order.give(&cloud) {
+        let order = PushRequest { id: &id, document, to, plan: &plan, how: &args.how, rollback: true };
+        match order.send(&cloud) {
             Ok(rollout) => {
-                out += &described(&rollout);
+                out += &describe(&rollout);
                 begun.push(id);
             }
-            Err(e) => failed = Some(worse(failed, e)),
+            Err(e) => failed = Some(merge_errors(failed, e)),
         }
     }
     for id in ends.iter().filter(|_| !begun.is_empty()) {
@@ -67,14 +67,14 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         let order = json!({ "groups": groups }).to_string();
         match cloud.post(&format!("/v1/rollouts/{}/retire", encode(id)), &order) {
             Ok(_) => eprintln!("closed rollout {id}: gateways that join later receive the earlier document"),
-            Err(e) => failed = Some(worse(failed, e)),
+            Err(e) => failed = Some(merge_errors(failed, e)),
         }
     }
     if args.how.wait.wait && !begun.is_empty() {
         eprintln!("rollouts {}", begun.join(", "));
         match wait(&cloud, &begun, &args.to_whom.node, args.how.wait.timeout) {
             Ok(text) => out = text,
-            Err(e) => failed = Some(worse(failed, e)),
+            Err(e) => failed = Some(merge_errors(failed, e)),
         }
     }
     match failed {
@@ -89,7 +89,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
 }
 
 /// Joins the messages of two errors, keeping the exit code of the first.
-fn worse(before: Option<CliError>, e: CliError) -> CliError {
+fn merge_errors(before: Option<CliError>, e: CliError) -> CliError {
     match before {
         None => e,
         Some(before) => CliError { message: format!("{}\n{}", before.message, e.message), ..before },
@@ -97,11 +97,11 @@ fn worse(before: Option<CliError>, e: CliError) -> CliError {
 }
 
 /// Resolves `--to` to a document's SHA-256, or to JSON null for the local configuration.
-fn document(cloud: &Cloud, to: &str) -> Result<Value, CliError> {
+fn document(cloud: &CloudClient, to: &str) -> Result<Value, CliError> {
     if to == "local" {
         return Ok(Value::Null);
     }
-    let all = cloud.all("/v1/documents", "")?;
+    let all = cloud.get_all("/v1/documents", "")?;
     let is_it = |known: &&Value| known["sha256"] == to || to.parse().is_ok_and(|v: u64| known["version"] == v);
     let found: Vec<&Value> = all.iter().filter(is_it).collect();
     match found.as_slice() {
@@ -120,23 +120,25 @@ fn document(cloud: &Cloud, to: &str) -> Result<Value, CliError> {
 }
 
 /// Pairs of a document's SHA-256 and the gateways that return to it.
-type Targets = Vec<(Value, To)>;
+type Targets = Vec<(Value, TargetArgs)>;
 
 /// Groups the selected gateways by their previous document.
 ///
 /// Also returns the IDs of the rollouts to close: those that delivered the current documents to a group or to all
 /// gateways.
-fn before(cloud: &Cloud, to: &To) -> Result<(Targets, BTreeSet<String>), CliError> {
+fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<(Targets, BTreeSet<String>), CliError> {
     let is_meant = |node: &Value| {
         let groups = node["groups"].as_array().map(Vec::as_slice).unwrap_or_default();
         to.all
             || to.node.iter().any(|name| node["node"] == **name)
             || to.group.iter().any(|group| groups.iter().any(|of| of == group.as_str()))
     };
-    let nodes: Vec<Value> = cloud.all("/v1/nodes", "")?.into_iter().filter(|node| is_meant(node)).collect();
+    let nodes: Vec<Value> = cloud.get_all("/v1/nodes", "")?.into_iter().filter(|node| is_meant(node)).collect();
     let name = |node: &Value| node["node"].as_str().unwrap_or_default().to_owned();
     if let Some(missing) = to.node.iter().find(|wanted| !nodes.iter().any(|node| name(node) == **wanted)) {
-        return Err(CliError::usage(format!("the gateway {missing:?} has never reported to the cloud; `tidegate nodes` lists the known gateways")));
+        return Err(CliError::usage(format!(
+            "the gateway {missing:?} has never reported to the cloud; `tidegate nodes` lists the known gateways"
+        )));
     }
     if let Some(node) = nodes.iter().find(|node| node["rollout"].is_string()) {
         let rollout = node["rollout"].as_str().unwrap_or_default();
@@ -153,7 +155,7 @@ fn before(cloud: &Cloud, to: &To) -> Result<(Targets, BTreeSet<String>), CliErro
         rollout["stage"] == "completed" && (groups || rollout["audience"]["all"] == true)
     };
     let stand: Vec<&Value> = rollouts["items"].as_array().into_iter().flatten().filter(stands).collect();
-    let (mut targets, mut ends) = (BTreeMap::<String, (Value, To)>::new(), BTreeSet::new());
+    let (mut targets, mut ends) = (BTreeMap::<String, (Value, TargetArgs)>::new(), BTreeSet::new());
     for node in &nodes {
         let previous = &node["previous"];
         if previous.is_null() {
@@ -161,10 +163,10 @@ fn before(cloud: &Cloud, to: &To) -> Result<(Targets, BTreeSet<String>), CliErro
             continue;
         }
         let key = previous["sha256"].to_string();
-        let none = || (previous["sha256"].clone(), To { node: Vec::new(), group: Vec::new(), all: false });
+        let none = || (previous["sha256"].clone(), TargetArgs { node: Vec::new(), group: Vec::new(), all: false });
         targets.entry(key).or_insert_with(none).1.node.push(name(node));
-        ends.extend(given_by(&stand, node).and_then(|rollout| rollout["id"].as_str()).map(str::to_owned));
-        eprintln!("{}: rolling back to {}", name(node), named(previous));
+        ends.extend(source_rollout(&stand, node).and_then(|rollout| rollout["id"].as_str()).map(str::to_owned));
+        eprintln!("{}: rolling back to {}", name(node), document_label(previous));
     }
     if targets.is_empty() {
         return Err(CliError::usage("there is nothing to roll back to; select a version with --to"));
@@ -177,7 +179,7 @@ fn before(cloud: &Cloud, to: &To) -> Result<(Targets, BTreeSet<String>), CliErro
 
 /// Finds the rollout that assigned the gateway its current document. `stand` holds the completed rollouts, newest
 /// first.
-fn given_by<'r>(stand: &[&'r Value], node: &Value) -> Option<&'r Value> {
+fn source_rollout<'r>(stand: &[&'r Value], node: &Value) -> Option<&'r Value> {
     let assigned = &node["assignment"];
     let is_of = |audience: &Value| {
         let has = |group: &Value| node["groups"].as_array().is_some_and(|groups| groups.contains(group));

@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use super::check::refusal;
-use super::{CliError, Given, deliver, secret_key};
+use super::check::invalid_document;
+use super::{CliError, DocumentFile, secret_key, write_output};
 use tidegate_common::event::time::Timestamp;
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::overlay::{Header, Pushed, VERSION_MAX, check_alone};
+use tidegate_config::overlay::{Header, PushedDocument, VERSION_MAX, check_alone};
 use tidegate_config::units::parse_duration;
-use tidegate_fleet::artefact::{Envelope, Kind, SecretKey};
+use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey};
 
 pub(super) const AFTER: &str = "\
 The document is validated first and is not signed if it has errors. --version and --expires are appended as a [document]
@@ -48,24 +48,25 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
 /// Validates the document in `file` and returns an envelope that is ready for a first or an additional signature.
 pub(super) fn envelope(file: &Path, version: Option<u64>, expires: Option<&str>) -> Result<Envelope, CliError> {
     let name = file.display().to_string();
-    match Given::read(file)? {
-        Given::Signed(_) if version.is_some() || expires.is_some() => Err(CliError::usage(format!(
+    match DocumentFile::read(file)? {
+        DocumentFile::Signed(_) if version.is_some() || expires.is_some() => Err(CliError::usage(format!(
             "{name} is already signed, so its version and expiry cannot change; sign the original TOML file instead"
         ))),
-        Given::Signed(envelope) => {
+        DocumentFile::Signed(envelope) => {
             let text = std::str::from_utf8(envelope.unverified_payload())
                 .map_err(|_| CliError::usage(format!("{name}: the signed document is not UTF-8")))?;
-            if envelope.kind() != Some(Kind::Config) {
+            if envelope.kind() != Some(PayloadKind::Config) {
                 return Err(CliError::usage(format!("{name} is not a configuration document")));
             }
-            check_alone(Pushed { name: &name, text }).map_err(|errors| refusal(&name, &errors))?;
+            check_alone(PushedDocument { name: &name, text }).map_err(|errors| invalid_document(&name, &errors))?;
             Ok(envelope)
         }
-        Given::Text(text) => {
+        DocumentFile::Text(text) => {
             let text = with_header((version, expires), &name, text)?;
-            let checked = check_alone(Pushed { name: &name, text: &text }).map_err(|errors| refusal(&name, &errors))?;
+            let checked = check_alone(PushedDocument { name: &name, text: &text })
+                .map_err(|errors| invalid_document(&name, &errors))?;
             checked.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-            Ok(Envelope::new(Kind::Config, text.into_bytes()))
+            Ok(Envelope::new(PayloadKind::Config, text.into_bytes()))
         }
     }
 }
@@ -76,8 +77,8 @@ fn with_header(
     name: &str,
     mut text: String,
 ) -> Result<String, CliError> {
-    let header = Header::of(name, &text).map_err(|errors| refusal(name, &errors))?;
-    let expires = expires.map(time).transpose()?;
+    let header = Header::of(name, &text).map_err(|errors| invalid_document(name, &errors))?;
+    let expires = expires.map(parse_expiry).transpose()?;
     let clash = |what: &str, given: String| {
         CliError::usage(format!(
             "{name}: the {what} in [document] differs from {given}; change the file, or omit the option"
@@ -113,12 +114,14 @@ fn with_header(
 }
 
 /// Parses `--expires`: a timestamp, or a duration from now.
-pub(super) fn time(text: &str) -> Result<Timestamp, CliError> {
+pub(super) fn parse_expiry(text: &str) -> Result<Timestamp, CliError> {
     if let Ok(time) = Timestamp::parse(text) {
         return Ok(time);
     }
     let from_now = parse_duration(text).map_err(|e| {
-        CliError::usage(format!("--expires: {e}; alternatively, use a timestamp with an offset, such as 2027-01-31T12:00:00Z"))
+        CliError::usage(format!(
+            "--expires: {e}; alternatively, use a timestamp with an offset, such as 2027-01-31T12:00:00Z"
+        ))
     })?;
     // Round to whole seconds for readability.
     let seconds =
@@ -131,5 +134,5 @@ fn finish(envelope: Envelope, key: &SecretKey, args: &Args) -> Result<String, Cl
     // Decode the envelope as a gateway would, to catch too many signatures now.
     let json = signed.encode();
     Envelope::decode(json.as_bytes()).map_err(|e| CliError::usage(format!("{}: {e}", args.file.display())))?;
-    deliver(&json, args.out.as_deref(), &format!("signed by {}", key.public().id()))
+    write_output(&json, args.out.as_deref(), &format!("signed by {}", key.public().id()))
 }

@@ -3,15 +3,15 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use super::check::{refusal, summary, takes_effect};
-use super::{CliError, Given};
+use super::check::{check_no_restart, invalid_document, summary};
+use super::{CliError, DocumentFile};
 use crate::service_env;
 use tidegate_common::event::time::Timestamp;
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::overlay::Pushed;
+use tidegate_config::overlay::PushedDocument;
 use tidegate_config::{EdgeConfig, Env};
-use tidegate_fleet::artefact::counter::judge_document;
-use tidegate_fleet::artefact::{Assignment, Command, Envelope, Kind, Refusal, Trust};
+use tidegate_fleet::artifact::acceptance::verify_document;
+use tidegate_fleet::artifact::{Assignment, Command, Envelope, PayloadKind, Rejection, TrustStore};
 
 pub(super) const AFTER: &str = "\
 Verifies the signature against the keys in the gateway's local configuration ([downlink]) and in --keyring, checks the
@@ -38,44 +38,51 @@ pub struct Args {
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let env = service_env(Some(&args.config));
     let (own, _) = EdgeConfig::load(Some(&args.config), &env).map_err(CliError::usage)?;
-    let mut trust =
-        Trust::new(&own.downlink).map_err(|e| CliError::usage(format!("{}: invalid [downlink] section: {e}", args.config.display())))?;
+    let mut trust = TrustStore::new(&own.downlink)
+        .map_err(|e| CliError::usage(format!("{}: invalid [downlink] section: {e}", args.config.display())))?;
     if let Some(path) = &args.keyring {
-        trust = trust.with_keyring(envelope(path)?).map_err(|refusal| refused(path, &refusal))?;
+        trust = trust.with_keyring(envelope(path)?).map_err(|refusal| rejected(path, &refusal))?;
     }
     let envelope = envelope(&args.file)?;
     let now = Timestamp::from_unix_ms(Clock::system().unix_ms());
     let judged = match envelope.kind() {
-        Some(Kind::Config) => return document(args, &env, envelope, &trust, now),
-        Some(Kind::Keyring) => keyring(envelope, &trust),
-        Some(Kind::Command) => command(envelope, &trust, &own.node.id, now),
+        Some(PayloadKind::Config) => return document(args, &env, envelope, &trust, now),
+        Some(PayloadKind::Keyring) => keyring(envelope, &trust),
+        Some(PayloadKind::Command) => command(envelope, &trust, &own.node.id, now),
         // `assignment()` rejects unknown payload types.
-        Some(Kind::Assignment) | None => assignment(envelope, &trust, &own.node.id, now),
+        Some(PayloadKind::Assignment) | None => assignment(envelope, &trust, &own.node.id, now),
     };
-    let what = judged.map_err(|refusal| refused(&args.file, &refusal))?;
+    let what = judged.map_err(|refusal| rejected(&args.file, &refusal))?;
     Ok(format!("{}: ok ({what})\n", args.file.display()))
 }
 
 fn envelope(path: &Path) -> Result<Envelope, CliError> {
-    match Given::read(path)? {
-        Given::Signed(envelope) => Ok(envelope),
-        Given::Text(_) => {
+    match DocumentFile::read(path)? {
+        DocumentFile::Signed(envelope) => Ok(envelope),
+        DocumentFile::Text(_) => {
             let name = path.display();
             Err(CliError::usage(format!("{name} is not signed; sign it with `tidegate config sign`")))
         }
     }
 }
 
-fn refused(path: &Path, refusal: &Refusal) -> CliError {
+fn rejected(path: &Path, refusal: &Rejection) -> CliError {
     CliError::usage(format!("{}: {}: {refusal}", path.display(), refusal.code()))
 }
 
-fn document(args: &Args, env: &Env, envelope: Envelope, trust: &Trust, now: Timestamp) -> Result<String, CliError> {
+fn document(
+    args: &Args,
+    env: &Env,
+    envelope: Envelope,
+    trust: &TrustStore,
+    now: Timestamp,
+) -> Result<String, CliError> {
     let name = args.file.display().to_string();
-    let document = judge_document(envelope, trust, Some(now)).map_err(|refusal| refused(&args.file, &refusal))?;
-    let pushed = Pushed { name: &name, text: &document.text };
-    let overlaid = EdgeConfig::load_with(Some(&args.config), pushed, env).map_err(|errors| refusal(&name, &errors))?;
-    takes_effect(Some(&args.config), env, &name, &overlaid)?;
+    let document = verify_document(envelope, trust, Some(now)).map_err(|refusal| rejected(&args.file, &refusal))?;
+    let pushed = PushedDocument { name: &name, text: &document.text };
+    let overlaid =
+        EdgeConfig::load_with(Some(&args.config), pushed, env).map_err(|errors| invalid_document(&name, &errors))?;
+    check_no_restart(Some(&args.config), env, &name, &overlaid)?;
     overlaid.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     let mut out = summary(&name, &overlaid);
     // Writing to a string cannot fail.
@@ -83,23 +90,23 @@ fn document(args: &Args, env: &Env, envelope: Envelope, trust: &Trust, now: Time
     Ok(out)
 }
 
-fn keyring(envelope: Envelope, trust: &Trust) -> Result<String, Refusal> {
+fn keyring(envelope: Envelope, trust: &TrustStore) -> Result<String, Rejection> {
     let newer = trust.with_keyring(envelope)?;
     Ok(format!("keyring, version {}, epoch {}", newer.keyring_version(), newer.epoch()))
 }
 
-fn assignment(envelope: Envelope, trust: &Trust, node: &str, now: Timestamp) -> Result<String, Refusal> {
-    let assignment = Assignment::of(&trust.verify(envelope, Kind::Assignment)?)?;
-    assignment.is_for(node, Some(now))?;
+fn assignment(envelope: Envelope, trust: &TrustStore, node: &str, now: Timestamp) -> Result<String, Rejection> {
+    let assignment = Assignment::of(&trust.verify(envelope, PayloadKind::Assignment)?)?;
+    assignment.check_applies_to(node, Some(now))?;
     let what = match assignment.document {
         Some(document) => format!("document version {}, sha256 {}", document.version, document.sha256),
         None => "local configuration only".to_owned(),
     };
-    Ok(format!("assignment {} of {node}: {what}", assignment.at()))
+    Ok(format!("assignment {} of {node}: {what}", assignment.assignment_number()))
 }
 
-fn command(envelope: Envelope, trust: &Trust, node: &str, now: Timestamp) -> Result<String, Refusal> {
-    let command = Command::of(&trust.verify(envelope, Kind::Command)?)?;
-    command.waits_at(node, Some(now))?;
+fn command(envelope: Envelope, trust: &TrustStore, node: &str, now: Timestamp) -> Result<String, Rejection> {
+    let command = Command::of(&trust.verify(envelope, PayloadKind::Command)?)?;
+    command.remaining_lifetime(node, Some(now))?;
     Ok(format!("command {:?} for {:?} of {node}, until {}", command.name, command.device, command.expires_at))
 }

@@ -6,13 +6,13 @@
 use std::collections::HashSet;
 
 use tidegate_edge::ingest::identity::devices_file::{Device, parse};
-use tidegate_edge::ingest::identity::verify;
+use tidegate_edge::ingest::identity::secrets;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EditError {
     /// The file was already invalid before the edit.
     #[error("{0}\nnothing was changed; fix the devices file first")]
-    Bad(String),
+    InvalidFile(String),
     #[error("unknown device {0:?}; `tidegate devices list` shows all devices")]
     Unknown(String),
     /// The device was removed, and its entry remains only to block its credentials.
@@ -22,16 +22,16 @@ pub enum EditError {
         "the device {0:?} already exists; choose another name, or give it a new credential with `tidegate devices \
          rotate {0}`"
     )]
-    Taken(String),
+    AlreadyExists(String),
     /// The new device or value is invalid.
     #[error("{0}")]
-    Wrong(String),
+    InvalidValue(String),
     /// The entry's formatting cannot be edited line by line.
     #[error(
         "cannot safely edit the entry of {0:?} because of its formatting, so nothing was changed; write it as \
          [[device]] with one key per line, or edit the file by hand"
     )]
-    Unusual(String),
+    UnsupportedFormat(String),
 }
 
 /// Comment that marks the entry of a removed device.
@@ -42,7 +42,7 @@ const REMOVED: &str = "# removed; this entry keeps its credentials shut out";
 
 /// The text of a devices file, together with the devices parsed from it.
 #[derive(Debug)]
-pub struct Text<'a> {
+pub struct DevicesText<'a> {
     file: &'a str,
     text: &'a str,
     devices: Vec<Device>,
@@ -50,10 +50,10 @@ pub struct Text<'a> {
     removed: HashSet<usize>,
 }
 
-impl<'a> Text<'a> {
+impl<'a> DevicesText<'a> {
     /// Parses `text`. `file` is the file name for error messages.
     pub fn new(file: &'a str, text: &'a str) -> Result<Self, EditError> {
-        let devices = parse(file, text).map_err(|e| EditError::Bad(e.to_string()))?;
+        let devices = parse(file, text).map_err(|e| EditError::InvalidFile(e.to_string()))?;
         let (mut headers, mut removed) = (0, HashSet::new());
         for line in text.lines() {
             headers += usize::from(is_header(line));
@@ -91,7 +91,7 @@ impl<'a> Text<'a> {
     pub fn add(&self, name: &str, entries: &[(&str, String)]) -> Result<String, EditError> {
         let mut new = match self.device(name) {
             Ok(_) if self.is_removed(name) => self.replace(name, "")?,
-            Ok(_) => return Err(EditError::Taken(name.to_owned())),
+            Ok(_) => return Err(EditError::AlreadyExists(name.to_owned())),
             Err(_) => self.text.to_owned(),
         };
         if !new.is_empty() && !new.ends_with('\n') {
@@ -104,10 +104,10 @@ impl<'a> Text<'a> {
         for (key, value) in std::iter::once(&("name", quoted(name))).chain(entries) {
             new.push_str(&format!("{key} = {value}\n"));
         }
-        let read = parse(self.file, &new).map_err(|e| EditError::Wrong(e.to_string()))?;
-        let (last, others) = read.split_last().ok_or_else(|| EditError::Unusual(name.to_owned()))?;
+        let read = parse(self.file, &new).map_err(|e| EditError::InvalidValue(e.to_string()))?;
+        let (last, others) = read.split_last().ok_or_else(|| EditError::UnsupportedFormat(name.to_owned()))?;
         if last.name != name || !others.iter().eq(self.devices.iter().filter(|device| device.name != name)) {
-            return Err(EditError::Unusual(name.to_owned()));
+            return Err(EditError::UnsupportedFormat(name.to_owned()));
         }
         Ok(new)
     }
@@ -116,7 +116,7 @@ impl<'a> Text<'a> {
     /// result.
     pub fn set(&self, name: &str, key: &str, value: Option<&str>, meant: &Device) -> Result<String, EditError> {
         let lines: Vec<&str> = self.text.split_inclusive('\n').collect();
-        let unusual = || EditError::Unusual(name.to_owned());
+        let unusual = || EditError::UnsupportedFormat(name.to_owned());
         let block = self.block(&lines, name)?;
         let (at, length) = match find(&lines[block.clone()], key) {
             Some((at, length)) => (block.start + at, length),
@@ -156,7 +156,7 @@ impl<'a> Text<'a> {
         let wanted = self.devices.iter().map(|device| if device.name == name { &left } else { device });
         match parse(self.file, &new) {
             Ok(read) if read.iter().eq(wanted) => Ok(new),
-            _ => Err(EditError::Unusual(name.to_owned())),
+            _ => Err(EditError::UnsupportedFormat(name.to_owned())),
         }
     }
 
@@ -174,7 +174,7 @@ impl<'a> Text<'a> {
         let number = self.devices.iter().position(|device| device.name == name);
         let number = number.ok_or_else(|| EditError::Unknown(name.to_owned()))?;
         let mut headers = lines.iter().enumerate().filter(|(_, line)| is_header(line)).map(|(i, _)| i).skip(number);
-        let start = headers.next().ok_or_else(|| EditError::Unusual(name.to_owned()))?;
+        let start = headers.next().ok_or_else(|| EditError::UnsupportedFormat(name.to_owned()))?;
         let mut end = headers.next().unwrap_or(lines.len());
         // Comments and blank lines between two entries do not belong to the first one.
         while end > start + 1 && matches!(lines[end - 1].trim().chars().next(), None | Some('#')) {
@@ -209,7 +209,7 @@ fn find(lines: &[&str], key: &str) -> Option<(usize, usize)> {
 
 /// Formats token hashes as a TOML array.
 pub fn hashes(tokens: &[[u8; 32]]) -> String {
-    let items: Vec<String> = tokens.iter().map(|hash| quoted(&verify::hex(hash))).collect();
+    let items: Vec<String> = tokens.iter().map(|hash| quoted(&secrets::hex(hash))).collect();
     format!("[{}]", items.join(", "))
 }
 
@@ -242,7 +242,7 @@ name = \"gate\"
 
     #[test]
     fn comments_and_order_stay() {
-        let text = Text::new("f", FILE).unwrap();
+        let text = DevicesText::new("f", FILE).unwrap();
         let new = text.add("saw", &[("role", quoted("operator"))]).unwrap();
         assert_eq!(new, format!("{FILE}\n[[device]]\nname = \"saw\"\nrole = \"operator\"\n"));
         let on = Device { disabled: false, ..text.device("press-7").unwrap().clone() };
@@ -262,12 +262,12 @@ name = \"gate\"
 
     #[test]
     fn a_removed_device_keeps_what_it_showed_and_can_be_added_again() {
-        let hash = verify::hex(&[7; 32]);
+        let hash = secrets::hex(&[7; 32]);
         let file = format!(
             "[[device]]\nname = \"a\"\ncertificate = \"a.example\"\ntoken_sha256 = [\"{hash}\"]\nrole = \"operator\"\n"
         );
-        let removed = Text::new("f", &file).unwrap().remove("a").unwrap();
-        let text = Text::new("f", &removed).unwrap();
+        let removed = DevicesText::new("f", &file).unwrap().remove("a").unwrap();
+        let text = DevicesText::new("f", &removed).unwrap();
         let left = Device { certificate: Some("a.example".into()), tokens: vec![[7; 32]], ..Device::default() };
         assert_eq!(text.devices(), [Device { name: "a".into(), disabled: true, ..left }]);
         assert!(text.is_removed("a"));
@@ -275,15 +275,15 @@ name = \"gate\"
         assert_eq!(text.add("a", &[]).unwrap(), "[[device]]\nname = \"a\"\n");
         // Adding a disabled device does not enable it; a separate command does that.
         let file = format!("{file}disabled = true\n");
-        let text = Text::new("f", &file).unwrap();
+        let text = DevicesText::new("f", &file).unwrap();
         assert!(!text.is_removed("a"));
-        assert_eq!(text.add("a", &[]), Err(EditError::Taken("a".into())));
+        assert_eq!(text.add("a", &[]), Err(EditError::AlreadyExists("a".into())));
     }
 
     #[test]
     fn the_first_device_and_a_file_without_an_end_of_line_are_no_trouble() {
-        assert_eq!(Text::new("f", "").unwrap().add("a", &[]).unwrap(), "[[device]]\nname = \"a\"\n");
-        let text = Text::new("f", "[[device]]\nname = \"a\"").unwrap();
+        assert_eq!(DevicesText::new("f", "").unwrap().add("a", &[]).unwrap(), "[[device]]\nname = \"a\"\n");
+        let text = DevicesText::new("f", "[[device]]\nname = \"a\"").unwrap();
         let off = Device { disabled: true, ..text.devices()[0].clone() };
         let new = text.set("a", "disabled", Some("true"), &off).unwrap();
         assert_eq!(new, "[[device]]\nname = \"a\"\ndisabled = true\n");
@@ -292,21 +292,21 @@ name = \"gate\"
 
     #[test]
     fn what_is_not_understood_is_refused() {
-        let inline = Text::new("f", "device = [ { name = \"a\" } ]\n").unwrap();
+        let inline = DevicesText::new("f", "device = [ { name = \"a\" } ]\n").unwrap();
         let off = Device { disabled: true, ..inline.devices()[0].clone() };
-        assert_eq!(inline.set("a", "disabled", Some("true"), &off), Err(EditError::Unusual("a".into())));
-        assert_eq!(inline.remove("a"), Err(EditError::Unusual("a".into())));
-        assert!(matches!(inline.add("b", &[]), Err(EditError::Wrong(_))));
-        let text = Text::new("f", FILE).unwrap();
-        assert_eq!(text.add("gate", &[]), Err(EditError::Taken("gate".into())));
+        assert_eq!(inline.set("a", "disabled", Some("true"), &off), Err(EditError::UnsupportedFormat("a".into())));
+        assert_eq!(inline.remove("a"), Err(EditError::UnsupportedFormat("a".into())));
+        assert!(matches!(inline.add("b", &[]), Err(EditError::InvalidValue(_))));
+        let text = DevicesText::new("f", FILE).unwrap();
+        assert_eq!(text.add("gate", &[]), Err(EditError::AlreadyExists("gate".into())));
         assert_eq!(text.remove("saw"), Err(EditError::Unknown("saw".into())));
-        assert!(matches!(text.add("#", &[]), Err(EditError::Wrong(_))));
-        assert!(matches!(Text::new("f", "[[device]]\nnam = 1"), Err(EditError::Bad(_))));
+        assert!(matches!(text.add("#", &[]), Err(EditError::InvalidValue(_))));
+        assert!(matches!(DevicesText::new("f", "[[device]]\nnam = 1"), Err(EditError::InvalidFile(_))));
         // A table header inside a multi-line string is not a header.
         let tricky =
             "[[device]]\nname = \"a\"\ncertificate = \"\"\"\n[[device]]\nname = \"\"\"\n[[device]]\nname = \"b\"\n";
-        let text = Text::new("f", tricky).unwrap();
-        assert_eq!(text.remove("b"), Err(EditError::Unusual("b".into())));
+        let text = DevicesText::new("f", tricky).unwrap();
+        assert_eq!(text.remove("b"), Err(EditError::UnsupportedFormat("b".into())));
     }
 
     proptest! {
@@ -323,7 +323,7 @@ name = \"gate\"
             ),
         ) {
             let whole = lines.join("\n");
-            if let Ok(text) = Text::new("f", &whole) {
+            if let Ok(text) = DevicesText::new("f", &whole) {
                 for device in text.devices() {
                     let changed = Device { disabled: !device.disabled, ..device.clone() };
                     let value = changed.disabled.then_some("true");

@@ -34,7 +34,12 @@ impl Check {
         });
         Self::new(name, async move {
             let gone = |what: String| {
-                vec![Finding::error(name, what, "the result of this check is unknown", "report this as a bug, and include this output")]
+                vec![Finding::error(
+                    name,
+                    what,
+                    "the result of this check is unknown",
+                    "report this as a bug, and include this output",
+                )]
             };
             match (thread, told.await) {
                 (Err(e), _) => gone(format!("cannot start a thread for this check: {e}")),
@@ -45,16 +50,21 @@ impl Check {
     }
 
     /// Runs all checks and returns their findings in the order of `checks`.
-    pub fn all(checks: Vec<Self>) -> Vec<Finding> {
+    pub fn run_all(checks: Vec<Self>) -> Vec<Finding> {
         let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime,
             Err(e) => {
                 let what = format!("cannot run any checks: {e}");
-                return vec![Finding::error("system", what, "the limit on threads or open files is reached", "ulimit -a")];
+                return vec![Finding::error(
+                    "system",
+                    what,
+                    "the limit on threads or open files is reached",
+                    "ulimit -a",
+                )];
             }
         };
         let bounded = checks.into_iter().map(|Self { name, work }| async move {
-            timeout(CHECK_MAX, work).await.unwrap_or_else(|_| vec![slow(name)])
+            timeout(CHECK_MAX, work).await.unwrap_or_else(|_| vec![timed_out(name)])
         });
         let found = runtime.block_on(join_all(bounded));
         // Do not wait for blocking tasks: an unresponsive DNS server blocks a thread for half a minute.
@@ -63,10 +73,13 @@ impl Check {
     }
 }
 
-fn slow(name: &'static str) -> Finding {
+fn timed_out(name: &'static str) -> Finding {
     let what = format!("no response within {} s", CHECK_MAX.as_secs());
     let (why, way_out) = match name {
-        "disk" => ("the disk is not responding, so no events can be stored", "check dmesg for disk errors, and replace the disk"),
+        "disk" => (
+            "the disk is not responding, so no events can be stored",
+            "check dmesg for disk errors, and replace the disk",
+        ),
         _ => ("the remote side is very slow, or the network drops all packets", "check the network connection"),
     };
     Finding::error(name, what, why, way_out)
@@ -94,7 +107,7 @@ mod tests {
             }),
             Check::blocking("broken", || panic!("planted")),
         ];
-        let found = Check::all(checks);
+        let found = Check::run_all(checks);
         let names: Vec<_> = found.iter().map(|finding| finding.check).collect();
         assert_eq!(names, ["one", "other", "broken"]);
         assert!(found[2].what.contains("a bug in Tidegate"), "{found:?}");

@@ -14,62 +14,62 @@ const NAME: &str = "clock";
 const EARLIEST_MS: i64 = 1000 * EARLIEST_S as i64;
 
 /// Largest clock skew, in milliseconds, that is reported as OK.
-const SKEW_FINE: i64 = 5_000;
+const SKEW_OK_MS: i64 = 5_000;
 
 /// Clock skew, in milliseconds, above which tokens and certificates may be rejected.
-const SKEW_BAD: i64 = 60_000;
+const SKEW_ERROR_MS: i64 = 60_000;
 
 /// Timeout of the HTTP request that reads a server's time.
-const ASK_MAX: Duration = Duration::from_secs(4);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 const WHY: &str = "certificates and tokens are rejected as expired or not yet valid, and events get wrong timestamps";
 
-const SET_IT: &str =
+const REMEDY: &str =
     "sudo timedatectl set-ntp true (or install chrony); an offline gateway needs a battery-backed clock (RTC)";
 
 /// Compares the clock with the modification times of the `written` files, and with the first URL in `servers` that
 /// responds.
-pub fn look(clock: &Clock, written: &[PathBuf], servers: &[String]) -> Vec<Finding> {
+pub fn check(clock: &Clock, written: &[PathBuf], servers: &[String]) -> Vec<Finding> {
     let now = clock.unix_ms();
-    if let Some(finding) = impossible(now, newest(written)) {
+    if let Some(finding) = check_plausible(now, newest(written)) {
         return vec![finding];
     }
     let measured = servers.iter().find_map(|url| Some((url, skew(clock, url)?)));
     let mut findings = vec![match measured {
-        Some((url, skew)) => compared(skew, url),
+        Some((url, skew)) => skew_finding(skew, url),
         None => Finding::ok(NAME, format!("{}; no server was reachable for comparison", text(now))),
     }];
-    if machine::time_keeper().is_none() && !machine::is_container() {
+    if machine::time_sync_daemon().is_none() && !machine::is_container() {
         let why = "the clock drifts by seconds per day, and starts in 1970 on a board without a battery-backed clock";
-        findings.push(Finding::warning("time sync", "no time synchronization service is running", why, SET_IT));
+        findings.push(Finding::warning("time sync", "no time synchronization service is running", why, REMEDY));
     }
     findings
 }
 
 /// Reports a clock that is implausibly early or has gone backward. `newest` is the most recently modified file, with
 /// its time.
-fn impossible(now: i64, newest: Option<(i64, PathBuf)>) -> Option<Finding> {
+fn check_plausible(now: i64, newest: Option<(i64, PathBuf)>) -> Option<Finding> {
     if now < EARLIEST_MS {
-        return Some(Finding::error(NAME, format!("the system clock reads {}", text(now)), WHY, SET_IT));
+        return Some(Finding::error(NAME, format!("the system clock reads {}", text(now)), WHY, REMEDY));
     }
-    let (written, file) = newest.filter(|(written, _)| written - now > SKEW_BAD)?;
+    let (written, file) = newest.filter(|(written, _)| written - now > SKEW_ERROR_MS)?;
     let what = format!(
         "the clock went backward: it reads {}, but {} was written at {}",
         text(now),
         file.display(),
         text(written)
     );
-    Some(Finding::error(NAME, what, WHY, SET_IT))
+    Some(Finding::error(NAME, what, WHY, REMEDY))
 }
 
-fn compared(skew: i64, url: &str) -> Finding {
-    if skew.abs() <= SKEW_FINE {
+fn skew_finding(skew: i64, url: &str) -> Finding {
+    if skew.abs() <= SKEW_OK_MS {
         return Finding::ok(NAME, format!("agrees with {url}"));
     }
     let direction = if skew > 0 { "behind" } else { "ahead of" };
     let what = format!("{} s {direction} {url}", skew.abs() / 1000);
-    let finding = Finding::error(NAME, what, WHY, SET_IT);
-    if skew.abs() <= SKEW_BAD { finding.milder() } else { finding }
+    let finding = Finding::error(NAME, what, WHY, REMEDY);
+    if skew.abs() <= SKEW_ERROR_MS { finding.downgrade() } else { finding }
 }
 
 fn newest(files: &[PathBuf]) -> Option<(i64, PathBuf)> {
@@ -93,7 +93,7 @@ fn skew(clock: &Clock, url: &str) -> Option<i64> {
         .http_status_as_error(false)
         .max_redirects(0)
         .proxy(None)
-        .timeout_global(Some(ASK_MAX))
+        .timeout_global(Some(REQUEST_TIMEOUT))
         .build()
         .new_agent();
     let begun = Instant::now();
@@ -120,21 +120,21 @@ mod tests {
     #[test]
     fn a_clock_of_1970_or_one_that_went_back_is_found() {
         let (clock, hand) = Clock::set_to(5_000);
-        let found = look(&clock, &[], &[]);
+        let found = check(&clock, &[], &[]);
         assert_eq!((found[0].level, found.len()), (Level::Error, 1));
         assert!(found[0].what.contains("1970-01-01 00:00:05"), "{found:?}");
         hand.store(EARLIEST_MS, std::sync::atomic::Ordering::Relaxed);
         // The file's modification time is the real time, which is later than the fake clock.
         let file = tempfile::NamedTempFile::new().unwrap();
-        let found = look(&clock, &[file.path().to_owned()], &[]);
+        let found = check(&clock, &[file.path().to_owned()], &[]);
         assert!(found[0].what.contains("the clock went backward"), "{found:?}");
-        assert_eq!(impossible(NOW, Some((NOW + 1000, PathBuf::new()))), None);
+        assert_eq!(check_plausible(NOW, Some((NOW + 1000, PathBuf::new()))), None);
     }
 
     #[test]
     fn seconds_are_fine_and_minutes_are_not() {
-        let levels = [-4_000, 4_000, 30_000, -90_000].map(|skew| compared(skew, "http://a/").level);
+        let levels = [-4_000, 4_000, 30_000, -90_000].map(|skew| skew_finding(skew, "http://a/").level);
         assert_eq!(levels, [Level::Ok, Level::Ok, Level::Warning, Level::Error]);
-        assert!(compared(90_000, "http://a/").what.contains("90 s behind http://a/"));
+        assert!(skew_finding(90_000, "http://a/").what.contains("90 s behind http://a/"));
     }
 }

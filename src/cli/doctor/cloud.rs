@@ -6,12 +6,12 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::check::Check;
-use super::disk::{self, Store};
+use super::disk::{self, DiskTarget};
 use super::finding::Finding;
-use super::link::{Lane, Way};
-use super::owner::{self, Named};
-use super::{Subject, clock, gateway, trust};
-use crate::here;
+use super::link::{LaneTarget, PulsarEndpoint};
+use super::permissions::{self, ConfiguredFile};
+use super::{Target, certificates, clock, gateway};
+use crate::local_process;
 use tidegate_cloud::sinks::{clickhouse, postgres};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;
@@ -19,36 +19,36 @@ use tidegate_config::cloud::{PostgresSink, Sink};
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::names;
-use tidegate_pulsar::provision::desired::ClusterAt;
-use tidegate_pulsar::provision::{Plan, Progress, Step, provision};
+use tidegate_pulsar::provision::desired::ClusterEndpoint;
+use tidegate_pulsar::provision::{Progress, ProvisionPlan, Step, provision};
 use tidegate_pulsar::wire::Connector;
 
 /// Maximum number of missing provisioning steps that are listed individually.
 const STEPS_MAX: usize = 5;
 
 /// Creates the checks. Blocking checks start immediately.
-pub fn checks(config: CloudConfig, subject: &Subject) -> Vec<Check> {
+pub fn checks(config: CloudConfig, subject: &Target) -> Vec<Check> {
     let clock = Clock::system();
     let mut checks = Vec::new();
     let listen = config.http.listen;
     checks.push(Check::blocking("process", move || vec![process(listen)]));
     let written = subject.file.clone().into_iter().chain(std::env::current_exe().ok()).collect::<Vec<_>>();
     let (servers, here) = (vec![config.pulsar.admin.clone()], clock.clone());
-    checks.push(Check::blocking("clock", move || clock::look(&here, &written, &servers)));
+    checks.push(Check::blocking("clock", move || clock::check(&here, &written, &servers)));
     checks.extend(config.sinks.iter().map(|sink| match sink {
         Sink::Files(files) => {
             let named = files_of(&config);
-            let store = Store { dir: files.dir.clone(), key: "sink.dir", budget: None, barrier: false };
+            let store = DiskTarget { dir: files.dir.clone(), key: "sink.dir", budget: None, barrier: false };
             Check::blocking("disk", move || {
-                let mut findings = disk::look(&store);
-                findings.extend(owner::look(&store.dir, &named));
+                let mut findings = disk::check(&store);
+                findings.extend(permissions::check(&store.dir, &named));
                 findings
             })
         }
         Sink::Postgres(table) => database(table.clone()),
         Sink::ClickHouse(table) => {
             let table = table.clone();
-            Check::blocking("database", move || answers(&table.url, clickhouse::look(&table)))
+            Check::blocking("database", move || database_findings(&table.url, clickhouse::check(&table)))
         }
     }));
     checks.push(pulsar(&config, &clock));
@@ -59,7 +59,7 @@ pub fn checks(config: CloudConfig, subject: &Subject) -> Vec<Check> {
 
 /// Queries the readiness of the running process, or checks that its address is free if it is not running.
 fn process(listen: SocketAddr) -> Finding {
-    let page = here::page(listen, "/readyz").unwrap_or_default();
+    let page = local_process::get(listen, "/readyz").unwrap_or_default();
     let answer: Value = serde_json::from_str(&page).unwrap_or_default();
     if answer["status"] == "ready" {
         return Finding::ok("process", format!("running at {listen}: {}", page.trim()));
@@ -75,25 +75,25 @@ fn process(listen: SocketAddr) -> Finding {
 }
 
 fn database(table: PostgresSink) -> Check {
-    Check::new("database", async move { answers(&table.url, postgres::look(&table).await) })
+    Check::new("database", async move { database_findings(&table.url, postgres::check(&table).await) })
 }
 
-fn answers<E: std::error::Error>(url: &str, looked: Result<(), E>) -> Vec<Finding> {
+fn database_findings<E: std::error::Error>(url: &str, looked: Result<(), E>) -> Vec<Finding> {
     let why = "events cannot be stored in this sink, and stay in Pulsar meanwhile";
     vec![match looked {
         Ok(()) => Finding::ok("database", format!("{url} is reachable")),
-        Err(e) => Finding::said("database", &e, why, "check the url of the [[sink]]"),
+        Err(e) => Finding::from_error("database", &e, why, "check the url of the [[sink]]"),
     }]
 }
 
 fn pulsar(config: &CloudConfig, clock: &Clock) -> Check {
     let pulsar = &config.pulsar;
     let credentials = Credentials::from(pulsar);
-    let mut known: Vec<Finding> = trust::token(&credentials, "pulsar", clock).into_iter().collect();
+    let mut known: Vec<Finding> = certificates::token(&credentials, "pulsar", clock).into_iter().collect();
     if let Some(file) = &pulsar.ca_file {
-        known.extend(trust::certificate("pulsar.ca_file", file, clock));
+        known.extend(certificates::certificate("pulsar.ca_file", file, clock));
     }
-    let way = Way {
+    let way = PulsarEndpoint {
         urls: vec![pulsar.service.clone()],
         connector: Connector {
             credentials,
@@ -106,39 +106,44 @@ fn pulsar(config: &CloudConfig, clock: &Clock) -> Check {
         section: "pulsar",
     };
     let topics = config.lanes.iter().map(|lane| names::lane_topic(&pulsar.tenant, &lane.name));
-    let lanes = topics.map(|topic| Lane { topic, stopped: None }).collect();
+    let lanes = topics.map(|topic| LaneTarget { topic, stopped: None }).collect();
     Check::new("pulsar", async move {
-        known.extend(way.look(lanes).await);
+        known.extend(way.check(lanes).await);
         known
     })
 }
 
-fn files_of(config: &CloudConfig) -> Vec<Named> {
+fn files_of(config: &CloudConfig) -> Vec<ConfiguredFile> {
     let (pulsar, control) = (&config.pulsar, &config.control);
     let named = [
-        Named::of("pulsar.token_file", pulsar.token_file.as_ref(), true),
-        Named::of("pulsar.ca_file", pulsar.ca_file.as_ref(), false),
-        Named::of("trace.token_file", config.trace.token_file.as_ref(), true),
-        Named::of("trace.ca_file", config.trace.ca_file.as_ref(), false),
-        Named::of("control.controller_key", control.controller_key.as_ref(), true),
-        Named::of("control.policy", control.policy.as_ref(), false),
-        Named::of("control.operators_file", control.operators_file.as_ref(), true),
+        ConfiguredFile::of("pulsar.token_file", pulsar.token_file.as_ref(), true),
+        ConfiguredFile::of("pulsar.ca_file", pulsar.ca_file.as_ref(), false),
+        ConfiguredFile::of("trace.token_file", config.trace.token_file.as_ref(), true),
+        ConfiguredFile::of("trace.ca_file", config.trace.ca_file.as_ref(), false),
+        ConfiguredFile::of("control.controller_key", control.controller_key.as_ref(), true),
+        ConfiguredFile::of("control.policy", control.policy.as_ref(), false),
+        ConfiguredFile::of("control.operators_file", control.operators_file.as_ref(), true),
     ];
     let tables = config.sinks.iter().filter_map(|sink| match sink {
-        Sink::Postgres(table) => Named::of("sink.password_file", table.password_file.as_ref(), true),
-        Sink::ClickHouse(table) => Named::of("sink.password_file", table.password_file.as_ref(), true),
-        Sink::Files(files) => Named::of("sink.secret_key_file", files.secret_key_file.as_ref(), true),
+        Sink::Postgres(table) => ConfiguredFile::of("sink.password_file", table.password_file.as_ref(), true),
+        Sink::ClickHouse(table) => ConfiguredFile::of("sink.password_file", table.password_file.as_ref(), true),
+        Sink::Files(files) => ConfiguredFile::of("sink.secret_key_file", files.secret_key_file.as_ref(), true),
     });
     named.into_iter().flatten().chain(tables).collect()
 }
 
 /// Reports what `tidegate provision --dry-run` finds missing: deduplication, retention, topics and subscriptions.
 fn provisioned(config: &CloudConfig, file: &str) -> Vec<Finding> {
-    let mut seen = Seen { file: file.to_owned(), findings: Vec::new() };
+    let mut seen = PlanCollector { file: file.to_owned(), findings: Vec::new() };
     let why = "events from gateways may be lost or stored twice";
     match provision(config, true, false, Duration::ZERO, &mut seen) {
         Err(e) => {
-            vec![Finding::said("provisioned", &e, "cannot determine whether Pulsar is provisioned", "check pulsar.admin")]
+            vec![Finding::from_error(
+                "provisioned",
+                &e,
+                "cannot determine whether Pulsar is provisioned",
+                "check pulsar.admin",
+            )]
         }
         Ok(summary) if summary.steps > STEPS_MAX => {
             let what = format!("{} more provisioning steps are missing in Pulsar", summary.steps - STEPS_MAX);
@@ -152,16 +157,16 @@ fn provisioned(config: &CloudConfig, file: &str) -> Vec<Finding> {
     }
 }
 
-struct Seen {
+struct PlanCollector {
     file: String,
     findings: Vec<Finding>,
 }
 
-impl Progress for Seen {
-    fn planned(&mut self, clusters: &[ClusterAt], plan: &Plan) {
+impl Progress for PlanCollector {
+    fn planned(&mut self, clusters: &[ClusterEndpoint], plan: &ProvisionPlan) {
         let why = "events from gateways may be lost or stored twice";
         self.findings.extend(plan.steps.iter().take(STEPS_MAX).map(|step| {
-            let what = format!("{}: missing step: {}", clusters[step.at].name, step.sentence);
+            let what = format!("{}: missing step: {}", clusters[step.cluster_index].name, step.description);
             Finding::error("provisioned", what, why, format!("tidegate provision --config {}", self.file))
         }));
         self.findings.extend(plan.warnings.iter().map(|remark| {
@@ -176,9 +181,9 @@ impl Progress for Seen {
         }));
     }
 
-    fn begins(&mut self, _: usize, _: usize, _: &str, _: &Step) {}
+    fn step_started(&mut self, _: usize, _: usize, _: &str, _: &Step) {}
 
-    fn done(&mut self, _: Duration) {}
+    fn step_finished(&mut self, _: Duration) {}
 
-    fn waits(&mut self, _: &str, _: &AdminError) {}
+    fn retrying(&mut self, _: &str, _: &AdminError) {}
 }

@@ -24,7 +24,7 @@ const SLOW: Duration = Duration::from_millis(100);
 const FREE_MIN: u64 = 16 << 20;
 
 /// A data directory to check, with its requirements.
-pub struct Store {
+pub struct DiskTarget {
     /// Path of the directory, which need not exist yet.
     pub dir: PathBuf,
     /// The configuration key that sets `dir`.
@@ -36,7 +36,7 @@ pub struct Store {
 }
 
 /// Checks the disk that holds `store.dir`.
-pub fn look(store: &Store) -> Vec<Finding> {
+pub fn check(store: &DiskTarget) -> Vec<Finding> {
     let Some(place) = nearest(&store.dir) else {
         let what = format!("no parent directory of {} exists", store.dir.display());
         return vec![Finding::error(NAME, what, "events cannot be stored", format!("correct {}", store.key))];
@@ -46,10 +46,10 @@ pub fn look(store: &Store) -> Vec<Finding> {
         return vec![Finding::error(NAME, what, "events cannot be stored", format!("correct {}", store.key))];
     }
     let mut findings = Vec::new();
-    findings.extend(kind(store, &place));
-    findings.push(room(store, &place));
+    findings.extend(check_file_system(store, &place));
+    findings.push(check_free_space(store, &place));
     findings.push(match measure(&place, store.barrier) {
-        Ok(speed) => judge(&place, speed),
+        Ok(speed) => latency_finding(&place, speed),
         // Without write permission, the other findings are still useful.
         Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
             let what = format!("write latency of {} was not measured: {e}", place.display());
@@ -57,7 +57,8 @@ pub fn look(store: &Store) -> Vec<Finding> {
         }
         Err(e) => {
             let what = format!("cannot write and sync in {}: {e}", place.display());
-            let way_out = format!("free up space, remount it read-write (mount -o remount,rw), or change {}", store.key);
+            let way_out =
+                format!("free up space, remount it read-write (mount -o remount,rw), or change {}", store.key);
             Finding::error(NAME, what, "no events can be accepted", way_out)
         }
     });
@@ -70,20 +71,22 @@ fn nearest(dir: &Path) -> Option<PathBuf> {
     whole.ancestors().find(|place| place.exists()).map(Path::to_owned)
 }
 
-fn kind(store: &Store, place: &Path) -> Option<Finding> {
+fn check_file_system(store: &DiskTarget, place: &Path) -> Option<Finding> {
     let (what, why) = match FileSystem::of(place) {
         Ok(FileSystem::Memory) => ("is in memory", "all buffered events are lost on reboot"),
         Ok(FileSystem::Layer) => {
             ("is in a container's writable layer", "all buffered events are lost when the container is removed")
         }
-        Ok(FileSystem::Network) => ("is on a network file system", "no events can be accepted while the network is down"),
+        Ok(FileSystem::Network) => {
+            ("is on a network file system", "no events can be accepted while the network is down")
+        }
         Ok(FileSystem::Disk) | Err(_) => return None,
     };
     let what = format!("{} {what}", store.dir.display());
     Some(Finding::warning(NAME, what, why, format!("set {} to a directory on a local disk", store.key)))
 }
 
-fn room(store: &Store, place: &Path) -> Finding {
+fn check_free_space(store: &DiskTarget, place: &Path) -> Finding {
     let free = match free_bytes(place) {
         Ok(free) => free,
         Err(e) => {
@@ -106,7 +109,8 @@ fn room(store: &Store, place: &Path) -> Finding {
     match store.budget {
         Some((max, key)) if free.saturating_add(used) < max => {
             let what = format!("{key} is {}, but only {} are available", mib(max), mib(free.saturating_add(used)));
-            let why = "during an outage the disk fills up before the limit is reached, which also affects other programs";
+            let why =
+                "during an outage the disk fills up before the limit is reached, which also affects other programs";
             let fits = (free.saturating_add(used) / 10 * 8) >> 20;
             Finding::warning("space", what, why, format!("free up space, or set {key} = \"{fits}MiB\""))
         }
@@ -137,41 +141,44 @@ pub fn used_bytes(dir: &Path) -> u64 {
 
 /// Measured latency of small writes, including the sync.
 #[derive(Clone, Copy, Debug)]
-struct Speed {
+struct SyncLatency {
     median: Duration,
     slowest: Duration,
 }
 
 /// Name prefix of the temporary measurement directory. The process ID follows it.
-pub const BENCH: &str = "doctor-";
+pub const BENCH_DIR_PREFIX: &str = "doctor-";
 
 /// Temporary directory next to the data, removed on drop.
-struct Bench(PathBuf);
+struct BenchDir(PathBuf);
 
-impl Bench {
-    fn make(place: &Path) -> io::Result<Self> {
+impl BenchDir {
+    fn create(place: &Path) -> io::Result<Self> {
         // Remove directories left by earlier runs that were killed.
         for entry in fs::read_dir(place)?.flatten() {
             let name = entry.file_name();
-            let maker = name.to_str().and_then(|name| name.strip_prefix(BENCH)).and_then(|pid| pid.parse::<u32>().ok());
+            let maker = name
+                .to_str()
+                .and_then(|name| name.strip_prefix(BENCH_DIR_PREFIX))
+                .and_then(|pid| pid.parse::<u32>().ok());
             if maker.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
-        let bench = Self(place.join(format!("{BENCH}{}", std::process::id())));
+        let bench = Self(place.join(format!("{BENCH_DIR_PREFIX}{}", std::process::id())));
         fs::create_dir(&bench.0)?;
         Ok(bench)
     }
 }
 
-impl Drop for Bench {
+impl Drop for BenchDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-fn measure(place: &Path, barrier: bool) -> io::Result<Speed> {
-    let bench = Bench::make(place)?;
+fn measure(place: &Path, barrier: bool) -> io::Result<SyncLatency> {
+    let bench = BenchDir::create(place)?;
     if barrier {
         outbox::prove_barrier(&bench.0)?;
     }
@@ -191,10 +198,10 @@ fn measure(place: &Path, barrier: bool) -> io::Result<Speed> {
     }
     times.sort_unstable();
     let median = times[times.len() / 2];
-    Ok(Speed { median, slowest: times.last().copied().unwrap_or(median) })
+    Ok(SyncLatency { median, slowest: times.last().copied().unwrap_or(median) })
 }
 
-fn judge(place: &Path, speed: Speed) -> Finding {
+fn latency_finding(place: &Path, speed: SyncLatency) -> Finding {
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
     let what = format!(
         "{}: writing and syncing 4 KiB takes {:.2} ms (slowest {:.1} ms)",
@@ -227,15 +234,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let budget = |max| Some((max, "outbox.max_bytes"));
         let store =
-            |max| Store { dir: dir.path().join("a/b"), key: "node.data_dir", budget: budget(max), barrier: true };
-        let found = look(&store(1 << 20));
+            |max| DiskTarget { dir: dir.path().join("a/b"), key: "node.data_dir", budget: budget(max), barrier: true };
+        let found = check(&store(1 << 20));
         assert!(found.iter().any(|f| f.check == NAME && f.what.contains("syncing 4 KiB takes")), "{found:?}");
         assert!(found.iter().all(|f| f.level < Level::Error), "{found:?}");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
-        let found = look(&store(u64::MAX));
-        assert!(found.iter().any(|f| f.check == "space" && f.way_out.contains("set outbox.max_bytes")), "{found:?}");
-        let slow = Speed { median: SLOW, slowest: SLOW };
-        assert_eq!(judge(dir.path(), slow).level, Level::Warning);
+        let found = check(&store(u64::MAX));
+        assert!(found.iter().any(|f| f.check == "space" && f.remedy.contains("set outbox.max_bytes")), "{found:?}");
+        let slow = SyncLatency { median: SLOW, slowest: SLOW };
+        assert_eq!(latency_finding(dir.path(), slow).level, Level::Warning);
     }
 
     #[test]
@@ -244,9 +251,9 @@ mod tests {
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
         for place in [file.clone(), file.join("data")] {
-            let found = look(&Store { dir: place, key: "node.data_dir", budget: None, barrier: false });
+            let found = check(&DiskTarget { dir: place, key: "node.data_dir", budget: None, barrier: false });
             assert_eq!((found.len(), found[0].level), (1, Level::Error), "{found:?}");
-            assert_eq!(found[0].way_out, "correct node.data_dir");
+            assert_eq!(found[0].remedy, "correct node.data_dir");
         }
     }
 
@@ -259,8 +266,8 @@ mod tests {
             File::create(dir.path().join(part).join("db")).unwrap().set_len(HAS).unwrap();
             let max = free_bytes(dir.path()).unwrap() + HAS / 2;
             let budget = Some((max, "outbox.max_bytes"));
-            let store = Store { dir: dir.path().to_owned(), key: "node.data_dir", budget, barrier: false };
-            assert_eq!(room(&store, dir.path()).level, level, "{part}");
+            let store = DiskTarget { dir: dir.path().to_owned(), key: "node.data_dir", budget, barrier: false };
+            assert_eq!(check_free_space(&store, dir.path()).level, level, "{part}");
         }
     }
 

@@ -6,16 +6,16 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::check::Check;
-use super::disk::{self, Store};
+use super::disk::{self, DiskTarget};
 use super::finding::Finding;
-use super::gateway::{self, Presence};
-use super::link::{Lane, Stopped, Way};
-use super::owner::{self, Named};
-use super::{Subject, clock, machine, trust};
-use crate::pushed::{self, InEffect};
+use super::gateway::{self, RunState};
+use super::link::{LaneTarget, OfflineLane, PulsarEndpoint};
+use super::permissions::{self, ConfiguredFile};
+use super::{Target, certificates, clock, machine};
+use crate::effective_config::{self, EffectiveConfig};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge::Cluster;
-use tidegate_config::{EdgeConfig, OwnFile};
+use tidegate_config::{EdgeConfig, LocalConfig};
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::names::{self, Stream};
 use tidegate_pulsar::wire::{Address, Connector};
@@ -28,41 +28,42 @@ const WEB_PORT: u16 = 8080;
 const OUTBOX_MAX: Duration = Duration::from_secs(3);
 
 /// Creates the checks, and adds immediate results to `findings`. Blocking checks start immediately.
-pub fn checks(own: &OwnFile, subject: &Subject, findings: &mut Vec<Finding>) -> Vec<Check> {
+pub fn checks(own: &LocalConfig, subject: &Target, findings: &mut Vec<Finding>) -> Vec<Check> {
     // Check the effective configuration, including the committed document.
-    let InEffect { config, notes, warnings } = pushed::in_effect(own);
+    let EffectiveConfig { config, notes, warnings } = effective_config::load(own);
     findings.extend(notes.into_iter().map(|note| Finding::ok("configuration", note)));
     let why = "the gateway does not run the configuration that the cloud assigned";
-    findings
-        .extend(warnings.iter().map(|warning| Finding::said("configuration", warning, why, "tidegate nodes").milder()));
+    findings.extend(
+        warnings.iter().map(|warning| Finding::from_error("configuration", warning, why, "tidegate nodes").downgrade()),
+    );
     let data = config.node.data_dir.clone();
-    let presence = Presence::of(&data);
+    let presence = RunState::of(&data);
     let clock = Clock::system();
     let mut checks = Vec::new();
-    let each = |look: fn(&EdgeConfig, Presence) -> Vec<Finding>| {
+    let each = |look: fn(&EdgeConfig, RunState) -> Vec<Finding>| {
         let config = config.clone();
         move || look(&config, presence)
     };
-    checks.push(Check::blocking("gateway", each(gateway::look)));
-    checks.push(Check::blocking("memory", each(|config, presence| machine::look(config, presence.pid()))));
-    let (written, servers, here) = (written(&config, subject), servers(&config), clock.clone());
-    checks.push(Check::blocking("clock", move || clock::look(&here, &written, &servers)));
-    let store = Store {
+    checks.push(Check::blocking("gateway", each(gateway::check)));
+    checks.push(Check::blocking("memory", each(|config, presence| machine::check(config, presence.pid()))));
+    let (written, servers, here) = (reference_files(&config, subject), servers(&config), clock.clone());
+    checks.push(Check::blocking("clock", move || clock::check(&here, &written, &servers)));
+    let store = DiskTarget {
         dir: data.clone(),
         key: "node.data_dir",
         budget: Some((config.outbox.max_bytes, "outbox.max_bytes")),
         barrier: true,
     };
-    checks.push(Check::blocking("disk", move || disk::look(&store)));
+    checks.push(Check::blocking("disk", move || disk::check(&store)));
     let files = files(&config);
-    checks.push(Check::blocking("permissions", move || owner::look(&data, &files)));
+    checks.push(Check::blocking("permissions", move || permissions::check(&data, &files)));
     let (of_devices, here) = (config.clone(), clock.clone());
-    checks.push(Check::blocking("certificates", move || trust::devices(&of_devices, &here)));
+    checks.push(Check::blocking("certificates", move || certificates::devices(&of_devices, &here)));
     checks.push(uplink(&config, presence, &clock));
     checks
 }
 
-fn uplink(config: &EdgeConfig, presence: Presence, clock: &Clock) -> Check {
+fn uplink(config: &EdgeConfig, presence: RunState, clock: &Clock) -> Check {
     let uplink = &config.uplink;
     if uplink.pulsar.is_empty() {
         let what = "no uplink is configured: events are only buffered";
@@ -70,51 +71,59 @@ fn uplink(config: &EdgeConfig, presence: Presence, clock: &Clock) -> Check {
         let finding = Finding::warning("pulsar", what, "no events reach the cloud, and the disk fills up", way_out);
         return Check::new("pulsar", async move { vec![finding] });
     }
-    let mut known: Vec<Finding> = trust::token(&Credentials::from(uplink), "uplink", clock).into_iter().collect();
+    let mut known: Vec<Finding> =
+        certificates::token(&Credentials::from(uplink), "uplink", clock).into_iter().collect();
     if let Some(file) = &uplink.ca_file {
-        known.extend(trust::certificate("uplink.ca_file", file, clock));
+        known.extend(certificates::certificate("uplink.ca_file", file, clock));
     }
     if let Some(file) = &uplink.certificate_file {
-        known.extend(trust::certificate("uplink.certificate_file", file, clock));
+        known.extend(certificates::certificate("uplink.certificate_file", file, clock));
     }
     let connector = Connector::from(uplink);
-    let way = |Cluster { name, urls }| Way { urls, connector: connector.clone(), cluster: name, section: "uplink" };
+    let way = |Cluster { name, urls }| PulsarEndpoint {
+        urls,
+        connector: connector.clone(),
+        cluster: name,
+        section: "uplink",
+    };
     let mut ways = uplink.clusters().into_iter().map(way).collect::<Vec<_>>().into_iter();
     let config = config.clone();
     Check::new("pulsar", async move {
         let whole = config.clone();
         let read = timeout(OUTBOX_MAX, tokio::task::spawn_blocking(move || lanes(&whole, presence))).await;
         // The disk check reports a hung disk. The topics can still be checked without the outbox.
-        let lanes = read.ok().and_then(Result::ok).unwrap_or_else(|| lanes(&config, Presence::Unknown));
+        let lanes = read.ok().and_then(Result::ok).unwrap_or_else(|| lanes(&config, RunState::Unknown));
         // A standby cluster's sequence numbers cannot be compared with the outbox.
-        let elsewhere: Vec<Lane> = lanes.iter().map(|lane| Lane { stopped: None, ..lane.clone() }).collect();
+        let elsewhere: Vec<LaneTarget> =
+            lanes.iter().map(|lane| LaneTarget { stopped: None, ..lane.clone() }).collect();
         if let Some(first) = ways.next() {
-            known.extend(first.look(lanes).await);
+            known.extend(first.check(lanes).await);
         }
         for standby in ways {
             // An unreachable standby delays no events, so its errors are only warnings.
-            known.extend(standby.look(elsewhere.clone()).await.into_iter().map(Finding::milder));
+            known.extend(standby.check(elsewhere.clone()).await.into_iter().map(Finding::downgrade));
         }
         known
     })
 }
 
 /// Returns the lanes' topics, with the outbox's state if the gateway is stopped.
-fn lanes(config: &EdgeConfig, presence: Presence) -> Vec<Lane> {
+fn lanes(config: &EdgeConfig, presence: RunState) -> Vec<LaneTarget> {
     let data_dir = &config.node.data_dir;
-    let outbox = if presence == Presence::Stopped { outbox::inspect(data_dir).ok() } else { None };
+    let outbox = if presence == RunState::Stopped { outbox::inspect(data_dir).ok() } else { None };
     let stopped = |name: &str| {
         let (incarnation, lanes) = outbox.as_ref().and_then(|o| Some((o.incarnation.clone()?, &o.lanes)))?;
         let confirmed = lanes.iter().find(|lane| lane.status.lane == name)?.status.confirmed;
         let stream = Stream { node: config.node.id.clone(), incarnation, lane: name.to_owned() };
-        Some(Stopped { stream, confirmed, data_dir: data_dir.clone() })
+        Some(OfflineLane { stream, confirmed, data_dir: data_dir.clone() })
     };
-    let lane = |name: &str| Lane { topic: names::lane_topic(&config.uplink.tenant, name), stopped: stopped(name) };
+    let lane =
+        |name: &str| LaneTarget { topic: names::lane_topic(&config.uplink.tenant, name), stopped: stopped(name) };
     config.lanes.iter().map(|each| lane(&each.name)).collect()
 }
 
 /// Returns files written on this machine, whose modification times are a lower bound for the clock.
-fn written(config: &EdgeConfig, subject: &Subject) -> Vec<PathBuf> {
+fn reference_files(config: &EdgeConfig, subject: &Target) -> Vec<PathBuf> {
     let outbox = config.node.data_dir.join("outbox");
     let marks = config.lanes.iter().map(|lane| outbox.join(&lane.name).join("mark"));
     marks.chain(subject.file.clone()).chain(std::env::current_exe().ok()).collect()
@@ -125,22 +134,22 @@ fn servers(config: &EdgeConfig) -> Vec<String> {
     addresses.take(2).map(|a| format!("http://{}/", Address { port: WEB_PORT, ..a }.authority())).collect()
 }
 
-fn files(config: &EdgeConfig) -> Vec<Named> {
+fn files(config: &EdgeConfig) -> Vec<ConfiguredFile> {
     let (identity, tls, uplink) = (&config.identity, &config.tls, &config.uplink);
     let named = [
-        Named::of("uplink.token_file", uplink.token_file.as_ref(), true),
-        Named::of("outbox.key_file", config.outbox.key_file.as_ref(), true),
-        Named::of("uplink.ca_file", uplink.ca_file.as_ref(), false),
-        Named::of("tls.certificate_file", tls.certificate_file.as_ref(), false),
-        Named::of("tls.key_file", tls.key_file.as_ref(), true),
-        Named::of("tls.client_ca_file", tls.client_ca_file.as_ref(), false),
-        Named::of("identity.devices_file", identity.devices_file.as_ref(), true),
-        Named::of("identity.jwt_key_file", identity.jwt_key_file.as_ref(), false),
-        Named::of("trace.token_file", config.trace.token_file.as_ref(), true),
-        Named::of("trace.ca_file", config.trace.ca_file.as_ref(), false),
+        ConfiguredFile::of("uplink.token_file", uplink.token_file.as_ref(), true),
+        ConfiguredFile::of("outbox.key_file", config.outbox.key_file.as_ref(), true),
+        ConfiguredFile::of("uplink.ca_file", uplink.ca_file.as_ref(), false),
+        ConfiguredFile::of("tls.certificate_file", tls.certificate_file.as_ref(), false),
+        ConfiguredFile::of("tls.key_file", tls.key_file.as_ref(), true),
+        ConfiguredFile::of("tls.client_ca_file", tls.client_ca_file.as_ref(), false),
+        ConfiguredFile::of("identity.devices_file", identity.devices_file.as_ref(), true),
+        ConfiguredFile::of("identity.jwt_key_file", identity.jwt_key_file.as_ref(), false),
+        ConfiguredFile::of("trace.token_file", config.trace.token_file.as_ref(), true),
+        ConfiguredFile::of("trace.ca_file", config.trace.ca_file.as_ref(), false),
     ];
     let bridges = config.bridges.iter();
-    let bridges = bridges.filter_map(|b| Named::of("bridge.password_file", b.password_file.as_ref(), true));
+    let bridges = bridges.filter_map(|b| ConfiguredFile::of("bridge.password_file", b.password_file.as_ref(), true));
     named.into_iter().flatten().chain(bridges).collect()
 }
 
@@ -161,7 +170,7 @@ mod tests {
         config.uplink.pulsar = vec!["pulsar://127.0.0.1:1".to_owned()];
         let (tell, told) = mpsc::channel();
         let look = move || {
-            let found = Check::all(vec![uplink(&config, Presence::Stopped, &Clock::system())]);
+            let found = Check::run_all(vec![uplink(&config, RunState::Stopped, &Clock::system())]);
             tell.send(found).unwrap();
         };
         tasks::thread("doctor", look).unwrap();

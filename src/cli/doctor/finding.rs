@@ -28,16 +28,16 @@ pub struct Finding {
     pub why: String,
     /// How to fix the problem, usually a command or a configuration key. May be empty.
     #[serde(rename = "do", skip_serializing_if = "String::is_empty")]
-    pub way_out: String,
+    pub remedy: String,
 }
 
 impl Finding {
     pub fn ok(check: &'static str, what: impl Into<String>) -> Self {
-        Self { check, level: Level::Ok, what: what.into(), why: String::new(), way_out: String::new() }
+        Self { check, level: Level::Ok, what: what.into(), why: String::new(), remedy: String::new() }
     }
 
     pub fn warning(check: &'static str, what: impl Into<String>, why: &str, way_out: impl Into<String>) -> Self {
-        Self { check, level: Level::Warning, what: what.into(), why: why.to_owned(), way_out: way_out.into() }
+        Self { check, level: Level::Warning, what: what.into(), why: why.to_owned(), remedy: way_out.into() }
     }
 
     pub fn error(check: &'static str, what: impl Into<String>, why: &str, way_out: impl Into<String>) -> Self {
@@ -46,7 +46,7 @@ impl Finding {
 
     /// Creates an error finding from an error message, whose remedy follows `; `. Uses `otherwise` if the message has
     /// no remedy.
-    pub fn said(check: &'static str, error: &impl ToString, why: &str, otherwise: &str) -> Self {
+    pub fn from_error(check: &'static str, error: &impl ToString, why: &str, otherwise: &str) -> Self {
         let text = error.to_string();
         match text.split_once("; ") {
             Some((what, way_out)) => Self::error(check, what, why, way_out),
@@ -55,7 +55,7 @@ impl Finding {
     }
 
     /// Downgrades an error to a warning.
-    pub fn milder(self) -> Self {
+    pub fn downgrade(self) -> Self {
         Self { level: self.level.min(Level::Warning), ..self }
     }
 }
@@ -76,28 +76,28 @@ pub fn list(findings: &[Finding]) -> String {
             Level::Error => "ERROR",
         };
         // Writing to a string cannot fail.
-        let _ = writeln!(out, "{level:<8}{:<CHECK_WIDTH$} {}", finding.check, below(&finding.what));
-        for (label, text) in [("why", &finding.why), ("do", &finding.way_out)] {
+        let _ = writeln!(out, "{level:<8}{:<CHECK_WIDTH$} {}", finding.check, indent_continuation(&finding.what));
+        for (label, text) in [("why", &finding.why), ("do", &finding.remedy)] {
             if !text.is_empty() {
-                let _ = writeln!(out, "{:INDENT$}{label}: {}", "", below(text));
+                let _ = writeln!(out, "{:INDENT$}{label}: {}", "", indent_continuation(text));
             }
         }
     }
     let count = |level| findings.iter().filter(|finding| finding.level == level).count();
     out + &match (count(Level::Error), count(Level::Warning)) {
         (0, 0) => "No problems found.\n".to_owned(),
-        (0, warnings) => format!("No errors, {}.\n", number(warnings, "warning")),
-        (errors, 0) => format!("{}.\n", number(errors, "error")),
-        (errors, warnings) => format!("{}, {}.\n", number(errors, "error"), number(warnings, "warning")),
+        (0, warnings) => format!("No errors, {}.\n", pluralize(warnings, "warning")),
+        (errors, 0) => format!("{}.\n", pluralize(errors, "error")),
+        (errors, warnings) => format!("{}, {}.\n", pluralize(errors, "error"), pluralize(warnings, "warning")),
     }
 }
 
 /// Indents every line after the first, to align it with the finding's text.
-fn below(text: &str) -> String {
+fn indent_continuation(text: &str) -> String {
     text.trim_end().replace('\n', &format!("\n{:INDENT$}", ""))
 }
 
-fn number(count: usize, what: &str) -> String {
+fn pluralize(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
@@ -109,8 +109,8 @@ mod tests {
     fn a_list_says_what_why_and_what_to_do() {
         let findings = [
             Finding::ok("clock", "right"),
-            Finding::said("pulsar", &"no way: lost; check it", "events wait", "-"),
-            Finding::said("pulsar", &"no way out", "events wait", "ask").milder(),
+            Finding::from_error("pulsar", &"no way: lost; check it", "events wait", "-"),
+            Finding::from_error("pulsar", &"no way out", "events wait", "ask").downgrade(),
         ];
         assert_eq!(
             list(&findings),

@@ -6,45 +6,45 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::finding::Finding;
-use crate::here;
-use tidegate_common::listen::{BindError, Bound};
-use tidegate_common::sys::files::Holder;
+use crate::local_process;
+use tidegate_common::listen::{BindError, BoundListener};
+use tidegate_common::sys::files::LockHolder;
 use tidegate_config::EdgeConfig;
 
 const NAME: &str = "gateway";
 
 /// Whether a gateway is running, according to the lock on its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Presence {
+pub enum RunState {
     Stopped,
     /// A process holds the lock. Contains its PID, if known.
-    Runs(Option<u32>),
+    Running(Option<u32>),
     /// The current user cannot inspect the lock, so checks must not do anything that could disturb a running gateway.
     Unknown,
 }
 
-impl Presence {
+impl RunState {
     pub fn of(data: &Path) -> Self {
-        match Holder::of(data) {
-            Ok(Holder::Nobody) => Self::Stopped,
-            Ok(Holder::Process(pid)) => Self::Runs(pid),
+        match LockHolder::of(data) {
+            Ok(LockHolder::Nobody) => Self::Stopped,
+            Ok(LockHolder::Process(pid)) => Self::Running(pid),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Self::Stopped,
             Err(_) => Self::Unknown,
         }
     }
 
     pub fn pid(self) -> Option<u32> {
-        if let Self::Runs(pid) = self { pid } else { None }
+        if let Self::Running(pid) = self { pid } else { None }
     }
 }
 
 /// Queries a running gateway's status, or checks that a stopped gateway's addresses are free.
-pub fn look(config: &EdgeConfig, presence: Presence) -> Vec<Finding> {
-    let status = || here::page(config.http.listen, "/v1/status").and_then(|text| read(&text));
+pub fn check(config: &EdgeConfig, presence: RunState) -> Vec<Finding> {
+    let status = || local_process::get(config.http.listen, "/v1/status").and_then(|text| read(&text));
     match presence {
-        Presence::Stopped => ports(config),
-        Presence::Runs(pid) => match status() {
-            Ok(status) => said(&status, pid),
+        RunState::Stopped => ports(config),
+        RunState::Running(pid) => match status() {
+            Ok(status) => status_findings(&status, pid),
             Err(e) => {
                 let who = pid.map_or_else(|| "a process".to_owned(), |pid| format!("process {pid}"));
                 let what = format!("{who} has locked {}, but {e}", config.node.data_dir.display());
@@ -52,23 +52,33 @@ pub fn look(config: &EdgeConfig, presence: Presence) -> Vec<Finding> {
                 vec![Finding::error(NAME, what, why, "sudo journalctl -u tidegate-edge -n 50")]
             }
         },
-        Presence::Unknown => match status() {
-            Ok(status) => said(&status, None),
+        RunState::Unknown => match status() {
+            Ok(status) => status_findings(&status, None),
             Err(e) => {
                 let what = format!("cannot access {}, and {e}", config.node.data_dir.display());
-                vec![Finding::warning(NAME, what, "cannot determine whether the gateway is running", "run this command with sudo")]
+                vec![Finding::warning(
+                    NAME,
+                    what,
+                    "cannot determine whether the gateway is running",
+                    "run this command with sudo",
+                )]
             }
         },
     }
 }
 
 fn read(text: &str) -> Result<Value, String> {
-    let status: Value = serde_json::from_str(text).map_err(|_| "the server at http.listen is not a Tidegate gateway".to_owned())?;
-    if status["lanes"].is_array() { Ok(status) } else { Err(format!("the server at http.listen responded with: {}", text.trim())) }
+    let status: Value =
+        serde_json::from_str(text).map_err(|_| "the server at http.listen is not a Tidegate gateway".to_owned())?;
+    if status["lanes"].is_array() {
+        Ok(status)
+    } else {
+        Err(format!("the server at http.listen responded with: {}", text.trim()))
+    }
 }
 
 /// Converts the response of `/v1/status` to findings.
-fn said(status: &Value, pid: Option<u32>) -> Vec<Finding> {
+fn status_findings(status: &Value, pid: Option<u32>) -> Vec<Finding> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let version = text(&status["version"]);
     let hours = status["uptime_seconds"].as_u64().unwrap_or_default() / 3600;
@@ -84,22 +94,22 @@ fn said(status: &Value, pid: Option<u32>) -> Vec<Finding> {
         )];
     }
     for lane in status["lanes"].as_array().into_iter().flatten() {
-        lane_said(lane, &mut findings);
+        add_lane_findings(lane, &mut findings);
     }
     for warning in status["warnings"].as_array().into_iter().flatten() {
         let why = "persistent MQTT sessions, retained messages and commands are rejected";
-        findings.push(Finding::said(NAME, &text(warning), why, "check the disk's free space and dmesg"));
+        findings.push(Finding::from_error(NAME, &text(warning), why, "check the disk's free space and dmesg"));
     }
     findings
 }
 
-fn lane_said(lane: &Value, findings: &mut Vec<Finding>) {
+fn add_lane_findings(lane: &Value, findings: &mut Vec<Finding>) {
     let name = lane["name"].as_str().unwrap_or_default();
     let about = |text: &str| format!("lane {name}: {text}");
     if let Some(reason) = lane["refusing"].as_str() {
         let way_out = "free up disk space, raise outbox.max_bytes, or restore the connection to Pulsar so that the backlog \
              drains";
-        findings.push(Finding::said(
+        findings.push(Finding::from_error(
             "outbox",
             &about(reason),
             "devices get 503 responses and must keep their events",
@@ -108,7 +118,12 @@ fn lane_said(lane: &Value, findings: &mut Vec<Finding>) {
     }
     let link = &lane["link"];
     if let Some(warning) = link["warning"].as_str() {
-        findings.push(Finding::said("lanes", &about(warning), "events are still delivered, but this should be fixed", ""));
+        findings.push(Finding::from_error(
+            "lanes",
+            &about(warning),
+            "events are still delivered, but this should be fixed",
+            "",
+        ));
     }
     if let Some(letters) = lane["dead_letters"].as_u64().filter(|letters| *letters > 0) {
         let (what, why) =
@@ -124,7 +139,7 @@ fn lane_said(lane: &Value, findings: &mut Vec<Finding>) {
     match (link["state"].as_str(), link["last_error"].as_str()) {
         (Some("down" | "connecting"), Some(error)) => {
             let why = format!("nothing is lost: {waiting} events are waiting on disk");
-            findings.push(Finding::said("lanes", &about(error), &why, "see the pulsar findings below"));
+            findings.push(Finding::from_error("lanes", &about(error), &why, "see the pulsar findings below"));
         }
         (Some("off"), _) => {}
         (state, _) => {
@@ -153,10 +168,12 @@ fn ports(config: &EdgeConfig) -> Vec<Finding> {
 
 /// Returns an error finding if `address`, the value of `key`, cannot be bound.
 pub fn port(protocol: &'static str, key: &'static str, address: SocketAddr) -> Option<Finding> {
-    let BindError { reason, way_out, .. } = Bound::bind(protocol, key, address).err()?;
+    let BindError { reason, remedy: way_out, .. } = BoundListener::bind(protocol, key, address).err()?;
     let what = format!("{key} {address}: {reason}");
     let way_out = match reason.kind() {
-        std::io::ErrorKind::AddrInUse => format!("{way_out}; find the process with: sudo ss -ltnp 'sport = :{}'", address.port()),
+        std::io::ErrorKind::AddrInUse => {
+            format!("{way_out}; find the process with: sudo ss -ltnp 'sport = :{}'", address.port())
+        }
         _ => way_out,
     };
     Some(Finding::error("ports", what, "the process cannot start", way_out))
@@ -172,13 +189,14 @@ mod tests {
     #[test]
     fn a_status_is_told_lane_by_lane() {
         let lane = |link: Value, refusing: Value| json!({ "name": "a", "backlog_events": 7, "refusing": refusing, "link": link });
-        let said = |lane: Value| said(&json!({ "version": env!("CARGO_PKG_VERSION"), "lanes": [lane] }), Some(42));
+        let said =
+            |lane: Value| status_findings(&json!({ "version": env!("CARGO_PKG_VERSION"), "lanes": [lane] }), Some(42));
         let fine = said(lane(json!({ "state": "up", "last_error": "old; news" }), Value::Null));
         assert!(fine.iter().all(|f| f.level == Level::Ok) && fine[0].what.contains("process 42"), "{fine:?}");
         let ill =
             json!({ "state": "down", "last_error": "no way; check it", "warning": "deduplication is OFF; run it" });
         let found = said(lane(ill, json!("full; make room")));
-        let outs: Vec<_> = found.iter().skip(1).map(|f| (f.check, f.way_out.as_str())).collect();
+        let outs: Vec<_> = found.iter().skip(1).map(|f| (f.check, f.remedy.as_str())).collect();
         assert_eq!(outs, [("outbox", "make room"), ("lanes", "run it"), ("lanes", "check it")]);
         let mut dead = lane(json!({ "state": "up" }), Value::Null);
         dead["dead_letters"] = json!(3);
@@ -194,7 +212,7 @@ mod tests {
         config.http.listen = taken.local_addr().unwrap();
         config.mqtt.listen = None;
         let found = ports(&config);
-        assert!(found[0].what.contains("http.listen") && found[0].way_out.contains("ss -ltnp"), "{found:?}");
+        assert!(found[0].what.contains("http.listen") && found[0].remedy.contains("ss -ltnp"), "{found:?}");
         drop(taken);
         assert_eq!(ports(&config)[0].level, Level::Ok);
     }

@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 use tidegate_config::Mode;
 
 /// Paths that the installer and the package create for one mode.
-struct Side {
+struct Installation {
     mode: Mode,
     config: &'static str,
     /// Links that exist if the service is enabled in systemd or OpenRC.
     enabled: [&'static str; 2],
 }
 
-const SIDES: &[Side] = &[
-    Side {
+const INSTALLATIONS: &[Installation] = &[
+    Installation {
         mode: Mode::Edge,
         config: "etc/tidegate/edge.toml",
         enabled: [
@@ -21,7 +21,7 @@ const SIDES: &[Side] = &[
             "etc/runlevels/default/tidegate-edge",
         ],
     },
-    Side {
+    Installation {
         mode: Mode::Cloud,
         config: "etc/tidegate/cloud.toml",
         enabled: [
@@ -34,11 +34,12 @@ const SIDES: &[Side] = &[
 /// Returns the installed configuration below `root`, and the other mode's file if the choice is ambiguous. The package
 /// installs both.
 pub fn find(root: &Path, mode: Option<Mode>) -> Option<(PathBuf, Option<PathBuf>)> {
-    let is_wanted = |side: &&Side| mode.is_none_or(|mode| mode == side.mode);
-    let there: Vec<&Side> = SIDES.iter().filter(is_wanted).filter(|side| root.join(side.config).exists()).collect();
+    let is_wanted = |side: &&Installation| mode.is_none_or(|mode| mode == side.mode);
+    let there: Vec<&Installation> =
+        INSTALLATIONS.iter().filter(is_wanted).filter(|side| root.join(side.config).exists()).collect();
     // Do not follow the link, because this user may be unable to access its target.
-    let is_enabled = |side: &&Side| side.enabled.iter().any(|link| root.join(link).symlink_metadata().is_ok());
-    let enabled: Vec<&Side> = there.iter().copied().filter(is_enabled).collect();
+    let is_enabled = |side: &&Installation| side.enabled.iter().any(|link| root.join(link).symlink_metadata().is_ok());
+    let enabled: Vec<&Installation> = there.iter().copied().filter(is_enabled).collect();
     let sides = if enabled.len() == 1 { enabled } else { there };
     let mut files = sides.iter().map(|side| root.join(side.config));
     Some((files.next()?, files.next()))

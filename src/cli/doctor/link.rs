@@ -8,8 +8,8 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
 use super::finding::{Finding, Level};
-use super::gateway::Presence;
-use tidegate_edge::uplink::look;
+use super::gateway::RunState;
+use tidegate_edge::uplink::diagnostics;
 use tidegate_pulsar::names::Stream;
 use tidegate_pulsar::wire::{Address, Connector, LinkError};
 
@@ -22,15 +22,15 @@ const WHY: &str = "events wait on disk until the connection works; nothing is lo
 
 /// A lane whose topic is to be checked.
 #[derive(Clone, Debug)]
-pub struct Lane {
+pub struct LaneTarget {
     pub topic: String,
     /// The lane's state on disk, if the gateway is stopped.
-    pub stopped: Option<Stopped>,
+    pub stopped: Option<OfflineLane>,
 }
 
 /// On-disk state of one lane of a stopped gateway.
 #[derive(Clone, Debug)]
-pub struct Stopped {
+pub struct OfflineLane {
     pub stream: Stream,
     /// The last sequence number that Pulsar confirmed.
     pub confirmed: u64,
@@ -40,7 +40,7 @@ pub struct Stopped {
 
 /// A Pulsar cluster's service URLs and connection settings.
 #[derive(Clone, Debug)]
-pub struct Way {
+pub struct PulsarEndpoint {
     pub urls: Vec<String>,
     pub connector: Connector,
     /// The cluster's name, which is part of producer names.
@@ -49,37 +49,37 @@ pub struct Way {
     pub section: &'static str,
 }
 
-impl Way {
+impl PulsarEndpoint {
     /// Connects to every URL, and checks the lanes' topics through the first one that works.
-    pub async fn look(mut self, lanes: Vec<Lane>) -> Vec<Finding> {
+    pub async fn check(mut self, lanes: Vec<LaneTarget>) -> Vec<Finding> {
         self.connector.connect_timeout = STEP_MAX;
-        let mut findings = join_all(self.urls.iter().map(|url| self.reach(url))).await;
+        let mut findings = join_all(self.urls.iter().map(|url| self.check_url(url))).await;
         let works = findings.iter().position(|finding| finding.level == Level::Ok);
         if let Some(url) = works.map(|index| &self.urls[index]) {
             // The uplink tries the URLs in turn, so one is enough. Failures of the others are only warnings.
-            findings = findings.into_iter().map(Finding::milder).collect();
+            findings = findings.into_iter().map(Finding::downgrade).collect();
             let lanes = join_all(lanes.iter().map(|lane| self.lane(url, lane))).await;
             findings.extend(lanes.into_iter().flatten());
         }
         findings
     }
 
-    async fn reach(&self, url: &str) -> Finding {
+    async fn check_url(&self, url: &str) -> Finding {
         let begun = Instant::now();
-        match self.steps(url).await {
+        match self.connect(url).await {
             Ok(address) => {
                 let took = begun.elapsed().as_millis();
                 Finding::ok(NAME, format!("connected to {url} ({address}) in {took} ms"))
             }
-            Err(error) => self.said(NAME, &error, WHY),
+            Err(error) => self.error_finding(NAME, &error, WHY),
         }
     }
 
     /// Resolves the host, opens a TCP connection, then connects with TLS and the token. Returns the resolved IP
     /// address.
-    async fn steps(&self, url: &str) -> Result<String, LinkError> {
+    async fn connect(&self, url: &str) -> Result<String, LinkError> {
         let address = Address::parse(url)?;
-        let slow = |step| LinkError::Slow { broker: address.authority(), step, limit: STEP_MAX };
+        let slow = |step| LinkError::Timeout { broker: address.authority(), step, limit: STEP_MAX };
         let nameless = |reason: String| LinkError::Dns { host: address.host.clone(), reason };
         let looked_up = timeout(STEP_MAX, lookup_host((address.host.as_str(), address.port))).await;
         let found: Vec<_> = match looked_up {
@@ -94,17 +94,17 @@ impl Way {
         let secured = if address.tls { "the TLS and Pulsar handshakes" } else { "the Pulsar handshake" };
         match self.connector.connect(&address, None).await {
             Ok(_) => Ok(found.first().map_or_else(String::new, |first| first.ip().to_string())),
-            Err(LinkError::Slow { .. }) => Err(slow(secured)),
+            Err(LinkError::Timeout { .. }) => Err(slow(secured)),
             Err(error) => Err(error),
         }
     }
 
-    async fn lane(&self, url: &str, lane: &Lane) -> Vec<Finding> {
+    async fn lane(&self, url: &str, lane: &LaneTarget) -> Vec<Finding> {
         let topic = lane.topic.trim_start_matches("persistent://");
         let missing = "tidegate provision --config cloud.toml";
         let why = "this lane's events wait on disk";
-        match look::topic(&self.connector, url, &lane.topic).await {
-            Err(error) => return vec![self.said("topics", &error, why)],
+        match diagnostics::topic(&self.connector, url, &lane.topic).await {
+            Err(error) => return vec![self.error_finding("topics", &error, why)],
             Ok(0) => {
                 let what =
                     format!("{topic} has no partitions: it does not exist, or was not created by tidegate provision");
@@ -115,19 +115,19 @@ impl Way {
             Ok(_) => {}
         }
         // Check again: if the gateway has started in the meantime, its producer name must not be used.
-        let stopped = lane.stopped.as_ref().filter(|lane| Presence::of(&lane.data_dir) == Presence::Stopped);
-        let Some(Stopped { stream, confirmed, .. }) = stopped else {
+        let stopped = lane.stopped.as_ref().filter(|lane| RunState::of(&lane.data_dir) == RunState::Stopped);
+        let Some(OfflineLane { stream, confirmed, .. }) = stopped else {
             return vec![Finding::ok("topics", format!("{topic} exists"))];
         };
         let producer = stream.producer(&self.cluster);
-        vec![match look::producer(&self.connector, url, &lane.topic, &producer).await {
-            Err(error) => self.said("topics", &error, why),
-            Ok(last) => remembered(topic, last, *confirmed),
+        vec![match diagnostics::producer(&self.connector, url, &lane.topic, &producer).await {
+            Err(error) => self.error_finding("topics", &error, why),
+            Ok(last) => dedup_finding(topic, last, *confirmed),
         }]
     }
 
     /// Converts a link error to a finding. Link errors name `uplink` keys, which are rewritten for other sections.
-    fn said(&self, check: &'static str, error: &impl ToString, why: &str) -> Finding {
+    fn error_finding(&self, check: &'static str, error: &impl ToString, why: &str) -> Finding {
         let text = match self.section {
             "uplink" => error.to_string(),
             section => error
@@ -135,13 +135,13 @@ impl Way {
                 .replace("uplink.pulsar", &format!("{section}.service"))
                 .replace("uplink.", &format!("{section}.")),
         };
-        Finding::said(check, &text, why, "check the broker's log")
+        Finding::from_error(check, &text, why, "check the broker's log")
     }
 }
 
 /// Infers whether deduplication is on. Pulsar remembers a producer's last sequence ID only while it is
 /// (`uplink::resume` relies on this too).
-fn remembered(topic: &str, last: Option<u64>, confirmed: u64) -> Finding {
+fn dedup_finding(topic: &str, last: Option<u64>, confirmed: u64) -> Finding {
     match last {
         Some(last) => {
             Finding::ok("topics", format!("{topic} exists; deduplication is on (last sequence number {last})"))
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
     use tidegate_pulsar::credentials::Credentials;
 
-    fn way(urls: &[&str], section: &'static str) -> Way {
+    fn way(urls: &[&str], section: &'static str) -> PulsarEndpoint {
         let connector = Connector {
             credentials: Credentials::None,
             ca_file: None,
@@ -174,25 +174,25 @@ mod tests {
             traffic: Default::default(),
         };
         let urls = urls.iter().map(|url| (*url).to_owned()).collect();
-        Way { urls, connector, cluster: "standalone".into(), section }
+        PulsarEndpoint { urls, connector, cluster: "standalone".into(), section }
     }
 
     #[tokio::test]
     async fn each_address_has_its_answer_in_the_words_of_its_section() {
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let url = format!("pulsar://{free}");
-        let lane = Lane { topic: "persistent://t/telemetry/a".into(), stopped: None };
-        let found = way(&[&url, "pulsar://no.such.name.invalid"], "pulsar").look(vec![lane]).await;
+        let lane = LaneTarget { topic: "persistent://t/telemetry/a".into(), stopped: None };
+        let found = way(&[&url, "pulsar://no.such.name.invalid"], "pulsar").check(vec![lane]).await;
         assert_eq!(found.len(), 2, "nobody is there to be asked for lanes: {found:?}");
-        assert!(found[0].way_out.contains("check that Pulsar is running there"), "{found:?}");
-        assert!(found[1].way_out.contains("check pulsar.service and this machine's DNS"), "{found:?}");
+        assert!(found[0].remedy.contains("check that Pulsar is running there"), "{found:?}");
+        assert!(found[1].remedy.contains("check pulsar.service and this machine's DNS"), "{found:?}");
     }
 
     #[test]
     fn what_a_broker_remembers_tells_of_deduplication() {
         let levels =
-            [(Some(7), 7), (None, 0), (None, 7)].map(|(last, confirmed)| remembered("t/n/a", last, confirmed).level);
+            [(Some(7), 7), (None, 0), (None, 7)].map(|(last, confirmed)| dedup_finding("t/n/a", last, confirmed).level);
         assert_eq!(levels, [Level::Ok, Level::Ok, Level::Error]);
-        assert!(remembered("t/n/a", None, 7).way_out.contains("set-deduplication t/n --enable"));
+        assert!(dedup_finding("t/n/a", None, 7).remedy.contains("set-deduplication t/n --enable"));
     }
 }

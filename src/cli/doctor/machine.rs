@@ -2,7 +2,7 @@
 
 use super::finding::Finding;
 use tidegate_common::sys::limits::open_files_max;
-use tidegate_common::sys::machine::Memory;
+use tidegate_common::sys::machine::MemoryInfo;
 use tidegate_config::EdgeConfig;
 use tidegate_edge::ingest::mqtt::memory_bytes_max;
 
@@ -10,11 +10,11 @@ use tidegate_edge::ingest::mqtt::memory_bytes_max;
 const AVAILABLE_MIN: u64 = 48 << 20;
 
 /// Compares the configured limits with the machine's. `pid` is the running gateway, whose open file limit applies.
-pub fn look(config: &EdgeConfig, pid: Option<u32>) -> Vec<Finding> {
+pub fn check(config: &EdgeConfig, pid: Option<u32>) -> Vec<Finding> {
     let mut findings = Vec::new();
     let connections = (config.http.max_connections + config.mqtt.max_connections) as u64;
     findings.extend(open_files_max(pid).map(|limit| files(connections, limit, pid.is_some())));
-    findings.extend(Memory::of_machine().map(|memory| room(memory, memory_bytes_max(&config.mqtt))));
+    findings.extend(MemoryInfo::of_machine().map(|memory| check_memory(memory, memory_bytes_max(&config.mqtt))));
     findings
 }
 
@@ -31,7 +31,7 @@ fn files(connections: u64, limit: u64, running: bool) -> Finding {
     Finding::warning(name, what, why, way_out)
 }
 
-fn room(memory: Memory, clients_max: u64) -> Finding {
+fn check_memory(memory: MemoryInfo, clients_max: u64) -> Finding {
     let name = "memory";
     let mib = |bytes: u64| format!("{} MiB", bytes >> 20);
     let (total, available) = (mib(memory.total), mib(memory.available));
@@ -41,7 +41,8 @@ fn room(memory: Memory, clients_max: u64) -> Finding {
         return Finding::error(name, what, why, "stop unneeded processes; find them with: ps aux --sort=-rss | head");
     }
     if clients_max > memory.total / 4 * 3 {
-        let what = format!("MQTT clients can make the gateway use {}, but the machine has only {total}", mib(clients_max));
+        let what =
+            format!("MQTT clients can make the gateway use {}, but the machine has only {total}", mib(clients_max));
         let why = "hostile clients could exhaust the memory, so that the gateway is killed and restarted";
         let way_out = "lower mqtt.max_total_bytes and mqtt.max_connections; `tidegate check` shows the total";
         return Finding::warning(name, what, why, way_out);
@@ -57,9 +58,9 @@ mod tests {
     #[test]
     fn what_is_allowed_must_fit() {
         assert_eq!((files(10, 11, false).level, files(10, 10, true).level), (Level::Ok, Level::Warning));
-        let memory = |total: u64, available: u64| Memory { total: total << 20, available: available << 20 };
-        let levels = [memory(512, 400), memory(512, 40), memory(2048, 1000)].map(|m| room(m, 700 << 20).level);
+        let memory = |total: u64, available: u64| MemoryInfo { total: total << 20, available: available << 20 };
+        let levels = [memory(512, 400), memory(512, 40), memory(2048, 1000)].map(|m| check_memory(m, 700 << 20).level);
         assert_eq!(levels, [Level::Warning, Level::Error, Level::Ok]);
-        assert!(!look(&EdgeConfig::default(), None).is_empty());
+        assert!(!check(&EdgeConfig::default(), None).is_empty());
     }
 }

@@ -4,6 +4,7 @@
 //! While a gateway is running, the doctor queries its status, and neither opens its outbox nor uses its producer name.
 //! Checks are independent and run concurrently, each with a timeout.
 
+mod certificates;
 mod check;
 mod clock;
 #[cfg(feature = "cloud")]
@@ -15,8 +16,7 @@ mod gateway;
 mod installed;
 mod link;
 mod machine;
-mod owner;
-mod trust;
+mod permissions;
 
 use std::fs::File;
 use std::io;
@@ -31,8 +31,8 @@ pub use self::disk::used_bytes;
 pub use self::finding::list;
 use self::finding::{Finding, Level};
 use super::{ConfigArgs, print};
-use tidegate_config::mode::{self, Loaded};
-use tidegate_config::{CloudConfig, ConfigErrors, Env, Mode, OwnFile, Warning};
+use tidegate_config::mode::{self, LoadedConfig};
+use tidegate_config::{CloudConfig, ConfigErrors, Env, LocalConfig, Mode, Warning};
 
 pub const AFTER: &str = "\
 Without --config, it checks the installed configuration: /etc/tidegate/edge.toml or /etc/tidegate/cloud.toml. If both
@@ -47,7 +47,7 @@ It takes at most 15 s, even without a network, and is safe to run while the gate
 Exit codes: 0 no errors (there may be warnings); 1 errors were found; 64 invalid command line.";
 
 /// Exit code when at least one check reports an error.
-const EXIT_ILL: u8 = 1;
+const EXIT_UNHEALTHY: u8 = 1;
 
 #[derive(Args, Clone, Debug)]
 #[command(after_long_help = AFTER)]
@@ -67,7 +67,7 @@ pub struct DoctorArgs {
 
 pub struct Report {
     /// Heading that names the checked configuration file and its mode.
-    pub of: String,
+    pub heading: String,
     /// Results in the order of the checks.
     pub findings: Vec<Finding>,
 }
@@ -81,7 +81,7 @@ impl Report {
     /// Formats the report for `--json`.
     pub fn json(&self) -> String {
         let findings = &self.findings;
-        let all = json!({ "healthy": self.is_healthy(), "of": self.of, "version": env!("CARGO_PKG_VERSION"), "findings": findings });
+        let all = json!({ "healthy": self.is_healthy(), "of": self.heading, "version": env!("CARGO_PKG_VERSION"), "findings": findings });
         format!("{all:#}\n")
     }
 }
@@ -92,13 +92,13 @@ pub fn run(args: &DoctorArgs) -> ExitCode {
         (_, true) => Some(Mode::Cloud),
         _ => None,
     };
-    let report = examine(&Subject::of(args.config.config.as_deref(), mode));
-    print(&if args.json { report.json() } else { format!("{}\n{}", report.of, list(&report.findings)) });
-    if report.is_healthy() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_ILL) }
+    let report = examine(&Target::resolve(args.config.config.as_deref(), mode));
+    print(&if args.json { report.json() } else { format!("{}\n{}", report.heading, list(&report.findings)) });
+    if report.is_healthy() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNHEALTHY) }
 }
 
 /// The configuration to diagnose, with its environment variables.
-pub struct Subject {
+pub struct Target {
     /// The configuration file, or `None` for the defaults.
     pub file: Option<PathBuf>,
     /// Environment variables of this process and of the service.
@@ -107,44 +107,43 @@ pub struct Subject {
     /// The other installed configuration, if the choice was ambiguous.
     other: Option<PathBuf>,
     /// Set if the configuration or the service's environment file is unreadable.
-    unread: Option<Finding>,
+    read_failure: Option<Finding>,
 }
 
-impl Subject {
+impl Target {
     /// Uses the `given` file, or else the installed configuration.
-    pub fn of(given: Option<&Path>, mode: Option<Mode>) -> Self {
+    pub fn resolve(given: Option<&Path>, mode: Option<Mode>) -> Self {
         let named = given.map(|file| (file.to_owned(), None));
         let (file, other) = named.or_else(|| installed::find(Path::new("/"), mode)).unzip();
         let mut env = Env::of_process();
-        let mut unread = None;
+        let mut read_failure = None;
         if let Some(path) = file.as_deref()
             && File::open(path).is_err_and(|e| e.kind() == io::ErrorKind::PermissionDenied)
         {
             let why = "the gateway's configuration cannot be checked";
             let what = format!("this user has no permission to read {}", path.display());
-            unread = Some(Finding::error("configuration", what, why, "run this command with sudo"));
+            read_failure = Some(Finding::error("configuration", what, why, "run this command with sudo"));
         } else if let Some(Err(what)) = file.as_deref().map(|file| env.add_service_of(file)) {
             let why = "the service's variables, possibly including its token, are missing, so the findings below may be \
                  wrong";
-            unread = Some(Finding::warning("configuration", what, why, "run this command with sudo"));
+            read_failure = Some(Finding::warning("configuration", what, why, "run this command with sudo"));
         }
-        Self { file, env, mode, other: other.flatten(), unread }
+        Self { file, env, mode, other: other.flatten(), read_failure }
     }
 
-    pub fn load(&self) -> Result<(Loaded, Vec<Warning>), ConfigErrors> {
-        let defaults = |own: OwnFile| {
+    pub fn load(&self) -> Result<(LoadedConfig, Vec<Warning>), ConfigErrors> {
+        let defaults = |own: LocalConfig| {
             let warnings = own.warnings().to_vec();
-            (Loaded::Edge(Box::new(own)), warnings)
+            (LoadedConfig::Edge(Box::new(own)), warnings)
         };
         match (&self.file, self.mode) {
-            (None, Some(Mode::Cloud)) => {
-                CloudConfig::load(None, &self.env).map(|(config, warnings)| (Loaded::Cloud(Box::new(config)), warnings))
-            }
-            (None, _) => OwnFile::load(None, self.env.clone()).map(defaults),
+            (None, Some(Mode::Cloud)) => CloudConfig::load(None, &self.env)
+                .map(|(config, warnings)| (LoadedConfig::Cloud(Box::new(config)), warnings)),
+            (None, _) => LocalConfig::load(None, self.env.clone()).map(defaults),
             (Some(path), mode) => match mode::load(path, mode, &self.env)? {
                 Some(loaded) => Ok(loaded),
                 // The sections fit either mode, so the file sets almost nothing and the choice hardly matters.
-                None => OwnFile::load(Some(path), self.env.clone()).map(defaults),
+                None => LocalConfig::load(Some(path), self.env.clone()).map(defaults),
             },
         }
     }
@@ -161,40 +160,47 @@ impl Subject {
 }
 
 /// Runs all checks for `subject`, each with a timeout.
-pub fn examine(subject: &Subject) -> Report {
-    let report = look(subject);
+pub fn examine(subject: &Target) -> Report {
+    let report = run_checks(subject);
     match subject.note() {
-        Some(note) => Report { of: format!("{} ({note})", report.of), ..report },
+        Some(note) => Report { heading: format!("{} ({note})", report.heading), ..report },
         None => report,
     }
 }
 
-fn look(subject: &Subject) -> Report {
+fn run_checks(subject: &Target) -> Report {
     let name = subject.name();
-    let mut findings: Vec<Finding> = subject.unread.iter().cloned().collect();
-    let (of, checks) = match subject.load() {
+    let mut findings: Vec<Finding> = subject.read_failure.iter().cloned().collect();
+    let (heading, checks) = match subject.load() {
         // The unreadable file has already been reported.
-        Err(_) if findings.iter().any(|finding| finding.level == Level::Error) => return Report { of: name, findings },
+        Err(_) if findings.iter().any(|finding| finding.level == Level::Error) => {
+            return Report { heading: name, findings };
+        }
         Err(errors) => {
             let why = "the process cannot start with this configuration; a running gateway keeps its previous one";
             findings.extend(errors.problems().iter().map(|problem| {
                 let way_out = format!("fix the error, then run: tidegate check {name}");
                 Finding::error("configuration", problem.to_string(), why, way_out)
             }));
-            return Report { of: name, findings };
+            return Report { heading: name, findings };
         }
         Ok((loaded, warnings)) => {
             findings.extend(warnings.iter().map(|warning| {
-                Finding::warning("configuration", warning.to_string(), "the setting does not have the intended effect", "")
+                Finding::warning(
+                    "configuration",
+                    warning.to_string(),
+                    "the setting does not have the intended effect",
+                    "",
+                )
             }));
             match loaded {
-                Loaded::Edge(own) => {
-                    (format!("{name}: edge {}", own.alone().node.id), edge::checks(&own, subject, &mut findings))
+                LoadedConfig::Edge(own) => {
+                    (format!("{name}: edge {}", own.config().node.id), edge::checks(&own, subject, &mut findings))
                 }
                 #[cfg(feature = "cloud")]
-                Loaded::Cloud(config) => (format!("{name}: cloud"), cloud::checks(*config, subject)),
+                LoadedConfig::Cloud(config) => (format!("{name}: cloud"), cloud::checks(*config, subject)),
                 #[cfg(not(feature = "cloud"))]
-                Loaded::Cloud(_) => {
+                LoadedConfig::Cloud(_) => {
                     let what = "this binary is for gateways only: it was built without `tidegate cloud`";
                     findings.push(Finding::error(
                         "configuration",
@@ -210,6 +216,6 @@ fn look(subject: &Subject) -> Report {
     if findings.is_empty() {
         findings.push(Finding::ok("configuration", "no errors"));
     }
-    findings.extend(Check::all(checks));
-    Report { of, findings }
+    findings.extend(Check::run_all(checks));
+    Report { heading, findings }
 }

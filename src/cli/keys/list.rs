@@ -26,7 +26,9 @@ pub fn list(dir: &Path, now_s: i64) -> Result<String, CliError> {
         .collect();
     if rows.is_empty() {
         let dir = dir.display();
-        return Err(CliError::usage(format!("no certificates in {dir}; create one with `tidegate keys server --dir {dir} --name HOST`")));
+        return Err(CliError::usage(format!(
+            "no certificates in {dir}; create one with `tidegate keys server --dir {dir} --name HOST`"
+        )));
     }
     let width = rows.iter().map(|row| row.file.chars().count()).max().unwrap_or(0).max(4);
     let mut out = format!("{:width$}  {:9}  {:10}  {:>9}  subject", "file", "kind", "until", "days left");

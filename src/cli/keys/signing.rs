@@ -11,8 +11,8 @@ use zeroize::Zeroizing;
 
 use super::super::CliError;
 use tidegate_common::sys::files;
-use tidegate_fleet::artefact::SecretKey;
-use tidegate_fleet::artefact::keys::SEED_BYTES;
+use tidegate_fleet::artifact::SecretKey;
+use tidegate_fleet::artifact::keys::SEED_BYTES;
 
 pub(super) const AFTER: &str = "\
 Each key has one of three roles:
@@ -70,15 +70,16 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
 
 fn write_new(args: &Args, pem: &[u8]) -> Result<(), CliError> {
     let name = args.file.display();
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&args.file).map_err(|e| match e
-        .kind()
-    {
-        std::io::ErrorKind::AlreadyExists => {
-            CliError::usage(format!("{name} already exists, and keys are never overwritten; choose another file name"))
-        }
-        std::io::ErrorKind::NotFound => CliError::usage(format!("the directory of {name} does not exist; create it first")),
-        _ => CliError::temporary(format!("cannot write {name}: {e}")),
-    })?;
+    let mut file =
+        OpenOptions::new().write(true).create_new(true).mode(0o600).open(&args.file).map_err(|e| match e.kind() {
+            std::io::ErrorKind::AlreadyExists => CliError::usage(format!(
+                "{name} already exists, and keys are never overwritten; choose another file name"
+            )),
+            std::io::ErrorKind::NotFound => {
+                CliError::usage(format!("the directory of {name} does not exist; create it first"))
+            }
+            _ => CliError::temporary(format!("cannot write {name}: {e}")),
+        })?;
     // If root creates the key in the service's directory, the service must still be able to read it.
     let given = files::give_to_owner_of_dir(&file, &args.file);
     given.and_then(|()| file.write_all(pem)).and_then(|()| file.sync_all()).map_err(|e| {

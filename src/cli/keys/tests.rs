@@ -8,8 +8,8 @@ fn clock() -> Clock {
     Clock::set_to(1_800_000_000_000).0
 }
 
-fn place(dir: &Path) -> Place {
-    Place { dir: dir.to_owned(), days: 30, force: false }
+fn place(dir: &Path) -> CertificateArgs {
+    CertificateArgs { dir: dir.to_owned(), days: 30, force: false }
 }
 
 fn for_host(dir: &Path) -> ServerArgs {
@@ -86,7 +86,7 @@ fn what_this_did_not_make_is_not_overwritten() {
     fs::copy(other.path().join("server.key"), file("server.key")).unwrap();
     assert!(server(&for_host(dir.path()), &clock()).is_err());
     let args = for_host(dir.path());
-    server(&ServerArgs { place: Place { force: true, ..args.place }, ..args }, &clock()).unwrap();
+    server(&ServerArgs { place: CertificateArgs { force: true, ..args.place }, ..args }, &clock()).unwrap();
     fs::remove_file(file("ca.key")).unwrap();
     let e = device(&for_device(dir.path(), "a"), &clock()).unwrap_err().message;
     assert!(e.contains("ca.key is missing"), "{e}");
@@ -107,9 +107,12 @@ fn names_clocks_and_authorities_that_will_not_do_are_refused() {
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "nothing was made");
     server(&for_host(dir.path()), &clock()).unwrap();
     for name in ["ca", "server", "../a", "a/b", "", ".a", "a b", "+"] {
-        assert!(device(&for_device(dir.path(), name), &clock()).unwrap_err().message.contains("is not valid"), "{name}");
+        assert!(
+            device(&for_device(dir.path(), name), &clock()).unwrap_err().message.contains("is not valid"),
+            "{name}"
+        );
     }
-    let late = Clock::set_to(1_800_000_000_000 + AUTHORITY_DAYS * 86_400_000).0;
+    let late = Clock::set_to(1_800_000_000_000 + CA_DAYS * 86_400_000).0;
     let e = server(&for_host(dir.path()), &late).unwrap_err().message;
     assert!(e.contains("give its ca.pem to all devices"), "{e}");
 }

@@ -2,11 +2,11 @@
 
 use serde_json::json;
 
-use super::super::cloud::{CloudArgs, encode};
-use super::super::config::push::{To, warnings};
-use super::{CliError, name};
+use super::super::cloud_client::{CloudArgs, encode};
+use super::super::config::push::{TargetArgs, print_cloud_warnings};
+use super::{CliError, parse_name};
 use tidegate_config::overlay::VERSION_MAX;
-use tidegate_fleet::manifest::Name;
+use tidegate_fleet::manifest::ModelName;
 
 pub(super) const AFTER: &str = "\
 All selected gateways receive the version immediately, so test it on one gateway first, or run it next to the active
@@ -27,8 +27,8 @@ Exit codes: 0 assigned; 64 rejected; 75 the cloud or its broker is unreachable (
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
     /// Name of the model, as shown by `tidegate model list`
-    #[arg(value_parser = name)]
-    name: Name,
+    #[arg(value_parser = parse_name)]
+    name: ModelName,
     /// Published version to assign
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX), required_unless_present = "off")]
     version: Option<u64>,
@@ -39,7 +39,7 @@ pub struct Args {
     #[arg(long, conflicts_with = "version")]
     off: bool,
     #[command(flatten)]
-    to: To,
+    to: TargetArgs,
     /// Reason to record in the history
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
@@ -53,7 +53,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         (_, true) => "off",
         _ => "active",
     };
-    let To { node, group, all } = &args.to;
+    let TargetArgs { node, group, all } = &args.to;
     let order = json!({
         "version": args.version,
         "mode": mode,
@@ -64,7 +64,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     });
     let path = format!("/v1/models/{}/assign", encode(args.name.as_str()));
     let answer = args.at.client()?.post(&path, &order.to_string())?;
-    warnings(&answer);
+    print_cloud_warnings(&answer);
     let gateways = match answer["nodes"].as_u64() {
         Some(1) => "1 gateway".to_owned(),
         _ => format!("{} gateways", answer["nodes"]),

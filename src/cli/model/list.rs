@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use super::super::cloud::{CloudArgs, encode, table};
-use super::{CliError, name};
-use tidegate_fleet::manifest::Name;
+use super::super::cloud_client::{CloudArgs, encode, table};
+use super::{CliError, parse_name};
+use tidegate_fleet::manifest::ModelName;
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct ListArgs {
@@ -18,8 +18,8 @@ pub struct ListArgs {
 #[derive(clap::Args, Clone, Debug)]
 pub struct ShowArgs {
     /// Name of the model, as shown by `tidegate model list`
-    #[arg(value_parser = name)]
-    name: Name,
+    #[arg(value_parser = parse_name)]
+    name: ModelName,
     /// Also list the gateways that have the model, with their scoring statistics
     #[arg(long)]
     gateways: bool,
@@ -31,7 +31,7 @@ pub struct ShowArgs {
 }
 
 pub(super) fn list(args: &ListArgs) -> Result<String, CliError> {
-    let items = args.at.client()?.all("/v1/models", "")?;
+    let items = args.at.client()?.get_all("/v1/models", "")?;
     if args.json {
         return Ok(format!("{}\n", Value::from(items)));
     }
@@ -80,7 +80,7 @@ pub(super) fn show(args: &ShowArgs) -> Result<String, CliError> {
         out += &format!("version {version} is being published: {at} of {of} messages\n");
     }
     if args.gateways {
-        let rows: Vec<_> = cloud.all("/v1/nodes", "")?.iter().flat_map(|node| scores(node, &args.name)).collect();
+        let rows: Vec<_> = cloud.get_all("/v1/nodes", "")?.iter().flat_map(|node| scores(node, &args.name)).collect();
         out += &match rows.is_empty() {
             true => "no gateway has reported this model\n".to_owned(),
             false => {
@@ -93,7 +93,7 @@ pub(super) fn show(args: &ShowArgs) -> Result<String, CliError> {
 }
 
 /// Returns a table row with scoring statistics for the gateway's active version, and one for its shadow version.
-fn scores(node: &Value, name: &Name) -> Vec<Vec<String>> {
+fn scores(node: &Value, name: &ModelName) -> Vec<Vec<String>> {
     let present = node["models"]["present"].as_array().map(Vec::as_slice).unwrap_or_default();
     let Some(model) = present.iter().find(|model| model["name"] == name.as_str()) else { return Vec::new() };
     let scores = &model["scores"];

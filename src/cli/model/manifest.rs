@@ -8,13 +8,13 @@ use std::time::Instant;
 
 use clap::ValueEnum;
 
-use super::super::config::{deliver, secret_key};
-use super::{CliError, name};
+use super::super::config::{secret_key, write_output};
+use super::{CliError, parse_name};
 use tidegate_config::overlay::VERSION_MAX;
-use tidegate_fleet::artefact::Envelope;
+use tidegate_fleet::artifact::Envelope;
 use tidegate_fleet::chunks::MODEL_BYTES_MAX;
 use tidegate_fleet::hash::{Hash, Hasher};
-use tidegate_fleet::manifest::{Format, Manifest, Name};
+use tidegate_fleet::manifest::{Format, Manifest, ModelName};
 
 pub(super) const AFTER: &str = "\
 The manifest contains the model's name and version and the file's size and BLAKE3 hash. It is signed, so anyone who has
@@ -27,16 +27,16 @@ it can verify the file. Each version can be published only once, and versions mu
 This lets you keep the key on a different machine than the one that publishes. The envelope is DSSE
 (github.com/secure-systems-lab/dsse) with Ed25519, so other tools can create it; docs/models.md has a Python example.";
 
-const PART: usize = 1 << 20;
+const READ_BUFFER_BYTES: usize = 1 << 20;
 
 /// Hashing time above which the duration is printed.
-const WORTH_A_WORD_MS: u128 = 2_000;
+const SLOW_READ_MS: u128 = 2_000;
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
     /// Name of the model: lowercase letters, digits and hyphens
-    #[arg(value_parser = name)]
-    name: Name,
+    #[arg(value_parser = parse_name)]
+    name: ModelName,
     /// Model file to describe in the manifest
     file: PathBuf,
     /// Version of the model; must be higher than all earlier versions
@@ -46,7 +46,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE")]
     sign: PathBuf,
     #[command(flatten)]
-    about: About,
+    about: ManifestArgs,
     /// Output file [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     out: Option<PathBuf>,
@@ -54,7 +54,7 @@ pub struct Args {
 
 /// Optional manifest fields, shared by `model manifest` and `model publish`.
 #[derive(clap::Args, Clone, Debug)]
-pub struct About {
+pub struct ManifestArgs {
     /// Format of the model file [default: onnx if the name ends in .onnx, otherwise opaque]
     #[arg(long, value_name = "FORMAT", value_enum)]
     format: Option<FormatArg>,
@@ -80,15 +80,15 @@ fn pair(text: &str) -> Result<(String, String), String> {
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    let envelope = signed((&args.name, args.version), &args.file, &args.about, &args.sign)?;
-    deliver(&envelope.encode(), args.out.as_deref(), &format!("version {} of model {}", args.version, args.name))
+    let envelope = sign_manifest((&args.name, args.version), &args.file, &args.about, &args.sign)?;
+    write_output(&envelope.encode(), args.out.as_deref(), &format!("version {} of model {}", args.version, args.name))
 }
 
 /// Hashes the model file and returns its signed manifest.
-pub(super) fn signed(
-    (name, version): (&Name, u64),
+pub(super) fn sign_manifest(
+    (name, version): (&ModelName, u64),
     file: &Path,
-    about: &About,
+    about: &ManifestArgs,
     key: &Path,
 ) -> Result<Envelope, CliError> {
     if let Some(parent) = about.parent.filter(|parent| *parent >= version) {
@@ -97,7 +97,7 @@ pub(super) fn signed(
         return Err(CliError::usage(text));
     }
     let key = secret_key(key)?;
-    let (size, blake3) = prove(file)?;
+    let (size, blake3) = hash_file(file)?;
     let metadata: BTreeMap<String, String> = about.meta.iter().cloned().collect();
     if metadata.len() < about.meta.len() {
         return Err(CliError::usage("--meta: duplicate key; pass each key only once"));
@@ -113,10 +113,11 @@ pub(super) fn signed(
 }
 
 /// Returns the size and BLAKE3 hash of a model file. Fails if the file is empty or too large.
-pub(super) fn prove(path: &Path) -> Result<(u64, Hash), CliError> {
+pub(super) fn hash_file(path: &Path) -> Result<(u64, Hash), CliError> {
     let failed = |e: std::io::Error| CliError::usage(format!("cannot read {}: {e}", path.display()));
-    let mut from = BufReader::with_capacity(PART, File::open(path).map_err(failed)?);
-    let (mut hasher, mut size, mut part, begun) = (Hasher::default(), 0_u64, vec![0; PART], Instant::now());
+    let mut from = BufReader::with_capacity(READ_BUFFER_BYTES, File::open(path).map_err(failed)?);
+    let (mut hasher, mut size, mut part, begun) =
+        (Hasher::default(), 0_u64, vec![0; READ_BUFFER_BYTES], Instant::now());
     loop {
         let read = from.read(&mut part).map_err(failed)?;
         let Some(bytes) = part.get(..read).filter(|bytes| !bytes.is_empty()) else { break };
@@ -130,7 +131,7 @@ pub(super) fn prove(path: &Path) -> Result<(u64, Hash), CliError> {
     if size == 0 {
         return Err(CliError::usage(format!("{} is empty; pass the path of the model file", path.display())));
     }
-    if begun.elapsed().as_millis() > WORTH_A_WORD_MS {
+    if begun.elapsed().as_millis() > SLOW_READ_MS {
         eprintln!("read {size} bytes in {:.1} s", begun.elapsed().as_secs_f64());
     }
     Ok((size, hasher.hash()))
@@ -140,8 +141,8 @@ pub(super) fn prove(path: &Path) -> Result<(u64, Hash), CliError> {
 mod tests {
     use super::*;
     use tidegate_config::edge::Downlink;
-    use tidegate_fleet::artefact::{SecretKey, Trust};
-    use tidegate_fleet::manifest::Signed;
+    use tidegate_fleet::artifact::{SecretKey, TrustStore};
+    use tidegate_fleet::manifest::SignedManifest;
 
     #[test]
     fn what_is_signed_is_the_file() {
@@ -149,19 +150,19 @@ mod tests {
         let (file, key) = (dir.path().join("m.ONNX"), dir.path().join("k"));
         std::fs::write(&file, b"weights").unwrap();
         std::fs::write(&key, SecretKey::pem_of_seed(&[1; 32]).as_bytes()).unwrap();
-        let about = About { format: None, parent: Some(2), meta: vec![("recall".into(), "0.9".into())] };
-        let name = Name::parse("press").unwrap();
-        let envelope = signed((&name, 3), &file, &about, &key).unwrap();
+        let about = ManifestArgs { format: None, parent: Some(2), meta: vec![("recall".into(), "0.9".into())] };
+        let name = ModelName::parse("press").unwrap();
+        let envelope = sign_manifest((&name, 3), &file, &about, &key).unwrap();
         let artifact_keys = vec![SecretKey::from_seed(&[1; 32]).unwrap().public().to_string()];
-        let trust = Trust::new(&Downlink { artifact_keys, ..Downlink::default() }).unwrap();
-        let manifest = Signed::verify(envelope.encode().as_bytes(), &trust).unwrap().manifest().clone();
+        let trust = TrustStore::new(&Downlink { artifact_keys, ..Downlink::default() }).unwrap();
+        let manifest = SignedManifest::verify(envelope.encode().as_bytes(), &trust).unwrap().manifest().clone();
         assert_eq!((manifest.size, manifest.blake3), (7, Hash::of(b"weights")));
         assert_eq!((manifest.version, manifest.parent, manifest.format), (3, Some(2), Format::Onnx));
-        let twice = About { meta: vec![("a".into(), "1".into()), ("a".into(), "2".into())], ..about.clone() };
-        assert!(signed((&name, 3), &file, &twice, &key).unwrap_err().message.contains("duplicate key"));
-        assert!(signed((&name, 2), &file, &about, &key).unwrap_err().message.contains("an earlier version"));
+        let twice = ManifestArgs { meta: vec![("a".into(), "1".into()), ("a".into(), "2".into())], ..about.clone() };
+        assert!(sign_manifest((&name, 3), &file, &twice, &key).unwrap_err().message.contains("duplicate key"));
+        assert!(sign_manifest((&name, 2), &file, &about, &key).unwrap_err().message.contains("an earlier version"));
         std::fs::write(&file, b"").unwrap();
-        assert!(signed((&name, 3), &file, &about, &key).unwrap_err().message.contains("is empty"));
+        assert!(sign_manifest((&name, 3), &file, &about, &key).unwrap_err().message.contains("is empty"));
         assert!(pair("a").is_err() && pair("=b").is_err());
     }
 }

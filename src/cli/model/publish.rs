@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::super::cloud::{Cloud, CloudArgs, encode};
+use super::super::cloud_client::{CloudArgs, CloudClient, encode};
 use super::super::config::read;
-use super::manifest::{About, prove, signed};
-use super::{CliError, name};
+use super::manifest::{ManifestArgs, hash_file, sign_manifest};
+use super::{CliError, parse_name};
 use tidegate_config::overlay::VERSION_MAX;
-use tidegate_fleet::manifest::{ENVELOPE_BYTES_MAX, Manifest, Name};
+use tidegate_fleet::manifest::{ENVELOPE_BYTES_MAX, Manifest, ModelName};
 
 pub(super) const AFTER: &str = "\
 The file is signed on this machine and uploaded. The cloud verifies the signature, content and version, splits the file
@@ -31,13 +31,13 @@ If the connection or the cloud fails midway, the file is uploaded again and publ
 
 Exit codes: 0 published; 64 rejected; 75 the cloud or its broker is unreachable (repeat the command to resume).";
 
-const TELL_EVERY: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct Args {
     /// Name of the model: lowercase letters, digits and hyphens
-    #[arg(value_parser = name)]
-    name: Name,
+    #[arg(value_parser = parse_name)]
+    name: ModelName,
     /// Model file to upload
     file: PathBuf,
     /// Version of the model; must be higher than all earlier versions [default: the next one]
@@ -50,7 +50,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["format", "parent", "meta"])]
     manifest: Option<PathBuf>,
     #[command(flatten)]
-    about: About,
+    about: ManifestArgs,
     /// Print the cloud's response as JSON
     #[arg(long)]
     json: bool,
@@ -60,7 +60,7 @@ pub struct Args {
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let cloud = args.at.client()?;
-    let known = known(&cloud, &args.name)?;
+    let known = fetch_model(&cloud, &args.name)?;
     let highest = known["highest"].as_u64().unwrap_or(0);
     let envelope = envelope(args, highest)?;
     let manifest = Manifest::unverified(envelope.as_bytes())
@@ -77,11 +77,11 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     }
     let path = format!("/v1/models/{}/versions", encode(args.name.as_str()));
     let body = || {
-        let file = File::open(&args.file)
-            .map_err(|e| CliError::usage(format!("cannot read {}: {e}", args.file.display())))?;
+        let file =
+            File::open(&args.file).map_err(|e| CliError::usage(format!("cannot read {}: {e}", args.file.display())))?;
         let line = Cursor::new(format!("{envelope}\n").into_bytes());
         let size = line.get_ref().len() as u64 + manifest.size;
-        Ok((Told::new(line.chain(file), size), size))
+        Ok((ProgressReader::new(line.chain(file), size), size))
     };
     let stored = cloud.upload(&path, body)?;
     if args.json {
@@ -95,7 +95,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
 }
 
 /// Fetches the model's catalog entry, or JSON null if it has never been published.
-fn known(cloud: &Cloud, name: &Name) -> Result<Value, CliError> {
+fn fetch_model(cloud: &CloudClient, name: &ModelName) -> Result<Value, CliError> {
     let found = cloud.find(&format!("/v1/models/{}", encode(name.as_str())))?;
     Ok(found.unwrap_or_default())
 }
@@ -110,9 +110,12 @@ fn envelope(args: &Args, highest: u64) -> Result<String, CliError> {
             CliError::usage(format!("{of} is not a signed model manifest; create one with `tidegate model manifest`"))
         })?;
         if manifest.name != args.name {
-            return Err(CliError::usage(format!("{of} is the manifest of model {}, not of {}", manifest.name, args.name)));
+            return Err(CliError::usage(format!(
+                "{of} is the manifest of model {}, not of {}",
+                manifest.name, args.name
+            )));
         }
-        if prove(&args.file)? != (manifest.size, manifest.blake3) {
+        if hash_file(&args.file)? != (manifest.size, manifest.blake3) {
             return Err(CliError::usage(format!("{shown} does not match the size and hash in {of}; sign it again")));
         }
         // The manifest must be a single line, because the model's bytes follow the first newline.
@@ -123,33 +126,33 @@ fn envelope(args: &Args, highest: u64) -> Result<String, CliError> {
         return Err(CliError::usage(format!("no signing key for {shown}; pass one with --sign FILE")));
     };
     let version = args.version.unwrap_or(highest + 1);
-    Ok(signed((&args.name, version), &args.file, &args.about, key)?.encode())
+    Ok(sign_manifest((&args.name, version), &args.file, &args.about, key)?.encode())
 }
 
 /// A reader that periodically prints upload progress to stderr.
-struct Told<R> {
+struct ProgressReader<R> {
     inner: R,
     read: u64,
-    of: u64,
-    told: Instant,
+    total: u64,
+    last_report: Instant,
 }
 
-impl<R> Told<R> {
-    fn new(inner: R, of: u64) -> Self {
-        Self { inner, read: 0, of, told: Instant::now() }
+impl<R> ProgressReader<R> {
+    fn new(inner: R, total: u64) -> Self {
+        Self { inner, read: 0, total, last_report: Instant::now() }
     }
 }
 
-impl<R: Read> Read for Told<R> {
+impl<R: Read> Read for ProgressReader<R> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         let read = self.inner.read(to)?;
         self.read += read as u64;
-        let is_all = self.read == self.of && read > 0;
-        if self.told.elapsed() >= TELL_EVERY || (is_all && self.of > (8 << 20)) {
-            self.told = Instant::now();
+        let is_all = self.read == self.total && read > 0;
+        if self.last_report.elapsed() >= PROGRESS_INTERVAL || (is_all && self.total > (8 << 20)) {
+            self.last_report = Instant::now();
             let megabytes = |bytes: u64| bytes as f64 / 1e6;
             let then = if is_all { "; the cloud is verifying the file and publishing its new chunks" } else { "" };
-            eprintln!("sent {:.1} of {:.1} MB{then}", megabytes(self.read), megabytes(self.of));
+            eprintln!("sent {:.1} of {:.1} MB{then}", megabytes(self.read), megabytes(self.total));
         }
         Ok(read)
     }

@@ -3,15 +3,15 @@
 use clap::ArgGroup;
 use serde_json::{Value, json};
 
-use super::super::cloud::{CloudArgs, encode};
-use super::super::config::push::{How, To, give, share};
-use super::super::rollout::{described, wait};
-use super::{CliError, name};
+use super::super::cloud_client::{CloudArgs, encode};
+use super::super::config::push::{RolloutArgs, TargetArgs, create_rollout, parse_share};
+use super::super::rollout::{describe, wait};
+use super::{CliError, parse_name};
 use tidegate_common::sys::random;
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_config::units::{parse_duration, parse_size};
 use tidegate_fleet::gates::Gates;
-use tidegate_fleet::manifest::Name;
+use tidegate_fleet::manifest::ModelName;
 
 pub(super) const AFTER: &str = "\
 With --group or --all, gateways receive the version in waves of 1%, 10%, 50% and 100% that soak for ten minutes each;
@@ -40,8 +40,8 @@ Exit codes: see \"tidegate config push --help\".";
 #[command(group(ArgGroup::new("what").required(true).args(["version", "off"])))]
 pub struct Args {
     /// Name of the model, as shown by `tidegate model list`
-    #[arg(value_parser = name)]
-    name: Name,
+    #[arg(value_parser = parse_name)]
+    name: ModelName,
     /// Published version to roll out
     #[arg(value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX))]
     version: Option<u64>,
@@ -52,14 +52,14 @@ pub struct Args {
     #[arg(long)]
     off: bool,
     #[command(flatten)]
-    to: To,
+    to: TargetArgs,
     #[command(flatten)]
     gates: GateArgs,
     /// Mark this as a rollback, which can start even when the limit on concurrent rollouts is reached
     #[arg(long)]
     rollback: bool,
     #[command(flatten)]
-    how: How,
+    how: RolloutArgs,
     #[command(flatten)]
     at: CloudArgs,
 }
@@ -90,7 +90,7 @@ pub struct GateArgs {
 
 impl GateArgs {
     fn gates(&self) -> Result<Gates, CliError> {
-        let of = |option: &str, text: &Option<String>| text.as_ref().map(|text| share(option, text)).transpose();
+        let of = |option: &str, text: &Option<String>| text.as_ref().map(|text| parse_share(option, text)).transpose();
         let held = self.gate_latency.as_ref().map(|text| parse_duration(text)).transpose();
         let held = held.map_err(|e| CliError::usage(format!("--gate-latency: {e}")))?;
         let backlog = self.gate_backlog.as_ref().map(|text| parse_size(text)).transpose();
@@ -131,9 +131,9 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         "skip_busy": how.skips_busy(),
     });
     let cloud = args.at.client()?;
-    let begun: Value = give(&cloud, &format!("/v1/models/{}/rollouts", encode(name.as_str())), &id, &order)?;
+    let begun: Value = create_rollout(&cloud, &format!("/v1/models/{}/rollouts", encode(name.as_str())), &id, &order)?;
     if !how.wait.wait {
-        return Ok(described(&begun));
+        return Ok(describe(&begun));
     }
     eprintln!("rollout {id}");
     wait(&cloud, &[id], &to.node, how.wait.timeout)

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use clap::Args;
 
 use super::super::{CliError, print};
-use super::{LANE_ATTRIBUTE, PlaceArgs};
+use super::{DataDirArgs, LANE_ATTRIBUTE};
 use tidegate_common::event::{Event, Timestamp, record};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::EdgeConfig;
@@ -44,7 +44,7 @@ pub struct ImportArgs {
     #[arg(long)]
     lane: Option<String>,
     #[command(flatten)]
-    place: PlaceArgs,
+    place: DataDirArgs,
 }
 
 pub(super) fn run(args: &ImportArgs) -> Result<(), CliError> {
@@ -58,13 +58,13 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), CliError> {
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::temporary)?;
     runtime.block_on(async {
-        let mut taking = Taking::begin(&config, args.lane.clone())?;
+        let mut taking = Importer::start(&config, args.lane.clone())?;
         let mut done = Ok(());
         for (number, line) in (1_u64..).zip(input.split(b'\n')) {
             let line = line.map_err(failed).map(Bytes::from);
             done = match line {
                 Ok(line) if line.trim_ascii().is_empty() => Ok(()),
-                Ok(line) => taking.take(&line, &format!("{name}, line {number}")).await,
+                Ok(line) => taking.import_line(&line, &format!("{name}, line {number}")).await,
                 Err(e) => Err(e),
             };
             if done.is_err() {
@@ -73,10 +73,10 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), CliError> {
         }
         // Keep the events before an invalid line. The next run recognizes and skips them.
         let kept = taking.flush().await;
-        let Taking { import, taken, repeated, .. } = taking;
+        let Importer { import, imported: taken, duplicates: repeated, .. } = taking;
         let done = done.and(kept).and_then(|()| import.complete().map_err(CliError::temporary));
-        let unsure = import.unsure;
-        import.end().await;
+        let unsure = import.legacy_matches;
+        import.close().await;
         print(&format!("{taken} events imported, {repeated} skipped as duplicates\n"));
         if unsure > 0 && done.is_ok() {
             print(&format!(
@@ -104,20 +104,20 @@ fn check_owner(data: &Path) -> Result<(), CliError> {
 }
 
 /// Decodes, deduplicates and batches the events of one import, and counts them.
-struct Taking {
+struct Importer {
     import: Import,
     router: Router,
     lane: Option<String>,
     context: Context,
     waiting: BTreeMap<String, Vec<Event>>,
     bytes: usize,
-    taken: u64,
-    repeated: u64,
+    imported: u64,
+    duplicates: u64,
 }
 
-impl Taking {
-    fn begin(config: &EdgeConfig, lane: Option<String>) -> Result<Self, CliError> {
-        let import = Import::begin(config).map_err(CliError::temporary)?;
+impl Importer {
+    fn start(config: &EdgeConfig, lane: Option<String>) -> Result<Self, CliError> {
+        let import = Import::start(config).map_err(CliError::temporary)?;
         let router = Router::new(&config.lanes, &import.outbox).map_err(CliError::internal)?;
         if let Some(lane) = lane.as_deref().filter(|lane| router.table().lane_named(lane).is_none()) {
             return Err(CliError::usage(format!("the configuration has no lane {lane}")));
@@ -131,10 +131,10 @@ impl Taking {
             now: Timestamp::from_unix_ms(Clock::system().unix_ms()),
             max_events: 1,
         };
-        Ok(Self { import, router, lane, context, waiting: BTreeMap::new(), bytes: 0, taken: 0, repeated: 0 })
+        Ok(Self { import, router, lane, context, waiting: BTreeMap::new(), bytes: 0, imported: 0, duplicates: 0 })
     }
 
-    async fn take(&mut self, line: &Bytes, place: &str) -> Result<(), CliError> {
+    async fn import_line(&mut self, line: &Bytes, place: &str) -> Result<(), CliError> {
         let read = decode(Format::Lines, &self.context, line);
         let read =
             read.map_err(|e| CliError::usage(format!("{place}: {}; the preceding lines were imported", e.detail)))?;
@@ -142,7 +142,7 @@ impl Taking {
             let from = event.extensions.iter().position(|(name, _)| name == LANE_ATTRIBUTE);
             let from = from.map(|at| event.extensions.remove(at).1);
             if !self.import.is_new(&event) {
-                self.repeated += 1;
+                self.duplicates += 1;
                 continue;
             }
             self.bytes += record::encoded_len(&event);
@@ -161,14 +161,14 @@ impl Taking {
         self.bytes = 0;
         for (lane, events) in std::mem::take(&mut self.waiting) {
             let count = events.len() as u64;
-            self.import.append(&lane, events).await.map_err(|e| refused(&e))?;
-            self.taken += count;
+            self.import.append(&lane, events).await.map_err(|e| append_error(&e))?;
+            self.imported += count;
         }
         Ok(())
     }
 }
 
-fn refused(error: &AppendError) -> CliError {
+fn append_error(error: &AppendError) -> CliError {
     let way_out = match error {
         AppendError::TooLarge { .. } => "raise outbox.max_event, and run this command again",
         _ => "start the gateway to deliver some of the backlog, stop it, and run this command again to resume",

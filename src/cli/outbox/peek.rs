@@ -8,12 +8,12 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use serde_json::value::RawValue;
 
-use super::super::cloud::table;
+use super::super::cloud_client::table;
 use super::super::{CliError, print};
-use super::{LANE_ATTRIBUTE, PlaceArgs};
+use super::{DataDirArgs, LANE_ATTRIBUTE};
 use tidegate_common::event::{EXTENSIONS_MAX, EventRef, Timestamp, pattern, record};
 use tidegate_edge::ingest::decode::{is_json, json_text};
-use tidegate_storage::outbox::{Damage, Seq, Stopped, Stored, Which};
+use tidegate_storage::outbox::{Damage, EventSelection, OfflineOutbox, Seq, StoredEvent};
 
 /// Maximum number of characters of event data shown in the table.
 const DATA_CHARS_MAX: usize = 60;
@@ -75,7 +75,7 @@ pub struct PeekArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    place: PlaceArgs,
+    place: DataDirArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -83,24 +83,27 @@ pub struct ExportArgs {
     #[command(flatten)]
     filter: FilterArgs,
     #[command(flatten)]
-    place: PlaceArgs,
+    place: DataDirArgs,
 }
 
 impl FilterArgs {
     /// Calls `seen` for each matching event. `ControlFlow::Break` skips the rest of the current lane.
-    fn each(
+    fn for_each_match(
         &self,
-        stopped: &Stopped,
-        mut seen: impl FnMut(&str, &Stored, &EventRef<'_>) -> ControlFlow<()>,
+        stopped: &OfflineOutbox,
+        mut seen: impl FnMut(&str, &StoredEvent, &EventRef<'_>) -> ControlFlow<()>,
     ) -> Result<(), CliError> {
         let known = stopped.lanes();
         if let Some(lane) = self.lanes.iter().find(|lane| !known.contains(lane)) {
-            return Err(CliError::usage(format!("unknown lane {lane}; the outbox has these lanes: {}", known.join(", "))));
+            return Err(CliError::usage(format!(
+                "unknown lane {lane}; the outbox has these lanes: {}",
+                known.join(", ")
+            )));
         }
-        let which = if self.all { Which::All } else { Which::Waiting };
+        let which = if self.all { EventSelection::All } else { EventSelection::Waiting };
         for lane in if self.lanes.is_empty() { &known } else { &self.lanes } {
-            let look = |stored: &Stored| match record::decode(&stored.record) {
-                Ok((event, _)) if self.wants(stored, &event) => seen(lane, stored, &event),
+            let look = |stored: &StoredEvent| match record::decode(&stored.record) {
+                Ok((event, _)) if self.matches(stored, &event) => seen(lane, stored, &event),
                 Ok(_) => ControlFlow::Continue(()),
                 Err(e) => {
                     eprintln!("tidegate: skipped the unreadable event {lane}/{}: {e}", stored.seq);
@@ -115,7 +118,7 @@ impl FilterArgs {
         Ok(())
     }
 
-    fn wants(&self, stored: &Stored, event: &EventRef<'_>) -> bool {
+    fn matches(&self, stored: &StoredEvent, event: &EventRef<'_>) -> bool {
         self.device.as_deref().is_none_or(|device| event.subject == Some(device))
             && self.ty.as_deref().is_none_or(|ty| pattern::matches(ty, event.ty))
             && self.since.is_none_or(|since| stored.accepted_ms >= since.unix_ms())
@@ -124,9 +127,9 @@ impl FilterArgs {
 }
 
 pub(super) fn peek(args: &PeekArgs) -> Result<(), CliError> {
-    let (_, stopped) = args.place.stopped()?;
+    let (_, stopped) = args.place.open_offline()?;
     let (mut rows, mut lines, mut shown) = (Vec::new(), Vec::new(), (String::new(), 0));
-    args.filter.each(&stopped, |lane, stored, event| {
+    args.filter.for_each_match(&stopped, |lane, stored, event| {
         if shown.0 != lane {
             shown = (lane.to_owned(), 0);
         }
@@ -150,7 +153,7 @@ pub(super) fn peek(args: &PeekArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-fn row(lane: &str, stored: &Stored, event: &EventRef<'_>) -> Vec<String> {
+fn row(lane: &str, stored: &StoredEvent, event: &EventRef<'_>) -> Vec<String> {
     let text = match std::str::from_utf8(event.data) {
         // Control characters in device data must not reach the terminal.
         Ok(text) => text.chars().take(DATA_CHARS_MAX + 1).map(|c| if c.is_control() { ' ' } else { c }).collect(),
@@ -164,10 +167,10 @@ fn row(lane: &str, stored: &Stored, event: &EventRef<'_>) -> Vec<String> {
 }
 
 pub(super) fn export(args: &ExportArgs) -> Result<(), CliError> {
-    let (_, stopped) = args.place.stopped()?;
+    let (_, stopped) = args.place.open_offline()?;
     let mut out = BufWriter::new(io::stdout().lock());
     let (mut events, mut written) = (0_u64, Ok(()));
-    args.filter.each(&stopped, |lane, _, event| {
+    args.filter.for_each_match(&stopped, |lane, _, event| {
         events += 1;
         written = out.write_all(&line(lane, event));
         if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -175,7 +178,9 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), CliError> {
     match written.and_then(|()| out.flush()) {
         // Ignore a closed pipe (`| head`).
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
-        written => written.map_err(|e| CliError::temporary(format!("cannot write the events to standard output: {e}")))?,
+        written => {
+            written.map_err(|e| CliError::temporary(format!("cannot write the events to standard output: {e}")))?
+        }
     }
     eprintln!("{events} events");
     Ok(())

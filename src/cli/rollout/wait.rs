@@ -8,31 +8,31 @@ use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
-use super::{described, line, name_of, stage};
-use crate::cloud::{Cloud, EXIT_FAILED, encode};
+use super::{describe, name_of, progress_line, stage};
+use crate::cloud_client::{CloudClient, EXIT_FAILED, encode};
 use crate::{CliError, EXIT_TEMPORARY, nodes};
 use tidegate_common::sys::tasks;
 use tidegate_config::units::parse_duration;
 
 /// Exit code for a rollout that completed without reaching all of its gateways.
-const EXIT_IN_PART: u8 = 2;
+const EXIT_PARTIAL: u8 = 2;
 
 /// Exit code after Ctrl-C, following the shell convention (128 + SIGINT).
 const EXIT_INTERRUPTED: u8 = 130;
 
-const ASK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long the cloud may be unreachable during the wait, long enough for another process to take over.
-const AWAY_MAX: Duration = Duration::from_secs(120);
+const OUTAGE_MAX: Duration = Duration::from_secs(120);
 
 /// Maximum number of gateways that are listed by name.
-const NODES_TOLD: usize = 10;
+const NODES_LISTED_MAX: usize = 10;
 
 /// Delay before a pending gateway is listed. A gateway that rejects its assignment is listed immediately.
-const TELL_AFTER: Duration = Duration::from_secs(10);
+const LIST_PENDING_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(clap::Args, Clone, Debug)]
-pub struct Wait {
+pub struct WaitArgs {
     /// Wait until the rollout finishes, and show its progress
     #[arg(long)]
     pub wait: bool,
@@ -48,10 +48,15 @@ fn duration(text: &str) -> Result<Duration, String> {
 /// Prints the progress of the rollouts `ids` until all have finished. The worst outcome determines the exit code.
 ///
 /// Gateways in `named` that do not run the rollout's target are listed by name. Ctrl-C stops only the waiting.
-pub fn wait(cloud: &Cloud, ids: &[String], named: &[String], timeout: Option<Duration>) -> Result<String, CliError> {
+pub fn wait(
+    cloud: &CloudClient,
+    ids: &[String],
+    named: &[String],
+    timeout: Option<Duration>,
+) -> Result<String, CliError> {
     let internal = |e: std::io::Error| CliError::internal(format!("cannot wait for the rollout: {e}"));
     let (ended, has_ended) = oneshot::channel();
-    let mut watch = Watch::new(cloud.clone(), ids, named, timeout);
+    let mut watch = RolloutWatcher::new(cloud.clone(), ids, named, timeout);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(internal)?;
     runtime.block_on(async {
         // Install the handler before printing anything, so that Ctrl-C works as soon as there is output.
@@ -60,30 +65,30 @@ pub fn wait(cloud: &Cloud, ids: &[String], named: &[String], timeout: Option<Dur
         let _thread = tasks::thread("wait", move || drop(ended.send(watch.run()))).map_err(internal)?;
         tokio::select! {
             _ = interrupt.recv() => {
-                Err(CliError { code: EXIT_INTERRUPTED, message: format!("stopped waiting; {}", goes_on(ids)) })
+                Err(CliError { code: EXIT_INTERRUPTED, message: format!("stopped waiting; {}", still_running_hint(ids)) })
             }
             done = has_ended => done.unwrap_or_else(|_| Err(CliError::internal("the thread that polls the rollout ended unexpectedly"))),
         }
     })
 }
 
-fn goes_on(ids: &[String]) -> String {
+fn still_running_hint(ids: &[String]) -> String {
     let each = |verb: &str| ids.iter().map(|id| format!("\n  tidegate rollout {verb} {id}")).collect::<String>();
     format!("the rollout continues. To inspect or abort it:{}{}", each("show"), each("abort"))
 }
 
-struct Watch {
-    cloud: Cloud,
+struct RolloutWatcher {
+    cloud: CloudClient,
     /// The unfinished rollouts by ID, with the progress already printed for each.
-    open: BTreeMap<String, Told>,
+    open: BTreeMap<String, PrintedProgress>,
     ids: Vec<String>,
     named: Vec<String>,
     timeout: Option<Duration>,
-    begun: Instant,
+    started: Instant,
 }
 
 #[derive(Default)]
-struct Told {
+struct PrintedProgress {
     line: String,
     /// Number of the rollout's problems that have been printed.
     problems: usize,
@@ -91,10 +96,10 @@ struct Told {
     nodes: BTreeMap<String, (Option<Instant>, String)>,
 }
 
-impl Watch {
-    fn new(cloud: Cloud, ids: &[String], named: &[String], timeout: Option<Duration>) -> Self {
-        let open = ids.iter().map(|id| (id.clone(), Told::default())).collect();
-        Self { cloud, open, ids: ids.to_vec(), named: named.to_vec(), timeout, begun: Instant::now() }
+impl RolloutWatcher {
+    fn new(cloud: CloudClient, ids: &[String], named: &[String], timeout: Option<Duration>) -> Self {
+        let open = ids.iter().map(|id| (id.clone(), PrintedProgress::default())).collect();
+        Self { cloud, open, ids: ids.to_vec(), named: named.to_vec(), timeout, started: Instant::now() }
     }
 
     fn run(&mut self) -> Result<String, CliError> {
@@ -104,36 +109,39 @@ impl Watch {
             for id in asked {
                 let rollout = match self.cloud.get(&format!("/v1/rollouts/{}", encode(&id))) {
                     Ok(rollout) => rollout,
-                    Err(e) if e.code == EXIT_TEMPORARY && answered.elapsed() < AWAY_MAX => continue,
+                    Err(e) if e.code == EXIT_TEMPORARY && answered.elapsed() < OUTAGE_MAX => continue,
                     Err(e) => return Err(e),
                 };
                 answered = Instant::now();
-                if let Some(code) = ended(&rollout) {
+                if let Some(code) = final_exit_code(&rollout) {
                     self.open.remove(&id);
-                    over.push((code, described(&rollout) + &self.not_done(code, &rollout)));
+                    over.push((code, describe(&rollout) + &self.list_incomplete(code, &rollout)));
                 } else if let Some(told) = self.open.get_mut(&id) {
                     let several = self.ids.len() > 1;
-                    told.news(&rollout, self.begun).iter().for_each(|news| match several {
+                    told.new_lines(&rollout, self.started).iter().for_each(|news| match several {
                         true => eprintln!("{id}: {news}"),
                         false => eprintln!("{news}"),
                     });
                 }
             }
             if !self.open.is_empty() {
-                if self.timeout.is_some_and(|timeout| self.begun.elapsed() >= timeout) {
+                if self.timeout.is_some_and(|timeout| self.started.elapsed() >= timeout) {
                     let open: Vec<String> = self.open.keys().cloned().collect();
                     let last: String = over.into_iter().map(|(_, text)| text).collect();
-                    let waited = self.begun.elapsed().as_secs();
-                    return Err(CliError::temporary(format!("{last}timed out after {waited} s; {}", goes_on(&open))));
+                    let waited = self.started.elapsed().as_secs();
+                    return Err(CliError::temporary(format!(
+                        "{last}timed out after {waited} s; {}",
+                        still_running_hint(&open)
+                    )));
                 }
-                std::thread::sleep(ASK_EVERY);
+                std::thread::sleep(POLL_INTERVAL);
             }
         }
         // Report the worst outcome: failed, then partially complete, then complete.
         let code = over
             .iter()
             .map(|(code, _)| *code)
-            .min_by_key(|code| [EXIT_FAILED, EXIT_IN_PART, 0].iter().position(|c| c == code));
+            .min_by_key(|code| [EXIT_FAILED, EXIT_PARTIAL, 0].iter().position(|c| c == code));
         let text: String = over.into_iter().map(|(_, text)| text).collect();
         match code.unwrap_or(0) {
             0 => Ok(text),
@@ -142,14 +150,14 @@ impl Watch {
     }
 
     /// Lists the gateways in `named` that do not run the rollout's target.
-    fn not_done(&self, code: u8, rollout: &Value) -> String {
+    fn list_incomplete(&self, code: u8, rollout: &Value) -> String {
         let mut out = String::new();
-        if code != EXIT_IN_PART {
+        if code != EXIT_PARTIAL {
             return out;
         }
-        for name in self.named.iter().take(NODES_TOLD) {
+        for name in self.named.iter().take(NODES_LISTED_MAX) {
             let Ok(node) = self.cloud.get(&format!("/v1/nodes/{}", encode(name))) else { continue };
-            if !has(&node, rollout) {
+            if !runs_target(&node, rollout) {
                 let other = node["rollout"].as_str().map(|id| format!(", in {id}")).unwrap_or_default();
                 let _ = writeln!(out, "  not updated: {name}: {}{other}", nodes::state(&node)); // writing to a string cannot fail
             }
@@ -159,7 +167,7 @@ impl Watch {
 }
 
 /// Returns `true` if the gateway has reported that it runs the rollout's document or model version.
-fn has(node: &Value, rollout: &Value) -> bool {
+fn runs_target(node: &Value, rollout: &Value) -> bool {
     let model = &rollout["model"];
     if !model.is_object() {
         return !node["committed"].is_null() && node["committed"]["sha256"] == rollout["document"]["sha256"];
@@ -175,26 +183,26 @@ fn has(node: &Value, rollout: &Value) -> bool {
 }
 
 /// Returns the exit code if the rollout has completed, was aborted or is paused.
-fn ended(rollout: &Value) -> Option<u8> {
+fn final_exit_code(rollout: &Value) -> Option<u8> {
     match &*stage(rollout) {
-        "completed" if not_done(rollout) == 0 => Some(0),
-        "completed" => Some(EXIT_IN_PART),
+        "completed" if incomplete_count(rollout) == 0 => Some(0),
+        "completed" => Some(EXIT_PARTIAL),
         "aborted" | "paused" => Some(EXIT_FAILED),
         _ => None,
     }
 }
 
 /// Counts the target gateways that were skipped, failed, are offline or have not reported.
-pub fn not_done(rollout: &Value) -> u64 {
+pub fn incomplete_count(rollout: &Value) -> u64 {
     let number = |key: &str| rollout[key].as_u64().unwrap_or(0);
     number("held") + number("members").saturating_sub(number("succeeded"))
 }
 
-impl Told {
+impl PrintedProgress {
     /// Returns the progress lines that have changed since the previous call.
-    fn news(&mut self, rollout: &Value, begun: Instant) -> Vec<String> {
+    fn new_lines(&mut self, rollout: &Value, begun: Instant) -> Vec<String> {
         let mut news = Vec::new();
-        let mut now = line(rollout);
+        let mut now = progress_line(rollout);
         if rollout["waits_for_approval"] == true {
             let id = name_of(rollout);
             let _ = write!(now, "; the next wave needs: tidegate rollout approve {id}"); // writing to a string cannot fail
@@ -210,12 +218,12 @@ impl Told {
         self.problems = self.problems.max(problems.len());
         let waiting = rollout["waiting"].as_array().map(Vec::as_slice).unwrap_or_default();
         let before = std::mem::take(&mut self.nodes);
-        for node in waiting.iter().take(NODES_TOLD) {
+        for node in waiting.iter().take(NODES_LISTED_MAX) {
             let name = node["node"].as_str().unwrap_or_default().to_owned();
             let (since, mut told) = before.get(&name).cloned().unwrap_or_default();
             let since = since.unwrap_or_else(Instant::now);
-            let state = super::waited_for(node);
-            let is_due = since.elapsed().min(begun.elapsed()) >= TELL_AFTER || node["refused"].is_string();
+            let state = super::describe_pending(node);
+            let is_due = since.elapsed().min(begun.elapsed()) >= LIST_PENDING_AFTER || node["refused"].is_string();
             if is_due && state != told {
                 news.push(format!("  {state}"));
                 told = state;
@@ -237,7 +245,7 @@ mod tests {
         let rollout = |change: Value| {
             let mut rollout = json!({ "stage": "completed", "members": 3, "succeeded": 3, "held": 0 });
             change.as_object().unwrap().iter().for_each(|(key, value)| rollout[key] = value.clone());
-            ended(&rollout)
+            final_exit_code(&rollout)
         };
         assert_eq!(rollout(json!({})), Some(0));
         assert_eq!(rollout(json!({ "held": 1 })), Some(2));
@@ -256,14 +264,14 @@ mod tests {
                 "waiting": [{ "node": "press-7", "present": true, "refused": refused }],
             })
         };
-        let mut told = Told::default();
-        let first = told.news(&rollout(Value::Null), Instant::now());
+        let mut told = PrintedProgress::default();
+        let first = told.new_lines(&rollout(Value::Null), Instant::now());
         assert!(first.len() == 1 && first[0].contains("rollout approve r"), "{first:?}");
-        let refused = told.news(&rollout(json!("unknown-key: x")), Instant::now());
+        let refused = told.new_lines(&rollout(json!("unknown-key: x")), Instant::now());
         assert!(
             refused.len() == 1 && refused[0].contains("press-7") && refused[0].contains("unknown-key"),
             "{refused:?}"
         );
-        assert!(told.news(&rollout(json!("unknown-key: x")), Instant::now()).is_empty());
+        assert!(told.new_lines(&rollout(json!("unknown-key: x")), Instant::now()).is_empty());
     }
 }

@@ -5,7 +5,7 @@
 
 mod archive;
 mod parts;
-mod scrub;
+mod redact;
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use self::archive::Archive;
-use self::scrub::Scrub;
-use super::doctor::Subject;
+use self::redact::Redactor;
+use super::doctor::Target;
 use super::{CliError, ConfigArgs, print};
 use tidegate_common::sys::clock::Clock;
 
@@ -57,7 +57,7 @@ pub fn run(args: &SupportArgs) -> Result<(), CliError> {
     };
     // Create the file first, so that a bad path fails before 15 seconds of checks. It is private from the start.
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&out).map_err(wrong)?;
-    let subject = Subject::of(args.config.config.as_deref(), None);
+    let subject = Target::resolve(args.config.config.as_deref(), None);
     if let Some(note) = subject.note() {
         eprintln!("tidegate: {note}");
     }
@@ -71,22 +71,22 @@ pub fn run(args: &SupportArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-pub struct Part {
+pub struct BundleFile {
     pub name: &'static str,
     /// Short description for the table of contents.
-    pub about: &'static str,
+    pub description: &'static str,
     /// File content, which is free of secrets only after it has passed through [`Redactor`].
     pub text: String,
 }
 
 /// The bundle's files, with secrets removed.
-pub struct Gathered {
-    parts: Vec<Part>,
+pub struct Bundle {
+    parts: Vec<BundleFile>,
 }
 
-impl Gathered {
-    fn new(parts: Vec<Part>, scrub: &Scrub) -> Self {
-        let clean = |part: Part| Part { text: scrub.clean(&part.text), ..part };
+impl Bundle {
+    fn new(parts: Vec<BundleFile>, scrub: &Redactor) -> Self {
+        let clean = |part: BundleFile| BundleFile { text: scrub.redact(&part.text), ..part };
         Self { parts: parts.into_iter().map(clean).collect() }
     }
 }
@@ -96,7 +96,7 @@ fn name(now_s: u64) -> String {
     format!("tidegate-support-{}", time.format("%Y%m%d-%H%M%S"))
 }
 
-fn write(gathered: &Gathered, now_s: u64) -> io::Result<Vec<u8>> {
+fn write(gathered: &Bundle, now_s: u64) -> io::Result<Vec<u8>> {
     let mut archive = Archive::new(&name(now_s), now_s);
     for part in &gathered.parts {
         archive.add(part.name, part.text.as_bytes())?;
@@ -104,8 +104,8 @@ fn write(gathered: &Gathered, now_s: u64) -> io::Result<Vec<u8>> {
     archive.finish()
 }
 
-fn contents(out: &Path, gathered: &Gathered) -> String {
-    let line = |part: &Part| format!("  {:<20} {:>8} bytes  {}\n", part.name, part.text.len(), part.about);
+fn contents(out: &Path, gathered: &Bundle) -> String {
+    let line = |part: &BundleFile| format!("  {:<20} {:>8} bytes  {}\n", part.name, part.text.len(), part.description);
     let lines: String = gathered.parts.iter().map(line).collect();
     format!(
         "{}\n{lines}Secrets were removed, and only you can read the file. Review it before you share it.\n",

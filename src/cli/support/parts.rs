@@ -9,29 +9,29 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use super::scrub::Scrub;
-use super::{Gathered, Part};
-use crate::doctor::{self, Subject};
-use crate::{here, outbox, pushed};
+use super::redact::Redactor;
+use super::{Bundle, BundleFile};
+use crate::doctor::{self, Target};
+use crate::{effective_config, local_process, outbox};
 use tidegate_common::security::local_token;
-use tidegate_common::sys::files::Holder;
+use tidegate_common::sys::files::LockHolder;
 use tidegate_common::sys::tasks;
 use tidegate_config::cloud::Sink;
 use tidegate_config::edge::Secret;
-use tidegate_config::mode::Loaded;
+use tidegate_config::mode::LoadedConfig;
 use tidegate_config::{CloudConfig, EdgeConfig, diff};
 
 /// Maximum number of bytes included from the end of a log.
 const LOG_BYTES_MAX: u64 = 4 << 20;
 /// Number of lines requested from journalctl.
 const LOG_LINES: &str = "5000";
-const JOURNAL_MAX: Duration = Duration::from_secs(10);
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of bytes read from a token or password file in order to redact its content.
 const SECRET_BYTES_MAX: u64 = 64 << 10;
 
 /// The information about a gateway or cloud process that goes into the bundle.
-struct Known {
+struct ProcessInfo {
     /// "edge" or "cloud", as used in the names of the service and its log file.
     role: &'static str,
     listen: SocketAddr,
@@ -42,22 +42,26 @@ struct Known {
 }
 
 /// Collects and redacts all files. Takes up to about 15 s for the doctor's checks, plus the time to read the journal.
-pub fn gather(subject: &Subject, log: Option<&Path>) -> Gathered {
+pub fn gather(subject: &Target, log: Option<&Path>) -> Bundle {
     let report = doctor::examine(subject);
-    let part = |name, about, text| Part { name, about, text };
+    let part = |name, description, text| BundleFile { name, description, text };
     let mut parts = vec![
         part("versions.txt", "Tidegate and system versions", versions()),
-        part("doctor.txt", "output of tidegate doctor", format!("{}\n{}", report.of, doctor::list(&report.findings))),
+        part(
+            "doctor.txt",
+            "output of tidegate doctor",
+            format!("{}\n{}", report.heading, doctor::list(&report.findings)),
+        ),
     ];
     let mut secrets: Vec<String> = subject.env.secrets().map(str::to_owned).collect();
     let role = match subject.load() {
         Ok((loaded, _)) => {
             let known = match loaded {
-                Loaded::Edge(own) => edge(pushed::in_effect(&own), own.alone()),
-                Loaded::Cloud(config) => cloud(&config),
+                LoadedConfig::Edge(own) => edge(effective_config::load(&own), own.config()),
+                LoadedConfig::Cloud(config) => cloud(&config),
             };
-            let pid = known.data.iter().find_map(|dir| match Holder::of(dir) {
-                Ok(Holder::Process(pid)) => pid,
+            let pid = known.data.iter().find_map(|dir| match LockHolder::of(dir) {
+                Ok(LockHolder::Process(pid)) => pid,
                 _ => None,
             });
             parts.push(part("configuration.txt", "settings that differ from the defaults", known.configuration));
@@ -77,14 +81,14 @@ pub fn gather(subject: &Subject, log: Option<&Path>) -> Gathered {
         }
     };
     parts.push(part("log.txt", "the end of the log", log_of(role, log)));
-    Gathered::new(parts, &Scrub::new(secrets))
+    Bundle::new(parts, &Redactor::new(secrets))
 }
 
 fn page(listen: SocketAddr, path: &str) -> String {
-    here::page(listen, path).unwrap_or_else(|e| e + "\n")
+    local_process::get(listen, path).unwrap_or_else(|e| e + "\n")
 }
 
-fn edge(running: pushed::InEffect, own: &EdgeConfig) -> Known {
+fn edge(running: effective_config::EffectiveConfig, own: &EdgeConfig) -> ProcessInfo {
     let mut text = String::new();
     for note in running.notes.iter().chain(&running.warnings) {
         // Writing to a string cannot fail.
@@ -105,17 +109,17 @@ fn edge(running: pushed::InEffect, own: &EdgeConfig) -> Known {
         }
         secrets.extend(secret(None, config.trace.token_file.as_deref()));
     }
-    Known {
+    ProcessInfo {
         role: "edge",
         listen: own.http.listen,
         data: vec![own.node.data_dir.clone()],
         configuration: text,
-        outbox: Some(outbox::shown(own)),
+        outbox: Some(outbox::render_status(own)),
         secrets,
     }
 }
 
-fn cloud(config: &CloudConfig) -> Known {
+fn cloud(config: &CloudConfig) -> ProcessInfo {
     let (mut data, mut secrets) =
         (Vec::new(), secret(config.pulsar.token.as_ref(), config.pulsar.token_file.as_deref()));
     secrets.extend(secret(None, config.trace.token_file.as_deref()));
@@ -127,7 +131,7 @@ fn cloud(config: &CloudConfig) -> Known {
             Sink::ClickHouse(table) => secrets.extend(secret(None, table.password_file.as_deref())),
         }
     }
-    Known {
+    ProcessInfo {
         role: "cloud",
         listen: config.http.listen,
         data,
@@ -172,8 +176,9 @@ fn versions() -> String {
 fn limits(pid: Option<u32>, data: &[PathBuf]) -> String {
     let file = |path: String| fs::read_to_string(&path).unwrap_or_else(|e| format!("{path}: {e}\n"));
     let process = pid.map_or_else(|| "self".to_owned(), |pid| pid.to_string());
-    let whose = pid
-        .map_or("limits of this command (the process is not running or not accessible)".to_owned(), |pid| format!("process {pid}"));
+    let whose = pid.map_or("limits of this command (the process is not running or not accessible)".to_owned(), |pid| {
+        format!("process {pid}")
+    });
     let memory = file("/proc/meminfo".to_owned()).lines().take(3).collect::<Vec<_>>().join("\n");
     let mut text = format!("{whose}:\n{}\n{memory}\n\n", file(format!("/proc/{process}/limits")));
     if pid.is_some() {
@@ -207,7 +212,7 @@ fn sizes(data: &[PathBuf]) -> String {
 
 fn log_of(role: &str, given: Option<&Path>) -> String {
     if let Some(path) = given {
-        return end_of(path).unwrap_or_else(|e| format!("{}: {e}\n", path.display()));
+        return read_tail(path).unwrap_or_else(|e| format!("{}: {e}\n", path.display()));
     }
     let unit = format!("tidegate-{role}");
     match journal(&unit) {
@@ -216,12 +221,12 @@ fn log_of(role: &str, given: Option<&Path>) -> String {
     }
     // OpenRC logs to a file instead of the journal.
     let path = PathBuf::from(format!("/var/log/tidegate/{role}.log"));
-    end_of(&path).unwrap_or_else(|e| {
+    read_tail(&path).unwrap_or_else(|e| {
         format!("no log found in the journal of {unit} or in {} ({e}); pass the log file with --log\n", path.display())
     })
 }
 
-fn end_of(path: &Path) -> io::Result<String> {
+fn read_tail(path: &Path) -> io::Result<String> {
     let mut file = File::open(path)?;
     let start = file.metadata()?.len().saturating_sub(LOG_BYTES_MAX);
     file.seek(SeekFrom::Start(start))?;
@@ -246,7 +251,7 @@ fn journal(unit: &str) -> io::Result<String> {
         let read = stdout.map(|out| out.take(LOG_BYTES_MAX).read_to_end(&mut bytes));
         let _ = tell.send(read.transpose().map(|_| bytes));
     })?;
-    let bytes = told.recv_timeout(JOURNAL_MAX).map_err(io::Error::other);
+    let bytes = told.recv_timeout(JOURNAL_TIMEOUT).map_err(io::Error::other);
     // At this point journalctl has either delivered enough output or is hung.
     let _ = child.kill();
     child.wait()?;

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use warp::http::StatusCode;
 
-use super::answer::{Problem, Query};
-use super::{Shared, lane_exists};
+use super::response::{Problem, Query};
+use super::{ApiContext, lane_exists};
 use crate::audit::Summary;
-use crate::board::LaneBoard;
+use crate::lane_monitor::LaneMonitor;
 use tidegate_common::event::Timestamp;
 use tidegate_pulsar::names::Stream;
 
@@ -18,10 +18,10 @@ const STREAMS_MAX: usize = 10_000;
 
 /// Response body of `/v1/audit`. The invariant is: acknowledged = delivered + reported lost + missing.
 #[derive(Debug, Serialize)]
-pub struct Answer {
+pub struct AuditResponse {
     sink: String,
     totals: Totals,
-    streams: Vec<StreamAnswer>,
+    streams: Vec<StreamView>,
     /// Number of streams omitted because of the response limit.
     streams_left_out: usize,
 }
@@ -46,7 +46,7 @@ struct Totals {
 }
 
 #[derive(Debug, Serialize)]
-struct StreamAnswer {
+struct StreamView {
     node: String,
     incarnation: String,
     lane: String,
@@ -68,16 +68,16 @@ struct StreamAnswer {
 }
 
 /// Builds the audit for the sink, lane and node that `query` selects.
-pub fn answer(shared: &Shared, query: &Query) -> Result<Answer, Problem> {
+pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Problem> {
     let (node, lane) = (query.get("node"), query.get("lane"));
     let limit = query.get("limit").map(|_| query.limit()).transpose()?;
     lane_exists(shared, lane)?;
-    let sink = the_sink(shared, query.get("sink"))?;
+    let sink = select_sink(shared, query.get("sink"))?;
     let (mut totals, mut all) = (Totals::default(), Vec::new());
-    let asked = |board: &&LaneBoard| board.sink() == sink && lane.is_none_or(|lane| lane == &**board.lane());
-    let boards = shared.boards.iter().filter(asked);
+    let asked = |board: &&LaneMonitor| board.sink() == sink && lane.is_none_or(|lane| lane == &**board.lane());
+    let boards = shared.monitors.iter().filter(asked);
     for board in boards {
-        if let Some(reason) = board.unread() {
+        if let Some(reason) = board.unavailable_reason() {
             let text = format!("the audit of lane {} in sink {sink} is not available yet: {reason}", board.lane());
             return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, text));
         }
@@ -97,13 +97,13 @@ pub fn answer(shared: &Shared, query: &Query) -> Result<Answer, Problem> {
     }
     let left_out = all.len().saturating_sub(limit.unwrap_or(STREAMS_MAX));
     all.truncate(limit.unwrap_or(STREAMS_MAX));
-    let streams = all.into_iter().filter_map(|(name, summary)| StreamAnswer::of(&name, summary)).collect();
-    Ok(Answer { sink: sink.to_owned(), totals, streams, streams_left_out: left_out })
+    let streams = all.into_iter().filter_map(|(name, summary)| StreamView::of(&name, summary)).collect();
+    Ok(AuditResponse { sink: sink.to_owned(), totals, streams, streams_left_out: left_out })
 }
 
 /// Returns the requested sink, or the first configured sink by default.
-fn the_sink<'a>(shared: &'a Shared, asked: Option<&str>) -> Result<&'a str, Problem> {
-    let mut sinks: Vec<&str> = shared.boards.iter().map(LaneBoard::sink).collect();
+fn select_sink<'a>(shared: &'a ApiContext, asked: Option<&str>) -> Result<&'a str, Problem> {
+    let mut sinks: Vec<&str> = shared.monitors.iter().map(LaneMonitor::sink).collect();
     sinks.dedup();
     let found = sinks.iter().find(|sink| asked.is_none_or(|asked| asked == **sink));
     let none = || {
@@ -126,7 +126,7 @@ impl Totals {
     }
 }
 
-impl StreamAnswer {
+impl StreamView {
     fn of(name: &str, summary: Summary) -> Option<Self> {
         let Stream { node, incarnation, lane } = Stream::parse(name)?;
         let at = |ms| Timestamp::from_unix_ms(ms).to_string();

@@ -8,7 +8,7 @@ use futures_util::{Stream, StreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use warp::http::{HeaderMap, StatusCode, header};
 
-use super::answer::Problem;
+use super::response::Problem;
 
 /// Time limit for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -18,15 +18,15 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 const ALL_BYTES_MAX: usize = 64 << 20;
 
 /// Bytes per semaphore permit. Counting in KiB keeps every permit count within 32 bits.
-const PIECE: usize = 1 << 10;
+const BYTES_PER_PERMIT: usize = 1 << 10;
 
 /// Memory budget for all request bodies. Clones share the same budget.
 #[derive(Clone, Debug)]
-pub struct Bodies(Arc<Semaphore>);
+pub struct BodyBudget(Arc<Semaphore>);
 
-impl Default for Bodies {
+impl Default for BodyBudget {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(ALL_BYTES_MAX / PIECE)))
+        Self(Arc::new(Semaphore::new(ALL_BYTES_MAX / BYTES_PER_PERMIT)))
     }
 }
 
@@ -34,14 +34,14 @@ impl Default for Bodies {
 #[derive(Debug, Default)]
 pub struct Body {
     pub bytes: Vec<u8>,
-    room: Option<OwnedSemaphorePermit>,
+    reservation: Option<OwnedSemaphorePermit>,
 }
 
 impl Body {
     /// Grows the reservation to `bytes` in total, or fails with 503.
-    fn reserve(&mut self, bytes: usize, bodies: &Bodies) -> Result<(), Problem> {
-        let has = self.room.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        let more = u32::try_from(bytes.div_ceil(PIECE).saturating_sub(has)).unwrap_or(u32::MAX);
+    fn reserve(&mut self, bytes: usize, bodies: &BodyBudget) -> Result<(), Problem> {
+        let has = self.reservation.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        let more = u32::try_from(bytes.div_ceil(BYTES_PER_PERMIT).saturating_sub(has)).unwrap_or(u32::MAX);
         if more == 0 {
             return Ok(());
         }
@@ -51,17 +51,17 @@ impl Body {
             Problem::new(StatusCode::SERVICE_UNAVAILABLE, text)
         };
         let room = bodies.0.clone().try_acquire_many_owned(more).map_err(full)?;
-        match &mut self.room {
+        match &mut self.reservation {
             Some(had) => had.merge(room),
-            None => self.room = Some(room),
+            None => self.reservation = Some(room),
         }
         Ok(())
     }
 }
 
-impl Bodies {
+impl BodyBudget {
     /// Reads a body of at most `bytes_max` bytes into memory, within [`BODY_TIMEOUT`].
-    pub async fn gather<B: Buf>(
+    pub async fn read<B: Buf>(
         &self,
         body: impl Stream<Item = Result<B, warp::Error>>,
         bytes_max: usize,
@@ -70,19 +70,19 @@ impl Bodies {
             let text = format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs());
             Problem::new(StatusCode::REQUEST_TIMEOUT, text)
         };
-        let whole = self.whole(body, bytes_max);
+        let whole = self.read_to_end(body, bytes_max);
         tokio::time::timeout(BODY_TIMEOUT, whole).await.unwrap_or_else(|_| Err(slow()))
     }
 
-    async fn whole<B: Buf>(
+    async fn read_to_end<B: Buf>(
         &self,
         body: impl Stream<Item = Result<B, warp::Error>>,
         bytes_max: usize,
     ) -> Result<Body, Problem> {
         let (mut body, mut whole) = (std::pin::pin!(body), Body::default());
         while let Some(chunk) = body.next().await {
-            let mut chunk =
-                chunk.map_err(|e| Problem::new(StatusCode::BAD_REQUEST, format!("the request body was interrupted: {e}")))?;
+            let mut chunk = chunk
+                .map_err(|e| Problem::new(StatusCode::BAD_REQUEST, format!("the request body was interrupted: {e}")))?;
             let bytes = whole.bytes.len() + chunk.remaining();
             if bytes > bytes_max {
                 return Err(too_large(bytes_max));
@@ -150,17 +150,17 @@ mod tests {
 
     #[tokio::test]
     async fn all_bodies_together_have_bounded_room_and_give_it_back() {
-        let bodies = Bodies::default();
-        assert_eq!(status(bodies.gather(chunks(9), 8 * MIB).await), 413);
+        let bodies = BodyBudget::default();
+        assert_eq!(status(bodies.read(chunks(9), 8 * MIB).await), 413);
         let mut held = Vec::new();
         for _ in 0..8 {
-            held.push(bodies.gather(chunks(8), 8 * MIB).await.unwrap());
+            held.push(bodies.read(chunks(8), 8 * MIB).await.unwrap());
         }
-        assert_eq!(status(bodies.gather(chunks(1), 8 * MIB).await), 503);
+        assert_eq!(status(bodies.read(chunks(1), 8 * MIB).await), 503);
         held.pop();
-        assert_eq!(status(bodies.gather(chunks(9), 9 * MIB).await), 503, "what did not fit is given back");
-        assert_eq!(bodies.gather(chunks(8), 8 * MIB).await.unwrap().bytes.len(), 8 * MIB);
+        assert_eq!(status(bodies.read(chunks(9), 9 * MIB).await), 503, "what did not fit is given back");
+        assert_eq!(bodies.read(chunks(8), 8 * MIB).await.unwrap().bytes.len(), 8 * MIB);
         drop(held);
-        assert_eq!(bodies.0.available_permits(), ALL_BYTES_MAX / PIECE);
+        assert_eq!(bodies.0.available_permits(), ALL_BYTES_MAX / BYTES_PER_PERMIT);
     }
 }

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value, json};
 
-use super::answer::{PAGE_MAX, PATHS};
 use super::operators::Role;
-use super::routes::{OPERATOR, ROUTES, Route, Takes};
+use super::response::{PAGE_MAX, PATHS};
+use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
 use tidegate_common::openapi::{self, Schemas, content, reference};
 
 /// For each operation: its route, summary, request body schema and responses. Responses are comma-separated, each a
@@ -73,7 +73,12 @@ const OPERATIONS: &[(&str, &str, &str, &str)] = &[
         "application/octet-stream",
         "200 ModelVersion, 201 ModelVersion",
     ),
-    ("POST /v1/models/{model}/assign", "Assigns a model version to gateways immediately", "AssignOrder", "200 Assigned"),
+    (
+        "POST /v1/models/{model}/assign",
+        "Assigns a model version to gateways immediately",
+        "AssignOrder",
+        "200 Assigned",
+    ),
     (
         "POST /v1/models/{model}/rollouts",
         "Creates a rollout of a model version",
@@ -277,7 +282,7 @@ fn parameters(route: &Route) -> Vec<Value> {
 }
 
 /// Returns the error statuses that every route of this kind can respond with.
-fn usual(route: &Route) -> BTreeSet<&'static str> {
+fn common_statuses(route: &Route) -> BTreeSet<&'static str> {
     let mut all = BTreeSet::from(["400"]);
     if route.role != Role::Guest || route.path == OPERATOR {
         all.extend(["401", "403", "429", "503"]);
@@ -288,7 +293,7 @@ fn usual(route: &Route) -> BTreeSet<&'static str> {
     if route.method != "GET" {
         all.extend(["202", "404", "409", "422"]);
     }
-    if route.takes != Takes::Nothing {
+    if route.body != BodyKind::Nothing {
         all.extend(["408", "413", "415"]);
     }
     all
@@ -299,8 +304,8 @@ fn operation(route: &Route) -> Value {
     let (_, summary, body, answers) =
         OPERATIONS.iter().find(|(of, ..)| *of == key).unwrap_or_else(|| panic!("{key} is not described"));
     let mut responses = Map::new();
-    for status in usual(route) {
-        responses.insert(status.to_owned(), openapi::refused());
+    for status in common_statuses(route) {
+        responses.insert(status.to_owned(), openapi::error_response());
     }
     for answer in answers.split(", ") {
         let (status, what) = answer.split_once(' ').unwrap_or((answer, ""));
@@ -335,5 +340,5 @@ fn document() -> Value {
 
 #[test]
 fn openapi_json_is_what_the_routes_say() {
-    openapi::is_kept("src/cloud/api/openapi.json", &document());
+    openapi::assert_up_to_date("src/cloud/api/openapi.json", &document());
 }

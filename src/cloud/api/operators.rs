@@ -81,7 +81,7 @@ impl Operators {
 
 /// The credentials that a client sent with a request.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Shown<'r> {
+pub struct PresentedCredentials<'r> {
     /// The `Authorization` header.
     pub authorization: Option<&'r str>,
     /// SHA-256 of the client certificate, which the TLS handshake has verified.
@@ -92,14 +92,16 @@ pub struct Shown<'r> {
 
 /// The reason why authentication failed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Denied {
-    #[error("this request needs a token; send authorization: Bearer … with the token of an operator in \
-         control.operators_file")]
+pub enum AuthError {
+    #[error(
+        "this request needs a token; send authorization: Bearer … with the token of an operator in \
+         control.operators_file"
+    )]
     NoToken,
     #[error("the token matches no operator in control.operators_file; ask your administrator for access")]
-    Unknown,
+    UnknownToken,
     #[error("the client certificate matches no operator in control.operators_file; ask your administrator for access")]
-    Stranger,
+    UnknownCertificate,
     /// Browsers present their client certificate no matter which site's page makes the request.
     #[error(
         "a client certificate does not authorize a change requested by a page of another site; use the console or a \
@@ -115,9 +117,9 @@ pub enum Denied {
 
 /// Request headers that reveal whether a browser or a local proxy is acting for someone else.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Way<'r> {
+pub struct RequestOrigin<'r> {
     /// Whether the request changes state.
-    pub is_order: bool,
+    pub is_change: bool,
     /// The `Host` header.
     pub host: Option<&'r str>,
     /// The `Origin` header, sent by browsers.
@@ -131,7 +133,7 @@ pub struct Way<'r> {
 /// Headers that proxies add (RFC 7239, RFC 9110 §7.6.3, and older conventions).
 pub const PROXY_HEADERS: [&str; 5] = ["forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-real-ip"];
 
-impl Way<'_> {
+impl RequestOrigin<'_> {
     /// Returns whether a request from address `from` originates on this machine, judging by its headers.
     ///
     /// This is not a credential, because a proxy need not add any header. A DNS rebinding attack reveals its name in
@@ -146,7 +148,7 @@ impl Way<'_> {
     }
 
     /// Returns whether a browser sent the request for a page of another site.
-    fn is_of_other_site(&self) -> bool {
+    fn is_cross_site(&self) -> bool {
         // Client certificates imply HTTPS, where browsers send `Sec-Fetch-Site`. Prefer it, because a proxy may rewrite
         // `Host`.
         if let Some(site) = self.fetch_site {
@@ -186,34 +188,38 @@ pub fn may_be_rebound(host: &str) -> bool {
 
 /// Returns the operator who owns the presented token or certificate. With the local token, the claimed name is used and
 /// marked as unverified.
-pub fn author(operators: &Operators, way: Way<'_>, shown: Shown<'_>) -> Result<Operator, Denied> {
+pub fn authenticate(
+    operators: &Operators,
+    way: RequestOrigin<'_>,
+    shown: PresentedCredentials<'_>,
+) -> Result<Operator, AuthError> {
     // The scheme is case-insensitive (RFC 9110 §11.1).
     let bearer = shown.authorization.and_then(|text| text.split_once(' '));
     let token = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
     let token = token.filter(|token| !token.is_empty() && token.len() <= TOKEN_BYTES_MAX);
     let path = match operators {
         Operators::File(path) => path,
-        Operators::Local(local) if token.is_some_and(|token| local.is(token.as_bytes())) => {
+        Operators::Local(local) if token.is_some_and(|token| local.matches(token.as_bytes())) => {
             let name = shown.claimed.filter(|name| is_name(name)).unwrap_or("somebody");
             return Ok(Operator { name: format!("{name} (unverified)"), role: Role::Admin });
         }
-        Operators::Local(local) => return Err(Denied::NotLocal(local.hint())),
+        Operators::Local(local) => return Err(AuthError::NotLocal(local.hint())),
     };
     // A token takes precedence over the connection's certificate.
     let (hash, unknown) = match (token, shown.certificate) {
         (Some(token), _) => {
             let hash = ring::digest::digest(&ring::digest::SHA256, token.as_bytes());
-            (hash.as_ref().to_vec(), Denied::Unknown)
+            (hash.as_ref().to_vec(), AuthError::UnknownToken)
         }
         // A foreign page cannot know a token, but the browser presents its certificate for any page.
-        (None, Some(_)) if way.is_order && way.is_of_other_site() => return Err(Denied::OtherSite),
-        (None, Some(certificate)) => (certificate.to_vec(), Denied::Stranger),
-        (None, None) => return Err(Denied::NoToken),
+        (None, Some(_)) if way.is_change && way.is_cross_site() => return Err(AuthError::OtherSite),
+        (None, Some(certificate)) => (certificate.to_vec(), AuthError::UnknownCertificate),
+        (None, None) => return Err(AuthError::NoToken),
     };
-    let known = read(path).map_err(|why| Denied::File(format!("{}: {why}", path.display())))?;
+    let known = read(path).map_err(|why| AuthError::File(format!("{}: {why}", path.display())))?;
     // Compare all entries, so that timing does not reveal the position of the match.
     let mut found = None;
-    for Known { operator, token: of_token, certificate } in known {
+    for KnownOperator { operator, token: of_token, certificate } in known {
         let of = if token.is_some() { of_token } else { certificate };
         if of.is_some_and(|of| of.ct_eq(&hash).into()) {
             found = Some(operator);
@@ -231,26 +237,26 @@ pub fn is_name(name: &str) -> bool {
 /// An entry of the operators file: `anna = "…"` or `ben = { role = "viewer", token = "…" }`.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Line {
+enum OperatorEntry {
     Token(String),
-    Whole(Whole),
+    Whole(OperatorTable),
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Whole {
+struct OperatorTable {
     role: Role,
     token: Option<String>,
     certificate: Option<String>,
 }
 
-struct Known {
+struct KnownOperator {
     operator: Operator,
     token: Option<[u8; 32]>,
     certificate: Option<[u8; 32]>,
 }
 
-fn read(path: &Path) -> Result<Vec<Known>, String> {
+fn read(path: &Path) -> Result<Vec<KnownOperator>, String> {
     let mut text = String::new();
     std::fs::File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text))
@@ -258,22 +264,22 @@ fn read(path: &Path) -> Result<Vec<Known>, String> {
     if text.len() as u64 > FILE_BYTES_MAX {
         return Err(format!("exceeds the size limit of {FILE_BYTES_MAX} bytes"));
     }
-    let lines: BTreeMap<String, Line> = toml::from_str(&text).map_err(|e| {
+    let lines: BTreeMap<String, OperatorEntry> = toml::from_str(&text).map_err(|e| {
         format!(
             "cannot be read: {}; write lines such as anna = \"<SHA-256 of the token>\", or ben = {{ role = \"viewer\", token = \"…\" }}",
             e.message()
         )
     })?;
-    lines.into_iter().map(known).collect()
+    lines.into_iter().map(parse_entry).collect()
 }
 
-fn known((name, line): (String, Line)) -> Result<Known, String> {
+fn parse_entry((name, line): (String, OperatorEntry)) -> Result<KnownOperator, String> {
     if !is_name(&name) {
         return Err(format!("contains the invalid operator name {name:?}; use only letters, digits and -_.@+"));
     }
-    let Whole { role, token, certificate } = match line {
-        Line::Token(token) => Whole { role: Role::Admin, token: Some(token), certificate: None },
-        Line::Whole(whole) => whole,
+    let OperatorTable { role, token, certificate } = match line {
+        OperatorEntry::Token(token) => OperatorTable { role: Role::Admin, token: Some(token), certificate: None },
+        OperatorEntry::Whole(whole) => whole,
     };
     let hash = |text: Option<String>| match text {
         None => Ok(None),
@@ -290,7 +296,7 @@ fn known((name, line): (String, Line)) -> Result<Known, String> {
     if token.is_none() && certificate.is_none() {
         return Err(format!("has neither a token nor a certificate for operator {name}, so {name} cannot log in"));
     }
-    Ok(Known { operator: Operator { name, role }, token, certificate })
+    Ok(KnownOperator { operator: Operator { name, role }, token, certificate })
 }
 
 #[cfg(test)]
@@ -300,29 +306,34 @@ mod tests {
     const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
     const THERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 
-    const LOCAL: Way<'static> =
-        Way { is_order: true, host: Some("localhost:8900"), origin: None, fetch_site: None, by_proxy: false };
+    const LOCAL: RequestOrigin<'static> = RequestOrigin {
+        is_change: true,
+        host: Some("localhost:8900"),
+        origin: None,
+        fetch_site: None,
+        by_proxy: false,
+    };
 
     #[test]
     fn a_browser_or_a_proxy_on_this_machine_speaks_for_others() {
         for host in ["localhost", "LOCALHOST:8900", "127.0.0.1:8900", "127.8.0.1", "[::1]:8900", "[::1]"] {
-            assert!(Way { host: Some(host), ..LOCAL }.is_local(HERE), "{host}");
+            assert!(RequestOrigin { host: Some(host), ..LOCAL }.is_local(HERE), "{host}");
         }
         let hosts =
             ["evil.example:8900", "127.0.0.1.evil.example", "localhost.evil.example", "192.0.2.1", "[2001:db8::1]", ""];
         for host in hosts {
-            assert!(!Way { host: Some(host), ..LOCAL }.is_local(HERE), "{host}");
+            assert!(!RequestOrigin { host: Some(host), ..LOCAL }.is_local(HERE), "{host}");
         }
         assert!(LOCAL.is_local("::ffff:127.0.0.1".parse().unwrap()) && !LOCAL.is_local(THERE));
-        let own = Way { origin: Some("http://localhost:8900"), fetch_site: Some("same-origin"), ..LOCAL };
+        let own = RequestOrigin { origin: Some("http://localhost:8900"), fetch_site: Some("same-origin"), ..LOCAL };
         assert!(own.is_local(HERE));
         for bad in [
-            Way { host: None, ..LOCAL },
-            Way { by_proxy: true, ..LOCAL },
-            Way { origin: Some("http://evil.example"), ..LOCAL },
-            Way { origin: Some("null"), ..LOCAL },
-            Way { fetch_site: Some("cross-site"), ..LOCAL },
-            Way { fetch_site: Some("same-site"), ..LOCAL },
+            RequestOrigin { host: None, ..LOCAL },
+            RequestOrigin { by_proxy: true, ..LOCAL },
+            RequestOrigin { origin: Some("http://evil.example"), ..LOCAL },
+            RequestOrigin { origin: Some("null"), ..LOCAL },
+            RequestOrigin { fetch_site: Some("cross-site"), ..LOCAL },
+            RequestOrigin { fetch_site: Some("same-site"), ..LOCAL },
         ] {
             assert!(!bad.is_local(HERE), "{bad:?}");
         }
@@ -335,21 +346,21 @@ mod tests {
         let token = tidegate_common::security::local_token::read(dir.path()).unwrap().unwrap();
         let right = format!("Bearer {token}");
         let ask = |authorization, claimed| {
-            author(&operators, LOCAL, Shown { claimed, authorization, certificate: Some([1; 32]) })
+            authenticate(&operators, LOCAL, PresentedCredentials { claimed, authorization, certificate: Some([1; 32]) })
         };
         let named = |name: &str| Ok(Operator { name: format!("{name} (unverified)"), role: Role::Admin });
         assert_eq!(ask(Some(&right), Some("anna")), named("anna"));
         assert_eq!(ask(Some(&right), None), named("somebody"));
         assert_eq!(ask(Some(&right), Some("a\nb")), named("somebody"));
         for wrong in [None, Some("Bearer x"), Some("Bearer "), Some(&*token)] {
-            let Err(Denied::NotLocal(hint)) = ask(wrong, Some("anna")) else { panic!("{wrong:?}") };
+            let Err(AuthError::NotLocal(hint)) = ask(wrong, Some("anna")) else { panic!("{wrong:?}") };
             assert!(hint.contains(dir.path().to_str().unwrap()), "{hint}");
         }
     }
 
     fn hash_of(token: &str) -> String {
         let hash = ring::digest::digest(&ring::digest::SHA256, token.as_bytes());
-        tidegate_common::sys::hex::show_hex(hash.as_ref())
+        tidegate_common::sys::hex::to_hex(hash.as_ref())
     }
 
     #[test]
@@ -357,9 +368,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("operators.toml");
         let operators = Operators::File(path.clone());
-        let ask = |shown| author(&operators, Way::default(), shown);
-        let with = |token| ask(Shown { authorization: token, claimed: Some("eve"), certificate: None });
-        let cannot_read = |asked, words: &str| matches!(asked, Err(Denied::File(why)) if why.contains(words));
+        let ask = |shown| authenticate(&operators, RequestOrigin::default(), shown);
+        let with = |token| ask(PresentedCredentials { authorization: token, claimed: Some("eve"), certificate: None });
+        let cannot_read = |asked, words: &str| matches!(asked, Err(AuthError::File(why)) if why.contains(words));
         assert!(cannot_read(with(Some("Bearer t")), "cannot be read"));
         let (first, second, colons) = (hash_of("t1"), hash_of("t2").to_uppercase(), ["AB"; 32].join(":"));
         let file = format!(
@@ -371,15 +382,16 @@ mod tests {
         assert_eq!(with(Some("Bearer t1")), known("anna", Role::Admin));
         assert_eq!(with(Some("Bearer t2")), known("ben", Role::Viewer));
         assert_eq!(with(Some("bearer t2")), known("ben", Role::Viewer));
-        assert_eq!(with(Some("Bearer t3")), Err(Denied::Unknown));
+        assert_eq!(with(Some("Bearer t3")), Err(AuthError::UnknownToken));
         for none in [None, Some(""), Some("Bearer "), Some("Basic t1")] {
-            assert_eq!(with(none), Err(Denied::NoToken));
+            assert_eq!(with(none), Err(AuthError::NoToken));
         }
-        let certificate =
-            |byte, authorization| ask(Shown { certificate: Some([byte; 32]), authorization, claimed: None });
+        let certificate = |byte, authorization| {
+            ask(PresentedCredentials { certificate: Some([byte; 32]), authorization, claimed: None })
+        };
         assert_eq!(certificate(0xab, None), known("carl", Role::Operator));
         assert_eq!(certificate(0xab, Some("Bearer t2")), known("ben", Role::Viewer), "what is sent wins");
-        assert_eq!(certificate(1, None), Err(Denied::Stranger));
+        assert_eq!(certificate(1, None), Err(AuthError::UnknownCertificate));
         for (text, words) in [
             ("anna = \"x\"", "64 hexadecimal"),
             ("anna = 1", "cannot be read"),
@@ -399,9 +411,13 @@ mod tests {
         std::fs::write(&path, format!("carl = {{ role = \"operator\", certificate = \"{}\" }}\n", "ab".repeat(32)))
             .unwrap();
         let operators = Operators::File(path);
-        let ask = |is_order, origin, fetch_site| {
-            let way = Way { is_order, host: Some("cloud:8900"), origin, fetch_site, by_proxy: false };
-            author(&operators, way, Shown { certificate: Some([0xab; 32]), ..Shown::default() })
+        let ask = |is_change, origin, fetch_site| {
+            let way = RequestOrigin { is_change, host: Some("cloud:8900"), origin, fetch_site, by_proxy: false };
+            authenticate(
+                &operators,
+                way,
+                PresentedCredentials { certificate: Some([0xab; 32]), ..PresentedCredentials::default() },
+            )
         };
         let carl = || Ok(Operator { name: "carl".to_owned(), role: Role::Operator });
         assert_eq!(ask(true, None, None), carl(), "a program");
@@ -410,7 +426,7 @@ mod tests {
         for (origin, site) in
             [(other, None), (other, Some("cross-site")), (None, Some("same-site")), (Some("null"), None)]
         {
-            assert_eq!(ask(true, origin, site), Err(Denied::OtherSite), "{origin:?} {site:?}");
+            assert_eq!(ask(true, origin, site), Err(AuthError::OtherSite), "{origin:?} {site:?}");
             assert_eq!(ask(false, origin, site), carl(), "a link may lead here");
         }
     }

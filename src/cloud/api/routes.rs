@@ -4,16 +4,16 @@
 use percent_encoding::percent_decode_str;
 use warp::http::{Method, StatusCode};
 
-use super::answer::{PATHS, Problem};
 use super::operators::Role::{self, Admin, Guest, Operator, Viewer};
-use crate::control::orders::ACTIONS;
-use tidegate_fleet::artefact::envelope::ENVELOPE_BYTES_MAX;
+use super::response::{PATHS, Problem};
+use crate::control::operator_requests::ACTIONS;
+use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
 
 /// Maximum body size of a request that lists nodes, in bytes. It fits 100,000 names of 64 characters, with a margin.
-const ORDER_BYTES_MAX: usize = 8 << 20;
+const NODE_LIST_BYTES_MAX: usize = 8 << 20;
 
 /// Maximum body size of an action request, in bytes. Such a body holds only a reason and a few groups.
-const ACT_BYTES_MAX: usize = 64 << 10;
+const ACTION_BYTES_MAX: usize = 64 << 10;
 
 /// Route that returns the operator who owns the presented credentials.
 pub const OPERATOR: &str = "/v1/operator";
@@ -25,7 +25,7 @@ pub const METRICS: &str = "/metrics";
 
 /// The kind of request body that a route expects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Takes {
+pub enum BodyKind {
     /// The body is not read.
     Nothing,
     /// JSON, with its size limit in bytes.
@@ -43,25 +43,25 @@ pub struct Route {
     pub actions: &'static [&'static str],
     /// Minimum role required.
     pub role: Role,
-    pub takes: Takes,
+    pub body: BodyKind,
     /// Names of the allowed query parameters.
     pub query: &'static [&'static str],
 }
 
 const fn view(path: &'static str, query: &'static [&'static str]) -> Route {
-    Route { method: "GET", path, actions: &[], role: Viewer, takes: Takes::Nothing, query }
+    Route { method: "GET", path, actions: &[], role: Viewer, body: BodyKind::Nothing, query }
 }
 
 const fn open(path: &'static str) -> Route {
     Route { role: Guest, ..view(path, &[]) }
 }
 
-const fn order(role: Role, method: &'static str, path: &'static str, takes: Takes) -> Route {
-    Route { method, role, takes, ..view(path, &[]) }
+const fn change(role: Role, method: &'static str, path: &'static str, body: BodyKind) -> Route {
+    Route { method, role, body, ..view(path, &[]) }
 }
 
 const fn post(path: &'static str, bytes_max: usize) -> Route {
-    order(Operator, "POST", path, Takes::Json(bytes_max))
+    change(Operator, "POST", path, BodyKind::Json(bytes_max))
 }
 
 /// All routes except the pages of the web console (`tidegate_common::console`).
@@ -77,38 +77,44 @@ pub static ROUTES: &[Route] = &[
     view("/v1/operator-log", &["limit"]),
     view("/v1/orders", &["limit"]), // deprecated name of the route above, until version 0.3
     view("/v1/history", &["node", "limit"]),
-    order(Admin, "POST", "/v1/log/raise", Takes::Json(ACT_BYTES_MAX)),
+    change(Admin, "POST", "/v1/log/raise", BodyKind::Json(ACTION_BYTES_MAX)),
     view("/v1/nodes", &["group", "name", "state", "after", "limit"]),
     view("/v1/nodes/{node}", &[]),
-    order(Admin, "DELETE", "/v1/nodes/{node}", Takes::Nothing),
-    order(Admin, "DELETE", "/v1/nodes/{node}/key", Takes::Nothing),
+    change(Admin, "DELETE", "/v1/nodes/{node}", BodyKind::Nothing),
+    change(Admin, "DELETE", "/v1/nodes/{node}/key", BodyKind::Nothing),
     post("/v1/nodes/{node}/devices/{device}/commands", ENVELOPE_BYTES_MAX),
     view("/v1/documents", &["after", "limit"]),
     // A document may contain credentials.
     Route { role: Operator, ..view("/v1/documents/{sha256}", &[]) },
     post("/v1/documents", ENVELOPE_BYTES_MAX),
-    order(Admin, "POST", "/v1/keyrings", Takes::Json(ENVELOPE_BYTES_MAX)),
+    change(Admin, "POST", "/v1/keyrings", BodyKind::Json(ENVELOPE_BYTES_MAX)),
     view("/v1/rollouts", &[]),
     view("/v1/rollouts/{rollout}", &[]),
-    post("/v1/rollouts", ORDER_BYTES_MAX),
-    Route { actions: &ACTIONS, ..post("/v1/rollouts/{rollout}/{action}", ACT_BYTES_MAX) },
+    post("/v1/rollouts", NODE_LIST_BYTES_MAX),
+    Route { actions: &ACTIONS, ..post("/v1/rollouts/{rollout}/{action}", ACTION_BYTES_MAX) },
     view("/v1/models", &["after", "limit"]),
     view("/v1/models/{model}", &[]),
-    order(Operator, "POST", "/v1/models/{model}/versions", Takes::Model),
-    post("/v1/models/{model}/assign", ORDER_BYTES_MAX),
-    post("/v1/models/{model}/rollouts", ORDER_BYTES_MAX),
+    change(Operator, "POST", "/v1/models/{model}/versions", BodyKind::Model),
+    post("/v1/models/{model}/assign", NODE_LIST_BYTES_MAX),
+    post("/v1/models/{model}/rollouts", NODE_LIST_BYTES_MAX),
     view("/v1/replays", &[]),
     view("/v1/replays/{replay}", &[]),
-    post("/v1/replays", ACT_BYTES_MAX),
-    Route { actions: &["pause", "resume"], ..order(Operator, "POST", "/v1/replays/{replay}/{action}", Takes::Nothing) },
-    order(Operator, "DELETE", "/v1/replays/{replay}", Takes::Nothing),
+    post("/v1/replays", ACTION_BYTES_MAX),
+    Route {
+        actions: &["pause", "resume"],
+        ..change(Operator, "POST", "/v1/replays/{replay}/{action}", BodyKind::Nothing)
+    },
+    change(Operator, "DELETE", "/v1/replays/{replay}", BodyKind::Nothing),
     view("/trigger/consume", &[]),
-    Route { query: &["topic", "partition", "target"], ..order(Operator, "POST", "/trigger/consume", Takes::Nothing) },
-    Route { query: &["id"], ..order(Operator, "DELETE", "/trigger/consume", Takes::Nothing) },
+    Route {
+        query: &["topic", "partition", "target"],
+        ..change(Operator, "POST", "/trigger/consume", BodyKind::Nothing)
+    },
+    Route { query: &["id"], ..change(Operator, "DELETE", "/trigger/consume", BodyKind::Nothing) },
 ];
 
 impl Route {
-    fn fits(&self, path: &[String]) -> bool {
+    fn matches(&self, path: &[String]) -> bool {
         let own = self.path.split('/').skip(1);
         let is_so = |(own, given): (&str, &String)| match own {
             "{action}" => self.actions.contains(&given.as_str()),
@@ -122,9 +128,9 @@ impl Route {
 /// Returns the matching route and the decoded path segments without the version prefix.
 pub fn find(method: &Method, path: &str) -> Result<(&'static Route, Vec<String>), Problem> {
     let mut parts = path.split('/').skip(1).map(decoded).collect::<Result<Vec<_>, _>>()?;
-    let here: Vec<&Route> = ROUTES.iter().filter(|route| route.fits(&parts)).collect();
+    let here: Vec<&Route> = ROUTES.iter().filter(|route| route.matches(&parts)).collect();
     let wanted = if *method == Method::HEAD { "GET" } else { method.as_str() };
-    let Some(route) = here.iter().find(|route| route.method == wanted) else { return Err(refused(path, &here)) };
+    let Some(route) = here.iter().find(|route| route.method == wanted) else { return Err(no_match(path, &here)) };
     if parts.first().is_some_and(|version| version == "v1") {
         parts.remove(0);
     }
@@ -137,7 +143,7 @@ fn decoded(part: &str) -> Result<String, Problem> {
 }
 
 /// Returns 404 if no route has this path, or 405 if only the method is wrong.
-fn refused(path: &str, here: &[&Route]) -> Problem {
+fn no_match(path: &str, here: &[&Route]) -> Problem {
     if here.is_empty() {
         let mut whole: Vec<&str> = ROUTES.iter().map(|route| route.path).filter(|path| !path.contains('{')).collect();
         whole.dedup();

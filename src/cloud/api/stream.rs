@@ -12,47 +12,47 @@ use tokio_util::sync::CancellationToken;
 use warp::http::{HeaderMap, HeaderValue, Request as HttpRequest, StatusCode, header};
 use warp::reply::{Reply, Response};
 
-use super::answer::{Problem, Query};
-use super::{Asked, GOOD_BYE, Request, Shared, lane_exists};
-use crate::stream::{Feed, Filter, Full, Place, Wire, encrypted, socket};
-use tidegate_common::security::places;
+use super::response::{Problem, Query};
+use super::{ApiContext, AuthorizedRequest, Request, SHUTDOWN_GRACE, lane_exists};
+use crate::stream::{Filter, StreamPosition, SubscriberLimitError, Subscription, Transport, encrypted, socket};
+use tidegate_common::security::connection_limit;
 use tidegate_common::sys::tasks::Tasks;
 
 /// Per-connection state, shared by clones. A stream subscriber releases the connection permit, and a WebSocket
 /// subscriber takes over the connection.
 #[derive(Clone)]
-pub struct Held(Arc<Mutex<Inside>>);
+pub struct ConnectionSlot(Arc<Mutex<SlotState>>);
 
-struct Inside {
-    place: Option<places::Place>,
-    taken: Option<(OnUpgrade, Feed)>,
+struct SlotState {
+    permit: Option<connection_limit::ConnectionPermit>,
+    upgrade: Option<(OnUpgrade, Subscription)>,
 }
 
-impl Held {
-    pub fn new(place: places::Place) -> Self {
-        Self(Arc::new(Mutex::new(Inside { place: Some(place), taken: None })))
+impl ConnectionSlot {
+    pub fn new(place: connection_limit::ConnectionPermit) -> Self {
+        Self(Arc::new(Mutex::new(SlotState { permit: Some(place), upgrade: None })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inside> {
+    fn lock(&self) -> MutexGuard<'_, SlotState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Hands an upgraded connection to its WebSocket subscriber after the last HTTP request. Spawns a new task, because
     /// the HTTP task uses many times more memory.
     pub async fn hand_over(self, tasks: &Tasks) {
-        let taken = self.lock().taken.take();
+        let taken = self.lock().upgrade.take();
         let Some((upgrade, feed)) = taken else { return };
         let stopping = tasks.stopping().clone();
         match upgrade.await.map(Upgraded::downcast::<TokioIo<TcpStream>>) {
             Ok(Ok(parts)) => {
                 let early = parts.read_buf.to_vec();
                 let listener = socket::serve(parts.io.into_inner(), early, feed);
-                tasks.spawn_contained("listener", until_the_end(stopping, listener));
+                tasks.spawn_contained("listener", run_until_shutdown(stopping, listener));
             }
             // The downcast fails for TLS connections.
             Ok(Err(upgraded)) => {
                 let listener = encrypted::serve(TokioIo::new(upgraded), feed);
-                tasks.spawn_contained("listener", until_the_end(stopping, listener));
+                tasks.spawn_contained("listener", run_until_shutdown(stopping, listener));
             }
             Err(error) => tracing::debug!(%error, "a subscriber disconnected before the WebSocket upgrade completed"),
         }
@@ -61,10 +61,10 @@ impl Held {
 
 /// Runs `work`, but cancels it [`SHUTDOWN_GRACE`] after shutdown starts. A stalled subscriber or request must not delay
 /// the exit.
-pub async fn until_the_end(stopping: CancellationToken, work: impl Future<Output = ()>) {
+pub async fn run_until_shutdown(stopping: CancellationToken, work: impl Future<Output = ()>) {
     let end = async {
         stopping.cancelled().await;
-        tokio::time::sleep(GOOD_BYE).await;
+        tokio::time::sleep(SHUTDOWN_GRACE).await;
     };
     tokio::select! {
         () = work => {}
@@ -73,20 +73,20 @@ pub async fn until_the_end(stopping: CancellationToken, work: impl Future<Output
 }
 
 /// Subscribes to the live stream, and returns the SSE response or the WebSocket handshake.
-pub fn answer(shared: &Shared, request: &Request, asked: &Asked<'_>) -> Result<Response, Problem> {
+pub fn subscribe(shared: &ApiContext, request: &Request, asked: &AuthorizedRequest<'_>) -> Result<Response, Problem> {
     let query = asked.query;
     lane_exists(shared, query.get("lane"))?;
-    let (filter, after) = (filter(query)?, after(query, &request.headers)?);
+    let (filter, after) = (filter(query)?, resume_position(query, &request.headers)?);
     let join = |wire| {
-        let mut feed = shared.live.join(wire, filter, after).map_err(full)?;
+        let mut feed = shared.live.subscribe(wire, filter, after).map_err(full)?;
         if !asked.by.is_empty() {
-            feed.only_while(shared.access.still_knows(request));
+            feed.only_while(shared.access.credential_check(request));
         }
-        Ok::<Feed, Problem>(feed)
+        Ok::<Subscription, Problem>(feed)
     };
     if !request.headers.contains_key(header::UPGRADE) {
-        let feed = join(Wire::Events)?;
-        request.held.lock().place = None;
+        let feed = join(Transport::Sse)?;
+        request.held.lock().permit = None;
         let mut response = warp::reply::stream(feed.into_body()).into_response();
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
@@ -95,14 +95,13 @@ pub fn answer(shared: &Shared, request: &Request, asked: &Asked<'_>) -> Result<R
         headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
         return Ok(response);
     }
-    is_own_page(&request.headers)?;
+    require_same_origin(&request.headers)?;
     let refuse = |why: String| Problem::new(StatusCode::BAD_REQUEST, why);
     let mut upgrading = HttpRequest::new(());
     *upgrading.headers_mut() = request.headers.clone();
-    let response =
-        create_response(&upgrading).map_err(|e| refuse(format!("invalid WebSocket handshake: {e}")))?;
+    let response = create_response(&upgrading).map_err(|e| refuse(format!("invalid WebSocket handshake: {e}")))?;
     let upgrade = request.upgrade.clone().ok_or_else(|| refuse("a WebSocket needs HTTP/1.1".to_owned()))?;
-    request.held.lock().taken = Some((upgrade, join(Wire::Messages)?));
+    request.held.lock().upgrade = Some((upgrade, join(Transport::WebSocket)?));
     Ok(response.map(|()| bytes::Bytes::new().into()))
 }
 
@@ -118,20 +117,25 @@ fn filter(query: &Query) -> Result<Filter, Problem> {
 
 /// Returns the position to resume from. The header wins, because a reconnecting browser sets it but repeats the
 /// original query.
-fn after(query: &Query, headers: &HeaderMap) -> Result<Option<Place>, Problem> {
+fn resume_position(query: &Query, headers: &HeaderMap) -> Result<Option<StreamPosition>, Problem> {
     let header = headers.get("last-event-id").and_then(|id| id.to_str().ok());
     let Some(id) = header.or(query.get("after")).filter(|id| !id.is_empty()) else { return Ok(None) };
-    let wrong = |e| Problem::new(StatusCode::BAD_REQUEST, format!("invalid resume position {id:?}: {e}; omit it to start with the next event"));
+    let wrong = |e| {
+        Problem::new(
+            StatusCode::BAD_REQUEST,
+            format!("invalid resume position {id:?}: {e}; omit it to start with the next event"),
+        )
+    };
     id.parse().map(Some).map_err(wrong)
 }
 
-fn full(full: Full) -> Problem {
+fn full(full: SubscriberLimitError) -> Problem {
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, full.to_string())
 }
 
 /// Rejects cross-origin WebSocket requests. Browsers hide HTTP responses from other sites, but let any page read from a
 /// WebSocket.
-fn is_own_page(headers: &HeaderMap) -> Result<(), Problem> {
+fn require_same_origin(headers: &HeaderMap) -> Result<(), Problem> {
     let Some(origin) = headers.get(header::ORIGIN) else { return Ok(()) };
     let from = origin.to_str().ok().and_then(|origin| origin.split_once("://")).map(|(_, from)| from);
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
@@ -153,7 +157,7 @@ mod tests {
 
     #[test]
     fn a_page_of_another_site_does_not_listen() {
-        let may = |pairs: &[_]| is_own_page(&headers(pairs)).is_ok();
+        let may = |pairs: &[_]| require_same_origin(&headers(pairs)).is_ok();
         assert!(may(&[("host", "cloud:8900")]), "a program");
         assert!(may(&[("host", "cloud:8900"), ("origin", "http://Cloud:8900")]));
         for origin in ["http://evil.example", "http://cloud", "null", "http://cloud:8900.evil.example"] {
@@ -165,10 +169,10 @@ mod tests {
     #[test]
     fn the_header_is_newer_than_the_query() {
         let query = Query::parse("after=00000001-5").unwrap();
-        let number = |query, pairs: &[_]| after(query, &headers(pairs)).unwrap().map(|place| place.number);
+        let number = |query, pairs: &[_]| resume_position(query, &headers(pairs)).unwrap().map(|place| place.number);
         assert_eq!(number(&query, &[]), Some(5));
         assert_eq!(number(&query, &[("last-event-id", "00000001-9")]), Some(9));
         assert_eq!(number(&Query::default(), &[("last-event-id", "")]), None);
-        assert!(after(&Query::parse("after=x").unwrap(), &HeaderMap::new()).is_err());
+        assert!(resume_position(&Query::parse("after=x").unwrap(), &HeaderMap::new()).is_err());
     }
 }

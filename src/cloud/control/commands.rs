@@ -8,14 +8,14 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::orders::OrderError;
+use super::operator_requests::RequestError;
 use super::state::is_node;
-use super::wire::Outgoing;
-use super::{Control, TURNS};
+use super::wire::OutgoingMessage;
+use super::{COMMAND_LOCKS, Control};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::random;
 use tidegate_config::units::parse_duration;
-use tidegate_fleet::artefact::{Command, Kind, Trust};
+use tidegate_fleet::artifact::{Command, PayloadKind, TrustStore};
 use tidegate_pulsar::names;
 
 /// Default lifetime of a command, the same as on a gateway.
@@ -27,7 +27,7 @@ const EXPIRES_IN_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Request body of `POST /v1/nodes/{node}/devices/{device}/commands`, in the same format as on a gateway.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct CommandOrder {
+pub struct CommandRequest {
     pub name: String,
     /// Idempotency key, unique per device. Defaults to a random UUID.
     #[serde(default)]
@@ -51,14 +51,14 @@ impl Control {
     pub async fn command(
         &self,
         (node, device): (&str, &str),
-        order: CommandOrder,
+        order: CommandRequest,
         by: &str,
-    ) -> Result<(String, Timestamp), OrderError> {
-        let refused = |text: String| Err(OrderError::Refused(text));
+    ) -> Result<(String, Timestamp), RequestError> {
+        let refused = |text: String| Err(RequestError::Invalid(text));
         let Some(key) = &self.0.key else {
             let text = "this process cannot sign commands because control.controller_key is not set; send the request to a \
                  process that has the key";
-            return Err(OrderError::Unavailable(text.to_owned()));
+            return Err(RequestError::Unavailable(text.to_owned()));
         };
         if !is_node(node) {
             return refused(format!("invalid gateway name {node:?}; use 1 to 64 letters, digits, - and _"));
@@ -70,7 +70,9 @@ impl Control {
             Some(Err(e)) => return refused(format!("invalid expires_in: {e}")),
         };
         let (payload, content_type) = match (order.data, order.data_base64) {
-            (Some(_), Some(_)) => return refused("the command has both data and data_base64; send only one of them".to_owned()),
+            (Some(_), Some(_)) => {
+                return refused("the command has both data and data_base64; send only one of them".to_owned());
+            }
             (Some(json), None) => {
                 (json.get().as_bytes().to_vec(), order.datacontenttype.or_else(|| Some("application/json".to_owned())))
             }
@@ -95,17 +97,18 @@ impl Control {
         };
         let envelope = command.to_envelope().signed_by(key);
         // Validate the command as a gateway that trusts this key would.
-        let verified = Trust::of_controller(key.public()).verify(envelope.clone(), Kind::Command);
+        let verified = TrustStore::of_controller(key.public()).verify(envelope.clone(), PayloadKind::Command);
         if let Err(refusal) = verified.and_then(|verified| Command::of(&verified)) {
             return refused(refusal.to_string());
         }
-        let message = Outgoing { key: node.to_owned(), properties: Vec::new(), payload: envelope.encode().into() };
+        let message =
+            OutgoingMessage { key: node.to_owned(), properties: Vec::new(), payload: envelope.encode().into() };
         let topic = names::commands_topic(&self.0.tenant, node);
         let turn = node.bytes().fold(0_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(usize::from(byte)));
-        let _turn = self.0.turns[turn % TURNS].lock().await;
+        let _turn = self.0.command_locks[turn % COMMAND_LOCKS].lock().await;
         match self.0.inboxes.send(&topic, &message, || true).await {
             Ok(()) => Ok((command.id, command.expires_at)),
-            Err(why) => Err(OrderError::Unavailable(why.to_string())),
+            Err(why) => Err(RequestError::Unavailable(why.to_string())),
         }
     }
 }

@@ -6,16 +6,17 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::fleet::{NEXT_S_MAX, Seen};
-use super::gated::Gated;
-use super::numbers::Ahead;
-use super::state::{State, artefact};
-use super::wire::Held;
-use super::{AppendError, Control, LOG, REPORTS, Reign, Shared};
+use super::fleet::{NEXT_S_MAX, ReportedState};
+use super::gate_monitor::GateMonitor;
+use super::number_conflicts::NumberConflict;
+use super::state::{ControlState, artifact};
+use super::wire::LeaderLease;
+use super::{AppendError, Control, LOG, LeaderTerm, REPORTS, SharedState};
 use crate::rollout::{
-    Assignment, Author, BATCH_MAX, Digest, ModelSaid, NodeId, NodeReport, RolloutId, UnixMs, Verdict, Void, What,
+    Assignment, Author, BATCH_MAX, EventKind, EventRejection, NodeId, NodeVerdict, RolloutId, TargetDigest, UnixMs,
+    Verdict, VerdictModel,
 };
-use tidegate_fleet::number::Number;
+use tidegate_fleet::number::AssignmentNumber;
 use tidegate_fleet::report::MODELS_NOT_STORED;
 
 /// Interval between controller passes. A wave of nodes responds within this time, so many reports become one event.
@@ -28,49 +29,49 @@ const ABSENT_TICK: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// Delay before an assignment is resent to a node that is online but has not received it.
-const SEND_AGAIN: Duration = Duration::from_secs(60);
+const RESEND_DELAY: Duration = Duration::from_secs(60);
 
 /// Initial resend delay for a node that reported a result but now runs something older, because it lost its disk and
 /// inbox. The delay doubles each time, because the node may keep rejecting the assignment.
-const LOST_AGAIN: Duration = Duration::from_secs(120);
+const LOST_RESEND_DELAY: Duration = Duration::from_secs(120);
 
-const LOST_AGAIN_MAX: Duration = Duration::from_secs(3600);
+const LOST_RESEND_DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// Time after which a node that rejected its assignment counts as failed, or `control.absent_after` if that is shorter.
 /// A timeout is needed because a gateway reports each rejected message only once.
-const REFUSES_MAX: Duration = Duration::from_secs(300);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Minimum delay after which a second rejection must concern the resent message, which means that the node has failed.
-const REFUSED_AGAIN: Duration = Duration::from_secs(30);
+const SECOND_REJECTION_AFTER: Duration = Duration::from_secs(30);
 
 /// Grace period after a gap in the reports, before any node is marked absent. Reports from the gap carry their senders'
 /// timestamps, and every online node reports again within this time.
-const SPEAKS_WITHIN: Duration = Duration::from_secs(2 * NEXT_S_MAX);
+const REPORT_GAP_GRACE: Duration = Duration::from_secs(2 * NEXT_S_MAX);
 
 /// An error that ends this process's term as leader.
 #[derive(Debug, thiserror::Error)]
-enum Over {
+enum TermError {
     #[error(transparent)]
     Append(#[from] AppendError),
     #[error("{0}")]
-    Fenced(Void),
+    Fenced(EventRejection),
     #[error("event {0} of the rollout log was written by a newer version of Tidegate")]
-    Blind(u64),
+    UnknownEvent(u64),
 }
 
 /// Runs the controller whenever this process is the leader, until `stop` is canceled.
-pub async fn run(control: Control, mut holds: watch::Receiver<Option<Held>>, stop: CancellationToken) {
+pub async fn run(control: Control, mut holds: watch::Receiver<Option<LeaderLease>>, stop: CancellationToken) {
     loop {
         let held = holds.borrow_and_update().clone();
-        if let Some(held) = held.filter(|held| !held.over().is_cancelled()) {
+        if let Some(held) = held.filter(|held| !held.lost().is_cancelled()) {
             // Losing leadership cancels the term at any point, which is safe because all state is in the log.
-            let over = held.over().run_until_cancelled(reign(&control, &held)).await;
-            control.lock().resign();
+            let over = held.lost().run_until_cancelled(run_term(&control, &held)).await;
+            control.lock().step_down();
             match over {
                 Some(Ok(())) | None => tracing::info!("this process is no longer the rollout leader"),
                 Some(Err(e)) => tracing::warn!(reason = %e, "the rollout controller stopped; retrying"),
             }
-            held.over().run_until_cancelled(tokio::time::sleep(PAUSE)).await;
+            held.lost().run_until_cancelled(tokio::time::sleep(PAUSE)).await;
             continue;
         }
         tokio::select! {
@@ -80,39 +81,39 @@ pub async fn run(control: Control, mut holds: watch::Receiver<Option<Held>>, sto
     }
 }
 
-impl Shared {
-    fn resign(&mut self) {
-        (self.leads, self.reign) = (false, None);
+impl SharedState {
+    fn step_down(&mut self) {
+        (self.is_leader, self.term) = (false, None);
         self.state.to_send.clear();
     }
 }
 
 /// Claims leadership in the log, then makes rollout decisions until an error ends the term.
-async fn reign(control: &Control, held: &Held) -> Result<(), Over> {
+async fn run_term(control: &Control, held: &LeaderLease) -> Result<(), TermError> {
     while !control.lock().topics[LOG].is_read {
         tokio::time::sleep(TICK).await;
     }
-    if let Some(index) = control.with(|state| state.blind) {
-        return Err(Over::Blind(index));
+    if let Some(index) = control.with(|state| state.unknown_event) {
+        return Err(TermError::UnknownEvent(index));
     }
     let name = format!("{}.{}", control.0.name, &tidegate_common::sys::random::hex16()[..4]);
-    let epoch = control.with(|state| state.rollouts.lead().0) + 1;
-    let me = Me { epoch, name, began: Instant::now(), began_ms: control.now_ms() };
-    control.append_at(me.now_ms(), me.author(), What::Claimed).await?.result.map_err(Over::Fenced)?;
+    let epoch = control.with(|state| state.rollouts.leader().0) + 1;
+    let me = CurrentLeader { epoch, name, started: Instant::now(), started_ms: control.now_ms() };
+    control.append_at(me.now_ms(), me.author(), EventKind::Claimed).await?.result.map_err(TermError::Fenced)?;
     {
         let mut shared = control.lock();
-        let Shared { state, leads, reign, .. } = &mut *shared;
-        (*leads, *reign) = (true, Some(Reign { held: held.clone(), epoch: me.epoch, name: me.name.clone() }));
+        let SharedState { state, is_leader: leads, term: reign, .. } = &mut *shared;
+        (*leads, *reign) = (true, Some(LeaderTerm { lease: held.clone(), epoch: me.epoch, name: me.name.clone() }));
         state.to_send = state.rollouts.outstanding().cloned().collect();
-        state.fleet.all_fresh();
+        state.fleet.mark_all_fresh();
     }
     tracing::info!(epoch = me.epoch, "this process is now the rollout leader");
-    let mut watch = Watch::default();
+    let mut watch = ControllerMemory::default();
     loop {
-        for what in control.due(&mut watch, me.now_ms()) {
+        for what in control.due_events(&mut watch, me.now_ms()) {
             match control.append_at(me.now_ms(), me.author(), what).await {
                 Ok(applied) => match applied.result {
-                    Err(e @ Void::Fenced { .. }) => return Err(Over::Fenced(e)),
+                    Err(e @ EventRejection::Fenced { .. }) => return Err(TermError::Fenced(e)),
                     // An operator's change came first. The next pass decides again.
                     Err(e) => tracing::debug!(reason = %e, "the rollout log rejected a controller decision"),
                     Ok(()) => {}
@@ -120,24 +121,24 @@ async fn reign(control: &Control, held: &Held) -> Result<(), Over> {
                 Err(e) => return Err(e.into()),
             }
         }
-        if let Some(index) = control.with(|state| state.blind) {
-            return Err(Over::Blind(index));
+        if let Some(index) = control.with(|state| state.unknown_event) {
+            return Err(TermError::UnknownEvent(index));
         }
         tokio::time::sleep(TICK).await;
     }
 }
 
-struct Me {
+struct CurrentLeader {
     epoch: u64,
     name: String,
-    began: Instant,
-    began_ms: UnixMs,
+    started: Instant,
+    started_ms: UnixMs,
 }
 
-impl Me {
+impl CurrentLeader {
     /// Returns the leader's time for soaks: the wall clock at the start of the term, plus the monotonic time since.
     fn now_ms(&self) -> UnixMs {
-        self.began_ms.saturating_add(u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX))
+        self.started_ms.saturating_add(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
     fn author(&self) -> Author {
@@ -147,21 +148,21 @@ impl Me {
 
 /// State that the controller keeps between passes.
 #[derive(Default)]
-struct Watch {
+struct ControllerMemory {
     /// Time since which the reports topic has been read without lag.
     reports_since: Option<Instant>,
-    absent_looked: Option<Instant>,
-    ahead_looked: Option<Instant>,
-    again: BTreeMap<NodeId, Again>,
-    ahead: Vec<Ahead>,
-    refusing: BTreeMap<NodeId, Refusing>,
-    gated: Gated,
+    absent_checked_at: Option<Instant>,
+    conflicts_checked_at: Option<Instant>,
+    resends: BTreeMap<NodeId, ResendState>,
+    logged_conflicts: Vec<NumberConflict>,
+    rejections: BTreeMap<NodeId, RejectionTracker>,
+    gates: GateMonitor,
     /// Enrollments already attempted, each with the time at which the gateway was first seen.
     tried: BTreeSet<(NodeId, RolloutId, u64)>,
 }
 
 /// Tracks a node's rejections of inbox messages since its current assignment.
-struct Refusing {
+struct RejectionTracker {
     number: u64,
     /// Time of a rejection that predates the assignment, if there was one.
     old_ms: Option<u64>,
@@ -169,7 +170,7 @@ struct Refusing {
     last: Option<(u64, Instant)>,
 }
 
-impl Refusing {
+impl RejectionTracker {
     fn new(assignment: &Assignment, heard_ms: u64) -> Self {
         let old_ms = (heard_ms < assignment.at_ms).then_some(heard_ms);
         Self { number: assignment.number, old_ms, last: None }
@@ -181,53 +182,53 @@ impl Refusing {
             return false;
         }
         let (last_ms, since) = *self.last.get_or_insert((heard_ms, Instant::now()));
-        let again = last_ms != heard_ms && since.elapsed() >= REFUSED_AGAIN;
+        let again = last_ms != heard_ms && since.elapsed() >= SECOND_REJECTION_AFTER;
         again || since.elapsed() >= patience
     }
 }
 
-struct Again {
+struct ResendState {
     number: u64,
     at: Instant,
     /// The next delay if the node has lost its assignment.
-    lost: Duration,
+    lost_delay: Duration,
 }
 
-impl Watch {
+impl ControllerMemory {
     /// Returns whether to resend an assignment that an online node lacks. `is_due`: it has reported no result yet.
-    fn is_to_be_sent_again(&mut self, node: &NodeId, number: u64, is_due: bool) -> bool {
-        let new = || Again { number, at: Instant::now(), lost: LOST_AGAIN };
-        let again = self.again.entry(node.clone()).or_insert_with(new);
+    fn should_resend(&mut self, node: &NodeId, number: u64, is_due: bool) -> bool {
+        let new = || ResendState { number, at: Instant::now(), lost_delay: LOST_RESEND_DELAY };
+        let again = self.resends.entry(node.clone()).or_insert_with(new);
         if again.number != number {
             *again = new();
         }
-        let is_time = again.at.elapsed() > if is_due { SEND_AGAIN } else { again.lost };
+        let is_time = again.at.elapsed() > if is_due { RESEND_DELAY } else { again.lost_delay };
         if is_time {
             again.at = Instant::now();
             if !is_due {
-                again.lost = (again.lost * 2).min(LOST_AGAIN_MAX);
+                again.lost_delay = (again.lost_delay * 2).min(LOST_RESEND_DELAY_MAX);
             }
         }
         is_time
     }
 
     /// Returns a failure verdict if an online node has definitively rejected its assignment.
-    fn refused(
+    fn rejection_verdict(
         &mut self,
         node: &NodeId,
-        seen: &Seen,
+        seen: &ReportedState,
         assignment: &Assignment,
         patience: Duration,
-    ) -> Option<NodeReport> {
-        let refused = seen.refused.as_ref()?;
-        let new = || Refusing::new(assignment, refused.heard_ms);
-        let refusing = self.refusing.entry(node.clone()).or_insert_with(new);
+    ) -> Option<NodeVerdict> {
+        let refused = seen.rejected.as_ref()?;
+        let new = || RejectionTracker::new(assignment, refused.received_ms);
+        let refusing = self.rejections.entry(node.clone()).or_insert_with(new);
         if refusing.number != assignment.number {
             *refusing = new();
         }
-        let is_final = refusing.is_final(refused.heard_ms, patience);
-        let reason = super::fleet::cut(format!("refused: {}", refused.reason));
-        is_final.then(|| NodeReport {
+        let is_final = refusing.is_final(refused.received_ms, patience);
+        let reason = super::fleet::sanitize(format!("refused: {}", refused.reason));
+        is_final.then(|| NodeVerdict {
             node: node.clone(),
             number: assignment.number,
             model: None,
@@ -239,11 +240,11 @@ impl Watch {
 
 impl Control {
     /// Returns the events to append to the log now. `lead_ms` is the leader's time.
-    fn due(&self, watch: &mut Watch, lead_ms: UnixMs) -> Vec<What> {
+    fn due_events(&self, watch: &mut ControllerMemory, lead_ms: UnixMs) -> Vec<EventKind> {
         let now_ms = self.now_ms();
         let mut shared = self.lock();
-        let Shared { state, topics, .. } = &mut *shared;
-        let mut due = reported(state, watch, REFUSES_MAX.min(self.0.config.absent_after));
+        let SharedState { state, topics, .. } = &mut *shared;
+        let mut due = process_reports(state, watch, REJECTION_TIMEOUT.min(self.0.config.absent_after));
         let is_heard = topics[REPORTS].is_current;
         due.extend(state.decide(lead_ms, is_heard));
         if is_heard {
@@ -251,19 +252,20 @@ impl Control {
             // Mark nodes absent only after watching the reports long enough to notice an absence.
             let since = topics[REPORTS].since.unwrap_or(heard_since);
             let patience = self.0.config.absent_after;
-            let is_seen = since.elapsed() >= patience && heard_since.elapsed() >= patience.min(SPEAKS_WITHIN);
-            let looked = watch.absent_looked.is_some_and(|at| at.elapsed() < ABSENT_TICK);
+            let is_seen = since.elapsed() >= patience && heard_since.elapsed() >= patience.min(REPORT_GAP_GRACE);
+            let looked = watch.absent_checked_at.is_some_and(|at| at.elapsed() < ABSENT_TICK);
             if is_seen && !looked {
-                watch.absent_looked = Some(Instant::now());
+                watch.absent_checked_at = Some(Instant::now());
                 let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
                 let watched_ms = now_ms.saturating_sub(ms(since.elapsed()));
                 let known_ms = state.fleet.since_ms().map_or(watched_ms, |since_ms| since_ms.min(watched_ms));
-                let times = Times { now_ms, patience_ms: ms(patience), present_ms: self.present_ms(), known_ms };
+                let times =
+                    AbsenceThresholds { now_ms, patience_ms: ms(patience), present_ms: self.present_ms(), known_ms };
                 due.extend(absent(state, &times));
             }
-            if watch.ahead_looked.is_none_or(|at| at.elapsed() >= ABSENT_TICK) {
-                watch.ahead_looked = Some(Instant::now());
-                tell_ahead(state, &mut watch.ahead, now_ms);
+            if watch.conflicts_checked_at.is_none_or(|at| at.elapsed() >= ABSENT_TICK) {
+                watch.conflicts_checked_at = Some(Instant::now());
+                log_number_conflicts(state, &mut watch.logged_conflicts, now_ms);
             }
         } else {
             watch.reports_since = None;
@@ -274,35 +276,35 @@ impl Control {
 
 /// Nodes that need to join a rollout, or need a lost document assigned again.
 #[derive(Default)]
-struct Lacking {
+struct MissingAssignments {
     /// Whether any rollout accepts late joiners.
     has_audience: bool,
     joins: BTreeMap<RolloutId, Vec<NodeId>>,
-    lost: BTreeMap<Digest, Vec<NodeId>>,
+    lost: BTreeMap<TargetDigest, Vec<NodeId>>,
 }
 
-impl Lacking {
-    fn look(&mut self, state: &State, watch: &mut Watch, (node, seen): (&NodeId, &Seen)) {
+impl MissingAssignments {
+    fn check(&mut self, state: &ControlState, watch: &mut ControllerMemory, (node, seen): (&NodeId, &ReportedState)) {
         let joins = self.has_audience.then(|| state.rollouts.to_join(node, &seen.groups)).flatten();
         if let Some(rollout) = joins {
-            if watch.tried.insert((node.clone(), rollout.clone(), seen.first_ms)) {
+            if watch.tried.insert((node.clone(), rollout.clone(), seen.first_seen_ms)) {
                 self.joins.entry(rollout.clone()).or_default().push(node.clone());
             }
         } else if watch.reports_since.is_some()
-            && let Some(document) = lost(state, node, seen)
+            && let Some(document) = lost_document(state, node, seen)
         {
             // All reports have been read, so the node's reported state is current.
             self.lost.entry(document).or_default().push(node.clone());
         }
     }
 
-    fn due(self) -> impl Iterator<Item = What> {
+    fn into_events(self) -> impl Iterator<Item = EventKind> {
         let chunks = |nodes: Vec<NodeId>| nodes.chunks(BATCH_MAX).map(<[NodeId]>::to_vec).collect::<Vec<_>>();
         let joins = self.joins.into_iter().flat_map(move |(rollout, nodes)| {
-            chunks(nodes).into_iter().map(move |nodes| What::Enrolled { rollout: rollout.clone(), nodes })
+            chunks(nodes).into_iter().map(move |nodes| EventKind::Enrolled { rollout: rollout.clone(), nodes })
         });
         let lost = self.lost.into_iter().flat_map(move |(document, nodes)| {
-            chunks(nodes).into_iter().map(move |nodes| What::Assigned { nodes, target: Some(document) })
+            chunks(nodes).into_iter().map(move |nodes| EventKind::Assigned { nodes, target: Some(document) })
         });
         joins.chain(lost)
     }
@@ -313,78 +315,79 @@ impl Lacking {
 ///
 /// The node must report the loss. Running the local configuration is not enough, because it may have abandoned a
 /// document that cut off its link. A node that lost all its state retries its latest assignment first.
-fn lost(state: &State, node: &NodeId, seen: &Seen) -> Option<Digest> {
+fn lost_document(state: &ControlState, node: &NodeId, seen: &ReportedState) -> Option<TargetDigest> {
     let epoch = state.documents.trust().epoch();
     let lost = seen.lost.filter(|lost| lost.epoch == epoch);
-    let document = lost.and_then(|lost| state.rollouts.kept(node, Some(lost.n)));
-    document.or_else(|| state.rollouts.kept(node, None).filter(|_| seen.lacks_all(epoch)))
+    let document = lost.and_then(|lost| state.rollouts.kept_document(node, Some(lost.n)));
+    document.or_else(|| state.rollouts.kept_document(node, None).filter(|_| seen.has_lost_everything(epoch)))
 }
 
 /// Returns whether a node's verdict on a model counts. A node that cannot store models reports a failure for all of
 /// them, but only the model of the current rollout counts as failed.
-fn is_counted(state: &State, said: &NodeReport) -> bool {
+fn is_counted(state: &ControlState, said: &NodeVerdict) -> bool {
     let brought = || state.rollouts.model_of(&said.node).zip(said.model.as_ref());
     !said.reason.starts_with(MODELS_NOT_STORED) || brought().is_some_and(|(model, said)| said.concerns(model))
 }
 
 /// Turns the reports received since the last pass into verdict, enrollment and reassignment events.
-fn reported(state: &mut State, watch: &mut Watch, patience: Duration) -> Vec<What> {
-    let mut lacking = Lacking { has_audience: state.rollouts.has_audience(), ..Lacking::default() };
-    let (mut reports, epoch) = (Vec::<NodeReport>::new(), state.documents.trust().epoch());
+fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, patience: Duration) -> Vec<EventKind> {
+    let mut lacking =
+        MissingAssignments { has_audience: state.rollouts.has_audience(), ..MissingAssignments::default() };
+    let (mut reports, epoch) = (Vec::<NodeVerdict>::new(), state.documents.trust().epoch());
     for node in state.fleet.take_fresh() {
         let Some(seen) = state.fleet.get(&node) else { continue };
         // The same number from another log, with a different document, is not a success of this assignment.
-        let is_other = state
-            .rollouts
-            .assignment(&node)
-            .is_some_and(|assigned| seen.has_other(Number::new(epoch, assigned.number), assigned.target.map(artefact)));
-        let counts = |report: &NodeReport| !is_other || report.verdict != Verdict::Success;
+        let is_other = state.rollouts.assignment(&node).is_some_and(|assigned| {
+            seen.has_other_document(AssignmentNumber::new(epoch, assigned.number), assigned.target.map(artifact))
+        });
+        let counts = |report: &NodeVerdict| !is_other || report.verdict != Verdict::Success;
         let verdicts = seen.verdicts(&node, epoch).filter(counts);
         let of_models = seen.model_verdicts(&node, epoch).filter(|said| is_counted(state, said));
-        let verdicts = verdicts.chain(of_models.filter_map(|said| watch.gated.counted(&state.rollouts, seen, said)));
-        reports.extend(verdicts.filter(|report| state.rollouts.is_news(report)));
-        lacking.look(state, watch, (&node, seen));
+        let verdicts =
+            verdicts.chain(of_models.filter_map(|said| watch.gates.apply_gates(&state.rollouts, seen, said)));
+        reports.extend(verdicts.filter(|report| state.rollouts.is_changed_by(report)));
+        lacking.check(state, watch, (&node, seen));
         let Some(assignment) = state.rollouts.assignment(&node) else { continue };
-        let at = Number::new(epoch, assignment.number);
+        let at = AssignmentNumber::new(epoch, assignment.number);
         // This includes a node with a higher number, which rejects this assignment as outdated.
         match state.rollouts.is_outstanding(&node) && seen.number() != at {
             true => {
-                let failed = watch.refused(&node, seen, &assignment, patience);
+                let failed = watch.rejection_verdict(&node, seen, &assignment, patience);
                 // Rejecting the message also rejects the model that the rollout assigns with it.
                 let model = failed.as_ref().and_then(|failed| Some((failed, state.rollouts.model_of(&node)?)));
-                let model = model.map(|(failed, model)| NodeReport {
-                    model: Some(ModelSaid { name: model.name.clone(), version: model.version, mode: None }),
+                let model = model.map(|(failed, model)| NodeVerdict {
+                    model: Some(VerdictModel { name: model.name.clone(), version: model.version, mode: None }),
                     ..failed.clone()
                 });
-                reports.extend(failed.into_iter().chain(model).filter(|report| state.rollouts.is_news(report)));
+                reports.extend(failed.into_iter().chain(model).filter(|report| state.rollouts.is_changed_by(report)));
             }
-            false => drop(watch.refusing.remove(&node)),
+            false => drop(watch.rejections.remove(&node)),
         }
         // A keyring with a higher epoch invalidates the node's assignment, even one that it has already decided on.
         let is_past = seen.accepted.is_some_and(|(accepted, _)| accepted.epoch < epoch);
         let is_due = state.rollouts.is_outstanding(&node) || is_past;
         if seen.number() < at {
-            if watch.is_to_be_sent_again(&node, assignment.number, is_due) {
+            if watch.should_resend(&node, assignment.number, is_due) {
                 state.to_send.insert(node);
             }
         } else {
-            watch.again.remove(&node);
+            watch.resends.remove(&node);
         }
     }
-    let reported = reports.chunks(BATCH_MAX).map(|reports| What::Reported { reports: reports.to_vec() });
-    reported.chain(lacking.due()).collect()
+    let reported = reports.chunks(BATCH_MAX).map(|reports| EventKind::Reported { reports: reports.to_vec() });
+    reported.chain(lacking.into_events()).collect()
 }
 
 /// Logs, once per conflict, that gateways have accepted assignment numbers that this log never issued.
-fn tell_ahead(state: &State, told: &mut Vec<Ahead>, now_ms: UnixMs) {
-    let groups = state.all_ahead(now_ms);
+fn log_number_conflicts(state: &ControlState, told: &mut Vec<NumberConflict>, now_ms: UnixMs) {
+    let groups = state.number_conflicts(now_ms);
     for group in groups.iter().filter(|group| !told.contains(&group.how)) {
         tracing::warn!(nodes = group.nodes, "{}", state.explain(group));
     }
     *told = groups.iter().map(|group| group.how).collect();
 }
 
-struct Times {
+struct AbsenceThresholds {
     now_ms: UnixMs,
     /// A node last seen within this time may still come back.
     patience_ms: u64,
@@ -398,21 +401,23 @@ struct Times {
 ///
 /// A node that went silent after its assignment may have been broken by it. The rollout waits for such a node until an
 /// operator promotes the wave.
-fn absent(state: &State, times: &Times) -> Vec<What> {
+fn absent(state: &ControlState, times: &AbsenceThresholds) -> Vec<EventKind> {
     let was_away = |node: &NodeId, at_ms: UnixMs| match state.fleet.get(node) {
-        Some(seen) => seen.heard_ms < at_ms && !seen.is_present(at_ms, times.present_ms),
+        Some(seen) => seen.last_seen_ms < at_ms && !seen.is_present(at_ms, times.present_ms),
         // Older reports may have expired, but the leader at that time has already judged the node.
         None => times.known_ms <= at_ms,
     };
     let is_gone = |node: &&NodeId| {
-        let heard_ms = state.fleet.get(node).map_or(0, |seen| seen.heard_ms);
+        let heard_ms = state.fleet.get(node).map_or(0, |seen| seen.last_seen_ms);
         times.now_ms.saturating_sub(heard_ms) > times.patience_ms
             && state.rollouts.assignment(node).is_some_and(|assigned| was_away(node, assigned.at_ms))
     };
     let mut due = Vec::new();
     for id in state.rollouts.ids() {
-        let gone: Vec<NodeId> = state.rollouts.silent(id).filter(is_gone).cloned().collect();
-        due.extend(gone.chunks(BATCH_MAX).map(|nodes| What::Absent { rollout: id.clone(), nodes: nodes.to_vec() }));
+        let gone: Vec<NodeId> = state.rollouts.pending_nodes(id).filter(is_gone).cloned().collect();
+        due.extend(
+            gone.chunks(BATCH_MAX).map(|nodes| EventKind::Absent { rollout: id.clone(), nodes: nodes.to_vec() }),
+        );
     }
     due
 }
@@ -423,69 +428,75 @@ mod cut_off;
 
 #[cfg(test)]
 mod tests {
-    use super::super::fleet::Log;
+    use super::super::fleet::LogContext;
     use super::*;
-    use crate::rollout::{Audience, Event, Plan, Wave};
-    use tidegate_fleet::artefact::model::Name;
-    use tidegate_fleet::artefact::{Mode, ModelAssigned, Trust};
-    use tidegate_fleet::report::{self, ModelOutcome, Outcome, Running};
+    use crate::rollout::{Audience, Event, RolloutPlan, Wave};
+    use tidegate_fleet::artifact::model::ModelName;
+    use tidegate_fleet::artifact::{Mode, ModelAssignment, TrustStore};
+    use tidegate_fleet::report::{self, ModelOutcome, Outcome, RunningConfig};
 
     /// The state of a gateway that runs only its local configuration.
-    const OWN: Running = Running { epoch: 0, number: 0, sha256: None };
+    const OWN: RunningConfig = RunningConfig { epoch: 0, number: 0, sha256: None };
 
-    struct Lead {
-        state: State,
-        watch: Watch,
+    struct TestLeader {
+        state: ControlState,
+        watch: ControllerMemory,
     }
 
-    impl Lead {
+    impl TestLeader {
         fn new() -> Self {
-            let mut lead = Self { state: State::new(Trust::default()), watch: Watch::default() };
-            lead.decide(What::Claimed);
+            let mut lead = Self { state: ControlState::new(TrustStore::default()), watch: ControllerMemory::default() };
+            lead.decide(EventKind::Claimed);
             lead
         }
 
-        fn event(&mut self, at_ms: UnixMs, by: Author, what: What) {
+        fn event(&mut self, at_ms: UnixMs, by: Author, what: EventKind) {
             let event = Event { at_ms, by, what };
-            self.state.log(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
+            self.state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
         }
 
-        fn decide(&mut self, what: What) {
+        fn decide(&mut self, what: EventKind) {
             self.event(0, Author::Controller { epoch: 1, name: "cloud-a".into() }, what);
         }
 
-        fn order(&mut self, at_ms: UnixMs, what: What) {
+        fn order(&mut self, at_ms: UnixMs, what: EventKind) {
             self.event(at_ms, Author::Operator { name: "ada".into() }, what);
         }
 
         /// Creates a rollout for all gateways and starts it at `at_ms` with `nodes`.
         fn roll_out(&mut self, at_ms: UnixMs, nodes: &[&str]) {
-            self.bring(at_ms, nodes, Some(Digest([1; 32])), None);
+            self.bring(at_ms, nodes, Some(TargetDigest([1; 32])), None);
         }
 
         /// Creates and starts a rollout of the given document or model.
-        fn bring(&mut self, at_ms: UnixMs, nodes: &[&str], target: Option<Digest>, model: Option<ModelAssigned>) {
+        fn bring(
+            &mut self,
+            at_ms: UnixMs,
+            nodes: &[&str],
+            target: Option<TargetDigest>,
+            model: Option<ModelAssignment>,
+        ) {
             let waves = vec![Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false }];
             let rollout = RolloutId::from("r");
-            let created = What::Created {
+            let created = EventKind::Created {
                 rollout: rollout.clone(),
                 target,
                 model,
-                plan: Plan { waves, ..Plan::default() },
+                plan: RolloutPlan { waves, ..RolloutPlan::default() },
                 reason: String::new(),
                 audience: Audience { all: true, groups: Vec::new() },
                 rollback: false,
             };
             self.order(at_ms, created);
             let nodes = nodes.iter().map(|node| NodeId::from(*node)).collect();
-            self.order(at_ms, What::Enrolled { rollout: rollout.clone(), nodes });
-            self.order(at_ms, What::Started { rollout });
+            self.order(at_ms, EventKind::Enrolled { rollout: rollout.clone(), nodes });
+            self.order(at_ms, EventKind::Started { rollout });
         }
 
         /// Applies a report from a gateway that runs `committed`.
-        fn hear(&mut self, node: &str, heard_ms: u64, committed: Running, what: report::What) {
+        fn hear(&mut self, node: &str, heard_ms: u64, committed: RunningConfig, what: report::ReportBody) {
             let assigned = self.state.rollouts.assignment(&NodeId::from(node)).map(|assigned| assigned.number);
-            let report = report::NodeReport {
+            let report = report::GatewayReport {
                 node: node.to_owned(),
                 incarnation: "0".into(),
                 at_ms: None,
@@ -496,32 +507,36 @@ mod tests {
                 accepted: None,
                 what,
             };
-            self.state.fleet.apply(report, heard_ms, Log { assigned, index: self.state.rollouts.index() }).unwrap();
+            self.state
+                .fleet
+                .apply(report, heard_ms, LogContext { assigned, index: self.state.rollouts.index() })
+                .unwrap();
         }
 
-        fn due(&mut self) -> Vec<What> {
-            reported(&mut self.state, &mut self.watch, REFUSES_MAX)
+        fn due(&mut self) -> Vec<EventKind> {
+            process_reports(&mut self.state, &mut self.watch, REJECTION_TIMEOUT)
         }
     }
 
-    fn present() -> report::What {
-        report::What::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() }
+    fn present() -> report::ReportBody {
+        report::ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() }
     }
 
     #[test]
     fn who_falls_silent_after_its_assignment_is_waited_for_and_who_was_away_is_not() {
-        let mut lead = Lead::new();
+        let mut lead = TestLeader::new();
         let begun_ms = 100_000_000;
         for (node, heard_ms) in [("away", 1_000), ("hung", begun_ms - 30_000), ("cut", begun_ms + 500)] {
             lead.hear(node, heard_ms, OWN, present());
         }
-        lead.hear("stopped", begun_ms - 30_000, OWN, report::What::Leaving);
+        lead.hear("stopped", begun_ms - 30_000, OWN, report::ReportBody::Leaving);
         lead.roll_out(begun_ms, &["away", "hung", "cut", "stopped", "never"]);
         let absent = |later_ms: u64, known_ms: u64| {
             let now_ms = begun_ms + later_ms;
-            let due = absent(&lead.state, &Times { now_ms, patience_ms: 900_000, present_ms: 180_000, known_ms });
+            let due =
+                absent(&lead.state, &AbsenceThresholds { now_ms, patience_ms: 900_000, present_ms: 180_000, known_ms });
             let nodes = due.into_iter().flat_map(|what| match what {
-                What::Absent { nodes, .. } => nodes,
+                EventKind::Absent { nodes, .. } => nodes,
                 other => panic!("{other:?}"),
             });
             let mut nodes: Vec<String> = nodes.map(String::from).collect();
@@ -536,59 +551,60 @@ mod tests {
 
     #[test]
     fn another_gateway_of_a_name_that_was_taken_out_joins_what_the_one_before_had_joined() {
-        let mut lead = Lead::new();
+        let mut lead = TestLeader::new();
         lead.roll_out(1, &["press-1"]);
         let press = NodeId::from("press-7");
-        let joins = What::Enrolled { rollout: RolloutId::from("r"), nodes: vec![press.clone()] };
+        let joins = EventKind::Enrolled { rollout: RolloutId::from("r"), nodes: vec![press.clone()] };
         for heard_ms in [10, 20] {
             lead.hear("press-7", heard_ms, OWN, present());
             assert_eq!(lead.due(), std::slice::from_ref(&joins));
             lead.hear("press-7", heard_ms + 1, OWN, present());
             assert_eq!(lead.due(), [], "it is tried once");
             lead.decide(joins.clone());
-            lead.order(heard_ms, What::Departed { nodes: vec![press.clone()] });
+            lead.order(heard_ms, EventKind::Departed { nodes: vec![press.clone()] });
         }
     }
 
     /// Assigns `document` to press-7, which reports `verdict`.
-    fn assigned(lead: &mut Lead, document: Digest, verdict: Verdict) -> u64 {
+    fn assigned(lead: &mut TestLeader, document: TargetDigest, verdict: Verdict) -> u64 {
         let node = NodeId::from("press-7");
-        lead.order(1, What::Assigned { nodes: vec![node.clone()], target: Some(document) });
+        lead.order(1, EventKind::Assigned { nodes: vec![node.clone()], target: Some(document) });
         let number = lead.state.rollouts.assignment(&node).unwrap().number;
-        let report = NodeReport { node, number, model: None, verdict, reason: String::new() };
-        lead.decide(What::Reported { reports: vec![report] });
+        let report = NodeVerdict { node, number, model: None, verdict, reason: String::new() };
+        lead.decide(EventKind::Reported { reports: vec![report] });
         number
     }
 
     /// Returns a report that the document of assignment `number` is no longer on the gateway's disk.
-    fn damaged(number: u64) -> report::What {
+    fn damaged(number: u64) -> report::ReportBody {
         decided(3, number, Outcome::Fallback, "slot-damaged")
     }
 
     /// Returns a decision report with sequence number `seq`.
-    fn decided(seq: u64, number: u64, outcome: Outcome, reason: &str) -> report::What {
-        report::What::Decided { seq, epoch: 0, number, outcome, reason: reason.to_owned(), detail: String::new() }
+    fn decided(seq: u64, number: u64, outcome: Outcome, reason: &str) -> report::ReportBody {
+        report::ReportBody::Decided { seq, epoch: 0, number, outcome, reason: reason.to_owned(), detail: String::new() }
     }
 
     #[test]
     fn what_a_gateway_ran_well_and_has_lost_is_given_to_it_again_once_when_what_followed_had_failed_there() {
-        let mut lead = Lead::new();
+        let mut lead = TestLeader::new();
         lead.watch.reports_since = Some(Instant::now());
-        let (good, bad) = (Digest([1; 32]), Digest([2; 32]));
+        let (good, bad) = (TargetDigest([1; 32]), TargetDigest([2; 32]));
         let number = assigned(&mut lead, good, Verdict::Success);
         assigned(&mut lead, bad, Verdict::Failure);
-        lead.hear("press-7", 1, Running { epoch: 0, number, sha256: Some(artefact(good)) }, present());
+        lead.hear("press-7", 1, RunningConfig { epoch: 0, number, sha256: Some(artifact(good)) }, present());
         assert_eq!(lead.due(), []);
         // The gateway's disk is unreadable. It reports that for the first assignment and runs its local configuration.
         lead.hear("press-7", 2, OWN, damaged(number));
-        let again = What::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(good) };
+        let again = EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(good) };
         assert_eq!(lead.due(), std::slice::from_ref(&again));
         lead.decide(again);
         lead.hear("press-7", 3, OWN, present());
         assert_eq!(lead.due(), [], "it is on its way");
         let number = lead.state.rollouts.assignment(&NodeId::from("press-7")).unwrap().number;
         let (reason, detail) = ("unhealthy".to_owned(), String::new());
-        let failed = report::What::Decided { seq: 4, epoch: 0, number, outcome: Outcome::Reverted, reason, detail };
+        let failed =
+            report::ReportBody::Decided { seq: 4, epoch: 0, number, outcome: Outcome::Reverted, reason, detail };
         lead.hear("press-7", 4, OWN, failed);
         lead.due().into_iter().for_each(|reported| lead.decide(reported));
         lead.hear("press-7", 5, OWN, present());
@@ -597,10 +613,10 @@ mod tests {
 
     #[test]
     fn a_gateway_that_has_lost_its_newest_document_takes_that_from_its_inbox_and_no_older_one() {
-        let mut lead = Lead::new();
+        let mut lead = TestLeader::new();
         lead.watch.reports_since = Some(Instant::now());
-        assigned(&mut lead, Digest([1; 32]), Verdict::Success);
-        let number = assigned(&mut lead, Digest([2; 32]), Verdict::Success);
+        assigned(&mut lead, TargetDigest([1; 32]), Verdict::Success);
+        let number = assigned(&mut lead, TargetDigest([2; 32]), Verdict::Success);
         lead.hear("press-7", 2, OWN, damaged(number));
         lead.due().into_iter().for_each(|reported| lead.decide(reported));
         lead.hear("press-7", 3, OWN, present());
@@ -610,11 +626,11 @@ mod tests {
     #[test]
     fn a_gateway_that_has_lost_all_is_given_what_it_ran_well_when_the_newest_has_failed_there_again() {
         for has_new_disk in [false, true] {
-            let mut lead = Lead::new();
+            let mut lead = TestLeader::new();
             lead.watch.reports_since = Some(Instant::now());
-            let (good, bad) = (Digest([1; 32]), Digest([2; 32]));
+            let (good, bad) = (TargetDigest([1; 32]), TargetDigest([2; 32]));
             let number = assigned(&mut lead, good, Verdict::Success);
-            let runs = Running { epoch: 0, number, sha256: Some(artefact(good)) };
+            let runs = RunningConfig { epoch: 0, number, sha256: Some(artifact(good)) };
             let number = assigned(&mut lead, bad, Verdict::Failure);
             lead.hear("press-7", 1, runs, decided(2, number, Outcome::Reverted, "unhealthy"));
             if !has_new_disk {
@@ -624,7 +640,7 @@ mod tests {
             assert_eq!(lead.due(), [], "it tries the newest");
             let seq = if has_new_disk { 1 } else { 2 };
             lead.hear("press-7", 4, OWN, decided(seq, number, Outcome::Reverted, "unhealthy"));
-            let again = What::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(good) };
+            let again = EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(good) };
             assert_eq!(lead.due(), std::slice::from_ref(&again));
             lead.decide(again);
             let number = lead.state.rollouts.assignment(&NodeId::from("press-7")).unwrap().number;
@@ -637,11 +653,11 @@ mod tests {
 
     #[test]
     fn a_gateway_on_its_own_file_is_given_no_document_that_was_replaced_or_that_it_has_left() {
-        let away = |lead: &mut Lead, document| {
-            lead.order(1, What::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(document) });
+        let away = |lead: &mut TestLeader, document| {
+            lead.order(1, EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(document) });
         };
-        let (first, second, third) = (Digest([1; 32]), Digest([2; 32]), Digest([3; 32]));
-        let mut lead = Lead::new();
+        let (first, second, third) = (TargetDigest([1; 32]), TargetDigest([2; 32]), TargetDigest([3; 32]));
+        let mut lead = TestLeader::new();
         lead.watch.reports_since = Some(Instant::now());
         away(&mut lead, first);
         assigned(&mut lead, second, Verdict::Failure);
@@ -651,45 +667,56 @@ mod tests {
         away(&mut lead, second);
         assigned(&mut lead, third, Verdict::Failure);
         lead.hear("press-7", 2, OWN, damaged(number));
-        let again = What::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(first) };
+        let again = EventKind::Assigned { nodes: vec![NodeId::from("press-7")], target: Some(first) };
         assert_eq!(lead.due(), [again], "it ran the first, and never the second");
         // The gateway lost its link with the newest document and reverted it. The report of that eventually expires.
-        let mut lead = Lead::new();
+        let mut lead = TestLeader::new();
         lead.watch.reports_since = Some(Instant::now());
         assigned(&mut lead, first, Verdict::Success);
         let number = assigned(&mut lead, second, Verdict::Success);
         let (node, reason) = (NodeId::from("press-7"), "link-lost".to_owned());
-        let left = NodeReport { node, number, model: None, verdict: Verdict::Failure, reason };
-        lead.decide(What::Reported { reports: vec![left] });
+        let left = NodeVerdict { node, number, model: None, verdict: Verdict::Failure, reason };
+        lead.decide(EventKind::Reported { reports: vec![left] });
         lead.hear("press-7", 3, OWN, present());
         assert_eq!(lead.due(), []);
     }
 
     #[test]
     fn a_model_that_a_gateway_cannot_store_has_failed_there_and_those_that_it_has_have_not() {
-        let (mut lead, press) = (Lead::new(), NodeId::from("press-7"));
-        let name = |name: &str| Name::parse(name).unwrap();
+        let (mut lead, press) = (TestLeader::new(), NodeId::from("press-7"));
+        let name = |name: &str| ModelName::parse(name).unwrap();
         let model = |of: &str| {
-            let digest = artefact(Digest([1; 32]));
-            ModelAssigned { name: name(of), version: 1, digest, mode: Mode::Active }
+            let digest = artifact(TargetDigest([1; 32]));
+            ModelAssignment { name: name(of), version: 1, digest, mode: Mode::Active }
         };
-        let say = |lead: &mut Lead, of: &str, outcome: ModelOutcome, reason: &str| {
+        let say = |lead: &mut TestLeader, of: &str, outcome: ModelOutcome, reason: &str| {
             let number = lead.state.rollouts.assignment(&NodeId::from("press-7")).unwrap().number;
             let (reason, detail) = (reason.to_owned(), String::new());
-            let told =
-                report::What::Model { seq: 0, epoch: 0, number, name: name(of), version: 1, outcome, reason, detail };
+            let told = report::ReportBody::Model {
+                seq: 0,
+                epoch: 0,
+                number,
+                name: name(of),
+                version: 1,
+                outcome,
+                reason,
+                detail,
+            };
             lead.hear("press-7", 1, OWN, told);
             number
         };
-        lead.order(1, What::ModelAssigned { nodes: vec![press.clone()], model: model("old"), reason: String::new() });
+        lead.order(
+            1,
+            EventKind::ModelAssigned { nodes: vec![press.clone()], model: model("old"), reason: String::new() },
+        );
         say(&mut lead, "old", ModelOutcome::Active, "");
         lead.due().into_iter().for_each(|reported| lead.decide(reported));
         lead.bring(1, &["press-7"], None, Some(model("new")));
         say(&mut lead, "old", ModelOutcome::Refused, MODELS_NOT_STORED);
         let number = say(&mut lead, "new", ModelOutcome::Refused, MODELS_NOT_STORED);
         let (verdict, reason) = (Verdict::Failure, MODELS_NOT_STORED.to_owned());
-        let model = Some(ModelSaid { name: name("new"), version: 1, mode: None });
-        let failed = NodeReport { node: press, number, model, verdict, reason };
-        assert_eq!(lead.due(), [What::Reported { reports: vec![failed] }]);
+        let model = Some(VerdictModel { name: name("new"), version: 1, mode: None });
+        let failed = NodeVerdict { node: press, number, model, verdict, reason };
+        assert_eq!(lead.due(), [EventKind::Reported { reports: vec![failed] }]);
     }
 }

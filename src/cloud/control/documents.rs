@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use tidegate_common::event::Timestamp;
-use tidegate_config::overlay::{Header, Pushed, check_alone};
-use tidegate_fleet::artefact::{Digest, Envelope, KeyId, Kind, Refusal, Trust};
+use tidegate_config::overlay::{Header, PushedDocument, check_alone};
+use tidegate_fleet::artifact::{Envelope, KeyId, PayloadKind, Rejection, Sha256Digest, TrustStore};
 
 /// Maximum number of document envelopes cached in memory. Older ones are fetched from the topic on demand.
-pub const HELD_MAX: usize = 100;
+pub const CACHED_MAX: usize = 100;
 
 /// Maximum total size of the cached envelopes, in bytes. The newest is always cached, whatever its size.
-pub const HELD_BYTES_MAX: usize = 64 << 20;
+pub const CACHED_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum number of indexed documents, enough for one change per hour for a year at about 300 bytes each. Beyond it,
 /// the oldest tenth of the unused documents is dropped.
@@ -19,16 +19,16 @@ pub const KNOWN_MAX: usize = 10_000;
 
 /// Position of a message in its Pulsar topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Position {
+pub struct EntryId {
     pub ledger: u64,
     pub entry: u64,
 }
 
 /// Metadata of a stored configuration document.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Known {
+pub struct DocumentInfo {
     /// SHA-256 of the document's text.
-    pub sha256: Digest,
+    pub sha256: Sha256Digest,
     /// The version from the `[document]` section.
     pub version: u64,
     /// Time after which gateways reject the document.
@@ -46,42 +46,42 @@ pub struct Known {
     /// The configuration keys that the document sets.
     pub sets: Vec<String>,
     /// Position in the documents topic.
-    pub place: Position,
+    pub position: EntryId,
 }
 
 /// The location of a document's envelope.
 #[derive(Clone, Debug)]
-pub enum Found {
+pub enum EnvelopeLocation {
     /// The envelope is in memory.
-    Here(Arc<Envelope>),
+    Cached(Arc<Envelope>),
     /// The envelope must be fetched from this position in the topic.
-    There(Position),
+    InTopic(EntryId),
 }
 
 /// The documents and keyring in a topic. Every process that has read to the same position has the same state.
 pub struct Documents {
-    trust: Trust,
+    trust: TrustStore,
     keyring: Option<Envelope>,
-    known: BTreeMap<Digest, Known>,
-    order: VecDeque<Digest>,
-    held: VecDeque<(Digest, Arc<Envelope>)>,
-    held_bytes: usize,
+    known: BTreeMap<Sha256Digest, DocumentInfo>,
+    order: VecDeque<Sha256Digest>,
+    cached: VecDeque<(Sha256Digest, Arc<Envelope>)>,
+    cached_bytes: usize,
 }
 
 /// The effect of one message of the documents topic.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Stored {
-    Document(Digest),
+pub enum DocumentUpdate {
+    Document(Sha256Digest),
     /// A known document was stored again. Its new signatures replace the old ones.
-    Again(Digest),
+    NewSignatures(Sha256Digest),
     /// A keyring with this version took effect.
     Keyring(u64),
 }
 
 /// Position, author and time of a message in the documents topic.
 #[derive(Clone, Debug)]
-pub struct Origin {
-    pub place: Position,
+pub struct UploadInfo {
+    pub position: EntryId,
     /// Name of the operator who uploaded the message.
     pub by: String,
     /// Upload time, in Unix milliseconds.
@@ -90,56 +90,57 @@ pub struct Origin {
 
 impl Documents {
     /// Creates an empty index that accepts documents and keyrings signed by the keys in `trust`.
-    pub fn new(trust: Trust) -> Self {
+    pub fn new(trust: TrustStore) -> Self {
         Self {
             trust,
             keyring: None,
             known: BTreeMap::new(),
             order: VecDeque::new(),
-            held: VecDeque::new(),
-            held_bytes: 0,
+            cached: VecDeque::new(),
+            cached_bytes: 0,
         }
     }
 
     /// Applies the next message of the topic. Rejects it if a gateway with the same trusted keys would.
-    pub fn apply(&mut self, bytes: &[u8], origin: Origin) -> Result<Stored, Refusal> {
-        let envelope =
-            Envelope::decode(bytes).map_err(|e| Refusal::Malformed { what: Kind::Config, why: e.to_string() })?;
-        if envelope.kind() == Some(Kind::Keyring) {
+    pub fn apply(&mut self, bytes: &[u8], origin: UploadInfo) -> Result<DocumentUpdate, Rejection> {
+        let envelope = Envelope::decode(bytes)
+            .map_err(|e| Rejection::Malformed { what: PayloadKind::Config, why: e.to_string() })?;
+        if envelope.kind() == Some(PayloadKind::Keyring) {
             self.trust = self.trust.with_keyring(envelope.clone())?;
             self.keyring = Some(envelope);
-            return Ok(Stored::Keyring(self.trust.keyring_version()));
+            return Ok(DocumentUpdate::Keyring(self.trust.keyring_version()));
         }
-        let verified = self.trust.verify(envelope.clone(), Kind::Config)?;
-        let unreadable = |why: String| Refusal::Document { why };
-        let text = std::str::from_utf8(verified.payload()).map_err(|_| unreadable("the text is not valid UTF-8".to_owned()))?;
+        let verified = self.trust.verify(envelope.clone(), PayloadKind::Config)?;
+        let unreadable = |why: String| Rejection::Document { why };
+        let text = std::str::from_utf8(verified.payload())
+            .map_err(|_| unreadable("the text is not valid UTF-8".to_owned()))?;
         let Header { version, expires } = Header::of("document", text).map_err(|e| unreadable(e.to_string()))?;
         let version = version.ok_or_else(|| unreadable("[document] version is missing".to_owned()))?;
-        let sha256 = Digest::of(verified.payload());
+        let sha256 = Sha256Digest::of(verified.payload());
         // A newer Tidegate may have stored a document that this version cannot parse. Keep it: gateways validate it
         // themselves.
-        let sets = check_alone(Pushed { name: "document", text }).map(|read| read.sets.into_iter().collect());
-        let Origin { place, by, at_ms } = origin;
+        let sets = check_alone(PushedDocument { name: "document", text }).map(|read| read.sets.into_iter().collect());
+        let UploadInfo { position: place, by, at_ms } = origin;
         let (signer, bytes, sets) = (verified.signer(), text.len(), sets.unwrap_or_default());
         let hints = envelope.signatures().iter().filter_map(|signature| signature.key_id.as_deref());
         let keys = hints.filter_map(|hint| KeyId::parse(hint).ok()).chain([signer]).collect();
-        let known = Known { sha256, version, expires, bytes, signer, keys, by, at_ms, sets, place };
+        let known = DocumentInfo { sha256, version, expires, bytes, signer, keys, by, at_ms, sets, position: place };
         let before = self.known.insert(sha256, known);
-        self.hold(sha256, envelope);
+        self.cache(sha256, envelope);
         if before.is_some() {
-            return Ok(Stored::Again(sha256));
+            return Ok(DocumentUpdate::NewSignatures(sha256));
         }
         self.order.push_back(sha256);
-        Ok(Stored::Document(sha256))
+        Ok(DocumentUpdate::Document(sha256))
     }
 
     /// Returns whether the index holds more than [`KNOWN_MAX`] documents.
-    pub fn are_many(&self) -> bool {
+    pub fn is_over_limit(&self) -> bool {
         self.order.len() > KNOWN_MAX
     }
 
     /// Drops the oldest unused documents, down to 90% of the limit so that this runs rarely.
-    pub fn forget_oldest(&mut self, is_in_use: impl Fn(Digest) -> bool) {
+    pub fn forget_oldest(&mut self, is_in_use: impl Fn(Sha256Digest) -> bool) {
         let mut surplus = self.order.len().saturating_sub(KNOWN_MAX - KNOWN_MAX / 10);
         let known = &mut self.known;
         self.order.retain(|sha256| {
@@ -153,34 +154,34 @@ impl Documents {
     }
 
     /// Caches an envelope as the newest, evicting old ones to stay within the limits.
-    pub fn hold(&mut self, sha256: Digest, envelope: Envelope) {
+    pub fn cache(&mut self, sha256: Sha256Digest, envelope: Envelope) {
         let size = |envelope: &Envelope| envelope.unverified_payload().len();
-        if let Some(i) = self.held.iter().position(|(held, _)| *held == sha256)
-            && let Some((_, before)) = self.held.remove(i)
+        if let Some(i) = self.cached.iter().position(|(held, _)| *held == sha256)
+            && let Some((_, before)) = self.cached.remove(i)
         {
-            self.held_bytes -= size(&before);
+            self.cached_bytes -= size(&before);
         }
-        self.held_bytes += size(&envelope);
-        self.held.push_back((sha256, Arc::new(envelope)));
-        while self.held.len() > HELD_MAX || (self.held_bytes > HELD_BYTES_MAX && self.held.len() > 1) {
-            let Some((_, oldest)) = self.held.pop_front() else { break };
-            self.held_bytes -= size(&oldest);
+        self.cached_bytes += size(&envelope);
+        self.cached.push_back((sha256, Arc::new(envelope)));
+        while self.cached.len() > CACHED_MAX || (self.cached_bytes > CACHED_BYTES_MAX && self.cached.len() > 1) {
+            let Some((_, oldest)) = self.cached.pop_front() else { break };
+            self.cached_bytes -= size(&oldest);
         }
     }
 
     /// Locates a document's envelope, or returns `None` if the document is unknown.
-    pub fn find(&self, sha256: Digest) -> Option<Found> {
-        if let Some((_, envelope)) = self.held.iter().find(|(held, _)| *held == sha256) {
-            return Some(Found::Here(envelope.clone()));
+    pub fn find(&self, sha256: Sha256Digest) -> Option<EnvelopeLocation> {
+        if let Some((_, envelope)) = self.cached.iter().find(|(held, _)| *held == sha256) {
+            return Some(EnvelopeLocation::Cached(envelope.clone()));
         }
-        self.known.get(&sha256).map(|known| Found::There(known.place))
+        self.known.get(&sha256).map(|known| EnvelopeLocation::InTopic(known.position))
     }
 
-    pub fn get(&self, sha256: Digest) -> Option<&Known> {
+    pub fn get(&self, sha256: Sha256Digest) -> Option<&DocumentInfo> {
         self.known.get(&sha256)
     }
 
-    pub fn newest_first(&self) -> impl Iterator<Item = &Known> {
+    pub fn newest_first(&self) -> impl Iterator<Item = &DocumentInfo> {
         self.order.iter().rev().filter_map(|sha256| self.known.get(sha256))
     }
 
@@ -190,7 +191,7 @@ impl Documents {
     }
 
     /// Returns the trusted keys, with the newest keyring applied.
-    pub fn trust(&self) -> &Trust {
+    pub fn trust(&self) -> &TrustStore {
         &self.trust
     }
 
@@ -203,7 +204,7 @@ impl Documents {
 mod tests {
     use super::*;
     use tidegate_config::edge::Downlink;
-    use tidegate_fleet::artefact::{Keyring, SecretKey};
+    use tidegate_fleet::artifact::{Keyring, SecretKey};
 
     fn key(n: u8) -> SecretKey {
         SecretKey::from_seed(&[n; 32]).unwrap()
@@ -215,32 +216,32 @@ mod tests {
             root_keys: vec![key(root).public().to_string()],
             ..Downlink::default()
         };
-        Documents::new(Trust::new(&downlink).unwrap())
+        Documents::new(TrustStore::new(&downlink).unwrap())
     }
 
     fn signed(text: &str, by: u8) -> String {
-        Envelope::new(Kind::Config, text.as_bytes().to_vec()).signed_by(&key(by)).encode()
+        Envelope::new(PayloadKind::Config, text.as_bytes().to_vec()).signed_by(&key(by)).encode()
     }
 
-    fn at(entry: u64) -> Origin {
-        Origin { place: Position { ledger: 1, entry }, by: "anna".into(), at_ms: entry }
+    fn at(entry: u64) -> UploadInfo {
+        UploadInfo { position: EntryId { ledger: 1, entry }, by: "anna".into(), at_ms: entry }
     }
 
     #[test]
     fn what_a_trusted_key_has_signed_is_known_and_nothing_else() {
         let mut documents = trusting(1, 9);
         let text = "[log]\nlevel = \"warn\"\n[document]\nversion = 3\n";
-        let sha256 = Digest::of(text.as_bytes());
-        assert_eq!(documents.apply(signed(text, 1).as_bytes(), at(0)), Ok(Stored::Document(sha256)));
+        let sha256 = Sha256Digest::of(text.as_bytes());
+        assert_eq!(documents.apply(signed(text, 1).as_bytes(), at(0)), Ok(DocumentUpdate::Document(sha256)));
         let known = documents.get(sha256).unwrap();
         assert_eq!(
             (known.version, known.signer, known.sets.as_slice()),
             (3, key(1).public().id(), &["log.level".to_owned()][..])
         );
-        assert!(matches!(documents.find(sha256), Some(Found::Here(_))));
+        assert!(matches!(documents.find(sha256), Some(EnvelopeLocation::Cached(_))));
         let foreign = documents.apply(signed("[document]\nversion = 4\n", 2).as_bytes(), at(1));
-        assert!(matches!(foreign, Err(Refusal::UnknownKey { .. })), "{foreign:?}");
-        assert!(matches!(documents.apply(signed("[log]\n", 1).as_bytes(), at(2)), Err(Refusal::Document { .. })));
+        assert!(matches!(foreign, Err(Rejection::UnknownKey { .. })), "{foreign:?}");
+        assert!(matches!(documents.apply(signed("[log]\n", 1).as_bytes(), at(2)), Err(Rejection::Document { .. })));
         assert!(documents.apply(b"{}", at(3)).is_err());
         assert_eq!((documents.newest_first().count(), documents.version_max()), (1, 3));
     }
@@ -258,11 +259,11 @@ mod tests {
         };
         let text = "[document]\nversion = 1\n";
         let envelope = ring(2, vec![2], vec![1]).to_envelope().signed_by(&key(9)).encode();
-        assert_eq!(documents.apply(envelope.as_bytes(), at(0)), Ok(Stored::Keyring(2)));
-        assert!(matches!(documents.apply(signed(text, 1).as_bytes(), at(1)), Err(Refusal::RevokedKey { .. })));
+        assert_eq!(documents.apply(envelope.as_bytes(), at(0)), Ok(DocumentUpdate::Keyring(2)));
+        assert!(matches!(documents.apply(signed(text, 1).as_bytes(), at(1)), Err(Rejection::RevokedKey { .. })));
         assert!(documents.apply(signed(text, 2).as_bytes(), at(2)).is_ok());
         let older = ring(1, vec![], vec![]).to_envelope().signed_by(&key(9)).encode();
-        assert!(matches!(documents.apply(older.as_bytes(), at(3)), Err(Refusal::KeyringOlder { .. })));
+        assert!(matches!(documents.apply(older.as_bytes(), at(3)), Err(Rejection::KeyringOlder { .. })));
         assert!(documents.keyring().is_some());
     }
 
@@ -270,27 +271,27 @@ mod tests {
     fn memory_is_bounded_and_what_is_not_in_it_is_still_known() {
         let mut documents = trusting(1, 9);
         let text = |n: usize| format!("[document]\nversion = {n}\n");
-        for n in 1..=HELD_MAX + 5 {
+        for n in 1..=CACHED_MAX + 5 {
             documents.apply(signed(&text(n), 1).as_bytes(), at(n as u64)).unwrap();
         }
-        let oldest = Digest::of(text(1).as_bytes());
-        assert!(matches!(documents.find(oldest), Some(Found::There(Position { ledger: 1, entry: 1 }))));
-        assert_eq!(documents.held.len(), HELD_MAX);
+        let oldest = Sha256Digest::of(text(1).as_bytes());
+        assert!(matches!(documents.find(oldest), Some(EnvelopeLocation::InTopic(EntryId { ledger: 1, entry: 1 }))));
+        assert_eq!(documents.cached.len(), CACHED_MAX);
         let again = Envelope::decode(signed(&text(1), 1).as_bytes()).unwrap();
-        documents.hold(oldest, again);
-        assert!(matches!(documents.find(oldest), Some(Found::Here(_))));
+        documents.cache(oldest, again);
+        assert!(matches!(documents.find(oldest), Some(EnvelopeLocation::Cached(_))));
         assert_eq!(
-            documents.held_bytes,
-            documents.held.iter().map(|(_, e)| e.unverified_payload().len()).sum::<usize>()
+            documents.cached_bytes,
+            documents.cached.iter().map(|(_, e)| e.unverified_payload().len()).sum::<usize>()
         );
-        assert!(documents.find(Digest::of(b"x")).is_none());
+        assert!(documents.find(Sha256Digest::of(b"x")).is_none());
     }
 
     #[test]
     fn what_is_in_use_is_not_forgotten() {
         let mut documents = trusting(1, 2);
-        let known = |n: usize| Known {
-            sha256: Digest::of(&n.to_le_bytes()),
+        let known = |n: usize| DocumentInfo {
+            sha256: Sha256Digest::of(&n.to_le_bytes()),
             version: n as u64,
             expires: None,
             bytes: 0,
@@ -299,18 +300,18 @@ mod tests {
             by: String::new(),
             at_ms: 0,
             sets: Vec::new(),
-            place: Position { ledger: 1, entry: n as u64 },
+            position: EntryId { ledger: 1, entry: n as u64 },
         };
         for n in 0..=KNOWN_MAX {
             documents.order.push_back(known(n).sha256);
             documents.known.insert(known(n).sha256, known(n));
         }
-        assert!(documents.are_many());
+        assert!(documents.is_over_limit());
         let used = known(0).sha256;
         documents.forget_oldest(|sha256| sha256 == used);
         assert_eq!(documents.newest_first().count(), KNOWN_MAX - KNOWN_MAX / 10);
         assert!(documents.get(used).is_some() && documents.get(known(1).sha256).is_none());
-        assert!(documents.get(known(KNOWN_MAX).sha256).is_some() && !documents.are_many());
+        assert!(documents.get(known(KNOWN_MAX).sha256).is_some() && !documents.is_over_limit());
         documents.forget_oldest(|_| true);
         assert_eq!(documents.known.len(), documents.order.len());
     }

@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::super::rollout::{self, ModelSaid, NodeId, Verdict};
-use super::reports::Dropped;
-use tidegate_fleet::artefact::model::{MODELS_MAX, Name};
-use tidegate_fleet::artefact::{Digest, Mode};
-use tidegate_fleet::number::Number;
-use tidegate_fleet::reason::Reason;
-use tidegate_fleet::report::{Lane, ModelOutcome, ModelPresent, NodeReport, Outcome, Running, What};
+use super::super::rollout::{self, NodeId, Verdict, VerdictModel};
+use super::reports::ReportRejection;
+use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
+use tidegate_fleet::artifact::{Mode, Sha256Digest};
+use tidegate_fleet::number::AssignmentNumber;
+use tidegate_fleet::reason::ConfigFailureReason;
+use tidegate_fleet::report::{
+    GatewayReport, LaneBacklog, ModelOutcome, ModelStatus, Outcome, ReportBody, RunningConfig,
+};
 
 /// Maximum number of tracked nodes, about 1 KB each. Equal to the number that rollouts can address.
 pub const NODES_MAX: usize = rollout::NODES_MAX;
@@ -32,7 +34,7 @@ const TEXT_MAX: usize = rollout::REASON_BYTES_MAX;
 
 /// Time for which a duplicate identity report stays valid, measured against the node's latest presence report. It spans
 /// several report intervals.
-const TWIN_FOR_MS: u64 = 150_000;
+const DUPLICATE_IDENTITY_TTL_MS: u64 = 150_000;
 
 /// Maximum number of lanes stored per node.
 const LANES_MAX: usize = 32;
@@ -46,11 +48,11 @@ const GROUPS_MAX: usize = 64;
 
 /// The state that a node last reported.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Seen {
+pub struct ReportedState {
     /// Time of the latest report, in Unix milliseconds on this machine's clock.
-    pub heard_ms: u64,
+    pub last_seen_ms: u64,
     /// Time of the first report since the node was last forgotten. Distinguishes gateways that reuse a name.
-    pub first_ms: u64,
+    pub first_seen_ms: u64,
     /// Random ID of the node's outbox.
     pub incarnation: String,
     /// Tidegate version that the node runs.
@@ -58,13 +60,13 @@ pub struct Seen {
     /// The node's `node.groups` setting.
     pub groups: Vec<String>,
     /// The committed configuration.
-    pub committed: Running,
+    pub committed: RunningConfig,
     /// The configuration that is on trial, if any.
-    pub trial: Option<Running>,
+    pub trial: Option<RunningConfig>,
     /// The last accepted assignment and when it was first reported. `None` for older gateways, which do not report it.
-    pub accepted: Option<(Number, u64)>,
+    pub accepted: Option<(AssignmentNumber, u64)>,
     /// Whether the node shut down cleanly.
-    pub left: bool,
+    pub stopped: bool,
     /// Time of the latest presence report, in Unix milliseconds on this machine's clock. Zero if there was none.
     pub present_ms: u64,
     /// Process uptime in the latest presence report, in seconds.
@@ -72,28 +74,28 @@ pub struct Seen {
     /// Announced time until the next report, in seconds.
     pub next_s: u64,
     /// Time of the latest duplicate identity report, in Unix milliseconds. Zero if there was none.
-    pub twin_ms: u64,
+    pub duplicate_identity_ms: u64,
     /// Backlog of each lane.
-    pub lanes: Vec<Lane>,
+    pub lanes: Vec<LaneBacklog>,
     /// Result of the node's current or previous assignment.
-    pub decided: Option<Decided>,
+    pub decided: Option<AssignmentResult>,
     /// The last assignment whose committed document the node reported as missing from its disk.
-    pub lost: Option<Number>,
+    pub lost: Option<AssignmentNumber>,
     /// Whether the node lost its trial record, alone or with its disk, and has run no document since.
-    pub is_bare: bool,
+    pub lost_record: bool,
     /// The last inbox message that the node rejected.
-    pub refused: Option<Refused>,
+    pub rejected: Option<RejectedMessage>,
     /// Status of the node's models in its latest presence report.
-    pub models: Vec<ModelPresent>,
+    pub models: Vec<ModelStatus>,
     /// Latest result for each model version in the node's newest assignment, at most [`MODELS_MAX`].
-    pub told: Vec<ModelTold>,
+    pub model_results: Vec<ReportedModel>,
     /// Size of this record as last added to the fleet's memory total, in bytes.
-    counted: usize,
+    counted_bytes: usize,
 }
 
 /// The result of an assignment, as reported by a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Decided {
+pub struct AssignmentResult {
     /// Keyring epoch of the assignment.
     pub epoch: u64,
     pub number: u64,
@@ -101,35 +103,35 @@ pub struct Decided {
     /// Reason code, followed by details.
     pub reason: String,
     /// Time of the report, in Unix milliseconds.
-    pub heard_ms: u64,
+    pub received_ms: u64,
 }
 
 /// The result of a model assignment, as reported by a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ModelTold {
-    pub name: Name,
+pub struct ReportedModel {
+    pub name: ModelName,
     pub version: u64,
     /// The assignment number and the report's sequence number, which together order the results.
-    pub at: (Number, u64),
+    pub at: (AssignmentNumber, u64),
     pub outcome: ModelOutcome,
     /// Reason code, followed by details.
     pub reason: String,
     /// Time of the report, in Unix milliseconds.
-    pub heard_ms: u64,
+    pub received_ms: u64,
 }
 
 /// An inbox message that a node rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
+pub struct RejectedMessage {
     /// Reason code, followed by details.
     pub reason: String,
     /// Time of the report, in Unix milliseconds.
-    pub heard_ms: u64,
+    pub received_ms: u64,
 }
 
 /// The state of the rollout log against which a report is checked.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Log {
+pub struct LogContext {
     /// Number of the node's current assignment, if it has one.
     pub assigned: Option<u64>,
     /// Number of log events read so far. No assignment has a higher number.
@@ -139,7 +141,7 @@ pub struct Log {
 /// The last reported state of every known node.
 #[derive(Debug, Default)]
 pub struct Fleet {
-    nodes: BTreeMap<NodeId, Seen>,
+    nodes: BTreeMap<NodeId, ReportedState>,
     /// Nodes that have reported since the last [`Fleet::take_fresh`].
     fresh: BTreeSet<NodeId>,
     /// Estimated memory use of all nodes, in bytes.
@@ -150,64 +152,65 @@ pub struct Fleet {
 
 impl Fleet {
     /// Applies a report received at `heard_ms`. Fails if the report is ahead of `log` or the table is full.
-    pub fn apply(&mut self, report: NodeReport, heard_ms: u64, log: Log) -> Result<(), Dropped> {
-        self.since_ms.get_or_insert(heard_ms);
+    pub fn apply(&mut self, report: GatewayReport, received_ms: u64, log: LogContext) -> Result<(), ReportRejection> {
+        self.since_ms.get_or_insert(received_ms);
         let node = NodeId::from(report.node.as_str());
-        if let What::Decided { number, .. } = report.what
+        if let ReportBody::Decided { number, .. } = report.what
             && number > log.index
         {
-            return Err(Dropped::Ahead { number, index: log.index });
+            return Err(ReportRejection::Ahead { number, index: log.index });
         }
         // Anyone who can write reports can invent gateways. A node with an assignment is admitted even if the table is
         // full, or its rollout would proceed without it. The log has at most `NODES_MAX` such nodes.
         let is_full = self.nodes.len() >= NODES_MAX || self.bytes >= BYTES_MAX;
         if is_full && log.assigned.is_none() && !self.nodes.contains_key(&node) {
-            return Err(Dropped::Full);
+            return Err(ReportRejection::Full);
         }
-        let seen = self.nodes.entry(node.clone()).or_insert_with(|| Seen::new(&report, heard_ms));
-        self.bytes = self.bytes.saturating_sub(seen.counted);
-        if seen.incarnation != name(report.incarnation.clone()) {
+        let seen = self.nodes.entry(node.clone()).or_insert_with(|| ReportedState::new(&report, received_ms));
+        self.bytes = self.bytes.saturating_sub(seen.counted_bytes);
+        if seen.incarnation != sanitize_name(report.incarnation.clone()) {
             // The outbox was replaced, so the results of the previous incarnation no longer apply.
-            (seen.decided, seen.lost, seen.refused, seen.told) = (None, None, None, Vec::new());
+            (seen.decided, seen.lost, seen.rejected, seen.model_results) = (None, None, None, Vec::new());
         }
         // Reports are read in order, also at startup. Do not compare times: a clock that was set back must not hide a
         // node.
-        seen.heard_ms = heard_ms;
-        (seen.incarnation, seen.software) = (name(report.incarnation), name(report.software));
-        seen.groups = report.groups.into_iter().take(GROUPS_MAX).map(name).collect();
+        seen.last_seen_ms = received_ms;
+        (seen.incarnation, seen.software) = (sanitize_name(report.incarnation), sanitize_name(report.software));
+        seen.groups = report.groups.into_iter().take(GROUPS_MAX).map(sanitize_name).collect();
         (seen.committed, seen.trial) = (report.committed, report.trial);
-        seen.is_bare &= seen.committed.sha256.is_none();
+        seen.lost_record &= seen.committed.sha256.is_none();
         let since = seen.accepted.filter(|(before, _)| Some(*before) == report.accepted).map(|(_, since)| since);
-        seen.accepted = report.accepted.map(|number| (number, since.unwrap_or(heard_ms)));
-        seen.left = matches!(report.what, What::Leaving);
+        seen.accepted = report.accepted.map(|number| (number, since.unwrap_or(received_ms)));
+        seen.stopped = matches!(report.what, ReportBody::Leaving);
         match report.what {
-            What::Present { uptime_s, next_s, lanes, models } => {
-                seen.present_ms = heard_ms;
+            ReportBody::Present { uptime_s, next_s, lanes, models } => {
+                seen.present_ms = received_ms;
                 seen.models = models.into_iter().take(MODELS_MAX).collect();
                 (seen.uptime_s, seen.next_s) = (uptime_s, next_s.min(NEXT_S_MAX));
-                let short = |lane: Lane| Lane { name: name(lane.name), ..lane };
+                let short = |lane: LaneBacklog| LaneBacklog { name: sanitize_name(lane.name), ..lane };
                 seen.lanes = lanes.into_iter().take(LANES_MAX).map(short).collect();
             }
             // Loss reports are handled by the lanes' checkpoints.
-            What::Leaving | What::Lost { .. } => {}
-            What::Twin => seen.twin_ms = heard_ms,
-            What::Model { seq, epoch, number, name, version, outcome, reason, detail } => {
-                let at = (Number::new(epoch, number), seq);
-                let reason = words(reason, detail);
-                seen.tell(ModelTold { name, version, at, outcome, reason, heard_ms });
+            ReportBody::Leaving | ReportBody::Lost { .. } => {}
+            ReportBody::DuplicateIdentity => seen.duplicate_identity_ms = received_ms,
+            ReportBody::Model { seq, epoch, number, name, version, outcome, reason, detail } => {
+                let at = (AssignmentNumber::new(epoch, number), seq);
+                let reason = format_reason(reason, detail);
+                seen.record_model_result(ReportedModel { name, version, at, outcome, reason, received_ms });
             }
-            What::Decided { seq, epoch, number, outcome, reason, detail } => {
+            ReportBody::Decided { seq, epoch, number, outcome, reason, detail } => {
                 // The first report from a new trial record. The node retries whatever its previous record had decided.
-                if seq == 1 && outcome != Outcome::Committed && seen.committed.sha256.is_none() && !seen.is_bare {
-                    (seen.is_bare, seen.decided) = (true, None);
+                if seq == 1 && outcome != Outcome::Committed && seen.committed.sha256.is_none() && !seen.lost_record {
+                    (seen.lost_record, seen.decided) = (true, None);
                 }
-                if outcome == Outcome::Fallback && reason == Reason::SlotDamaged.code() {
-                    seen.lost = seen.lost.max(Some(Number::new(epoch, number)));
+                if outcome == Outcome::Fallback && reason == ConfigFailureReason::SlotDamaged.code() {
+                    seen.lost = seen.lost.max(Some(AssignmentNumber::new(epoch, number)));
                 }
-                let told = Decided { epoch, number, outcome, reason: words(reason, detail), heard_ms };
+                let told =
+                    AssignmentResult { epoch, number, outcome, reason: format_reason(reason, detail), received_ms };
                 // Repeated reports arrive in any order. For the same number, a failure wins.
-                let counts = |before: &Decided| {
-                    let (is, was) = (Number::new(epoch, number), before.at());
+                let counts = |before: &AssignmentResult| {
+                    let (is, was) = (AssignmentNumber::new(epoch, number), before.at());
                     before.number != number || was < is || (was == is && verdict(outcome) >= verdict(before.outcome))
                 };
                 // A result for another number must not replace the result that the rollout is waiting for.
@@ -215,17 +218,17 @@ impl Fleet {
                     seen.decided = Some(told);
                 }
             }
-            What::Refused { reason, detail } => {
-                seen.refused = Some(Refused { reason: words(reason, detail), heard_ms });
+            ReportBody::Refused { reason, detail } => {
+                seen.rejected = Some(RejectedMessage { reason: format_reason(reason, detail), received_ms });
             }
         }
-        seen.counted = seen.bytes();
-        if self.bytes + seen.counted > BYTES_MAX {
+        seen.counted_bytes = seen.bytes();
+        if self.bytes + seen.counted_bytes > BYTES_MAX {
             // Over the memory limit, keep only what rollouts need.
-            (seen.lanes, seen.models, seen.told, seen.counted) = (Vec::new(), Vec::new(), Vec::new(), 0);
-            seen.counted = seen.bytes();
+            (seen.lanes, seen.models, seen.model_results, seen.counted_bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
+            seen.counted_bytes = seen.bytes();
         }
-        self.bytes += seen.counted;
+        self.bytes += seen.counted_bytes;
         self.fresh.insert(node);
         Ok(())
     }
@@ -235,19 +238,19 @@ impl Fleet {
         let is_full = self.nodes.len() >= NODES_MAX || self.bytes >= BYTES_MAX;
         let patience = if is_full { SILENT_MAX_FULL } else { SILENT_MAX };
         let patience_ms = u64::try_from(patience.as_millis()).unwrap_or(u64::MAX);
-        let is_silent = |seen: &Seen| now_ms.saturating_sub(seen.heard_ms) > patience_ms;
+        let is_silent = |seen: &ReportedState| now_ms.saturating_sub(seen.last_seen_ms) > patience_ms;
         let gone = self.nodes.iter().filter(|(node, seen)| is_silent(seen) && !is_assigned(node));
         let gone: Vec<NodeId> = gone.map(|(node, _)| node.clone()).collect();
         gone.iter().for_each(|node| self.forget(node));
         gone
     }
 
-    pub fn get(&self, node: &NodeId) -> Option<&Seen> {
+    pub fn get(&self, node: &NodeId) -> Option<&ReportedState> {
         self.nodes.get(node)
     }
 
     /// Returns the nodes in name order, starting after `after`.
-    pub fn after(&self, after: Option<&NodeId>) -> impl Iterator<Item = (&NodeId, &Seen)> {
+    pub fn after(&self, after: Option<&NodeId>) -> impl Iterator<Item = (&NodeId, &ReportedState)> {
         let from = after.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
         self.nodes.range::<NodeId, _>((from, std::ops::Bound::Unbounded))
     }
@@ -271,46 +274,47 @@ impl Fleet {
     }
 
     /// Marks every node as having just reported, so that a new controller processes all of them.
-    pub fn all_fresh(&mut self) {
+    pub fn mark_all_fresh(&mut self) {
         self.fresh = self.nodes.keys().cloned().collect();
     }
 
     /// Removes a node that is permanently gone.
     pub fn forget(&mut self, node: &NodeId) {
-        self.bytes = self.bytes.saturating_sub(self.nodes.remove(node).map_or(0, |seen| seen.counted));
+        self.bytes = self.bytes.saturating_sub(self.nodes.remove(node).map_or(0, |seen| seen.counted_bytes));
         self.fresh.remove(node);
     }
 }
 
-impl Seen {
+impl ReportedState {
     /// Returns whether the node currently reports a duplicate identity, which it repeats with every presence report.
-    pub fn has_twin(&self) -> bool {
-        self.twin_ms > 0 && self.present_ms.saturating_sub(self.twin_ms) < TWIN_FOR_MS
+    pub fn has_duplicate_identity(&self) -> bool {
+        self.duplicate_identity_ms > 0
+            && self.present_ms.saturating_sub(self.duplicate_identity_ms) < DUPLICATE_IDENTITY_TTL_MS
     }
 
-    fn new(report: &NodeReport, first_ms: u64) -> Self {
+    fn new(report: &GatewayReport, first_seen_ms: u64) -> Self {
         Self {
-            heard_ms: 0,
-            first_ms,
+            last_seen_ms: 0,
+            first_seen_ms,
             incarnation: String::new(),
             software: String::new(),
             groups: Vec::new(),
             committed: report.committed,
             trial: None,
             accepted: None,
-            left: false,
+            stopped: false,
             present_ms: 0,
             uptime_s: 0,
             next_s: 0,
-            twin_ms: 0,
+            duplicate_identity_ms: 0,
             lanes: Vec::new(),
             decided: None,
             lost: None,
-            is_bare: false,
-            refused: None,
+            lost_record: false,
+            rejected: None,
             models: Vec::new(),
-            told: Vec::new(),
-            counted: 0,
+            model_results: Vec::new(),
+            counted_bytes: 0,
         }
     }
 
@@ -318,23 +322,24 @@ impl Seen {
     ///
     /// For each model only the newest assignment counts, because it covers all versions. For each version only the
     /// newest report counts.
-    fn tell(&mut self, told: ModelTold) {
-        let is_past = |before: &ModelTold| before.name == told.name && before.at.0 > told.at.0;
-        if self.told.iter().any(is_past) {
+    fn record_model_result(&mut self, told: ReportedModel) {
+        let is_past = |before: &ReportedModel| before.name == told.name && before.at.0 > told.at.0;
+        if self.model_results.iter().any(is_past) {
             return;
         }
-        self.told.retain(|before| before.name != told.name || before.at.0 == told.at.0);
-        let is_same = |before: &&mut ModelTold| before.name == told.name && before.version == told.version;
-        match self.told.iter_mut().find(is_same) {
+        self.model_results.retain(|before| before.name != told.name || before.at.0 == told.at.0);
+        let is_same = |before: &&mut ReportedModel| before.name == told.name && before.version == told.version;
+        match self.model_results.iter_mut().find(is_same) {
             Some(before) if before.at <= told.at => *before = told,
             Some(_) => {}
             None => {
-                if self.told.len() >= MODELS_MAX
-                    && let Some(oldest) = (0..self.told.len()).min_by_key(|n| self.told.get(*n).map(|told| told.at))
+                if self.model_results.len() >= MODELS_MAX
+                    && let Some(oldest) =
+                        (0..self.model_results.len()).min_by_key(|n| self.model_results.get(*n).map(|told| told.at))
                 {
-                    self.told.remove(oldest);
+                    self.model_results.remove(oldest);
                 }
-                self.told.push(told);
+                self.model_results.push(told);
             }
         }
     }
@@ -350,9 +355,10 @@ impl Seen {
         let groups: usize = self.groups.iter().map(|group| group.len() + ITEM).sum();
         // Includes the model's scores.
         let models: usize = self.models.iter().map(|model| model.name.as_str().len() + 6 * ITEM).sum();
-        let told: usize = self.told.iter().map(|told| told.name.as_str().len() + told.reason.len() + 2 * ITEM).sum();
+        let told: usize =
+            self.model_results.iter().map(|told| told.name.as_str().len() + told.reason.len() + 2 * ITEM).sum();
         let reasons = self.decided.as_ref().map_or(0, |d| d.reason.len())
-            + self.refused.as_ref().map_or(0, |refused| refused.reason.len());
+            + self.rejected.as_ref().map_or(0, |refused| refused.reason.len());
         RECORD + lanes + groups + models + told + reasons + self.incarnation.len() + self.software.len()
     }
 
@@ -360,16 +366,16 @@ impl Seen {
     /// interval.
     pub fn is_present(&self, now_ms: u64, present_ms: u64) -> bool {
         let patience = present_ms.max(self.next_s.saturating_mul(2_000));
-        !self.left && now_ms.saturating_sub(self.heard_ms) <= patience
+        !self.stopped && now_ms.saturating_sub(self.last_seen_ms) <= patience
     }
 
     /// Returns the node's verdicts on its document assignments. Running the assigned document counts as success, even
     /// if the result report was missed.
     ///
     /// Only the keyring's `epoch` counts. Numbers of other epochs come from another log or a stolen key.
-    pub fn verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeReport> + use<> {
+    pub fn verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeVerdict> + use<> {
         let report =
-            |number, verdict, reason| rollout::NodeReport { node: node.clone(), number, model: None, verdict, reason };
+            |number, verdict, reason| rollout::NodeVerdict { node: node.clone(), number, model: None, verdict, reason };
         let of_epoch = self.decided.as_ref().filter(|decided| decided.epoch == epoch);
         let decided = of_epoch.and_then(|decided| {
             let verdict = verdict(decided.outcome)?;
@@ -385,8 +391,8 @@ impl Seen {
     }
 
     /// Returns the node's verdicts on its model assignments in the keyring's `epoch`.
-    pub fn model_verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeReport> {
-        let of_epoch = self.told.iter().filter(move |told| told.at.0.epoch == epoch);
+    pub fn model_verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeVerdict> {
+        let of_epoch = self.model_results.iter().filter(move |told| told.at.0.epoch == epoch);
         of_epoch.filter_map(move |told| {
             let (verdict, mode) = match told.outcome {
                 ModelOutcome::Fetched => return None,
@@ -395,37 +401,43 @@ impl Seen {
                 ModelOutcome::Off => (Verdict::Success, Some(Mode::Off)),
                 ModelOutcome::Reverted | ModelOutcome::Refused => (Verdict::Failure, None),
             };
-            let model = Some(ModelSaid { name: told.name.clone(), version: told.version, mode });
+            let model = Some(VerdictModel { name: told.name.clone(), version: told.version, mode });
             let (number, reason) = (told.at.0.n, told.reason.clone());
-            Some(rollout::NodeReport { node: node.clone(), number, model, verdict, reason })
+            Some(rollout::NodeVerdict { node: node.clone(), number, model, verdict, reason })
         })
     }
 
     /// Returns whether the node runs or trials a document other than `target` under `number`, which means that another
     /// log issued it.
-    pub fn has_other(&self, number: Number, target: Option<Digest>) -> bool {
-        [Some(self.committed), self.trial].into_iter().flatten().any(|has| has.at() == number && has.sha256 != target)
+    pub fn has_other_document(&self, number: AssignmentNumber, target: Option<Sha256Digest>) -> bool {
+        [Some(self.committed), self.trial]
+            .into_iter()
+            .flatten()
+            .any(|has| has.assignment_number() == number && has.sha256 != target)
     }
 
     /// Returns whether the node lost all its state, and its assignment in `epoch` has failed since.
-    pub fn lacks_all(&self, epoch: u64) -> bool {
-        let has_failed = |decided: &Decided| {
+    pub fn has_lost_everything(&self, epoch: u64) -> bool {
+        let has_failed = |decided: &AssignmentResult| {
             decided.epoch == epoch && matches!(decided.outcome, Outcome::Reverted | Outcome::Refused)
         };
-        self.is_bare && self.trial.is_none() && self.decided.as_ref().is_some_and(has_failed)
+        self.lost_record && self.trial.is_none() && self.decided.as_ref().is_some_and(has_failed)
     }
 
     /// Returns the highest assignment number that the node is known to have.
-    pub fn number(&self) -> Number {
-        let decided = self.decided.as_ref().map_or(Number::default(), Decided::at);
-        self.committed.at().max(self.trial.map_or(Number::default(), |trial| trial.at())).max(decided)
+    pub fn number(&self) -> AssignmentNumber {
+        let decided = self.decided.as_ref().map_or(AssignmentNumber::default(), AssignmentResult::at);
+        self.committed
+            .assignment_number()
+            .max(self.trial.map_or(AssignmentNumber::default(), |trial| trial.assignment_number()))
+            .max(decided)
     }
 }
 
-impl Decided {
+impl AssignmentResult {
     /// Returns the assignment number, including its epoch.
-    pub fn at(&self) -> Number {
-        Number::new(self.epoch, self.number)
+    pub fn at(&self) -> AssignmentNumber {
+        AssignmentNumber::new(self.epoch, self.number)
     }
 }
 
@@ -438,24 +450,24 @@ fn verdict(outcome: Outcome) -> Option<Verdict> {
     }
 }
 
-fn words(code: String, detail: String) -> String {
+fn format_reason(code: String, detail: String) -> String {
     match (code.is_empty(), detail.is_empty()) {
-        (false, false) => cut(format!("{code}: {detail}")),
-        (true, _) => cut(detail),
-        (false, true) => cut(code),
+        (false, false) => sanitize(format!("{code}: {detail}")),
+        (true, _) => sanitize(detail),
+        (false, true) => sanitize(code),
     }
 }
 
 /// Truncates untrusted text to [`TEXT_MAX`] bytes and replaces control characters with spaces.
-pub fn cut(text: String) -> String {
-    cut_to(text, TEXT_MAX)
+pub fn sanitize(text: String) -> String {
+    sanitize_to(text, TEXT_MAX)
 }
 
-fn name(text: String) -> String {
-    cut_to(text, NAME_MAX)
+fn sanitize_name(text: String) -> String {
+    sanitize_to(text, NAME_MAX)
 }
 
-fn cut_to(mut text: String, bytes_max: usize) -> String {
+fn sanitize_to(mut text: String, bytes_max: usize) -> String {
     if text.len() > bytes_max {
         let end = (0..=bytes_max).rev().find(|&i| text.is_char_boundary(i)).unwrap_or(0);
         text.truncate(end);
@@ -473,14 +485,14 @@ fn cut_to(mut text: String, bytes_max: usize) -> String {
 mod tests {
     use super::*;
 
-    fn report(number: u64, what: What) -> NodeReport {
-        NodeReport {
+    fn report(number: u64, what: ReportBody) -> GatewayReport {
+        GatewayReport {
             node: "press-7".into(),
             incarnation: "00ff".into(),
             at_ms: None,
             software: "0.1.0".into(),
             groups: vec!["plant-7".into()],
-            committed: Running { epoch: 0, number, sha256: None },
+            committed: RunningConfig { epoch: 0, number, sha256: None },
             trial: None,
             accepted: None,
             what,
@@ -488,12 +500,12 @@ mod tests {
     }
 
     /// Returns a log state in which `number` is assigned (nothing if 0).
-    fn at(number: u64) -> Log {
-        Log { assigned: (number > 0).then_some(number), index: 10 }
+    fn at(number: u64) -> LogContext {
+        LogContext { assigned: (number > 0).then_some(number), index: 10 }
     }
 
-    fn decided(number: u64, outcome: Outcome) -> What {
-        What::Decided { seq: number, epoch: 0, number, outcome, reason: "code".into(), detail: "words".into() }
+    fn decided(number: u64, outcome: Outcome) -> ReportBody {
+        ReportBody::Decided { seq: number, epoch: 0, number, outcome, reason: "code".into(), detail: "words".into() }
     }
 
     fn verdicts(fleet: &Fleet) -> Vec<(u64, Verdict, String)> {
@@ -522,14 +534,14 @@ mod tests {
     #[test]
     fn no_number_hides_the_one_that_is_assigned() {
         let mut fleet = Fleet::default();
-        let ahead = Err(Dropped::Ahead { number: u64::MAX, index: 10 });
+        let ahead = Err(ReportRejection::Ahead { number: u64::MAX, index: 10 });
         assert_eq!(fleet.apply(report(0, decided(u64::MAX, Outcome::Superseded)), 1, at(5)), ahead);
         fleet.apply(report(0, decided(10, Outcome::Superseded)), 1, at(5)).unwrap();
         fleet.apply(report(0, decided(5, Outcome::Reverted)), 2, at(5)).unwrap();
         fleet.apply(report(0, decided(9, Outcome::Committed)), 3, at(5)).unwrap();
         assert_eq!(verdicts(&fleet), [(5, Verdict::Failure, "code: words".into())]);
         // After the disk is lost, the assignment is retried and its outcome is unknown.
-        let again = NodeReport { incarnation: "0100".into(), ..report(0, What::Leaving) };
+        let again = GatewayReport { incarnation: "0100".into(), ..report(0, ReportBody::Leaving) };
         fleet.apply(again, 4, at(5)).unwrap();
         assert_eq!(verdicts(&fleet), []);
     }
@@ -540,7 +552,7 @@ mod tests {
         let node = NodeId::from("press-7");
         fleet
             .apply(
-                report(0, What::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() }),
+                report(0, ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() }),
                 1_000,
                 at(0),
             )
@@ -549,7 +561,7 @@ mod tests {
         assert!(seen.is_present(1_000 + 120_000, 30_000), "twice what it said");
         assert!(!seen.is_present(1_000 + 120_001, 30_000));
         assert!(seen.is_present(1_000 + 200_000, 200_000));
-        fleet.apply(report(0, What::Leaving), 2_000, at(0)).unwrap();
+        fleet.apply(report(0, ReportBody::Leaving), 2_000, at(0)).unwrap();
         assert!(!fleet.get(&node).unwrap().is_present(2_000, 200_000));
         fleet.forget(&node);
         assert!(fleet.is_empty() && fleet.take_fresh().is_empty());
@@ -558,16 +570,16 @@ mod tests {
     #[test]
     fn memory_is_bounded_and_who_was_never_assigned_anything_is_forgotten() {
         let mut fleet = Fleet::default();
-        let lane = |n: usize| Lane { name: format!("{n}{}", "\n".repeat(60_000)), events: 1, bytes: 1 };
+        let lane = |n: usize| LaneBacklog { name: format!("{n}{}", "\n".repeat(60_000)), events: 1, bytes: 1 };
         let ghost = |n: usize, lanes: usize| {
-            let what = What::Present {
+            let what = ReportBody::Present {
                 uptime_s: 1,
                 next_s: u64::MAX,
                 lanes: (0..lanes).map(lane).collect(),
                 models: Vec::new(),
             };
             let groups = (0..200).map(|n| format!("{n}{}", "g".repeat(1_000))).collect();
-            NodeReport { node: format!("ghost-{n}"), groups, ..report(0, what) }
+            GatewayReport { node: format!("ghost-{n}"), groups, ..report(0, what) }
         };
         fleet.apply(ghost(0, 100), 1_000, at(0)).unwrap();
         let each = fleet.bytes;
@@ -576,11 +588,11 @@ mod tests {
             fleet.apply(ghost(n, 100), 1_000, at(0)).unwrap();
             fleet.apply(ghost(n, 1), 1_000, at(0)).unwrap();
         }
-        let sum = |fleet: &Fleet| fleet.nodes.values().map(Seen::bytes).sum::<usize>();
+        let sum = |fleet: &Fleet| fleet.nodes.values().map(ReportedState::bytes).sum::<usize>();
         assert_eq!(fleet.bytes, sum(&fleet));
         // At the memory limit, new gateways are rejected and known ones are stored without optional details.
         fleet.bytes = BYTES_MAX;
-        assert_eq!(fleet.apply(ghost(1_000, 1), 1_000, at(0)), Err(Dropped::Full));
+        assert_eq!(fleet.apply(ghost(1_000, 1), 1_000, at(0)), Err(ReportRejection::Full));
         fleet.apply(ghost(1, 2), 1_000, at(0)).unwrap();
         assert_eq!(fleet.nodes[&NodeId::from("ghost-1")].lanes.len(), 0);
         assert!(fleet.bytes <= BYTES_MAX);
@@ -600,20 +612,29 @@ mod tests {
     #[test]
     fn a_gateway_with_an_assignment_is_heard_however_many_others_there_are() {
         let mut fleet = Fleet { bytes: BYTES_MAX, ..Fleet::default() };
-        assert_eq!(fleet.apply(report(0, What::Leaving), 1, at(0)), Err(Dropped::Full));
+        assert_eq!(fleet.apply(report(0, ReportBody::Leaving), 1, at(0)), Err(ReportRejection::Full));
         assert_eq!(fleet.apply(report(0, decided(5, Outcome::Reverted)), 1, at(5)), Ok(()));
         assert_eq!(verdicts(&fleet), [(5, Verdict::Failure, "code: words".into())]);
     }
 
-    fn model(seq: u64, number: u64, version: u64, outcome: ModelOutcome) -> What {
-        let name = Name::parse("press").unwrap();
-        What::Model { seq, epoch: 0, number, name, version, outcome, reason: String::new(), detail: String::new() }
+    fn model(seq: u64, number: u64, version: u64, outcome: ModelOutcome) -> ReportBody {
+        let name = ModelName::parse("press").unwrap();
+        ReportBody::Model {
+            seq,
+            epoch: 0,
+            number,
+            name,
+            version,
+            outcome,
+            reason: String::new(),
+            detail: String::new(),
+        }
     }
 
     #[test]
     fn what_became_of_each_version_of_the_newest_assignment_counts() {
         let (mut fleet, node) = (Fleet::default(), NodeId::from("press-7"));
-        let mut tell = |what: What| fleet.apply(report(5, what), 1, at(5)).unwrap();
+        let mut tell = |what: ReportBody| fleet.apply(report(5, what), 1, at(5)).unwrap();
         tell(model(1, 4, 1, ModelOutcome::Active));
         // The decision on the document does not affect the verdicts on its models.
         tell(decided(5, Outcome::Committed));
@@ -624,7 +645,7 @@ mod tests {
             all.map(|r| (r.number, r.model.as_ref().unwrap().version, r.model.unwrap().mode, r.verdict)).collect()
         };
         assert_eq!(said(&fleet), [(5, 1, Some(Mode::Active), Verdict::Success)]);
-        let mut tell = |what: What| fleet.apply(report(5, what), 1, at(5)).unwrap();
+        let mut tell = |what: ReportBody| fleet.apply(report(5, what), 1, at(5)).unwrap();
         tell(model(4, 5, 2, ModelOutcome::Shadowing));
         // Duplicate and late reports.
         tell(model(3, 5, 2, ModelOutcome::Fetched));
@@ -639,9 +660,9 @@ mod tests {
     #[test]
     fn what_others_say_is_cut() {
         let mut fleet = Fleet::default();
-        let what = What::Refused { reason: "é".repeat(400), detail: String::new() };
+        let what = ReportBody::Refused { reason: "é".repeat(400), detail: String::new() };
         fleet.apply(report(0, what), 1, at(0)).unwrap();
-        let refused = fleet.get(&NodeId::from("press-7")).unwrap().refused.clone().unwrap();
+        let refused = fleet.get(&NodeId::from("press-7")).unwrap().rejected.clone().unwrap();
         assert_eq!(refused.reason.len(), TEXT_MAX);
     }
 }

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::super::rollout::{
-    Assignment, Author, Digest, Event, NodeId, RolloutId, Rollouts, UnixMs, Verdict, Void, What,
+    Assignment, Author, Event, EventKind, EventRejection, NodeId, RolloutId, Rollouts, TargetDigest, UnixMs, Verdict,
 };
-use tidegate_fleet::artefact::ModelAssigned;
+use tidegate_fleet::artifact::ModelAssignment;
 
 /// Maximum number of history entries in memory. The rollout log has all of them.
 pub const LINES_MAX: usize = 10_000;
@@ -19,7 +19,7 @@ const NAMED_MAX: usize = 20;
 
 /// An operator's change or a controller's decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct HistoryEntry {
     /// Index of the event in the rollout log.
     pub index: u64,
     pub at_ms: UnixMs,
@@ -28,7 +28,7 @@ pub struct Line {
     pub what: &'static str,
     pub rollout: Option<RolloutId>,
     /// Hash of the document that the event concerns.
-    pub target: Option<Digest>,
+    pub target: Option<TargetDigest>,
     /// Zero-based index of the wave.
     pub wave: Option<usize>,
     pub reason: String,
@@ -37,7 +37,7 @@ pub struct Line {
     /// The first [`NAMED_MAX`] of the event's nodes.
     pub named: Vec<NodeId>,
     /// The reason why the event had no effect, if it was rejected.
-    pub void: Option<String>,
+    pub rejection: Option<String>,
 }
 
 /// A current or past assignment of a node.
@@ -46,19 +46,19 @@ pub struct Change {
     pub number: u64,
     pub at_ms: UnixMs,
     /// Hash of the assigned document, or `None` for the local configuration.
-    pub target: Option<Digest>,
+    pub target: Option<TargetDigest>,
     /// The rollout that made or reverted the assignment.
     pub rollout: Option<RolloutId>,
     /// The node's verdict, its reason, and the time at which it was logged.
     pub outcome: Option<(Verdict, String, UnixMs)>,
     /// Whether the rollout was aborted. If so, this is no rollback target, even if it succeeded on this node.
-    pub taken_back: bool,
+    pub reverted: bool,
 }
 
 /// Recent rollout log events and each node's recent assignments.
 #[derive(Debug, Default)]
 pub struct History {
-    lines: VecDeque<Line>,
+    lines: VecDeque<HistoryEntry>,
     nodes: BTreeMap<NodeId, Changes>,
 }
 
@@ -67,14 +67,14 @@ struct Changes {
     /// The node's recent assignments, oldest first.
     known: VecDeque<Change>,
     /// Whether one of the node's earlier documents has been dropped from the list.
-    is_cut: bool,
+    is_truncated: bool,
 }
 
 impl History {
     /// Records an event that `rollouts` has just applied, together with its result.
-    pub fn apply(&mut self, event: &Event, result: &Result<Vec<NodeId>, Void>, rollouts: &Rollouts) {
+    pub fn apply(&mut self, event: &Event, result: &Result<Vec<NodeId>, EventRejection>, rollouts: &Rollouts) {
         match (&event.what, result) {
-            (What::Reported { reports }, Ok(_)) => {
+            (EventKind::Reported { reports }, Ok(_)) => {
                 // Verdicts on models do not decide the outcome of a document.
                 for report in reports.iter().filter(|report| report.model.is_none()) {
                     let change = self
@@ -88,13 +88,13 @@ impl History {
                 }
                 return;
             }
-            (What::Departed { nodes }, Ok(_)) => nodes.iter().for_each(|node| _ = self.nodes.remove(node)),
-            (What::Aborted { rollout, .. }, Ok(changed)) => {
+            (EventKind::Departed { nodes }, Ok(_)) => nodes.iter().for_each(|node| _ = self.nodes.remove(node)),
+            (EventKind::Aborted { rollout, .. }, Ok(changed)) => {
                 // Aborting a model rollout leaves the document in place.
                 let is_document = rollouts.created(rollout).is_some_and(|created| created.model.is_none());
                 for node in changed {
                     if is_document {
-                        self.take_back(node, rollout);
+                        self.mark_reverted(node, rollout);
                     }
                     self.change(node, rollouts.assignment(node));
                 }
@@ -105,24 +105,24 @@ impl History {
         if self.lines.len() >= LINES_MAX {
             self.lines.pop_front();
         }
-        self.lines.push_back(Line::of(event, result, rollouts.index()));
+        self.lines.push_back(HistoryEntry::of(event, result, rollouts.index()));
     }
 
     fn change(&mut self, node: &NodeId, assignment: Option<Assignment>) {
         let Some(Assignment { number, target, at_ms, rollout, .. }) = assignment else { return };
-        let change = Change { number, at_ms, target, rollout, outcome: None, taken_back: false };
+        let change = Change { number, at_ms, target, rollout, outcome: None, reverted: false };
         self.nodes.entry(node.clone()).or_default().push(change);
     }
 
-    fn take_back(&mut self, node: &NodeId, rollout: &RolloutId) {
+    fn mark_reverted(&mut self, node: &NodeId, rollout: &RolloutId) {
         let changes = self.nodes.get_mut(node).into_iter().flat_map(|changes| &mut changes.known);
         let given = changes.filter(|change| change.rollout.as_ref() == Some(rollout));
-        given.for_each(|change| change.taken_back = true);
+        given.for_each(|change| change.reverted = true);
     }
 
     /// Returns the entries, newest first. With `node`, returns only those that name it or belong to one of its
     /// rollouts.
-    pub fn lines(&self, node: Option<&NodeId>) -> impl Iterator<Item = &Line> {
+    pub fn lines(&self, node: Option<&NodeId>) -> impl Iterator<Item = &HistoryEntry> {
         let rollouts: Vec<&RolloutId> = match node.and_then(|node| self.nodes.get(node)) {
             Some(changes) => changes.known.iter().filter_map(|change| change.rollout.as_ref()).collect(),
             None => Vec::new(),
@@ -135,7 +135,7 @@ impl History {
     }
 
     /// Returns whether older entries exist only in the rollout log.
-    pub fn is_cut(&self) -> bool {
+    pub fn is_truncated(&self) -> bool {
         self.lines.len() >= LINES_MAX
     }
 
@@ -146,7 +146,7 @@ impl History {
 
     /// Returns the last document that the node ran successfully before its current one. `Some(None)` is the local
     /// configuration, and `None` means unknown.
-    pub fn previous(&self, node: &NodeId) -> Option<Option<Digest>> {
+    pub fn previous(&self, node: &NodeId) -> Option<Option<TargetDigest>> {
         let mut changes = self.changes(node);
         let now = changes.next()?.target;
         if let Some(before) = changes.filter(|change| change.is_good()).find(|change| change.target != now) {
@@ -154,7 +154,7 @@ impl History {
         }
         // Before its first assignment the node ran its local configuration. That does not help if it runs it now, or if
         // the list is truncated.
-        let all = self.nodes.get(node).is_some_and(|changes| !changes.is_cut);
+        let all = self.nodes.get(node).is_some_and(|changes| !changes.is_truncated);
         (all && now.is_some()).then_some(None)
     }
 }
@@ -169,7 +169,7 @@ impl Changes {
                 newer.any(|new| new.is_good() || !old.is_good())
             };
             let twice = self.known.iter().enumerate().find(is_known_twice).map(|(at, _)| at);
-            self.is_cut |= twice.is_none();
+            self.is_truncated |= twice.is_none();
             self.known.remove(twice.unwrap_or(0));
         }
         self.known.push_back(change);
@@ -179,12 +179,12 @@ impl Changes {
 impl Change {
     /// Returns whether this assignment is a valid rollback target.
     fn is_good(&self) -> bool {
-        !self.taken_back && matches!(self.outcome, Some((Verdict::Success, ..)))
+        !self.reverted && matches!(self.outcome, Some((Verdict::Success, ..)))
     }
 }
 
-impl Line {
-    fn of(event: &Event, result: &Result<Vec<NodeId>, Void>, index: u64) -> Self {
+impl HistoryEntry {
+    fn of(event: &Event, result: &Result<Vec<NodeId>, EventRejection>, index: u64) -> Self {
         let by = match &event.by {
             Author::Controller { epoch, name } => format!("controller {name} ({epoch})"),
             Author::Operator { name } => name.clone(),
@@ -200,52 +200,54 @@ impl Line {
             reason: String::new(),
             nodes: 0,
             named: Vec::new(),
-            void: result.as_ref().err().map(ToString::to_string),
+            rejection: result.as_ref().err().map(ToString::to_string),
         };
         line.describe(&event.what);
         line
     }
 
-    fn describe(&mut self, what: &What) {
+    fn describe(&mut self, what: &EventKind) {
         let mut name = |word, rollout: Option<&RolloutId>| (self.what, self.rollout) = (word, rollout.cloned());
         match what {
-            What::Begun { .. } => name("begun", None),
-            What::Claimed => name("claimed", None),
-            What::Created { rollout, .. } => name("created", Some(rollout)),
-            What::Enrolled { rollout, .. } => name("enrolled", Some(rollout)),
-            What::Started { rollout } => name("started", Some(rollout)),
-            What::Advanced { rollout, .. } => name("advanced", Some(rollout)),
-            What::Approved { rollout, .. } => name("approved", Some(rollout)),
-            What::Passed { rollout, .. } => name("passed", Some(rollout)),
-            What::Paused { rollout, .. } => name("paused", Some(rollout)),
-            What::Resumed { rollout } => name("resumed", Some(rollout)),
-            What::Retired { rollout, .. } => name("retired", Some(rollout)),
-            What::Soaking { rollout } => name("soaking", Some(rollout)),
-            What::Aborted { rollout, .. } => name("aborted", Some(rollout)),
-            What::Completed { rollout } => name("completed", Some(rollout)),
-            What::Reported { .. } => name("reported", None),
-            What::Absent { rollout, .. } => name("absent", Some(rollout)),
-            What::Departed { .. } => name("departed", None),
-            What::Assigned { .. } => name("assigned", None),
-            What::ModelAssigned { .. } => name("assigned-model", None),
-            What::Raised { .. } => name("raised", None),
+            EventKind::Begun { .. } => name("begun", None),
+            EventKind::Claimed => name("claimed", None),
+            EventKind::Created { rollout, .. } => name("created", Some(rollout)),
+            EventKind::Enrolled { rollout, .. } => name("enrolled", Some(rollout)),
+            EventKind::Started { rollout } => name("started", Some(rollout)),
+            EventKind::Advanced { rollout, .. } => name("advanced", Some(rollout)),
+            EventKind::Approved { rollout, .. } => name("approved", Some(rollout)),
+            EventKind::Passed { rollout, .. } => name("passed", Some(rollout)),
+            EventKind::Paused { rollout, .. } => name("paused", Some(rollout)),
+            EventKind::Resumed { rollout } => name("resumed", Some(rollout)),
+            EventKind::Retired { rollout, .. } => name("retired", Some(rollout)),
+            EventKind::Soaking { rollout } => name("soaking", Some(rollout)),
+            EventKind::Aborted { rollout, .. } => name("aborted", Some(rollout)),
+            EventKind::Completed { rollout } => name("completed", Some(rollout)),
+            EventKind::Reported { .. } => name("reported", None),
+            EventKind::Absent { rollout, .. } => name("absent", Some(rollout)),
+            EventKind::Departed { .. } => name("departed", None),
+            EventKind::Assigned { .. } => name("assigned", None),
+            EventKind::ModelAssigned { .. } => name("assigned-model", None),
+            EventKind::Raised { .. } => name("raised", None),
         }
         match what {
-            What::Created { target, model: None, reason, .. } => (self.target, self.reason) = (*target, reason.clone()),
-            What::Created { model: Some(model), reason, .. } => self.reason = brought(model, reason),
-            What::Assigned { target, .. } => self.target = *target,
-            What::Advanced { wave, .. } | What::Approved { wave, .. } | What::Passed { wave, .. } => {
+            EventKind::Created { target, model: None, reason, .. } => {
+                (self.target, self.reason) = (*target, reason.clone())
+            }
+            EventKind::Created { model: Some(model), reason, .. } => self.reason = describe_model(model, reason),
+            EventKind::Assigned { target, .. } => self.target = *target,
+            EventKind::Advanced { wave, .. } | EventKind::Approved { wave, .. } | EventKind::Passed { wave, .. } => {
                 self.wave = Some(*wave);
             }
-            What::ModelAssigned { model, reason, .. } => self.reason = brought(model, reason),
-            What::Paused { reason, .. } | What::Aborted { reason, .. } => self.reason.clone_from(reason),
+            EventKind::ModelAssigned { model, reason, .. } => self.reason = describe_model(model, reason),
+            EventKind::Paused { reason, .. } | EventKind::Aborted { reason, .. } => self.reason.clone_from(reason),
             _ => {}
         }
-        if let What::Enrolled { nodes, .. }
-        | What::Absent { nodes, .. }
-        | What::Departed { nodes }
-        | What::Assigned { nodes, .. }
-        | What::ModelAssigned { nodes, .. } = what
+        if let EventKind::Enrolled { nodes, .. }
+        | EventKind::Absent { nodes, .. }
+        | EventKind::Departed { nodes }
+        | EventKind::Assigned { nodes, .. }
+        | EventKind::ModelAssigned { nodes, .. } = what
         {
             (self.nodes, self.named) = (nodes.len(), nodes.iter().take(NAMED_MAX).cloned().collect());
         }
@@ -253,7 +255,7 @@ impl Line {
 }
 
 /// Formats a model assignment as name, version, mode and reason.
-fn brought(model: &ModelAssigned, reason: &str) -> String {
+fn describe_model(model: &ModelAssignment, reason: &str) -> String {
     let colon = if reason.is_empty() { "" } else { ": " };
     format!("{} version {} {}{colon}{reason}", model.name, model.version, model.mode.text())
 }
@@ -261,9 +263,9 @@ fn brought(model: &ModelAssigned, reason: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rollout::{Audience, NodeReport, Plan};
-    use tidegate_fleet::artefact::model::Name;
-    use tidegate_fleet::artefact::{self, Mode};
+    use crate::rollout::{Audience, NodeVerdict, RolloutPlan};
+    use tidegate_fleet::artifact::model::ModelName;
+    use tidegate_fleet::artifact::{self, Mode};
 
     #[derive(Default)]
     struct Log {
@@ -275,12 +277,12 @@ mod tests {
         NodeId::from("press-7")
     }
 
-    fn document(n: u8) -> Option<Digest> {
-        Some(Digest([n; 32]))
+    fn document(n: u8) -> Option<TargetDigest> {
+        Some(TargetDigest([n; 32]))
     }
 
     impl Log {
-        fn order(&mut self, what: What) {
+        fn order(&mut self, what: EventKind) {
             let event = Event { at_ms: 1, by: Author::Operator { name: "ada".into() }, what };
             let result = self.rollouts.apply(&event);
             self.history.apply(&event, &result, &self.rollouts);
@@ -291,12 +293,12 @@ mod tests {
         fn runs(&mut self) {
             let number = self.rollouts.assignment(&press()).unwrap().number;
             let (verdict, reason) = (Verdict::Success, String::new());
-            let report = NodeReport { node: press(), number, model: None, verdict, reason };
-            self.order(What::Reported { reports: vec![report] });
+            let report = NodeVerdict { node: press(), number, model: None, verdict, reason };
+            self.order(EventKind::Reported { reports: vec![report] });
         }
 
         fn give(&mut self, n: u8) {
-            self.order(What::Assigned { nodes: vec![press()], target: document(n) });
+            self.order(EventKind::Assigned { nodes: vec![press()], target: document(n) });
             self.runs();
         }
     }
@@ -306,15 +308,15 @@ mod tests {
         let (mut log, id) = (Log::default(), RolloutId::from("third"));
         log.give(1);
         log.give(2);
-        let (reason, audience, plan) = (String::new(), Audience::default(), Plan::default());
+        let (reason, audience, plan) = (String::new(), Audience::default(), RolloutPlan::default());
         let (rollout, target) = (id.clone(), document(3));
-        log.order(What::Created { rollout, target, model: None, plan, reason, audience, rollback: false });
-        log.order(What::Enrolled { rollout: id.clone(), nodes: vec![press()] });
-        log.order(What::Started { rollout: id.clone() });
+        log.order(EventKind::Created { rollout, target, model: None, plan, reason, audience, rollback: false });
+        log.order(EventKind::Enrolled { rollout: id.clone(), nodes: vec![press()] });
+        log.order(EventKind::Started { rollout: id.clone() });
         log.runs();
         assert_eq!(log.history.previous(&press()), Some(document(2)));
         // The document succeeded on this gateway but failed on others.
-        log.order(What::Aborted { rollout: id, reason: String::new() });
+        log.order(EventKind::Aborted { rollout: id, reason: String::new() });
         log.runs();
         assert_eq!(log.history.previous(&press()), Some(document(1)));
     }
@@ -325,9 +327,9 @@ mod tests {
         for (now, before) in [(1, None), (2, document(1))] {
             log.give(now);
             for version in 1..=2 * CHANGES_MAX as u64 {
-                let (name, digest) = (Name::parse("press").unwrap(), artefact::Digest::of(b""));
-                let model = ModelAssigned { name, version, digest, mode: Mode::Active };
-                log.order(What::ModelAssigned { nodes: vec![press()], model, reason: String::new() });
+                let (name, digest) = (ModelName::parse("press").unwrap(), artifact::Sha256Digest::of(b""));
+                let model = ModelAssignment { name, version, digest, mode: Mode::Active };
+                log.order(EventKind::ModelAssigned { nodes: vec![press()], model, reason: String::new() });
                 log.runs();
             }
             assert_eq!(log.history.previous(&press()), Some(before), "document {now}");

@@ -8,37 +8,38 @@ use serde_json::json;
 use warp::http::StatusCode;
 use warp::reply::Response;
 
-use super::commands::CommandOrder;
-use super::orders::{Act, Order, OrderError, Raise};
+use super::commands::CommandRequest;
+use super::node_filter::{NodeFilter, NodeStateFilter};
+use super::operator_requests::{RenumberRequest, RequestError, RolloutActionRequest, RolloutRequest};
 use super::state::is_node;
-use super::wanted::{Wanted, Which};
 use super::{Control, DOCUMENTS, LOG, REPORTS, TopicState};
-use crate::api::answer::{Problem, Query, done, json, typed};
-use crate::api::{Asked, nothing_there};
-use tidegate_fleet::artefact::Digest;
+use crate::api::response::{Problem, Query, json, json_with_summary, typed};
+use crate::api::{AuthorizedRequest, no_handler};
+use tidegate_fleet::artifact::Sha256Digest;
 
 impl Control {
-    pub(crate) async fn answer(&self, asked: &Asked<'_>, body: &[u8]) -> Result<Response, Problem> {
+    pub(crate) async fn handle(&self, asked: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
         match asked.method {
             "GET" => self.get(asked).await,
-            _ => self.order_of(asked, body).await,
+            _ => self.handle_change(asked, body).await,
         }
     }
 
-    async fn get(&self, asked: &Asked<'_>) -> Result<Response, Problem> {
+    async fn get(&self, asked: &AuthorizedRequest<'_>) -> Result<Response, Problem> {
         let query = asked.query;
         match asked.path {
             ["nodes"] => {
-                self.expect(REPORTS)?;
-                Ok(json(StatusCode::OK, &self.nodes(&wanted(query)?, query.get("after"), query.limit()?)))
+                self.require_loaded(REPORTS)?;
+                Ok(json(StatusCode::OK, &self.nodes(&node_filter(query)?, query.get("after"), query.limit()?)))
             }
             ["nodes", node] => {
-                self.expect(REPORTS)?;
-                let view = self.node(node).ok_or_else(|| unknown(format!("the gateway {node:?} has never reported")))?;
+                self.require_loaded(REPORTS)?;
+                let view =
+                    self.node(node).ok_or_else(|| not_found(format!("the gateway {node:?} has never reported")))?;
                 Ok(json(StatusCode::OK, &view))
             }
             ["documents"] => {
-                self.expect(DOCUMENTS)?;
+                self.require_loaded(DOCUMENTS)?;
                 let after = query.get("after").map(sha256).transpose()?;
                 Ok(json(StatusCode::OK, &self.documents(after, query.limit()?)))
             }
@@ -47,24 +48,24 @@ impl Control {
                 Ok(typed(StatusCode::OK, "application/json", envelope))
             }
             ["rollouts"] => {
-                self.expect(LOG)?;
+                self.require_loaded(LOG)?;
                 Ok(json(StatusCode::OK, &json!({ "items": self.rollouts() })))
             }
             ["rollouts", id] => {
-                self.expect(LOG)?;
+                self.require_loaded(LOG)?;
                 let view =
-                    self.rollout(id, usize::MAX).ok_or_else(|| unknown(format!("there is no rollout {id:?}")))?;
+                    self.rollout(id, usize::MAX).ok_or_else(|| not_found(format!("there is no rollout {id:?}")))?;
                 Ok(json(StatusCode::OK, &view))
             }
             ["history"] => {
-                self.expect(LOG)?;
+                self.require_loaded(LOG)?;
                 Ok(json(StatusCode::OK, &self.history(query.get("node"), query.limit()?)))
             }
-            _ => Err(nothing_there(asked)),
+            _ => Err(no_handler(asked)),
         }
     }
 
-    async fn order_of(&self, asked: &Asked<'_>, body: &[u8]) -> Result<Response, Problem> {
+    async fn handle_change(&self, asked: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
         let (by, status) = (asked.by, |is_new: bool| if is_new { StatusCode::CREATED } else { StatusCode::OK });
         match (asked.method, asked.path) {
             ("POST", ["documents"]) => {
@@ -75,58 +76,64 @@ impl Control {
                     "version": stored.version,
                     "warnings": stored.warnings,
                 });
-                Ok(done(status(!stored.was_there), &answer, about))
+                Ok(json_with_summary(status(!stored.already_stored), &answer, about))
             }
             ("POST", ["keyrings"]) => {
                 let ring = self.upload_keyring(body, by).await.map_err(problem)?;
                 let answer = json!({ "version": ring.version, "warnings": ring.warnings });
-                Ok(done(status(!ring.was_there), &answer, format!("keyring version {}", ring.version)))
+                Ok(json_with_summary(
+                    status(!ring.already_stored),
+                    &answer,
+                    format!("keyring version {}", ring.version),
+                ))
             }
             ("POST", ["rollouts"]) => {
-                let order: Order = read(body)?;
+                let order: RolloutRequest = read(body)?;
                 let (is_new, warnings) = Box::pin(self.create(&order, by)).await.map_err(problem)?;
                 let answer = json!({ "rollout": self.rollout(&order.id, usize::MAX), "warnings": warnings });
-                Ok(done(status(is_new), &answer, format!("rollout {}", order.id)))
+                Ok(json_with_summary(status(is_new), &answer, format!("rollout {}", order.id)))
             }
             ("POST", ["rollouts", id, action]) => {
-                let act: Act = if body.is_empty() { Act::default() } else { read(body)? };
+                let act: RolloutActionRequest =
+                    if body.is_empty() { RolloutActionRequest::default() } else { read(body)? };
                 self.act(id, action, &act, by).await.map_err(problem)?;
-                Ok(done(StatusCode::OK, &json!({ "rollout": self.rollout(id, usize::MAX) }), act.reason))
+                Ok(json_with_summary(StatusCode::OK, &json!({ "rollout": self.rollout(id, usize::MAX) }), act.reason))
             }
             ("POST", ["log", "raise"]) => {
-                let raise: Raise = if body.is_empty() { Raise::default() } else { read(body)? };
+                let raise: RenumberRequest = if body.is_empty() { RenumberRequest::default() } else { read(body)? };
                 let index = self.raise(raise.to, by).await.map_err(problem)?;
-                Ok(done(
+                Ok(json_with_summary(
                     StatusCode::OK,
                     &json!({ "log": index }),
                     format!("assignment numbers continue above {index}"),
                 ))
             }
             ("POST", ["nodes", node, "devices", device, "commands"]) => {
-                let order: CommandOrder = read(body)?;
+                let order: CommandRequest = read(body)?;
                 let about = format!("command {}", order.name);
                 let (id, expires) = Box::pin(self.command((node, device), order, by)).await.map_err(problem)?;
                 let answer = json!({ "id": id, "expires": expires.to_string() });
-                Ok(done(StatusCode::CREATED, &answer, format!("{about}, {id}")))
+                Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
             }
             ("DELETE", ["nodes", node]) => {
-                self.depart(named(node)?, by).await.map_err(problem)?;
+                self.remove_node(valid_node_name(node)?, by).await.map_err(problem)?;
                 Ok(json(StatusCode::OK, &json!({ "node": node })))
             }
             ("DELETE", ["nodes", node, "key"]) => {
-                self.release(named(node)?, by).await.map_err(problem)?;
+                self.release(valid_node_name(node)?, by).await.map_err(problem)?;
                 Ok(json(StatusCode::OK, &json!({ "node": node })))
             }
-            _ => Err(nothing_there(asked)),
+            _ => Err(no_handler(asked)),
         }
     }
 
     /// Fails with 503 until the given topic has been read to its end, because a partial state would be wrong.
-    fn expect(&self, which: usize) -> Result<(), Problem> {
+    fn require_loaded(&self, which: usize) -> Result<(), Problem> {
         match self.topic_state(which) {
             TopicState::Read => Ok(()),
             TopicState::Reading => {
-                let text = "this process has just started and is still reading its control topics; try again in a moment";
+                let text =
+                    "this process has just started and is still reading its control topics; try again in a moment";
                 Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, text))
             }
             TopicState::Problem(why) => Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, why)),
@@ -135,36 +142,36 @@ impl Control {
 }
 
 /// Returns `node`, or fails with 404 if it is not a valid gateway name.
-fn named(node: &str) -> Result<&str, Problem> {
-    let none = || unknown(format!("there is no gateway named {node:?}"));
+fn valid_node_name(node: &str) -> Result<&str, Problem> {
+    let none = || not_found(format!("there is no gateway named {node:?}"));
     Some(node).filter(|node| is_node(node)).ok_or_else(none)
 }
 
 /// Builds the node filter from the query parameters.
-fn wanted(query: &Query) -> Result<Wanted, Problem> {
+fn node_filter(query: &Query) -> Result<NodeFilter, Problem> {
     let own = |name| query.get(name).map(str::to_owned);
     let which = |text: &str| {
-        Which::ALL.iter().find(|(name, _)| *name == text).map(|(_, which)| *which).ok_or_else(|| {
-            let all = Which::ALL.map(|(name, _)| name).join(", ");
+        NodeStateFilter::ALL.iter().find(|(name, _)| *name == text).map(|(_, which)| *which).ok_or_else(|| {
+            let all = NodeStateFilter::ALL.map(|(name, _)| name).join(", ");
             Problem::new(StatusCode::BAD_REQUEST, format!("unknown state {text:?}; the states are {all}"))
         })
     };
     let state = query.get("state").map(which).transpose()?;
-    Ok(Wanted { group: own("group"), name: query.get("name").map(str::to_lowercase), state })
+    Ok(NodeFilter { group: own("group"), name: query.get("name").map(str::to_lowercase), state })
 }
 
-pub(crate) fn unknown(text: String) -> Problem {
+pub(crate) fn not_found(text: String) -> Problem {
     Problem::new(StatusCode::NOT_FOUND, text)
 }
 
 /// Maps the error of an operator request to a problem document.
-pub(crate) fn problem(error: OrderError) -> Problem {
+pub(crate) fn problem(error: RequestError) -> Problem {
     let status = match &error {
-        OrderError::Refused(_) => StatusCode::UNPROCESSABLE_ENTITY,
-        OrderError::Unknown(_) => StatusCode::NOT_FOUND,
-        OrderError::Conflict(_) => StatusCode::CONFLICT,
-        OrderError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
-        OrderError::Later(_) => StatusCode::ACCEPTED,
+        RequestError::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
+        RequestError::NotFound(_) => StatusCode::NOT_FOUND,
+        RequestError::Conflict(_) => StatusCode::CONFLICT,
+        RequestError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+        RequestError::Pending(_) => StatusCode::ACCEPTED,
     };
     Problem::new(status, error.to_string())
 }
@@ -175,7 +182,9 @@ pub(crate) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
         .map_err(|e| Problem::new(StatusCode::BAD_REQUEST, format!("invalid request body: {e}")))
 }
 
-fn sha256(text: &str) -> Result<Digest, Problem> {
-    let wrong = || Problem::new(StatusCode::BAD_REQUEST, format!("{text:?} is not a SHA-256 hash; expected 64 hexadecimal digits"));
-    Digest::parse(text).ok_or_else(wrong)
+fn sha256(text: &str) -> Result<Sha256Digest, Problem> {
+    let wrong = || {
+        Problem::new(StatusCode::BAD_REQUEST, format!("{text:?} is not a SHA-256 hash; expected 64 hexadecimal digits"))
+    };
+    Sha256Digest::parse(text).ok_or_else(wrong)
 }

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::reports::Dropped;
+use super::reports::ReportRejection;
 use crate::rollout::{self, NodeId};
-use tidegate_fleet::artefact::{KeyId, PublicKey};
+use tidegate_fleet::artifact::{KeyId, PublicKey};
 
 /// Maximum number of pinned keys, about 150 bytes each. Equal to the number of nodes that rollouts can address.
 pub const NODES_MAX: usize = rollout::NODES_MAX;
@@ -42,13 +42,13 @@ pub enum Event {
 
 /// Reports that use a gateway's name with a different key, after a disk replacement or from an impostor.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stranger {
+pub struct KeyConflict {
     /// The key of the latest conflicting report.
     pub key: PublicKey,
     /// Number of conflicting reports since the key was pinned.
     pub reports: u64,
     /// Time of the latest conflicting report, in Unix milliseconds.
-    pub heard_ms: u64,
+    pub last_seen_ms: u64,
 }
 
 /// The pinned report key of each gateway.
@@ -57,7 +57,7 @@ pub struct Keys {
     pinned: BTreeMap<NodeId, PublicKey>,
     /// The first key seen for each node whose pin is not in the topic yet.
     first: BTreeMap<NodeId, PublicKey>,
-    strangers: BTreeMap<NodeId, Stranger>,
+    conflicts: BTreeMap<NodeId, KeyConflict>,
 }
 
 impl Keys {
@@ -80,7 +80,7 @@ impl Keys {
             Event::Released { nodes, .. } => nodes.iter().take(BATCH_MAX).for_each(|node| {
                 self.pinned.remove(node);
                 self.first.remove(node);
-                self.strangers.remove(node);
+                self.conflicts.remove(node);
             }),
         }
         wrong
@@ -88,16 +88,16 @@ impl Keys {
 
     /// Checks that `key` is the key of `node`, and adopts it if the node has none. The caller must verify the
     /// signature.
-    pub fn expect(&mut self, node: &NodeId, key: &PublicKey, heard_ms: u64) -> Result<(), Dropped> {
+    pub fn check(&mut self, node: &NodeId, key: &PublicKey, last_seen_ms: u64) -> Result<(), ReportRejection> {
         match self.of(node) {
             Some(known) if known == key => Ok(()),
             Some(_) => {
-                let fresh = Stranger { key: key.clone(), reports: 0, heard_ms };
-                let stranger = self.strangers.entry(node.clone()).or_insert(fresh);
-                *stranger = Stranger { key: key.clone(), reports: stranger.reports.saturating_add(1), heard_ms };
-                Err(Dropped::Stranger { key: key.id() })
+                let fresh = KeyConflict { key: key.clone(), reports: 0, last_seen_ms };
+                let stranger = self.conflicts.entry(node.clone()).or_insert(fresh);
+                *stranger = KeyConflict { key: key.clone(), reports: stranger.reports.saturating_add(1), last_seen_ms };
+                Err(ReportRejection::KeyConflict { key: key.id() })
             }
-            None if self.first.len() >= NODES_MAX => Err(Dropped::Full),
+            None if self.first.len() >= NODES_MAX => Err(ReportRejection::Full),
             None => {
                 self.first.insert(node.clone(), key.clone());
                 Ok(())
@@ -115,8 +115,8 @@ impl Keys {
         self.of(node).map(PublicKey::id)
     }
 
-    pub fn stranger(&self, node: &NodeId) -> Option<&Stranger> {
-        self.strangers.get(node)
+    pub fn conflict(&self, node: &NodeId) -> Option<&KeyConflict> {
+        self.conflicts.get(node)
     }
 
     /// Returns the next batch of pins to write to the topic.
@@ -136,7 +136,7 @@ impl Keys {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_fleet::artefact::SecretKey;
+    use tidegate_fleet::artifact::SecretKey;
 
     fn key(n: u8) -> PublicKey {
         SecretKey::from_seed(&[n; 32]).unwrap().public().clone()
@@ -145,20 +145,20 @@ mod tests {
     #[test]
     fn the_first_key_speaks_for_a_gateway_until_it_is_released() {
         let (mut keys, node) = (Keys::default(), NodeId::from("press-7"));
-        assert_eq!(keys.expect(&node, &key(1), 1), Ok(()));
-        let stranger = Err(Dropped::Stranger { key: key(2).id() });
-        assert_eq!(keys.expect(&node, &key(2), 2), stranger);
+        assert_eq!(keys.check(&node, &key(1), 1), Ok(()));
+        let stranger = Err(ReportRejection::KeyConflict { key: key(2).id() });
+        assert_eq!(keys.check(&node, &key(2), 2), stranger);
         assert_eq!(keys.to_pin(), [(node.clone(), key(1))]);
         let pin = |n| Event::Pinned { at_ms: 1, nodes: vec![(node.clone(), key(n))] };
         // Another process saw a different key and pinned it first.
         assert_eq!(keys.apply(pin(2)), BTreeSet::from([node.clone()]));
         assert!(keys.apply(pin(1)).is_empty() && keys.to_pin().is_empty());
-        assert_eq!(keys.expect(&node, &key(2), 3), Ok(()));
-        assert_eq!(keys.expect(&node, &key(1), 4), Err(Dropped::Stranger { key: key(1).id() }));
-        let seen = keys.stranger(&node).unwrap();
-        assert_eq!((seen.key.id(), seen.reports, seen.heard_ms), (key(1).id(), 2, 4));
+        assert_eq!(keys.check(&node, &key(2), 3), Ok(()));
+        assert_eq!(keys.check(&node, &key(1), 4), Err(ReportRejection::KeyConflict { key: key(1).id() }));
+        let seen = keys.conflict(&node).unwrap();
+        assert_eq!((seen.key.id(), seen.reports, seen.last_seen_ms), (key(1).id(), 2, 4));
         keys.apply(Event::Released { at_ms: 5, by: "anna".into(), nodes: vec![node.clone()] });
-        assert_eq!((keys.expect(&node, &key(1), 6), keys.stranger(&node)), (Ok(()), None));
+        assert_eq!((keys.check(&node, &key(1), 6), keys.conflict(&node)), (Ok(()), None));
     }
 
     #[test]

@@ -21,22 +21,22 @@ mod commands;
 mod controller;
 pub mod documents;
 pub mod fleet;
-mod gated;
+mod gate_monitor;
 pub mod history;
 pub mod http;
+mod inbox_retries;
+mod key_pinning;
 pub mod keys;
-mod later;
-mod meters;
+mod metrics;
 pub mod models;
-pub mod numbers;
-pub(crate) mod orders;
-mod pins;
+mod node_filter;
+pub mod number_conflicts;
+pub(crate) mod operator_requests;
 pub mod reports;
 mod sender;
 pub mod state;
-mod trusted;
+mod trust_check;
 pub mod views;
-mod wanted;
 pub mod wire;
 
 use std::collections::HashMap;
@@ -47,21 +47,24 @@ use std::time::{Duration, Instant};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::documents::Origin;
-use self::meters::Meters;
-use self::reports::Dropped;
-use self::state::{Applied, State};
-use self::wire::{Cluster, Entry, Heard, Held, Inboxes, Lead, NotWritten, Outgoing, TopicError, Writer};
-use crate::board::LaneBoard;
-use crate::rollout::{Author, Event, What};
+use self::documents::UploadInfo;
+use self::metrics::ControlMetrics;
+use self::reports::ReportRejection;
+use self::state::{ApplyResult, ControlState};
+use self::wire::{
+    Cluster, Entry, FanoutWriter, LeaderElection, LeaderLease, OutgoingMessage, TopicError, TopicEvent, WriteError,
+    Writer,
+};
+use crate::lane_monitor::LaneMonitor;
+use crate::rollout::{Author, Event, EventKind};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_config::edge::Downlink;
-use tidegate_fleet::artefact::keys::SECRET_KEY_FILE_BYTES_MAX;
-use tidegate_fleet::artefact::{KeyError, SecretKey, Trust};
+use tidegate_fleet::artifact::keys::SECRET_KEY_FILE_BYTES_MAX;
+use tidegate_fleet::artifact::{KeyError, SecretKey, TrustStore};
 use tidegate_pulsar::names;
 
 /// Time limit for reading a message back after writing it. A reader that has just lost its connection needs several
@@ -70,13 +73,13 @@ const READ_BACK_MAX: Duration = Duration::from_secs(20);
 
 /// Number of locks that serialize device commands. Gateways are hashed onto them, so a stuck write blocks only 1 in 64
 /// gateways.
-const TURNS: usize = 64;
+const COMMAND_LOCKS: usize = 64;
 
 /// Minimum interval between log lines about reports that were rejected for the same reason.
-const DROPPED_LINE_EVERY: Duration = Duration::from_secs(60);
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Interval between updates of the gauges that are computed from the state.
-const METERS_EVERY: Duration = Duration::from_secs(5);
+const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Message property with a random ID, by which the writer recognizes its message when reading it back.
 const ID: &str = "tg_id";
@@ -88,10 +91,7 @@ const BY: &str = "tg_by";
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     #[error("cannot use control.controller_key {}: {why}", path.display())]
-    Key {
-        path: PathBuf,
-        why: String,
-    },
+    Key { path: PathBuf, why: String },
     #[error("cannot use control.policy {0}")]
     Policy(String),
     #[error("invalid key in [control]: {0}")]
@@ -112,36 +112,36 @@ struct Inner {
     /// Random name that identifies this process in the rollout log. Changes with every start.
     name: String,
     key: Option<SecretKey>,
-    meters: Meters,
-    state: Mutex<Shared>,
+    metrics: ControlMetrics,
+    state: Mutex<SharedState>,
     /// Lane monitors that receive the gateways' loss reports.
-    lanes: Arc<[LaneBoard]>,
+    lanes: Arc<[LaneMonitor]>,
     log: Writer,
     documents: Writer,
     keys: Writer,
     /// Writes assignments to inboxes, and device commands to command topics.
-    inboxes: Inboxes,
+    inboxes: FanoutWriter,
     /// Locks that allow one command at a time per gateway. Several gateways share each lock.
-    turns: [tokio::sync::Mutex<()>; TURNS],
+    command_locks: [tokio::sync::Mutex<()>; COMMAND_LOCKS],
 }
 
-struct Shared {
-    state: State,
-    topics: [Topic; 4],
+struct SharedState {
+    state: ControlState,
+    topics: [TopicProgress; 4],
     /// Callers waiting for their message to be read back, by message ID.
-    waiting: HashMap<String, oneshot::Sender<Applied>>,
+    waiting: HashMap<String, oneshot::Sender<ApplyResult>>,
     stored: HashMap<String, oneshot::Sender<Result<(), String>>>,
-    leads: bool,
-    reign: Option<Reign>,
-    lead_problem: Option<String>,
+    is_leader: bool,
+    term: Option<LeaderTerm>,
+    election_problem: Option<String>,
     /// When each report rejection reason was last logged.
-    dropped_told: HashMap<&'static str, Instant>,
+    rejection_logged_at: HashMap<&'static str, Instant>,
 }
 
 /// This process's current term as leader.
-struct Reign {
+struct LeaderTerm {
     /// Leadership as granted by the broker.
-    held: Held,
+    lease: LeaderLease,
     /// The term number claimed in the rollout log.
     epoch: u64,
     name: String,
@@ -149,7 +149,7 @@ struct Reign {
 
 /// Read progress of one control topic.
 #[derive(Clone, Debug, Default)]
-struct Topic {
+struct TopicProgress {
     /// Whether the topic has been read to its end at least once.
     is_read: bool,
     /// Whether the reader is caught up and has not been disconnected since.
@@ -176,7 +176,7 @@ const KEYS: usize = 3;
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum AppendError {
     #[error(transparent)]
-    Write(#[from] NotWritten),
+    Write(#[from] WriteError),
     #[error("the change is stored and will take effect, but was not read back within {} s; check its result later", READ_BACK_MAX.as_secs())]
     NotReadBack,
 }
@@ -186,13 +186,13 @@ impl Control {
     pub fn start(
         tasks: &Tasks,
         config: &CloudConfig,
-        lanes: Arc<[LaneBoard]>,
+        lanes: Arc<[LaneMonitor]>,
         clock: &Clock,
         metrics: &Metrics,
     ) -> Result<Self, SetupError> {
         let control = &config.control;
         let key = control.controller_key.as_ref().map(secret_key).transpose()?;
-        let trust = Trust::new(&Downlink {
+        let trust = TrustStore::new(&Downlink {
             root_keys: control.root_keys.clone(),
             artifact_keys: control.artifact_keys.clone(),
             // Listed only to give a precise error for a document that was signed with the controller key.
@@ -201,7 +201,7 @@ impl Control {
             ..Downlink::default()
         })?;
         if let Some(path) = &control.policy {
-            orders::read_policy(path).map_err(SetupError::Policy)?;
+            operator_requests::read_policy(path).map_err(SetupError::Policy)?;
         }
         let (cluster, tenant) = (Cluster::of(&config.pulsar)?, config.pulsar.tenant.clone());
         let stop = tasks.stopping();
@@ -212,17 +212,17 @@ impl Control {
         tasks.spawn_contained("control keys", keys_work);
         tasks.spawn_contained("control log", log_work);
         tasks.spawn_contained("control documents", documents_work);
-        let shared = Shared {
-            state: State::new(trust),
+        let shared = SharedState {
+            state: ControlState::new(trust),
             topics: Default::default(),
             waiting: HashMap::new(),
             stored: HashMap::new(),
-            leads: false,
-            reign: None,
-            lead_problem: None,
-            dropped_told: HashMap::new(),
+            is_leader: false,
+            term: None,
+            election_problem: None,
+            rejection_logged_at: HashMap::new(),
         };
-        let inboxes = Inboxes::new(tasks, cluster.clone(), clock.clone());
+        let inboxes = FanoutWriter::new(tasks, cluster.clone(), clock.clone());
         let this = Self(Arc::new(Inner {
             config: control.clone(),
             tenant,
@@ -230,29 +230,29 @@ impl Control {
             clock: clock.clone(),
             name: random::hex16(),
             key,
-            meters: Meters::new(metrics),
+            metrics: ControlMetrics::new(metrics),
             state: Mutex::new(shared),
             lanes,
             log,
             documents,
             keys,
             inboxes,
-            turns: [const { tokio::sync::Mutex::const_new(()) }; TURNS],
+            command_locks: [const { tokio::sync::Mutex::const_new(()) }; COMMAND_LOCKS],
         }));
-        this.read(tasks);
-        this.lead(tasks);
-        tasks.spawn_contained("control metrics", this.clone().measure(tasks.stopping().clone()));
+        this.spawn_readers(tasks);
+        this.spawn_leader_tasks(tasks);
+        tasks.spawn_contained("control metrics", this.clone().update_metrics(tasks.stopping().clone()));
         Ok(this)
     }
 
-    fn read(&self, tasks: &Tasks) {
+    fn spawn_readers(&self, tasks: &Tasks) {
         let tenant = &self.0.tenant;
         let [log_is_read, keys_are_read] = [(); 2].map(|()| CancellationToken::new());
         let follow = |topic: String, which: usize, take: fn(&Self, Entry)| {
             let (this, log_is_read, keys_are_read) = (self.clone(), log_is_read.clone(), keys_are_read.clone());
             let heard = move |heard| match heard {
-                Heard::Message(entry) => take(&this, entry),
-                Heard::CaughtUp => {
+                TopicEvent::Message(entry) => take(&this, entry),
+                TopicEvent::CaughtUp => {
                     this.caught_up(which);
                     match which {
                         LOG => log_is_read.cancel(),
@@ -260,14 +260,14 @@ impl Control {
                         _ => {}
                     }
                 }
-                Heard::Problem(why) => this.problem(which, why),
+                TopicEvent::Problem(why) => this.set_problem(which, why),
             };
-            wire::follow(self.0.cluster.clone(), topic, tasks.stopping().clone(), heard)
+            wire::tail(self.0.cluster.clone(), topic, tasks.stopping().clone(), heard)
         };
-        let log = follow(names::rollouts_topic(tenant), LOG, Self::take_event);
-        let documents = follow(names::documents_topic(tenant), DOCUMENTS, Self::take_document);
-        let reports = follow(names::reports_topic(tenant), REPORTS, Self::take_report);
-        let keys = follow(names::keys_topic(tenant), KEYS, Self::take_keys);
+        let log = follow(names::rollouts_topic(tenant), LOG, Self::handle_event);
+        let documents = follow(names::documents_topic(tenant), DOCUMENTS, Self::handle_document);
+        let reports = follow(names::reports_topic(tenant), REPORTS, Self::handle_report);
+        let keys = follow(names::keys_topic(tenant), KEYS, Self::handle_keys);
         tasks.spawn_contained("control keys reader", keys);
         tasks.spawn_contained("control log reader", log);
         tasks.spawn_contained("control documents reader", documents);
@@ -282,71 +282,76 @@ impl Control {
     }
 
     /// Periodically forgets silent nodes and updates the gauges that are computed from the state.
-    async fn measure(self, stop: CancellationToken) {
+    async fn update_metrics(self, stop: CancellationToken) {
         let gauge = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
-        let meters = &self.0.meters;
+        let meters = &self.0.metrics;
         while !stop.is_cancelled() {
             let (now, present_ms) = (self.now_ms(), self.present_ms());
             let (present, known, leads) = {
                 let mut shared = self.lock();
                 let forgotten = shared.state.forget_silent(now);
                 if forgotten > 0 {
-                    tracing::info!(forgotten, "removed gateways without an assignment from the fleet list after a long time offline");
+                    tracing::info!(
+                        forgotten,
+                        "removed gateways without an assignment from the fleet list after a long time offline"
+                    );
                 }
                 meters.rollouts(&shared.state);
                 let fleet = &shared.state.fleet;
                 let present = fleet.after(None).filter(|(_, seen)| seen.is_present(now, present_ms)).count();
-                (present, fleet.len(), shared.leads)
+                (present, fleet.len(), shared.is_leader)
             };
             meters.gateways(gauge(present), gauge(known.saturating_sub(present)));
-            meters.lead.set(i64::from(leads));
-            let _ = tokio::time::timeout(METERS_EVERY, stop.cancelled()).await;
+            meters.leader.set(i64::from(leads));
+            let _ = tokio::time::timeout(METRICS_INTERVAL, stop.cancelled()).await;
         }
     }
 
     /// Joins the leader election, unless this process has no controller key to sign assignments with.
-    fn lead(&self, tasks: &Tasks) {
+    fn spawn_leader_tasks(&self, tasks: &Tasks) {
         if self.0.key.is_none() {
-            tracing::info!("control.controller_key is not set; this process shows rollouts but cannot send assignments");
+            tracing::info!(
+                "control.controller_key is not set; this process shows rollouts but cannot send assignments"
+            );
             return;
         }
-        let (held, holds) = watch::channel::<Option<Held>>(None);
-        let lead = Lead::new(self.0.cluster.clone(), names::lead_topic(&self.0.tenant));
+        let (held, holds) = watch::channel::<Option<LeaderLease>>(None);
+        let lead = LeaderElection::new(self.0.cluster.clone(), names::leader_topic(&self.0.tenant));
         let (this, stop) = (self.clone(), tasks.stopping().clone());
-        let waits = move |why: Option<String>| this.lock().lead_problem = why;
+        let waits = move |why: Option<String>| this.lock().election_problem = why;
         let this = self.clone();
         let has = move |h| {
             // Winning the election clears any earlier election problem.
-            this.lock().lead_problem = None;
+            this.lock().election_problem = None;
             drop(held.send_replace(Some(h)));
         };
         tasks.spawn_contained("control leader election", lead.run(stop, has, waits));
         tasks.spawn_contained("controller", controller::run(self.clone(), holds.clone(), tasks.stopping().clone()));
-        tasks.spawn_contained("control pins", pins::run(self.clone(), tasks.stopping().clone()));
+        tasks.spawn_contained("control pins", key_pinning::run(self.clone(), tasks.stopping().clone()));
         tasks.spawn_contained(
             "control sender",
             sender::run(self.clone(), self.0.inboxes.clone(), tasks.stopping().clone()),
         );
     }
 
-    fn lock(&self) -> MutexGuard<'_, Shared> {
+    fn lock(&self) -> MutexGuard<'_, SharedState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn with<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+    fn with<T>(&self, look: impl FnOnce(&ControlState) -> T) -> T {
         look(&self.lock().state)
     }
 
     fn topic_state(&self, which: usize) -> TopicState {
         match self.lock().topics.get(which) {
-            Some(Topic { is_read: true, .. }) | None => TopicState::Read,
-            Some(Topic { problem: Some(why), .. }) => TopicState::Problem(why.clone()),
+            Some(TopicProgress { is_read: true, .. }) | None => TopicState::Read,
+            Some(TopicProgress { problem: Some(why), .. }) => TopicState::Problem(why.clone()),
             Some(_) => TopicState::Reading,
         }
     }
 
     /// Returns the trusted keys, with the newest keyring applied. The error is a sentence fragment without a subject.
-    pub(crate) fn trust(&self) -> Result<Trust, String> {
+    pub(crate) fn trust(&self) -> Result<TrustStore, String> {
         match self.topic_state(DOCUMENTS) {
             TopicState::Read => Ok(self.with(|state| state.documents.trust().clone())),
             TopicState::Reading => Err("waits for the keyrings, which are still being read".to_owned()),
@@ -358,7 +363,7 @@ impl Control {
         u64::try_from(self.0.clock.unix_ms()).unwrap_or(0)
     }
 
-    fn topic(&self, which: usize, change: impl FnOnce(&mut Topic)) {
+    fn update_topic(&self, which: usize, change: impl FnOnce(&mut TopicProgress)) {
         if let Some(topic) = self.lock().topics.get_mut(which) {
             change(topic);
         }
@@ -370,7 +375,7 @@ impl Control {
         let is_headless = which == LOG && rollouts.index() > 0 && rollouts.log().is_none();
         let Some(topic) = shared.topics.get_mut(which) else { return };
         let since = topic.since.or_else(|| Some(Instant::now()));
-        let now = Topic { is_read: true, is_current: true, since, problem: None };
+        let now = TopicProgress { is_read: true, is_current: true, since, problem: None };
         let was_read = std::mem::replace(topic, now).is_read;
         if is_headless && !was_read {
             tracing::warn!(
@@ -380,8 +385,8 @@ impl Control {
         }
     }
 
-    fn problem(&self, which: usize, why: String) {
-        self.topic(which, |topic| {
+    fn set_problem(&self, which: usize, why: String) {
+        self.update_topic(which, |topic| {
             topic.is_current = false;
             // Log each distinct reason once, because the reader retries every few seconds.
             if topic.problem.as_ref() != Some(&why) {
@@ -391,18 +396,18 @@ impl Control {
         });
     }
 
-    fn take_event(&self, entry: Entry) {
+    fn handle_event(&self, entry: Entry) {
         let mut shared = self.lock();
         shared.topics[LOG].problem = None;
-        let blind = shared.state.blind;
-        let applied = shared.state.log(entry.payload.as_deref());
-        if shared.state.blind != blind {
+        let blind = shared.state.unknown_event;
+        let applied = shared.state.apply_event(entry.payload.as_deref());
+        if shared.state.unknown_event != blind {
             tracing::error!(
                 index = applied.index,
                 "the rollout log has an event from a newer Tidegate, so this process cannot be the leader; upgrade it"
             );
         }
-        if !shared.leads {
+        if !shared.is_leader {
             // A new leader sends all outstanding assignments anyway.
             shared.state.to_send.clear();
         }
@@ -411,19 +416,19 @@ impl Control {
         }
     }
 
-    fn take_document(&self, entry: Entry) {
+    fn handle_document(&self, entry: Entry) {
         let mut shared = self.lock();
         shared.topics[DOCUMENTS].problem = None;
         let by = entry.property(BY).unwrap_or_default().to_owned();
-        let origin = Origin { place: entry.place, by, at_ms: entry.published_ms };
-        let stored = shared.state.document(entry.payload.as_deref(), origin);
+        let origin = UploadInfo { position: entry.place, by, at_ms: entry.published_ms };
+        let stored = shared.state.apply_document(entry.payload.as_deref(), origin);
         if shared.topics[LOG].is_read {
             shared.state.trim_documents();
         }
         if let Err(refusal) = &stored {
             tracing::warn!(reason = %refusal, "skipping an invalid document or keyring in the documents topic");
         }
-        if !shared.leads {
+        if !shared.is_leader {
             shared.state.to_send.clear();
         }
         if let Some(waiting) = entry.property(ID).and_then(|id| shared.stored.remove(id)) {
@@ -431,26 +436,26 @@ impl Control {
         }
     }
 
-    fn take_keys(&self, entry: Entry) {
+    fn handle_keys(&self, entry: Entry) {
         let mut shared = self.lock();
         shared.topics[KEYS].problem = None;
-        if let Err(reason) = shared.state.key(entry.payload.as_deref()) {
+        if let Err(reason) = shared.state.apply_key_event(entry.payload.as_deref()) {
             tracing::warn!(%reason, "skipping an unreadable message in the keys topic");
         }
     }
 
-    fn take_report(&self, entry: Entry) {
+    fn handle_report(&self, entry: Entry) {
         let mut shared = self.lock();
         shared.topics[REPORTS].problem = None;
         let now = self.now_ms();
         // For backlog reports use the sender's timestamp, capped at now in case the gateway's clock runs ahead.
         let heard_ms = if shared.topics[REPORTS].is_current { now } else { entry.published_ms.min(now) };
-        if let Err(dropped) = shared.state.report(entry.key.as_deref(), entry.payload.as_deref(), heard_ms) {
+        if let Err(dropped) = shared.state.apply_report(entry.key.as_deref(), entry.payload.as_deref(), heard_ms) {
             // Reports from before this process started were counted when they arrived.
             if shared.topics[REPORTS].is_read {
-                self.0.meters.dropped(dropped.code());
+                self.0.metrics.dropped(dropped.code());
             }
-            shared.tell_dropped(entry.key.as_deref(), &dropped);
+            shared.log_rejected_report(entry.key.as_deref(), &dropped);
         }
         let lost = std::mem::take(&mut shared.state.lost);
         drop(shared);
@@ -461,30 +466,33 @@ impl Control {
     }
 
     /// Appends an event to the rollout log, waits until it is read back, and returns its result.
-    async fn append(&self, by: Author, what: What) -> Result<Applied, AppendError> {
+    async fn append(&self, by: Author, what: EventKind) -> Result<ApplyResult, AppendError> {
         self.append_at(self.now_ms(), by, what).await
     }
 
     /// Appends an event with timestamp `at_ms`. If the log is empty, writes its start event first.
-    async fn append_at(&self, at_ms: u64, by: Author, what: What) -> Result<Applied, AppendError> {
+    async fn append_at(&self, at_ms: u64, by: Author, what: EventKind) -> Result<ApplyResult, AppendError> {
         if self.with(|state| state.rollouts.index()) == 0 {
             // If two processes race here, the second start event is rejected.
-            self.append_one(at_ms, by.clone(), What::Begun { id: random::hex16() }).await?;
+            self.append_one(at_ms, by.clone(), EventKind::Begun { id: random::hex16() }).await?;
         }
         self.append_one(at_ms, by, what).await
     }
 
-    async fn append_one(&self, at_ms: u64, by: Author, what: What) -> Result<Applied, AppendError> {
+    async fn append_one(&self, at_ms: u64, by: Author, what: EventKind) -> Result<ApplyResult, AppendError> {
         let event = Event { at_ms, by, what };
-        let (ticket, (told, tells)) = (Ticket::new(self), oneshot::channel());
+        let (ticket, (told, tells)) = (ReadBackWaiter::new(self), oneshot::channel());
         self.lock().waiting.insert(ticket.id.clone(), told);
         // Serializing strings, numbers and lists cannot fail.
         let payload = serde_json::to_vec(&event).unwrap_or_default();
-        let message =
-            Outgoing { key: "event".to_owned(), properties: vec![(ID, ticket.id.clone())], payload: payload.into() };
+        let message = OutgoingMessage {
+            key: "event".to_owned(),
+            properties: vec![(ID, ticket.id.clone())],
+            payload: payload.into(),
+        };
         let written = self.0.log.write(message).await;
         match &written {
-            Err(e @ NotWritten::No { .. }) => Err(e.clone().into()),
+            Err(e @ WriteError::NotStored { .. }) => Err(e.clone().into()),
             // Even if the write's outcome is unknown, a stored event will be read back.
             _ => match tokio::time::timeout(READ_BACK_MAX, tells).await {
                 Ok(Ok(applied)) => Ok(applied),
@@ -495,12 +503,12 @@ impl Control {
 
     /// Stores an envelope and waits until it is read back.
     async fn store(&self, key: String, by: &str, bytes: Vec<u8>) -> Result<(), StoreError> {
-        let (ticket, (told, tells)) = (Ticket::new(self), oneshot::channel());
+        let (ticket, (told, tells)) = (ReadBackWaiter::new(self), oneshot::channel());
         self.lock().stored.insert(ticket.id.clone(), told);
         let properties = vec![(ID, ticket.id.clone()), (BY, by.to_owned())];
-        let written = self.0.documents.write(Outgoing { key, properties, payload: bytes.into() }).await;
+        let written = self.0.documents.write(OutgoingMessage { key, properties, payload: bytes.into() }).await;
         match &written {
-            Err(e @ NotWritten::No { .. }) => Err(AppendError::from(e.clone()).into()),
+            Err(e @ WriteError::NotStored { .. }) => Err(AppendError::from(e.clone()).into()),
             _ => match tokio::time::timeout(READ_BACK_MAX, tells).await {
                 Ok(Ok(stored)) => stored.map_err(StoreError::Refused),
                 _ => Err(written.err().map_or(AppendError::NotReadBack, AppendError::from).into()),
@@ -509,30 +517,30 @@ impl Control {
     }
 }
 
-impl Shared {
-    fn tell_dropped(&mut self, key: Option<&str>, dropped: &Dropped) {
+impl SharedState {
+    fn log_rejected_report(&mut self, key: Option<&str>, dropped: &ReportRejection) {
         let now = Instant::now();
-        let told = self.dropped_told.get(dropped.code());
-        if told.is_none_or(|told| now.duration_since(*told) >= DROPPED_LINE_EVERY) {
-            self.dropped_told.insert(dropped.code(), now);
+        let told = self.rejection_logged_at.get(dropped.code());
+        if told.is_none_or(|told| now.duration_since(*told) >= REJECTION_LOG_INTERVAL) {
+            self.rejection_logged_at.insert(dropped.code(), now);
             tracing::warn!(node = key, reason = %dropped, "rejected a gateway report; further ones with this reason are only counted");
         }
     }
 }
 
 /// A registration for being notified when a message is read back. Unregisters on drop.
-struct Ticket<'c> {
+struct ReadBackWaiter<'c> {
     control: &'c Control,
     id: String,
 }
 
-impl<'c> Ticket<'c> {
+impl<'c> ReadBackWaiter<'c> {
     fn new(control: &'c Control) -> Self {
         Self { control, id: random::hex16() }
     }
 }
 
-impl Drop for Ticket<'_> {
+impl Drop for ReadBackWaiter<'_> {
     fn drop(&mut self) {
         let mut shared = self.control.lock();
         shared.waiting.remove(&self.id);

@@ -4,20 +4,20 @@ use std::collections::BTreeSet;
 
 use serde::Deserialize;
 
-use super::orders::{NAMED_MAX, Order, OrderError, void_error};
-use super::state::{State, is_node};
+use super::operator_requests::{NAMED_MAX, RequestError, RolloutRequest, rejection_error};
+use super::state::{ControlState, is_node};
 use super::{Control, LOG, REPORTS};
-use crate::rollout::{Audience, BATCH_MAX, NodeId, Plan, What};
-use tidegate_fleet::artefact::{Mode, ModelAssigned};
+use crate::rollout::{Audience, BATCH_MAX, EventKind, NodeId, RolloutPlan};
+use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::report::ModelOutcome;
 
 /// Maximum number of gateway names listed in a warning about skipped or unknown gateways.
-const PASSED_SHOWN: usize = 5;
+const WARNING_NAMES_MAX: usize = 5;
 
 /// Request body of `POST /v1/models/{name}/assign`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct AssignOrder {
+pub struct AssignRequest {
     /// A version from the catalog. Optional if `mode` is `off`.
     #[serde(default)]
     pub version: Option<u64>,
@@ -38,7 +38,7 @@ pub struct AssignOrder {
 /// Request body of `POST /v1/models/{name}/rollouts`. See [`RolloutRequest`] for the shared fields.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct RolloutOrder {
+pub struct ModelRolloutRequest {
     /// A version from the catalog. Optional if `mode` is `off`.
     #[serde(default)]
     pub version: Option<u64>,
@@ -52,7 +52,7 @@ pub struct RolloutOrder {
     #[serde(default)]
     pub all: bool,
     #[serde(default)]
-    pub plan: Plan,
+    pub plan: RolloutPlan,
     #[serde(default)]
     pub reason: String,
     #[serde(default)]
@@ -63,12 +63,12 @@ pub struct RolloutOrder {
     pub skip_busy: bool,
 }
 
-impl RolloutOrder {
+impl ModelRolloutRequest {
     /// Converts this into a rollout request for `model`.
-    pub fn of(self, model: ModelAssigned) -> Order {
+    pub fn into_request(self, model: ModelAssignment) -> RolloutRequest {
         let Self { id, nodes, groups, all, plan, reason, start, rollback, skip_busy, .. } = self;
         let (document, model) = (None, Some(model));
-        Order { id, document, model, nodes, groups, all, plan, reason, start, rollback, skip_busy }
+        RolloutRequest { id, document, model, nodes, groups, all, plan, reason, start, rollback, skip_busy }
     }
 }
 
@@ -78,7 +78,7 @@ fn active() -> Mode {
 
 /// The result of assigning a model version directly.
 #[derive(Debug)]
-pub struct Given {
+pub struct AssignResult {
     /// Gateways to which the version is now assigned.
     pub nodes: Vec<NodeId>,
     pub warnings: Vec<String>,
@@ -89,57 +89,57 @@ impl Control {
     /// assignment gets it again only if it failed there.
     pub(crate) async fn assign_model(
         &self,
-        model: ModelAssigned,
-        order: &AssignOrder,
+        model: ModelAssignment,
+        order: &AssignRequest,
         by: &str,
-    ) -> Result<Given, OrderError> {
-        self.expect_read(LOG, "the rollout log")?;
+    ) -> Result<AssignResult, RequestError> {
+        self.require_read(LOG, "the rollout log")?;
         if !order.groups.is_empty() || order.all {
-            self.expect_read(REPORTS, "the reports topic")?;
+            self.require_read(REPORTS, "the reports topic")?;
         }
-        let meant = self.meant(order)?;
+        let meant = self.nodes_to_assign(order)?;
         let is_free = |node: &NodeId| self.with(|state| state.rollouts.rollout_of(node).is_none());
-        let has = |node: &NodeId| self.with(|state| has(state, node, &model));
+        let has = |node: &NodeId| self.with(|state| is_assigned(state, node, &model));
         let has_failed = |node: &NodeId| self.with(|state| has_failed(state, node, &model));
         let (had, lacking): (Vec<NodeId>, Vec<NodeId>) = meant.into_iter().partition(|n| has(n) && !has_failed(n));
         let (free, busy): (Vec<NodeId>, Vec<NodeId>) = lacking.into_iter().partition(is_free);
         for nodes in free.chunks(BATCH_MAX) {
             let (model, reason) = (model.clone(), order.reason.clone());
-            let what = What::ModelAssigned { nodes: nodes.to_vec(), model, reason };
-            what.check().map_err(|e| OrderError::Refused(e.to_string()))?;
-            self.order(by, what).await?.map_err(void_error)?;
+            let what = EventKind::ModelAssigned { nodes: nodes.to_vec(), model, reason };
+            what.check().map_err(|e| RequestError::Invalid(e.to_string()))?;
+            self.append_as_operator(by, what).await?.map_err(rejection_error)?;
         }
         // Check the result in the log, because a rollout may have claimed a node in the meantime.
         let (given, passed): (Vec<NodeId>, Vec<NodeId>) = free.into_iter().partition(has);
         let passed: Vec<NodeId> = busy.into_iter().chain(passed).collect();
         let mut warnings = Vec::new();
         if !passed.is_empty() {
-            let shown: Vec<&str> = passed.iter().take(PASSED_SHOWN).map(NodeId::as_str).collect();
+            let shown: Vec<&str> = passed.iter().take(WARNING_NAMES_MAX).map(NodeId::as_str).collect();
             warnings.push(format!(
                 "skipped {} gateways that are in active rollouts or have reached their model limit: {}{}; assign the \
                  model to them later",
                 passed.len(),
                 shown.join(", "),
-                if passed.len() > PASSED_SHOWN { ", …" } else { "" }
+                if passed.len() > WARNING_NAMES_MAX { ", …" } else { "" }
             ));
         }
         if given.is_empty() && had.is_empty() {
-            return Err(OrderError::Conflict(warnings.join("\n")));
+            return Err(RequestError::Conflict(warnings.join("\n")));
         }
         let nodes: Vec<NodeId> = had.into_iter().chain(given).collect();
-        warnings.extend(self.never_heard(&nodes));
-        Ok(Given { nodes, warnings })
+        warnings.extend(self.unknown_nodes_warning(&nodes));
+        Ok(AssignResult { nodes, warnings })
     }
 
     /// Returns a warning that lists gateways that have never reported. This is not an error, because they may connect
     /// later.
-    fn never_heard(&self, nodes: &[NodeId]) -> Option<String> {
+    fn unknown_nodes_warning(&self, nodes: &[NodeId]) -> Option<String> {
         let unknown: Vec<&str> = self.with(|state| {
             let unknown = nodes.iter().filter(|node| state.fleet.get(node).is_none());
             unknown.map(NodeId::as_str).collect()
         });
-        let shown = unknown.get(..unknown.len().min(PASSED_SHOWN)).unwrap_or_default().join(", ");
-        let more = if unknown.len() > PASSED_SHOWN { ", …" } else { "" };
+        let shown = unknown.get(..unknown.len().min(WARNING_NAMES_MAX)).unwrap_or_default().join(", ");
+        let more = if unknown.len() > WARNING_NAMES_MAX { ", …" } else { "" };
         (!unknown.is_empty()).then(|| {
             format!(
                 "{} of the gateways have never reported: {shown}{more}; they get the model when they connect, so \
@@ -150,15 +150,15 @@ impl Control {
     }
 
     /// Resolves the nodes that a request selects. Fails if there are none.
-    fn meant(&self, order: &AssignOrder) -> Result<BTreeSet<NodeId>, OrderError> {
+    fn nodes_to_assign(&self, order: &AssignRequest) -> Result<BTreeSet<NodeId>, RequestError> {
         if order.nodes.len() > NAMED_MAX {
             let text = format!("the request names {} nodes, the limit is {NAMED_MAX}", order.nodes.len());
-            return Err(OrderError::Refused(text));
+            return Err(RequestError::Invalid(text));
         }
         if let Some(name) = order.nodes.iter().find(|name| !is_node(name)) {
             let shown: String = name.chars().take(64).collect();
             let text = format!("invalid gateway name {shown:?}; use 1 to 64 letters, digits, - and _");
-            return Err(OrderError::Refused(text));
+            return Err(RequestError::Invalid(text));
         }
         let audience = Audience { all: order.all, groups: order.groups.clone() };
         let meant: BTreeSet<NodeId> = self.with(|state| {
@@ -169,14 +169,14 @@ impl Control {
         if meant.is_empty() {
             let text = "the request selects no gateway; specify nodes, groups with known gateways, or all (\"tidegate \
                  nodes\" lists them)";
-            return Err(OrderError::Refused(text.to_owned()));
+            return Err(RequestError::Invalid(text.to_owned()));
         }
         Ok(meant)
     }
 }
 
 /// Returns whether exactly this version and mode is already assigned to the node.
-fn has(state: &State, node: &NodeId, model: &ModelAssigned) -> bool {
+fn is_assigned(state: &ControlState, node: &NodeId, model: &ModelAssignment) -> bool {
     let models = state.rollouts.assignment(node).map(|assigned| assigned.models).unwrap_or_default();
     let mut of_name = models.iter().filter(|had| had.name == model.name);
     match model.mode {
@@ -188,10 +188,10 @@ fn has(state: &State, node: &NodeId, model: &ModelAssigned) -> bool {
 
 /// Returns whether the node rejected or reverted this version. After a manual rollback on site, the node reports only
 /// which version it now uses.
-fn has_failed(state: &State, node: &NodeId, model: &ModelAssigned) -> bool {
+fn has_failed(state: &ControlState, node: &NodeId, model: &ModelAssignment) -> bool {
     let Some(seen) = state.fleet.get(node) else { return false };
     let uses_other = || seen.models.iter().any(|uses| uses.name == model.name && uses.version != Some(model.version));
-    let mut told = seen.told.iter().filter(|told| told.name == model.name && told.version == model.version);
+    let mut told = seen.model_results.iter().filter(|told| told.name == model.name && told.version == model.version);
     told.any(|told| match told.outcome {
         ModelOutcome::Refused | ModelOutcome::Reverted => true,
         ModelOutcome::Active => uses_other(),
@@ -201,29 +201,30 @@ fn has_failed(state: &State, node: &NodeId, model: &ModelAssigned) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fleet::Log;
+    use super::super::fleet::LogContext;
     use super::*;
-    use tidegate_fleet::artefact::model::Name;
-    use tidegate_fleet::artefact::{Digest, Trust};
-    use tidegate_fleet::report::{ModelPresent, NodeReport, Running, What as Said};
+    use tidegate_fleet::artifact::model::ModelName;
+    use tidegate_fleet::artifact::{Sha256Digest, TrustStore};
+    use tidegate_fleet::report::{GatewayReport, ModelStatus, ReportBody as Said, RunningConfig};
 
     #[test]
     fn a_version_from_which_somebody_went_back_on_the_site_can_be_assigned_again() {
-        let (mut state, press) = (State::new(Trust::default()), NodeId::from("press-7"));
-        let name = Name::parse("anomaly").unwrap();
-        let model = ModelAssigned { name: name.clone(), version: 7, digest: Digest::of(b"7"), mode: Mode::Active };
+        let (mut state, press) = (ControlState::new(TrustStore::default()), NodeId::from("press-7"));
+        let name = ModelName::parse("anomaly").unwrap();
+        let model =
+            ModelAssignment { name: name.clone(), version: 7, digest: Sha256Digest::of(b"7"), mode: Mode::Active };
         let mut says = |what: Said| {
             let (node, incarnation, software) = ("press-7".to_owned(), "0".to_owned(), "1".to_owned());
-            let committed = Running { epoch: 0, number: 0, sha256: None };
+            let committed = RunningConfig { epoch: 0, number: 0, sha256: None };
             let (groups, trial, accepted) = (Vec::new(), None, None);
             let report =
-                NodeReport { node, incarnation, at_ms: None, software, groups, committed, trial, accepted, what };
-            state.fleet.apply(report, 1, Log { assigned: Some(5), index: 5 }).unwrap();
+                GatewayReport { node, incarnation, at_ms: None, software, groups, committed, trial, accepted, what };
+            state.fleet.apply(report, 1, LogContext { assigned: Some(5), index: 5 }).unwrap();
             has_failed(&state, &press, &model)
         };
         let uses = |version| {
             let (version, name) = (Some(version), name.clone());
-            let model = ModelPresent { name, version, previous: None, shadow: None, fetching: None, scores: None };
+            let model = ModelStatus { name, version, previous: None, shadow: None, fetching: None, scores: None };
             Said::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: vec![model] }
         };
         let (reason, detail, outcome) = (String::new(), String::new(), ModelOutcome::Active);

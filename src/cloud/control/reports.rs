@@ -1,9 +1,9 @@
 //! Defines the reasons for rejecting a gateway's report. [pure]
 
-use tidegate_fleet::artefact::KeyId;
+use tidegate_fleet::artifact::KeyId;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Dropped {
+pub enum ReportRejection {
     /// The message is malformed, too large, or published under another node's message key.
     #[error("the message is not a valid gateway report")]
     Unreadable,
@@ -18,9 +18,7 @@ pub enum Dropped {
         "the report is signed by key {key}, not by this gateway's pinned key: its disk was replaced, or someone is \
          impersonating it; after a disk replacement, run \"tidegate nodes NODE --reset-key\""
     )]
-    Stranger {
-        key: KeyId,
-    },
+    KeyConflict { key: KeyId },
     #[error(
         "the report refers to assignment {number}, but the rollout log has only {index} events: the report is \
          forged, the log was recreated, or the gateway belongs to another cloud"
@@ -35,7 +33,7 @@ pub enum Dropped {
     Full,
 }
 
-impl Dropped {
+impl ReportRejection {
     /// All values of [`Self::code`], for initializing the metric labels.
     pub const CODES: [&str; 6] = ["unreadable", "unsigned", "forged", "stranger", "ahead", "full"];
 
@@ -45,7 +43,7 @@ impl Dropped {
             Self::Unreadable => "unreadable",
             Self::Unsigned => "unsigned",
             Self::Forged => "forged",
-            Self::Stranger { .. } => "stranger",
+            Self::KeyConflict { .. } => "stranger",
             Self::Ahead { .. } => "ahead",
             Self::Full => "full",
         }

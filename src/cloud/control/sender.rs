@@ -9,15 +9,15 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::documents::Found;
-use super::later::Later;
-use super::state::artefact;
-use super::wire::{self, Inboxes, NotSent, Outgoing};
-use super::{Control, Shared};
+use super::documents::EnvelopeLocation;
+use super::inbox_retries::InboxRetryQueue;
+use super::state::artifact;
+use super::wire::{self, FanoutWriter, OutgoingMessage, SendError};
+use super::{Control, SharedState};
 use crate::rollout::{self, NodeId};
 use tidegate_common::event::Timestamp;
-use tidegate_fleet::artefact::message::MESSAGE_BYTES_MAX;
-use tidegate_fleet::artefact::{Assignment, Digest, DocumentRef, Envelope, Message, SecretKey};
+use tidegate_fleet::artifact::message::MESSAGE_BYTES_MAX;
+use tidegate_fleet::artifact::{Assignment, DocumentRef, Envelope, InboxMessage, SecretKey, Sha256Digest};
 use tidegate_pulsar::names;
 
 /// Interval between checks for assignments to send.
@@ -31,16 +31,16 @@ const WINDOW: usize = 256;
 const RETRIES_MAX: usize = 128;
 
 /// Memory budget for inbox messages in flight, in KiB.
-const ROOM_KIB: usize = 32 << 10;
+const MEMORY_BUDGET_KIB: usize = 32 << 10;
 
 /// Time for which a failed document fetch is cached, so that all writes that need the document fail fast.
-const NOT_FETCHED_FOR: Duration = Duration::from_secs(3);
+const FETCH_FAILURE_TTL: Duration = Duration::from_secs(3);
 
 /// Minimum interval between log lines with the same failure reason.
-const LINE_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Writes inboxes whenever this process is the leader, until `stop` is canceled.
-pub async fn run(control: Control, inboxes: Inboxes, stop: CancellationToken) {
+pub async fn run(control: Control, inboxes: FanoutWriter, stop: CancellationToken) {
     let mut sender = Sender::new(control, inboxes);
     let mut flights = FuturesUnordered::new();
     while !stop.is_cancelled() {
@@ -49,107 +49,117 @@ pub async fn run(control: Control, inboxes: Inboxes, stop: CancellationToken) {
         }
         tokio::select! {
             () = stop.cancelled() => return,
-            Some((node, sent)) = flights.next(), if !flights.is_empty() => sender.landed(node, sent),
+            Some((node, sent)) = flights.next(), if !flights.is_empty() => sender.handle_result(node, sent),
             () = tokio::time::sleep(TICK) => {}
         }
     }
 }
 
 struct Sender {
-    work: Work,
+    work: InboxWriter,
     /// Nodes with a write in flight. Each has at most one, because the last message in an inbox wins.
-    flying: BTreeSet<NodeId>,
-    later: Later,
-    told: Option<(String, Instant)>,
+    in_flight: BTreeSet<NodeId>,
+    retries: InboxRetryQueue,
+    last_logged: Option<(String, Instant)>,
 }
 
 impl Sender {
-    fn new(control: Control, inboxes: Inboxes) -> Self {
-        let work = Work { control, inboxes, room: Arc::new(Semaphore::new(ROOM_KIB)), fetching: Arc::default() };
-        Self { work, flying: BTreeSet::new(), later: Later::default(), told: None }
+    fn new(control: Control, inboxes: FanoutWriter) -> Self {
+        let work = InboxWriter {
+            control,
+            inboxes,
+            memory: Arc::new(Semaphore::new(MEMORY_BUDGET_KIB)),
+            fetching: Arc::default(),
+        };
+        Self { work, in_flight: BTreeSet::new(), retries: InboxRetryQueue::default(), last_logged: None }
     }
 
     /// Returns the next node whose inbox should be written. New assignments come before retries.
     fn next(&mut self) -> Option<NodeId> {
         let mut shared = self.work.control.lock();
-        if !shared.leads {
-            self.later.clear();
-            self.work.control.0.meters.waiting.set(0);
+        if !shared.is_leader {
+            self.retries.clear();
+            self.work.control.0.metrics.waiting.set(0);
         }
-        if !shared.may_send() || self.flying.len() >= WINDOW {
+        if !shared.may_send() || self.in_flight.len() >= WINDOW {
             return None;
         }
         let waiting = &mut shared.state.to_send;
         let fresh = loop {
-            let Some(node) = waiting.iter().find(|node| !self.flying.contains(*node)).cloned() else { break None };
+            let Some(node) = waiting.iter().find(|node| !self.in_flight.contains(*node)).cloned() else { break None };
             waiting.remove(&node);
-            if !self.later.holds(&node) {
+            if !self.retries.is_scheduled(&node) {
                 break Some(node);
             }
         };
-        let again = || (self.later.tried() < RETRIES_MAX).then(|| self.later.due(Instant::now())).flatten();
+        let again = || (self.retries.in_flight() < RETRIES_MAX).then(|| self.retries.due(Instant::now())).flatten();
         let node = fresh.or_else(again)?;
-        self.flying.insert(node.clone());
+        self.in_flight.insert(node.clone());
         Some(node)
     }
 
-    fn landed(&mut self, node: NodeId, sent: Result<(), NotSent>) {
-        self.flying.remove(&node);
-        let meters = self.work.control.0.meters.clone();
+    fn handle_result(&mut self, node: NodeId, sent: Result<(), SendError>) {
+        self.in_flight.remove(&node);
+        let meters = self.work.control.0.metrics.clone();
         match sent {
             Ok(()) => {
                 meters.assigned(true);
-                self.later.done(&node);
+                self.retries.done(&node);
             }
-            Err(NotSent::Stale) => {
-                self.later.done(&node);
+            Err(SendError::Stale) => {
+                self.retries.done(&node);
                 let mut shared = self.work.control.lock();
-                if shared.leads {
+                if shared.is_leader {
                     shared.state.to_send.insert(node);
                 }
             }
             Err(why) => {
                 meters.assigned(false);
-                self.tell(&node, &why);
-                self.later.failed(node, matches!(why, NotSent::Topic(_)), Instant::now());
+                self.log_failure(&node, &why);
+                self.retries.failed(node, matches!(why, SendError::Topic(_)), Instant::now());
             }
         }
-        meters.waiting.set(i64::try_from(self.later.len()).unwrap_or(i64::MAX));
+        meters.waiting.set(i64::try_from(self.retries.len()).unwrap_or(i64::MAX));
     }
 
     /// Logs a failed write: immediately for a new reason, and once a minute for a repeated one.
-    fn tell(&mut self, node: &NodeId, why: &NotSent) {
+    fn log_failure(&mut self, node: &NodeId, why: &SendError) {
         let why = why.to_string();
-        if self.told.as_ref().is_none_or(|(before, at)| *before != why || at.elapsed() > LINE_EVERY) {
-            let (node, others) = (node.as_str(), self.later.len());
-            tracing::warn!(node, others, reason = why, "cannot write to a gateway's inbox; retrying, other gateways are not affected");
-            self.told = Some((why, Instant::now()));
+        if self.last_logged.as_ref().is_none_or(|(before, at)| *before != why || at.elapsed() > LOG_INTERVAL) {
+            let (node, others) = (node.as_str(), self.retries.len());
+            tracing::warn!(
+                node,
+                others,
+                reason = why,
+                "cannot write to a gateway's inbox; retrying, other gateways are not affected"
+            );
+            self.last_logged = Some((why, Instant::now()));
         }
     }
 }
 
 /// Shared resources for writing inboxes, cloned for each write.
 #[derive(Clone)]
-struct Work {
+struct InboxWriter {
     control: Control,
-    inboxes: Inboxes,
-    room: Arc<Semaphore>,
+    inboxes: FanoutWriter,
+    memory: Arc<Semaphore>,
     /// Locked during a document fetch. Holds the most recent fetch failure.
-    fetching: Arc<tokio::sync::Mutex<Option<(Digest, Instant, String)>>>,
+    fetching: Arc<tokio::sync::Mutex<Option<(Sha256Digest, Instant, String)>>>,
 }
 
-impl Work {
-    async fn send(self, node: NodeId) -> (NodeId, Result<(), NotSent>) {
+impl InboxWriter {
+    async fn send(self, node: NodeId) -> (NodeId, Result<(), SendError>) {
         let sent = self.write(&node).await;
         (node, sent)
     }
 
-    async fn write(&self, node: &NodeId) -> Result<(), NotSent> {
+    async fn write(&self, node: &NodeId) -> Result<(), SendError> {
         let kib = |bytes: usize| u32::try_from(bytes.div_ceil(1024)).unwrap_or(u32::MAX);
-        let stopping = || NotSent::Link("the process is shutting down".to_owned());
+        let stopping = || SendError::Link("the process is shutting down".to_owned());
         // Reserve the maximum message size until the actual size is known.
-        let mut room = self.room.clone().acquire_many_owned(kib(MESSAGE_BYTES_MAX)).await.map_err(|_| stopping())?;
-        let Some((number, message)) = self.message(node).await.map_err(NotSent::Topic)? else { return Ok(()) };
+        let mut room = self.memory.clone().acquire_many_owned(kib(MESSAGE_BYTES_MAX)).await.map_err(|_| stopping())?;
+        let Some((number, message)) = self.message(node).await.map_err(SendError::Topic)? else { return Ok(()) };
         drop(room.split(kib(MESSAGE_BYTES_MAX - message.payload.len()).saturating_sub(1) as usize));
         let topic = names::inbox_topic(&self.control.0.tenant, node.as_str());
         let is_due = || {
@@ -160,9 +170,9 @@ impl Work {
         self.inboxes.send(&topic, &message, is_due).await
     }
 
-    async fn message(&self, node: &NodeId) -> Result<Option<(u64, Outgoing)>, String> {
+    async fn message(&self, node: &NodeId) -> Result<Option<(u64, OutgoingMessage)>, String> {
         let target = self.control.with(|state| state.rollouts.assignment(node).and_then(|assigned| assigned.target));
-        let document = match target.map(artefact) {
+        let document = match target.map(artifact) {
             Some(sha256) => Some((sha256, self.document(sha256).await?)),
             None => None,
         };
@@ -170,14 +180,14 @@ impl Work {
     }
 
     /// Returns a document's envelope. Concurrent callers share one fetch.
-    async fn document(&self, sha256: Digest) -> Result<Arc<Envelope>, String> {
-        if let Some(Found::Here(envelope)) = self.control.with(|state| state.documents.find(sha256)) {
+    async fn document(&self, sha256: Sha256Digest) -> Result<Arc<Envelope>, String> {
+        if let Some(EnvelopeLocation::Cached(envelope)) = self.control.with(|state| state.documents.find(sha256)) {
             return Ok(envelope);
         }
         let mut fetching = self.fetching.lock().await;
         if let Some((of, at, why)) = &*fetching
             && *of == sha256
-            && at.elapsed() < NOT_FETCHED_FOR
+            && at.elapsed() < FETCH_FAILURE_TTL
         {
             return Err(why.clone());
         }
@@ -187,14 +197,14 @@ impl Work {
     }
 }
 
-impl Shared {
+impl SharedState {
     /// Returns whether both the broker and the rollout log confirm this process as leader.
     ///
     /// A process that was paused for long fails this check. Otherwise it could overwrite an inbox with an outdated
     /// assignment.
     fn may_send(&self) -> bool {
-        let lead = self.state.rollouts.lead();
-        self.leads && self.reign.as_ref().is_some_and(|r| r.held.is_certain() && (r.epoch, &*r.name) == lead)
+        let lead = self.state.rollouts.leader();
+        self.is_leader && self.term.as_ref().is_some_and(|r| r.lease.is_certain() && (r.epoch, &*r.name) == lead)
     }
 }
 
@@ -204,11 +214,11 @@ impl Control {
     fn message(
         &self,
         node: &NodeId,
-        document: Option<(Digest, Arc<Envelope>)>,
-    ) -> Result<Option<(u64, Outgoing)>, String> {
+        document: Option<(Sha256Digest, Arc<Envelope>)>,
+    ) -> Result<Option<(u64, OutgoingMessage)>, String> {
         let Some(key) = &self.0.key else { return Ok(None) };
         let Some(assigned) = self.with(|state| state.rollouts.assignment(node)) else { return Ok(None) };
-        let target = assigned.target.map(artefact);
+        let target = assigned.target.map(artifact);
         if target != document.as_ref().map(|(sha256, _)| *sha256) {
             // The assignment changed, which has already queued another write.
             return Ok(None);
@@ -223,32 +233,33 @@ impl Control {
             (Some(sha256), None) => return Err(format!("unknown document {sha256}")),
         };
         let assignment = sign(node, &assigned, (epoch, document_ref), key);
-        let message = Message { keyring, assignment, document: document.map(|(_, d)| (*d).clone()) }.encode();
+        let message = InboxMessage { keyring, assignment, document: document.map(|(_, d)| (*d).clone()) }.encode();
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(format!(
                 "the inbox message for {node} has {} bytes, the limit is {MESSAGE_BYTES_MAX}",
                 message.len()
             ));
         }
-        let message = Outgoing { key: node.as_str().to_owned(), properties: Vec::new(), payload: message.into() };
+        let message =
+            OutgoingMessage { key: node.as_str().to_owned(), properties: Vec::new(), payload: message.into() };
         Ok(Some((assigned.number, message)))
     }
 
     /// Returns a document's envelope from the cache, or fetches it from the topic.
-    pub(super) async fn envelope(&self, sha256: Digest) -> Result<Arc<Envelope>, String> {
+    pub(super) async fn envelope(&self, sha256: Sha256Digest) -> Result<Arc<Envelope>, String> {
         let place = match self.with(|state| state.documents.find(sha256)) {
-            Some(Found::Here(envelope)) => return Ok(envelope),
-            Some(Found::There(place)) => place,
+            Some(EnvelopeLocation::Cached(envelope)) => return Ok(envelope),
+            Some(EnvelopeLocation::InTopic(place)) => place,
             None => return Err(format!("unknown document {sha256}")),
         };
         let topic = names::documents_topic(&self.0.tenant);
         let gone = || format!("document {sha256} is no longer in {topic} at position {}:{}", place.ledger, place.entry);
         let entry = wire::fetch(&self.0.cluster, &topic, place).await.map_err(|e| e.to_string())?.ok_or_else(gone)?;
         let envelope = Envelope::decode(&entry.payload.unwrap_or_default()).map_err(|_| gone())?;
-        if Digest::of(envelope.unverified_payload()) != sha256 {
+        if Sha256Digest::of(envelope.unverified_payload()) != sha256 {
             return Err(gone());
         }
-        self.lock().state.documents.hold(sha256, envelope.clone());
+        self.lock().state.documents.cache(sha256, envelope.clone());
         Ok(Arc::new(envelope))
     }
 }
@@ -291,10 +302,10 @@ mod tests {
         let (config, metrics) = (CloudConfig::default(), Metrics::default());
         let control = Control::start(&Tasks::new(), &config, Default::default(), &Clock::system(), &metrics).unwrap();
         let mut sender = Sender::new(control.clone(), control.0.inboxes.clone());
-        control.lock().leads = true;
-        sender.landed(NodeId::from("press-7"), Err(NotSent::Link("the broker is away".to_owned())));
-        assert_eq!(control.0.meters.waiting.get(), 1);
-        control.lock().leads = false;
-        assert_eq!((sender.next(), control.0.meters.waiting.get()), (None, 0));
+        control.lock().is_leader = true;
+        sender.handle_result(NodeId::from("press-7"), Err(SendError::Link("the broker is away".to_owned())));
+        assert_eq!(control.0.metrics.waiting.get(), 1);
+        control.lock().is_leader = false;
+        assert_eq!((sender.next(), control.0.metrics.waiting.get()), (None, 0));
     }
 }

@@ -5,20 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
-use super::documents::{Documents, Origin, Stored};
-use super::fleet::{Fleet, Log};
+use super::documents::{DocumentUpdate, Documents, UploadInfo};
+use super::fleet::{Fleet, LogContext};
 use super::history::History;
 use super::keys::Keys;
-use super::reports::Dropped;
+use super::reports::ReportRejection;
 use crate::losses::{self, Loss};
-use crate::rollout::{Author, Event, NodeId, Rollouts, UnixMs, Void, What};
-use tidegate_fleet::artefact::assignment::NODE_BYTES_MAX;
-use tidegate_fleet::artefact::{Refusal, Trust};
-use tidegate_fleet::report::{Claim, Lost, NodeReport, REPORT_BYTES_MAX, What as Said};
+use crate::rollout::{Author, Event, EventKind, EventRejection, NodeId, Rollouts, UnixMs};
+use tidegate_fleet::artifact::assignment::NODE_BYTES_MAX;
+use tidegate_fleet::artifact::{Rejection, TrustStore};
+use tidegate_fleet::report::{GatewayReport, LostEvents, REPORT_BYTES_MAX, ReportBody as Said, UnverifiedReport};
 use tidegate_pulsar::names::Stream;
 
 /// The control plane's state, as read from the control topics.
-pub struct State {
+pub struct ControlState {
     /// All rollouts and every node's assignment.
     pub rollouts: Rollouts,
     pub history: History,
@@ -33,20 +33,20 @@ pub struct State {
     pub aborted_ms: UnixMs,
     /// Index of an event from a newer Tidegate, if one was read. The state may then be wrong, so this process must not
     /// be the leader.
-    pub blind: Option<u64>,
+    pub unknown_event: Option<u64>,
 }
 
 /// The result of applying one event of the rollout log.
-pub struct Applied {
+pub struct ApplyResult {
     /// Index of the event in the log.
     pub index: u64,
     /// `Err` with the reason if the event had no effect.
-    pub result: Result<(), Void>,
+    pub result: Result<(), EventRejection>,
 }
 
-impl State {
+impl ControlState {
     /// Creates an empty state that accepts documents and keyrings signed by the keys in `trust`.
-    pub fn new(trust: Trust) -> Self {
+    pub fn new(trust: TrustStore) -> Self {
         Self {
             rollouts: Rollouts::default(),
             history: History::default(),
@@ -56,63 +56,66 @@ impl State {
             lost: BTreeMap::new(),
             to_send: BTreeSet::new(),
             aborted_ms: 0,
-            blind: None,
+            unknown_event: None,
         }
     }
 
     /// Applies the next message of the rollout log. Even an unreadable message takes an index, so that all processes
     /// count the same.
-    pub fn log(&mut self, payload: Option<&[u8]>) -> Applied {
+    pub fn apply_event(&mut self, payload: Option<&[u8]>) -> ApplyResult {
         let read = payload.map(|bytes| (bytes, serde_json::from_slice::<Event>(bytes)));
         let Some((_, Ok(event))) = read else {
-            if payload.is_some_and(is_of_a_later_version) {
-                self.blind = Some(self.rollouts.index() + 1);
+            if payload.is_some_and(is_from_newer_version) {
+                self.unknown_event = Some(self.rollouts.index() + 1);
             }
-            return self.pass_over();
+            return self.skip_unreadable();
         };
         let result = self.rollouts.apply(&event);
         self.history.apply(&event, &result, &self.rollouts);
         match (&event.by, &event.what, &result) {
-            (_, What::Departed { nodes }, Ok(_)) => nodes.iter().for_each(|node| self.fleet.forget(node)),
-            (Author::Controller { .. }, What::Aborted { .. }, Ok(begun)) if !begun.is_empty() => {
+            (_, EventKind::Departed { nodes }, Ok(_)) => nodes.iter().for_each(|node| self.fleet.forget(node)),
+            (Author::Controller { .. }, EventKind::Aborted { .. }, Ok(begun)) if !begun.is_empty() => {
                 self.aborted_ms = event.at_ms;
             }
             _ => {}
         }
         let index = self.rollouts.index();
-        Applied { index, result: result.map(|nodes| self.to_send.extend(nodes)) }
+        ApplyResult { index, result: result.map(|nodes| self.to_send.extend(nodes)) }
     }
 
     /// Counts an unreadable message as an event without effect.
-    fn pass_over(&mut self) -> Applied {
-        let nothing =
-            Event { at_ms: 0, by: Author::Operator { name: "unreadable".to_owned() }, what: What::Raised { index: 0 } };
+    fn skip_unreadable(&mut self) -> ApplyResult {
+        let nothing = Event {
+            at_ms: 0,
+            by: Author::Operator { name: "unreadable".to_owned() },
+            what: EventKind::Raised { index: 0 },
+        };
         let result = self.rollouts.apply(&nothing);
         self.history.apply(&nothing, &result, &self.rollouts);
-        Applied { index: self.rollouts.index(), result: result.map(|_| ()) }
+        ApplyResult { index: self.rollouts.index(), result: result.map(|_| ()) }
     }
 
     /// Applies the next message of the documents topic.
     ///
     /// A new keyring is queued for every assigned node. A document with new signatures is queued for its nodes, which
     /// may have rejected the old ones.
-    pub fn document(&mut self, payload: Option<&[u8]>, origin: Origin) -> Result<Stored, Refusal> {
+    pub fn apply_document(&mut self, payload: Option<&[u8]>, origin: UploadInfo) -> Result<DocumentUpdate, Rejection> {
         let stored = self.documents.apply(payload.unwrap_or_default(), origin)?;
         match stored {
-            Stored::Keyring(_) => self.to_send.extend(self.rollouts.assigned().cloned()),
-            Stored::Again(sha256) => {
+            DocumentUpdate::Keyring(_) => self.to_send.extend(self.rollouts.assigned().cloned()),
+            DocumentUpdate::NewSignatures(sha256) => {
                 let (rollouts, given) = (&self.rollouts, Some(target(sha256)));
                 let has = |node: &&NodeId| rollouts.assignment(node).is_some_and(|assigned| assigned.target == given);
                 self.to_send.extend(rollouts.assigned().filter(has).cloned());
             }
-            Stored::Document(_) => {}
+            DocumentUpdate::Document(_) => {}
         }
         Ok(stored)
     }
 
     /// Applies the next message of the keys topic. Discards a node's reported state if it was signed with a key other
     /// than the one now pinned.
-    pub fn key(&mut self, payload: Option<&[u8]>) -> Result<(), serde_json::Error> {
+    pub fn apply_key_event(&mut self, payload: Option<&[u8]>) -> Result<(), serde_json::Error> {
         let wrong = self.keys.apply(serde_json::from_slice(payload.unwrap_or_default())?);
         wrong.iter().for_each(|node| self.fleet.forget(node));
         Ok(())
@@ -120,23 +123,28 @@ impl State {
 
     /// Verifies and applies a report that was published with message key `key`. The log and the keys topic must be read
     /// first, because the report is checked against them.
-    pub fn report(&mut self, key: Option<&str>, payload: Option<&[u8]>, heard_ms: u64) -> Result<(), Dropped> {
-        let payload = payload.filter(|bytes| bytes.len() <= REPORT_BYTES_MAX).ok_or(Dropped::Unreadable)?;
-        let claim = Claim::of(payload);
+    pub fn apply_report(
+        &mut self,
+        key: Option<&str>,
+        payload: Option<&[u8]>,
+        heard_ms: u64,
+    ) -> Result<(), ReportRejection> {
+        let payload = payload.filter(|bytes| bytes.len() <= REPORT_BYTES_MAX).ok_or(ReportRejection::Unreadable)?;
+        let claim = UnverifiedReport::parse(payload);
         let report = claim.as_ref().map_or(payload, |claim| claim.report);
-        let mut report: NodeReport = serde_json::from_slice(report).map_err(|_| Dropped::Unreadable)?;
+        let mut report: GatewayReport = serde_json::from_slice(report).map_err(|_| ReportRejection::Unreadable)?;
         if !is_node(&report.node) || key.is_some_and(|key| key != report.node) {
-            return Err(Dropped::Unreadable);
+            return Err(ReportRejection::Unreadable);
         }
-        let (claim, node) = (claim.ok_or(Dropped::Unsigned)?, NodeId::from(&*report.node));
+        let (claim, node) = (claim.ok_or(ReportRejection::Unsigned)?, NodeId::from(&*report.node));
         // Skip the signature check if the key is wrong anyway.
-        if self.keys.of(&node).is_none_or(|known| *known == claim.key) && !claim.is_proven() {
-            return Err(Dropped::Forged);
+        if self.keys.of(&node).is_none_or(|known| *known == claim.key) && !claim.has_valid_signature() {
+            return Err(ReportRejection::Forged);
         }
-        self.keys.expect(&node, &claim.key, heard_ms)?;
+        self.keys.check(&node, &claim.key, heard_ms)?;
         let assigned = self.rollouts.assignment(&node).map(|assigned| assigned.number);
-        let lost = lost(&mut report);
-        self.fleet.apply(report, heard_ms, Log { assigned, index: self.rollouts.index() })?;
+        let lost = take_losses(&mut report);
+        self.fleet.apply(report, heard_ms, LogContext { assigned, index: self.rollouts.index() })?;
         self.lost.extend(lost);
         Ok(())
     }
@@ -145,15 +153,15 @@ impl State {
     ///
     /// `is_heard` means that all reports have been read. Until then no wave ends, because nodes may have reported
     /// failures while there was no leader.
-    pub fn decide(&self, lead_ms: UnixMs, is_heard: bool) -> Vec<What> {
+    pub fn decide(&self, lead_ms: UnixMs, is_heard: bool) -> Vec<EventKind> {
         let mut due = self.rollouts.decide(lead_ms);
-        due.retain(|what| is_heard || !matches!(what, What::Advanced { .. } | What::Completed { .. }));
+        due.retain(|what| is_heard || !matches!(what, EventKind::Advanced { .. } | EventKind::Completed { .. }));
         due
     }
 
     /// Returns the version of the document `target`, if it is known.
-    pub fn version_of(&self, target: Option<crate::rollout::Digest>) -> Option<u64> {
-        self.documents.get(artefact(target?)).map(|known| known.version)
+    pub fn version_of(&self, target: Option<crate::rollout::TargetDigest>) -> Option<u64> {
+        self.documents.get(artifact(target?)).map(|known| known.version)
     }
 
     /// Forgets nodes that have no assignment and have been silent for long, and returns their number.
@@ -167,20 +175,20 @@ impl State {
 
     /// Drops unused documents if there are too many. The rollout log must be read first.
     pub fn trim_documents(&mut self) {
-        if self.documents.are_many() {
+        if self.documents.is_over_limit() {
             let in_use = self.in_use();
             self.documents.forget_oldest(|sha256| in_use.contains(&target(sha256)));
         }
     }
 
     /// Returns the documents that are assigned to nodes, are rollback targets, or belong to a rollout.
-    pub fn in_use(&self) -> BTreeSet<crate::rollout::Digest> {
+    pub fn in_use(&self) -> BTreeSet<crate::rollout::TargetDigest> {
         let rolled = self.rollouts.ids().filter_map(|id| self.rollouts.created(id)?.target);
-        self.of_nodes().chain(rolled).collect()
+        self.node_documents().chain(rolled).collect()
     }
 
     /// Returns the documents that are assigned to nodes or are their rollback targets.
-    pub fn of_nodes(&self) -> impl Iterator<Item = crate::rollout::Digest> {
+    pub fn node_documents(&self) -> impl Iterator<Item = crate::rollout::TargetDigest> {
         let assigned = self.rollouts.assigned().filter_map(move |node| self.rollouts.assignment(node)?.target);
         let before = self.rollouts.assigned().filter_map(move |node| self.history.previous(node).flatten());
         assigned.chain(before)
@@ -188,13 +196,13 @@ impl State {
 }
 
 /// Removes the losses from a report and groups them by stream.
-fn lost(report: &mut NodeReport) -> BTreeMap<Stream, Vec<Loss>> {
+fn take_losses(report: &mut GatewayReport) -> BTreeMap<Stream, Vec<Loss>> {
     let mut streams: BTreeMap<Stream, Vec<Loss>> = BTreeMap::new();
     let losses = match &mut report.what {
         Said::Lost { losses } => std::mem::take(losses),
         _ => Vec::new(),
     };
-    for Lost { lane, first, last, events, reason, .. } in losses {
+    for LostEvents { lane, first, last, events, reason, .. } in losses {
         let stream = Stream { node: report.node.clone(), incarnation: report.incarnation.clone(), lane };
         streams.entry(stream).or_default().push(Loss { first, last, events, reason: reason.into() });
     }
@@ -208,19 +216,19 @@ pub fn is_node(name: &str) -> bool {
 }
 
 /// Converts a rollout digest to an artifact digest.
-pub fn artefact(digest: crate::rollout::Digest) -> tidegate_fleet::artefact::Digest {
-    tidegate_fleet::artefact::Digest::from_bytes(digest.0)
+pub fn artifact(digest: crate::rollout::TargetDigest) -> tidegate_fleet::artifact::Sha256Digest {
+    tidegate_fleet::artifact::Sha256Digest::from_bytes(digest.0)
 }
 
 /// Converts an artifact digest to a rollout digest.
-pub fn target(digest: tidegate_fleet::artefact::Digest) -> crate::rollout::Digest {
-    crate::rollout::Digest(digest.bytes())
+pub fn target(digest: tidegate_fleet::artifact::Sha256Digest) -> crate::rollout::TargetDigest {
+    crate::rollout::TargetDigest(digest.bytes())
 }
 
 /// Returns whether an unparsable message has the outer shape of an event, which means that a newer Tidegate wrote it.
-fn is_of_a_later_version(bytes: &[u8]) -> bool {
+fn is_from_newer_version(bytes: &[u8]) -> bool {
     #[derive(Deserialize)]
-    struct Shape {
+    struct EventShape {
         #[allow(dead_code)] // only its presence is checked
         at_ms: u64,
         #[allow(dead_code)]
@@ -228,59 +236,59 @@ fn is_of_a_later_version(bytes: &[u8]) -> bool {
         #[allow(dead_code)]
         what: serde_json::Value,
     }
-    serde_json::from_slice::<Shape>(bytes).is_ok()
+    serde_json::from_slice::<EventShape>(bytes).is_ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::keys::Event as Pins;
     use super::*;
-    use crate::rollout::{Audience, NodeReport as Told, Plan, RolloutId, Verdict};
-    use tidegate_fleet::artefact::SecretKey;
-    use tidegate_fleet::report::Running;
+    use crate::rollout::{Audience, NodeVerdict as Told, RolloutId, RolloutPlan, Verdict};
+    use tidegate_fleet::artifact::SecretKey;
+    use tidegate_fleet::report::RunningConfig;
 
-    fn state() -> State {
-        State::new(Trust::default())
+    fn state() -> ControlState {
+        ControlState::new(TrustStore::default())
     }
 
     #[test]
     fn what_is_no_event_has_its_place_and_an_event_of_a_later_version_blinds() {
         let mut state = state();
         for (i, garbage) in [None, Some(&b"x"[..]), Some(b"{}")].into_iter().enumerate() {
-            let applied = state.log(garbage);
+            let applied = state.apply_event(garbage);
             assert_eq!((applied.index, applied.result), (i as u64 + 1, Ok(())));
         }
-        assert_eq!(state.blind, None);
+        assert_eq!(state.unknown_event, None);
         let event = r#"{"at_ms":1,"by":{"controller":{"epoch":1,"name":"a"}},"what":"claimed"}"#;
-        assert_eq!(state.log(Some(event.as_bytes())).index, 4);
-        assert_eq!(state.rollouts.lead(), (1, "a"));
-        state.log(Some(br#"{"at_ms":1,"by":{"operator":{"name":"a"}},"what":{"dissolved":{}}}"#));
-        assert_eq!((state.blind, state.rollouts.index()), (Some(5), 5));
+        assert_eq!(state.apply_event(Some(event.as_bytes())).index, 4);
+        assert_eq!(state.rollouts.leader(), (1, "a"));
+        state.apply_event(Some(br#"{"at_ms":1,"by":{"operator":{"name":"a"}},"what":{"dissolved":{}}}"#));
+        assert_eq!((state.unknown_event, state.rollouts.index()), (Some(5), 5));
     }
 
     #[test]
     fn no_wave_is_over_before_all_is_read_that_gateways_have_said() {
         let (id, node) = (RolloutId::from("r"), NodeId::from("press-7"));
         for verdict in [Verdict::Success, Verdict::Failure] {
-            let (mut state, mut plan) = (state(), Plan::default());
+            let (mut state, mut plan) = (state(), RolloutPlan::default());
             plan.waves.iter_mut().for_each(|wave| wave.soak_ms = 0);
             let (rollout, reason, audience) = (id.clone(), String::new(), Audience::default());
             let told = Told { node: node.clone(), number: 3, model: None, verdict, reason: String::new() };
             for what in [
-                What::Created { rollout, target: None, model: None, plan, reason, audience, rollback: false },
-                What::Enrolled { rollout: id.clone(), nodes: vec![node.clone()] },
-                What::Started { rollout: id.clone() },
-                What::Reported { reports: vec![told] },
+                EventKind::Created { rollout, target: None, model: None, plan, reason, audience, rollback: false },
+                EventKind::Enrolled { rollout: id.clone(), nodes: vec![node.clone()] },
+                EventKind::Started { rollout: id.clone() },
+                EventKind::Reported { reports: vec![told] },
             ] {
                 let event = Event { at_ms: 1, by: Author::Operator { name: "anna".into() }, what };
-                state.log(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
+                state.apply_event(Some(&serde_json::to_vec(&event).unwrap())).result.unwrap();
             }
             let [before, after] = [false, true].map(|is_heard| state.decide(1, is_heard));
             if verdict == Verdict::Success {
-                assert_eq!((before, after), (vec![], vec![What::Advanced { rollout: id.clone(), wave: 1 }]));
+                assert_eq!((before, after), (vec![], vec![EventKind::Advanced { rollout: id.clone(), wave: 1 }]));
             } else {
                 assert!(
-                    before == after && matches!(&before[..], [What::Aborted { .. }]),
+                    before == after && matches!(&before[..], [EventKind::Aborted { .. }]),
                     "what has failed does not wait"
                 );
             }
@@ -288,13 +296,13 @@ mod tests {
     }
 
     fn report(node: &str, key: Option<u8>) -> Vec<u8> {
-        let report = NodeReport {
+        let report = GatewayReport {
             node: node.to_owned(),
             incarnation: "0".into(),
             at_ms: None,
             software: "1".into(),
             groups: Vec::new(),
-            committed: Running { epoch: 0, number: 0, sha256: None },
+            committed: RunningConfig { epoch: 0, number: 0, sha256: None },
             trial: None,
             accepted: None,
             what: Said::Leaving,
@@ -305,11 +313,11 @@ mod tests {
     #[test]
     fn a_report_counts_under_its_own_name_only() {
         let mut state = state();
-        let mut take = |key: Option<&str>, node: &str| state.report(key, Some(&report(node, Some(1))), 1).is_ok();
+        let mut take = |key: Option<&str>, node: &str| state.apply_report(key, Some(&report(node, Some(1))), 1).is_ok();
         assert!(take(Some("press-7"), "press-7") && take(None, "press-8"));
         assert!(!take(Some("press-7"), "press-9") && !take(None, "press 7") && !take(None, "../x") && !take(None, ""));
         for payload in [Some(&b"[]"[..]), None] {
-            assert_eq!(state.report(None, payload, 1), Err(Dropped::Unreadable));
+            assert_eq!(state.apply_report(None, payload, 1), Err(ReportRejection::Unreadable));
         }
         assert_eq!(state.fleet.len(), 2);
     }
@@ -317,20 +325,20 @@ mod tests {
     #[test]
     fn a_report_counts_when_the_gateway_s_own_key_has_signed_it() {
         let mut state = state();
-        let mut take = |message: &[u8]| state.report(None, Some(message), 1);
-        assert_eq!(take(&report("press-7", None)), Err(Dropped::Unsigned));
+        let mut take = |message: &[u8]| state.apply_report(None, Some(message), 1);
+        assert_eq!(take(&report("press-7", None)), Err(ReportRejection::Unsigned));
         assert_eq!(take(&report("press-7", Some(1))), Ok(()));
-        assert!(matches!(take(&report("press-7", Some(2))), Err(Dropped::Stranger { .. })));
+        assert!(matches!(take(&report("press-7", Some(2))), Err(ReportRejection::KeyConflict { .. })));
         // The proof of another report.
         let own = String::from_utf8(report("press-7", Some(1))).unwrap();
         let forged = own.replace("\"0\"", "\"1\"");
-        assert_eq!(take(forged.as_bytes()), Err(Dropped::Forged));
+        assert_eq!(take(forged.as_bytes()), Err(ReportRejection::Forged));
         assert_eq!(state.fleet.get(&NodeId::from("press-7")).unwrap().incarnation, "0");
         // Another process pinned a different key first, so the reported state is discarded.
         let other = SecretKey::from_seed(&[2; 32]).unwrap().public().clone();
         let pin = Pins::Pinned { at_ms: 1, nodes: vec![(NodeId::from("press-7"), other)] };
-        state.key(Some(&serde_json::to_vec(&pin).unwrap())).unwrap();
+        state.apply_key_event(Some(&serde_json::to_vec(&pin).unwrap())).unwrap();
         assert!(state.fleet.is_empty());
-        assert_eq!(state.report(None, Some(&report("press-7", Some(2))), 1), Ok(()));
+        assert_eq!(state.apply_report(None, Some(&report("press-7", Some(2))), 1), Ok(()));
     }
 }

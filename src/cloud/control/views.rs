@@ -4,25 +4,25 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::Control;
-use super::documents::Known;
-use super::fleet::{ModelTold, Refused, Seen};
-use super::gated::measured;
-use super::history::{Change, Line};
-use super::numbers::{Ahead, Group};
-use super::state::{State, artefact};
-use super::wanted::Wanted;
-use crate::rollout::{Assignment, Audience, Digest as Target, NodeId, Plan, Progress, RolloutId, Verdict};
+use super::documents::DocumentInfo;
+use super::fleet::{RejectedMessage, ReportedModel, ReportedState};
+use super::gate_monitor::measurements;
+use super::history::{Change, HistoryEntry};
+use super::node_filter::NodeFilter;
+use super::number_conflicts::{ConflictGroup, NumberConflict};
+use super::state::{ControlState, artifact};
+use crate::rollout::{Assignment, Audience, NodeId, Progress, RolloutId, RolloutPlan, TargetDigest as Target, Verdict};
 use tidegate_common::event::Timestamp;
-use tidegate_fleet::artefact::model::Name;
-use tidegate_fleet::artefact::{Digest, ModelAssigned};
-use tidegate_fleet::number::Number;
-use tidegate_fleet::report::{Lane, ModelOutcome, ModelPresent, Outcome, Running};
+use tidegate_fleet::artifact::model::ModelName;
+use tidegate_fleet::artifact::{ModelAssignment, Sha256Digest};
+use tidegate_fleet::number::AssignmentNumber;
+use tidegate_fleet::report::{LaneBacklog, ModelOutcome, ModelStatus, Outcome, RunningConfig};
 
 /// Maximum in-memory size of one page of nodes, in bytes. Its JSON is at most twice as large, and clients accept 10 MB.
 const PAGE_BYTES_MAX: usize = 4 << 20;
 
 /// Estimated size of a node's view without its reported state, in bytes.
-const SILENT_BYTES: usize = 1024;
+const NODE_BASE_BYTES: usize = 1024;
 
 /// Maximum number of pending nodes listed by name in a rollout's view.
 const WAITING_SHOWN: usize = 50;
@@ -33,18 +33,18 @@ fn time(ms: u64) -> String {
 
 /// A reference to a document by hash and version.
 #[derive(Clone, Debug, Serialize)]
-pub struct Named {
-    sha256: Option<Digest>,
+pub struct NamedDocument {
+    sha256: Option<Sha256Digest>,
     /// Null for the local configuration, and for a document that this cloud does not know.
     version: Option<u64>,
 }
 
-impl Named {
-    fn of(state: &State, target: Option<Target>) -> Self {
-        Self { sha256: target.map(artefact), version: state.version_of(target) }
+impl NamedDocument {
+    fn of(state: &ControlState, target: Option<Target>) -> Self {
+        Self { sha256: target.map(artifact), version: state.version_of(target) }
     }
 
-    fn running(state: &State, running: &Running) -> Self {
+    fn running(state: &ControlState, running: &RunningConfig) -> Self {
         let version = running.sha256.and_then(|sha256| state.documents.get(sha256)).map(|known| known.version);
         Self { sha256: running.sha256, version }
     }
@@ -62,7 +62,7 @@ pub struct NodeView {
     software: Option<String>,
     incarnation: Option<String>,
     uptime_s: Option<u64>,
-    lanes: Vec<Lane>,
+    lanes: Vec<LaneBacklog>,
     /// The committed configuration that the node runs.
     committed: Option<RunningView>,
     trial: Option<RunningView>,
@@ -71,20 +71,20 @@ pub struct NodeView {
     /// The active rollout that includes the node.
     rollout: Option<String>,
     /// The last document that the node ran successfully before the current one.
-    previous: Option<Named>,
-    decided: Option<DecidedView>,
+    previous: Option<NamedDocument>,
+    decided: Option<AssignmentResultView>,
     /// The last inbox message that the node rejected since its current assignment.
-    refused: Option<RefusedView>,
+    refused: Option<RejectionView>,
     /// ID of the node's report key.
     key: Option<String>,
     /// Whether another gateway with the same identity is trying to deliver and being rejected.
     duplicate_identity: bool,
     /// Set if reports under this name were rejected because they use a different key.
-    key_conflict: Option<StrangerView>,
+    key_conflict: Option<KeyConflictView>,
     /// Number of the last assignment that the node accepted, if it reports that.
-    accepted: Option<Number>,
+    accepted: Option<AssignmentNumber>,
     /// Set if the node accepted a number that this cloud never issued, so that it rejects new assignments as outdated.
-    ahead: Option<Ahead>,
+    ahead: Option<NumberConflict>,
     /// The node's assigned models, installed models and reported results.
     #[serde(skip_serializing_if = "ModelsView::is_empty")]
     models: ModelsView,
@@ -95,17 +95,17 @@ pub struct NodeView {
 
 #[derive(Debug, Serialize)]
 struct ModelsView {
-    assigned: Vec<ModelAssigned>,
-    present: Vec<ModelPresent>,
-    reported: Vec<ModelToldView>,
+    assigned: Vec<ModelAssignment>,
+    present: Vec<ModelStatus>,
+    reported: Vec<ModelResultView>,
     /// The renamed fields under their names of version 0.1, until version 0.3.
     #[serde(flatten)]
     old_names: serde_json::Value,
 }
 
 #[derive(Debug, Serialize)]
-struct ModelToldView {
-    name: Name,
+struct ModelResultView {
+    name: ModelName,
     version: u64,
     number: u64,
     outcome: ModelOutcome,
@@ -114,16 +114,16 @@ struct ModelToldView {
 }
 
 impl ModelsView {
-    fn of(assigned: Option<&Assignment>, seen: Option<&Seen>) -> Self {
-        let told = |told: &ModelTold| ModelToldView {
+    fn of(assigned: Option<&Assignment>, seen: Option<&ReportedState>) -> Self {
+        let told = |told: &ReportedModel| ModelResultView {
             name: told.name.clone(),
             version: told.version,
             number: told.at.0.n,
             outcome: told.outcome,
             reason: told.reason.clone(),
-            at: time(told.heard_ms),
+            at: time(told.received_ms),
         };
-        let reported: Vec<_> = seen.map(|seen| seen.told.iter().map(told).collect()).unwrap_or_default();
+        let reported: Vec<_> = seen.map(|seen| seen.model_results.iter().map(told).collect()).unwrap_or_default();
         Self {
             assigned: assigned.map(|assigned| assigned.models.clone()).unwrap_or_default(),
             present: seen.map(|seen| seen.models.clone()).unwrap_or_default(),
@@ -138,7 +138,7 @@ impl ModelsView {
 }
 
 #[derive(Debug, Serialize)]
-struct StrangerView {
+struct KeyConflictView {
     key: String,
     reports: u64,
     at: String,
@@ -148,14 +148,14 @@ struct StrangerView {
 struct RunningView {
     number: u64,
     #[serde(flatten)]
-    document: Named,
+    document: NamedDocument,
 }
 
 #[derive(Debug, Serialize)]
 struct AssignmentView {
     number: u64,
     #[serde(flatten)]
-    document: Named,
+    document: NamedDocument,
     at: String,
     rollout: Option<String>,
     /// The rollout that assigned this document, or that reverted to it.
@@ -165,7 +165,7 @@ struct AssignmentView {
 }
 
 #[derive(Debug, Serialize)]
-struct DecidedView {
+struct AssignmentResultView {
     number: u64,
     outcome: Outcome,
     reason: String,
@@ -173,27 +173,29 @@ struct DecidedView {
 }
 
 #[derive(Debug, Serialize)]
-struct RefusedView {
+struct RejectionView {
     reason: String,
     at: String,
 }
 
 impl NodeView {
-    fn of(state: &State, node: &NodeId, now_ms: u64, present_ms: u64) -> Self {
+    fn of(state: &ControlState, node: &NodeId, now_ms: u64, present_ms: u64) -> Self {
         let seen = state.fleet.get(node);
         let assigned = state.rollouts.assignment(node);
-        let running =
-            |running: &Running| RunningView { number: running.number, document: Named::running(state, running) };
+        let running = |running: &RunningConfig| RunningView {
+            number: running.number,
+            document: NamedDocument::running(state, running),
+        };
         let accepted = seen.and_then(|seen| seen.accepted).map(|(accepted, _)| accepted);
         let is_past = accepted.is_some_and(|accepted| accepted.epoch < state.documents.trust().epoch());
-        let text = |of: fn(&Seen) -> &String| seen.map(|seen| of(seen).clone());
-        let last_seen_at = seen.map(|seen| time(seen.heard_ms));
-        let stopped = seen.is_some_and(|seen| seen.left);
-        let duplicate_identity = seen.is_some_and(Seen::has_twin);
-        let key_conflict = state.keys.stranger(node).map(|s| StrangerView {
+        let text = |of: fn(&ReportedState) -> &String| seen.map(|seen| of(seen).clone());
+        let last_seen_at = seen.map(|seen| time(seen.last_seen_ms));
+        let stopped = seen.is_some_and(|seen| seen.stopped);
+        let duplicate_identity = seen.is_some_and(ReportedState::has_duplicate_identity);
+        let key_conflict = state.keys.conflict(node).map(|s| KeyConflictView {
             key: s.key.id().to_string(),
             reports: s.reports,
-            at: time(s.heard_ms),
+            at: time(s.last_seen_ms),
         });
         Self {
             node: node.as_str().to_owned(),
@@ -208,7 +210,7 @@ impl NodeView {
             models: ModelsView::of(assigned.as_ref(), seen),
             assignment: assigned.map(|assigned| AssignmentView {
                 number: assigned.number,
-                document: Named::of(state, assigned.target),
+                document: NamedDocument::of(state, assigned.target),
                 at: time(assigned.at_ms),
                 rollout: assigned.rollout.map(String::from),
                 document_rollout: assigned.document_rollout.map(String::from),
@@ -216,14 +218,15 @@ impl NodeView {
                 outstanding: state.rollouts.is_outstanding(node) || is_past,
             }),
             rollout: state.rollouts.rollout_of(node).cloned().map(String::from),
-            previous: state.history.previous(node).map(|target| Named::of(state, target)),
-            decided: seen.and_then(|seen| seen.decided.as_ref()).map(|d| DecidedView {
+            previous: state.history.previous(node).map(|target| NamedDocument::of(state, target)),
+            decided: seen.and_then(|seen| seen.decided.as_ref()).map(|d| AssignmentResultView {
                 number: d.number,
                 outcome: d.outcome,
                 reason: d.reason.clone(),
-                at: time(d.heard_ms),
+                at: time(d.received_ms),
             }),
-            refused: refusing(state, node).map(|r| RefusedView { reason: r.reason.clone(), at: time(r.heard_ms) }),
+            refused: current_rejection(state, node)
+                .map(|r| RejectionView { reason: r.reason.clone(), at: time(r.received_ms) }),
             key: state.keys.id_of(node).map(|id| id.to_string()),
             old_names: json!({
                 "heard_at": last_seen_at, "left": stopped, "twin": duplicate_identity, "stranger": key_conflict,
@@ -233,15 +236,15 @@ impl NodeView {
             duplicate_identity,
             key_conflict,
             accepted,
-            ahead: state.ahead(node, now_ms).map(|(how, _)| how),
+            ahead: state.number_conflict(node, now_ms).map(|(how, _)| how),
         }
     }
 }
 
 /// Returns the node's last rejection if it is newer than the current assignment.
-pub(super) fn refusing<'s>(state: &'s State, node: &NodeId) -> Option<&'s Refused> {
+pub(super) fn current_rejection<'s>(state: &'s ControlState, node: &NodeId) -> Option<&'s RejectedMessage> {
     let since = state.rollouts.assignment(node).map_or(0, |assigned| assigned.at_ms);
-    state.fleet.get(node)?.refused.as_ref().filter(|refused| refused.heard_ms >= since)
+    state.fleet.get(node)?.rejected.as_ref().filter(|refused| refused.received_ms >= since)
 }
 
 /// One page of a list response.
@@ -258,7 +261,7 @@ pub struct Page<T> {
 /// One document in the response of `/v1/documents`.
 #[derive(Debug, Serialize)]
 pub struct DocumentView {
-    sha256: Digest,
+    sha256: Sha256Digest,
     version: u64,
     expires: Option<String>,
     bytes: usize,
@@ -269,7 +272,7 @@ pub struct DocumentView {
 }
 
 impl DocumentView {
-    fn of(known: &Known) -> Self {
+    fn of(known: &DocumentInfo) -> Self {
         Self {
             sha256: known.sha256,
             version: known.version,
@@ -287,13 +290,13 @@ impl DocumentView {
 #[derive(Debug, Serialize)]
 pub struct RolloutView {
     id: String,
-    document: Named,
+    document: NamedDocument,
     reason: String,
     audience: Audience,
     /// The part of the audience for which the rollout is closed to late joiners.
     retired: Audience,
     rollback: bool,
-    plan: Plan,
+    plan: RolloutPlan,
     /// Log index of the event that created the rollout.
     number: u64,
     #[serde(flatten)]
@@ -323,13 +326,13 @@ struct WaitingView {
 
 /// One entry in the response of `/v1/history`.
 #[derive(Debug, Serialize)]
-pub struct LineView {
+pub struct HistoryEntryView {
     number: u64,
     at: String,
     by: String,
     what: &'static str,
     rollout: Option<String>,
-    document: Option<Named>,
+    document: Option<NamedDocument>,
     wave: Option<usize>,
     reason: String,
     nodes: usize,
@@ -343,7 +346,7 @@ pub struct LineView {
 /// Response body of `/v1/history`.
 #[derive(Debug, Serialize)]
 pub struct HistoryView {
-    lines: Vec<LineView>,
+    lines: Vec<HistoryEntryView>,
     /// Whether older entries exist only in the rollout log.
     truncated: bool,
     /// The renamed fields under their names of version 0.1, until version 0.3.
@@ -357,7 +360,7 @@ pub struct HistoryView {
 struct ChangeView {
     number: u64,
     at: String,
-    document: Named,
+    document: NamedDocument,
     rollout: Option<String>,
     outcome: Option<Verdict>,
     reason: Option<String>,
@@ -365,12 +368,12 @@ struct ChangeView {
 }
 
 impl ChangeView {
-    fn of(state: &State, change: &Change) -> Self {
+    fn of(state: &ControlState, change: &Change) -> Self {
         let outcome = change.outcome.as_ref();
         Self {
             number: change.number,
             at: time(change.at_ms),
-            document: Named::of(state, change.target),
+            document: NamedDocument::of(state, change.target),
             rollout: change.rollout.clone().map(String::from),
             outcome: outcome.map(|(verdict, ..)| *verdict),
             reason: outcome.map(|(_, reason, _)| reason.clone()),
@@ -403,7 +406,7 @@ pub struct StatusView {
     log_id: Option<String>,
     keyring_epoch: u64,
     /// Gateways that accepted assignment numbers that this cloud never issued.
-    ahead: Vec<Group>,
+    ahead: Vec<ConflictGroup>,
     /// Number of inboxes waiting to be written.
     to_send: usize,
     problems: Vec<String>,
@@ -416,17 +419,17 @@ impl Control {
     }
 
     /// Returns a page of the nodes that have reported or have an assignment, ordered by name.
-    pub fn nodes(&self, wanted: &Wanted, after: Option<&str>, limit: usize) -> Page<NodeView> {
+    pub fn nodes(&self, wanted: &NodeFilter, after: Option<&str>, limit: usize) -> Page<NodeView> {
         let (now, present) = (self.now_ms(), self.present_ms());
         let after = after.map(NodeId::from);
         self.with(|state| {
             let heard = state.fleet.after(after.as_ref()).map(|(node, _)| node);
             let silent = state.rollouts.assigned_after(after.as_ref()).filter(|node| state.fleet.get(node).is_none());
-            let fits = |node: &&NodeId| wanted.fits(state, node, now, present);
+            let fits = |node: &&NodeId| wanted.matches(state, node, now, present);
             let mut found = merge(heard, silent).filter(fits).take(limit + 1).collect::<Vec<_>>();
             let mut bytes = 0;
             let fits = |node: &&&NodeId| {
-                bytes += SILENT_BYTES + state.fleet.get(node).map_or(0, Seen::bytes);
+                bytes += NODE_BASE_BYTES + state.fleet.get(node).map_or(0, ReportedState::bytes);
                 bytes <= PAGE_BYTES_MAX
             };
             let whole = found.iter().take(limit).take_while(fits).count().max(1);
@@ -449,11 +452,11 @@ impl Control {
     }
 
     /// Returns a page of documents, newest first.
-    pub fn documents(&self, after: Option<Digest>, limit: usize) -> Page<DocumentView> {
+    pub fn documents(&self, after: Option<Sha256Digest>, limit: usize) -> Page<DocumentView> {
         self.with(|state| {
             let all = state.documents.newest_first();
             let from = all.skip_while(|known| after.is_some_and(|after| known.sha256 != after));
-            let mut found: Vec<&Known> = from.skip(usize::from(after.is_some())).take(limit + 1).collect();
+            let mut found: Vec<&DocumentInfo> = from.skip(usize::from(after.is_some())).take(limit + 1).collect();
             let next = (found.len() > limit).then(|| found.truncate(limit)).and_then(|()| found.last());
             let next = next.map(|known| known.sha256.to_string());
             let version_max = Some(state.documents.version_max());
@@ -476,27 +479,32 @@ impl Control {
             let created = state.rollouts.created(&id)?;
             let waiting = |node: &NodeId| {
                 let seen = state.fleet.get(node);
-                let refused = refusing(state, node);
+                let refused = current_rejection(state, node);
                 WaitingView {
                     node: node.as_str().to_owned(),
                     present: seen.is_some_and(|seen| seen.is_present(now, present)),
                     refused: refused.map(|refused| refused.reason.clone()),
                     model: created.model.and_then(|model| {
-                        let is_it = |told: &&ModelTold| told.name == model.name && told.version == model.version;
-                        seen?.told.iter().find(is_it).map(|told| told.outcome)
+                        let is_it = |told: &&ReportedModel| told.name == model.name && told.version == model.version;
+                        seen?.model_results.iter().find(is_it).map(|told| told.outcome)
                     }),
-                    scored: state.rollouts.gates_of(node).and_then(|(model, _)| Some(measured(seen?, model).scored)),
+                    scored: state
+                        .rollouts
+                        .gates_of(node)
+                        .and_then(|(model, _)| Some(measurements(seen?, model).scored)),
                 }
             };
-            let silent = || state.rollouts.silent(&id);
+            let silent = || state.rollouts.pending_nodes(&id);
             let shown = shown.min(WAITING_SHOWN);
             let mut problems = state.explain_all(silent().take(shown), now);
             if shown > 0 {
-                problems.extend(state.refused_of(&id, Timestamp::from_unix_ms(i64::try_from(now).unwrap_or(i64::MAX))));
+                problems.extend(
+                    state.rejected_in_rollout(&id, Timestamp::from_unix_ms(i64::try_from(now).unwrap_or(i64::MAX))),
+                );
             }
             Some(RolloutView {
                 id: id.as_str().to_owned(),
-                document: Named::of(state, created.target),
+                document: NamedDocument::of(state, created.target),
                 reason: created.reason.to_owned(),
                 audience: created.audience.clone(),
                 retired: created.retired.clone(),
@@ -515,23 +523,23 @@ impl Control {
     pub fn history(&self, node: Option<&str>, limit: usize) -> HistoryView {
         let node = node.map(NodeId::from);
         self.with(|state| {
-            let line = |line: &Line| LineView {
+            let line = |line: &HistoryEntry| HistoryEntryView {
                 number: line.index,
                 at: time(line.at_ms),
                 by: line.by.clone(),
                 what: line.what,
                 rollout: line.rollout.clone().map(String::from),
-                document: line.target.map(|target| Named::of(state, Some(target))),
+                document: line.target.map(|target| NamedDocument::of(state, Some(target))),
                 wave: line.wave,
                 reason: line.reason.clone(),
                 nodes: line.nodes,
-                rejected: line.void.clone(),
-                old_names: json!({ "void": line.void }),
+                rejected: line.rejection.clone(),
+                old_names: json!({ "void": line.rejection }),
             };
             HistoryView {
                 lines: state.history.lines(node.as_ref()).take(limit).map(line).collect(),
-                truncated: state.history.is_cut(),
-                old_names: json!({ "cut": state.history.is_cut() }),
+                truncated: state.history.is_truncated(),
+                old_names: json!({ "cut": state.history.is_truncated() }),
                 assignments: node
                     .iter()
                     .flat_map(|node| state.history.changes(node))
@@ -545,12 +553,12 @@ impl Control {
     pub fn status(&self) -> StatusView {
         let (now, present_ms) = (self.now_ms(), self.present_ms());
         let shared = self.lock();
-        let (epoch, lead) = shared.state.rollouts.lead();
+        let (epoch, lead) = shared.state.rollouts.leader();
         let is_read = shared.topics.iter().all(|topic| topic.is_read);
-        let ahead = if is_read { shared.state.all_ahead(now) } else { Vec::new() };
+        let ahead = if is_read { shared.state.number_conflicts(now) } else { Vec::new() };
         let problems = shared.topics.iter().filter_map(|topic| topic.problem.clone());
-        let problems = problems.chain(shared.lead_problem.clone());
-        let (has_controller_key, is_leader) = (self.0.key.is_some(), shared.leads);
+        let problems = problems.chain(shared.election_problem.clone());
+        let (has_controller_key, is_leader) = (self.0.key.is_some(), shared.is_leader);
         let leader = Some(lead.to_owned()).filter(|lead| !lead.is_empty());
         StatusView {
             old_names: json!({ "sends": has_controller_key, "leads": is_leader, "lead": leader }),

@@ -2,12 +2,12 @@
 
 use std::io;
 
-use super::catalogue::Void;
+use super::catalog::CatalogRejection;
 use super::format::FormatError;
-use crate::control::wire::{NotWritten, TopicError};
+use crate::control::wire::{TopicError, WriteError};
 use tidegate_fleet::delta::DeltaError;
 use tidegate_fleet::hash::Hash;
-use tidegate_fleet::manifest::{ManifestError, Name};
+use tidegate_fleet::manifest::{ManifestError, ModelName};
 
 #[derive(Debug, thiserror::Error)]
 pub enum PublishError {
@@ -15,15 +15,17 @@ pub enum PublishError {
     /// `[control]`.
     #[error("{}", .0.to_string().replace("downlink.", "control."))]
     Manifest(#[from] ManifestError),
-    #[error("the manifest is for model {manifest} but was uploaded as {asked}; send it to /v1/models/{manifest}/versions")]
+    #[error(
+        "the manifest is for model {manifest} but was uploaded as {requested}; send it to /v1/models/{manifest}/versions"
+    )]
     OtherName {
         /// The model name in the manifest.
-        manifest: Name,
+        manifest: ModelName,
         /// The model name in the request path.
-        asked: String,
+        requested: String,
     },
     #[error(transparent)]
-    Void(#[from] Void),
+    Rejected(#[from] CatalogRejection),
     /// The version was uploaded again with a new signature, but a published version keeps its original one.
     #[error(
         "version {version} of model {name} was published with the revoked key {signer}, so gateways reject it, and \
@@ -31,26 +33,20 @@ pub enum PublishError {
          twice)"
     )]
     SignedBefore {
-        name: Name,
+        name: ModelName,
         version: u64,
         /// ID of the revoked key.
         signer: String,
     },
     #[error("the model has {size} bytes, the limit is {max}; make it smaller, or raise models.max_bytes")]
-    TooLarge {
-        size: u64,
-        max: u64,
-    },
-    #[error("the model file has {found} bytes, but its manifest specifies {size}; upload the complete file that was \
-         signed")]
-    Size {
-        found: u64,
-        size: u64,
-    },
+    TooLarge { size: u64, max: u64 },
+    #[error(
+        "the model file has {found} bytes, but its manifest specifies {size}; upload the complete file that was \
+         signed"
+    )]
+    Size { found: u64, size: u64 },
     #[error("the model file's BLAKE3 hash {found} does not match its manifest; upload the file that was signed")]
-    Digest {
-        found: Hash,
-    },
+    Digest { found: Hash },
     #[error(transparent)]
     Format(FormatError),
     /// The version's pack topic holds an interrupted publication of something else.
@@ -58,40 +54,35 @@ pub enum PublishError {
         "an earlier publication of version {version} of model {name} was interrupted and cannot be resumed: {why}; \
          sign the model again with a higher version"
     )]
-    Begun {
-        name: Name,
-        version: u64,
-        why: String,
-    },
-    #[error("a message of the model's pack has {bytes} bytes, the broker's limit is {max}; raise the broker's \
-         maxMessageSize")]
-    Message {
-        bytes: usize,
-        max: usize,
-    },
+    CannotResume { name: ModelName, version: u64, why: String },
+    #[error(
+        "a message of the model's pack has {bytes} bytes, the broker's limit is {max}; raise the broker's \
+         maxMessageSize"
+    )]
+    Message { bytes: usize, max: usize },
     #[error("another process is publishing this model version; check again later")]
     Busy,
     #[error("cannot store the model in models.dir for verification: {0}; check the disk and upload it again")]
     Disk(io::Error),
     #[error("the model catalog {0}; upload the model again later")]
-    Catalogue(String),
+    Catalog(String),
     /// Reading or writing the pack topic failed.
     #[error("{0}; upload the model again to resume publishing")]
     Pulsar(#[from] TopicError),
     /// Writing to the catalog topic failed.
     #[error("{0}; upload the model again to resume publishing")]
-    Write(#[from] NotWritten),
+    Write(#[from] WriteError),
     #[error("the model version is stored and will be published, but was not read back in time; check again later")]
     NotReadBack,
 }
 
 /// Whether a failed publication is worth retrying.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Class {
+pub enum ErrorClass {
     /// The same upload can never succeed.
-    Refused,
+    Permanent,
     /// The same upload may succeed later.
-    Later,
+    Transient,
 }
 
 impl PublishError {
@@ -104,32 +95,32 @@ impl PublishError {
             Self::Manifest(ManifestError::BadSignature { .. }) => "bad-signature",
             Self::Manifest(_) => "malformed-manifest",
             Self::OtherName { .. } => "other-name",
-            Self::Void(Void::NotHigher { .. }) => "version-not-higher",
-            Self::Void(_) => "too-many-models",
+            Self::Rejected(CatalogRejection::NotHigher { .. }) => "version-not-higher",
+            Self::Rejected(_) => "too-many-models",
             Self::TooLarge { .. } => "too-large",
             Self::Size { .. } => "wrong-size",
             Self::Digest { .. } => "wrong-digest",
             Self::Format(_) => "wrong-format",
-            Self::Begun { .. } => "version-begun",
+            Self::CannotResume { .. } => "version-begun",
             Self::Message { .. } => "message-too-large",
             Self::Busy => "busy",
             Self::Disk(_) => "disk",
-            Self::Catalogue(_) => "catalogue",
+            Self::Catalog(_) => "catalogue",
             Self::Pulsar(_) | Self::Write(_) | Self::NotReadBack => "pulsar",
         }
     }
 
     /// Returns whether the error is transient or permanent.
-    pub fn class(&self) -> Class {
+    pub fn class(&self) -> ErrorClass {
         match self {
             Self::Busy
             | Self::Disk(_)
-            | Self::Catalogue(_)
+            | Self::Catalog(_)
             | Self::Pulsar(_)
             | Self::Write(_)
             | Self::NotReadBack
-            | Self::Message { .. } => Class::Later,
-            _ => Class::Refused,
+            | Self::Message { .. } => ErrorClass::Transient,
+            _ => ErrorClass::Permanent,
         }
     }
 }
@@ -152,7 +143,7 @@ impl From<FormatError> for PublishError {
 impl From<DeltaError> for PublishError {
     fn from(e: DeltaError) -> Self {
         match e {
-            DeltaError::OtherFile { hash, .. } => Self::Digest { found: hash },
+            DeltaError::FileMismatch { hash, .. } => Self::Digest { found: hash },
             DeltaError::ChunkTooLong(_) => Self::Disk(io::Error::other(e)),
         }
     }

@@ -14,11 +14,11 @@
 //! process, and publishing resumes where the pack topic ends (`resume`). Afterward the pack topics hold the data, and
 //! their namespace retains it forever.
 
-mod catalogue;
+mod catalog;
 mod error;
 mod format;
 pub mod http;
-mod meters;
+mod metrics;
 mod publish;
 mod resume;
 mod updates;
@@ -31,18 +31,18 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, oneshot};
 
-use self::catalogue::{Catalogue, Version, Void};
-pub use self::error::{Class, PublishError};
-use self::meters::Meters;
+use self::catalog::{Catalog, CatalogRejection, Version};
+pub use self::error::{ErrorClass, PublishError};
+use self::metrics::CatalogMetrics;
 use super::control::Control;
-use super::control::wire::{self, Cluster, Entry, Heard, NotWritten, Outgoing, TopicError, Writer};
+use super::control::wire::{self, Cluster, Entry, OutgoingMessage, TopicError, TopicEvent, WriteError, Writer};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_config::cloud;
-use tidegate_fleet::manifest::Name;
+use tidegate_fleet::manifest::ModelName;
 use tidegate_pulsar::names;
 
 /// Time limit for reading a catalog entry back after writing it, the same as in `control`.
@@ -50,7 +50,7 @@ const READ_BACK_MAX: Duration = Duration::from_secs(20);
 
 /// Number of locks that serialize publications. Model names are hashed onto them, so up to this many models are
 /// published concurrently.
-const TURNS: usize = 16;
+const PUBLISH_LOCKS: usize = 16;
 
 /// Message property with a random ID, by which the writer recognizes its message when reading it back.
 const ID: &str = "tg_id";
@@ -65,31 +65,31 @@ struct Inner {
     tenant: String,
     cluster: Cluster,
     clock: Clock,
-    meters: Meters,
-    state: Mutex<Shared>,
-    catalogue: Writer,
+    metrics: CatalogMetrics,
+    state: Mutex<CatalogState>,
+    catalog: Writer,
     /// Limits the number of concurrent uploads.
-    places: Arc<Semaphore>,
-    turns: [tokio::sync::Mutex<()>; TURNS],
+    upload_permits: Arc<Semaphore>,
+    publish_locks: [tokio::sync::Mutex<()>; PUBLISH_LOCKS],
 }
 
 #[derive(Default)]
-struct Shared {
-    catalogue: Catalogue,
+struct CatalogState {
+    catalog: Catalog,
     is_read: bool,
     problem: Option<String>,
     /// Callers waiting for their entry to be read back, by message ID.
-    waiting: HashMap<String, oneshot::Sender<Result<Version, Void>>>,
+    waiting: HashMap<String, oneshot::Sender<Result<Version, CatalogRejection>>>,
     /// Publications in progress in this process, by model.
-    publishing: BTreeMap<Name, Publishing>,
+    publishing: BTreeMap<ModelName, PublishProgress>,
 }
 
 /// Progress of one publication, in messages.
 #[derive(Clone, Copy, Debug, Default)]
-struct Publishing {
+struct PublishProgress {
     version: u64,
-    places: u32,
-    of_places: u32,
+    written: u32,
+    total: u32,
 }
 
 impl Models {
@@ -102,21 +102,21 @@ impl Models {
         metrics: &Metrics,
     ) -> Result<Self, TopicError> {
         let (cluster, tenant) = (Cluster::of(&config.pulsar)?, config.pulsar.tenant.clone());
-        let topic = names::catalogue_topic(&tenant);
+        let topic = names::catalog_topic(&tenant);
         let stop = tasks.stopping();
-        let (catalogue, work) = Writer::new(cluster.clone(), topic.clone(), clock.clone(), stop.clone());
+        let (catalog, work) = Writer::new(cluster.clone(), topic.clone(), clock.clone(), stop.clone());
         tasks.spawn_contained("model catalog writer", work);
         let this = Self(Arc::new(Inner {
             control,
-            places: Arc::new(Semaphore::new(config.models.uploads_max as usize)),
+            upload_permits: Arc::new(Semaphore::new(config.models.uploads_max as usize)),
             config: config.models.clone(),
             tenant,
             cluster: cluster.clone(),
             clock: clock.clone(),
-            meters: Meters::new(metrics),
+            metrics: CatalogMetrics::new(metrics),
             state: Mutex::default(),
-            catalogue,
-            turns: [const { tokio::sync::Mutex::const_new(()) }; TURNS],
+            catalog,
+            publish_locks: [const { tokio::sync::Mutex::const_new(()) }; PUBLISH_LOCKS],
         }));
         let topics = names::results_topic(&this.0.tenant);
         let (results, work) = Writer::new(cluster.clone(), topics, clock.clone(), stop.clone());
@@ -125,22 +125,22 @@ impl Models {
         tasks.spawn_contained("model updates", updates);
         let reader = this.clone();
         let heard = move |heard| match heard {
-            Heard::Message(entry) => reader.take(&entry),
-            Heard::CaughtUp => {
+            TopicEvent::Message(entry) => reader.handle_entry(&entry),
+            TopicEvent::CaughtUp => {
                 let mut shared = reader.lock();
                 (shared.is_read, shared.problem) = (true, None);
             }
-            Heard::Problem(why) => reader.problem(why),
+            TopicEvent::Problem(why) => reader.set_problem(why),
         };
-        tasks.spawn_contained("model catalog reader", wire::follow(cluster, topic, stop.clone(), heard));
+        tasks.spawn_contained("model catalog reader", wire::tail(cluster, topic, stop.clone(), heard));
         Ok(this)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Shared> {
+    fn lock(&self) -> MutexGuard<'_, CatalogState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn problem(&self, why: String) {
+    fn set_problem(&self, why: String) {
         let mut shared = self.lock();
         // Log each distinct reason once, because the reader retries every few seconds.
         if shared.problem.as_ref() != Some(&why) {
@@ -149,10 +149,10 @@ impl Models {
         }
     }
 
-    fn take(&self, entry: &Entry) {
+    fn handle_entry(&self, entry: &Entry) {
         let mut shared = self.lock();
         shared.problem = None;
-        let taken = shared.catalogue.apply(entry.payload.as_deref().unwrap_or_default()).cloned();
+        let taken = shared.catalog.apply(entry.payload.as_deref().unwrap_or_default()).cloned();
         if let Err(reason) = &taken {
             tracing::warn!(%reason, "skipping an entry of the model catalog");
         }
@@ -162,24 +162,24 @@ impl Models {
     }
 
     /// Fails until the catalog topic has been read to its end, because a partial catalog would be wrong.
-    fn expect_read(&self) -> Result<(), PublishError> {
+    fn require_read(&self) -> Result<(), PublishError> {
         let shared = self.lock();
         match &shared.problem {
             _ if shared.is_read => Ok(()),
-            Some(why) => Err(PublishError::Catalogue(format!("cannot be read: {why}"))),
-            None => Err(PublishError::Catalogue("is still being read".to_owned())),
+            Some(why) => Err(PublishError::Catalog(format!("cannot be read: {why}"))),
+            None => Err(PublishError::Catalog("is still being read".to_owned())),
         }
     }
 
     /// Appends an event to the catalog, waits until it is read back, and returns the published version.
-    async fn append(&self, event: &catalogue::Event) -> Result<Version, PublishError> {
-        let (ticket, (told, tells)) = (Ticket { models: self, id: random::hex16() }, oneshot::channel());
+    async fn append(&self, event: &catalog::Event) -> Result<Version, PublishError> {
+        let (ticket, (told, tells)) = (ReadBackWaiter { models: self, id: random::hex16() }, oneshot::channel());
         self.lock().waiting.insert(ticket.id.clone(), told);
         // Serializing strings and numbers cannot fail.
         let payload = serde_json::to_vec(event).unwrap_or_default().into();
-        let message = Outgoing { key: "model".to_owned(), properties: vec![(ID, ticket.id.clone())], payload };
-        let written = self.0.catalogue.write(message).await;
-        if let Err(e @ NotWritten::No { .. }) = written {
+        let message = OutgoingMessage { key: "model".to_owned(), properties: vec![(ID, ticket.id.clone())], payload };
+        let written = self.0.catalog.write(message).await;
+        if let Err(e @ WriteError::NotStored { .. }) = written {
             return Err(e.into());
         }
         // Even if the write's outcome is unknown, a stored event will be read back.
@@ -191,12 +191,12 @@ impl Models {
 }
 
 /// A registration for being notified when a catalog entry is read back. Unregisters on drop.
-struct Ticket<'m> {
+struct ReadBackWaiter<'m> {
     models: &'m Models,
     id: String,
 }
 
-impl Drop for Ticket<'_> {
+impl Drop for ReadBackWaiter<'_> {
     fn drop(&mut self) {
         self.models.lock().waiting.remove(&self.id);
     }

@@ -9,22 +9,22 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-use super::catalogue::{Event, Pack, Version, Void, What};
-use super::resume::{Begun, Resume};
-use super::{Models, PublishError, Publishing, TURNS, format};
-use crate::control::wire::{Bulk, Outgoing, read_all};
-use tidegate_fleet::artefact::{KeyId, Trust};
-use tidegate_fleet::chunks::{self, Chunk, Cut, Sizes};
-use tidegate_fleet::delta::Layout;
+use super::catalog::{CatalogEventKind, CatalogRejection, Event, Pack, Version};
+use super::resume::{PackResumer, PartialPack};
+use super::{Models, PUBLISH_LOCKS, PublishError, PublishProgress, format};
+use crate::control::wire::{OutgoingMessage, PipelinedWriter, read_all};
+use tidegate_fleet::artifact::{KeyId, TrustStore};
+use tidegate_fleet::chunks::{self, ChunkSizes, ChunkedFile, FileChunk};
+use tidegate_fleet::delta::PackLayout;
 use tidegate_fleet::hash::Hash;
-use tidegate_fleet::index::Index;
-use tidegate_fleet::manifest::{Manifest, Signed};
-use tidegate_fleet::pack::{self, Body, HeadReader, PIECE_BYTES_MAX};
+use tidegate_fleet::index::ChunkIndex;
+use tidegate_fleet::manifest::{Manifest, SignedManifest};
+use tidegate_fleet::pack::{self, Body, PIECE_BYTES_MAX, PackHeaderReader};
 use tidegate_pulsar::names;
 
 /// Maximum number of earlier versions, besides the parent, whose chunks are reused. Each costs a read of its pack
 /// header, and a gateway keeps only the last one or two.
-const KEPT_MAX: usize = 8;
+const DELTA_BASES_MAX: usize = 8;
 
 /// Number of messages compressed ahead of sending, which takes at most 2 MiB.
 const AHEAD: usize = 8;
@@ -34,25 +34,28 @@ const PERMITS: u32 = 64;
 
 /// The result of publishing a model version.
 #[derive(Debug)]
-pub struct Stored {
+pub struct PublishResult {
     pub version: Version,
     /// Whether the same version had already been published.
-    pub was_there: bool,
+    pub already_published: bool,
 }
 
 impl Models {
     /// Verifies a manifest before its file is read. Also returns the existing version if the same one is already
     /// published.
-    pub(super) fn judge(&self, manifest: &[u8]) -> Result<(Signed, Option<Stored>), PublishError> {
-        self.expect_read()?;
-        let trust = self.0.control.trust().map_err(PublishError::Catalogue)?;
-        let signed = Signed::verify(manifest, &trust)?;
+    pub(super) fn check_manifest(
+        &self,
+        manifest: &[u8],
+    ) -> Result<(SignedManifest, Option<PublishResult>), PublishError> {
+        self.require_read()?;
+        let trust = self.0.control.trust().map_err(PublishError::Catalog)?;
+        let signed = SignedManifest::verify(manifest, &trust)?;
         let Manifest { name, version, size, .. } = signed.manifest();
         if *size > self.0.config.max_bytes {
             return Err(PublishError::TooLarge { size: *size, max: self.0.config.max_bytes });
         }
         let there = self.published(&signed)?;
-        if let Some(Stored { version: known, .. }) = &there
+        if let Some(PublishResult { version: known, .. }) = &there
             && KeyId::parse(&known.signer).is_ok_and(|id| trust.is_revoked(id))
         {
             // The existing pack contains the manifest with the old signature, and gateways read only that one.
@@ -64,22 +67,27 @@ impl Models {
     }
 
     /// Returns the catalog entry if this exact version is published. Fails if the version number can no longer be used.
-    fn published(&self, signed: &Signed) -> Result<Option<Stored>, PublishError> {
+    fn published(&self, signed: &SignedManifest) -> Result<Option<PublishResult>, PublishError> {
         let Manifest { name, version, .. } = signed.manifest();
         let shared = self.lock();
-        match shared.catalogue.get(name, *version) {
+        match shared.catalog.get(name, *version) {
             Some(known) if known.digest == signed.digest() => {
-                Ok(Some(Stored { version: known.clone(), was_there: true }))
+                Ok(Some(PublishResult { version: known.clone(), already_published: true }))
             }
-            _ => Ok(shared.catalogue.expect_next(name, *version).map(|()| None)?),
+            _ => Ok(shared.catalog.check_next(name, *version).map(|()| None)?),
         }
     }
 
     /// Publishes a version. If this is canceled, the messages written so far remain, and a retry resumes after them.
-    pub(super) async fn publish(&self, signed: Signed, file: File, by: &str) -> Result<Stored, PublishError> {
+    pub(super) async fn publish(
+        &self,
+        signed: SignedManifest,
+        file: File,
+        by: &str,
+    ) -> Result<PublishResult, PublishError> {
         let Manifest { name, version, size, format, .. } = signed.manifest().clone();
-        let turn = usize::from(Hash::of(name.as_str().as_bytes()).bytes()[0]) % TURNS;
-        let _turn = self.0.turns.get(turn).ok_or(PublishError::Busy)?.lock().await;
+        let turn = usize::from(Hash::of(name.as_str().as_bytes()).bytes()[0]) % PUBLISH_LOCKS;
+        let _turn = self.0.publish_locks.get(turn).ok_or(PublishError::Busy)?.lock().await;
         // Another request may have published the version while this one waited for the lock.
         if let Some(stored) = self.published(&signed)? {
             return Ok(stored);
@@ -89,41 +97,45 @@ impl Models {
         let cut = blocking(move || {
             format::check(format, &*reads, size)?;
             (&*reads).rewind()?;
-            Ok(chunks::cut(BufReader::new(&*reads), Sizes::STANDARD)?)
+            Ok(chunks::split(BufReader::new(&*reads), ChunkSizes::STANDARD)?)
         });
         let cut = cut.await?;
-        let kept = self.kept(signed.manifest()).await?;
-        let layout = Layout::of(&signed, &cut, &kept.iter().collect::<Vec<_>>(), PIECE_BYTES_MAX)?;
-        let progress = Publishing { version, places: 0, of_places: layout.places() };
-        let _shown = Shown::new(self, signed.manifest(), progress);
+        let kept = self.base_indexes(signed.manifest()).await?;
+        let layout = PackLayout::of(&signed, &cut, &kept.iter().collect::<Vec<_>>(), PIECE_BYTES_MAX)?;
+        let progress = PublishProgress { version, written: 0, total: layout.message_count() };
+        let _shown = ProgressGuard::new(self, signed.manifest(), progress);
         let pack = self.write_pack(&signed, &cut, layout, file).await?;
-        let what = What::Published { manifest: signed.envelope().encode(), signer: signed.signer().to_string(), pack };
+        let what = CatalogEventKind::Published {
+            manifest: signed.envelope().encode(),
+            signer: signed.signer().to_string(),
+            pack,
+        };
         let at_ms = u64::try_from(self.0.clock.unix_ms()).unwrap_or(0);
         let version = match self.append(&Event { at_ms, by: by.to_owned(), what }).await {
             // If two processes append the same version, the first entry counts as success for both.
-            Err(PublishError::Void(Void::NotHigher { .. })) => match self.published(&signed)? {
+            Err(PublishError::Rejected(CatalogRejection::NotHigher { .. })) => match self.published(&signed)? {
                 Some(stored) => return Ok(stored),
                 None => return Err(PublishError::Busy),
             },
             done => done?,
         };
-        self.0.meters.published.inc();
+        self.0.metrics.published.inc();
         let ms = begun.elapsed().as_millis();
         tracing::info!(%name, version = version.manifest.version, by, bytes = pack.bytes, size, ms, "published a model version");
-        Ok(Stored { version, was_there: false })
+        Ok(PublishResult { version, already_published: false })
     }
 
     /// Reads the chunk indexes of the delta base versions from their pack headers.
-    async fn kept(&self, manifest: &Manifest) -> Result<Vec<Index>, PublishError> {
-        let kept = self.lock().catalogue.kept(manifest, KEPT_MAX);
+    async fn base_indexes(&self, manifest: &Manifest) -> Result<Vec<ChunkIndex>, PublishError> {
+        let kept = self.lock().catalog.delta_bases(manifest, DELTA_BASES_MAX);
         let mut indexes = Vec::with_capacity(kept.len());
         for version in kept {
             let (name, number) = (&version.manifest.name, version.manifest.version);
             let topic = names::pack_topic(&self.0.tenant, name.as_str(), number);
-            let (mut reader, mut found) = (HeadReader::default(), None);
+            let (mut reader, mut found) = (PackHeaderReader::default(), None);
             let take = |entry: crate::control::wire::Entry| {
                 let message = pack::decode(entry.payload.as_deref().unwrap_or_default());
-                match message.map(|message| (message.place, message.body)) {
+                match message.map(|message| (message.position, message.body)) {
                     Ok((place, Body::Head(part))) => found = reader.push(place, part).ok().flatten(),
                     _ => return ControlFlow::Break(()),
                 }
@@ -133,7 +145,9 @@ impl Models {
             match found.map(|head| head.index) {
                 Some(index) if Hash::of(&index.encode()) == version.pack.index => indexes.push(index),
                 // The only consequence is that more chunks are transferred.
-                _ => tracing::error!(%name, version = number, topic, "a model pack's header does not match the catalog; its chunks will not be reused"),
+                _ => {
+                    tracing::error!(%name, version = number, topic, "a model pack's header does not match the catalog; its chunks will not be reused")
+                }
             }
         }
         Ok(indexes)
@@ -142,41 +156,41 @@ impl Models {
     /// Writes the pack to its topic, resuming after any messages that are already there.
     async fn write_pack(
         &self,
-        signed: &Signed,
-        cut: &Cut,
-        layout: Layout,
+        signed: &SignedManifest,
+        cut: &ChunkedFile,
+        layout: PackLayout,
         file: Arc<File>,
     ) -> Result<Pack, PublishError> {
         let Manifest { name, version, .. } = signed.manifest();
         let topic = names::pack_topic(&self.0.tenant, name.as_str(), *version);
-        let mut bulk = Bulk::open(&self.0.cluster, &topic).await.map_err(|e| match e {
+        let mut bulk = PipelinedWriter::open(&self.0.cluster, &topic).await.map_err(|e| match e {
             e if e.is_taken() => PublishError::Busy,
             e => e.into(),
         })?;
-        let Begun { next, bytes, base_ms, layout, .. } = self.begun(signed, cut, layout, &topic).await?;
+        let PartialPack { next, bytes, base_ms, layout, .. } = self.partial_pack(signed, cut, layout, &topic).await?;
         // Always `Some`: `partial_pack` falls back to the new layout if the topic has none.
         let layout = Arc::new(layout.ok_or(PublishError::Busy)?);
         if next > 0 {
-            tracing::info!(%name, version, place = next, of = layout.places(), "resuming an interrupted model publication");
+            tracing::info!(%name, version, place = next, of = layout.message_count(), "resuming an interrupted model publication");
         }
         let base_ms = base_ms.unwrap_or_else(|| u64::try_from(self.0.clock.unix_ms()).unwrap_or(0));
         let head = layout.head(signed);
         let (made, mut ready) = mpsc::channel(AHEAD);
         let (making, whole) = (layout.clone(), head);
         // The task exits when the receiver is dropped.
-        let maker = tokio::task::spawn_blocking(move || make(&making, &whole, next, &file, &made));
+        let maker = tokio::task::spawn_blocking(move || encode_messages(&making, &whole, next, &file, &made));
         let (mut place, mut sent) = (next, bytes);
         while let Some(payload) = ready.recv().await {
             let size = payload.len();
             if size > bulk.message_max() {
                 return Err(PublishError::Message { bytes: size, max: bulk.message_max() });
             }
-            let message = Outgoing { key: name.to_string(), properties: Vec::new(), payload: payload.into() };
+            let message = OutgoingMessage { key: name.to_string(), properties: Vec::new(), payload: payload.into() };
             bulk.write(base_ms.saturating_add(u64::from(place)), &message).await?;
             (place, sent) = (place + 1, sent + size as u64);
-            self.0.meters.bytes.inc_by(size as u64);
+            self.0.metrics.bytes.inc_by(size as u64);
             if let Some(publishing) = self.lock().publishing.get_mut(name) {
-                publishing.places = place;
+                publishing.written = place;
             }
         }
         maker.await.map_err(|e| PublishError::Disk(io::Error::other(e)))??;
@@ -192,26 +206,32 @@ impl Models {
 
     /// Reads what the pack's topic already holds. The caller is the exclusive producer, so the topic cannot grow
     /// meanwhile.
-    async fn begun(&self, signed: &Signed, cut: &Cut, layout: Layout, topic: &str) -> Result<Begun, PublishError> {
-        let trust: Trust = self.0.control.trust().map_err(PublishError::Catalogue)?;
+    async fn partial_pack(
+        &self,
+        signed: &SignedManifest,
+        cut: &ChunkedFile,
+        layout: PackLayout,
+        topic: &str,
+    ) -> Result<PartialPack, PublishError> {
+        let trust: TrustStore = self.0.control.trust().map_err(PublishError::Catalog)?;
         let Manifest { name, version, .. } = signed.manifest();
         let published: BTreeSet<u64> = {
             let shared = self.lock();
-            shared.catalogue.versions(name).into_iter().flatten().map(|known| known.manifest.version).collect()
+            shared.catalog.versions(name).into_iter().flatten().map(|known| known.manifest.version).collect()
         };
-        let mut resume = Resume::new(signed, cut, &trust, &published);
+        let mut resume = PackResumer::new(signed, cut, &trust, &published);
         let mut wrong = None;
         let take = |entry: crate::control::wire::Entry| {
             let payload = entry.payload.as_deref().unwrap_or_default();
-            wrong = resume.take(payload, entry.published_ms).err();
+            wrong = resume.push(payload, entry.published_ms).err();
             if wrong.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
         read_all(&self.0.cluster, topic, PERMITS, take).await?;
-        let other = |why: String| PublishError::Begun { name: name.clone(), version: *version, why };
+        let other = |why: String| PublishError::CannotResume { name: name.clone(), version: *version, why };
         if let Some(why) = wrong {
             return Err(other(why));
         }
-        let mut begun = resume.begun();
+        let mut begun = resume.finish();
         if begun.layout.is_none() {
             let head = layout.head(signed);
             if !begun.parts.iter().zip(&head).all(|(there, own)| there == own) {
@@ -224,7 +244,13 @@ impl Models {
 }
 
 /// Encodes the pack's messages from position `next` on, and stops early if the receiver is dropped.
-fn make(layout: &Layout, head: &[Vec<u8>], next: u32, file: &File, made: &mpsc::Sender<Vec<u8>>) -> io::Result<()> {
+fn encode_messages(
+    layout: &PackLayout,
+    head: &[Vec<u8>],
+    next: u32,
+    file: &File,
+    made: &mpsc::Sender<Vec<u8>>,
+) -> io::Result<()> {
     let pieces = (layout.heads..).zip(&layout.pieces);
     for message in head.iter().skip(next as usize) {
         if made.blocking_send(message.clone()).is_err() {
@@ -232,13 +258,13 @@ fn make(layout: &Layout, head: &[Vec<u8>], next: u32, file: &File, made: &mpsc::
         }
     }
     for (place, chunks) in pieces.skip_while(|(place, _)| *place < next) {
-        let read = |chunk: &Chunk| {
+        let read = |chunk: &FileChunk| {
             let mut bytes = vec![0; chunk.length as usize];
             file.read_exact_at(&mut bytes, chunk.offset).map(|()| bytes)
         };
         let chunks = chunks.iter().map(read).collect::<io::Result<Vec<_>>>()?;
         let chunks: Vec<&[u8]> = chunks.iter().map(Vec::as_slice).collect();
-        if made.blocking_send(pack::encode_piece(place, layout.places(), &chunks)?).is_err() {
+        if made.blocking_send(pack::encode_piece(place, layout.message_count(), &chunks)?).is_err() {
             return Ok(());
         }
     }
@@ -253,19 +279,19 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// Makes a publication's progress visible in the API until it is dropped.
-struct Shown<'m> {
+struct ProgressGuard<'m> {
     models: &'m Models,
     manifest: &'m Manifest,
 }
 
-impl<'m> Shown<'m> {
-    fn new(models: &'m Models, manifest: &'m Manifest, progress: Publishing) -> Self {
+impl<'m> ProgressGuard<'m> {
+    fn new(models: &'m Models, manifest: &'m Manifest, progress: PublishProgress) -> Self {
         models.lock().publishing.insert(manifest.name.clone(), progress);
         Self { models, manifest }
     }
 }
 
-impl Drop for Shown<'_> {
+impl Drop for ProgressGuard<'_> {
     fn drop(&mut self) {
         self.models.lock().publishing.remove(&self.manifest.name);
     }

@@ -5,23 +5,23 @@
 
 use std::collections::BTreeSet;
 
-use tidegate_fleet::artefact::Trust;
-use tidegate_fleet::chunks::Cut;
-use tidegate_fleet::delta::Layout;
+use tidegate_fleet::artifact::TrustStore;
+use tidegate_fleet::chunks::ChunkedFile;
+use tidegate_fleet::delta::PackLayout;
 use tidegate_fleet::hash::Hash;
-use tidegate_fleet::manifest::Signed;
-use tidegate_fleet::pack::{self, Body, Head, HeadReader};
+use tidegate_fleet::manifest::SignedManifest;
+use tidegate_fleet::pack::{self, Body, PackHeader, PackHeaderReader};
 
 /// Validates the messages of a partial pack against the model file being published.
-pub struct Resume<'p> {
-    signed: &'p Signed,
-    cut: &'p Cut,
-    trust: &'p Trust,
+pub struct PackResumer<'p> {
+    signed: &'p SignedManifest,
+    cut: &'p ChunkedFile,
+    trust: &'p TrustStore,
     /// The model's versions whose packs are complete.
     published: &'p BTreeSet<u64>,
-    head: HeadReader,
+    head: PackHeaderReader,
     parts: Vec<Vec<u8>>,
-    layout: Option<Layout>,
+    layout: Option<PackLayout>,
     places: Option<u32>,
     next: u32,
     bytes: u64,
@@ -30,7 +30,7 @@ pub struct Resume<'p> {
 
 /// The stored part of a pack, and the point at which to resume it.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Begun {
+pub struct PartialPack {
     /// Position of the first missing message.
     pub next: u32,
     /// Total size of the stored messages, in bytes.
@@ -38,20 +38,25 @@ pub struct Begun {
     /// Publish time of the first message, or `None` if the topic is empty.
     pub base_ms: Option<u64>,
     /// The pack's layout, if its header is complete.
-    pub layout: Option<Layout>,
+    pub layout: Option<PackLayout>,
     /// The stored messages of an incomplete header.
     pub parts: Vec<Vec<u8>>,
 }
 
-impl<'p> Resume<'p> {
+impl<'p> PackResumer<'p> {
     /// Creates a validator for the pack of `signed`, whose file has the chunks in `cut`.
-    pub fn new(signed: &'p Signed, cut: &'p Cut, trust: &'p Trust, published: &'p BTreeSet<u64>) -> Self {
+    pub fn new(
+        signed: &'p SignedManifest,
+        cut: &'p ChunkedFile,
+        trust: &'p TrustStore,
+        published: &'p BTreeSet<u64>,
+    ) -> Self {
         Self {
             signed,
             cut,
             trust,
             published,
-            head: HeadReader::default(),
+            head: PackHeaderReader::default(),
             parts: Vec::new(),
             layout: None,
             places: None,
@@ -62,40 +67,46 @@ impl<'p> Resume<'p> {
     }
 
     /// Validates the next stored message. The error explains why the pack belongs to a different publication.
-    pub fn take(&mut self, bytes: &[u8], published_ms: u64) -> Result<(), String> {
+    pub fn push(&mut self, bytes: &[u8], published_ms: u64) -> Result<(), String> {
         let message = pack::decode(bytes).map_err(|e| e.to_string())?;
-        if message.place != self.next || *self.places.get_or_insert(message.places) != message.places {
-            return Err(format!("its pack has message {} of {} where message {} was expected", message.place, message.places, self.next));
+        if message.position != self.next || *self.places.get_or_insert(message.message_count) != message.message_count {
+            return Err(format!(
+                "its pack has message {} of {} where message {} was expected",
+                message.position, message.message_count, self.next
+            ));
         }
         match message.body {
             Body::Head(part) if self.layout.is_none() => {
-                let head = self.head.push(message.place, part).map_err(|e| e.to_string())?;
+                let head = self.head.push(message.position, part).map_err(|e| e.to_string())?;
                 self.parts.push(bytes.to_vec());
                 if let Some(head) = head {
-                    self.layout = Some(self.layout_of(&head, message.places)?);
+                    self.layout = Some(self.layout_of(&head, message.message_count)?);
                     self.parts.clear();
                 }
             }
             Body::Piece(piece) => {
                 let layout = self.layout.as_ref().ok_or("its pack has a piece before the end of the header")?;
-                let wanted = layout.pieces.get((message.place - layout.heads.min(message.place)) as usize);
+                let wanted = layout.pieces.get((message.position - layout.heads.min(message.position)) as usize);
                 let wanted: Vec<Hash> = wanted.into_iter().flatten().map(|chunk| chunk.hash).collect();
                 if !piece.chunks().map(|(hash, _)| hash).eq(wanted) {
-                    return Err(format!("the piece at position {} has other chunks than the pack header lists", message.place));
+                    return Err(format!(
+                        "the piece at position {} has other chunks than the pack header lists",
+                        message.position
+                    ));
                 }
             }
             Body::Head(_) => return Err("its pack has two headers".to_owned()),
         }
-        self.base_ms.get_or_insert(published_ms.saturating_sub(u64::from(message.place)));
+        self.base_ms.get_or_insert(published_ms.saturating_sub(u64::from(message.position)));
         self.next += 1;
         self.bytes += bytes.len() as u64;
         Ok(())
     }
 
-    fn layout_of(&self, head: &Head, places: u32) -> Result<Layout, String> {
+    fn layout_of(&self, head: &PackHeader, places: u32) -> Result<PackLayout, String> {
         let other = || "it was started with another file or manifest".to_owned();
-        let begun = Signed::verify(&head.manifest, self.trust).map_err(|e| e.to_string())?;
-        if begun.digest() != self.signed.digest() || head.index.fits(self.signed.manifest()).is_err() {
+        let begun = SignedManifest::verify(&head.manifest, self.trust).map_err(|e| e.to_string())?;
+        if begun.digest() != self.signed.digest() || head.index.check_manifest(self.signed.manifest()).is_err() {
             return Err(other());
         }
         let cut = self.cut.chunks.iter().map(|chunk| (chunk.hash, chunk.length));
@@ -107,14 +118,14 @@ impl<'p> Resume<'p> {
         if let Some(pack) = head.index.packs().iter().find(|pack| !is_there(pack.version)) {
             return Err(format!("it needs the pack of version {}, which is not published", pack.version));
         }
-        let layout = Layout::again(&head.index).filter(|layout| layout.places() == places);
+        let layout = PackLayout::from_index(&head.index).filter(|layout| layout.message_count() == places);
         layout.ok_or_else(|| "its pack header does not locate all chunks".to_owned())
     }
 
     /// Returns the resume point, after all stored messages have been validated.
-    pub fn begun(self) -> Begun {
+    pub fn finish(self) -> PartialPack {
         let Self { next, bytes, base_ms, layout, parts, .. } = self;
-        Begun { next, bytes, base_ms, layout, parts }
+        PartialPack { next, bytes, base_ms, layout, parts }
     }
 }
 
@@ -124,32 +135,32 @@ mod tests {
 
     use super::*;
     use tidegate_config::edge::Downlink;
-    use tidegate_fleet::artefact::SecretKey;
-    use tidegate_fleet::chunks::{self, Sizes};
-    use tidegate_fleet::index::Index;
-    use tidegate_fleet::manifest::{Format, Manifest, Name};
+    use tidegate_fleet::artifact::SecretKey;
+    use tidegate_fleet::chunks::{self, ChunkSizes};
+    use tidegate_fleet::index::ChunkIndex;
+    use tidegate_fleet::manifest::{Format, Manifest, ModelName};
 
-    const SMALL: Sizes = Sizes { min: 64, avg: 256, max: 1024 };
+    const SMALL: ChunkSizes = ChunkSizes { min: 64, avg: 256, max: 1024 };
 
     fn key(n: u8) -> SecretKey {
         SecretKey::from_seed(&[n; 32]).unwrap()
     }
 
-    fn trust(n: u8) -> Trust {
+    fn trust(n: u8) -> TrustStore {
         let artifact_keys = vec![key(n).public().to_string()];
-        Trust::new(&Downlink { artifact_keys, ..Downlink::default() }).unwrap()
+        TrustStore::new(&Downlink { artifact_keys, ..Downlink::default() }).unwrap()
     }
 
     struct Version {
-        signed: Signed,
-        cut: Cut,
-        layout: Layout,
+        signed: SignedManifest,
+        cut: ChunkedFile,
+        layout: PackLayout,
         messages: Vec<Vec<u8>>,
     }
 
-    fn version(version: u64, file: &[u8], kept: &[&Index]) -> Version {
+    fn version(version: u64, file: &[u8], kept: &[&ChunkIndex]) -> Version {
         let manifest = Manifest {
-            name: Name::parse("press").unwrap(),
+            name: ModelName::parse("press").unwrap(),
             version,
             format: Format::Opaque,
             size: file.len() as u64,
@@ -157,25 +168,25 @@ mod tests {
             parent: None,
             metadata: Default::default(),
         };
-        let signed = Signed::verify(manifest.sign(&key(1)).unwrap().encode().as_bytes(), &trust(1)).unwrap();
-        let cut = chunks::cut(file, SMALL).unwrap();
-        let layout = Layout::of(&signed, &cut, kept, 2048).unwrap();
+        let signed = SignedManifest::verify(manifest.sign(&key(1)).unwrap().encode().as_bytes(), &trust(1)).unwrap();
+        let cut = chunks::split(file, SMALL).unwrap();
+        let layout = PackLayout::of(&signed, &cut, kept, 2048).unwrap();
         let mut messages = layout.head(&signed);
         for (place, piece) in (layout.heads..).zip(&layout.pieces) {
             let piece: Vec<&[u8]> = piece.iter().map(|c| &file[c.offset as usize..][..c.length as usize]).collect();
-            messages.push(pack::encode_piece(place, layout.places(), &piece).unwrap());
+            messages.push(pack::encode_piece(place, layout.message_count(), &piece).unwrap());
         }
         Version { signed, cut, layout, messages }
     }
 
     /// Returns how much of `there` the publisher of `of` can reuse.
-    fn resumed(of: &Version, there: &[Vec<u8>], trust: &Trust, published: &[u64]) -> Result<Begun, String> {
+    fn resumed(of: &Version, there: &[Vec<u8>], trust: &TrustStore, published: &[u64]) -> Result<PartialPack, String> {
         let published = published.iter().copied().collect();
-        let mut resume = Resume::new(&of.signed, &of.cut, trust, &published);
+        let mut resume = PackResumer::new(&of.signed, &of.cut, trust, &published);
         for (place, message) in (0_u64..).zip(there) {
-            resume.take(message, 1_000 + place)?;
+            resume.push(message, 1_000 + place)?;
         }
-        Ok(resume.begun())
+        Ok(resume.finish())
     }
 
     fn file(seed: u64, length: usize) -> Vec<u8> {

@@ -9,7 +9,7 @@
 //! metrics, and only then acknowledges the messages. If it crashes earlier, Pulsar redelivers them to the next process.
 //! Gateways cannot write to this topic.
 
-mod desk;
+mod assembler;
 mod source;
 
 use std::collections::HashMap;
@@ -20,21 +20,21 @@ use std::time::{Duration, Instant};
 use pulsar::message::proto::CommandSubscribe;
 use pulsar::message::proto::command_subscribe::{InitialPosition, SubType};
 use serde_json::json;
-use tidegate_pulsar::wire::{Payload, Unreadable};
+use tidegate_pulsar::wire::{EntryError, Payload};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use self::desk::{Desk, Entry, Part, Step};
+use self::assembler::{Entry, Step, UpdateAssembler, UpdatePart};
 use self::source::SourceError;
-use super::publish::Stored;
-use super::upload::nameless;
-use super::{Class, Models, PublishError};
-use crate::control::wire::{Consumer, Outgoing, Position as TopicPosition, TopicError, Writer};
+use super::publish::PublishResult;
+use super::upload::anonymous_file;
+use super::{ErrorClass, Models, PublishError};
+use crate::control::wire::{Consumer, EntryId as TopicPosition, OutgoingMessage, TopicError, Writer};
 use crate::unpack;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
-use tidegate_fleet::manifest::Signed;
+use tidegate_fleet::manifest::SignedManifest;
 use tidegate_pulsar::names;
 
 /// Message property with the name of the update that a part belongs to.
@@ -50,34 +50,34 @@ pub const URL: &str = "tg_url";
 const PERMITS: u32 = 8;
 
 /// Interval between checks for updates that have timed out.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Number of attempts to fetch an update's URL. They take about a minute in total, during which other updates wait.
 const FETCH_TRIES: u32 = 10;
 
 /// Minimum interval between log lines with the same failure reason.
-const LINE_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
-enum Refused {
+enum UpdateError {
     #[error("{0}")]
     Message(String),
     #[error("parts of the model update are missing; send the whole update again under a new name")]
     Gap,
     #[error("the remaining parts of the model update did not arrive; send the whole update again under a new name")]
-    Silent,
+    TimedOut,
     #[error(transparent)]
     Source(#[from] SourceError),
     #[error(transparent)]
     Publish(#[from] PublishError),
 }
 
-impl Refused {
+impl UpdateError {
     fn code(&self) -> &'static str {
         match self {
             Self::Message(_) => "malformed-update",
             Self::Gap => "parts-missing",
-            Self::Silent => "broken-off",
+            Self::TimedOut => "broken-off",
             Self::Source(SourceError::NotAllowed(_)) => "source-not-allowed",
             Self::Source(SourceError::Unreadable { .. } | SourceError::Unreachable { .. }) => "source-unreadable",
             Self::Source(SourceError::Publish(e)) | Self::Publish(e) => e.code(),
@@ -86,8 +86,8 @@ impl Refused {
 }
 
 /// A model update whose parts are being received into a temporary file.
-struct Taking {
-    signed: Signed,
+struct IncomingUpdate {
+    signed: SignedManifest,
     file: File,
     bytes: u64,
 }
@@ -97,17 +97,17 @@ pub async fn run(models: Models, subscription: String, results: Writer, stop: Ca
     let mut backoff = Backoff::default();
     let mut told: Option<(String, Instant)> = None;
     while !stop.is_cancelled() {
-        let session = Session {
+        let session = UpdateSession {
             models: models.clone(),
             results: results.clone(),
             stop: stop.clone(),
-            desk: Desk::default(),
-            taking: HashMap::new(),
+            assembler: UpdateAssembler::default(),
+            incoming: HashMap::new(),
         };
         let session = Box::pin(session.run(&subscription, &mut backoff));
         let Some(ended) = stop.run_until_cancelled(session).await else { return };
         let why = ended.map_or_else(|e| e.to_string(), |()| "the broker closed the subscription".to_owned());
-        if told.as_ref().is_none_or(|(before, at)| *before != why || at.elapsed() > LINE_EVERY) {
+        if told.as_ref().is_none_or(|(before, at)| *before != why || at.elapsed() > LOG_INTERVAL) {
             tracing::warn!(reason = why, "cannot consume model updates; retrying");
             told = Some((why, Instant::now()));
         }
@@ -117,15 +117,15 @@ pub async fn run(models: Models, subscription: String, results: Writer, stop: Ca
 
 /// State of one subscription. Partial updates are dropped with it, because the broker redelivers their unacknowledged
 /// messages.
-struct Session {
+struct UpdateSession {
     models: Models,
     results: Writer,
     stop: CancellationToken,
-    desk: Desk,
-    taking: HashMap<String, Taking>,
+    assembler: UpdateAssembler,
+    incoming: HashMap<String, IncomingUpdate>,
 }
 
-impl Session {
+impl UpdateSession {
     async fn run(mut self, subscription: &str, backoff: &mut Backoff) -> Result<(), TopicError> {
         let subscribe = CommandSubscribe {
             subscription: subscription.to_owned(),
@@ -140,76 +140,82 @@ impl Session {
         let (mut consumer, pump) = Consumer::open(&inner.cluster, &topic, subscribe, PERMITS).await?;
         // `join` lets a running publication finish even if the connection ends. Boxed because the future is too large
         // for a thread's stack.
-        let (ended, ()) = tokio::join!(pump.run(), Box::pin(self.take_all(&mut consumer, backoff)));
+        let (ended, ()) = tokio::join!(pump.run(), Box::pin(self.consume(&mut consumer, backoff)));
         ended
     }
 
     /// Handles entries and timeouts until the connection ends.
-    async fn take_all(&mut self, consumer: &mut Consumer, backoff: &mut Backoff) {
+    async fn consume(&mut self, consumer: &mut Consumer, backoff: &mut Backoff) {
         loop {
-            match timeout(LOOK_EVERY, consumer.next()).await {
+            match timeout(TIMEOUT_CHECK_INTERVAL, consumer.next()).await {
                 Err(_) => {}
                 Ok(None) => return,
                 Ok(Some((TopicPosition { ledger, entry }, payload))) => {
                     backoff.reset();
-                    self.entry(Entry { ledger, entry }, payload).await;
+                    self.handle_entry(Entry { ledger, entry }, payload).await;
                 }
             }
-            for update in self.desk.silent(self.now_ms()) {
-                self.refuse(&update, &Refused::Silent).await;
+            for update in self.assembler.close_idle(self.now_ms()) {
+                self.reject(&update, &UpdateError::TimedOut).await;
             }
-            if let Some(Entry { ledger, entry }) = self.desk.acknowledge() {
+            if let Some(Entry { ledger, entry }) = self.assembler.acknowledge() {
                 consumer.acknowledge(TopicPosition { ledger, entry }).await;
             }
         }
     }
 
     /// Handles every message of one entry.
-    async fn entry(&mut self, at: Entry, payload: Result<Payload, Unreadable>) {
+    async fn handle_entry(&mut self, at: Entry, payload: Result<Payload, EntryError>) {
         match payload.and_then(unpack::messages) {
             Ok(messages) => {
                 for message in &messages {
-                    self.take(message, at).await;
+                    self.handle_message(message, at).await;
                 }
             }
-            Err(why) => self.refuse("", &Refused::Message(format!("the message cannot be read: {why}"))).await,
+            Err(why) => self.reject("", &UpdateError::Message(format!("the message cannot be read: {why}"))).await,
         }
-        self.desk.done(at);
+        self.assembler.done(at);
     }
 
     fn now_ms(&self) -> u64 {
         u64::try_from(self.models.0.clock.unix_ms()).unwrap_or(0)
     }
 
-    async fn take(&mut self, message: &Payload, at: Entry) {
+    async fn handle_message(&mut self, message: &Payload, at: Entry) {
         let properties = &message.metadata.properties;
         let property = |name: &str| properties.iter().find(|p| p.key == name).map(|p| p.value.as_str());
-        match Part::of(property) {
-            Err(why) => self.refuse("", &Refused::Message(why)).await,
+        match UpdatePart::of(property) {
+            Err(why) => self.reject("", &UpdateError::Message(why)).await,
             Ok(part) => {
                 let update = part.update.clone();
-                let taken = Box::pin(self.part(&part, at, property(URL), &message.data)).await;
+                let taken = Box::pin(self.handle_part(&part, at, property(URL), &message.data)).await;
                 if let Err(refused) = taken {
-                    self.desk.close(&update);
-                    self.refuse(&update, &refused).await;
+                    self.assembler.close(&update);
+                    self.reject(&update, &refused).await;
                 }
             }
         }
     }
 
-    async fn part(&mut self, part: &Part, at: Entry, url: Option<&str>, data: &[u8]) -> Result<(), Refused> {
-        let is_last = match self.desk.take(part, at, self.now_ms()) {
-            Step::Pass => return Ok(()),
-            Step::Gap => return Err(Refused::Gap),
+    async fn handle_part(
+        &mut self,
+        part: &UpdatePart,
+        at: Entry,
+        url: Option<&str>,
+        data: &[u8],
+    ) -> Result<(), UpdateError> {
+        let is_last = match self.assembler.handle(part, at, self.now_ms()) {
+            Step::Skip => return Ok(()),
+            Step::Gap => return Err(UpdateError::Gap),
             Step::Begin(over) => {
                 if let Some(over) = over {
-                    self.refuse(&over, &Refused::Silent).await;
+                    self.reject(&over, &UpdateError::TimedOut).await;
                 }
-                return self.begin(part, url, data).await;
+                return self.handle_manifest(part, url, data).await;
             }
             Step::Data(is_last) => is_last,
         };
-        let mut taking = self.taking.remove(&part.update).ok_or(Refused::Gap)?;
+        let mut taking = self.incoming.remove(&part.update).ok_or(UpdateError::Gap)?;
         taking.bytes += data.len() as u64;
         let (found, size) = (taking.bytes, taking.signed.manifest().size);
         if found > size || (is_last && found < size) {
@@ -221,15 +227,20 @@ impl Session {
         if is_last {
             return Box::pin(self.publish(&part.update, taking.signed, file)).await;
         }
-        self.taking.insert(part.update.clone(), Taking { file, ..taking });
+        self.incoming.insert(part.update.clone(), IncomingUpdate { file, ..taking });
         Ok(())
     }
 
-    async fn begin(&mut self, part: &Part, url: Option<&str>, manifest: &[u8]) -> Result<(), Refused> {
-        let (signed, there) = self.later(|| async { self.models.judge(manifest) }).await?;
+    async fn handle_manifest(
+        &mut self,
+        part: &UpdatePart,
+        url: Option<&str>,
+        manifest: &[u8],
+    ) -> Result<(), UpdateError> {
+        let (signed, there) = self.retry_transient(|| async { self.models.check_manifest(manifest) }).await?;
         if let Some(stored) = there {
-            self.desk.close(&part.update);
-            self.published(&part.update, &stored).await;
+            self.assembler.close(&part.update);
+            self.report_published(&part.update, &stored).await;
             return Ok(());
         }
         let config = &self.models.0.config;
@@ -239,18 +250,20 @@ impl Session {
                 Box::pin(self.publish(&part.update, signed, file)).await
             }
             None if part.parts > 1 => {
-                let file = nameless(&config.dir).map_err(PublishError::from)?;
-                self.taking.insert(part.update.clone(), Taking { signed, file, bytes: 0 });
+                let file = anonymous_file(&config.dir).map_err(PublishError::from)?;
+                self.incoming.insert(part.update.clone(), IncomingUpdate { signed, file, bytes: 0 });
                 Ok(())
             }
             _ => {
-                let text = format!("a model update needs either the file in parts 1 and up, or a single part with the property {URL}");
-                Err(Refused::Message(text))
+                let text = format!(
+                    "a model update needs either the file in parts 1 and up, or a single part with the property {URL}"
+                );
+                Err(UpdateError::Message(text))
             }
         }
     }
 
-    async fn fetch(&self, url: &str, size: u64) -> Result<File, Refused> {
+    async fn fetch(&self, url: &str, size: u64) -> Result<File, UpdateError> {
         let mut backoff = Backoff::default();
         for n in 1.. {
             let (url, config) = (url.to_owned(), self.models.0.config.clone());
@@ -265,32 +278,32 @@ impl Session {
                 fetched => return Ok(fetched?),
             }
         }
-        Err(Refused::Gap) // unreachable: the loop always returns
+        Err(UpdateError::Gap) // unreachable: the loop always returns
     }
 
     /// Publishes a completely received update, retrying on transient errors.
-    async fn publish(&mut self, update: &str, signed: Signed, file: File) -> Result<(), Refused> {
+    async fn publish(&mut self, update: &str, signed: SignedManifest, file: File) -> Result<(), UpdateError> {
         let by = format!("updates ({})", signed.signer());
         let file = &file;
         let publish = || async {
             let file = file.try_clone()?;
             self.models.publish(signed.clone(), file, &by).await
         };
-        let stored = self.later(publish).await?;
-        self.desk.close(update);
-        self.published(update, &stored).await;
+        let stored = self.retry_transient(publish).await?;
+        self.assembler.close(update);
+        self.report_published(update, &stored).await;
         Ok(())
     }
 
     /// Repeats `attempt` with backoff until it succeeds or fails permanently.
-    async fn later<T, F: Future<Output = Result<T, PublishError>>>(
+    async fn retry_transient<T, F: Future<Output = Result<T, PublishError>>>(
         &self,
         attempt: impl Fn() -> F,
     ) -> Result<T, PublishError> {
         let (mut backoff, mut told) = (Backoff::default(), None);
         loop {
             match attempt().await {
-                Err(e) if e.class() == Class::Later => {
+                Err(e) if e.class() == ErrorClass::Transient => {
                     let why = e.to_string();
                     if told.as_ref() != Some(&why) {
                         tracing::warn!(reason = why, "cannot publish a model update; retrying");
@@ -303,7 +316,7 @@ impl Session {
         }
     }
 
-    async fn published(&self, update: &str, stored: &Stored) {
+    async fn report_published(&self, update: &str, stored: &PublishResult) {
         let manifest = &stored.version.manifest;
         let result = json!({
             "update": update,
@@ -313,14 +326,14 @@ impl Session {
             "sha256": stored.version.digest,
             "at": Timestamp::from_unix_ms(self.models.0.clock.unix_ms()).to_string(),
         });
-        self.tell(update, result).await;
+        self.report_result(update, result).await;
     }
 
-    async fn refuse(&mut self, update: &str, refused: &Refused) {
-        let taking = self.taking.remove(update);
+    async fn reject(&mut self, update: &str, refused: &UpdateError) {
+        let taking = self.incoming.remove(update);
         let manifest = taking.as_ref().map(|taking| taking.signed.manifest());
         let (code, reason) = (refused.code(), refused.to_string());
-        self.models.0.meters.refused(code);
+        self.models.0.metrics.refused(code);
         tracing::warn!(update, code, reason, "rejected a model update");
         let result = json!({
             "update": update,
@@ -331,15 +344,15 @@ impl Session {
             "version": manifest.map(|manifest| manifest.version),
             "at": Timestamp::from_unix_ms(self.models.0.clock.unix_ms()).to_string(),
         });
-        self.tell(update, result).await;
+        self.report_result(update, result).await;
     }
 
     /// Writes an update's result before the update is acknowledged. If the write never succeeds, the update is
     /// redelivered and reported again.
-    async fn tell(&self, update: &str, result: serde_json::Value) {
+    async fn report_result(&self, update: &str, result: serde_json::Value) {
         let key = if update.is_empty() { "unknown" } else { update };
         let payload = result.to_string().into_bytes().into();
-        let message = Outgoing { key: key.to_owned(), properties: vec![(UPDATE, update.to_owned())], payload };
+        let message = OutgoingMessage { key: key.to_owned(), properties: vec![(UPDATE, update.to_owned())], payload };
         let mut backoff = Backoff::default();
         while let Err(e) = self.results.write(message.clone()).await {
             if self.stop.is_cancelled() {

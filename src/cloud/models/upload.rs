@@ -17,7 +17,7 @@ use tidegate_fleet::manifest::ENVELOPE_BYTES_MAX;
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// Time limit for a whole upload, enough for 1 GiB at 300 KB/s.
-const ALL_MAX: Duration = Duration::from_secs(3600);
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Maximum number of bytes to read and discard from a rejected upload. A client that reads the response only after
 /// sending then sees the reason instead of a broken connection.
@@ -28,7 +28,7 @@ const DRAIN_MAX: Duration = Duration::from_secs(10);
 pub enum UploadError {
     #[error("the model upload was interrupted: {0}; upload it again")]
     Broken(String),
-    #[error("the model upload stalled for {} s or took more than {} s in total; upload it again", IDLE_MAX.as_secs(), ALL_MAX.as_secs())]
+    #[error("the model upload stalled for {} s or took more than {} s in total; upload it again", IDLE_MAX.as_secs(), UPLOAD_TIMEOUT.as_secs())]
     Slow,
     #[error(
         "the request body must start with the signed manifest on one line of at most {ENVELOPE_BYTES_MAX} bytes, \
@@ -40,20 +40,20 @@ pub enum UploadError {
 }
 
 /// Reader for the body of a model upload.
-pub struct Incoming<S> {
+pub struct UploadReader<S> {
     body: Pin<Box<S>>,
     ahead: Bytes,
-    begun: Instant,
+    started: Instant,
 }
 
-impl<S, B, E> Incoming<S>
+impl<S, B, E> UploadReader<S>
 where
     S: Stream<Item = Result<B, E>>,
     B: Buf,
     E: std::fmt::Display,
 {
     pub fn new(body: S) -> Self {
-        Self { body: Box::pin(body), ahead: Bytes::new(), begun: Instant::now() }
+        Self { body: Box::pin(body), ahead: Bytes::new(), started: Instant::now() }
     }
 
     /// Returns the next bytes of the body, or `None` at its end.
@@ -61,7 +61,7 @@ where
         if self.ahead.has_remaining() {
             return Ok(Some(std::mem::take(&mut self.ahead)));
         }
-        let left = ALL_MAX.saturating_sub(self.begun.elapsed()).min(IDLE_MAX);
+        let left = UPLOAD_TIMEOUT.saturating_sub(self.started.elapsed()).min(IDLE_MAX);
         match tokio::time::timeout(left, self.body.next()).await {
             Err(_) => Err(UploadError::Slow),
             Ok(None) => Ok(None),
@@ -91,7 +91,7 @@ where
 
     /// Streams the rest of the body, which must have `size` bytes, into an anonymous file in `dir`.
     pub async fn file(&mut self, size: u64, dir: &Path) -> Result<File, UploadError> {
-        let mut file = nameless(dir).map_err(PublishError::from)?;
+        let mut file = anonymous_file(dir).map_err(PublishError::from)?;
         let mut found = 0;
         while let Some(chunk) = self.next().await? {
             found += chunk.len() as u64;
@@ -125,7 +125,7 @@ where
 
 /// Creates an unlinked temporary file in `dir`, creating `dir` if needed. The file disappears when it is closed, even
 /// after a crash.
-pub(super) fn nameless(dir: &Path) -> io::Result<File> {
+pub(super) fn anonymous_file(dir: &Path) -> io::Result<File> {
     std::fs::create_dir_all(dir)?;
     let path = dir.join(format!("taking-in-{}", random::hex16()));
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
@@ -141,9 +141,9 @@ mod tests {
 
     use super::*;
 
-    fn incoming(parts: &[&'static str]) -> Incoming<impl Stream<Item = Result<Bytes, String>> + use<>> {
+    fn incoming(parts: &[&'static str]) -> UploadReader<impl Stream<Item = Result<Bytes, String>> + use<>> {
         let parts: Vec<_> = parts.iter().map(|part| Ok(Bytes::from_static(part.as_bytes()))).collect();
-        Incoming::new(stream::iter(parts))
+        UploadReader::new(stream::iter(parts))
     }
 
     #[tokio::test]

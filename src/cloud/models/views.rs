@@ -6,22 +6,22 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::Models;
-use super::catalogue::Version;
-use super::publish::Stored;
+use super::catalog::Version;
+use super::publish::PublishResult;
 use tidegate_common::event::Timestamp;
-use tidegate_fleet::artefact::{Digest, KeyId};
+use tidegate_fleet::artifact::{KeyId, Sha256Digest};
 use tidegate_fleet::hash::Hash;
-use tidegate_fleet::manifest::{Format, Name};
+use tidegate_fleet::manifest::{Format, ModelName};
 
 #[derive(Serialize)]
 struct VersionView {
-    name: Name,
+    name: ModelName,
     version: u64,
     format: Format,
     size: u64,
     blake3: Hash,
     /// SHA-256 of the manifest, by which assignments refer to this version.
-    sha256: Digest,
+    sha256: Sha256Digest,
     #[serde(skip_serializing_if = "Option::is_none")]
     parent: Option<u64>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -46,7 +46,7 @@ impl Models {
     /// Returns a page with the newest version of each model after `after`, and the cursor for the next page.
     pub(super) fn list(&self, after: Option<&str>, limit: usize) -> Value {
         let shared = self.lock();
-        let mut found = shared.catalogue.models(after);
+        let mut found = shared.catalog.models(after);
         let item = |(version, versions)| {
             let mut item = serde_json::to_value(self.view(version)).unwrap_or_default();
             item["versions"] = json!(versions);
@@ -58,11 +58,11 @@ impl Models {
     }
 
     /// Returns a model's versions and publishing progress, or `None` if the model is unknown.
-    pub(super) fn show(&self, name: &Name) -> Option<Value> {
+    pub(super) fn details(&self, name: &ModelName) -> Option<Value> {
         let shared = self.lock();
         let publishing = shared.publishing.get(name);
-        let publishing = publishing.map(|p| json!({ "version": p.version, "messages": p.places, "of": p.of_places }));
-        let versions = shared.catalogue.versions(name);
+        let publishing = publishing.map(|p| json!({ "version": p.version, "messages": p.written, "of": p.total }));
+        let versions = shared.catalog.versions(name);
         if versions.is_none() && publishing.is_none() {
             return None;
         }
@@ -72,7 +72,7 @@ impl Models {
     }
 
     /// Returns the response body for a published version.
-    pub(super) fn stored(&self, stored: &Stored) -> Value {
+    pub(super) fn publish_response(&self, stored: &PublishResult) -> Value {
         serde_json::to_value(self.view(&stored.version)).unwrap_or_default()
     }
 

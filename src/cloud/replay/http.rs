@@ -8,11 +8,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use warp::http::{HeaderValue, StatusCode, header};
 use warp::reply::{Reply as _, Response};
 
-use super::order::Order;
-use super::{Job, Replays};
-use crate::api::answer::{About, Problem, done, json};
-use crate::api::{Asked, nothing_there};
-use crate::control::http::{read, unknown};
+use super::request::ReplayRequest;
+use super::{ReplayJob, Replays};
+use crate::api::response::{Problem, RequestSummary, json, json_with_summary};
+use crate::api::{AuthorizedRequest, no_handler};
+use crate::control::http::{not_found, read};
 
 /// `Retry-After` value of the response that rejects a replay because too many are running.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -20,48 +20,62 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 const PATH: &str = "/v1/replays";
 
 impl Replays {
-    pub(crate) fn answer(&self, asked: &Asked<'_>, body: &[u8]) -> Result<Response, Problem> {
+    pub(crate) fn handle(&self, asked: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
         let by = asked.by;
         match (asked.method, asked.path) {
             ("GET", ["replays"] | ["trigger", _]) => Ok(json(StatusCode::OK, &object!({ "items": self.list() }))),
-            ("GET", ["replays", id]) => Ok(json(StatusCode::OK, &self.named(id)?.view())),
-            ("POST", ["replays"]) => self.order(&read(body)?, by, StatusCode::CREATED),
+            ("GET", ["replays", id]) => Ok(json(StatusCode::OK, &self.require_job(id)?.view())),
+            ("POST", ["replays"]) => self.create(&read(body)?, by, StatusCode::CREATED),
             ("POST", ["replays", id, action]) => {
-                let job = self.named(id)?;
+                let job = self.require_job(id)?;
                 job.paused.send_replace(*action == "pause");
                 Ok(json(StatusCode::OK, &job.view()))
             }
             ("DELETE", ["replays", id]) => self.stop(id),
             ("POST", ["trigger", _]) => {
                 let own = |name| asked.query.get(name).map(str::to_owned);
-                let wrong = |_| Problem::new(StatusCode::BAD_REQUEST, "the query parameter `partition` must be a non-negative integer");
+                let wrong = |_| {
+                    Problem::new(
+                        StatusCode::BAD_REQUEST,
+                        "the query parameter `partition` must be a non-negative integer",
+                    )
+                };
                 let partition = own("partition").map(|text| text.parse()).transpose().map_err(wrong)?;
-                let order = Order { topic: own("topic"), partition, target: own("target"), ..Order::default() };
-                self.order(&order, by, StatusCode::ACCEPTED)
+                let order =
+                    ReplayRequest { topic: own("topic"), partition, target: own("target"), ..ReplayRequest::default() };
+                self.create(&order, by, StatusCode::ACCEPTED)
             }
             ("DELETE", ["trigger", _]) => {
-                let missing = || Problem::new(StatusCode::BAD_REQUEST, "the replay ID is missing; add ?id=… with an ID from the GET response");
+                let missing = || {
+                    Problem::new(
+                        StatusCode::BAD_REQUEST,
+                        "the replay ID is missing; add ?id=… with an ID from the GET response",
+                    )
+                };
                 self.stop(asked.query.get("id").ok_or_else(missing)?)
             }
-            _ => Err(nothing_there(asked)),
+            _ => Err(no_handler(asked)),
         }
     }
 
-    fn order(&self, order: &Order, by: &str, created: StatusCode) -> Result<Response, Problem> {
+    fn create(&self, order: &ReplayRequest, by: &str, created: StatusCode) -> Result<Response, Problem> {
         let lanes: Vec<&str> = self.0.lanes.iter().map(String::as_str).collect();
         let plan = order.plan(&self.0.tenant, &lanes);
         let plan = plan.map_err(|why| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, why))?;
         let full = || {
-            let text = format!("the limit of {} running replays is reached; wait for one to finish, or stop one", super::RUNNING_MAX);
+            let text = format!(
+                "the limit of {} running replays is reached; wait for one to finish, or stop one",
+                super::RUNNING_MAX
+            );
             Problem::too_many(text, RETRY_AFTER)
         };
-        let (job, download) = self.begin(plan, by).ok_or_else(full)?;
-        let about = about(&job);
+        let (job, download) = self.start(plan, by).ok_or_else(full)?;
+        let about = summary(&job);
         let mut response = match download {
             Some(pieces) => warp::reply::stream(ReceiverStream::new(pieces)).into_response(),
             None => json(created, &job.view()),
         };
-        response.extensions_mut().insert(About(about));
+        response.extensions_mut().insert(RequestSummary(about));
         let headers = response.headers_mut();
         if matches!(job.plan.target, super::Target::Download) {
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
@@ -73,26 +87,27 @@ impl Replays {
     }
 
     fn stop(&self, id: &str) -> Result<Response, Problem> {
-        let job = self.named(id)?;
+        let job = self.require_job(id)?;
         job.stop.cancel();
-        Ok(done(StatusCode::OK, &job.view(), about(&job)))
+        Ok(json_with_summary(StatusCode::OK, &job.view(), summary(&job)))
     }
 
-    fn named(&self, id: &str) -> Result<std::sync::Arc<Job>, Problem> {
-        self.find(id)
-            .ok_or_else(|| unknown(format!("replay {id:?} does not exist; GET {PATH} lists the replays of this process")))
+    fn require_job(&self, id: &str) -> Result<std::sync::Arc<ReplayJob>, Problem> {
+        self.find(id).ok_or_else(|| {
+            not_found(format!("replay {id:?} does not exist; GET {PATH} lists the replays of this process"))
+        })
     }
 }
 
 /// Returns a summary of the replay for the operator log.
-fn about(job: &Job) -> String {
+fn summary(job: &ReplayJob) -> String {
     format!("replay {} of {}", job.id, job.plan.topic)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::answer::Query;
+    use crate::api::response::Query;
     use tidegate_common::sys::clock::Clock;
     use tidegate_common::sys::tasks::Tasks;
     use tidegate_config::CloudConfig;
@@ -100,26 +115,26 @@ mod tests {
     #[tokio::test]
     async fn the_record_of_orders_names_the_replay_that_was_stopped() {
         let replays = Replays::new(&Tasks::new(), &CloudConfig::default(), &Clock::system()).unwrap();
-        replays.order(&Order::default(), "anna", StatusCode::CREATED).unwrap();
+        replays.create(&ReplayRequest::default(), "anna", StatusCode::CREATED).unwrap();
         let id = replays.list()[0].id.clone();
         let query = Query::parse(&format!("id={id}")).unwrap();
-        let asked = Asked { method: "DELETE", path: &["trigger", "consume"], query: &query, by: "anna" };
-        let answer = replays.answer(&asked, b"").unwrap();
-        assert!(answer.extensions().get::<About>().is_some_and(|about| about.0.contains(&id)));
+        let asked = AuthorizedRequest { method: "DELETE", path: &["trigger", "consume"], query: &query, by: "anna" };
+        let answer = replays.handle(&asked, b"").unwrap();
+        assert!(answer.extensions().get::<RequestSummary>().is_some_and(|about| about.0.contains(&id)));
     }
 
     /// No replay has run yet when the fifth is requested, so the test needs no broker.
     #[tokio::test]
     async fn four_run_at_a_time_and_one_that_is_over_makes_room() {
         let replays = Replays::new(&Tasks::new(), &CloudConfig::default(), &Clock::system()).unwrap();
-        let begin = || replays.order(&Order::default(), "anna", StatusCode::CREATED).map(drop);
+        let begin = || replays.create(&ReplayRequest::default(), "anna", StatusCode::CREATED).map(drop);
         (0..4).for_each(|_| begin().unwrap());
         let refusal = begin().unwrap_err().response();
         assert_eq!(refusal.status(), StatusCode::TOO_MANY_REQUESTS);
         assert!(refusal.headers().contains_key(header::RETRY_AFTER));
         let first = replays.jobs()[0].clone();
         replays.stop(&first.id).unwrap();
-        while !first.is_over() {
+        while !first.is_finished() {
             tokio::task::yield_now().await;
         }
         begin().unwrap();

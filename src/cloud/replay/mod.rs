@@ -8,7 +8,7 @@
 //! restart, request the replay again from its last reported position.
 
 pub mod http;
-mod order;
+mod request;
 mod run;
 mod target;
 
@@ -20,10 +20,10 @@ use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::order::{Plan, Target};
-use self::run::{Failure, Run};
-use self::target::{Copier, PIECES_MAX, Sink};
-use super::control::wire::{Cluster, Position, TopicError};
+use self::request::{ReplayPlan, Target};
+use self::run::{ReplayError, ReplayTask};
+use self::target::{CHUNKS_MAX, Copier, Sink};
+use super::control::wire::{Cluster, EntryId, TopicError};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
@@ -34,7 +34,7 @@ use tidegate_config::CloudConfig;
 const RUNNING_MAX: usize = 4;
 
 /// Maximum number of replays in the list, including finished ones.
-const KEPT_MAX: usize = 100;
+const LISTED_MAX: usize = 100;
 
 /// Receiver for the chunks of a download's response body.
 pub type Download = mpsc::Receiver<Result<Bytes, std::io::Error>>;
@@ -49,15 +49,15 @@ struct Inner {
     tenant: String,
     lanes: Vec<String>,
     tasks: Tasks,
-    jobs: Mutex<VecDeque<Arc<Job>>>,
+    jobs: Mutex<VecDeque<Arc<ReplayJob>>>,
 }
 
 /// State of one replay, shared between its task and the API.
-pub struct Job {
+pub struct ReplayJob {
     id: String,
-    plan: Plan,
+    plan: ReplayPlan,
     by: String,
-    begun_ms: i64,
+    started_ms: i64,
     stop: CancellationToken,
     paused: watch::Sender<bool>,
     progress: Mutex<Progress>,
@@ -67,7 +67,7 @@ pub struct Job {
 struct Progress {
     partition: Option<u32>,
     /// Last entry up to which all events have reached the target.
-    at: Option<Position>,
+    at: Option<EntryId>,
     read: u64,
     events: u64,
     bytes: u64,
@@ -78,7 +78,7 @@ struct Progress {
 
 /// JSON representation of a replay in the API.
 #[derive(Debug, Serialize)]
-pub struct View {
+pub struct ReplayView {
     id: String,
     /// One of `running`, `paused`, `done`, `stopped` or `failed`.
     state: &'static str,
@@ -103,8 +103,8 @@ pub struct View {
     ended: Option<String>,
 }
 
-impl Job {
-    fn change(&self, change: impl FnOnce(&mut Progress)) {
+impl ReplayJob {
+    fn update_progress(&self, change: impl FnOnce(&mut Progress)) {
         change(&mut self.progress());
     }
 
@@ -116,20 +116,20 @@ impl Job {
         *self.paused.borrow()
     }
 
-    async fn resumed(&self) {
+    async fn wait_until_resumed(&self) {
         // Cannot fail: this job owns the sender.
         let _ = self.paused.subscribe().wait_for(|is_paused| !is_paused).await;
     }
 
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         self.progress().ended.is_some()
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> ReplayView {
         let progress = self.progress().clone();
         let time = |ms| Timestamp::from_unix_ms(ms).to_string();
         let now = if self.is_paused() { "paused" } else { "running" };
-        View {
+        ReplayView {
             id: self.id.clone(),
             state: progress.ended.map_or(now, |(state, _)| state),
             topic: self.plan.topic.clone(),
@@ -146,7 +146,7 @@ impl Job {
             unreadable: progress.unreadable,
             problem: progress.problem,
             by: self.by.clone(),
-            began: time(self.begun_ms),
+            began: time(self.started_ms),
             ended: progress.ended.map(|(_, ms)| time(ms)),
         }
     }
@@ -164,28 +164,28 @@ impl Replays {
         })))
     }
 
-    fn jobs(&self) -> MutexGuard<'_, VecDeque<Arc<Job>>> {
+    fn jobs(&self) -> MutexGuard<'_, VecDeque<Arc<ReplayJob>>> {
         self.0.jobs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Starts a replay, or returns `None` if [`RUNNING_MAX`] replays are already running.
-    fn begin(&self, plan: Plan, by: &str) -> Option<(Arc<Job>, Option<Download>)> {
+    fn start(&self, plan: ReplayPlan, by: &str) -> Option<(Arc<ReplayJob>, Option<Download>)> {
         let mut jobs = self.jobs();
-        if jobs.iter().filter(|job| !job.is_over()).count() >= RUNNING_MAX {
+        if jobs.iter().filter(|job| !job.is_finished()).count() >= RUNNING_MAX {
             return None;
         }
-        let job = Arc::new(Job {
+        let job = Arc::new(ReplayJob {
             id: random::hex16(),
             plan,
             by: by.to_owned(),
-            begun_ms: self.0.clock.unix_ms(),
+            started_ms: self.0.clock.unix_ms(),
             stop: self.0.tasks.stopping().child_token(),
             paused: watch::Sender::new(false),
             progress: Mutex::default(),
         });
         jobs.push_back(job.clone());
-        if jobs.len() > KEPT_MAX
-            && let Some(oldest) = jobs.iter().position(|job| job.is_over())
+        if jobs.len() > LISTED_MAX
+            && let Some(oldest) = jobs.iter().position(|job| job.is_finished())
         {
             jobs.remove(oldest);
         }
@@ -193,9 +193,9 @@ impl Replays {
         let (cluster, clock) = (self.0.cluster.clone(), self.0.clock.clone());
         let mut download = None;
         let sink = match &job.plan.target {
-            Target::Count => Sink::Nowhere,
+            Target::Count => Sink::Discard,
             Target::Download => {
-                let (out, pieces) = mpsc::channel(PIECES_MAX);
+                let (out, pieces) = mpsc::channel(CHUNKS_MAX);
                 download = Some(pieces);
                 Sink::Download { lines: Vec::new(), out }
             }
@@ -203,38 +203,38 @@ impl Replays {
                 Sink::Topic(Box::new(Copier::new(cluster.clone(), clock.clone(), topic.clone(), job.id.clone())))
             }
         };
-        let run = Run { job: job.clone(), cluster, clock, sink };
-        self.0.tasks.spawn_contained("replay", carry_out(run));
+        let run = ReplayTask { job: job.clone(), cluster, clock, sink };
+        self.0.tasks.spawn_contained("replay", run_replay(run));
         Some((job, download))
     }
 
-    fn find(&self, id: &str) -> Option<Arc<Job>> {
+    fn find(&self, id: &str) -> Option<Arc<ReplayJob>> {
         self.jobs().iter().find(|job| job.id == id).cloned()
     }
 
     /// Returns all listed replays, newest first.
-    fn list(&self) -> Vec<View> {
+    fn list(&self) -> Vec<ReplayView> {
         self.jobs().iter().rev().map(|job| job.view()).collect()
     }
 }
 
-async fn carry_out(mut run: Run) {
+async fn run_replay(mut run: ReplayTask) {
     let (job, clock) = (run.job.clone(), run.clock.clone());
     let ended = job.stop.run_until_cancelled(run.run()).await;
     let (state, problem) = match ended {
         Some(Ok(())) => ("done", None),
         None => ("stopped", None),
-        Some(Err(e @ Failure::Left)) => ("stopped", Some(e.to_string())),
+        Some(Err(e @ ReplayError::ClientClosed)) => ("stopped", Some(e.to_string())),
         Some(Err(e)) => ("failed", Some(e.to_string())),
     };
     let (id, by) = (&job.id, &job.by);
-    job.change(|progress| {
+    job.update_progress(|progress| {
         tracing::info!(replay = id, by, events = progress.events, problem, "replay ended with state {state}");
         (progress.ended, progress.problem) = (Some((state, clock.unix_ms())), problem.clone());
     });
     if state != "done" {
         let why = problem.unwrap_or_else(|| "the replay was stopped".to_owned());
         // The timeout keeps a client that has stopped reading from blocking shutdown.
-        let _ = tokio::time::timeout(std::time::Duration::from_secs(5), run.sink.break_off(&why)).await;
+        let _ = tokio::time::timeout(std::time::Duration::from_secs(5), run.sink.abort(&why)).await;
     }
 }

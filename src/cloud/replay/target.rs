@@ -9,42 +9,45 @@ use pulsar::message::proto::KeyValue;
 use tidegate_pulsar::wire::Payload;
 use tokio::sync::mpsc;
 
-use super::run::Failure;
-use crate::control::wire::{Bulk, Cluster, TopicError};
+use super::run::ReplayError;
+use crate::control::wire::{Cluster, PipelinedWriter, TopicError};
 use tidegate_common::sys::clock::Clock;
 use tidegate_pulsar::{murmur, names};
 
 /// Size in bytes at which buffered lines are sent to the client as one chunk.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// Maximum number of download chunks queued for the client. A full queue blocks the replay.
-pub const PIECES_MAX: usize = 4;
+pub const CHUNKS_MAX: usize = 4;
 
 /// Idle time after which a producer connection is replaced, because brokers close connections that do not answer their
 /// pings.
 const IDLE_MAX: Duration = Duration::from_secs(20);
 
 /// Sender for the chunks of a download. Sending an error aborts the response.
-pub type Pieces = mpsc::Sender<Result<Bytes, io::Error>>;
+pub type DownloadSender = mpsc::Sender<Result<Bytes, io::Error>>;
 
 /// Writer for the [`Target`](super::Target) of a replay.
 pub enum Sink {
     /// Discards the events, for replays that only count.
-    Nowhere,
+    Discard,
     /// Streams NDJSON lines to the client that requested the replay.
-    Download { lines: Vec<u8>, out: Pieces },
+    Download {
+        lines: Vec<u8>,
+        out: DownloadSender,
+    },
     Topic(Box<Copier>),
 }
 
 impl Sink {
     /// Writes one event, given both as a newline-terminated `line` and as the original `message`.
-    pub async fn take(&mut self, line: &[u8], message: Payload) -> Result<(), Failure> {
+    pub async fn write(&mut self, line: &[u8], message: Payload) -> Result<(), ReplayError> {
         match self {
-            Self::Nowhere => {}
+            Self::Discard => {}
             Self::Download { lines, .. } => {
                 lines.extend_from_slice(line);
-                if lines.len() >= PIECE_BYTES {
-                    self.settle().await?;
+                if lines.len() >= CHUNK_BYTES {
+                    self.flush().await?;
                 }
             }
             Self::Topic(copier) => copier.copy(message).await?,
@@ -53,20 +56,20 @@ impl Sink {
     }
 
     /// Waits until all events written so far have reached the target.
-    pub async fn settle(&mut self) -> Result<(), Failure> {
+    pub async fn flush(&mut self) -> Result<(), ReplayError> {
         match self {
-            Self::Nowhere => Ok(()),
+            Self::Discard => Ok(()),
             Self::Download { lines, .. } if lines.is_empty() => Ok(()),
             Self::Download { lines, out } => {
-                out.send(Ok(std::mem::take(lines).into())).await.map_err(|_| Failure::Left)
+                out.send(Ok(std::mem::take(lines).into())).await.map_err(|_| ReplayError::ClientClosed)
             }
-            Self::Topic(copier) => copier.settle().await,
+            Self::Topic(copier) => copier.flush().await,
         }
     }
 
     /// Returns whether `failure` is worth a retry. If the target topic has never been opened, its name is probably
     /// wrong.
-    pub fn may_recover(&self, failure: &TopicError) -> bool {
+    pub fn is_retryable(&self, failure: &TopicError) -> bool {
         matches!(self, Self::Topic(copier) if copier.has_opened) && !failure.is_forbidden()
     }
 
@@ -78,7 +81,7 @@ impl Sink {
     }
 
     /// Aborts a download with an error, so that the client cannot mistake it for a complete one.
-    pub async fn break_off(self, why: &str) {
+    pub async fn abort(self, why: &str) {
         if let Self::Download { out, .. } = self {
             // Sending fails only if the client is already gone.
             let _ = out.send(Err(io::Error::other(why.to_owned()))).await;
@@ -95,35 +98,35 @@ pub struct Copier {
     replay: String,
     /// Partition count of the target topic, looked up on the first write.
     partitions: Option<u32>,
-    producers: BTreeMap<u32, (Bulk, Instant)>,
+    producers: BTreeMap<u32, (PipelinedWriter, Instant)>,
     /// Whether a producer was ever opened, which proves that the topic exists and is writable.
     has_opened: bool,
     /// Round-robin counter that spreads messages without a key over the partitions.
-    turn: u32,
+    round_robin: u32,
 }
 
 impl Copier {
     pub fn new(cluster: Cluster, clock: Clock, topic: String, replay: String) -> Self {
         let producers = BTreeMap::new();
-        Self { cluster, clock, topic, replay, partitions: None, producers, has_opened: false, turn: 0 }
+        Self { cluster, clock, topic, replay, partitions: None, producers, has_opened: false, round_robin: 0 }
     }
 
-    async fn copy(&mut self, mut message: Payload) -> Result<(), Failure> {
+    async fn copy(&mut self, mut message: Payload) -> Result<(), ReplayError> {
         let partitions = match self.partitions {
             Some(partitions) => partitions,
-            None => *self.partitions.insert(self.cluster.partitions(&self.topic).await.map_err(Failure::Target)?),
+            None => *self.partitions.insert(self.cluster.partitions(&self.topic).await.map_err(ReplayError::Target)?),
         };
-        self.turn = self.turn.wrapping_add(1);
-        let hash = message.metadata.partition_key.as_ref().map_or(self.turn, |key| murmur::java(key.as_bytes()));
+        self.round_robin = self.round_robin.wrapping_add(1);
+        let hash = message.metadata.partition_key.as_ref().map_or(self.round_robin, |key| murmur::java(key.as_bytes()));
         let index = hash.checked_rem(partitions).unwrap_or(0);
         if self.producers.get(&index).is_some_and(|(_, used)| used.elapsed() > IDLE_MAX)
             && let Some((mut old, _)) = self.producers.remove(&index)
         {
-            old.settle().await.map_err(Failure::Target)?;
+            old.wait_until_confirmed().await.map_err(ReplayError::Target)?;
         }
         if !self.producers.contains_key(&index) {
             let topic = if partitions == 0 { self.topic.clone() } else { names::partition(&self.topic, index) };
-            let producer = Bulk::open_shared(&self.cluster, &topic).await.map_err(Failure::Target)?;
+            let producer = PipelinedWriter::open_shared(&self.cluster, &topic).await.map_err(ReplayError::Target)?;
             self.producers.insert(index, (producer, Instant::now()));
             self.has_opened = true;
         }
@@ -132,12 +135,12 @@ impl Copier {
         message.metadata.properties.retain(|property| property.key != names::REPLAY);
         message.metadata.properties.push(KeyValue { key: names::REPLAY.to_owned(), value: self.replay.clone() });
         let now = u64::try_from(self.clock.unix_ms()).unwrap_or(0);
-        producer.copy(now, &message.metadata, &message.data).await.map_err(Failure::Target)
+        producer.copy(now, &message.metadata, &message.data).await.map_err(ReplayError::Target)
     }
 
-    async fn settle(&mut self) -> Result<(), Failure> {
+    async fn flush(&mut self) -> Result<(), ReplayError> {
         for (producer, _) in self.producers.values_mut() {
-            producer.settle().await.map_err(Failure::Target)?;
+            producer.wait_until_confirmed().await.map_err(ReplayError::Target)?;
         }
         Ok(())
     }

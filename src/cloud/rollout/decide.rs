@@ -1,6 +1,6 @@
 //! Decides which events the controller appends to the rollout log next. [pure]
 
-use super::event::{RolloutId, What};
+use super::event::{EventKind, RolloutId};
 use super::fold::Rollouts;
 use super::progress::Stage;
 use super::waves::Rollout;
@@ -9,12 +9,13 @@ use super::{ALL_PPM, DRAFT_MS_MAX, OnFailure, UnixMs};
 impl Rollouts {
     /// Returns the decisions that are due, at most one per rollout. They take effect once they are read back from the
     /// log.
-    pub fn decide(&self, now_ms: UnixMs) -> Vec<What> {
+    pub fn decide(&self, now_ms: UnixMs) -> Vec<EventKind> {
         let one = |(id, rollout): (&RolloutId, &Rollout)| match rollout.stage {
             Stage::Running => decide_one(id, rollout, now_ms),
-            _ if draft_ends_ms(rollout) <= now_ms => {
-                Some(What::Aborted { rollout: id.clone(), reason: "the draft was not started within a day".to_owned() })
-            }
+            _ if draft_ends_ms(rollout) <= now_ms => Some(EventKind::Aborted {
+                rollout: id.clone(),
+                reason: "the draft was not started within a day".to_owned(),
+            }),
             _ => None,
         };
         self.active().filter_map(one).collect()
@@ -22,9 +23,9 @@ impl Rollouts {
 
     /// Returns when [`Rollouts::decide`] will next have a decision, unless an event arrives first.
     pub fn next_decision_ms(&self) -> Option<UnixMs> {
-        let due = |r: &Rollout| match r.is_past_threshold() || (r.soak_begins() && r.soaked_at_ms().is_none()) {
+        let due = |r: &Rollout| match r.is_past_threshold() || (r.needs_soak_start() && r.soaked_at_ms().is_none()) {
             true => Some(0),
-            false => r.soaked_at_ms().filter(|_| r.may_go_on()),
+            false => r.soaked_at_ms().filter(|_| r.can_advance()),
         };
         let running = self.active().filter(|(_, r)| r.stage == Stage::Running && r.paused.is_none());
         let drafts = self.active().filter(|(_, r)| r.stage == Stage::Draft).map(|(_, r)| draft_ends_ms(r));
@@ -36,7 +37,7 @@ fn draft_ends_ms(draft: &Rollout) -> UnixMs {
     draft.created_ms.saturating_add(DRAFT_MS_MAX)
 }
 
-fn decide_one(id: &RolloutId, rollout: &Rollout, now_ms: UnixMs) -> Option<What> {
+fn decide_one(id: &RolloutId, rollout: &Rollout, now_ms: UnixMs) -> Option<EventKind> {
     if rollout.is_past_threshold() {
         let progress = rollout.progress();
         let plan = &rollout.plan;
@@ -46,19 +47,19 @@ fn decide_one(id: &RolloutId, rollout: &Rollout, now_ms: UnixMs) -> Option<What>
             progress.failed, progress.exposed, plan.failures_max
         );
         return match plan.on_failure {
-            OnFailure::Abort => Some(What::Aborted { rollout: id.clone(), reason }),
-            OnFailure::Pause if rollout.paused.is_none() => Some(What::Paused { rollout: id.clone(), reason }),
+            OnFailure::Abort => Some(EventKind::Aborted { rollout: id.clone(), reason }),
+            OnFailure::Pause if rollout.paused.is_none() => Some(EventKind::Paused { rollout: id.clone(), reason }),
             OnFailure::Pause => None,
         };
     }
-    if rollout.soaked_at_ms().is_none() && rollout.soak_begins() {
-        return Some(What::Soaking { rollout: id.clone() });
+    if rollout.soaked_at_ms().is_none() && rollout.needs_soak_start() {
+        return Some(EventKind::Soaking { rollout: id.clone() });
     }
-    if !rollout.may_go_on() || rollout.soaked_at_ms()? > now_ms {
+    if !rollout.can_advance() || rollout.soaked_at_ms()? > now_ms {
         return None;
     }
     Some(match rollout.next_wave() {
-        Some((wave, _)) => What::Advanced { rollout: id.clone(), wave },
-        None => What::Completed { rollout: id.clone() },
+        Some((wave, _)) => EventKind::Advanced { rollout: id.clone(), wave },
+        None => EventKind::Completed { rollout: id.clone() },
     })
 }

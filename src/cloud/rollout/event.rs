@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{BATCH_MAX, GROUPS_MAX, ID_BYTES_MAX, Plan, PlanError, RAISED_MAX, REASON_BYTES_MAX, UnixMs};
-use tidegate_fleet::artefact::model::Name;
-use tidegate_fleet::artefact::{Mode, ModelAssigned, model};
+use super::{BATCH_MAX, GROUPS_MAX, ID_BYTES_MAX, PlanError, RAISED_MAX, REASON_BYTES_MAX, RolloutPlan, UnixMs};
+use tidegate_fleet::artifact::model::ModelName;
+use tidegate_fleet::artifact::{Mode, ModelAssignment, model};
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
@@ -64,30 +64,30 @@ id! {
 /// SHA-256 of a document that is rolled out. Serialized as hex.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Digest(pub [u8; 32]);
+pub struct TargetDigest(pub [u8; 32]);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a SHA-256 digest must have 64 hex digits")]
-pub struct NotADigest;
+pub struct ParseDigestError;
 
-impl TryFrom<String> for Digest {
-    type Error = NotADigest;
+impl TryFrom<String> for TargetDigest {
+    type Error = ParseDigestError;
 
-    fn try_from(text: String) -> Result<Self, NotADigest> {
+    fn try_from(text: String) -> Result<Self, ParseDigestError> {
         let mut bytes = [0; 32];
         if text.len() != 64 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return Err(NotADigest);
+            return Err(ParseDigestError);
         }
         for (i, byte) in bytes.iter_mut().enumerate() {
-            let pair = text.get(2 * i..2 * i + 2).ok_or(NotADigest)?;
-            *byte = u8::from_str_radix(pair, 16).map_err(|_| NotADigest)?;
+            let pair = text.get(2 * i..2 * i + 2).ok_or(ParseDigestError)?;
+            *byte = u8::from_str_radix(pair, 16).map_err(|_| ParseDigestError)?;
         }
         Ok(Self(bytes))
     }
 }
 
-impl From<Digest> for String {
-    fn from(digest: Digest) -> Self {
+impl From<TargetDigest> for String {
+    fn from(digest: TargetDigest) -> Self {
         digest.0.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 }
@@ -99,7 +99,7 @@ pub struct Event {
     /// Time of the event on its author's clock. Only informational, except that the leader's timestamps measure soaks.
     pub at_ms: UnixMs,
     pub by: Author,
-    pub what: What,
+    pub what: EventKind,
 }
 
 /// The author of a log event.
@@ -114,9 +114,7 @@ pub enum Author {
         name: String,
     },
     /// An operator who used the API.
-    Operator {
-        name: String,
-    },
+    Operator { name: String },
 }
 
 /// A node's result for an assignment.
@@ -132,17 +130,17 @@ pub enum Verdict {
 /// The model version that a verdict refers to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ModelSaid {
-    pub name: Name,
+pub struct VerdictModel {
+    pub name: ModelName,
     pub version: u64,
     /// The mode in which the version runs, or `None` if it is not in use in any mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mode: Option<Mode>,
 }
 
-impl ModelSaid {
+impl VerdictModel {
     /// Returns whether this refers to the given model assignment.
-    pub fn concerns(&self, assigned: &ModelAssigned) -> bool {
+    pub fn concerns(&self, assigned: &ModelAssignment) -> bool {
         let is_mode = self.mode.is_none_or(|mode| mode == assigned.mode);
         self.name == assigned.name && self.version == assigned.version && is_mode
     }
@@ -151,13 +149,13 @@ impl ModelSaid {
 /// A node's verdict on one assignment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct NodeReport {
+pub struct NodeVerdict {
     pub node: NodeId,
     /// Number of the assignment.
     pub number: u64,
     /// The model that the verdict is about, or `None` if it is about the document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub model: Option<ModelSaid>,
+    pub model: Option<VerdictModel>,
     pub verdict: Verdict,
     /// Human-readable explanation for operators.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -191,7 +189,7 @@ impl Audience {
 /// The kind and content of a rollout log event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub enum What {
+pub enum EventKind {
     /// Starts the log and gives it an ID. Valid only as the first event.
     Begun { id: String },
     /// A controller claims leadership for its author's term.
@@ -200,10 +198,10 @@ pub enum What {
     /// `audience` selects late joiners.
     Created {
         rollout: RolloutId,
-        target: Option<Digest>,
+        target: Option<TargetDigest>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        model: Option<ModelAssigned>,
-        plan: Plan,
+        model: Option<ModelAssignment>,
+        plan: RolloutPlan,
         #[serde(default, skip_serializing_if = "String::is_empty")]
         reason: String,
         #[serde(default, skip_serializing_if = "Audience::is_empty")]
@@ -240,18 +238,18 @@ pub enum What {
     /// Ends the rollout, and leaves its assignments in place.
     Completed { rollout: RolloutId },
     /// Records the verdicts of nodes.
-    Reported { reports: Vec<NodeReport> },
+    Reported { reports: Vec<NodeVerdict> },
     /// Marks nodes that were offline when they were exposed and have been silent for long.
     Absent { rollout: RolloutId, nodes: Vec<NodeId> },
     /// Removes decommissioned nodes.
     Departed { nodes: Vec<NodeId> },
     /// Assigns a document outside of any rollout. Nodes in an active rollout are skipped.
-    Assigned { nodes: Vec<NodeId>, target: Option<Digest> },
+    Assigned { nodes: Vec<NodeId>, target: Option<TargetDigest> },
     /// Assigns a model version outside of any rollout, keeping the nodes' other models. Skips nodes that are in an
     /// active rollout or at their model limit.
     ModelAssigned {
         nodes: Vec<NodeId>,
-        model: ModelAssigned,
+        model: ModelAssignment,
         #[serde(default, skip_serializing_if = "String::is_empty")]
         reason: String,
     },
@@ -264,7 +262,7 @@ pub enum What {
 
 /// The reason why an event fails validation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Malformed {
+pub enum InvalidEventError {
     #[error("the event names {0} nodes, the limit is {BATCH_MAX}; split it into several events")]
     Batch(usize),
     #[error("an ID must have 1 to {ID_BYTES_MAX} bytes")]
@@ -289,34 +287,34 @@ pub enum Malformed {
     Plan(#[from] PlanError),
 }
 
-impl What {
+impl EventKind {
     /// Checks the event against its limits. Every reader rejects an event that fails this check.
-    pub fn check(&self) -> Result<(), Malformed> {
+    pub fn check(&self) -> Result<(), InvalidEventError> {
         let nodes = |nodes: &[NodeId]| match nodes {
-            _ if nodes.len() > BATCH_MAX => Err(Malformed::Batch(nodes.len())),
+            _ if nodes.len() > BATCH_MAX => Err(InvalidEventError::Batch(nodes.len())),
             _ if nodes.iter().all(NodeId::is_valid) => Ok(()),
-            _ => Err(Malformed::Id),
+            _ => Err(InvalidEventError::Id),
         };
-        let reason = |text: &str| if text.len() <= REASON_BYTES_MAX { Ok(()) } else { Err(Malformed::Reason) };
+        let reason = |text: &str| if text.len() <= REASON_BYTES_MAX { Ok(()) } else { Err(InvalidEventError::Reason) };
         let audience = |audience: &Audience| {
             let is_id = |group: &String| !group.is_empty() && group.len() <= ID_BYTES_MAX;
             match audience.groups.len() {
-                n if n > GROUPS_MAX => Err(Malformed::Groups(n)),
+                n if n > GROUPS_MAX => Err(InvalidEventError::Groups(n)),
                 _ if audience.groups.iter().all(is_id) => Ok(()),
-                _ => Err(Malformed::Id),
+                _ => Err(InvalidEventError::Id),
             }
         };
         match self {
             Self::Created { rollout, target, model, plan, reason: text, audience: of, .. } => {
                 plan.check()?;
-                model::check(model.as_slice()).map_err(Malformed::Model)?;
+                model::check(model.as_slice()).map_err(InvalidEventError::Model)?;
                 if model.is_some() && target.is_some() {
-                    return Err(Malformed::Both);
+                    return Err(InvalidEventError::Both);
                 }
-                plan.gates.check(model.as_ref().map(|model| model.mode)).map_err(Malformed::Gates)?;
+                plan.gates.check(model.as_ref().map(|model| model.mode)).map_err(InvalidEventError::Gates)?;
                 reason(text)?;
                 audience(of)?;
-                if rollout.is_valid() { Ok(()) } else { Err(Malformed::Id) }
+                if rollout.is_valid() { Ok(()) } else { Err(InvalidEventError::Id) }
             }
             Self::Retired { audience: of, .. } => audience(of),
             Self::Enrolled { nodes: n, .. }
@@ -325,14 +323,14 @@ impl What {
             | Self::Assigned { nodes: n, .. } => nodes(n),
             Self::ModelAssigned { nodes: n, model, reason: text } => {
                 reason(text)?;
-                model::check(std::slice::from_ref(model)).map_err(Malformed::Model)?;
+                model::check(std::slice::from_ref(model)).map_err(InvalidEventError::Model)?;
                 nodes(n)
             }
-            Self::Reported { reports } if reports.len() > BATCH_MAX => Err(Malformed::Batch(reports.len())),
+            Self::Reported { reports } if reports.len() > BATCH_MAX => Err(InvalidEventError::Batch(reports.len())),
             Self::Reported { reports } => reports.iter().try_for_each(|r| reason(&r.reason)),
             Self::Paused { reason: text, .. } | Self::Aborted { reason: text, .. } => reason(text),
-            Self::Begun { id } if id.is_empty() || id.len() > ID_BYTES_MAX => Err(Malformed::Id),
-            Self::Raised { index } if *index > RAISED_MAX => Err(Malformed::Raised(*index)),
+            Self::Begun { id } if id.is_empty() || id.len() > ID_BYTES_MAX => Err(InvalidEventError::Id),
+            Self::Raised { index } if *index > RAISED_MAX => Err(InvalidEventError::Raised(*index)),
             _ => Ok(()),
         }
     }

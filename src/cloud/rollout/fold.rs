@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::event::{Audience, Author, Digest, Event, NodeId, NodeReport, RolloutId, What};
-use super::node::{Given, Node};
+use super::event::{Audience, Author, Event, EventKind, NodeId, NodeVerdict, RolloutId, TargetDigest};
+use super::event_rejection::EventRejection;
+use super::node::{Node, NodeTarget};
 use super::progress::Stage;
-use super::void::Void;
-use super::waves::{Brings, Rollout};
+use super::waves::{Rollout, RolloutTarget};
 use super::{ACTIVE_MAX, DRAFTS_MAX, MEMBERS_MAX, NODES_MAX, ROLLBACKS_MAX, ROLLOUTS_MAX, UnixMs};
-use tidegate_fleet::artefact::ModelAssigned;
+use tidegate_fleet::artifact::ModelAssignment;
 
 /// The state of all rollouts and assignments, derived only from the rollout log.
 #[derive(Clone, Debug, Default)]
@@ -21,9 +21,9 @@ pub struct Rollouts {
     /// Timestamp of the latest event.
     at_ms: UnixMs,
     pub(super) epoch: u64,
-    pub(super) lead: String,
+    pub(super) leader: String,
     /// Time of the leader's latest event, on the leader's clock.
-    lead_ms: UnixMs,
+    leader_ms: UnixMs,
     pub(super) rollouts: BTreeMap<RolloutId, Rollout>,
     pub(super) nodes: BTreeMap<NodeId, Node>,
     /// Nodes that have not reported a result for their current assignment.
@@ -33,67 +33,67 @@ pub struct Rollouts {
 impl Rollouts {
     /// Applies the next event of the log. Returns the nodes whose assignment must be sent, because it changed or
     /// because they reported on an older one.
-    pub fn apply(&mut self, event: &Event) -> Result<Vec<NodeId>, Void> {
+    pub fn apply(&mut self, event: &Event) -> Result<Vec<NodeId>, EventRejection> {
         (self.index, self.at_ms) = (self.index.saturating_add(1), event.at_ms);
         event.what.check()?;
         self.check_author(event)?;
-        let is_of_lead = self.is_of_lead(event);
-        if is_of_lead && !matches!(event.what, What::Claimed) {
-            self.lead_ms = self.lead_ms.max(event.at_ms);
+        let is_of_lead = self.is_from_leader(event);
+        if is_of_lead && !matches!(event.what, EventKind::Claimed) {
+            self.leader_ms = self.leader_ms.max(event.at_ms);
         }
-        let done = self.carry_out(event);
+        let done = self.dispatch(event);
         if is_of_lead {
-            let now_ms = self.lead_ms;
-            self.rollouts.values_mut().filter(|r| r.stage == Stage::Running).for_each(|r| r.lead_spoke(now_ms));
+            let now_ms = self.leader_ms;
+            self.rollouts.values_mut().filter(|r| r.stage == Stage::Running).for_each(|r| r.on_leader_event(now_ms));
         }
         done
     }
 
-    fn carry_out(&mut self, event: &Event) -> Result<Vec<NodeId>, Void> {
+    fn dispatch(&mut self, event: &Event) -> Result<Vec<NodeId>, EventRejection> {
         match &event.what {
-            What::Begun { id } => self.begun(id),
-            What::Claimed => Ok(self.claim(event)),
-            What::Created { .. } => self.create(&event.what, event.at_ms),
-            What::Enrolled { rollout, nodes } => self.enrol(rollout, nodes),
-            What::Started { rollout } => self.begin(rollout, 0),
-            What::Advanced { rollout, wave } => {
-                self.expect_ready(rollout, Some(*wave))?;
-                self.begin(rollout, *wave)
+            EventKind::Begun { id } => self.start_log(id),
+            EventKind::Claimed => Ok(self.claim(event)),
+            EventKind::Created { .. } => self.create(&event.what, event.at_ms),
+            EventKind::Enrolled { rollout, nodes } => self.enroll(rollout, nodes),
+            EventKind::Started { rollout } => self.start_wave(rollout, 0),
+            EventKind::Advanced { rollout, wave } => {
+                self.check_ready(rollout, Some(*wave))?;
+                self.start_wave(rollout, *wave)
             }
-            What::Approved { rollout, wave } => self.change(rollout, |r| r.approve(*wave)),
-            What::Passed { rollout, wave } => self.change(rollout, |r| r.pass(*wave)),
-            What::Paused { rollout, reason } => self.change(rollout, |r| {
+            EventKind::Approved { rollout, wave } => self.change(rollout, |r| r.approve(*wave)),
+            EventKind::Passed { rollout, wave } => self.change(rollout, |r| r.pass(*wave)),
+            EventKind::Paused { rollout, reason } => self.change(rollout, |r| {
                 let is_new = r.stage.is_active() && r.paused.is_none();
                 if is_new {
                     r.paused = Some(reason.clone());
                 }
                 is_new
             }),
-            What::Resumed { rollout } => {
+            EventKind::Resumed { rollout } => {
                 self.change(rollout, Rollout::resume)?;
                 Ok(self.expose(rollout))
             }
-            What::Retired { rollout, audience } => self.retire(rollout, audience),
-            What::Soaking { rollout } => self.change(rollout, |r| r.soak_begins()),
-            What::Aborted { rollout, reason } => self.abort(rollout, reason),
-            What::Completed { rollout } => {
-                self.expect_ready(rollout, None)?;
+            EventKind::Retired { rollout, audience } => self.retire(rollout, audience),
+            EventKind::Soaking { rollout } => self.change(rollout, |r| r.needs_soak_start()),
+            EventKind::Aborted { rollout, reason } => self.abort(rollout, reason),
+            EventKind::Completed { rollout } => {
+                self.check_ready(rollout, None)?;
                 self.complete(rollout)
             }
-            What::Reported { reports } => Ok(self.report(reports)),
-            What::Absent { rollout, nodes } => self.change(rollout, |r| {
-                nodes.iter().for_each(|node| r.miss(node));
+            EventKind::Reported { reports } => Ok(self.report(reports)),
+            EventKind::Absent { rollout, nodes } => self.change(rollout, |r| {
+                nodes.iter().for_each(|node| r.mark_absent(node));
                 true
             }),
-            What::Departed { nodes } => Ok(self.depart(nodes)),
-            What::Assigned { nodes, target } => Ok(self.assign(nodes, *target)),
-            What::ModelAssigned { nodes, model, .. } => Ok(self.assign_model(nodes, model)),
-            What::Raised { index } => Ok(self.raise(*index)),
+            EventKind::Departed { nodes } => Ok(self.remove_nodes(nodes)),
+            EventKind::Assigned { nodes, target } => Ok(self.assign(nodes, *target)),
+            EventKind::ModelAssigned { nodes, model, .. } => Ok(self.assign_model(nodes, model)),
+            EventKind::Raised { index } => Ok(self.raise(*index)),
         }
     }
 
-    fn check_author(&self, event: &Event) -> Result<(), Void> {
-        use What::{
+    fn check_author(&self, event: &Event) -> Result<(), EventRejection> {
+        use EventKind::{
             Aborted, Absent, Advanced, Approved, Assigned, Begun, Claimed, Completed, Created, Departed, Enrolled,
             ModelAssigned, Passed, Paused, Raised, Reported, Resumed, Retired, Soaking, Started,
         };
@@ -101,9 +101,9 @@ impl Rollouts {
             // These events are valid from any author, leader or not.
             (_, Begun { .. } | Reported { .. } | Enrolled { .. } | Departed { .. }) => Ok(()),
             (Author::Controller { epoch, .. }, Claimed) if *epoch > self.epoch => Ok(()),
-            (Author::Controller { epoch, name }, _) if *epoch != self.epoch || *name != self.lead => {
-                let (lead, lead_name) = (self.epoch, self.lead.clone());
-                Err(Void::Fenced { epoch: *epoch, name: name.clone(), lead, lead_name })
+            (Author::Controller { epoch, name }, _) if *epoch != self.epoch || *name != self.leader => {
+                let (lead, lead_name) = (self.epoch, self.leader.clone());
+                Err(EventRejection::Fenced { epoch: *epoch, name: name.clone(), lead, lead_name })
             }
             (
                 Author::Controller { .. },
@@ -130,13 +130,13 @@ impl Rollouts {
                 | ModelAssigned { .. }
                 | Raised { .. },
             ) => Ok(()),
-            _ => Err(Void::Author),
+            _ => Err(EventRejection::Author),
         }
     }
 
-    fn begun(&mut self, id: &str) -> Result<Vec<NodeId>, Void> {
+    fn start_log(&mut self, id: &str) -> Result<Vec<NodeId>, EventRejection> {
         if self.index != 1 {
-            return Err(Void::Begun);
+            return Err(EventRejection::AlreadyStarted);
         }
         self.log = Some(id.to_owned());
         Ok(Vec::new())
@@ -159,39 +159,39 @@ impl Rollouts {
     }
 
     /// Returns whether the event comes from the current leader, or claims leadership.
-    fn is_of_lead(&self, event: &Event) -> bool {
+    fn is_from_leader(&self, event: &Event) -> bool {
         let Author::Controller { epoch, name } = &event.by else { return false };
-        matches!(event.what, What::Claimed) || (*epoch > 0 && *epoch == self.epoch && *name == self.lead)
+        matches!(event.what, EventKind::Claimed) || (*epoch > 0 && *epoch == self.epoch && *name == self.leader)
     }
 
     fn claim(&mut self, event: &Event) -> Vec<NodeId> {
         if let Author::Controller { epoch, name } = &event.by {
-            let before_ms = std::mem::replace(&mut self.lead_ms, event.at_ms);
-            self.rollouts.values_mut().for_each(|r| r.lead_ends(before_ms));
+            let before_ms = std::mem::replace(&mut self.leader_ms, event.at_ms);
+            self.rollouts.values_mut().for_each(|r| r.on_leader_change(before_ms));
             // There may have been no leader for a while, so restart the expiry period of all drafts.
             let drafts = self.rollouts.values_mut().filter(|r| r.stage == Stage::Draft);
             drafts.for_each(|r| r.created_ms = r.created_ms.max(event.at_ms));
-            (self.epoch, self.lead) = (*epoch, name.clone());
+            (self.epoch, self.leader) = (*epoch, name.clone());
         }
         Vec::new()
     }
 
-    fn create(&mut self, what: &What, at_ms: UnixMs) -> Result<Vec<NodeId>, Void> {
-        let What::Created { rollout: id, target, model, plan, reason, audience, rollback } = what else {
+    fn create(&mut self, what: &EventKind, at_ms: UnixMs) -> Result<Vec<NodeId>, EventRejection> {
+        let EventKind::Created { rollout: id, target, model, plan, reason, audience, rollback } = what else {
             return Ok(Vec::new());
         };
         let brings = match model {
-            Some(model) => Brings::Model(Arc::new(model.clone())),
-            None => Brings::Document(*target),
+            Some(model) => RolloutTarget::Model(Arc::new(model.clone())),
+            None => RolloutTarget::Document(*target),
         };
         let mut new = Rollout::new(id.clone(), self.index, brings, plan.clone());
         (new.reason, new.audience) = (reason.clone(), audience.clone());
         // The leader may have been silent for days. Using only its last timestamp would expire the draft immediately.
-        (new.rollback, new.created_ms) = (*rollback, self.lead_ms.max(at_ms));
+        (new.rollback, new.created_ms) = (*rollback, self.leader_ms.max(at_ms));
         if let Some(known) = self.rollouts.get(id) {
-            let content = |r: &Rollout| (r.brings.clone(), r.plan.clone(), r.audience.clone(), r.rollback);
+            let content = |r: &Rollout| (r.target.clone(), r.plan.clone(), r.audience.clone(), r.rollback);
             let is_same = content(known) == content(&new);
-            return Err(if is_same { Void::Stage(id.clone()) } else { Void::Exists(id.clone()) });
+            return Err(if is_same { EventRejection::Stage(id.clone()) } else { EventRejection::Exists(id.clone()) });
         }
         let drafts = || self.rollouts.iter().filter(|(_, r)| r.stage == Stage::Draft);
         if drafts().count() >= DRAFTS_MAX
@@ -211,34 +211,34 @@ impl Rollouts {
     }
 
     /// Checks that another rollout may start. Rollbacks have a separate limit.
-    pub fn expect_room(&self, rollback: bool) -> Result<(), Void> {
+    pub fn check_capacity(&self, rollback: bool) -> Result<(), EventRejection> {
         let most = if rollback { ROLLBACKS_MAX } else { ACTIVE_MAX };
         let running = self.rollouts.values().filter(|r| r.stage == Stage::Running && r.rollback == rollback);
-        if running.count() < most { Ok(()) } else { Err(Void::TooMany(most)) }
+        if running.count() < most { Ok(()) } else { Err(EventRejection::TooMany(most)) }
     }
 
-    fn enrol(&mut self, id: &RolloutId, nodes: &[NodeId]) -> Result<Vec<NodeId>, Void> {
-        let rollout = self.rollouts.get_mut(id).ok_or_else(|| Void::Unknown(id.clone()))?;
+    fn enroll(&mut self, id: &RolloutId, nodes: &[NodeId]) -> Result<Vec<NodeId>, EventRejection> {
+        let rollout = self.rollouts.get_mut(id).ok_or_else(|| EventRejection::Unknown(id.clone()))?;
         match rollout.stage {
             Stage::Draft | Stage::Running => {}
-            Stage::Completed => return Ok(self.join_standing(id, nodes)),
-            Stage::Aborted { .. } => return Err(Void::Stage(id.clone())),
+            Stage::Completed => return Ok(self.join_completed(id, nodes)),
+            Stage::Aborted { .. } => return Err(EventRejection::Stage(id.clone())),
         }
         for name in nodes {
             if rollout.member_count() >= MEMBERS_MAX
                 || (!self.nodes.contains_key(name) && self.nodes.len() >= NODES_MAX)
             {
-                rollout.held += 1;
+                rollout.skipped += 1;
                 continue;
             }
             let node = self.nodes.entry(name.clone()).or_default();
             match &node.rollout {
-                None if rollout.brings.to(node).is_none() => rollout.held += 1,
+                None if rollout.target.for_node(node).is_none() => rollout.skipped += 1,
                 None => {
                     node.rollout = Some(id.clone());
-                    rollout.enrol(name);
+                    rollout.enroll(name);
                 }
-                Some(other) if other != id => rollout.held += 1,
+                Some(other) if other != id => rollout.skipped += 1,
                 Some(_) => {}
             }
         }
@@ -246,8 +246,8 @@ impl Rollouts {
     }
 
     /// Assigns the target of a completed rollout to late joiners.
-    fn join_standing(&mut self, id: &RolloutId, nodes: &[NodeId]) -> Vec<NodeId> {
-        let standing = self.rollouts.get(id).map(|r| (r.created, r.brings.clone()));
+    fn join_completed(&mut self, id: &RolloutId, nodes: &[NodeId]) -> Vec<NodeId> {
+        let standing = self.rollouts.get(id).map(|r| (r.created, r.target.clone()));
         let Some((created, brings)) = standing else { return Vec::new() };
         let mut changed = Vec::new();
         for name in nodes {
@@ -256,8 +256,8 @@ impl Rollouts {
             }
             let node = self.nodes.entry(name.clone()).or_default();
             if node.rollout.is_none()
-                && node.given(brings.model()) < created
-                && let Some(given) = brings.to(node)
+                && node.last_assigned(brings.model()) < created
+                && let Some(given) = brings.for_node(node)
             {
                 self.set(name, given, Some(id), Some(created));
                 changed.push(name.clone());
@@ -266,88 +266,92 @@ impl Rollouts {
         changed
     }
 
-    fn begin(&mut self, id: &RolloutId, wave: usize) -> Result<Vec<NodeId>, Void> {
-        let rollout = self.rollouts.get(id).ok_or_else(|| Void::Unknown(id.clone()))?;
+    fn start_wave(&mut self, id: &RolloutId, wave: usize) -> Result<Vec<NodeId>, EventRejection> {
+        let rollout = self.rollouts.get(id).ok_or_else(|| EventRejection::Unknown(id.clone()))?;
         if wave == 0 {
             if rollout.stage != Stage::Draft {
-                return Err(Void::Stage(id.clone()));
+                return Err(EventRejection::Stage(id.clone()));
             }
             // Only the first wave needs members. Later waves start even if all nodes were removed, so that the
             // controller's decision takes effect.
             if rollout.member_count() == 0 {
-                return Err(Void::Empty(id.clone()));
+                return Err(EventRejection::Empty(id.clone()));
             }
-            self.expect_room(rollout.rollback)?;
+            self.check_capacity(rollout.rollback)?;
         }
         if let Some(rollout) = self.rollouts.get_mut(id) {
-            rollout.begin(wave);
+            rollout.start_wave(wave);
         }
         Ok(self.expose(id))
     }
 
     /// Checks that the rollout may advance to `wave`, or complete if `wave` is `None`.
-    fn expect_ready(&self, id: &RolloutId, wave: Option<usize>) -> Result<(), Void> {
-        let rollout = self.rollouts.get(id).ok_or_else(|| Void::Unknown(id.clone()))?;
+    fn check_ready(&self, id: &RolloutId, wave: Option<usize>) -> Result<(), EventRejection> {
+        let rollout = self.rollouts.get(id).ok_or_else(|| EventRejection::Unknown(id.clone()))?;
         if rollout.stage != Stage::Running || rollout.next_wave().map(|(next, _)| next) != wave {
-            return Err(Void::Stage(id.clone()));
+            return Err(EventRejection::Stage(id.clone()));
         }
-        let soaked = rollout.soaked_at_ms().is_some_and(|due| due <= self.lead_ms);
-        if rollout.may_go_on() && soaked { Ok(()) } else { Err(Void::NotYet(id.clone())) }
+        let soaked = rollout.soaked_at_ms().is_some_and(|due| due <= self.leader_ms);
+        if rollout.can_advance() && soaked { Ok(()) } else { Err(EventRejection::NotYet(id.clone())) }
     }
 
     /// Applies `change` to an active rollout. The event is rejected if `change` returns `false`, meaning that nothing
     /// changed.
-    fn change(&mut self, id: &RolloutId, change: impl FnOnce(&mut Rollout) -> bool) -> Result<Vec<NodeId>, Void> {
-        let rollout = self.rollouts.get_mut(id).ok_or_else(|| Void::Unknown(id.clone()))?;
+    fn change(
+        &mut self,
+        id: &RolloutId,
+        change: impl FnOnce(&mut Rollout) -> bool,
+    ) -> Result<Vec<NodeId>, EventRejection> {
+        let rollout = self.rollouts.get_mut(id).ok_or_else(|| EventRejection::Unknown(id.clone()))?;
         if !rollout.stage.is_active() || !change(rollout) {
-            return Err(Void::Stage(id.clone()));
+            return Err(EventRejection::Stage(id.clone()));
         }
-        rollout.count_soak();
+        rollout.update_soak();
         Ok(Vec::new())
     }
 
     fn expose(&mut self, id: &RolloutId) -> Vec<NodeId> {
         let Some(rollout) = self.rollouts.get_mut(id) else { return Vec::new() };
         let exposed = rollout.expose(self.index);
-        rollout.count_soak();
-        let (brings, created) = (rollout.brings.clone(), rollout.created);
+        rollout.update_soak();
+        let (brings, created) = (rollout.target.clone(), rollout.created);
         for name in &exposed {
             // The node had capacity for the model at enrollment, and members get no other assignments.
-            let given = self.nodes.get(name).and_then(|node| brings.to(node));
+            let given = self.nodes.get(name).and_then(|node| brings.for_node(node));
             given.into_iter().for_each(|given| self.set(name, given, Some(id), Some(created)));
         }
         exposed
     }
 
-    fn abort(&mut self, id: &RolloutId, reason: &str) -> Result<Vec<NodeId>, Void> {
-        let rollout = self.rollouts.get_mut(id).ok_or_else(|| Void::Unknown(id.clone()))?;
+    fn abort(&mut self, id: &RolloutId, reason: &str) -> Result<Vec<NodeId>, EventRejection> {
+        let rollout = self.rollouts.get_mut(id).ok_or_else(|| EventRejection::Unknown(id.clone()))?;
         if !rollout.stage.is_active() {
-            return Err(Void::Stage(id.clone()));
+            return Err(EventRejection::Stage(id.clone()));
         }
         let (members, exposed) = rollout.end(Stage::Aborted { reason: reason.to_owned() });
-        let brings = rollout.brings.clone();
+        let brings = rollout.target.clone();
         self.release(&members);
         for name in &exposed {
             let Some(node) = self.nodes.get_mut(name) else { continue };
             let base = match &brings {
-                Brings::Document(_) => Some(node.without_document()),
-                Brings::Model(model) => node.without_model(&model.name),
+                RolloutTarget::Document(_) => Some(node.revert_document()),
+                RolloutTarget::Model(model) => node.revert_model(&model.name),
             };
             base.into_iter().for_each(|base| self.set(name, base, Some(id), None));
         }
         Ok(exposed)
     }
 
-    fn complete(&mut self, id: &RolloutId) -> Result<Vec<NodeId>, Void> {
-        let rollout = self.rollouts.get_mut(id).ok_or_else(|| Void::Unknown(id.clone()))?;
+    fn complete(&mut self, id: &RolloutId) -> Result<Vec<NodeId>, EventRejection> {
+        let rollout = self.rollouts.get_mut(id).ok_or_else(|| EventRejection::Unknown(id.clone()))?;
         let (members, _) = rollout.end(Stage::Completed);
         self.release(&members);
         Ok(Vec::new())
     }
 
-    fn retire(&mut self, id: &RolloutId, audience: &Audience) -> Result<Vec<NodeId>, Void> {
-        let rollout = self.rollouts.get_mut(id).ok_or_else(|| Void::Unknown(id.clone()))?;
-        if rollout.retire(audience) { Ok(Vec::new()) } else { Err(Void::Stage(id.clone())) }
+    fn retire(&mut self, id: &RolloutId, audience: &Audience) -> Result<Vec<NodeId>, EventRejection> {
+        let rollout = self.rollouts.get_mut(id).ok_or_else(|| EventRejection::Unknown(id.clone()))?;
+        if rollout.retire(audience) { Ok(Vec::new()) } else { Err(EventRejection::Stage(id.clone())) }
     }
 
     fn release(&mut self, members: &[NodeId]) {
@@ -358,11 +362,11 @@ impl Rollouts {
         }
     }
 
-    fn report(&mut self, reports: &[NodeReport]) -> Vec<NodeId> {
+    fn report(&mut self, reports: &[NodeVerdict]) -> Vec<NodeId> {
         let (mut again, mut counted) = (Vec::new(), BTreeSet::new());
         for report in reports {
             let Some(node) = self.nodes.get_mut(&report.node) else { continue };
-            node.hear(report);
+            node.record(report);
             if report.model.is_some() {
                 // An assignment is taken with its document, whatever is said of the rest.
             } else if report.number == node.number {
@@ -382,18 +386,18 @@ impl Rollouts {
     fn count_soaks(&mut self, ids: &BTreeSet<RolloutId>) {
         for id in ids {
             if let Some(rollout) = self.rollouts.get_mut(id) {
-                rollout.count_soak();
+                rollout.update_soak();
             }
         }
     }
 
-    fn depart(&mut self, nodes: &[NodeId]) -> Vec<NodeId> {
+    fn remove_nodes(&mut self, nodes: &[NodeId]) -> Vec<NodeId> {
         let mut counted = BTreeSet::new();
         for name in nodes {
             self.outstanding.remove(name);
             let Some(id) = self.nodes.remove(name).and_then(|n| n.rollout) else { continue };
             if let Some(rollout) = self.rollouts.get_mut(&id) {
-                rollout.depart(name);
+                rollout.remove_node(name);
                 counted.insert(id);
             }
         }
@@ -401,19 +405,19 @@ impl Rollouts {
         Vec::new()
     }
 
-    fn assign(&mut self, nodes: &[NodeId], target: Option<Digest>) -> Vec<NodeId> {
+    fn assign(&mut self, nodes: &[NodeId], target: Option<TargetDigest>) -> Vec<NodeId> {
         let mut changed = Vec::new();
         for name in nodes {
             let room = self.nodes.len() < NODES_MAX || self.nodes.contains_key(name);
             if room && self.nodes.entry(name.clone()).or_default().rollout.is_none() {
-                self.set(name, Given::Document(target), None, Some(self.index));
+                self.set(name, NodeTarget::Document(target), None, Some(self.index));
                 changed.push(name.clone());
             }
         }
         changed
     }
 
-    fn assign_model(&mut self, nodes: &[NodeId], model: &ModelAssigned) -> Vec<NodeId> {
+    fn assign_model(&mut self, nodes: &[NodeId], model: &ModelAssignment) -> Vec<NodeId> {
         let (model, mut changed) = (Arc::new(model.clone()), Vec::new());
         for name in nodes {
             if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(name) {
@@ -431,9 +435,9 @@ impl Rollouts {
         changed
     }
 
-    fn set(&mut self, name: &NodeId, given: Given, origin: Option<&RolloutId>, since: Option<u64>) {
+    fn set(&mut self, name: &NodeId, given: NodeTarget, origin: Option<&RolloutId>, since: Option<u64>) {
         if let Some(node) = self.nodes.get_mut(name) {
-            if matches!(given, Given::Document(_)) {
+            if matches!(given, NodeTarget::Document(_)) {
                 node.document_origin = origin.cloned();
             }
             node.assign(self.index, self.at_ms, given, since);

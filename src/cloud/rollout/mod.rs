@@ -74,26 +74,28 @@
 //! ignored. When the leader changes, the soak time up to the old leader's last event is added to the new leader's
 //! measurement, so no two clocks are ever compared.
 
-mod course;
 mod decide;
 mod event;
+mod event_rejection;
 mod fold;
 mod node;
 mod progress;
 mod query;
-mod void;
+mod target_history;
 mod waves;
 
 #[cfg(test)]
 mod tests;
 
-pub use event::{Audience, Author, Digest, Event, ModelSaid, NodeId, NodeReport, RolloutId, Verdict, What};
+pub use event::{
+    Audience, Author, Event, EventKind, NodeId, NodeVerdict, RolloutId, TargetDigest, Verdict, VerdictModel,
+};
+pub use event_rejection::EventRejection;
 pub use fold::Rollouts;
 pub use progress::{Progress, Stage};
-pub use query::{Assignment, Created};
-pub use tidegate_fleet::gates::{Gates, Judged, Measured};
-pub use tidegate_fleet::plan::{ALL_PPM, OnFailure, Plan, PlanError, Wave};
-pub use void::Void;
+pub use query::{Assignment, RolloutSpec};
+pub use tidegate_fleet::gates::{GateResult, Gates, Measurements};
+pub use tidegate_fleet::plan::{ALL_PPM, OnFailure, PlanError, RolloutPlan, Wave};
 
 /// Milliseconds since 1970-01-01T00:00:00Z.
 pub type UnixMs = u64;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::UnixMs;
-use super::course::Course;
-use super::event::{Digest, ModelSaid, NodeReport, RolloutId, Verdict};
-use tidegate_fleet::artefact::model::{MODELS_MAX, Name};
-use tidegate_fleet::artefact::{Mode, ModelAssigned};
+use super::event::{NodeVerdict, RolloutId, TargetDigest, Verdict, VerdictModel};
+use super::target_history::TargetHistory;
+use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
+use tidegate_fleet::artifact::{Mode, ModelAssignment};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Node {
@@ -21,66 +21,66 @@ pub(super) struct Node {
     /// The active rollout that the node is a member of.
     pub rollout: Option<RolloutId>,
     /// History of the node's document, which needs a new verdict under every assignment number.
-    pub document: Course<Option<Digest>>,
+    pub document: TargetHistory<Option<TargetDigest>>,
     /// Assignment numbers at which a document was explicitly assigned, not just carried along with a model.
-    document_given: Times<u64>,
+    document_assigned: LastAssigned<u64>,
     /// The node's models, with at most [`MODELS_MAX`] versions in total. Every assignment lists all of them.
-    models: BTreeMap<Name, Model>,
+    models: BTreeMap<ModelName, Model>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Model {
-    course: Course<Uses>,
+    history: TargetHistory<ModelSlots>,
     /// Assignment numbers at which the primary and the shadow slot last changed. They order the models in an
     /// assignment.
-    put: [u64; 2],
+    changed_at: [u64; 2],
     /// The same numbers, but excluding assignments that were reverted.
-    given: Times<[u64; 2]>,
+    assigned_at: LastAssigned<[u64; 2]>,
 }
 
 /// When a target was last assigned, with one level of undo. Used to check whether a node has something newer than a
 /// rollout, ignoring reverted assignments.
 #[derive(Clone, Copy, Debug, Default)]
-struct Times<T> {
+struct LastAssigned<T> {
     last: T,
     before: T,
 }
 
-impl<T: Copy> Times<T> {
-    fn give(&mut self, at: T) {
+impl<T: Copy> LastAssigned<T> {
+    fn record(&mut self, at: T) {
         (self.before, self.last) = (self.last, at);
     }
 
-    fn take_back(&mut self) {
+    fn revert(&mut self) {
         self.last = self.before;
     }
 }
 
 /// The assigned versions of one model: an optional primary version and an optional shadow version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Uses {
+pub(super) struct ModelSlots {
     /// The version in mode `active` or `off`.
-    used: Option<Arc<ModelAssigned>>,
-    beside: Option<Arc<ModelAssigned>>,
+    primary: Option<Arc<ModelAssignment>>,
+    shadow: Option<Arc<ModelAssignment>>,
     /// Whether verdicts refer to the shadow version instead of the primary one.
-    is_about_beside: bool,
+    tracks_shadow: bool,
 }
 
 /// A change to a node's assignment: a document, or the versions of one model.
 #[derive(Clone, Debug)]
-pub(super) enum Given {
-    Document(Option<Digest>),
-    Model(Name, Uses),
+pub(super) enum NodeTarget {
+    Document(Option<TargetDigest>),
+    Model(ModelName, ModelSlots),
 }
 
-impl Uses {
+impl ModelSlots {
     /// Returns the slots after assigning `model`. A new primary version clears the shadow slot.
-    fn with(&self, model: &Arc<ModelAssigned>) -> Self {
+    fn with(&self, model: &Arc<ModelAssignment>) -> Self {
         match model.mode {
-            Mode::Active | Mode::Off => Self { used: Some(model.clone()), beside: None, is_about_beside: false },
+            Mode::Active | Mode::Off => Self { primary: Some(model.clone()), shadow: None, tracks_shadow: false },
             Mode::Shadow => {
-                let used = self.used.clone().filter(|used| used.mode == Mode::Active);
-                Self { used, beside: Some(model.clone()), is_about_beside: true }
+                let primary = self.primary.clone().filter(|used| used.mode == Mode::Active);
+                Self { primary, shadow: Some(model.clone()), tracks_shadow: true }
             }
         }
     }
@@ -88,34 +88,34 @@ impl Uses {
     /// Adjusts these slots so that they replace `now` on a node. Adds an explicit `off` where needed, because a node
     /// keeps any model that the assignment omits.
     fn in_place_of(self, now: &Self) -> Self {
-        let is_used = now.used.as_ref().is_some_and(|used| used.mode == Mode::Active);
-        if self.used.is_some() || (self.beside.is_some() && !is_used) {
+        let is_used = now.primary.as_ref().is_some_and(|used| used.mode == Mode::Active);
+        if self.primary.is_some() || (self.shadow.is_some() && !is_used) {
             return self;
         }
         let Some(gone) = now.subject() else { return self };
-        let off = ModelAssigned { mode: Mode::Off, ..ModelAssigned::clone(gone) };
-        Self { used: Some(Arc::new(off)), is_about_beside: false, ..self }
+        let off = ModelAssignment { mode: Mode::Off, ..ModelAssignment::clone(gone) };
+        Self { primary: Some(Arc::new(off)), tracks_shadow: false, ..self }
     }
 
     /// Drops the shadow version if more than `room` versions are set. Other models may have been assigned in the
     /// meantime.
     fn within(mut self, room: usize) -> Self {
         if self.all().count() > room {
-            (self.beside, self.is_about_beside) = (None, false);
+            (self.shadow, self.tracks_shadow) = (None, false);
         }
         self
     }
 
-    fn subject(&self) -> Option<&Arc<ModelAssigned>> {
-        if self.is_about_beside { self.beside.as_ref() } else { self.used.as_ref() }
+    fn subject(&self) -> Option<&Arc<ModelAssignment>> {
+        if self.tracks_shadow { self.shadow.as_ref() } else { self.primary.as_ref() }
     }
 
-    fn is_concerned(&self, said: &ModelSaid) -> bool {
+    fn matches(&self, said: &VerdictModel) -> bool {
         self.subject().is_some_and(|subject| said.concerns(subject))
     }
 
-    fn all(&self) -> impl Iterator<Item = &Arc<ModelAssigned>> {
-        self.used.iter().chain(&self.beside)
+    fn all(&self) -> impl Iterator<Item = &Arc<ModelAssignment>> {
+        self.primary.iter().chain(&self.shadow)
     }
 }
 
@@ -125,44 +125,46 @@ impl Node {
     ///
     /// `since` is the log index that the target dates from: its rollout's creation, or now. `None` means that this
     /// reverts to an earlier target.
-    pub fn assign(&mut self, number: u64, at_ms: UnixMs, given: Given, since: Option<u64>) {
+    pub fn assign(&mut self, number: u64, at_ms: UnixMs, given: NodeTarget, since: Option<u64>) {
         let until = self.number;
         let document = match &given {
-            Given::Document(document) => *document,
-            Given::Model(..) if self.document.verdict == Some(Verdict::Failure) => self.document.base(),
-            Given::Model(..) => self.document.target,
+            NodeTarget::Document(document) => *document,
+            NodeTarget::Model(..) if self.document.verdict == Some(Verdict::Failure) => self.document.fallback(),
+            NodeTarget::Model(..) => self.document.target,
         };
-        self.document.begin(until, number, document);
+        self.document.switch_to(until, number, document);
         match given {
-            Given::Document(_) if since.is_none() => self.document_given.take_back(),
-            Given::Document(_) => self.document_given.give(number),
-            Given::Model(name, uses) => {
+            NodeTarget::Document(_) if since.is_none() => self.document_assigned.revert(),
+            NodeTarget::Document(_) => self.document_assigned.record(number),
+            NodeTarget::Model(name, uses) => {
                 let model = self.models.entry(name).or_default();
                 // A shadow version leaves the primary slot unchanged. A primary version also ends older shadow
                 // versions.
-                let with = |before: [u64; 2]| match uses.is_about_beside {
+                let with = |before: [u64; 2]| match uses.tracks_shadow {
                     true => [before[0], number],
                     false => [number, since.unwrap_or(number)],
                 };
-                model.put = with(model.put);
+                model.changed_at = with(model.changed_at);
                 match since {
-                    Some(_) => model.given.give(with(model.given.last)),
-                    None => model.given.take_back(),
+                    Some(_) => model.assigned_at.record(with(model.assigned_at.last)),
+                    None => model.assigned_at.revert(),
                 }
-                model.course.begin(until, number, uses);
+                model.history.switch_to(until, number, uses);
             }
         }
-        self.leave_what_failed(until, number);
+        self.revert_failed_models(until, number);
         (self.number, self.at_ms) = (number, at_ms);
     }
 
-    fn leave_what_failed(&mut self, until: u64, number: u64) {
-        let mut uses: usize = self.models.values().map(|model| model.course.target.all().count()).sum();
-        for Model { course, .. } in self.models.values_mut().filter(|m| m.course.verdict == Some(Verdict::Failure)) {
+    fn revert_failed_models(&mut self, until: u64, number: u64) {
+        let mut uses: usize = self.models.values().map(|model| model.history.target.all().count()).sum();
+        for Model { history: course, .. } in
+            self.models.values_mut().filter(|m| m.history.verdict == Some(Verdict::Failure))
+        {
             uses -= course.target.all().count();
-            let base = course.base().within(MODELS_MAX.saturating_sub(uses));
+            let base = course.fallback().within(MODELS_MAX.saturating_sub(uses));
             uses += base.all().count();
-            course.begin(until, number, base);
+            course.switch_to(until, number, base);
         }
     }
 
@@ -173,78 +175,79 @@ impl Node {
     }
 
     /// Returns the target that adds this model version, or `None` if the node would exceed its model limit.
-    pub fn with(&self, model: &Arc<ModelAssigned>) -> Option<Given> {
-        let had = match self.models.get(&model.name).map(|had| &had.course) {
-            Some(course) if course.verdict == Some(Verdict::Failure) => course.base(),
+    pub fn with(&self, model: &Arc<ModelAssignment>) -> Option<NodeTarget> {
+        let had = match self.models.get(&model.name).map(|had| &had.history) {
+            Some(course) if course.verdict == Some(Verdict::Failure) => course.fallback(),
             Some(course) => course.target.clone(),
-            None => Uses::default(),
+            None => ModelSlots::default(),
         };
         let uses = had.with(model);
-        (self.others(&model.name) + uses.all().count() <= MODELS_MAX).then(|| Given::Model(model.name.clone(), uses))
+        (self.others(&model.name) + uses.all().count() <= MODELS_MAX)
+            .then(|| NodeTarget::Model(model.name.clone(), uses))
     }
 
-    fn others(&self, name: &Name) -> usize {
+    fn others(&self, name: &ModelName) -> usize {
         let others = self.models.iter().filter(|(other, _)| *other != name);
-        others.map(|(_, model)| model.course.target.all().count()).sum()
+        others.map(|(_, model)| model.history.target.all().count()).sum()
     }
 
     /// Marks the current document as failed, whatever its verdict, and returns the fallback target.
-    pub fn without_document(&mut self) -> Given {
+    pub fn revert_document(&mut self) -> NodeTarget {
         self.document.verdict = Some(Verdict::Failure);
-        Given::Document(self.document.base())
+        NodeTarget::Document(self.document.fallback())
     }
 
     /// Marks a model's current version as failed and returns the fallback target, or `None` if the node lacks that
     /// model.
-    pub fn without_model(&mut self, name: &Name) -> Option<Given> {
+    pub fn revert_model(&mut self, name: &ModelName) -> Option<NodeTarget> {
         let room = MODELS_MAX.saturating_sub(self.others(name));
-        let course = &mut self.models.get_mut(name)?.course;
+        let course = &mut self.models.get_mut(name)?.history;
         course.verdict = Some(Verdict::Failure);
-        Some(Given::Model(name.clone(), course.base().in_place_of(&course.target).within(room)))
+        Some(NodeTarget::Model(name.clone(), course.fallback().in_place_of(&course.target).within(room)))
     }
 
     /// Returns when a target of the same kind (`None` for documents) was last assigned, or 0 if never.
-    pub fn given(&self, model: Option<&ModelAssigned>) -> u64 {
+    pub fn last_assigned(&self, model: Option<&ModelAssignment>) -> u64 {
         match model {
-            None => self.document_given.last,
+            None => self.document_assigned.last,
             Some(model) => {
-                let of = self.models.get(&model.name).map_or([0; 2], |had| had.given.last);
+                let of = self.models.get(&model.name).map_or([0; 2], |had| had.assigned_at.last);
                 of[usize::from(model.mode == Mode::Shadow)]
             }
         }
     }
 
     /// Returns all of the node's model versions, in the order in which they were assigned.
-    pub fn models(&self) -> Vec<ModelAssigned> {
+    pub fn models(&self) -> Vec<ModelAssignment> {
         let of = |model: &Model| {
-            let [used, beside] = model.put;
-            let Uses { used: is_used, beside: is_beside, .. } = &model.course.target;
+            let [used, beside] = model.changed_at;
+            let ModelSlots { primary: is_used, shadow: is_beside, .. } = &model.history.target;
             let used = is_used.clone().map(|is_used| (used, is_used));
             used.into_iter().chain(is_beside.clone().map(|is_beside| (beside, is_beside)))
         };
-        let mut all: Vec<(u64, Arc<ModelAssigned>)> = self.models.values().flat_map(of).collect();
+        let mut all: Vec<(u64, Arc<ModelAssignment>)> = self.models.values().flat_map(of).collect();
         all.sort_by_key(|(given, _)| *given);
-        all.into_iter().map(|(_, model)| ModelAssigned::clone(&model)).collect()
+        all.into_iter().map(|(_, model)| ModelAssignment::clone(&model)).collect()
     }
 
     /// Returns whether `report` would change the node's recorded verdicts.
-    pub fn is_news(&self, report: &NodeReport) -> bool {
+    pub fn is_changed_by(&self, report: &NodeVerdict) -> bool {
         match &report.model {
-            None => self.document.is_news(self.number, report, |_| true),
+            None => self.document.is_changed_by(self.number, report, |_| true),
             Some(said) => self
                 .models
                 .get(&said.name)
-                .is_some_and(|model| model.course.is_news(self.number, report, |uses| uses.is_concerned(said))),
+                .is_some_and(|model| model.history.is_changed_by(self.number, report, |uses| uses.matches(said))),
         }
     }
 
     /// Records a verdict on the current or an earlier assignment.
-    pub fn hear(&mut self, report: &NodeReport) {
+    pub fn record(&mut self, report: &NodeVerdict) {
         match &report.model {
-            None => self.document.hear(self.number, report, |_| true),
+            None => self.document.record(self.number, report, |_| true),
             Some(said) => {
                 if let Some(model) = self.models.get_mut(&said.name) {
-                    model.course.hear(self.number, report, |uses| uses.is_concerned(said));
+                    model.history.record(self.number, report, |uses| uses.matches(said));
                 }
             }
         }

@@ -2,8 +2,8 @@
 
 use serde::Serialize;
 
-use super::event::{Digest, NodeId};
-use tidegate_fleet::artefact::ModelAssigned;
+use super::event::{NodeId, TargetDigest};
+use tidegate_fleet::artifact::ModelAssignment;
 
 /// The lifecycle stage of a rollout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -16,9 +16,7 @@ pub enum Stage {
     /// All waves have passed, and the assignments stay in effect.
     Completed,
     /// The rollout was stopped, and its exposed nodes are reverted.
-    Aborted {
-        reason: String,
-    },
+    Aborted { reason: String },
 }
 
 impl Stage {
@@ -33,10 +31,10 @@ impl Stage {
 pub struct Progress {
     pub stage: Stage,
     /// Hash of the document being rolled out.
-    pub target: Option<Digest>,
+    pub target: Option<TargetDigest>,
     /// The model version being rolled out, if this is a model rollout.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub model: Option<ModelAssigned>,
+    pub model: Option<ModelAssignment>,
     /// The reason for the pause, if the rollout is paused.
     pub paused: Option<String>,
     /// Zero-based index of the current wave.

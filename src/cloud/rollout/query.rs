@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use super::event::{Audience, Digest, NodeId, NodeReport, RolloutId, Verdict};
+use super::event::{Audience, NodeId, NodeVerdict, RolloutId, TargetDigest, Verdict};
 use super::fold::Rollouts;
 use super::progress::{Progress, Stage};
 use super::waves::Rollout;
-use super::{Gates, Plan, UnixMs};
-use tidegate_fleet::artefact::model::Name;
-use tidegate_fleet::artefact::{Mode, ModelAssigned};
+use super::{Gates, RolloutPlan, UnixMs};
+use tidegate_fleet::artifact::model::ModelName;
+use tidegate_fleet::artifact::{Mode, ModelAssignment};
 
 /// A node's desired state. It depends only on the log, so every process signs the same content.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,27 +17,27 @@ pub struct Assignment {
     /// Increases with every assignment to this node.
     pub number: u64,
     /// Hash of the document, or `None` for the local configuration.
-    pub target: Option<Digest>,
+    pub target: Option<TargetDigest>,
     /// Timestamp of the event that made the assignment.
     pub at_ms: UnixMs,
     /// The rollout that made or reverted the assignment.
     pub rollout: Option<RolloutId>,
     /// The rollout that assigned this document, or that reverted to it.
     pub document_rollout: Option<RolloutId>,
-    pub models: Vec<ModelAssigned>,
+    pub models: Vec<ModelAssignment>,
 }
 
 /// The parameters with which a rollout was created.
 #[derive(Clone, Debug)]
-pub struct Created<'r> {
+pub struct RolloutSpec<'r> {
     /// Log index of the event that created the rollout.
     pub index: u64,
     /// Hash of the document being rolled out.
-    pub target: Option<Digest>,
+    pub target: Option<TargetDigest>,
     /// The model version being rolled out, if this is a model rollout.
-    pub model: Option<&'r ModelAssigned>,
+    pub model: Option<&'r ModelAssignment>,
     /// Wave sizes and failure thresholds.
-    pub plan: &'r Plan,
+    pub plan: &'r RolloutPlan,
     /// The operator's description of the change.
     pub reason: &'r str,
     /// The nodes that are enrolled automatically when they appear.
@@ -50,25 +50,25 @@ pub struct Created<'r> {
 
 /// A slot in a node's assignment, which holds one target at a time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind<'r> {
+enum TargetSlot<'r> {
     Document,
-    Used(&'r Name),
-    Beside(&'r Name),
+    Primary(&'r ModelName),
+    Shadow(&'r ModelName),
 }
 
-impl<'r> Kind<'r> {
+impl<'r> TargetSlot<'r> {
     fn of(rollout: &'r Rollout) -> Self {
-        match rollout.brings.model() {
+        match rollout.target.model() {
             None => Self::Document,
-            Some(model) if model.mode == Mode::Shadow => Self::Beside(&model.name),
-            Some(model) => Self::Used(&model.name),
+            Some(model) if model.mode == Mode::Shadow => Self::Shadow(&model.name),
+            Some(model) => Self::Primary(&model.name),
         }
     }
 
     /// For a shadow slot, returns the primary slot whose newer assignment clears it.
-    fn used(self) -> Option<Self> {
+    fn primary(self) -> Option<Self> {
         match self {
-            Self::Beside(name) => Some(Self::Used(name)),
+            Self::Shadow(name) => Some(Self::Primary(name)),
             _ => None,
         }
     }
@@ -87,10 +87,10 @@ impl Rollouts {
     /// under that assignment.
     ///
     /// Returns `None` for the local configuration, or if an active rollout is responsible for the node.
-    pub fn kept(&self, node: &NodeId, number: Option<u64>) -> Option<Digest> {
+    pub fn kept_document(&self, node: &NodeId, number: Option<u64>) -> Option<TargetDigest> {
         let node = self.nodes.get(node).filter(|node| node.rollout.is_none())?;
         let (document, has_failed) = (&node.document, node.document.verdict == Some(Verdict::Failure));
-        document.ran_well(number).copied().flatten().filter(|kept| has_failed && document.target != Some(*kept))
+        document.last_good(number).copied().flatten().filter(|kept| has_failed && document.target != Some(*kept))
     }
 
     /// Returns whether the node has yet to report a result for its assignment.
@@ -99,18 +99,19 @@ impl Rollouts {
     }
 
     /// Returns whether appending `report` would change the state. This keeps repeated reports out of the log.
-    pub fn is_news(&self, report: &NodeReport) -> bool {
+    pub fn is_changed_by(&self, report: &NodeVerdict) -> bool {
         let Some(node) = self.nodes.get(&report.node) else { return false };
         let counts =
             || node.rollout.as_ref().and_then(|id| self.rollouts.get(id)).is_some_and(|r| r.would_count(report));
-        node.is_news(report) || (node.number == report.number && counts())
+        node.is_changed_by(report) || (node.number == report.number && counts())
     }
 
     /// Returns the parameters with which a rollout was created.
-    pub fn created(&self, id: &RolloutId) -> Option<Created<'_>> {
-        let Rollout { created, brings, plan, reason, audience, retired, rollback, .. } = self.rollouts.get(id)?;
+    pub fn created(&self, id: &RolloutId) -> Option<RolloutSpec<'_>> {
+        let Rollout { created, target: brings, plan, reason, audience, retired, rollback, .. } =
+            self.rollouts.get(id)?;
         let (index, target, model, rollback) = (*created, brings.document(), brings.model(), *rollback);
-        Some(Created { index, target, model, plan, reason, audience, retired, rollback })
+        Some(RolloutSpec { index, target, model, plan, reason, audience, retired, rollback })
     }
 
     /// Returns the next rollout that a late-joining node in `groups` should join, unless the node is already in an
@@ -123,19 +124,19 @@ impl Rollouts {
         if known.is_some_and(|node| node.rollout.is_some()) {
             return None;
         }
-        let mut newest = BTreeMap::<Kind<'_>, (&RolloutId, &Rollout)>::new();
-        for (id, rollout) in self.rollouts.iter().filter(|(_, r)| r.takes(groups)) {
-            let newer = newest.entry(Kind::of(rollout)).or_insert((id, rollout));
+        let mut newest = BTreeMap::<TargetSlot<'_>, (&RolloutId, &Rollout)>::new();
+        for (id, rollout) in self.rollouts.iter().filter(|(_, r)| r.accepts(groups)) {
+            let newer = newest.entry(TargetSlot::of(rollout)).or_insert((id, rollout));
             if newer.1.created < rollout.created {
                 *newer = (id, rollout);
             }
         }
         let lacks = |r: &Rollout| match known {
-            Some(node) => node.given(r.brings.model()) < r.created && r.brings.to(node).is_some(),
+            Some(node) => node.last_assigned(r.target.model()) < r.created && r.target.for_node(node).is_some(),
             None => true,
         };
-        let is_ended = |kind: &Kind<'_>, r: &Rollout| {
-            kind.used().and_then(|used| newest.get(&used)).is_some_and(|(_, used)| used.created > r.created)
+        let is_ended = |kind: &TargetSlot<'_>, r: &Rollout| {
+            kind.primary().and_then(|used| newest.get(&used)).is_some_and(|(_, used)| used.created > r.created)
         };
         let lacking = newest.iter().filter(|(kind, (_, r))| lacks(r) && !is_ended(kind, r));
         lacking.min_by_key(|(_, (_, r))| (r.stage == Stage::Running, r.created)).map(|(_, (id, _))| *id)
@@ -175,8 +176,8 @@ impl Rollouts {
     }
 
     /// Returns the current leader's term and name. A new claim needs a higher term.
-    pub fn lead(&self) -> (u64, &str) {
-        (self.epoch, &self.lead)
+    pub fn leader(&self) -> (u64, &str) {
+        (self.epoch, &self.leader)
     }
 
     pub fn progress(&self, id: &RolloutId) -> Option<Progress> {
@@ -189,7 +190,7 @@ impl Rollouts {
     }
 
     #[cfg(test)]
-    pub(super) fn plan_of(&self, id: &RolloutId) -> &Plan {
+    pub(super) fn plan_of(&self, id: &RolloutId) -> &RolloutPlan {
         &self.rollouts[id].plan
     }
 
@@ -199,20 +200,20 @@ impl Rollouts {
     }
 
     /// Returns the model version of the node's active rollout.
-    pub fn model_of(&self, node: &NodeId) -> Option<&ModelAssigned> {
-        self.rollouts.get(self.rollout_of(node)?)?.brings.model()
+    pub fn model_of(&self, node: &NodeId) -> Option<&ModelAssignment> {
+        self.rollouts.get(self.rollout_of(node)?)?.target.model()
     }
 
     /// Returns the model version and gates of the node's active rollout, if it has gates.
-    pub fn gates_of(&self, node: &NodeId) -> Option<(&ModelAssigned, &Gates)> {
+    pub fn gates_of(&self, node: &NodeId) -> Option<(&ModelAssignment, &Gates)> {
         let rollout = self.rollouts.get(self.rollout_of(node)?)?;
         let gates = Some(&rollout.plan.gates).filter(|gates| !gates.is_empty());
-        rollout.brings.model().zip(gates)
+        rollout.target.model().zip(gates)
     }
 
     /// Returns a rollout's exposed nodes that have neither reported nor been marked absent.
-    pub fn silent(&self, id: &RolloutId) -> impl Iterator<Item = &NodeId> {
-        self.rollouts.get(id).into_iter().flat_map(Rollout::silent)
+    pub fn pending_nodes(&self, id: &RolloutId) -> impl Iterator<Item = &NodeId> {
+        self.rollouts.get(id).into_iter().flat_map(Rollout::pending_nodes)
     }
 
     pub(super) fn active(&self) -> impl Iterator<Item = (&RolloutId, &Rollout)> {

@@ -3,41 +3,41 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::event::{Audience, Digest, NodeId, NodeReport, RolloutId, Verdict};
-use super::node::{Given, Node};
+use super::event::{Audience, NodeId, NodeVerdict, RolloutId, TargetDigest, Verdict};
+use super::node::{Node, NodeTarget};
 use super::progress::{Progress, Stage};
-use super::{ALL_PPM, FAILURES_KEPT, GROUPS_MAX, Plan, UnixMs, Wave};
-use tidegate_fleet::artefact::ModelAssigned;
+use super::{ALL_PPM, FAILURES_KEPT, GROUPS_MAX, RolloutPlan, UnixMs, Wave};
+use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::plan::share_of;
 
 /// A node's sort key in a rollout: a hash, with the name as tiebreaker.
-pub(super) type Place = (u64, NodeId);
+pub(super) type QueuePosition = (u64, NodeId);
 
 /// The document or model version that a rollout delivers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Brings {
+pub(super) enum RolloutTarget {
     /// A document, or `None` for the local configuration.
-    Document(Option<Digest>),
-    Model(Arc<ModelAssigned>),
+    Document(Option<TargetDigest>),
+    Model(Arc<ModelAssignment>),
 }
 
-impl Brings {
+impl RolloutTarget {
     /// Returns the resulting target for `node`, or `None` if the node is at its model limit.
-    pub fn to(&self, node: &Node) -> Option<Given> {
+    pub fn for_node(&self, node: &Node) -> Option<NodeTarget> {
         match self {
-            Self::Document(target) => Some(Given::Document(*target)),
+            Self::Document(target) => Some(NodeTarget::Document(*target)),
             Self::Model(model) => node.with(model),
         }
     }
 
-    pub fn document(&self) -> Option<Digest> {
+    pub fn document(&self) -> Option<TargetDigest> {
         match self {
             Self::Document(target) => *target,
             Self::Model(_) => None,
         }
     }
 
-    pub fn model(&self) -> Option<&ModelAssigned> {
+    pub fn model(&self) -> Option<&ModelAssignment> {
         match self {
             Self::Document(_) => None,
             Self::Model(model) => Some(model),
@@ -45,7 +45,7 @@ impl Brings {
     }
 
     /// Returns whether `report` is about this target.
-    fn is_concerned(&self, report: &NodeReport) -> bool {
+    fn matches(&self, report: &NodeVerdict) -> bool {
         match (self, &report.model) {
             (Self::Document(_), None) => true,
             (Self::Model(model), Some(said)) => said.concerns(model),
@@ -78,8 +78,8 @@ pub(super) struct Rollout {
     id: RolloutId,
     /// Log index of the event that created the rollout.
     pub created: u64,
-    pub brings: Brings,
-    pub plan: Plan,
+    pub target: RolloutTarget,
+    pub plan: RolloutPlan,
     pub reason: String,
     pub audience: Audience,
     /// The part of the audience for which the rollout is closed.
@@ -92,10 +92,10 @@ pub(super) struct Rollout {
     pub wave: usize,
     approved: BTreeSet<usize>,
     passed: Option<usize>,
-    members: BTreeMap<Place, Member>,
-    waiting: BTreeSet<Place>,
+    members: BTreeMap<QueuePosition, Member>,
+    waiting: BTreeSet<QueuePosition>,
     member_count: usize,
-    pub held: usize,
+    pub skipped: usize,
     exposed: usize,
     succeeded: usize,
     failed: usize,
@@ -107,11 +107,11 @@ pub(super) struct Rollout {
 }
 
 impl Rollout {
-    pub fn new(id: RolloutId, created: u64, brings: Brings, plan: Plan) -> Self {
+    pub fn new(id: RolloutId, created: u64, target: RolloutTarget, plan: RolloutPlan) -> Self {
         Self {
             id,
             created,
-            brings,
+            target,
             plan,
             reason: String::new(),
             audience: Audience::default(),
@@ -126,7 +126,7 @@ impl Rollout {
             members: BTreeMap::new(),
             waiting: BTreeSet::new(),
             member_count: 0,
-            held: 0,
+            skipped: 0,
             exposed: 0,
             succeeded: 0,
             failed: 0,
@@ -137,7 +137,7 @@ impl Rollout {
         }
     }
 
-    fn place(&self, node: &NodeId) -> Place {
+    fn position(&self, node: &NodeId) -> QueuePosition {
         let mut hasher = blake3::Hasher::new();
         hasher.update(self.id.as_str().as_bytes()).update(&[0]).update(node.as_str().as_bytes());
         let [a, b, c, d, e, f, g, h, ..] = *hasher.finalize().as_bytes();
@@ -149,9 +149,9 @@ impl Rollout {
     }
 
     /// Returns whether `report` would change a counter or end the node's absence.
-    pub fn would_count(&self, report: &NodeReport) -> bool {
-        self.members.get(&self.place(&report.node)).is_some_and(|member| {
-            self.brings.is_concerned(report)
+    pub fn would_count(&self, report: &NodeVerdict) -> bool {
+        self.members.get(&self.position(&report.node)).is_some_and(|member| {
+            self.target.matches(report)
                 && member.number != 0
                 && member.number == report.number
                 && (member.absent || member.verdict < Some(report.verdict))
@@ -159,8 +159,8 @@ impl Rollout {
     }
 
     /// Adds a node to the queue of members.
-    pub fn enrol(&mut self, node: &NodeId) {
-        let place = self.place(node);
+    pub fn enroll(&mut self, node: &NodeId) {
+        let place = self.position(node);
         let member = Member { number: 0, verdict: None, absent: false };
         if self.members.insert(place.clone(), member).is_none() {
             self.waiting.insert(place);
@@ -188,7 +188,7 @@ impl Rollout {
 
     /// Updates an exposed node's assignment number from `before` to `number`.
     pub fn renumber(&mut self, node: &NodeId, before: u64, number: u64) {
-        let place = self.place(node);
+        let place = self.position(node);
         if let Some(member) = self.members.get_mut(&place).filter(|member| member.number == before) {
             member.number = number;
         }
@@ -201,10 +201,10 @@ impl Rollout {
     }
 
     /// Counts a node's verdict. Ignores verdicts on other assignment numbers or other targets.
-    pub fn report(&mut self, report: &NodeReport) {
-        let place = self.place(&report.node);
+    pub fn report(&mut self, report: &NodeVerdict) {
+        let place = self.position(&report.node);
         let Some(member) = self.members.get_mut(&place) else { return };
-        if member.number == 0 || member.number != report.number || !self.brings.is_concerned(report) {
+        if member.number == 0 || member.number != report.number || !self.target.matches(report) {
             return;
         }
         if std::mem::take(&mut member.absent) {
@@ -227,8 +227,8 @@ impl Rollout {
     }
 
     /// Marks an exposed node without a verdict as absent, so that the wave does not wait for it.
-    pub fn miss(&mut self, node: &NodeId) {
-        let place = self.place(node);
+    pub fn mark_absent(&mut self, node: &NodeId) {
+        let place = self.position(node);
         let Some(member) = self.members.get_mut(&place) else { return };
         if member.number != 0 && member.verdict.is_none() && !std::mem::replace(&mut member.absent, true) {
             self.absent += 1;
@@ -236,8 +236,8 @@ impl Rollout {
     }
 
     /// Removes a node from the rollout. If it failed, that failure stays counted.
-    pub fn depart(&mut self, node: &NodeId) {
-        let place = self.place(node);
+    pub fn remove_node(&mut self, node: &NodeId) {
+        let place = self.position(node);
         let Some(member) = self.members.remove(&place) else { return };
         self.waiting.remove(&place);
         self.member_count -= 1;
@@ -249,7 +249,7 @@ impl Rollout {
     }
 
     /// Returns whether a late joiner in `groups` is enrolled in this rollout.
-    pub fn takes(&self, groups: &[String]) -> bool {
+    pub fn accepts(&self, groups: &[String]) -> bool {
         matches!(self.stage, Stage::Running | Stage::Completed)
             && self.audience.includes(groups)
             && !self.retired.includes(groups)
@@ -289,13 +289,13 @@ impl Rollout {
     }
 
     /// Starts `wave` and resets the soak.
-    pub fn begin(&mut self, wave: usize) {
+    pub fn start_wave(&mut self, wave: usize) {
         (self.stage, self.wave, self.soak) = (Stage::Running, wave, Soak::default());
     }
 
     /// Updates the soak state, and must be called after every counter change. The soak timer starts at the leader's
     /// next event.
-    pub fn count_soak(&mut self) {
+    pub fn update_soak(&mut self) {
         let enough = self.stage == Stage::Running && self.succeeded >= self.needed();
         if !enough {
             self.soak = Soak::default();
@@ -304,21 +304,21 @@ impl Rollout {
     }
 
     /// Starts the soak timer at `at_ms`, the time of any leader event, if the wave has enough successes.
-    pub fn lead_spoke(&mut self, at_ms: UnixMs) {
+    pub fn on_leader_event(&mut self, at_ms: UnixMs) {
         if self.soak.enough && self.soak.since_ms.is_none() {
             self.soak.since_ms = Some(at_ms);
         }
     }
 
     /// Saves the soak time measured by the outgoing leader up to its last event at `at_ms`.
-    pub fn lead_ends(&mut self, at_ms: UnixMs) {
+    pub fn on_leader_change(&mut self, at_ms: UnixMs) {
         if let Some(since_ms) = self.soak.since_ms.take() {
             self.soak.before_ms = self.soak.before_ms.saturating_add(at_ms.saturating_sub(since_ms));
         }
     }
 
     /// Returns whether the wave has enough successes, but no leader event has started the soak timer yet.
-    pub fn soak_begins(&self) -> bool {
+    pub fn needs_soak_start(&self) -> bool {
         self.soak.enough && self.soak.since_ms.is_none() && self.stage == Stage::Running
     }
 
@@ -358,7 +358,7 @@ impl Rollout {
     }
 
     /// Returns whether the rollout may advance or complete once the soak is over.
-    pub fn may_go_on(&self) -> bool {
+    pub fn can_advance(&self) -> bool {
         self.stage == Stage::Running && self.paused.is_none() && !self.is_past_threshold() && !self.waits_for_approval()
     }
 
@@ -381,7 +381,7 @@ impl Rollout {
     }
 
     /// Returns the exposed nodes that have neither reported nor been marked absent.
-    pub fn silent(&self) -> impl Iterator<Item = &NodeId> {
+    pub fn pending_nodes(&self) -> impl Iterator<Item = &NodeId> {
         let silent = |m: &Member| m.number != 0 && m.verdict.is_none() && !m.absent;
         self.members.iter().filter(move |(_, m)| silent(m)).map(|((_, node), _)| node)
     }
@@ -389,13 +389,13 @@ impl Rollout {
     pub fn progress(&self) -> Progress {
         Progress {
             stage: self.stage.clone(),
-            target: self.brings.document(),
-            model: self.brings.model().cloned(),
+            target: self.target.document(),
+            model: self.target.model().cloned(),
             paused: self.paused.clone(),
             wave: self.wave,
             waves: self.plan.waves.len(),
             members: self.member_count,
-            held: self.held,
+            held: self.skipped,
             exposed: self.exposed,
             succeeded: self.succeeded,
             failed: self.failed,

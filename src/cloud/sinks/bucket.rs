@@ -19,11 +19,11 @@ use ureq::http::header::ETAG;
 use ureq::http::{Response, StatusCode};
 use ureq::{Agent, Body};
 
-use super::Claim;
-use super::files::{self, ENDING};
+use super::LaneLock;
+use super::files::{self, EXTENSION};
 use super::http;
-use crate::board::LaneBoard;
-use crate::meters::Meters;
+use crate::lane_monitor::LaneMonitor;
+use crate::metrics::LaneMetrics;
 use tidegate_common::security::tls::TlsError;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
@@ -34,66 +34,55 @@ use tidegate_config::cloud::FilesSink;
 pub const PART: &str = "bucket";
 
 /// Interval between scans for completed files.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Base timeout of an upload. The transfer time at [`SLOWEST_BYTES_PER_SECOND`] is added to it.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const SLOWEST_BYTES_PER_SECOND: u64 = 64 << 10;
 
 /// Validity of a presigned URL. It only has to last until the server has read the request headers.
-const SIGNED_FOR: Duration = Duration::from_secs(15 * 60);
+const SIGNATURE_VALIDITY: Duration = Duration::from_secs(15 * 60);
 
 /// Header that makes the server verify the uploaded content (S3 API, PutObject).
 const CHECKSUM: &str = "x-amz-checksum-sha256";
 
 /// Maximum number of bytes read from the body of an error response.
-const REFUSAL_BYTES_MAX: u64 = 64 << 10;
+const ERROR_BODY_BYTES_MAX: u64 = 64 << 10;
 
 /// Error from uploading a file. The file stays on the local disk.
 #[derive(Debug, thiserror::Error)]
 pub enum BucketError {
     #[error("cannot {action} {}: {source}", path.display())]
-    Io {
-        action: &'static str,
-        path: PathBuf,
-        source: io::Error,
-    },
+    Io { action: &'static str, path: PathBuf, source: io::Error },
     #[error(
         "the [[sink]] bucket has no credentials; set access_key and secret_key_file, or AWS_ACCESS_KEY_ID and \
          AWS_SECRET_ACCESS_KEY"
     )]
     NoKey,
     #[error("cannot read [[sink]] secret_key_file {}: {reason}", path.display())]
-    Secret {
-        path: PathBuf,
-        reason: String,
-    },
+    Secret { path: PathBuf, reason: String },
     #[error("{0}; check ca_file of the [[sink]]")]
     Trust(#[from] TlsError),
     #[error("cannot upload to {bucket} ({name}): {why}; the file is kept and the upload will be retried")]
-    Refused {
-        bucket: String,
-        name: String,
-        why: String,
-    },
+    Upload { bucket: String, name: String, why: String },
 }
 
 /// Background task that uploads the completed files of one sink.
-pub struct Uploads {
+pub struct Uploader {
     pub config: FilesSink,
     /// Lanes of the sink. Files are uploaded only for lanes whose lock this process holds.
-    pub lanes: Vec<(LaneBoard, Meters, Claim)>,
+    pub lanes: Vec<(LaneMonitor, LaneMetrics, LaneLock)>,
 }
 
-impl Uploads {
+impl Uploader {
     /// Uploads completed files until `stopping` is canceled. An interrupted upload is repeated after the next start.
     pub async fn run(self, stopping: CancellationToken) {
         let Some(url) = self.config.bucket.clone() else { return };
-        let (this, mut backoff, mut wait) = (Arc::new(self), Backoff::default(), LOOK_EVERY);
+        let (this, mut backoff, mut wait) = (Arc::new(self), Backoff::default(), SCAN_INTERVAL);
         while stopping.run_until_cancelled(tokio::time::sleep(wait)).await.is_some() {
             let (uploads, url, stop) = (this.clone(), url.clone(), stopping.clone());
-            let all = tokio::task::spawn_blocking(move || uploads.all(&url, &stop)).await;
-            wait = LOOK_EVERY;
+            let all = tokio::task::spawn_blocking(move || uploads.upload_all(&url, &stop)).await;
+            wait = SCAN_INTERVAL;
             match all {
                 Ok(true) => backoff.reset(),
                 _ => wait += backoff.after_failure(random::bits()),
@@ -102,13 +91,13 @@ impl Uploads {
     }
 
     /// Uploads the completed files of all lanes that this process owns. Returns `false` if any upload failed.
-    fn all(&self, url: &str, stopping: &CancellationToken) -> bool {
+    fn upload_all(&self, url: &str, stopping: &CancellationToken) -> bool {
         let mut is_done = true;
         for (board, meters, _) in self.lanes.iter().filter(|(_, _, claim)| claim.is_held()) {
-            match self.lane(url, board.lane(), meters, stopping) {
-                Ok(()) => board.solved(PART),
+            match self.upload_lane(url, board.lane(), meters, stopping) {
+                Ok(()) => board.clear_problem(PART),
                 Err(error) => {
-                    board.problem(PART, error.to_string());
+                    board.set_problem(PART, error.to_string());
                     is_done = false;
                 }
             }
@@ -116,13 +105,19 @@ impl Uploads {
         is_done
     }
 
-    fn lane(&self, url: &str, lane: &str, meters: &Meters, stopping: &CancellationToken) -> Result<(), BucketError> {
+    fn upload_lane(
+        &self,
+        url: &str,
+        lane: &str,
+        meters: &LaneMetrics,
+        stopping: &CancellationToken,
+    ) -> Result<(), BucketError> {
         let dir = self.config.dir.join(lane);
         let completed = files::completed(&dir).map_err(io("list", &dir))?;
         if completed.is_empty() {
             return Ok(());
         }
-        let there = There::new(url, &self.config)?;
+        let there = BucketClient::new(url, &self.config)?;
         for name in completed {
             if stopping.is_cancelled() {
                 break;
@@ -137,7 +132,7 @@ impl Uploads {
 }
 
 /// S3 client for one bucket. It is rebuilt for each round of uploads, so that rotated key files take effect.
-struct There {
+struct BucketClient {
     agent: Agent,
     bucket: Bucket,
     /// Prefix of all object names: empty, or ending in `/`.
@@ -146,9 +141,9 @@ struct There {
     url: String,
 }
 
-impl There {
+impl BucketClient {
     fn new(url: &str, config: &FilesSink) -> Result<Self, BucketError> {
-        let refused = |why: String| BucketError::Refused { bucket: url.to_owned(), name: "any file".to_owned(), why };
+        let refused = |why: String| BucketError::Upload { bucket: url.to_owned(), name: "any file".to_owned(), why };
         // The URL was validated by `config::urls`.
         let (scheme, rest) = url.split_once("://").unwrap_or_default();
         let (host, path) = rest.split_once('/').unwrap_or_default();
@@ -156,18 +151,18 @@ impl There {
         let server = format!("{scheme}://{host}").parse().map_err(|e| refused(format!("{e}")))?;
         let bucket = Bucket::new(server, UrlStyle::Path, bucket.to_owned(), config.region.clone());
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-        let agent = http::agent(config.ca_file.as_deref(), ANSWER_MAX)?;
+        let agent = http::agent(config.ca_file.as_deref(), RESPONSE_TIMEOUT)?;
         let bucket = bucket.map_err(|e| refused(e.to_string()))?;
-        Ok(Self { agent, bucket, prefix, key: key(config)?, url: url.to_owned() })
+        Ok(Self { agent, bucket, prefix, key: load_credentials(config)?, url: url.to_owned() })
     }
 
     /// Uploads a file and blocks until the bucket has stored it.
     fn put(&self, lane: &str, name: &str, path: &Path) -> Result<(), BucketError> {
         let (hash, bytes) = digest(path).map_err(io("read", path))?;
-        let name = name.strip_suffix(ENDING).unwrap_or(name);
+        let name = name.strip_suffix(EXTENSION).unwrap_or(name);
         let day = name.split('T').next().unwrap_or_default();
         let part: String = hash.iter().take(6).map(|byte| format!("{byte:02x}")).collect();
-        let name = format!("{}{lane}/{day}/{name}-{part}{ENDING}", self.prefix);
+        let name = format!("{}{lane}/{day}/{name}-{part}{EXTENSION}", self.prefix);
         let sum = STANDARD.encode(&hash);
         let mut answer = self.send(&name, path, bytes, Some(&sum))?;
         if answer.status() == StatusCode::NOT_IMPLEMENTED {
@@ -177,12 +172,17 @@ impl There {
         if answer.status().is_success() {
             // S3 returns an ETag for every stored object (S3 API, PutObject). A web console returns 200 for any request
             // and stores nothing.
-            let other = || self.refused(&name, "the response is not from S3 (is this the URL of the server's web console?)".to_owned());
+            let other = || {
+                self.upload_error(
+                    &name,
+                    "the response is not from S3 (is this the URL of the server's web console?)".to_owned(),
+                )
+            };
             return answer.headers().get(ETAG).map(|_| ()).ok_or_else(other);
         }
         let mut text = String::new();
-        let _ = answer.body_mut().as_reader().take(REFUSAL_BYTES_MAX).read_to_string(&mut text);
-        Err(self.refused(&name, format!("{} ({})", said(&text), answer.status())))
+        let _ = answer.body_mut().as_reader().take(ERROR_BODY_BYTES_MAX).read_to_string(&mut text);
+        Err(self.upload_error(&name, format!("{} ({})", parse_s3_error(&text), answer.status())))
     }
 
     fn send(&self, name: &str, path: &Path, bytes: u64, sum: Option<&str>) -> Result<Response<Body>, BucketError> {
@@ -191,28 +191,28 @@ impl There {
         if let Some(sum) = sum {
             action.headers_mut().insert(CHECKSUM, sum);
         }
-        let mut request = self.agent.put(action.sign(SIGNED_FOR).as_str());
+        let mut request = self.agent.put(action.sign(SIGNATURE_VALIDITY).as_str());
         if let Some(sum) = sum {
             request = request.header(CHECKSUM, sum);
         }
-        let time = ANSWER_MAX + Duration::from_secs(bytes / SLOWEST_BYTES_PER_SECOND);
+        let time = RESPONSE_TIMEOUT + Duration::from_secs(bytes / SLOWEST_BYTES_PER_SECOND);
         let request = request.config().timeout_global(Some(time)).build();
-        request.send(&file).map_err(|e| self.refused(name, e.to_string()))
+        request.send(&file).map_err(|e| self.upload_error(name, e.to_string()))
     }
 
-    fn refused(&self, name: &str, why: String) -> BucketError {
-        BucketError::Refused { bucket: self.url.clone(), name: name.to_owned(), why }
+    fn upload_error(&self, name: &str, why: String) -> BucketError {
+        BucketError::Upload { bucket: self.url.clone(), name: name.to_owned(), why }
     }
 }
 
 /// Extracts the code and the message from an S3 XML error response.
-fn said(text: &str) -> String {
+fn parse_s3_error(text: &str) -> String {
     let of = |tag: &str| Some(text.split_once(&format!("<{tag}>"))?.1.split_once('<')?.0.to_owned());
     let parts: Vec<String> = [of("Code"), of("Message")].into_iter().flatten().collect();
     if parts.is_empty() { "request rejected".to_owned() } else { parts.join(": ") }
 }
 
-fn key(config: &FilesSink) -> Result<Credentials, BucketError> {
+fn load_credentials(config: &FilesSink) -> Result<Credentials, BucketError> {
     let of = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let id = config.access_key.clone().or_else(|| of("AWS_ACCESS_KEY_ID")).ok_or(BucketError::NoKey)?;
     let secret = match &config.secret_key_file {
@@ -248,7 +248,7 @@ fn io<'a>(action: &'static str, path: &'a Path) -> impl Fn(io::Error) -> BucketE
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meters::AllMeters;
+    use crate::metrics::CloudMetrics;
     use tidegate_common::observe::metrics::Metrics;
 
     #[test]
@@ -264,15 +264,16 @@ mod tests {
             secret_key_file: Some(secret),
             ..FilesSink::default()
         };
-        let uploads = Uploads { config, lanes: Vec::new() };
-        let meters = AllMeters::new(&Metrics::default()).of(("lane", "files"));
+        let uploads = Uploader { config, lanes: Vec::new() };
+        let meters = CloudMetrics::new(&Metrics::default()).of(("lane", "files"));
         // A client that follows the redirect gets an HTML page.
         let stays = |answer: &'static str| {
             fs::write(&path, "one event").unwrap();
             let page = ("200 OK\r\netag: \"page\"", "<html>");
             let address =
                 http::testing::server(move |asked| if asked.starts_with("PUT") { (answer, "") } else { page });
-            let sent = uploads.lane(&format!("http://{address}/events"), "lane", &meters, &CancellationToken::new());
+            let sent =
+                uploads.upload_lane(&format!("http://{address}/events"), "lane", &meters, &CancellationToken::new());
             assert_eq!(sent.is_err(), path.exists(), "{answer}: {sent:?}");
             path.exists()
         };
@@ -285,7 +286,7 @@ mod tests {
     #[test]
     fn a_refusal_is_told_in_the_server_s_words() {
         let xml = "<?xml version=\"1.0\"?><Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>";
-        assert_eq!(said(xml), "AccessDenied: Access Denied");
-        assert_eq!(said("<html>"), "refused");
+        assert_eq!(parse_s3_error(xml), "AccessDenied: Access Denied");
+        assert_eq!(parse_s3_error("<html>"), "refused");
     }
 }

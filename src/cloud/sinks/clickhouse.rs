@@ -19,23 +19,23 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use ureq::Agent;
 
-use super::{Committed, Event, LaneSink, Opened, Refused, SinkError, http};
-use crate::account::Account;
+use super::{CommitStats, Event, LaneSink, OpenOutcome, RejectedEvents, SinkError, http};
 use crate::audit::SnapshotError;
+use crate::checkpoint::Checkpoint;
 use tidegate_common::event::Timestamp;
 use tidegate_common::security::tls::TlsError;
 use tidegate_common::sys::random;
 use tidegate_config::cloud::ClickHouseSink;
 
 /// Timeout of a ClickHouse request, long enough for a server that is busy merging.
-const ANSWER_MAX: Duration = Duration::from_secs(120);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum size of a response body in bytes, enough for the checkpoints of 100,000 streams.
-const ANSWER_BYTES_MAX: u64 = 256 << 20;
+const RESPONSE_BYTES_MAX: u64 = 256 << 20;
 
 /// Settings for inserts. JSON values of any type are stored as text, exactly as sent. `async_insert` is off because it
 /// would respond before anything is stored.
-const READING: &str = "async_insert = 0, input_format_skip_unknown_fields = 1, input_format_null_as_default = 1, \
+const INSERT_SETTINGS: &str = "async_insert = 0, input_format_skip_unknown_fields = 1, input_format_null_as_default = 1, \
     date_time_input_format = 'best_effort', input_format_json_read_numbers_as_strings = 1, \
     input_format_json_read_bools_as_strings = 1, input_format_json_read_arrays_as_strings = 1, \
     input_format_json_read_objects_as_strings = 1";
@@ -60,37 +60,25 @@ const TABLES: [&str; 3] = [
 pub enum ClickHouseError {
     /// The server is unreachable or rejected the request.
     #[error("ClickHouse at {url}: {action}: {why}; nothing is lost, Pulsar keeps the events until a retry succeeds")]
-    Failed {
-        url: String,
-        action: &'static str,
-        why: String,
-    },
+    Failed { url: String, action: &'static str, why: String },
     #[error("cannot read [[sink]] password_file {}: {reason}", path.display())]
-    Password {
-        path: PathBuf,
-        reason: String,
-    },
+    Password { path: PathBuf, reason: String },
     #[error("{0}; check ca_file of the [[sink]]")]
     Trust(#[from] TlsError),
-    #[error("ClickHouse at {url}: another process has written this lane to table {table}; resuming from that process's \
-         checkpoint")]
-    Overtaken {
-        url: String,
-        table: String,
-    },
+    #[error(
+        "ClickHouse at {url}: another process has written this lane to table {table}; resuming from that process's \
+         checkpoint"
+    )]
+    Overtaken { url: String, table: String },
     #[error(
         "ClickHouse at {url}: invalid checkpoint in {table}_streams: {source}; run the Tidegate version that wrote \
          it, or delete this lane's rows to restart the audit"
     )]
-    Account {
-        url: String,
-        table: String,
-        source: SnapshotError,
-    },
+    Checkpoint { url: String, table: String, source: SnapshotError },
 }
 
 /// Error response from ClickHouse, or a transport failure.
-struct No {
+struct ServerError {
     /// ClickHouse error code, or 0 if the server sent none.
     code: u32,
     why: String,
@@ -106,13 +94,13 @@ impl Server {
     /// Creates a client without connecting. Reads the password and CA files on every call, so that rotated files take
     /// effect.
     fn new(config: &ClickHouseSink) -> Result<Self, ClickHouseError> {
-        let agent = http::agent(config.ca_file.as_deref(), ANSWER_MAX)?;
+        let agent = http::agent(config.ca_file.as_deref(), REQUEST_TIMEOUT)?;
         let password = config.password_file.as_deref().map(password).transpose()?;
         Ok(Self { agent, config: config.clone(), password })
     }
 
     /// Sends `query` with `data` as the request body and returns the response body.
-    fn ask(&self, query: &str, data: &[u8]) -> Result<String, No> {
+    fn query(&self, query: &str, data: &[u8]) -> Result<String, ServerError> {
         let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
         let ClickHouseSink { url, database, user, .. } = &self.config;
         let address = format!("{url}/?database={}&query={}", encode(database), encode(query));
@@ -120,19 +108,19 @@ impl Server {
         if let Some(password) = &self.password {
             request = request.header("x-clickhouse-key", password);
         }
-        let away = |e: ureq::Error| No { code: 0, why: e.to_string() };
+        let away = |e: ureq::Error| ServerError { code: 0, why: e.to_string() };
         let mut answer = request.send(data).map_err(away)?;
         let status = answer.status();
-        let text = answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_string().map_err(away)?;
+        let text = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_string().map_err(away)?;
         if status == 200 {
             return Ok(text);
         }
         let code = text.strip_prefix("Code: ").and_then(|rest| rest.split('.').next()?.parse().ok());
         let line = text.lines().next().unwrap_or_default();
-        Err(No { code: code.unwrap_or(0), why: format!("{line} ({status})") })
+        Err(ServerError { code: code.unwrap_or(0), why: format!("{line} ({status})") })
     }
 
-    fn failed(&self, action: &'static str) -> impl Fn(No) -> ClickHouseError + use<> {
+    fn failed(&self, action: &'static str) -> impl Fn(ServerError) -> ClickHouseError + use<> {
         let url = self.config.url.clone();
         move |no| ClickHouseError::Failed { url: url.clone(), action, why: no.why }
     }
@@ -143,9 +131,9 @@ fn password(path: &Path) -> Result<String, ClickHouseError> {
 }
 
 /// Checks that the server is reachable and accepts the credentials.
-pub fn look(config: &ClickHouseSink) -> Result<(), ClickHouseError> {
+pub fn check(config: &ClickHouseSink) -> Result<(), ClickHouseError> {
     let server = Server::new(config)?;
-    server.ask("select 1", b"").map(|_| ()).map_err(server.failed("cannot run a test query"))
+    server.query("select 1", b"").map(|_| ()).map_err(server.failed("cannot run a test query"))
 }
 
 struct Table {
@@ -155,30 +143,30 @@ struct Table {
     /// Number of the last commit that this process made or resumed from.
     number: u64,
     /// Commit number of the last checkpoint that was reported to the caller.
-    shown: u64,
+    reported: u64,
     lines: Vec<u8>,
     /// End offset of each line in `lines`.
     ends: Vec<usize>,
 }
 
 /// Opens `lane` at its last commit. Creates missing tables.
-pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str) -> Result<Opened, SinkError> {
+pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str) -> Result<OpenOutcome, SinkError> {
     let server = Server::new(config)?;
     for table in TABLES {
-        server.ask(&table.replace("{}", &config.table), b"").map_err(server.failed("cannot create the tables"))?;
+        server.query(&table.replace("{}", &config.table), b"").map_err(server.failed("cannot create the tables"))?;
     }
-    let (number, account) = kept(&server, subscription, lane)?;
+    let (number, account) = load_checkpoint(&server, subscription, lane)?;
     let (subscription, lane) = (subscription.to_owned(), lane.to_owned());
-    let table = Table { server, subscription, lane, number, shown: number, lines: Vec::new(), ends: Vec::new() };
-    Ok(Opened::Here(Box::new(table), account))
+    let table = Table { server, subscription, lane, number, reported: number, lines: Vec::new(), ends: Vec::new() };
+    Ok(OpenOutcome::Owned(Box::new(table), account))
 }
 
 /// Loads the number and the checkpoint of the last commit of `lane`.
-fn kept(server: &Server, subscription: &str, lane: &str) -> Result<(u64, Account), ClickHouseError> {
-    let (table, whose) = (&server.config.table, whose(subscription, lane));
+fn load_checkpoint(server: &Server, subscription: &str, lane: &str) -> Result<(u64, Checkpoint), ClickHouseError> {
+    let (table, whose) = (&server.config.table, lane_condition(subscription, lane));
     let query =
         format!("select stream = '', number, state from {table}_streams final where {whose} format TabSeparated");
-    let kept = server.ask(&query, b"").map_err(server.failed("cannot read the checkpoint"))?;
+    let kept = server.query(&query, b"").map_err(server.failed("cannot read the checkpoint"))?;
     let (mut number, mut head, mut streams) = (0, None, Vec::new());
     for line in kept.lines() {
         let mut columns = line.split('\t');
@@ -191,21 +179,21 @@ fn kept(server: &Server, subscription: &str, lane: &str) -> Result<(u64, Account
             streams.push(state);
         }
     }
-    let account = head.map_or(Ok(Account::default()), |head| Account::from_parts(head, &streams));
+    let account = head.map_or(Ok(Checkpoint::default()), |head| Checkpoint::from_parts(head, &streams));
     let (url, table) = (server.config.url.clone(), server.config.table.clone());
-    Ok((number, account.map_err(|source| ClickHouseError::Account { url, table, source })?))
+    Ok((number, account.map_err(|source| ClickHouseError::Checkpoint { url, table, source })?))
 }
 
 /// Builds the `where` condition for one lane. Needs no escaping, because subscription and lane names cannot contain
 /// quotes.
-fn whose(subscription: &str, lane: &str) -> String {
+fn lane_condition(subscription: &str, lane: &str) -> String {
     format!("subscription = '{subscription}' and lane = '{lane}'")
 }
 
 impl Table {
     /// Fails if the newest checkpoint is not this process's own. Another process may have stored the lane while this
     /// one received nothing from Pulsar.
-    fn expect_own_account(&self) -> Result<(), ClickHouseError> {
+    fn ensure_own_checkpoint(&self) -> Result<(), ClickHouseError> {
         let ClickHouseSink { url, table, .. } = &self.server.config;
         match self.newest()? == Some(self.number) {
             true => Ok(()),
@@ -215,33 +203,33 @@ impl Table {
 
     /// Returns the commit number of the lane's newest checkpoint.
     fn newest(&self) -> Result<Option<u64>, ClickHouseError> {
-        let (table, whose) = (&self.server.config.table, whose(&self.subscription, &self.lane));
+        let (table, whose) = (&self.server.config.table, lane_condition(&self.subscription, &self.lane));
         let query = format!("select max(number) from {table}_streams where {whose} and stream = ''");
-        let newest = self.server.ask(&query, b"").map_err(self.server.failed("cannot read the checkpoint number"))?;
+        let newest = self.server.query(&query, b"").map_err(self.server.failed("cannot read the checkpoint number"))?;
         Ok(newest.trim().parse().ok())
     }
 
     /// Inserts all buffered lines in one request. If ClickHouse rejects a row, bisects the batch to isolate that row.
-    fn store(&self) -> Result<Option<Refused>, ClickHouseError> {
+    fn store(&self) -> Result<Option<RejectedEvents>, ClickHouseError> {
         let table = &self.server.config.table;
-        let mut refused: Option<Refused> = None;
+        let mut refused: Option<RejectedEvents> = None;
         let mut left: Vec<Range<usize>> = std::iter::once(0..self.ends.len()).collect();
         while let Some(part) = left.pop().filter(|part| !part.is_empty()) {
             let token = random::hex16();
             let query = format!(
-                "insert into {table} settings {READING}, insert_deduplication_token = '{token}' format JSONEachRow"
+                "insert into {table} settings {INSERT_SETTINGS}, insert_deduplication_token = '{token}' format JSONEachRow"
             );
-            match self.server.ask(&query, self.part(&part)) {
+            match self.server.query(&query, self.part(&part)) {
                 Ok(_) => {}
-                Err(no) if !is_about_a_row(no.code) => return Err(self.server.failed("cannot store events")(no)),
+                Err(no) if !is_row_error(no.code) => return Err(self.server.failed("cannot store events")(no)),
                 Err(_) if part.len() > 1 => {
                     let middle = part.start + part.len() / 2;
                     left.extend([middle..part.end, part.start..middle]);
                 }
                 Err(no) => {
                     self.reject(self.part(&part), &no.why)?;
-                    let place = format!("table {table}_rejected");
-                    refused.get_or_insert(Refused { events: 0, place, reason: no.why }).events += 1;
+                    let location = format!("table {table}_rejected");
+                    refused.get_or_insert(RejectedEvents { events: 0, location, reason: no.why }).events += 1;
                 }
             }
         }
@@ -264,12 +252,15 @@ impl Table {
         let line = String::from_utf8_lossy(line);
         let Key { lane, place } = serde_json::from_str(&line).unwrap_or(Key { lane: &self.lane, place: "" });
         let row = serde_json::json!({ "lane": lane, "place": place, "line": line.trim_end(), "reason": reason });
-        let query = format!("insert into {}_rejected settings {READING} format JSONEachRow", self.server.config.table);
-        self.server.ask(&query, row.to_string().as_bytes()).map_err(self.server.failed("cannot store a rejected event"))?;
+        let query =
+            format!("insert into {}_rejected settings {INSERT_SETTINGS} format JSONEachRow", self.server.config.table);
+        self.server
+            .query(&query, row.to_string().as_bytes())
+            .map_err(self.server.failed("cannot store a rejected event"))?;
         Ok(())
     }
 
-    fn keep(&self, account: &Account) -> Result<(), ClickHouseError> {
+    fn store_checkpoint(&self, account: &Checkpoint) -> Result<(), ClickHouseError> {
         let (subscription, lane, number) = (&self.subscription, &self.lane, self.number + 1);
         let time = |ms| Timestamp::from_unix_ms(ms).to_string();
         let mut head = Vec::new();
@@ -288,18 +279,19 @@ impl Table {
             // Writing to a string cannot fail.
             let _ = write!(rows, "\n{row}");
         }
-        let query = format!("insert into {}_streams settings {READING} format JSONEachRow", self.server.config.table);
-        self.server.ask(&query, rows.as_bytes()).map_err(self.server.failed("cannot store the checkpoint"))?;
+        let query =
+            format!("insert into {}_streams settings {INSERT_SETTINGS} format JSONEachRow", self.server.config.table);
+        self.server.query(&query, rows.as_bytes()).map_err(self.server.failed("cannot store the checkpoint"))?;
         Ok(())
     }
 }
 
 impl LaneSink for Table {
-    fn takes_lines(&self) -> bool {
+    fn needs_lines(&self) -> bool {
         true
     }
 
-    fn is_here(&self) -> bool {
+    fn is_local(&self) -> bool {
         false
     }
 
@@ -324,25 +316,25 @@ impl LaneSink for Table {
 
     /// Returns a newer checkpoint without adopting it. Before this process can commit again, it must reopen the lane
     /// and its consumers from that checkpoint.
-    fn look(&mut self) -> Result<Option<Account>, SinkError> {
-        if self.newest()? == Some(self.shown) {
+    fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
+        if self.newest()? == Some(self.reported) {
             return Ok(None);
         }
-        let (number, account) = kept(&self.server, &self.subscription, &self.lane)?;
-        self.shown = number;
+        let (number, account) = load_checkpoint(&self.server, &self.subscription, &self.lane)?;
+        self.reported = number;
         Ok(Some(account))
     }
 
-    fn commit(&mut self, account: &Account) -> Result<Option<Committed>, SinkError> {
-        self.expect_own_account()?;
-        let refused = self.store()?;
-        self.keep(account)?;
+    fn commit(&mut self, account: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
+        self.ensure_own_checkpoint()?;
+        let rejected = self.store()?;
+        self.store_checkpoint(account)?;
         self.number += 1;
-        self.shown = self.number;
+        self.reported = self.number;
         let bytes = self.lines.len() as u64;
         self.lines.clear();
         self.ends.clear();
-        Ok(Some(Committed { bytes, refused, ..Committed::default() }))
+        Ok(Some(CommitStats { bytes, rejected, ..CommitStats::default() }))
     }
 }
 
@@ -350,7 +342,7 @@ impl LaneSink for Table {
 ///
 /// The codes are from `errorCodeToName` in version 26.5: `CANNOT_PARSE_…`, other value errors, and
 /// `VIOLATED_CONSTRAINT` (469).
-fn is_about_a_row(code: u32) -> bool {
+fn is_row_error(code: u32) -> bool {
     const CODES: [u32; 23] =
         [6, 25, 26, 27, 38, 41, 53, 69, 70, 72, 117, 131, 321, 349, 376, 407, 441, 467, 469, 632, 675, 676, 691];
     CODES.contains(&code)
@@ -366,8 +358,8 @@ mod tests {
     use tidegate_pulsar::wire::Payload;
 
     use super::*;
-    use crate::line::{Attributes, Place};
-    use crate::store::{Entry, Position};
+    use crate::lane_writer::{Entry, Position};
+    use crate::ndjson::{Attributes, EventOrigin};
 
     #[test]
     fn what_the_server_has_no_room_for_is_in_no_account_and_not_set_aside() {
@@ -389,11 +381,11 @@ mod tests {
         for (is_stored, expected) in [(false, &["events"][..]), (true, &["events", "events_streams"][..])] {
             is_full.store(!is_stored, Ordering::Relaxed);
             let opened = open(&config, "tidegate-cloud", "lane").unwrap();
-            let Opened::Here(mut table, account) = opened else { panic!("nobody can lock a lane there") };
+            let OpenOutcome::Owned(mut table, account) = opened else { panic!("nobody can lock a lane there") };
             let payload = Payload { metadata: MessageMetadata::default(), data: Default::default() };
             let event = Event {
                 at: (0, Position { entry: Entry { ledger: 1, entry: 1 }, index: 0 }),
-                place: Place { lane: "lane", stream: None, seq: 0 },
+                place: EventOrigin { lane: "lane", stream: None, seq: 0 },
                 attributes: &Attributes::default(),
                 payload: &payload,
                 line: b"{\"lane\":\"lane\"}\n",

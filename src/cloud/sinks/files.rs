@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use zstd::stream::raw::{CParameter, Encoder, InBuffer, Operation, OutBuffer};
 
-use super::state::{self, Current, State, StateError};
+use super::state::{self, CurrentFile, FileSinkState, StateError};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files;
@@ -23,7 +23,7 @@ pub const PARTIAL: &str = ".partial";
 /// Suffix added to a file whose content could not be validated during recovery.
 const DAMAGED: &str = ".damaged";
 /// Extension of a completed file.
-pub const ENDING: &str = ".ndjson.zst";
+pub const EXTENSION: &str = ".ndjson.zst";
 
 /// Size of the compressor's output buffer in bytes, as recommended by zstd.
 const OUT_BYTES: usize = 128 << 10;
@@ -32,25 +32,18 @@ const OUT_BYTES: usize = 128 << 10;
 #[derive(Debug, thiserror::Error)]
 pub enum FilesError {
     #[error("{action} {}: {source}; nothing is lost, Pulsar keeps the events until a retry succeeds", path.display())]
-    Io {
-        action: &'static str,
-        path: PathBuf,
-        source: io::Error,
-    },
+    Io { action: &'static str, path: PathBuf, source: io::Error },
     /// The state file exists but is damaged or has an unsupported format.
     #[error(
         "state file {} {reason}; restore it from a backup, or remove it and accept that redelivered events are \
          stored twice", path.display()
     )]
-    State {
-        path: PathBuf,
-        reason: String,
-    },
+    State { path: PathBuf, reason: String },
 }
 
 /// Outcome of [`LaneFiles::commit`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Committed {
+pub struct FileCommit {
     /// Compressed bytes made durable by this commit.
     pub bytes: u64,
     /// Whether this commit completed the file.
@@ -62,14 +55,14 @@ pub struct LaneFiles {
     dir: PathBuf,
     config: FilesSink,
     clock: Clock,
-    state: State,
-    open: Option<Open>,
+    state: FileSinkState,
+    open: Option<OpenFile>,
     encoder: Encoder<'static>,
     in_frame: bool,
     out: Vec<u8>,
 }
 
-struct Open {
+struct OpenFile {
     file: File,
     path: PathBuf,
     /// File length in bytes, including uncommitted data.
@@ -87,7 +80,7 @@ impl LaneFiles {
         let (state, snapshot, has_state) = match state::read(&dir) {
             // An empty snapshot is the initial state written below, with no commit since.
             Ok(Some((state, snapshot))) => (state, Some(snapshot).filter(|s| !s.is_empty()), true),
-            Ok(None) => (State::default(), None, false),
+            Ok(None) => (FileSinkState::default(), None, false),
             Err(StateError::Io(e)) => return Err(failed("cannot read", &dir.join(state::FILE))(e)),
             Err(e @ StateError::Damaged(_)) => {
                 return Err(FilesError::State { path: dir.join(state::FILE), reason: e.to_string() });
@@ -136,7 +129,7 @@ impl LaneFiles {
     }
 
     /// Reopens the partial file and truncates it to its committed length.
-    fn reopen(&mut self, current: Current) -> Result<(), FilesError> {
+    fn reopen(&mut self, current: CurrentFile) -> Result<(), FilesError> {
         let path = self.partial(&current.name);
         let file = match OpenOptions::new().append(true).open(&path) {
             Ok(file) => file,
@@ -165,7 +158,7 @@ impl LaneFiles {
         file.set_len(current.committed).map_err(failed("cannot truncate", &path))?;
         let age = u64::try_from(self.clock.unix_ms().saturating_sub(current.opened_ms)).unwrap_or(0);
         let left = self.config.rotate_after.saturating_sub(Duration::from_millis(age));
-        self.open = Some(Open { file, path, length: current.committed, rotate_at: Instant::now() + left });
+        self.open = Some(OpenFile { file, path, length: current.committed, rotate_at: Instant::now() + left });
         Ok(())
     }
 
@@ -175,7 +168,7 @@ impl LaneFiles {
             return Ok(());
         }
         if self.open.is_none() {
-            self.begin_file()?;
+            self.start_file()?;
         }
         if !self.in_frame {
             self.encoder.reinit().map_err(failed("cannot compress events for", &self.dir))?;
@@ -185,15 +178,15 @@ impl LaneFiles {
         while input.pos() < lines.len() {
             let mut output = OutBuffer::around_pos(&mut self.out, 0);
             self.encoder.run(&mut input, &mut output).map_err(failed("cannot compress events for", &self.dir))?;
-            self.put_out()?;
+            self.write_output()?;
         }
         Ok(())
     }
 
     /// Makes everything written durable together with `snapshot`. Completes the file if it is large or old enough.
-    pub fn commit(&mut self, snapshot: &[u8]) -> Result<Committed, FilesError> {
+    pub fn commit(&mut self, snapshot: &[u8]) -> Result<FileCommit, FilesError> {
         self.end_frame()?;
-        let mut done = Committed::default();
+        let mut done = FileCommit::default();
         if let (Some(open), Some(current)) = (&self.open, &mut self.state.current) {
             open.file.sync_data().map_err(failed("cannot sync", &open.path))?;
             done.bytes = open.length - current.committed;
@@ -213,18 +206,18 @@ impl LaneFiles {
         self.open.as_ref().map(|o| o.rotate_at)
     }
 
-    fn begin_file(&mut self) -> Result<(), FilesError> {
+    fn start_file(&mut self) -> Result<(), FilesError> {
         let now = self.clock.unix_ms();
         let begun = Timestamp::from_unix_ms(now - now.rem_euclid(1000)).to_string().replace(':', "-");
-        let name = format!("{begun}-{:06}{ENDING}", self.state.next);
+        let name = format!("{begun}-{:06}{EXTENSION}", self.state.next);
         let path = self.partial(&name);
         let file = OpenOptions::new().create_new(true).append(true).open(&path);
         let file = file.map_err(failed("cannot create", &path))?;
         files::sync_dir(&self.dir).map_err(failed("cannot sync directory", &self.dir))?;
         self.state.next += 1;
-        self.state.current = Some(Current { name, committed: 0, opened_ms: now });
+        self.state.current = Some(CurrentFile { name, committed: 0, opened_ms: now });
         let rotate_at = Instant::now() + self.config.rotate_after;
-        self.open = Some(Open { file, path, length: 0, rotate_at });
+        self.open = Some(OpenFile { file, path, length: 0, rotate_at });
         Ok(())
     }
 
@@ -237,14 +230,15 @@ impl LaneFiles {
     fn end_frame(&mut self) -> Result<(), FilesError> {
         while self.in_frame {
             let mut output = OutBuffer::around_pos(&mut self.out, 0);
-            let left = self.encoder.finish(&mut output, false).map_err(failed("cannot compress events for", &self.dir))?;
-            self.put_out()?;
+            let left =
+                self.encoder.finish(&mut output, false).map_err(failed("cannot compress events for", &self.dir))?;
+            self.write_output()?;
             self.in_frame = left > 0;
         }
         Ok(())
     }
 
-    fn put_out(&mut self) -> Result<(), FilesError> {
+    fn write_output(&mut self) -> Result<(), FilesError> {
         if let Some(open) = &mut self.open {
             open.file.write_all(&self.out).map_err(failed("cannot write", &open.path))?;
             open.length += self.out.len() as u64;
@@ -271,7 +265,7 @@ pub fn completed(dir: &Path) -> io::Result<Vec<String>> {
     };
     for entry in entries {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if name.ends_with(ENDING) {
+        if name.ends_with(EXTENSION) {
             names.push(name);
         }
     }
@@ -288,7 +282,7 @@ fn encoder(level: i32) -> io::Result<Encoder<'static>> {
 
 /// Extracts the file number from a name such as `2026-11-23T06-00-00Z-000001.ndjson.zst`, with or without a suffix.
 fn number_of(name: &str) -> Option<u64> {
-    name.split_once(ENDING)?.0.rsplit('-').next()?.parse().ok()
+    name.split_once(EXTENSION)?.0.rsplit('-').next()?.parse().ok()
 }
 
 fn failed<'a>(action: &'static str, path: &'a Path) -> impl Fn(io::Error) -> FilesError + 'a {

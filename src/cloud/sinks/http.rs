@@ -8,7 +8,7 @@ use ureq::Agent;
 use tidegate_common::security::tls::{self, TlsError};
 pub use tidegate_common::sys::files::secret;
 
-const CONNECT_MAX: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Builds an HTTP client without connecting.
 ///
@@ -22,7 +22,7 @@ pub fn agent(ca_file: Option<&Path>, answer_max: Duration) -> Result<Agent, TlsE
         // stored.
         .max_redirects(0)
         .proxy(None)
-        .timeout_connect(Some(CONNECT_MAX))
+        .timeout_connect(Some(CONNECT_TIMEOUT))
         .timeout_global(Some(answer_max))
         .build();
     Ok(agent.into())

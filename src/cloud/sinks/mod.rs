@@ -5,9 +5,9 @@
 
 pub mod bucket;
 pub mod clickhouse;
+mod file_sink;
 pub mod files;
 mod http;
-mod lines;
 pub mod postgres;
 pub mod state;
 
@@ -19,12 +19,12 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use self::clickhouse::ClickHouseError;
+pub use self::file_sink::{LaneLock, open as open_files};
 use self::files::FilesError;
-pub use self::lines::{Claim, open as open_files};
 use self::postgres::PostgresError;
-use super::account::Account;
-use super::line::{Attributes, Place};
-use super::store::Position;
+use super::checkpoint::Checkpoint;
+use super::lane_writer::Position;
+use super::ndjson::{Attributes, EventOrigin};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::cloud::Sink;
 
@@ -34,7 +34,7 @@ pub struct Event<'a> {
     /// Partition index and the event's position within that partition.
     pub at: (u32, Position),
     /// Lane, stream and sequence number of the event.
-    pub place: Place<'a>,
+    pub place: EventOrigin<'a>,
     /// Attributes parsed from the properties of the Pulsar message.
     pub attributes: &'a Attributes<'a>,
     pub payload: &'a Payload,
@@ -44,23 +44,23 @@ pub struct Event<'a> {
 
 /// Statistics of one commit to a sink.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Committed {
+pub struct CommitStats {
     pub bytes: u64,
     /// Number of files that this commit completed.
     pub files: u64,
     /// Number of events that the sink already contained.
-    pub repeated: u64,
+    pub duplicates: u64,
     /// Events that the sink rejected because of their content and stored separately.
-    pub refused: Option<Refused>,
+    pub rejected: Option<RejectedEvents>,
 }
 
 /// Summary of the events that a sink rejected in one commit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the sink rejected {events} event(s) and saved them in {place}; first error: {reason}")]
-pub struct Refused {
+#[error("the sink rejected {events} event(s) and saved them in {location}; first error: {reason}")]
+pub struct RejectedEvents {
     pub events: u64,
     /// Human-readable location of the rejected events, such as `table events_rejected`.
-    pub place: String,
+    pub location: String,
     /// Error message for the first rejected event.
     pub reason: String,
 }
@@ -84,20 +84,20 @@ impl SinkError {
 }
 
 /// Result of opening a lane in a sink.
-pub enum Opened {
+pub enum OpenOutcome {
     /// This process owns the lane and resumes from the given checkpoint.
-    Here(Box<dyn LaneSink>, Account),
+    Owned(Box<dyn LaneSink>, Checkpoint),
     /// Another process owns the lane, and this is its latest checkpoint. Retry later, in case that process exits.
-    Elsewhere(Account),
+    OwnedByOther(Checkpoint),
 }
 
 /// Destination for the events of one lane in one sink.
 pub trait LaneSink {
     /// Returns whether the sink needs [`Event::line`] to be filled in.
-    fn takes_lines(&self) -> bool;
+    fn needs_lines(&self) -> bool;
 
     /// Returns whether the sink is on this machine, in which case a stalled commit indicates a local fault.
-    fn is_here(&self) -> bool;
+    fn is_local(&self) -> bool;
 
     /// Adds an event to the next commit and returns its size in bytes.
     fn add(&mut self, event: &Event<'_>) -> Result<u64, SinkError>;
@@ -110,7 +110,7 @@ pub trait LaneSink {
 
     /// Checks that an idle sink is still reachable. If another process has stored the lane in the meantime, returns
     /// that process's checkpoint for display.
-    fn look(&mut self) -> Result<Option<Account>, SinkError> {
+    fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
         Ok(None)
     }
 
@@ -121,7 +121,7 @@ pub trait LaneSink {
     ///
     /// Returns `None` if the commit continues in the background. Events for the next commit may be added meanwhile, but
     /// [`LaneSink::finish_commit`] must be called before that commit.
-    fn commit(&mut self, account: &Account) -> Result<Option<Committed>, SinkError>;
+    fn commit(&mut self, account: &Checkpoint) -> Result<Option<CommitStats>, SinkError>;
 
     /// Returns whether a background commit is in progress.
     fn is_busy(&self) -> bool {
@@ -129,13 +129,13 @@ pub trait LaneSink {
     }
 
     /// Waits until the background commit ends. Cancel safe. [`LaneSink::finish_commit`] returns the result.
-    fn ended(&mut self) -> LocalBoxFuture<'_, ()> {
+    fn wait_for_commit(&mut self) -> LocalBoxFuture<'_, ()> {
         Box::pin(ready(()))
     }
 
     /// Blocks until the background commit ends and returns its result.
-    fn committed(&mut self) -> Result<Committed, SinkError> {
-        Ok(Committed::default())
+    fn finish_commit(&mut self) -> Result<CommitStats, SinkError> {
+        Ok(CommitStats::default())
     }
 }
 
@@ -143,13 +143,13 @@ pub trait LaneSink {
 ///
 /// `claim` is the lock on the lane's directory. Waiting for a server ends when `stopping` is canceled.
 pub fn open(
-    (sink, claim): (&Sink, &Claim),
+    (sink, claim): (&Sink, &LaneLock),
     subscription: &str,
     lane: &str,
     clock: &Clock,
     runtime: &Handle,
     stopping: &CancellationToken,
-) -> Result<Opened, SinkError> {
+) -> Result<OpenOutcome, SinkError> {
     match sink {
         Sink::Files(config) => open_files(config, claim, lane, clock),
         Sink::Postgres(config) => postgres::open(config, subscription, lane, runtime, stopping),

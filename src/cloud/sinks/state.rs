@@ -24,16 +24,16 @@ const HEAD: usize = MAGIC.len() + 8;
 /// JSON header of the state file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct State {
+pub struct FileSinkState {
     /// Number to use in the name of the next file.
     pub next: u64,
-    pub current: Option<Current>,
+    pub current: Option<CurrentFile>,
 }
 
 /// The partial file that a lane is currently writing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Current {
+pub struct CurrentFile {
     /// Final name of the file, without the `.partial` suffix.
     pub name: String,
     /// Committed length in bytes, always at a zstd frame boundary.
@@ -51,7 +51,7 @@ pub enum StateError {
 }
 
 /// Reads the state and the snapshot from `dir`. Returns `Ok(None)` if there is no state file.
-pub fn read(dir: &Path) -> Result<Option<(State, Vec<u8>)>, StateError> {
+pub fn read(dir: &Path) -> Result<Option<(FileSinkState, Vec<u8>)>, StateError> {
     let mut bytes = match std::fs::read(dir.join(FILE)) {
         Ok(bytes) => bytes,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -62,7 +62,7 @@ pub fn read(dir: &Path) -> Result<Option<(State, Vec<u8>)>, StateError> {
     Ok(Some((state, bytes)))
 }
 
-fn decode(bytes: &[u8]) -> Result<(State, usize), &'static str> {
+fn decode(bytes: &[u8]) -> Result<(FileSinkState, usize), &'static str> {
     let word = |at: usize| {
         let raw: [u8; 4] = bytes.get(at..at + 4)?.try_into().ok()?;
         Some(u32::from_le_bytes(raw))
@@ -81,7 +81,7 @@ fn decode(bytes: &[u8]) -> Result<(State, usize), &'static str> {
 }
 
 /// Atomically and durably replaces the state file in `dir`.
-pub fn write(dir: &Path, state: &State, snapshot: &[u8]) -> io::Result<()> {
+pub fn write(dir: &Path, state: &FileSinkState, snapshot: &[u8]) -> io::Result<()> {
     let header = serde_json::to_vec(state)?;
     let mut bytes = Vec::with_capacity(HEAD + header.len() + snapshot.len());
     bytes.extend_from_slice(MAGIC);
@@ -102,8 +102,8 @@ mod tests {
     fn what_is_written_is_read_and_every_damage_is_seen() {
         let dir = tempfile::tempdir().unwrap();
         assert!(read(dir.path()).unwrap().is_none());
-        let current = Current { name: "x".into(), committed: 7, opened_ms: -1 };
-        let state = State { next: 3, current: Some(current) };
+        let current = CurrentFile { name: "x".into(), committed: 7, opened_ms: -1 };
+        let state = FileSinkState { next: 3, current: Some(current) };
         write(dir.path(), &state, b"snapshot").unwrap();
         assert_eq!(read(dir.path()).unwrap(), Some((state, b"snapshot".to_vec())));
         let good = std::fs::read(dir.path().join(FILE)).unwrap();

@@ -8,22 +8,22 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use super::Feed;
-use super::socket::{STALL_MAX, farewell};
-use tidegate_common::websocket::{Reader, Small};
+use super::Subscription;
+use super::socket::{STALL_MAX, close_frame};
+use tidegate_common::websocket::{FrameBuf, FrameDecoder};
 
 /// Sends the events of `feed` over `stream` until the subscription or the connection ends.
-pub async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, mut feed: Feed) {
+pub async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, mut feed: Subscription) {
     let ended = run(stream, &mut feed).await;
     if matches!(&ended, Err(e) if e.kind() == io::ErrorKind::TimedOut) {
-        feed.dropped();
+        feed.count_dropped();
     }
     tracing::debug!(?ended, "a live stream subscriber disconnected");
 }
 
-async fn run(stream: impl AsyncRead + AsyncWrite + Unpin, feed: &mut Feed) -> io::Result<()> {
+async fn run(stream: impl AsyncRead + AsyncWrite + Unpin, feed: &mut Subscription) -> io::Result<()> {
     let (mut input, mut output) = tokio::io::split(stream);
-    let (mut reader, mut out, mut some) = (Reader::of_any(), VecDeque::new(), [0; 1024]);
+    let (mut reader, mut out, mut some) = (FrameDecoder::accepting_text(), VecDeque::new(), [0; 1024]);
     let (mut is_here, mut goes_on) = (true, true);
     while is_here && goes_on {
         tokio::select! {
@@ -31,29 +31,29 @@ async fn run(stream: impl AsyncRead + AsyncWrite + Unpin, feed: &mut Feed) -> io
             read = input.read(&mut some) => {
                 let read = read?;
                 let (answer, stays) = match reader.feed(&mut some[..read]) {
-                    Ok(fed) => (fed.answer, !fed.closed),
-                    Err(fault) => (Some(Small::refusal(fault)), false),
+                    Ok(fed) => (fed.reply, !fed.closed),
+                    Err(fault) => (Some(FrameBuf::close_for_error(fault)), false),
                 };
-                out.extend(answer.map(|small| Bytes::copy_from_slice(small.left())));
+                out.extend(answer.map(|small| Bytes::copy_from_slice(small.remaining())));
                 is_here = read > 0 && stays;
             }
         }
         if !goes_on {
-            out.push_back(farewell(feed));
+            out.push_back(close_frame(feed));
         }
         while let Some(bytes) = out.front_mut() {
-            match taken(output.write_buf(bytes)).await? {
+            match with_stall_timeout(output.write_buf(bytes)).await? {
                 0 => return Err(io::ErrorKind::WriteZero.into()),
                 _ if bytes.is_empty() => drop(out.pop_front()),
                 _ => {}
             }
         }
-        taken(output.flush()).await?;
+        with_stall_timeout(output.flush()).await?;
     }
     output.shutdown().await
 }
 
 /// Applies [`STALL_MAX`] to a single write, so that a subscriber stays connected as long as it makes any progress.
-async fn taken<T>(write: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_stall_timeout<T>(write: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(STALL_MAX, write).await.map_err(|_| io::ErrorKind::TimedOut)?
 }

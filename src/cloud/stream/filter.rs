@@ -18,7 +18,7 @@ const STEPS_MAX: usize = 16;
 
 /// A borrowed view of the event fields that filters can match.
 #[derive(Clone, Copy, Debug)]
-pub struct Seen<'e> {
+pub struct FilterInput<'e> {
     pub lane: &'e str,
     pub node: Option<&'e str>,
     pub device: Option<&'e str>,
@@ -28,9 +28,9 @@ pub struct Seen<'e> {
 }
 
 impl LiveEvent {
-    pub fn seen(&self) -> Seen<'_> {
+    pub fn filter_input(&self) -> FilterInput<'_> {
         let Self { lane, node, device, ty, line } = self;
-        Seen { lane, node: node.as_deref(), device: device.as_deref(), ty: ty.as_deref(), line }
+        FilterInput { lane, node: node.as_deref(), device: device.as_deref(), ty: ty.as_deref(), line }
     }
 }
 
@@ -51,20 +51,20 @@ impl Filter {
         if self.data.len() == CONDITIONS_MAX {
             return Err(PathError(format!("the filter has more than {CONDITIONS_MAX} conditions on the event data")));
         }
-        self.data.push(Condition { path: steps(path)?, value: value.into() });
+        self.data.push(Condition { path: parse_path(path)?, value: value.into() });
         Ok(())
     }
 
-    pub fn matches(&self, event: Seen<'_>) -> bool {
+    pub fn matches(&self, event: FilterInput<'_>) -> bool {
         let fits = |wanted: &Option<Box<str>>, is: Option<&str>| wanted.as_deref().is_none_or(|w| is == Some(w));
         fits(&self.node, event.node)
             && fits(&self.device, event.device)
             && fits(&self.ty, event.ty)
             && fits(&self.lane, Some(event.lane))
-            && (self.data.is_empty() || std::str::from_utf8(event.line).is_ok_and(|line| self.data_fits(line)))
+            && (self.data.is_empty() || std::str::from_utf8(event.line).is_ok_and(|line| self.data_matches(line)))
     }
 
-    fn data_fits(&self, line: &str) -> bool {
+    fn data_matches(&self, line: &str) -> bool {
         let Some(data) = descend(line, &Step::Name("data".into())) else { return false };
         self.data.iter().all(|condition| condition.holds(data))
     }
@@ -88,7 +88,7 @@ enum Step {
 pub struct PathError(String);
 
 /// Parses a JSON path such as `$.motors[0].state` or `$["a.b"]`.
-fn steps(path: &str) -> Result<Vec<Step>, PathError> {
+fn parse_path(path: &str) -> Result<Vec<Step>, PathError> {
     let wrong = || PathError(format!("invalid JSON path {path:?}; use a form such as $.motors[0].state or $[\"a.b\"]"));
     let mut rest = path.strip_prefix('$').ok_or_else(wrong)?;
     let mut steps = Vec::new();
@@ -134,15 +134,15 @@ fn is_value(json: &str, wanted: &str) -> bool {
 fn descend<'j>(json: &'j str, step: &Step) -> Option<&'j str> {
     let mut reader = serde_json::Deserializer::from_str(json);
     let found = match step {
-        Step::Name(_) => reader.deserialize_map(Find(step)),
-        Step::Index(_) => reader.deserialize_seq(Find(step)),
+        Step::Name(_) => reader.deserialize_map(StepVisitor(step)),
+        Step::Index(_) => reader.deserialize_seq(StepVisitor(step)),
     };
     found.ok().flatten().map(RawValue::get)
 }
 
-struct Find<'s>(&'s Step);
+struct StepVisitor<'s>(&'s Step);
 
-impl<'de> Visitor<'de> for Find<'_> {
+impl<'de> Visitor<'de> for StepVisitor<'_> {
     type Value = Option<&'de RawValue>;
 
     fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -153,7 +153,7 @@ impl<'de> Visitor<'de> for Find<'_> {
         let Step::Name(name) = self.0 else { return Ok(None) };
         let mut found = None;
         // Read to the end, because the last of duplicate keys wins, as in most JSON parsers.
-        while let Some(is_it) = map.next_key_seed(Is(name))? {
+        while let Some(is_it) = map.next_key_seed(KeyEquals(name))? {
             if is_it {
                 found = Some(map.next_value()?);
             } else {
@@ -177,9 +177,9 @@ impl<'de> Visitor<'de> for Find<'_> {
 }
 
 /// Deserializes an object key into whether it equals the given name, without allocating.
-struct Is<'s>(&'s str);
+struct KeyEquals<'s>(&'s str);
 
-impl<'de> DeserializeSeed<'de> for Is<'_> {
+impl<'de> DeserializeSeed<'de> for KeyEquals<'_> {
     type Value = bool;
 
     fn deserialize<D: Deserializer<'de>>(self, name: D) -> Result<bool, D::Error> {
@@ -187,7 +187,7 @@ impl<'de> DeserializeSeed<'de> for Is<'_> {
     }
 }
 
-impl Visitor<'_> for Is<'_> {
+impl Visitor<'_> for KeyEquals<'_> {
     type Value = bool;
 
     fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -211,16 +211,16 @@ mod tests {
     fn is_wanted(path: &str, value: &str, data: &str) -> bool {
         let mut filter = Filter::default();
         filter.require(path, value).unwrap();
-        filter.matches(event(data).seen())
+        filter.matches(event(data).filter_input())
     }
 
     #[test]
     fn every_part_must_fit() {
         let own = |text: &str| Some(text.into());
         let mut filter = Filter { node: own("press-7"), ty: own("hot"), lane: own("alarms"), ..Filter::default() };
-        assert!(filter.matches(event("1").seen()));
+        assert!(filter.matches(event("1").filter_input()));
         filter.device = own("dev-1");
-        assert!(!filter.matches(event("1").seen()), "it has no device");
+        assert!(!filter.matches(event("1").filter_input()), "it has no device");
     }
 
     #[test]
@@ -243,17 +243,17 @@ mod tests {
         assert!(!is_wanted("$.a", "NaN", r#"{"a":1}"#));
         assert!(
             !Filter { data: vec![Condition { path: vec![], value: "1".into() }], ..Filter::default() }
-                .matches(LiveEvent { line: "{\"data_left_out\":true}".into(), ..event("1") }.seen())
+                .matches(LiveEvent { line: "{\"data_left_out\":true}".into(), ..event("1") }.filter_input())
         );
     }
 
     #[test]
     fn what_is_no_path_is_refused_with_one_that_is() {
         for path in ["", "a", "$a", "$.", "$..a", "$[", "$[x]", "$[-1]", "$[\"a\"", "$.a]b["] {
-            let error = steps(path).unwrap_err().to_string();
+            let error = parse_path(path).unwrap_err().to_string();
             assert!(error.contains("$.motors[0].state"), "{path}: {error}");
         }
-        assert!(steps(&format!("${}", ".a".repeat(17))).is_err());
+        assert!(parse_path(&format!("${}", ".a".repeat(17))).is_err());
         let mut filter = Filter::default();
         let last = (0..=CONDITIONS_MAX).map(|_| filter.require("$.a", "1")).last().unwrap();
         assert!(last.unwrap_err().to_string().contains("more than 8"));

@@ -8,10 +8,10 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use super::LiveEvent;
-use tidegate_common::websocket::Small;
+use tidegate_common::websocket::FrameBuf;
 
 /// Memory limit for all buffered events, in bytes.
-pub const ROOM_BYTES: usize = 64 << 20;
+pub const CAPACITY_BYTES: usize = 64 << 20;
 
 /// Memory overhead of a buffered event besides its JSON, in bytes.
 const EVENT_BYTES: usize = 512;
@@ -21,7 +21,7 @@ const COPIES: usize = 3;
 
 /// A subscriber's position in the live stream: just after event `number` of `run`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct StreamPosition {
     /// Random ID that scopes the event numbers. Changes when the process starts, and after a period without
     /// subscribers.
     pub run: u32,
@@ -29,7 +29,7 @@ pub struct Place {
     pub number: u64,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for StreamPosition {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{:08x}-{}", self.run, self.number)
     }
@@ -37,91 +37,91 @@ impl fmt::Display for Place {
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a valid stream event ID (expected a form such as 5f3a0c21-1042)")]
-pub struct NoPlace;
+pub struct ParsePositionError;
 
-impl FromStr for Place {
-    type Err = NoPlace;
+impl FromStr for StreamPosition {
+    type Err = ParsePositionError;
 
-    fn from_str(text: &str) -> Result<Self, NoPlace> {
-        let (run, number) = text.split_once('-').ok_or(NoPlace)?;
-        let run = u32::from_str_radix(run, 16).map_err(|_| NoPlace)?;
-        Ok(Self { run, number: number.parse().map_err(|_| NoPlace)? })
+    fn from_str(text: &str) -> Result<Self, ParsePositionError> {
+        let (run, number) = text.split_once('-').ok_or(ParsePositionError)?;
+        let run = u32::from_str_radix(run, 16).map_err(|_| ParsePositionError)?;
+        Ok(Self { run, number: number.parse().map_err(|_| ParsePositionError)? })
     }
 }
 
 /// The protocol over which a subscriber receives events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wire {
-    Events,
+pub enum Transport {
+    Sse,
     /// One JSON object per message, with the same fields as a Server-Sent Event.
-    Messages,
+    WebSocket,
 }
 
-impl Wire {
+impl Transport {
     /// Encodes an event with its position as ID.
-    fn event(self, place: Place, line: &[u8]) -> Bytes {
+    fn event(self, place: StreamPosition, line: &[u8]) -> Bytes {
         let place = place.to_string();
         match self {
-            Self::Events => [&b"data: "[..], line, b"\nid: ", place.as_bytes(), b"\n\n"].concat().into(),
-            Self::Messages => message(&[b"{\"id\":\"", place.as_bytes(), b"\",\"data\":", line, b"}"]),
+            Self::Sse => [&b"data: "[..], line, b"\nid: ", place.as_bytes(), b"\n\n"].concat().into(),
+            Self::WebSocket => message(&[b"{\"id\":\"", place.as_bytes(), b"\",\"data\":", line, b"}"]),
         }
     }
 
     /// Encodes a status message about the stream, such as `lagged`. `data` must be JSON.
-    pub fn notice(self, name: &str, place: Place, data: &str) -> Bytes {
+    pub fn notice(self, name: &str, place: StreamPosition, data: &str) -> Bytes {
         match self {
-            Self::Events => format!("event: {name}\ndata: {data}\nid: {place}\n\n").into(),
-            Self::Messages => {
+            Self::Sse => format!("event: {name}\ndata: {data}\nid: {place}\n\n").into(),
+            Self::WebSocket => {
                 message(&[format!("{{\"event\":\"{name}\",\"id\":\"{place}\",\"data\":{data}}}").as_bytes()])
             }
         }
     }
 
     /// Encodes a keep-alive. With SSE, browsers remember its ID but do not pass it to scripts.
-    pub fn sign(self, name: &str, place: Place) -> Bytes {
+    pub fn keep_alive(self, name: &str, place: StreamPosition) -> Bytes {
         match self {
-            Self::Events => format!(": {name}\nid: {place}\n\n").into(),
-            Self::Messages => message(&[format!("{{\"event\":\"{name}\",\"id\":\"{place}\"}}").as_bytes()]),
+            Self::Sse => format!(": {name}\nid: {place}\n\n").into(),
+            Self::WebSocket => message(&[format!("{{\"event\":\"{name}\",\"id\":\"{place}\"}}").as_bytes()]),
         }
     }
 }
 
 fn message(parts: &[&[u8]]) -> Bytes {
     let payload = parts.concat();
-    [Small::text_header(payload.len()).left(), &payload].concat().into()
+    [FrameBuf::text_header(payload.len()).remaining(), &payload].concat().into()
 }
 
 /// A buffered event with its cached encodings.
 #[derive(Debug)]
-pub struct Shown {
-    place: Place,
+pub struct EncodedEvent {
+    position: StreamPosition,
     pub event: LiveEvent,
-    events: OnceLock<Bytes>,
-    messages: OnceLock<Bytes>,
+    sse: OnceLock<Bytes>,
+    websocket: OnceLock<Bytes>,
 }
 
-impl Shown {
+impl EncodedEvent {
     /// Returns the event encoded for `wire`. All subscribers share the same bytes.
-    pub fn text(&self, wire: Wire) -> Bytes {
+    pub fn text(&self, wire: Transport) -> Bytes {
         let text = match wire {
-            Wire::Events => &self.events,
-            Wire::Messages => &self.messages,
+            Transport::Sse => &self.sse,
+            Transport::WebSocket => &self.websocket,
         };
-        text.get_or_init(|| wire.event(self.place, &self.event.line)).clone()
+        text.get_or_init(|| wire.event(self.position, &self.event.line)).clone()
     }
 }
 
 /// Ring buffer of the latest events, bounded by memory.
 #[derive(Debug)]
-pub struct Ring {
+pub struct EventRing {
     run: u32,
     /// Number that the next event will get.
     next: u64,
-    events: VecDeque<Arc<Shown>>,
+    events: VecDeque<Arc<EncodedEvent>>,
     bytes: usize,
 }
 
-impl Ring {
+impl EventRing {
     pub fn new(run: u32) -> Self {
         Self { run, next: 1, events: VecDeque::new(), bytes: 0 }
     }
@@ -129,10 +129,15 @@ impl Ring {
     /// Appends `event`, evicting the oldest events to stay within the memory limit.
     pub fn push(&mut self, event: LiveEvent) {
         self.bytes += size(&event);
-        let place = Place { run: self.run, number: self.next };
+        let position = StreamPosition { run: self.run, number: self.next };
         self.next += 1;
-        self.events.push_back(Arc::new(Shown { place, event, events: OnceLock::new(), messages: OnceLock::new() }));
-        while self.bytes > ROOM_BYTES
+        self.events.push_back(Arc::new(EncodedEvent {
+            position,
+            event,
+            sse: OnceLock::new(),
+            websocket: OnceLock::new(),
+        }));
+        while self.bytes > CAPACITY_BYTES
             && let Some(oldest) = self.events.pop_front()
         {
             self.bytes -= size(&oldest.event);
@@ -140,17 +145,17 @@ impl Ring {
     }
 
     /// Returns the position of the newest event.
-    pub fn end(&self) -> Place {
-        Place { run: self.run, number: self.next - 1 }
+    pub fn end(&self) -> StreamPosition {
+        StreamPosition { run: self.run, number: self.next - 1 }
     }
 
     /// Returns whether `place` belongs to the current run and is not in the future.
-    pub fn knows(&self, place: Place) -> bool {
+    pub fn is_valid_position(&self, place: StreamPosition) -> bool {
         place.run == self.run && place.number < self.next
     }
 
     /// Returns how many events after number `after` were already evicted, and up to `max` of the following events.
-    pub fn after(&self, after: u64, max: usize) -> (u64, Vec<Arc<Shown>>) {
+    pub fn after(&self, after: u64, max: usize) -> (u64, Vec<Arc<EncodedEvent>>) {
         let first = self.next - self.events.len() as u64;
         let skipped = first.saturating_sub(after + 1);
         let at = usize::try_from((after + 1).saturating_sub(first)).unwrap_or(usize::MAX).min(self.events.len());
@@ -172,50 +177,55 @@ mod tests {
 
     #[test]
     fn each_way_of_listening_gets_the_same_and_all_of_its_listeners_the_same_bytes() {
-        let mut ring = Ring::new(0xab);
+        let mut ring = EventRing::new(0xab);
         ring.push(event("{\"n\":1}"));
         let (_, shown) = ring.after(0, 9);
-        assert_eq!(shown[0].text(Wire::Events), "data: {\"n\":1}\nid: 000000ab-1\n\n");
+        assert_eq!(shown[0].text(Transport::Sse), "data: {\"n\":1}\nid: 000000ab-1\n\n");
         let text = "{\"id\":\"000000ab-1\",\"data\":{\"n\":1}}";
-        let message = shown[0].text(Wire::Messages);
+        let message = shown[0].text(Transport::WebSocket);
         assert_eq!(message, [&[0x81, text.len() as u8], text.as_bytes()].concat());
-        assert_eq!(message.as_ptr(), shown[0].text(Wire::Messages).as_ptr());
+        assert_eq!(message.as_ptr(), shown[0].text(Transport::WebSocket).as_ptr());
         let place = ring.end();
-        assert_eq!(Wire::Events.notice("lagged", place, "{}"), "event: lagged\ndata: {}\nid: 000000ab-1\n\n");
-        assert_eq!(Wire::Events.sign("alive", place), ": alive\nid: 000000ab-1\n\n");
-        assert!(Wire::Messages.sign("alive", place).ends_with(b"{\"event\":\"alive\",\"id\":\"000000ab-1\"}"));
+        assert_eq!(Transport::Sse.notice("lagged", place, "{}"), "event: lagged\ndata: {}\nid: 000000ab-1\n\n");
+        assert_eq!(Transport::Sse.keep_alive("alive", place), ": alive\nid: 000000ab-1\n\n");
+        assert!(
+            Transport::WebSocket.keep_alive("alive", place).ends_with(b"{\"event\":\"alive\",\"id\":\"000000ab-1\"}")
+        );
     }
 
     #[test]
     fn memory_is_bounded_and_what_is_forgotten_is_counted() {
-        let mut ring = Ring::new(1);
+        let mut ring = EventRing::new(1);
         let large = "x".repeat(64 << 10);
         for _ in 0..1000 {
             ring.push(event(&large));
         }
-        let kept = ROOM_BYTES / size(&event(&large));
+        let kept = CAPACITY_BYTES / size(&event(&large));
         let (skipped, next) = ring.after(10, 5);
         assert_eq!((skipped, next.len()), (1000 - kept as u64 - 10, 5));
-        assert_eq!(next[0].place.number, 1000 - kept as u64 + 1);
+        assert_eq!(next[0].position.number, 1000 - kept as u64 + 1);
         assert_eq!(ring.after(998, 5).1.len(), 2);
         assert_eq!(ring.after(1000, 5), (0, Vec::new()));
     }
 
-    impl PartialEq for Shown {
+    impl PartialEq for EncodedEvent {
         fn eq(&self, other: &Self) -> bool {
-            self.place == other.place
+            self.position == other.position
         }
     }
 
     #[test]
     fn a_place_is_read_as_it_is_written_and_belongs_to_one_run() {
-        let mut ring = Ring::new(7);
+        let mut ring = EventRing::new(7);
         ring.push(event("1"));
-        let place: Place = ring.end().to_string().parse().unwrap();
-        assert!(ring.knows(place));
-        assert!(!ring.knows(Place { number: 2, ..place }) && !Ring::new(8).knows(place));
+        let place: StreamPosition = ring.end().to_string().parse().unwrap();
+        assert!(ring.is_valid_position(place));
+        assert!(
+            !ring.is_valid_position(StreamPosition { number: 2, ..place })
+                && !EventRing::new(8).is_valid_position(place)
+        );
         for text in ["", "1", "x-1", "1-", "1-x", "100000000-1"] {
-            assert_eq!(text.parse::<Place>(), Err(NoPlace), "{text}");
+            assert_eq!(text.parse::<StreamPosition>(), Err(ParsePositionError), "{text}");
         }
     }
 }

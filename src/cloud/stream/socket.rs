@@ -9,8 +9,8 @@ use bytes::{Buf, Bytes};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::Feed;
-use tidegate_common::websocket::{Farewell, Reader, Small};
+use super::Subscription;
+use tidegate_common::websocket::{CloseCode, FrameBuf, FrameDecoder};
 
 /// Time without write progress after which a subscriber is disconnected.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(30);
@@ -29,34 +29,37 @@ const RECEIVE_BYTES_MAX: usize = 8 << 10;
 ///
 /// `early` holds bytes received after the upgrade request. It is a `Vec`, because even an empty `Bytes` can keep the
 /// whole HTTP read buffer alive.
-pub async fn serve(stream: TcpStream, early: Vec<u8>, feed: Feed) {
+pub async fn serve(stream: TcpStream, early: Vec<u8>, feed: Subscription) {
     let socket = socket2::SockRef::from(&stream);
     let limited =
         socket.set_send_buffer_size(SEND_BYTES_MAX).and_then(|()| socket.set_recv_buffer_size(RECEIVE_BYTES_MAX));
     if let Err(error) = limited {
         tracing::debug!(%error, "cannot limit a subscriber's socket buffers");
     }
-    let mut listener = Listener { stream, feed, reader: Reader::of_any(), out: VecDeque::new() };
+    let mut listener = SocketSubscriber { stream, feed, reader: FrameDecoder::accepting_text(), out: VecDeque::new() };
     match listener.run(early).await {
         Err(e) if e.kind() == io::ErrorKind::TimedOut => {
-            listener.feed.dropped();
-            tracing::info!("disconnecting a live stream subscriber that has read nothing for {} s", STALL_MAX.as_secs());
+            listener.feed.count_dropped();
+            tracing::info!(
+                "disconnecting a live stream subscriber that has read nothing for {} s",
+                STALL_MAX.as_secs()
+            );
         }
         ended => tracing::debug!(?ended, "a live stream subscriber disconnected"),
     }
 }
 
-struct Listener {
+struct SocketSubscriber {
     stream: TcpStream,
-    feed: Feed,
-    reader: Reader,
+    feed: Subscription,
+    reader: FrameDecoder,
     /// Frames waiting to be written. The first may be partly written.
     out: VecDeque<Bytes>,
 }
 
-impl Listener {
+impl SocketSubscriber {
     async fn run(&mut self, mut early: Vec<u8>) -> io::Result<()> {
-        let mut is_here = self.take_apart(&mut early);
+        let mut is_here = self.handle_input(&mut early);
         self.write().await?;
         while is_here {
             let mut goes_on = true;
@@ -68,7 +71,7 @@ impl Listener {
                 }
             }
             if !goes_on {
-                self.out.push_back(farewell(&self.feed));
+                self.out.push_back(close_frame(&self.feed));
             }
             self.write().await?;
             is_here &= goes_on;
@@ -81,16 +84,16 @@ impl Listener {
         let mut some = [0; 1024];
         match self.stream.try_read(&mut some) {
             Ok(0) => Ok(false),
-            Ok(n) => Ok(self.take_apart(&mut some[..n])),
+            Ok(n) => Ok(self.handle_input(&mut some[..n])),
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(true),
             Err(e) => Err(e),
         }
     }
 
-    fn take_apart(&mut self, some: &mut [u8]) -> bool {
+    fn handle_input(&mut self, some: &mut [u8]) -> bool {
         let (answer, goes_on) = match self.reader.feed(some) {
-            Ok(fed) => (fed.answer, !fed.closed),
-            Err(fault) => (Some(Small::refusal(fault)), false),
+            Ok(fed) => (fed.reply, !fed.closed),
+            Err(fault) => (Some(FrameBuf::close_for_error(fault)), false),
         };
         self.out.extend(answer.as_ref().map(bytes));
         goes_on
@@ -134,16 +137,16 @@ impl Listener {
 }
 
 /// Builds the WebSocket close frame, with the reason why the subscription ended.
-pub(super) fn farewell(feed: &Feed) -> Bytes {
-    let is_out = feed.guest.as_ref().is_some_and(|guest| guest.is_out);
-    let (why, text) = match (feed.is_over(), is_out) {
-        (true, _) => (Farewell::GoingAway, "the server is shutting down; reconnect with the last id"),
-        (false, true) => (Farewell::Policy, "access was revoked by a change of control.operators_file"),
-        (false, false) => (Farewell::Policy, "the subscriber is too slow; use a filter"),
+pub(super) fn close_frame(feed: &Subscription) -> Bytes {
+    let is_out = feed.recheck.as_ref().is_some_and(|guest| guest.is_revoked);
+    let (why, text) = match (feed.is_closed(), is_out) {
+        (true, _) => (CloseCode::GoingAway, "the server is shutting down; reconnect with the last id"),
+        (false, true) => (CloseCode::Policy, "access was revoked by a change of control.operators_file"),
+        (false, false) => (CloseCode::Policy, "the subscriber is too slow; use a filter"),
     };
-    bytes(&Small::farewell(why, text))
+    bytes(&FrameBuf::close_with(why, text))
 }
 
-fn bytes(small: &Small) -> Bytes {
-    Bytes::copy_from_slice(small.left())
+fn bytes(small: &FrameBuf) -> Bytes {
+    Bytes::copy_from_slice(small.remaining())
 }

@@ -15,7 +15,7 @@ fn of(node: &str) -> Filter {
 }
 
 /// Returns the pending messages of `feed`, without keep-alives.
-async fn told(feed: &mut Feed) -> Vec<String> {
+async fn told(feed: &mut Subscription) -> Vec<String> {
     let mut out = VecDeque::new();
     feed.fill(&mut out).await;
     let texts = out.iter().map(|bytes| String::from_utf8(bytes.to_vec()).unwrap());
@@ -24,10 +24,10 @@ async fn told(feed: &mut Feed) -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn a_listener_gets_what_it_asked_for_and_signs_of_life() {
-    let live = Live::default();
-    assert!(!live.wanted());
-    let mut feed = live.join(Wire::Events, of("a"), None).unwrap();
-    assert!(live.wanted() && live.listeners() == 1);
+    let live = LiveStream::default();
+    assert!(!live.is_active());
+    let mut feed = live.subscribe(Transport::Sse, of("a"), None).unwrap();
+    assert!(live.is_active() && live.listeners() == 1);
     for (i, node) in ["a", "b", "a"].into_iter().enumerate() {
         live.send(event(node, i));
     }
@@ -52,8 +52,8 @@ async fn a_listener_gets_what_it_asked_for_and_signs_of_life() {
 
 #[tokio::test(start_paused = true)]
 async fn a_listener_of_a_few_events_among_many_does_not_fall_behind() {
-    let live = Live::default();
-    let mut feed = live.join(Wire::Events, of("a"), None).unwrap();
+    let live = LiveStream::default();
+    let mut feed = live.subscribe(Transport::Sse, of("a"), None).unwrap();
     assert!(told(&mut feed).await.is_empty(), "only that it listens");
     (0..1000).for_each(|i| live.send(event("b", i)));
     live.send(event("a", 1000));
@@ -62,8 +62,8 @@ async fn a_listener_of_a_few_events_among_many_does_not_fall_behind() {
 
 #[tokio::test(start_paused = true)]
 async fn whoever_may_not_listen_any_more_is_told_no_more_events() {
-    let live = Live::default();
-    let mut feed = live.join(Wire::Events, of("a"), None).unwrap();
+    let live = LiveStream::default();
+    let mut feed = live.subscribe(Transport::Sse, of("a"), None).unwrap();
     let (may_stay, begun) = (Arc::new(AtomicBool::new(true)), Instant::now());
     let asked = may_stay.clone();
     feed.only_while(move || asked.load(Ordering::Relaxed));
@@ -78,30 +78,30 @@ async fn whoever_may_not_listen_any_more_is_told_no_more_events() {
 
 #[tokio::test]
 async fn who_comes_back_reads_on_or_is_told_that_it_cannot() {
-    let live = Live::default();
-    let mut feed = live.join(Wire::Events, Filter::default(), None).unwrap();
+    let live = LiveStream::default();
+    let mut feed = live.subscribe(Transport::Sse, Filter::default(), None).unwrap();
     live.send(event("a", 1));
     told(&mut feed).await;
     let at = feed.at;
     drop(feed);
     live.send(event("a", 2));
-    let mut feed = live.join(Wire::Events, Filter::default(), Some(at)).unwrap();
+    let mut feed = live.subscribe(Transport::Sse, Filter::default(), Some(at)).unwrap();
     assert_eq!(told(&mut feed).await, ["data: {\"n\":2}"]);
     drop(feed);
 
     // No subscriber joined between two checks.
-    let joined = live.rest(0);
-    assert!(live.wanted());
-    live.rest(joined);
-    assert!(!live.wanted());
-    let mut feed = live.join(Wire::Events, Filter::default(), Some(at)).unwrap();
+    let joined = live.clear_if_idle(0);
+    assert!(live.is_active());
+    live.clear_if_idle(joined);
+    assert!(!live.is_active());
+    let mut feed = live.subscribe(Transport::Sse, Filter::default(), Some(at)).unwrap();
     assert_eq!(told(&mut feed).await, ["event: lagged\ndata: {\"skipped\":null}"]);
 }
 
 #[tokio::test]
 async fn a_slow_listener_is_told_what_it_missed_and_dropped_if_it_stays_slow() {
-    let live = Live::default();
-    let mut feed = live.join(Wire::Events, Filter::default(), None).unwrap();
+    let live = LiveStream::default();
+    let mut feed = live.subscribe(Transport::Sse, Filter::default(), None).unwrap();
     let large = Bytes::from(vec![b'x'; LINE_BYTES_MAX]);
     let flood = || (0..1000).for_each(|i| live.send(LiveEvent { line: large.clone(), ..event("a", i) }));
     let mut times = 0;
@@ -116,16 +116,16 @@ async fn a_slow_listener_is_told_what_it_missed_and_dropped_if_it_stays_slow() {
         assert!(times <= LAGS_MAX, "never dropped");
     }
     assert_eq!(times, LAGS_MAX);
-    let mut fresh = live.join(Wire::Events, Filter::default(), None).unwrap();
+    let mut fresh = live.subscribe(Transport::Sse, Filter::default(), None).unwrap();
     assert!(told(&mut fresh).await.is_empty(), "others are not disturbed");
 }
 
 #[tokio::test]
 async fn there_is_room_for_so_many() {
-    let live = Live::with_room(1, Meters::new(&Metrics::default()));
-    let join = || live.join(Wire::Messages, Filter::default(), None);
+    let live = LiveStream::with_capacity(1, StreamMetrics::new(&Metrics::default()));
+    let join = || live.subscribe(Transport::WebSocket, Filter::default(), None);
     let first = join().unwrap();
-    assert_eq!(join().unwrap_err(), Full(1));
+    assert_eq!(join().unwrap_err(), SubscriberLimitError(1));
     drop(first);
     assert!(join().is_ok());
 }
@@ -147,9 +147,9 @@ async fn frame(stream: &mut TcpStream) -> (u8, String) {
 
 #[tokio::test]
 async fn by_websocket_events_are_messages_pings_are_answered_and_the_end_is_said() {
-    let (live, stopping) = (Live::default(), CancellationToken::new());
+    let (live, stopping) = (LiveStream::default(), CancellationToken::new());
     let (ours, mut theirs) = pair().await;
-    let feed = live.join(Wire::Messages, of("a"), None).unwrap();
+    let feed = live.subscribe(Transport::WebSocket, of("a"), None).unwrap();
     // A ping that arrived with the request, followed by text that is ignored.
     let early = vec![0x89, 0x81, 0, 0, 0, 0, b'1'];
     let story = async {
@@ -174,9 +174,9 @@ async fn by_websocket_events_are_messages_pings_are_answered_and_the_end_is_said
 #[tokio::test]
 async fn a_listener_that_goes_is_gone_at_once() {
     for goodbye in [&[0x88, 0x80, 0, 0, 0, 0][..], &[0xFF, 0xFF], &[]] {
-        let live = Live::default();
+        let live = LiveStream::default();
         let (ours, mut theirs) = pair().await;
-        let feed = live.join(Wire::Messages, Filter::default(), None).unwrap();
+        let feed = live.subscribe(Transport::WebSocket, Filter::default(), None).unwrap();
         let story = async {
             theirs.write_all(goodbye).await.unwrap();
             // The peer may have closed already.
@@ -193,22 +193,22 @@ async fn a_listener_that_goes_is_gone_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn who_takes_nothing_is_dropped() {
-    let live = Live::default();
+    let live = LiveStream::default();
     let (ours, _theirs) = pair().await;
-    let feed = live.join(Wire::Messages, Filter::default(), None).unwrap();
+    let feed = live.subscribe(Transport::WebSocket, Filter::default(), None).unwrap();
     // Many times the size of both kernel socket buffers.
     let large = Bytes::from(vec![b'x'; LINE_BYTES_MAX]);
-    (0..TAKE_MAX).for_each(|i| live.send(LiveEvent { line: large.clone(), ..event("a", i) }));
+    (0..BATCH_MAX).for_each(|i| live.send(LiveEvent { line: large.clone(), ..event("a", i) }));
     let served = socket::serve(ours, Vec::new(), feed);
     tokio::time::timeout(Duration::from_secs(3600), served).await.unwrap();
-    assert_eq!(live.0.meters.dropped.get(), 1);
+    assert_eq!(live.0.metrics.dropped.get(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn over_tls_as_well_who_takes_something_stays_and_who_takes_nothing_is_dropped() {
-    let live = Live::default();
+    let live = LiveStream::default();
     let (ours, mut theirs) = tokio::io::duplex(1 << 10);
-    let feed = live.join(Wire::Messages, Filter::default(), None).unwrap();
+    let feed = live.subscribe(Transport::WebSocket, Filter::default(), None).unwrap();
     live.send(LiveEvent { line: vec![b'x'; LINE_BYTES_MAX].into(), ..event("a", 1) });
     let served = async {
         tokio::time::timeout(Duration::from_secs(3600), encrypted::serve(ours, feed)).await.unwrap();
@@ -223,5 +223,5 @@ async fn over_tls_as_well_who_takes_something_stays_and_who_takes_nothing_is_dro
         Instant::now()
     };
     let (ended, last) = tokio::join!(served, reads);
-    assert_eq!(((ended - last).as_secs(), live.0.meters.dropped.get()), (socket::STALL_MAX.as_secs(), 1));
+    assert_eq!(((ended - last).as_secs(), live.0.metrics.dropped.get()), (socket::STALL_MAX.as_secs(), 1));
 }

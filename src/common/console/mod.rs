@@ -72,7 +72,7 @@ impl Page {
 
     /// Returns the response to a GET of `path`, or `None` if the page has no such file. `known` is the request's
     /// `If-None-Match` header.
-    pub fn answer(self, path: &str, known: Option<&HeaderValue>) -> Option<Response<Bytes>> {
+    pub fn respond(self, path: &str, known: Option<&HeaderValue>) -> Option<Response<Bytes>> {
         let name = if path == "/" { "" } else { path.strip_prefix(DIR).filter(|name| !name.is_empty())? };
         let (_, content_type, bytes) = self.files().iter().chain(&COMMON).find(|(of, ..)| *of == name)?;
         let tag = HeaderValue::from_str(&format!("\"{:08x}\"", crc32fast::hash(bytes))).ok()?;
@@ -111,7 +111,7 @@ mod tests {
     const BYTES_MAX: usize = 100 << 10;
 
     fn text(page: Page, path: &str) -> String {
-        String::from_utf8(page.answer(path, None).unwrap().into_body().to_vec()).unwrap()
+        String::from_utf8(page.respond(path, None).unwrap().into_body().to_vec()).unwrap()
     }
 
     #[test]
@@ -122,7 +122,7 @@ mod tests {
             let named: Vec<&str> = named.filter(|name| name.starts_with("console/")).collect();
             assert!(named.len() >= 3, "{named:?}");
             for name in named {
-                assert!(page.answer(&format!("/{name}"), None).is_some(), "{page:?} names /{name}");
+                assert!(page.respond(&format!("/{name}"), None).is_some(), "{page:?} names /{name}");
             }
             let handles = |rest: &str| rest.trim_start_matches(|c: char| c.is_ascii_lowercase()).starts_with('=');
             assert!(!html.split(" on").skip(1).any(handles), "{page:?} has a handler that the policy forbids");
@@ -130,7 +130,7 @@ mod tests {
             for (name, kind, _) in page.files().iter().chain(&COMMON).filter(|(_, kind, _)| *kind == SCRIPT) {
                 let script = text(page, &format!("{DIR}{name}"));
                 for from in script.split("from \"./").skip(1).filter_map(|rest| rest.split('"').next()) {
-                    assert!(page.answer(&format!("{DIR}{from}"), None).is_some(), "{name} ({kind}) imports {from}");
+                    assert!(page.respond(&format!("{DIR}{from}"), None).is_some(), "{name} ({kind}) imports {from}");
                 }
                 for word in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval("] {
                     assert!(!script.contains(word), "{name} has {word}");
@@ -141,14 +141,14 @@ mod tests {
 
     #[test]
     fn every_file_says_what_it_may_do() {
-        let response = Page::Edge.answer("/", None).unwrap();
+        let response = Page::Edge.respond("/", None).unwrap();
         let headers = response.headers();
         assert!(headers[CONTENT_SECURITY_POLICY].to_str().unwrap().contains("frame-ancestors 'none'"));
         assert_eq!(headers[X_CONTENT_TYPE_OPTIONS], "nosniff");
-        let again = Page::Edge.answer("/", headers.get(ETAG)).unwrap();
+        let again = Page::Edge.respond("/", headers.get(ETAG)).unwrap();
         assert_eq!((again.status(), again.body().len()), (StatusCode::NOT_MODIFIED, 0));
         for none in ["", "/console", "/console/", "/console/../x", "/console/cloud.js", "/x"] {
-            assert!(Page::Edge.answer(none, None).is_none(), "{none}");
+            assert!(Page::Edge.respond(none, None).is_none(), "{none}");
         }
     }
 

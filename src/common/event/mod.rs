@@ -76,7 +76,10 @@ impl Event {
             }
         }
         if self.extensions.len() > EXTENSIONS_MAX {
-            return Err(format!("the event has {} extension attributes, the limit is {EXTENSIONS_MAX}", self.extensions.len()));
+            return Err(format!(
+                "the event has {} extension attributes, the limit is {EXTENSIONS_MAX}",
+                self.extensions.len()
+            ));
         }
         for (i, (name, value)) in self.extensions.iter().enumerate() {
             extension_name(name)?;

@@ -33,8 +33,10 @@ pub enum TopicError {
     MultiLevel,
     #[error("the wildcard + must be an entire level of the filter, as in \"a/+/b\"")]
     SingleLevel,
-    #[error("invalid shared subscription; use $share/group/filter with a non-empty group and filter, and no + or # in \
-         the group")]
+    #[error(
+        "invalid shared subscription; use $share/group/filter with a non-empty group and filter, and no + or # in \
+         the group"
+    )]
     Share,
 }
 

@@ -68,7 +68,7 @@ impl TraceParent {
     }
 
     /// Returns the same trace and flags with a different span ID.
-    pub fn at(self, span: [u8; 8]) -> Self {
+    pub fn with_span(self, span: [u8; 8]) -> Self {
         Self { span, ..self }
     }
 }
@@ -122,8 +122,8 @@ impl TraceContext {
 
     /// Adds the trace attributes to an event that has none of its own. Attributes are omitted if they would exceed the
     /// extension limit or grow the record beyond `bytes_max`.
-    pub fn give(&self, event: &mut Event, bytes_max: u64) {
-        if says_something(event) {
+    pub fn apply_to(&self, event: &mut Event, bytes_max: u64) {
+        if has_trace_attributes(event) {
             return;
         }
         let before = event.extensions.len();
@@ -138,12 +138,12 @@ impl TraceContext {
 }
 
 /// Returns whether the sender set trace attributes on the event. They are kept even if they are invalid.
-pub fn says_something(event: &Event) -> bool {
-    event.extensions.iter().any(|(name, _)| is_ours(name))
+pub fn has_trace_attributes(event: &Event) -> bool {
+    event.extensions.iter().any(|(name, _)| is_trace_attribute(name))
 }
 
 /// Returns whether `name` is `traceparent` or `tracestate`.
-pub fn is_ours(name: &str) -> bool {
+pub fn is_trace_attribute(name: &str) -> bool {
     name == TRACEPARENT || name == TRACESTATE
 }
 
@@ -254,7 +254,7 @@ mod tests {
     fn an_event_keeps_its_own_word_and_is_never_refused_for_another() {
         let given = context(&[PARENT], &["a=1"]).unwrap();
         let mut event = sample("1");
-        given.give(&mut event, 1 << 20);
+        given.apply_to(&mut event, 1 << 20);
         let site = sample("1").extensions;
         assert_eq!(event.extensions[..1], site[..]);
         assert_eq!(
@@ -263,18 +263,18 @@ mod tests {
         );
         assert_eq!(event.check(), Ok(()));
         let before = event.clone();
-        context(&[&PARENT.replace("b7", "c7")], &[]).unwrap().give(&mut event, 1 << 20);
+        context(&[&PARENT.replace("b7", "c7")], &[]).unwrap().apply_to(&mut event, 1 << 20);
         assert_eq!(event, before);
 
         let full =
             |n: usize| Event { extensions: (0..n).map(|i| (format!("e{i}"), String::new())).collect(), ..sample("1") };
         for (has, gets) in [(30, 32), (31, 32), (32, 32)] {
             let mut event = full(has);
-            given.give(&mut event, 1 << 20);
+            given.apply_to(&mut event, 1 << 20);
             assert_eq!((event.extensions.len(), event.check()), (gets, Ok(())));
         }
         let mut event = sample("1");
-        given.give(&mut event, record::encoded_len(&sample("1")) as u64 + 69);
+        given.apply_to(&mut event, record::encoded_len(&sample("1")) as u64 + 69);
         assert_eq!(event, sample("1"));
         assert_eq!(context(&[PARENT, PARENT], &[]), None, "which one holds?");
         assert_eq!(context(&["x"], &["a=1"]), None);

@@ -7,7 +7,7 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 
-use super::process::Process;
+use super::process::ProcessCollector;
 use crate::sys::clock::Clock;
 
 /// Content type of [`Metrics::text`] (OpenMetrics 1.0 §"Protocol Negotiation").
@@ -27,7 +27,7 @@ impl Metrics {
     /// Creates a registry that already contains the process metrics (clock, start time, age of the oldest operation).
     pub fn of_process(clock: &Clock) -> Self {
         let new = Self::default();
-        let process = Process { clock: clock.clone(), started_ms: clock.unix_ms() };
+        let process = ProcessCollector { clock: clock.clone(), started_ms: clock.unix_ms() };
         new.register(|r| r.register_collector(Box::new(process)));
         new
     }
@@ -143,18 +143,18 @@ mod tests {
     use prometheus_client::metrics::gauge::Gauge;
 
     #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-    struct Lane {
+    struct LaneLabel {
         lane: &'static str,
     }
 
     crate::metrics! {
-        struct Doors {
+        struct RequestMetrics {
             open: Gauge = "doors_open", "Doors that are open";
         }
     }
 
     crate::metrics! {
-        struct Cars of Lane in AllCars {
+        struct Cars of LaneLabel in AllCars {
             passed: Counter = "cars", "Cars that have passed";
         } shared {
             waiting: Gauge = "cars_waiting", "Cars that wait, in all lanes";
@@ -164,9 +164,9 @@ mod tests {
     #[test]
     fn a_table_makes_metrics_for_one_or_for_each_label() {
         let metrics = Metrics::default();
-        Doors::new(&metrics).open.set(2);
+        RequestMetrics::new(&metrics).open.set(2);
         let cars = AllCars::new(&metrics);
-        let left = cars.of(Lane { lane: "left" });
+        let left = cars.of(LaneLabel { lane: "left" });
         left.passed.inc_by(3);
         left.waiting.set(1);
         cars.of(left.label.clone()).passed.inc();

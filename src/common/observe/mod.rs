@@ -1,9 +1,9 @@
 //! Observability: logging, metrics, trace spans and link status.
 
+pub mod log_throttle;
 pub mod logs;
 pub mod metrics;
-pub mod news;
 pub mod process;
-pub mod spans;
 mod renamed;
+pub mod spans;
 pub mod status;

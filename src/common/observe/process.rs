@@ -6,24 +6,28 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
 
 use crate::sys::clock::Clock;
-use crate::sys::pulse;
+use crate::sys::watchdog;
 
 /// Prometheus collector for the wall clock, the start time and the age of the oldest running operation.
 #[derive(Debug)]
-pub struct Process {
+pub struct ProcessCollector {
     /// The wall clock that also timestamps events.
     pub clock: Clock,
     /// Process start time according to `clock`, in ms since the Unix epoch.
     pub started_ms: i64,
 }
 
-impl Collector for Process {
+impl Collector for ProcessCollector {
     fn encode(&self, mut to: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let seconds = |ms: i64| ms as f64 / 1000.0;
         // An operation that is blocked on a hung disk appears in no other metric until it finishes.
-        let oldest = pulse::oldest().map_or(0.0, |(_, age)| age.as_secs_f64());
+        let oldest = watchdog::oldest().map_or(0.0, |(_, age)| age.as_secs_f64());
         for (name, help, value) in [
-            ("oldest_work_seconds", "Age of the oldest operation in progress, such as a disk commit, or 0 if there is none", oldest),
+            (
+                "oldest_work_seconds",
+                "Age of the oldest operation in progress, such as a disk commit, or 0 if there is none",
+                oldest,
+            ),
             (
                 "clock_timestamp_seconds",
                 "Current Unix time on this machine, for comparison with the Prometheus server's clock",
@@ -48,7 +52,7 @@ mod tests {
 
     use crate::observe::metrics::Metrics;
     use crate::sys::clock::Clock;
-    use crate::sys::pulse::Work;
+    use crate::sys::watchdog::WatchedWork;
 
     fn shown(metrics: &Metrics, name: &str) -> f64 {
         let text = metrics.text().unwrap();
@@ -58,8 +62,8 @@ mod tests {
 
     #[test]
     fn work_that_does_not_end_shows_while_it_lasts() {
-        let work = Work::new("shown in the metrics");
-        let _piece = work.begin();
+        let work = WatchedWork::new("shown in the metrics");
+        let _piece = work.start();
         std::thread::sleep(Duration::from_millis(50));
         assert!(shown(&Metrics::of_process(&Clock::system()), "tidegate_oldest_work_seconds") >= 0.04);
     }

@@ -68,7 +68,7 @@ impl Expiry {
     }
 
     /// Returns an error message if a certificate has expired or is not valid yet.
-    pub fn trouble(&self, now_s: i64) -> Option<String> {
+    pub fn validity_error(&self, now_s: i64) -> Option<String> {
         let file = self.file.display();
         if now_s > self.not_after_s {
             return Some(format!("the certificate {file} has expired ({} days ago); renew it", -self.days_left(now_s)));
@@ -93,10 +93,10 @@ pub(super) struct FileLabel {
 }
 
 /// Certificate expiry times by file, in seconds since the Unix epoch.
-pub(super) type Ends = Family<FileLabel, Gauge>;
+pub(super) type ExpiryGauges = Family<FileLabel, Gauge>;
 
 /// Replaces all series of the expiry metric with `expiries`.
-pub(super) fn show(ends: &Ends, expiries: &[Expiry]) {
+pub(super) fn export(ends: &ExpiryGauges, expiries: &[Expiry]) {
     ends.clear();
     for expiry in expiries {
         let file = expiry.file.display().to_string();
@@ -106,18 +106,18 @@ pub(super) fn show(ends: &Ends, expiries: &[Expiry]) {
 
 /// Exports the expiry times of the client certificates that this process presents to Pulsar and other servers.
 #[derive(Debug)]
-pub struct Shown(watch::Sender<Vec<PathBuf>>);
+pub struct ClientCertificateMonitor(watch::Sender<Vec<PathBuf>>);
 
-impl Shown {
+impl ClientCertificateMonitor {
     /// Spawns the monitoring task with an empty file list. The task runs until `tasks` stops.
     pub fn start(tasks: &Tasks, metrics: &Metrics) -> Self {
-        let ends = Ends::default();
+        let ends = ExpiryGauges::default();
         let help = "Unix time at which a client certificate for Pulsar or a bridged broker expires";
         metrics.register(|r| r.register("client_certificate_expiry_timestamp_seconds", help, ends.clone()));
         let (files, wanted) = watch::channel(Vec::new());
         let stopping = tasks.stopping().clone();
         tasks.spawn_contained("client certificates", async move {
-            stopping.run_until_cancelled(keep(ends, wanted)).await;
+            stopping.run_until_cancelled(monitor(ends, wanted)).await;
         });
         Self(files)
     }
@@ -129,7 +129,7 @@ impl Shown {
 }
 
 /// Rereads the certificate files periodically and when the list changes, and updates the expiry gauges.
-async fn keep(ends: Ends, mut wanted: watch::Receiver<Vec<PathBuf>>) {
+async fn monitor(ends: ExpiryGauges, mut wanted: watch::Receiver<Vec<PathBuf>>) {
     let mut shown = Vec::new();
     loop {
         let files = wanted.borrow_and_update().clone();
@@ -137,7 +137,7 @@ async fn keep(ends: Ends, mut wanted: watch::Receiver<Vec<PathBuf>>) {
         let found = tokio::task::spawn_blocking(move || files.iter().filter_map(expiry).collect::<Vec<_>>()).await;
         let found = found.unwrap_or_default();
         if found != shown {
-            show(&ends, &found);
+            export(&ends, &found);
             shown = found;
         }
         let changed = tokio::time::timeout(READ_EVERY, wanted.changed()).await;
@@ -183,7 +183,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         };
-        let shown = Shown::start(&tasks, &metrics);
+        let shown = ClientCertificateMonitor::start(&tasks, &metrics);
         std::fs::write(&file, issued((2024, 1, 11)).pem()).unwrap();
         shown.set(vec![dir.path().join("none.pem"), file.clone()]);
         told("1704931200").await;
@@ -202,9 +202,9 @@ mod tests {
         assert_eq!((expiry.days_left(at(30)), expiry.days_left(at(-2))), (30, -2));
         let urgencies = [30, 21, 8, 7, 2, 1, 0, -1].map(|day| expiry.urgency(at(day)));
         assert_eq!(urgencies, [0, 1, 1, 2, 2, 3, 3, 4]);
-        assert_eq!(expiry.trouble(at(1)), None);
-        assert!(expiry.trouble(at(-3)).unwrap().contains("has expired (3 days ago)"));
-        assert!(expiry.trouble(0).unwrap().contains("clock"));
+        assert_eq!(expiry.validity_error(at(1)), None);
+        assert!(expiry.validity_error(at(-3)).unwrap().contains("has expired (3 days ago)"));
+        assert!(expiry.validity_error(0).unwrap().contains("clock"));
         assert_eq!(Expiry::of(Path::new("a.pem"), &[]), None);
     }
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use ring::digest::{SHA256, digest};
 use subtle::ConstantTimeEq as _;
 
-use crate::sys::hex::show_hex;
+use crate::sys::hex::to_hex;
 use crate::sys::{files, random};
 
 /// Name of the token file in the data directory.
@@ -43,7 +43,7 @@ impl LocalToken {
     }
 
     /// Checks in constant time whether `shown` is the local token.
-    pub fn is(&self, shown: &[u8]) -> bool {
+    pub fn matches(&self, shown: &[u8]) -> bool {
         self.hash.is_some_and(|hash| hash.ct_eq(&hash_of(shown)).into())
     }
 
@@ -93,7 +93,7 @@ fn read_or_create(path: &Path) -> io::Result<String> {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
     }
-    let token = show_hex(&random::bytes::<TOKEN_BYTES>());
+    let token = to_hex(&random::bytes::<TOKEN_BYTES>());
     files::replace_private(path, format!("{token}\n").as_bytes(), MODE)?;
     tracing::info!(file = %path.display(), "created the local token");
     Ok(token)
@@ -118,17 +118,19 @@ mod tests {
         assert_eq!(read(&data_dir).unwrap(), None);
         let first = LocalToken::load(&data_dir);
         let token = read(&data_dir).unwrap().unwrap();
-        assert!(first.is(token.as_bytes()) && !first.is(b"") && !first.is(token.to_uppercase().as_bytes()));
+        assert!(
+            first.matches(token.as_bytes()) && !first.matches(b"") && !first.matches(token.to_uppercase().as_bytes())
+        );
         let file = data_dir.join(FILE);
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, MODE);
-        assert!(LocalToken::load(&data_dir).is(token.as_bytes()), "after a restart");
+        assert!(LocalToken::load(&data_dir).matches(token.as_bytes()), "after a restart");
         for ruined in ["", "0000", "\0\0\0"] {
             fs::write(&file, ruined).unwrap();
             fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
             let next = LocalToken::load(&data_dir);
             assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, MODE);
-            assert!(!next.is(token.as_bytes()) && !next.is(ruined.as_bytes()));
-            assert!(next.is(read(&data_dir).unwrap().unwrap().as_bytes()));
+            assert!(!next.matches(token.as_bytes()) && !next.matches(ruined.as_bytes()));
+            assert!(next.matches(read(&data_dir).unwrap().unwrap().as_bytes()));
         }
     }
 
@@ -147,7 +149,7 @@ mod tests {
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
         let none = LocalToken::load(&file);
-        assert!(!none.is(b"") && none.hint().contains("there is no token"));
-        assert!(!LocalToken::default().is(b""));
+        assert!(!none.matches(b"") && none.hint().contains("there is no token"));
+        assert!(!LocalToken::default().matches(b""));
     }
 }

@@ -20,12 +20,12 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::certificates::{self, Expiry};
-use super::patient::PatientWithClients;
+use super::clock_skew::SkewTolerantClientVerifier;
 use super::tls;
 use crate::observe::metrics::Metrics;
 use crate::sys::clock::Clock;
+use crate::sys::file_watch::{FileWatcher, ReloadTimer, ReloadTrigger};
 use crate::sys::tasks::Tasks;
-use crate::sys::watch::{Look, Looks, Watched};
 
 /// The `[tls]` section of the configuration.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -79,12 +79,9 @@ pub enum ServerTlsError {
         key.display(),
         certificate.display()
     )]
-    NoPair {
-        certificate: PathBuf,
-        key: PathBuf,
-    },
+    KeyMismatch { certificate: PathBuf, key: PathBuf },
     #[error("invalid tls.client_ca_file: {0}")]
-    Authorities(tls::TlsError),
+    ClientCa(tls::TlsError),
     #[error("cannot set up TLS: {0}")]
     Setup(String),
     #[error("cannot install the SIGHUP handler: {0}")]
@@ -93,24 +90,24 @@ pub enum ServerTlsError {
 
 /// The loaded TLS configuration that new connections use.
 #[derive(Debug, Default)]
-struct Current {
+struct LoadedTls {
     /// `None` if no valid certificate has been loaded since startup.
     server: Option<Arc<ServerConfig>>,
     expiries: Vec<Expiry>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct TlsState {
     config: Tls,
     clock: Clock,
-    current: RwLock<Arc<Current>>,
-    trouble: Mutex<Option<String>>,
+    current: RwLock<Arc<LoadedTls>>,
+    reload_error: Mutex<Option<String>>,
 }
 
 /// TLS acceptor for one listener. Clones are cheap and share the certificate.
 #[derive(Clone, Debug)]
 pub struct ServerTls {
-    shared: Arc<Shared>,
+    shared: Arc<TlsState>,
     protocols: &'static [&'static [u8]],
 }
 
@@ -141,7 +138,7 @@ impl ServerTls {
     pub fn load(config: impl Into<Tls>, clock: &Clock) -> Result<Self, ServerTlsError> {
         let config = config.into();
         let current = read(&config)?;
-        for trouble in current.troubles(clock) {
+        for trouble in current.validity_errors(clock) {
             tracing::error!("clients will reject the TLS certificate: {trouble}");
         }
         Ok(Self::with(current, config, clock))
@@ -153,13 +150,17 @@ impl ServerTls {
         let config = config.into();
         Self::load(config.clone(), clock).unwrap_or_else(|error| {
             tracing::error!(%error, "started without a certificate; TLS connections fail until the files in [tls] are valid");
-            Self::with(Current::default(), config, clock)
+            Self::with(LoadedTls::default(), config, clock)
         })
     }
 
-    fn with(current: Current, config: Tls, clock: &Clock) -> Self {
-        let shared =
-            Shared { config, clock: clock.clone(), current: RwLock::new(Arc::new(current)), trouble: Mutex::default() };
+    fn with(current: LoadedTls, config: Tls, clock: &Clock) -> Self {
+        let shared = TlsState {
+            config,
+            clock: clock.clone(),
+            current: RwLock::new(Arc::new(current)),
+            reload_error: Mutex::default(),
+        };
         Self { shared: Arc::new(shared), protocols: &[] }
     }
 
@@ -168,18 +169,19 @@ impl ServerTls {
     /// A client that offers only other protocols is rejected, which prevents cross-protocol attacks. A client that does
     /// not use ALPN is accepted.
     #[must_use]
-    pub fn speaking(&self, protocols: &'static [&'static [u8]]) -> Self {
+    pub fn with_alpn(&self, protocols: &'static [&'static [u8]]) -> Self {
         Self { shared: self.shared.clone(), protocols }
     }
 
     /// Watches the TLS files until `tasks` stops, and exports their expiry times. Valid changes apply to new
     /// connections within seconds; invalid files are ignored.
     pub fn watch(&self, tasks: &Tasks, metrics: &Metrics) -> Result<(), ServerTlsError> {
-        let mut looks = Looks::new().map_err(ServerTlsError::Signal)?;
-        let gauges = Gauges::new(metrics);
-        let mut watcher = Watcher { shared: self.shared.clone(), files: watched(&self.shared.config), gauges, said: 0 };
+        let mut looks = ReloadTimer::new().map_err(ServerTlsError::Signal)?;
+        let gauges = TlsMetrics::new(metrics);
+        let mut watcher =
+            Watcher { shared: self.shared.clone(), files: watched(&self.shared.config), gauges, logged_urgency: 0 };
         // Pick up any change made since the initial load.
-        watcher.look(Look::Asked);
+        watcher.poll(ReloadTrigger::Requested);
         let stopping = tasks.stopping().clone();
         tasks.spawn("TLS files", async move {
             loop {
@@ -188,7 +190,7 @@ impl ServerTls {
                     () = stopping.cancelled() => return Ok::<(), tokio::task::JoinError>(()),
                 };
                 watcher = tokio::task::spawn_blocking(move || {
-                    watcher.look(look);
+                    watcher.poll(look);
                     watcher
                 })
                 .await?;
@@ -210,7 +212,8 @@ impl ServerTls {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let server = self.shared.current().server.clone();
-        let mut server = server.ok_or_else(|| io::Error::other("no TLS certificate is loaded because the files in [tls] are invalid"))?;
+        let mut server = server
+            .ok_or_else(|| io::Error::other("no TLS certificate is loaded because the files in [tls] are invalid"))?;
         if !self.protocols.is_empty() {
             Arc::make_mut(&mut server).alpn_protocols = self.protocols.iter().map(|p| p.to_vec()).collect();
         }
@@ -231,7 +234,7 @@ impl ServerTls {
             expires_unix_s: expiry.not_after_s,
             days_left: expiry.days_left(now_s),
         });
-        let error = self.shared.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let error = self.shared.reload_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
         TlsStatus { certificates: certificates.collect(), error }
     }
 }
@@ -239,67 +242,67 @@ impl ServerTls {
 /// Validates the files named in `[tls]`. Returns a warning for each certificate that has expired or is not valid yet,
 /// which would not prevent startup.
 pub fn check(config: impl Into<Tls>, clock: &Clock) -> Result<Vec<String>, ServerTlsError> {
-    Ok(read(&config.into())?.troubles(clock))
+    Ok(read(&config.into())?.validity_errors(clock))
 }
 
-impl Shared {
-    fn current(&self) -> Arc<Current> {
+impl TlsState {
+    fn current(&self) -> Arc<LoadedTls> {
         self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-impl Current {
-    fn troubles(&self, clock: &Clock) -> Vec<String> {
+impl LoadedTls {
+    fn validity_errors(&self, clock: &Clock) -> Vec<String> {
         let now_s = clock.unix_ms() / 1000;
-        self.expiries.iter().filter_map(|expiry| expiry.trouble(now_s)).collect()
+        self.expiries.iter().filter_map(|expiry| expiry.validity_error(now_s)).collect()
     }
 }
 
-fn watched(config: &Tls) -> Watched {
+fn watched(config: &Tls) -> FileWatcher {
     let files = [&config.certificate_file, &config.key_file, &config.client_ca_file];
-    Watched::new(files.into_iter().flatten().cloned())
+    FileWatcher::new(files.into_iter().flatten().cloned())
 }
 
 struct Watcher {
-    shared: Arc<Shared>,
-    files: Watched,
-    gauges: Gauges,
+    shared: Arc<TlsState>,
+    files: FileWatcher,
+    gauges: TlsMetrics,
     /// The highest expiry warning level logged so far.
-    said: usize,
+    logged_urgency: usize,
 }
 
 impl Watcher {
-    fn look(&mut self, look: Look) {
+    fn poll(&mut self, look: ReloadTrigger) {
         if self.files.is_due(look) {
             self.load();
         }
         let current = self.shared.current();
         let now_s = self.shared.clock.unix_ms() / 1000;
         let urgency = current.expiries.iter().map(|expiry| expiry.urgency(now_s)).max().unwrap_or(0);
-        if urgency > self.said {
-            for expiry in current.expiries.iter().filter(|expiry| expiry.urgency(now_s) > self.said) {
+        if urgency > self.logged_urgency {
+            for expiry in current.expiries.iter().filter(|expiry| expiry.urgency(now_s) > self.logged_urgency) {
                 let (file, days) = (expiry.file.display(), expiry.days_left(now_s));
                 tracing::warn!(%file, days_left = days, "a TLS certificate expires soon or has expired; replace it");
             }
         }
-        self.said = urgency;
+        self.logged_urgency = urgency;
     }
 
     fn load(&mut self) {
         let read = read(&self.shared.config).map_err(|e| e.to_string()).and_then(|new| {
             let current = self.shared.current();
             // Do not replace a valid certificate with one that has expired or is not valid yet.
-            match (new.troubles(&self.shared.clock), current.troubles(&self.shared.clock)) {
+            match (new.validity_errors(&self.shared.clock), current.validity_errors(&self.shared.clock)) {
                 (bad, old) if !bad.is_empty() && old.is_empty() && current.server.is_some() => Err(bad.join("; ")),
                 _ => Ok(new),
             }
         });
-        let mut trouble = self.shared.trouble.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut trouble = self.shared.reload_error.lock().unwrap_or_else(PoisonError::into_inner);
         self.gauges.bad.set(i64::from(read.is_err()));
-        let is_news = self.files.note(read.as_ref().err().map(String::as_str));
+        let is_news = self.files.record_result(read.as_ref().err().map(String::as_str));
         match read {
             Ok(new) => {
-                certificates::show(&self.gauges.expiry, &new.expiries);
+                certificates::export(&self.gauges.expiry, &new.expiries);
                 *trouble = None;
                 *self.shared.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
                 tracing::info!("loaded the TLS certificate; new connections use it");
@@ -315,12 +318,12 @@ impl Watcher {
 }
 
 #[derive(Clone, Default)]
-struct Gauges {
-    expiry: certificates::Ends,
+struct TlsMetrics {
+    expiry: certificates::ExpiryGauges,
     bad: Gauge,
 }
 
-impl Gauges {
+impl TlsMetrics {
     fn new(metrics: &Metrics) -> Self {
         let new = Self::default();
         let g = new.clone();
@@ -336,7 +339,7 @@ impl Gauges {
     }
 }
 
-fn read(config: &Tls) -> Result<Current, ServerTlsError> {
+fn read(config: &Tls) -> Result<LoadedTls, ServerTlsError> {
     let (Some(certificate_file), Some(key_file)) = (&config.certificate_file, &config.key_file) else {
         return Err(ServerTlsError::NotConfigured);
     };
@@ -362,13 +365,13 @@ fn read(config: &Tls) -> Result<Current, ServerTlsError> {
         .with_single_cert(chain, key)
         .map_err(|e| match e {
             rustls::Error::InconsistentKeys(_) => {
-                ServerTlsError::NoPair { certificate: certificate_file.clone(), key: key_file.clone() }
+                ServerTlsError::KeyMismatch { certificate: certificate_file.clone(), key: key_file.clone() }
             }
             other => setup(other),
         })?;
     // Use stateless session tickets, so that resumption for ten thousand clients needs no server memory.
     server.ticketer = ring::Ticketer::new().map_err(setup)?;
-    Ok(Current { server: Some(Arc::new(server)), expiries })
+    Ok(LoadedTls { server: Some(Arc::new(server)), expiries })
 }
 
 fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, ServerTlsError> {
@@ -388,14 +391,14 @@ fn verifier(config: &Tls, expiries: &mut Vec<Expiry>) -> Result<Arc<dyn ClientCe
     if wanted == ClientCertificates::Off {
         return Ok(Arc::new(NoClientAuth));
     }
-    let authorities = tls::authorities(path).map_err(ServerTlsError::Authorities)?;
+    let authorities = tls::ca_certificates(path).map_err(ServerTlsError::ClientCa)?;
     expiries.extend(Expiry::of(path, &authorities));
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(authorities);
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(ring::default_provider()));
     let builder = if wanted == ClientCertificates::Optional { builder.allow_unauthenticated() } else { builder };
     let verifier = builder.build().map_err(|e| ServerTlsError::Setup(e.to_string()))?;
-    Ok(Arc::new(PatientWithClients::new(verifier)))
+    Ok(Arc::new(SkewTolerantClientVerifier::new(verifier)))
 }
 
 #[cfg(test)]
@@ -423,13 +426,13 @@ mod tests {
         let config = Tls { certificate_file: Some(certificate.clone()), key_file: Some(key), ..Tls::default() };
         let (clock, hand) = Clock::set_to(1_800_000_000_000); // 2027
         let tls = ServerTls::load(config.clone(), &clock).unwrap();
-        let gauges = Gauges::new(&Metrics::default());
-        let mut watcher = Watcher { shared: tls.shared.clone(), files: watched(&config), gauges, said: 0 };
+        let gauges = TlsMetrics::new(&Metrics::default());
+        let mut watcher = Watcher { shared: tls.shared.clone(), files: watched(&config), gauges, logged_urgency: 0 };
         issue(2030);
-        watcher.look(Look::Asked);
+        watcher.poll(ReloadTrigger::Requested);
         assert!(tls.status().error.unwrap().contains("not valid yet"));
         hand.store(1_900_000_000_000, Ordering::Relaxed); // 2030
-        (0..100).for_each(|_| watcher.look(Look::Regular));
+        (0..100).for_each(|_| watcher.poll(ReloadTrigger::Interval));
         let status = tls.status();
         assert_eq!((status.error, status.certificates[0].expires_unix_s), (None, 2_208_988_800));
     }

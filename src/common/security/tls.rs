@@ -8,16 +8,13 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-use super::patient::Patient;
+use super::clock_skew::SkewTolerantServerVerifier;
 
 /// An error in setting up a TLS client.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     #[error("cannot read the CA file {}: {reason}", path.display())]
-    Read {
-        path: PathBuf,
-        reason: rustls_pki_types::pem::Error,
-    },
+    Read { path: PathBuf, reason: rustls_pki_types::pem::Error },
     #[error("certificate {number} in the CA file {} is invalid: {reason}", path.display())]
     Certificate {
         path: PathBuf,
@@ -26,15 +23,10 @@ pub enum TlsError {
         reason: rustls::Error,
     },
     #[error("CA file {} has no certificate (a PEM block \"BEGIN CERTIFICATE\")", path.display())]
-    Empty {
-        path: PathBuf,
-    },
+    Empty { path: PathBuf },
     /// The client certificate or its private key is not a readable PEM file.
     #[error("cannot read the client certificate or key {}: {reason}", path.display())]
-    Identity {
-        path: PathBuf,
-        reason: rustls_pki_types::pem::Error,
-    },
+    Identity { path: PathBuf, reason: rustls_pki_types::pem::Error },
     #[error("cannot build the TLS certificate verifier: {0}")]
     Trust(#[from] rustls::client::VerifierBuilderError),
     #[error("cannot set up TLS: {0}")]
@@ -57,7 +49,7 @@ pub fn client_as(ca_file: Option<&Path>, identity: Option<(&Path, &Path)>) -> Re
         None => RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() },
     };
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = Patient::new(roots, provider.clone())?;
+    let verifier = SkewTolerantServerVerifier::new(roots, provider.clone())?;
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous() // required for any custom verifier; this one only adjusts the time
@@ -76,7 +68,7 @@ pub fn web(ca_file: Option<&Path>) -> Result<TlsConfig, TlsError> {
         None => RootCerts::WebPki,
         // Validate the certificates here, because ureq silently skips those it cannot parse.
         Some(path) => {
-            let all = authorities(path)?;
+            let all = ca_certificates(path)?;
             all.iter().map(|der| Certificate::from_der(der).to_owned()).collect::<Vec<_>>().into()
         }
     };
@@ -86,7 +78,7 @@ pub fn web(ca_file: Option<&Path>) -> Result<TlsConfig, TlsError> {
 }
 
 /// Reads the CA certificates in `ca_file`. Fails if there are none or if rustls rejects one of them.
-pub fn authorities(ca_file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub fn ca_certificates(ca_file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     private_roots(ca_file).map(|(certificates, _)| certificates)
 }
 
@@ -122,7 +114,7 @@ mod tests {
         assert!(client(Some(&path)).unwrap_err().to_string().contains("BEGIN CERTIFICATE"));
         let authority = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         std::fs::write(&path, authority.cert.pem()).unwrap();
-        assert_eq!(authorities(&path).unwrap(), [authority.cert.der().clone()]);
+        assert_eq!(ca_certificates(&path).unwrap(), [authority.cert.der().clone()]);
         client(Some(&path)).unwrap();
         client(None).unwrap();
     }

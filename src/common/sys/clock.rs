@@ -14,7 +14,7 @@ pub const EARLIEST_S: u64 = 1_767_225_600;
 
 /// The date and time of day in the gateway's time zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Local {
+pub struct LocalTime {
     /// Running day number, only meaningful for comparing two days.
     pub day: i32,
     /// Running month number, only meaningful for comparing two months.
@@ -57,10 +57,10 @@ impl Clock {
     }
 
     /// Returns the time in the machine's time zone (`TZ`, /etc/localtime), or `None` if the clock has not been set.
-    pub fn local(&self) -> Option<Local> {
+    pub fn local(&self) -> Option<LocalTime> {
         let now = self.unix_ms();
         let time = DateTime::from_timestamp_millis(now)?.with_timezone(&chrono::Local);
-        (now >= 1000 * EARLIEST_S as i64).then(|| Local {
+        (now >= 1000 * EARLIEST_S as i64).then(|| LocalTime {
             day: time.num_days_from_ce(),
             month: 12 * time.year() + time.month0() as i32, // at most 11
             minute: (60 * time.hour() + time.minute()) as u16, // at most 1439

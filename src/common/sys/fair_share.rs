@@ -14,7 +14,7 @@ impl FairShare {
     }
 
     /// Returns the amount that must remain free for one holder to be allowed `held` units.
-    pub const fn least_left(self, held: u64) -> u64 {
+    pub const fn min_free(self, held: u64) -> u64 {
         held.div_ceil(self.0)
     }
 }
@@ -27,9 +27,6 @@ mod tests {
     fn one_alone_gets_its_part_and_leaves_the_rest() {
         let taken = |share: FairShare| (1..=100_u64).take_while(|held| share.allows(*held, 100 - held)).count();
         assert_eq!((taken(FairShare(3)), taken(FairShare(7))), (75, 87));
-        assert_eq!(
-            (FairShare(7).least_left(700), FairShare(7).least_left(701), FairShare(7).least_left(0)),
-            (100, 101, 0)
-        );
+        assert_eq!((FairShare(7).min_free(700), FairShare(7).min_free(701), FairShare(7).min_free(0)), (100, 101, 0));
     }
 }

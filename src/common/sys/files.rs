@@ -19,7 +19,9 @@ pub fn secret(path: &Path) -> Result<String, String> {
     }
     let text = text.trim_end_matches(['\r', '\n']);
     let is_header = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ');
-    is_header.then(|| text.to_owned()).ok_or_else(|| "the file must hold the secret alone, in printable ASCII".to_owned())
+    is_header
+        .then(|| text.to_owned())
+        .ok_or_else(|| "the file must hold the secret alone, in printable ASCII".to_owned())
 }
 
 /// Syncs the directory `dir`, which makes created, renamed and removed entries durable.
@@ -188,13 +190,13 @@ impl DirLock {
 
 /// The process, if any, that holds the [`DirLock`] of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Holder {
+pub enum LockHolder {
     Nobody,
     /// A process holds the lock. Its PID is unknown if it runs in another container.
     Process(Option<u32>),
 }
 
-impl Holder {
+impl LockHolder {
     /// Finds out which process holds the lock on `dir`. The check takes a brief shared lock, so it only delays a
     /// process that is just starting.
     pub fn of(dir: &Path) -> io::Result<Self> {
@@ -289,15 +291,15 @@ mod tests {
     #[test]
     fn who_has_a_directory_is_told_without_taking_it() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Holder::of(dir.path()).unwrap(), Holder::Nobody);
+        assert_eq!(LockHolder::of(dir.path()).unwrap(), LockHolder::Nobody);
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
-        assert_eq!(Holder::of(&file).unwrap(), Holder::Nobody);
+        assert_eq!(LockHolder::of(&file).unwrap(), LockHolder::Nobody);
         let lock = DirLock::take(dir.path()).unwrap();
-        let Holder::Process(pid) = Holder::of(dir.path()).unwrap() else { panic!("nobody") };
+        let LockHolder::Process(pid) = LockHolder::of(dir.path()).unwrap() else { panic!("nobody") };
         assert!(pid.is_none_or(|pid| pid == std::process::id()));
         drop(lock);
-        assert_eq!(Holder::of(dir.path()).unwrap(), Holder::Nobody);
+        assert_eq!(LockHolder::of(dir.path()).unwrap(), LockHolder::Nobody);
         let locks = "1: POSIX  ADVISORY  WRITE 7 08:01:42 0 EOF\n2: -> FLOCK  ADVISORY  WRITE 8 08:01:42 0 EOF\n\
                      3: FLOCK  ADVISORY  WRITE 708 08:01:42 0 EOF\n4: FLOCK  ADVISORY  WRITE 0 08:01:43 0 EOF\n";
         assert_eq!((pid_in(locks, 42), pid_in(locks, 43), pid_in(locks, 1)), (Some(708), None, None));

@@ -11,13 +11,13 @@ pub fn name() -> Option<String> {
 
 /// The machine's total and available memory in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Memory {
+pub struct MemoryInfo {
     pub total: u64,
     /// Memory that programs can still allocate without swapping (`MemAvailable`).
     pub available: u64,
 }
 
-impl Memory {
+impl MemoryInfo {
     /// Reads `/proc/meminfo`. Returns `None` if it is unavailable.
     pub fn of_machine() -> Option<Self> {
         Self::read(&std::fs::read_to_string("/proc/meminfo").ok()?)
@@ -33,19 +33,19 @@ impl Memory {
 }
 
 /// Process names of time synchronization daemons, as the kernel reports them (truncated to 15 characters).
-const TIME_KEEPERS: [&str; 6] = ["chronyd", "ntpd", "systemd-timesyn", "ntpsec", "openntpd", "ptp4l"];
+const TIME_SYNC_DAEMONS: [&str; 6] = ["chronyd", "ntpd", "systemd-timesyn", "ntpsec", "openntpd", "ptp4l"];
 
 /// File that systemd-timesyncd creates once it has synchronized the clock.
 const SYNCHRONIZED: &str = "/run/systemd/timesync/synchronized";
 
 /// Returns the name of the time synchronization daemon on this machine, if one is visible.
-pub fn time_keeper() -> Option<String> {
+pub fn time_sync_daemon() -> Option<String> {
     if Path::new(SYNCHRONIZED).exists() {
         return Some("systemd-timesyncd".to_owned());
     }
     let processes = std::fs::read_dir("/proc").ok()?.flatten();
     let mut names = processes.filter_map(|entry| std::fs::read_to_string(entry.path().join("comm")).ok());
-    names.find(|name| TIME_KEEPERS.contains(&name.trim())).map(|name| name.trim().to_owned())
+    names.find(|name| TIME_SYNC_DAEMONS.contains(&name.trim())).map(|name| name.trim().to_owned())
 }
 
 /// Returns whether this process runs in a container, where the host manages the clock and memory and other processes
@@ -97,9 +97,9 @@ mod tests {
     #[test]
     fn memory_is_read_as_the_kernel_writes_it() {
         let text = "MemTotal:         945672 kB\nMemFree:           73180 kB\nMemAvailable:     531288 kB\n";
-        assert_eq!(Memory::read(text), Some(Memory { total: 945_672 << 10, available: 531_288 << 10 }));
-        assert_eq!(Memory::read("MemTotal: x kB"), None);
-        let here = Memory::of_machine().unwrap();
+        assert_eq!(MemoryInfo::read(text), Some(MemoryInfo { total: 945_672 << 10, available: 531_288 << 10 }));
+        assert_eq!(MemoryInfo::read("MemTotal: x kB"), None);
+        let here = MemoryInfo::of_machine().unwrap();
         assert!(here.total >= here.available && here.available > 0);
     }
 

@@ -2,23 +2,23 @@
 //! code.
 
 pub mod backoff;
-pub mod bucket;
 pub mod clock;
 pub mod crc32c;
 pub mod fair_share;
 pub mod fields;
+pub mod file_watch;
 pub mod files;
 pub mod hex;
-#[cfg(any(test, feature = "testing"))]
-pub mod histories;
 pub mod limits;
 pub mod machine;
-pub mod notify;
-pub mod pulse;
+pub mod per_sender;
+#[cfg(any(test, feature = "testing"))]
+pub mod proptest_runs;
 pub mod random;
 mod retry;
 pub mod run;
-pub mod senders;
+pub mod sd_notify;
 pub mod service;
 pub mod tasks;
-pub mod watch;
+pub mod token_bucket;
+pub mod watchdog;

@@ -6,7 +6,9 @@ use uuid::Uuid;
 /// Returns cryptographically secure random bytes.
 pub fn bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).expect("getrandom does not fail on Linux, it blocks until the generator is seeded");
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .expect("getrandom does not fail on Linux, it blocks until the generator is seeded");
     bytes
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::notify;
+use super::sd_notify;
 use super::service::Service;
 use super::tasks::Tasks;
 
@@ -52,7 +52,7 @@ pub fn run(work: impl Future<Output = Result<(), AppError>>) -> Result<(), AppEr
 
 /// Returns the process's exit result after its task groups have stopped. `in_time` says whether they stopped before the
 /// deadline.
-pub fn ended(groups: &[&Tasks], in_time: bool) -> Result<(), AppError> {
+pub fn exit_result(groups: &[&Tasks], in_time: bool) -> Result<(), AppError> {
     if let Some(failure) = groups.iter().find_map(|g| g.failure()) {
         return Err(AppError::Failed(failure.to_string()));
     }
@@ -69,12 +69,12 @@ pub fn listen(kind: SignalKind) -> Result<Signal, AppError> {
 
 /// Listens for SIGTERM and Ctrl-C. A second signal exits immediately, which is safe because acknowledged data is
 /// already on disk.
-pub struct Stop {
+pub struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
 }
 
-impl Stop {
+impl StopSignals {
     pub fn listen() -> Result<Self, AppError> {
         Ok(Self { terminate: listen(SignalKind::terminate())?, interrupt: listen(SignalKind::interrupt())? })
     }
@@ -95,7 +95,7 @@ impl Stop {
             _ = failed => {}
         }
         drop(service);
-        notify::stopping();
+        sd_notify::stopping();
         Tasks::new().spawn_contained("second signal", async move {
             self.next().await;
             eprintln!("tidegate: received a second stop signal; exiting immediately");

@@ -6,46 +6,46 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use super::notify;
-use super::pulse::{Health, Judge, Work};
+use super::sd_notify;
 use super::tasks::{self, Tasks};
+use super::watchdog::{Liveness, StallDetector, WatchedWork};
 
 /// Interval for updating the status line when the watchdog is disabled.
-const EVERY: Duration = Duration::from_secs(5);
+const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Number of stall checks per watchdog timeout. Work counts as stalled after half the timeout, which leaves several
 /// checks to tell a hung disk from a deadlock.
-const LOOKS: u32 = 12;
+const CHECKS_PER_TIMEOUT: u32 = 12;
 
 /// Keeps sending status updates and watchdog keepalives to the service manager until dropped.
 pub struct Service {
-    _told: Option<Sender<Infallible>>,
+    _stop: Option<Sender<Infallible>>,
 }
 
 impl Service {
     /// Reports readiness to the service manager and starts the periodic updates. A task in `tasks` calls `line` for the
     /// status text.
     pub fn ready(tasks: &Tasks, line: impl Fn() -> String + Send + 'static) -> Self {
-        if !notify::is_heard() {
-            return Self { _told: None };
+        if !sd_notify::is_enabled() {
+            return Self { _stop: None };
         }
-        let watchdog = notify::watchdog();
-        let every = watchdog.map_or(EVERY, |within| within / LOOKS);
-        let shown = Shown(Arc::new(Mutex::new(line())));
-        notify::status(&shown.get());
-        notify::ready();
+        let watchdog = sd_notify::watchdog();
+        let every = watchdog.map_or(STATUS_INTERVAL, |within| within / CHECKS_PER_TIMEOUT);
+        let shown = StatusLine(Arc::new(Mutex::new(line())));
+        sd_notify::status(&shown.get());
+        sd_notify::ready();
         // A dedicated thread, so that a stalled runtime is detected too: each iteration of the task below is watched
         // work.
         let (told, over) = channel();
-        let (judge, line_now) = (watchdog.map(|within| Judge::new(within / 2)), shown.clone());
+        let (judge, line_now) = (watchdog.map(|within| StallDetector::new(within / 2)), shown.clone());
         if let Err(error) = tasks::thread("service", move || watch(judge, &line_now, every, &over)) {
             tracing::error!(%error, "cannot start the thread that sends watchdog keepalives to the service manager");
         }
         let stopping = tasks.stopping().clone();
         tasks.spawn("service line", async move {
-            let work = Work::new("the runtime");
+            let work = WatchedWork::new("the runtime");
             while !stopping.is_cancelled() {
-                let _turn = work.begin();
+                let _turn = work.start();
                 shown.set(line());
                 tokio::select! {
                     () = stopping.cancelled() => {}
@@ -54,15 +54,15 @@ impl Service {
             }
             Ok::<(), Infallible>(())
         });
-        Self { _told: Some(told) }
+        Self { _stop: Some(told) }
     }
 }
 
 /// The current status line, shared between the async task and the watchdog thread.
 #[derive(Clone)]
-struct Shown(Arc<Mutex<String>>);
+struct StatusLine(Arc<Mutex<String>>);
 
-impl Shown {
+impl StatusLine {
     fn get(&self) -> String {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -73,25 +73,27 @@ impl Shown {
 }
 
 /// Periodically checks for stalls and notifies the service manager, until the sender of `over` is dropped.
-fn watch(mut judge: Option<Judge>, line: &Shown, every: Duration, over: &Receiver<Infallible>) {
+fn watch(mut judge: Option<StallDetector>, line: &StatusLine, every: Duration, over: &Receiver<Infallible>) {
     let (mut said, mut ill) = (line.get(), false);
     while let Err(RecvTimeoutError::Timeout) = over.recv_timeout(every) {
-        let health = judge.as_mut().map_or(Health::Well, Judge::look);
+        let health = judge.as_mut().map_or(Liveness::Healthy, StallDetector::check);
         let line = match &health {
-            Health::Well => line.get(),
-            Health::Disk(what, time) => format!("the disk is not responding: {what} has waited for {} s", time.as_secs()),
-            Health::Stuck(what, time) => format!("stuck: {what} has not finished after {} s", time.as_secs()),
+            Liveness::Healthy => line.get(),
+            Liveness::DiskStalled(what, time) => {
+                format!("the disk is not responding: {what} has waited for {} s", time.as_secs())
+            }
+            Liveness::Stuck(what, time) => format!("stuck: {what} has not finished after {} s", time.as_secs()),
         };
-        if health != Health::Well && !ill {
+        if health != Liveness::Healthy && !ill {
             tracing::error!("{line}");
         }
-        ill = health != Health::Well;
+        ill = health != Liveness::Healthy;
         if line != said {
-            notify::status(&line);
+            sd_notify::status(&line);
             said = line;
         }
-        if judge.is_some() && !matches!(health, Health::Stuck(..)) {
-            notify::alive();
+        if judge.is_some() && !matches!(health, Liveness::Stuck(..)) {
+            sd_notify::alive();
         }
     }
 }

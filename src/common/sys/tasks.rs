@@ -34,7 +34,7 @@ struct Inner {
     stop: CancellationToken,
     tracker: TaskTracker,
     failure: Mutex<Option<TaskError>>,
-    whole: Option<Tasks>,
+    parent: Option<Tasks>,
 }
 
 impl Tasks {
@@ -44,9 +44,9 @@ impl Tasks {
 
     /// Creates a child group that can be stopped on its own. It also stops with its parent, and its failures propagate
     /// to the parent.
-    pub fn part(&self) -> Self {
+    pub fn child(&self) -> Self {
         let stop = self.0.stop.child_token();
-        Self(Arc::new(Inner { stop, whole: Some(self.clone()), ..Inner::default() }))
+        Self(Arc::new(Inner { stop, parent: Some(self.clone()), ..Inner::default() }))
     }
 
     /// Returns the token that is canceled when the group is told to stop or one of its tasks fails.
@@ -61,12 +61,12 @@ impl Tasks {
         name: &'static str,
         work: impl Future<Output = Result<(), E>> + Send + 'static,
     ) {
-        self.watch(name, async move { work.await.map_err(|e| e.to_string()) }.boxed());
+        self.supervise(name, async move { work.await.map_err(|e| e.to_string()) }.boxed());
     }
 
     /// Spawns and supervises a boxed task. Not generic, so that it is compiled only once.
     #[allow(clippy::disallowed_methods)]
-    fn watch(&self, name: &'static str, work: BoxFuture<'static, Result<(), String>>) {
+    fn supervise(&self, name: &'static str, work: BoxFuture<'static, Result<(), String>>) {
         let group = self.clone();
         tokio::spawn(self.track(async move {
             match AssertUnwindSafe(work).catch_unwind().await {
@@ -88,7 +88,11 @@ impl Tasks {
     fn contain(&self, name: &'static str, work: BoxFuture<'static, ()>) {
         tokio::spawn(self.track(async move {
             if let Err(panic) = AssertUnwindSafe(work).catch_unwind().await {
-                tracing::error!(task = name, reason = panic_message(panic.as_ref()), "task panicked; other tasks are not affected");
+                tracing::error!(
+                    task = name,
+                    reason = panic_message(panic.as_ref()),
+                    "task panicked; other tasks are not affected"
+                );
             }
         }));
     }
@@ -96,10 +100,10 @@ impl Tasks {
     /// Registers `work` with this group and all its ancestors, so that stopping a parent also waits for its children.
     fn track(&self, work: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
         let mut tracked = self.0.tracker.track_future(work).boxed();
-        let mut whole = self.0.whole.as_ref();
+        let mut whole = self.0.parent.as_ref();
         while let Some(group) = whole {
             tracked = group.0.tracker.track_future(tracked).boxed();
-            whole = group.0.whole.as_ref();
+            whole = group.0.parent.as_ref();
         }
         tracked
     }
@@ -117,11 +121,11 @@ impl Tasks {
     }
 
     fn fail(&self, name: &'static str, reason: String) {
-        if self.0.whole.is_none() {
+        if self.0.parent.is_none() {
             tracing::error!(task = name, reason, "task failed; shutting down");
         }
         self.0.stop.cancel();
-        if let Some(whole) = &self.0.whole {
+        if let Some(whole) = &self.0.parent {
             return whole.fail(name, reason);
         }
         self.0.failure.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(TaskError { name, reason });
@@ -139,7 +143,7 @@ pub fn thread<T: Send + 'static>(
 
 /// Spawns `work` on `runtime` for a caller that awaits the result later. Dropping the handle aborts the task, and a
 /// panic is returned as a join error.
-pub fn answer<T: Send + 'static>(
+pub fn spawn_for_result<T: Send + 'static>(
     runtime: &Handle,
     work: impl Future<Output = T> + Send + 'static,
 ) -> AbortOnDropHandle<T> {
@@ -193,17 +197,17 @@ mod tests {
             });
         };
         let whole = Tasks::new();
-        let (one, other) = (whole.part(), whole.part());
+        let (one, other) = (whole.child(), whole.child());
         sleeps(&one);
         sleeps(&other);
         assert!(one.stop(Duration::from_secs(5)).await);
         assert!(!whole.stopping().is_cancelled() && !other.stopping().is_cancelled());
-        let pending = whole.part();
+        let pending = whole.child();
         pending.spawn("hangs", std::future::pending::<Result<(), String>>());
         assert!(!whole.stop(Duration::from_millis(10)).await, "the whole waits for its parts");
 
         let whole = Tasks::new();
-        let part = whole.part();
+        let part = whole.child();
         part.spawn("breaks", async { Err::<(), _>("reason") });
         whole.stopping().cancelled().await;
         assert_eq!(whole.failure().unwrap().to_string(), "task breaks failed: reason");

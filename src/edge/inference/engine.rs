@@ -16,7 +16,7 @@ pub trait Engine {
 
 /// Input width and output selection of a model, as configured.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shape {
+pub struct ModelShape {
     /// Number of input columns.
     pub columns: usize,
     /// Name of the output that contains the score, or `None` for the last output.
@@ -26,15 +26,15 @@ pub struct Shape {
 }
 
 /// Function that loads an [`Engine`] from the contents of a model file.
-pub type Open = fn(&[u8], &Shape) -> Result<Box<dyn Engine>, String>;
+pub type EngineFactory = fn(&[u8], &ModelShape) -> Result<Box<dyn Engine>, String>;
 
 /// Default engine factory: ONNX through tract.
 #[cfg(feature = "inference")]
-pub const BUILT_IN: Open = super::onnx::open;
+pub const BUILT_IN: EngineFactory = super::onnx::open;
 
 /// Stub for builds without the `inference` feature. It always returns an error.
 #[cfg(not(feature = "inference"))]
-pub const BUILT_IN: Open = |_, _| Err("this build of tidegate does not support inference".to_owned());
+pub const BUILT_IN: EngineFactory = |_, _| Err("this build of tidegate does not support inference".to_owned());
 
 /// Reads a model file. Fails if it is larger than [`FILE_BYTES_MAX`].
 pub fn read(path: &Path) -> Result<Vec<u8>, String> {

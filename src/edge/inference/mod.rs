@@ -13,18 +13,18 @@
 //! Models are ONNX files, run by tract. Builds without the `inference` feature reject a configuration that uses
 //! inference.
 
-pub mod breaker;
+pub mod annotate;
+pub mod circuit_breaker;
 pub mod engine;
 pub mod failure;
-pub mod fields;
-mod meters;
+pub mod features;
+mod metrics;
 #[cfg(feature = "inference")]
 mod onnx;
 mod pending;
-mod proof;
-mod runs;
+mod score_stats;
 mod scorer;
-pub mod verdict;
+mod verifier;
 mod worker;
 
 #[cfg(test)]
@@ -38,45 +38,45 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use self::engine::Open;
-use self::meters::Meters;
-pub use self::pending::{Alarm, Pending, Scored};
-use self::proof::Believed;
-pub use self::proof::Proofs;
+use self::engine::EngineFactory;
+use self::metrics::InferenceMetrics;
+pub use self::pending::{Alarm, PendingEvents, ScoredEvents};
 use self::scorer::Scorer;
+pub use self::verifier::ModelVerifier;
+use self::verifier::VerifierSlot;
 use tidegate_common::event::Event;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, edge as config};
-use tidegate_fleet::report::Scores;
+use tidegate_fleet::report::ModelScores;
 
 /// Subdirectory of the data directory that holds the models.
 const DIR: &str = "models";
 
 /// Interval between checks for a changed model version. A check costs two system calls per model.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum time that startup or a configuration change waits for models to load. Slower models start scoring when they
 /// are ready.
-const SET_MAX: Duration = Duration::from_secs(5);
+const LOAD_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Interval at which startup polls whether the models have loaded.
-const SETTLE_EVERY: Duration = Duration::from_millis(20);
+const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Handle to all configured models, used to score incoming events. Cheap to clone.
 #[derive(Clone)]
-pub struct Inference(Arc<Shared>);
+pub struct Inference(Arc<InferenceInner>);
 
-struct Shared {
+struct InferenceInner {
     /// Whether any model is configured. Without models, reading this flag is the only cost per event.
-    any: AtomicBool,
+    has_models: AtomicBool,
     scorers: RwLock<Arc<Vec<Arc<Scorer>>>>,
     models: PathBuf,
     node: String,
     event_bytes_max: u64,
-    open: Open,
-    believed: Believed,
-    meters: Meters,
+    engine_factory: EngineFactory,
+    verifier: VerifierSlot,
+    metrics: InferenceMetrics,
 }
 
 impl Inference {
@@ -86,22 +86,22 @@ impl Inference {
         Self::with(engine::BUILT_IN, config, metrics)
     }
 
-    pub(crate) fn with(open: Open, config: &EdgeConfig, metrics: &Metrics) -> Self {
-        Self(Arc::new(Shared {
-            any: AtomicBool::new(false),
+    pub(crate) fn with(engine_factory: EngineFactory, config: &EdgeConfig, metrics: &Metrics) -> Self {
+        Self(Arc::new(InferenceInner {
+            has_models: AtomicBool::new(false),
             scorers: RwLock::default(),
             models: config.node.data_dir.join(DIR),
             node: config.node.id.clone(),
             event_bytes_max: config.outbox.max_event,
-            open,
-            believed: Believed::default(),
-            meters: Meters::new(metrics),
+            engine_factory,
+            verifier: VerifierSlot::default(),
+            metrics: InferenceMetrics::new(metrics),
         }))
     }
 
     /// Installs the verifier, without which no model is loaded. Only the first call has an effect.
-    pub fn believe(&self, proofs: Arc<dyn Proofs>) {
-        let _ = self.0.believed.set(proofs);
+    pub fn set_verifier(&self, proofs: Arc<dyn ModelVerifier>) {
+        let _ = self.0.verifier.set(proofs);
     }
 
     /// Returns whether `model` is configured to score events.
@@ -110,17 +110,17 @@ impl Inference {
     }
 
     /// Waits up to [`LOAD_WAIT_MAX`] until every installed version has been loaded or has failed to load.
-    pub async fn settle(&self) {
+    pub async fn wait_until_loaded(&self) {
         let settled = async {
             for scorer in self.scorers().iter() {
-                scorer.look().await;
-                while !scorer.is_settled().await {
-                    tokio::time::sleep(SETTLE_EVERY).await;
-                    scorer.look().await;
+                scorer.poll().await;
+                while !scorer.is_up_to_date().await {
+                    tokio::time::sleep(LOAD_POLL_INTERVAL).await;
+                    scorer.poll().await;
                 }
             }
         };
-        if tokio::time::timeout(SET_MAX, settled).await.is_err() {
+        if tokio::time::timeout(LOAD_WAIT_MAX, settled).await.is_err() {
             tracing::warn!("models are still being verified; events are stored without scores until then");
         }
     }
@@ -131,8 +131,8 @@ impl Inference {
         tasks.spawn("inference", async move {
             let looks = async {
                 loop {
-                    tokio::time::sleep(LOOK_EVERY).await;
-                    join_all(this.scorers().iter().map(|scorer| scorer.look())).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    join_all(this.scorers().iter().map(|scorer| scorer.poll())).await;
                 }
             };
             tokio::select! {
@@ -146,24 +146,29 @@ impl Inference {
     ///
     /// Waits up to [`LOAD_WAIT_MAX`] for new models to load. The previous models keep scoring until then, and stay in
     /// place if the future is dropped.
-    pub async fn set(&self, edge: &EdgeConfig) {
+    pub async fn configure(&self, edge: &EdgeConfig) {
         let before = self.scorers();
         let scorer = |wanted: &config::Inference| {
             let same = before.iter().find(|scorer| scorer.config == *wanted);
             same.cloned().unwrap_or_else(|| {
-                Arc::new(Scorer::new(wanted, &self.0.models, (self.0.open, &self.0.believed), &self.0.meters))
+                Arc::new(Scorer::new(
+                    wanted,
+                    &self.0.models,
+                    (self.0.engine_factory, &self.0.verifier),
+                    &self.0.metrics,
+                ))
             })
         };
         let scorers: Vec<_> = edge.inferences.iter().map(scorer).collect();
-        let loaded = tokio::time::timeout(SET_MAX, join_all(scorers.iter().map(|scorer| scorer.look()))).await;
+        let loaded = tokio::time::timeout(LOAD_WAIT_MAX, join_all(scorers.iter().map(|scorer| scorer.poll()))).await;
         if loaded.is_err() {
             tracing::warn!("models are still loading; events are stored without scores until then");
         }
         let is_gone = |scorer: &&Arc<Scorer>| scorers.iter().all(|new| new.config.model != scorer.config.model);
-        before.iter().filter(is_gone).for_each(|scorer| scorer.meter.gone());
+        before.iter().filter(is_gone).for_each(|scorer| scorer.metrics.clear_versions());
         let any = !scorers.is_empty();
         *self.0.scorers.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(scorers);
-        self.0.any.store(any, Ordering::Release);
+        self.0.has_models.store(any, Ordering::Release);
     }
 
     /// Checks that a newly activated version loads and scores incoming events, observing it for at most `watched`.
@@ -185,19 +190,19 @@ impl Inference {
     }
 
     /// Returns the scoring statistics of `model`, or `None` if no version is loaded.
-    pub fn scores(&self, model: &str) -> Option<Scores> {
+    pub fn scores(&self, model: &str) -> Option<ModelScores> {
         self.scorers().iter().find(|scorer| scorer.config.model == model).and_then(|scorer| scorer.scores())
     }
 
     /// Returns whether a model is configured for events of type `ty`.
-    pub fn wants(&self, ty: &str) -> bool {
-        self.0.any.load(Ordering::Acquire) && self.scorers().iter().any(|scorer| scorer.takes(ty))
+    pub fn scores_type(&self, ty: &str) -> bool {
+        self.0.has_models.load(Ordering::Acquire) && self.scorers().iter().any(|scorer| scorer.scores_type(ty))
     }
 
     /// Submits events for scoring. The `latency_max` deadline starts now.
-    pub fn begin(&self, events: Vec<Event>) -> Pending {
-        let scorers = if self.0.any.load(Ordering::Acquire) { self.scorers() } else { Arc::default() };
-        Pending::begin(events, &scorers, &self.0.node, self.0.event_bytes_max)
+    pub fn submit(&self, events: Vec<Event>) -> PendingEvents {
+        let scorers = if self.0.has_models.load(Ordering::Acquire) { self.scorers() } else { Arc::default() };
+        PendingEvents::submit(events, &scorers, &self.0.node, self.0.event_bytes_max)
     }
 
     fn scorers(&self) -> Arc<Vec<Arc<Scorer>>> {

@@ -3,13 +3,13 @@
 use tract_onnx::prelude::*;
 use tract_onnx::tract_hir::infer::Factoid;
 
-use super::engine::{Engine, Shape};
+use super::engine::{Engine, ModelShape};
 
-type Plan = TypedRunnableModel<TypedModel>;
+type RunnableOnnx = TypedRunnableModel<TypedModel>;
 
 /// A loaded ONNX model. It scores rows in batches if the model allows it, otherwise one at a time.
 struct Onnx {
-    plan: Plan,
+    plan: RunnableOnnx,
     columns: usize,
     column: Option<usize>,
     /// Whether rows must be scored one at a time, because the first dimension is fixed or tract cannot make it
@@ -18,18 +18,20 @@ struct Onnx {
 }
 
 /// Loads an ONNX model from `bytes`. The model must have exactly one input, with `shape.columns` columns.
-pub fn open(bytes: &[u8], shape: &Shape) -> Result<Box<dyn Engine>, String> {
+pub fn open(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, String> {
     // Loading from memory gives tract no base path, so it cannot read external weight files.
-    let parsed = tract_onnx::onnx().model_for_read(&mut &*bytes).map_err(|e| said(&e))?;
+    let parsed = tract_onnx::onnx().model_for_read(&mut &*bytes).map_err(|e| error_text(&e))?;
     let (inputs, outputs) = (parsed.inputs.len(), parsed.outputs.len());
     if inputs != 1 {
-        return Err(format!("the model has {inputs} inputs; export it with a single input that takes all fields as columns"));
+        return Err(format!(
+            "the model has {inputs} inputs; export it with a single input that takes all fields as columns"
+        ));
     }
     if outputs == 0 {
         return Err("the model has no output".to_owned());
     }
     let declared =
-        parsed.input_fact(0).map_err(|e| said(&e))?.shape.dims().map(|dim| dim.concretize()).collect::<Vec<_>>();
+        parsed.input_fact(0).map_err(|e| error_text(&e))?.shape.dims().map(|dim| dim.concretize()).collect::<Vec<_>>();
     let fixed = fixed_rows(&declared, shape.columns)?;
     let many = if fixed { None } else { prepare(parsed.clone(), shape, true).ok() };
     let single = many.is_none();
@@ -52,20 +54,22 @@ fn fixed_rows(declared: &[Option<TDim>], columns: usize) -> Result<bool, String>
             match rows {
                 None => Ok(false),
                 Some(1) => Ok(true),
-                Some(rows) => Err(format!("the model has a fixed batch size of {rows} rows; export it with a batch size of 1 or a dynamic \
-                     one")),
+                Some(rows) => Err(format!(
+                    "the model has a fixed batch size of {rows} rows; export it with a batch size of 1 or a dynamic \
+                     one"
+                )),
             }
         }
         _ => Err(format!("the model's input has {} dimensions; export it with two, rows and columns", known.len())),
     }
 }
 
-fn prepare(mut model: InferenceModel, shape: &Shape, many: bool) -> Result<Plan, String> {
+fn prepare(mut model: InferenceModel, shape: &ModelShape, many: bool) -> Result<RunnableOnnx, String> {
     match &shape.output {
-        Some(name) => model.set_output_names([name]).map_err(|e| said(&e))?,
+        Some(name) => model.set_output_names([name]).map_err(|e| error_text(&e))?,
         None => {
             let last = model.outputs.last().copied().ok_or("the model has no output")?;
-            model.set_output_outlets(&[last]).map_err(|e| said(&e))?;
+            model.set_output_outlets(&[last]).map_err(|e| error_text(&e))?;
         }
     }
     let rows = if many { model.symbols.sym("N").to_dim() } else { 1.to_dim() };
@@ -74,7 +78,7 @@ fn prepare(mut model: InferenceModel, shape: &Shape, many: bool) -> Result<Plan,
         .with_input_fact(0, input)
         .and_then(|m| m.into_optimized())
         .and_then(|m| m.into_runnable())
-        .map_err(|e| said(&e))
+        .map_err(|e| error_text(&e))
 }
 
 impl Engine for Onnx {
@@ -83,23 +87,23 @@ impl Engine for Onnx {
             return Err("the row width does not match the model's input".to_owned());
         }
         if !self.single {
-            return self.some(rows, count);
+            return self.run_batch(rows, count);
         }
         let mut scores = Vec::with_capacity(count);
         for row in rows.chunks(self.columns) {
-            scores.extend(self.some(row, 1)?);
+            scores.extend(self.run_batch(row, 1)?);
         }
         Ok(scores)
     }
 }
 
 impl Onnx {
-    fn some(&self, rows: &[f32], count: usize) -> Result<Vec<f32>, String> {
-        let input = Tensor::from_shape(&[count, self.columns], rows).map_err(|e| said(&e))?;
-        let output = self.plan.run(tvec!(input.into_tvalue())).map_err(|e| said(&e))?;
+    fn run_batch(&self, rows: &[f32], count: usize) -> Result<Vec<f32>, String> {
+        let input = Tensor::from_shape(&[count, self.columns], rows).map_err(|e| error_text(&e))?;
+        let output = self.plan.run(tvec!(input.into_tvalue())).map_err(|e| error_text(&e))?;
         let output = output.first().ok_or("the model returned no output")?;
-        let output = output.cast_to::<f32>().map_err(|e| said(&e))?;
-        let numbers = output.as_slice::<f32>().map_err(|e| said(&e))?;
+        let output = output.cast_to::<f32>().map_err(|e| error_text(&e))?;
+        let numbers = output.as_slice::<f32>().map_err(|e| error_text(&e))?;
         let width = match output.shape() {
             [rows] if *rows == count => 1,
             [rows, width] if *rows == count && *width > 0 => *width,
@@ -114,7 +118,7 @@ impl Onnx {
 }
 
 /// Formats a tract error and its causes as one line of limited length.
-fn said(e: &TractError) -> String {
+fn error_text(e: &TractError) -> String {
     const CHARACTERS_MAX: usize = 400;
     format!("{e:#}").replace('\n', " ").chars().take(CHARACTERS_MAX).collect()
 }

@@ -5,16 +5,16 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use super::engine::{self, Open, Shape};
-use super::fields::Fields;
-use super::meters::{Meter, Meters, RoleMeter};
-use super::proof::Believed;
-use super::runs::{Ran, Runs};
-use super::worker::{Setup, Tally, Worker};
+use super::engine::{self, EngineFactory, ModelShape};
+use super::features::FeatureExtractor;
+use super::metrics::{InferenceMetrics, RoleMetrics, ScorerMetrics};
+use super::score_stats::{ScoreRecord, ScoreStats};
+use super::verifier::VerifierSlot;
+use super::worker::{Worker, WorkerSettings, WorkerStats};
 use tidegate_common::event::Event;
 use tidegate_common::event::pattern::matches;
 use tidegate_config::edge::Inference;
-use tidegate_fleet::report::Scores;
+use tidegate_fleet::report::ModelScores;
 
 /// Name of the symlink to the active version. The model store maintains this link and the shadow link.
 const CURRENT: &str = "current";
@@ -23,37 +23,37 @@ const SHADOW: &str = "shadow";
 const FILE: &str = "model";
 
 /// Delay before retrying a version that failed to load. The cause may be transient, such as a busy disk.
-const AGAIN_AFTER: Duration = Duration::from_secs(60);
+const RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// Number of events on which a new version is evaluated. It is rejected if more than half fail, or more than half are
 /// late.
 const CHECKED_EVENTS: u64 = 50;
 
 /// Polling interval while a new version is being evaluated.
-const CHECK_EVERY: Duration = Duration::from_millis(20);
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The loaded versions and the statistics of one configured model.
 pub struct Scorer {
     pub config: Inference,
-    pub meter: Meter,
-    runs: Mutex<Runs>,
+    pub metrics: ScorerMetrics,
+    stats: Mutex<ScoreStats>,
     active: Slot,
     shadow: Slot,
     dir: PathBuf,
-    open: Open,
-    believed: Believed,
-    setup: Setup,
+    engine_factory: EngineFactory,
+    verifier: VerifierSlot,
+    setup: WorkerSettings,
 }
 
 #[derive(Default)]
 struct Slot {
     worker: RwLock<Option<Arc<Worker>>>,
     /// Result of the most recent attempt to load a version.
-    seen: tokio::sync::Mutex<Option<Seen>>,
+    last_load: tokio::sync::Mutex<Option<LoadResult>>,
 }
 
 /// Result of an attempt to load a model version.
-struct Seen {
+struct LoadResult {
     version: u64,
     /// Time and reason of the failure, if the attempt failed.
     failed: Option<(Instant, String)>,
@@ -64,7 +64,7 @@ impl Slot {
         self.worker.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set(&self, worker: Option<Arc<Worker>>, meter: &RoleMeter) {
+    fn set(&self, worker: Option<Arc<Worker>>, meter: &RoleMetrics) {
         let version = worker.as_ref().map_or(0, |worker| worker.version);
         meter.version.set(i64::try_from(version).unwrap_or(i64::MAX));
         *self.worker.write().unwrap_or_else(PoisonError::into_inner) = worker;
@@ -73,24 +73,32 @@ impl Slot {
 
 impl Scorer {
     /// Creates a scorer without loading anything. `models` is the directory that contains all models.
-    pub fn new(config: &Inference, models: &Path, (open, believed): (Open, &Believed), meters: &Meters) -> Self {
-        let setup =
-            Setup { fields: Fields::new(config), batch_max: config.batch_max, alive: Arc::new(AtomicUsize::new(0)) };
+    pub fn new(
+        config: &Inference,
+        models: &Path,
+        (engine_factory, believed): (EngineFactory, &VerifierSlot),
+        meters: &InferenceMetrics,
+    ) -> Self {
+        let setup = WorkerSettings {
+            fields: FeatureExtractor::new(config),
+            batch_max: config.batch_max,
+            alive: Arc::new(AtomicUsize::new(0)),
+        };
         Self {
             config: config.clone(),
-            meter: meters.of(&config.model),
-            runs: Mutex::default(),
+            metrics: meters.of(&config.model),
+            stats: Mutex::default(),
             active: Slot::default(),
             shadow: Slot::default(),
             dir: models.join(&config.model),
-            open,
-            believed: believed.clone(),
+            engine_factory,
+            verifier: believed.clone(),
             setup,
         }
     }
 
     /// Returns whether this model scores events of type `ty`.
-    pub fn takes(&self, ty: &str) -> bool {
+    pub fn scores_type(&self, ty: &str) -> bool {
         self.config.types.iter().any(|pattern| matches(pattern, ty))
     }
 
@@ -109,22 +117,22 @@ impl Scorer {
     }
 
     /// Records the results of both versions for one event.
-    pub fn count(&self, active: Option<Ran>, shadow: Option<Ran>, above: Option<f32>) {
-        self.runs.lock().unwrap_or_else(PoisonError::into_inner).count(active, shadow, above);
+    pub fn count(&self, active: Option<ScoreRecord>, shadow: Option<ScoreRecord>, above: Option<f32>) {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner).count(active, shadow, above);
     }
 
     /// Returns the statistics of the loaded versions, or `None` if none is loaded.
-    pub fn scores(&self) -> Option<Scores> {
+    pub fn scores(&self) -> Option<ModelScores> {
         let [active, shadow] = [&self.active, &self.shadow].map(|slot| slot.worker().map(|worker| worker.version));
-        let runs = *self.runs.lock().unwrap_or_else(PoisonError::into_inner);
+        let runs = *self.stats.lock().unwrap_or_else(PoisonError::into_inner);
         (active.is_some() || shadow.is_some()).then(|| runs.of(active, shadow))
     }
 
     /// Reads the symlinks and loads any new version. The previous version keeps scoring during the load, and stays if
     /// the load fails.
-    pub async fn look(&self) {
-        self.look_at(CURRENT, &self.active, &self.meter.active).await;
-        self.look_at(SHADOW, &self.shadow, &self.meter.shadow).await;
+    pub async fn poll(&self) {
+        self.poll_link(CURRENT, &self.active, &self.metrics.active).await;
+        self.poll_link(SHADOW, &self.shadow, &self.metrics.shadow).await;
     }
 
     /// Loads `version` if necessary, checks that it is active, and observes it on incoming events for at most
@@ -141,21 +149,25 @@ impl Scorer {
     }
 
     async fn check_in(&self, slot: &Slot, version: u64, watched: Duration) -> Result<(), String> {
-        self.look().await;
-        let failed = slot.seen.lock().await.as_ref().and_then(|seen| seen.failed.clone());
+        self.poll().await;
+        let failed = slot.last_load.lock().await.as_ref().and_then(|seen| seen.failed.clone());
         if let Some((_, reason)) = failed {
             return Err(reason);
         }
         let Some(worker) = slot.worker().filter(|worker| worker.version == version) else {
-            return Err(format!("model version {version} is not verified, or the model's symlink points to another version"));
+            return Err(format!(
+                "model version {version} is not verified, or the model's symlink points to another version"
+            ));
         };
         let begun = Instant::now();
         loop {
-            let Tally { scored, failed, late } = worker.tally();
+            let WorkerStats { scored, failed, late } = worker.stats();
             let all = scored + failed + late;
             if all >= CHECKED_EVENTS || begun.elapsed() >= watched {
                 return match () {
-                    () if failed * 2 > all => Err(format!("the model returned no finite score for {failed} of its first {all} events")),
+                    () if failed * 2 > all => {
+                        Err(format!("the model returned no finite score for {failed} of its first {all} events"))
+                    }
                     () if late * 2 > all => {
                         let max = self.config.latency_max.as_millis();
                         Err(format!(
@@ -166,31 +178,31 @@ impl Scorer {
                     () => Ok(()),
                 };
             }
-            tokio::time::sleep(CHECK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
-    async fn look_at(&self, link: &str, slot: &Slot, meter: &RoleMeter) {
-        let mut seen = slot.seen.lock().await;
-        let Some(version) = self.leads_to(link).await else {
+    async fn poll_link(&self, link: &str, slot: &Slot, meter: &RoleMetrics) {
+        let mut seen = slot.last_load.lock().await;
+        let Some(version) = self.link_target(link).await else {
             if seen.take().is_some() {
                 tracing::info!(model = self.config.model, link, "unloaded the model because its symlink was removed");
                 slot.set(None, meter);
             }
             return;
         };
-        let done = |seen: &Seen| {
-            seen.version == version && seen.failed.as_ref().is_none_or(|(at, _)| at.elapsed() < AGAIN_AFTER)
+        let done = |seen: &LoadResult| {
+            seen.version == version && seen.failed.as_ref().is_none_or(|(at, _)| at.elapsed() < RETRY_AFTER)
         };
         // An unverified version is checked again at the next poll.
-        if seen.as_ref().is_some_and(done) || !self.is_proven(version) {
+        if seen.as_ref().is_some_and(done) || !self.is_verified(version) {
             return;
         }
         match self.load(version).await {
             Ok(worker) => {
                 tracing::info!(model = self.config.model, version, link, "model loaded");
                 slot.set(Some(worker), meter);
-                *seen = Some(Seen { version, failed: None });
+                *seen = Some(LoadResult { version, failed: None });
             }
             Err(reason) => {
                 let before = slot.worker().map(|worker| worker.version);
@@ -203,26 +215,26 @@ impl Scorer {
                     "cannot load the model version"
                 );
                 meter.load_failures.inc();
-                *seen = Some(Seen { version, failed: Some((Instant::now(), reason)) });
+                *seen = Some(LoadResult { version, failed: Some((Instant::now(), reason)) });
             }
         }
     }
 
-    async fn leads_to(&self, link: &str) -> Option<u64> {
+    async fn link_target(&self, link: &str) -> Option<u64> {
         let path = self.dir.join(link);
         let leads_to = tokio::task::spawn_blocking(move || std::fs::read_link(path)).await;
         leads_to.ok()?.ok()?.to_str()?.parse().ok()
     }
 
-    fn is_proven(&self, version: u64) -> bool {
-        self.believed.get().is_some_and(|proofs| proofs.is_proven(&self.config.model, version))
+    fn is_verified(&self, version: u64) -> bool {
+        self.verifier.get().is_some_and(|proofs| proofs.is_verified(&self.config.model, version))
     }
 
     /// Returns whether a load has been attempted for the current targets of both symlinks.
-    pub async fn is_settled(&self) -> bool {
+    pub async fn is_up_to_date(&self) -> bool {
         for (link, slot) in [(CURRENT, &self.active), (SHADOW, &self.shadow)] {
-            let seen = slot.seen.lock().await.as_ref().map(|seen| seen.version);
-            if self.leads_to(link).await != seen {
+            let seen = slot.last_load.lock().await.as_ref().map(|seen| seen.version);
+            if self.link_target(link).await != seen {
                 return false;
             }
         }
@@ -231,12 +243,12 @@ impl Scorer {
 
     async fn load(&self, version: u64) -> Result<Arc<Worker>, String> {
         let path = self.dir.join(version.to_string()).join(FILE);
-        let shape = Shape {
+        let shape = ModelShape {
             columns: self.setup.fields.columns(),
             output: self.config.output.clone(),
             column: self.config.column,
         };
-        let (open, believed, model) = (self.open, self.believed.clone(), self.config.model.clone());
+        let (open, believed, model) = (self.engine_factory, self.verifier.clone(), self.config.model.clone());
         let load = Box::new(move || {
             let bytes = engine::read(&path)?;
             let proofs = believed.get().ok_or("no model verifier is installed yet")?;

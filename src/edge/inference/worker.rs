@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::breaker::{Asked, Breaker};
+use super::circuit_breaker::{BreakerTicket, CircuitBreaker};
 use super::engine::{self, Engine};
-use super::failure::Failure;
-use super::fields::Fields;
+use super::failure::ScoreError;
+use super::features::FeatureExtractor;
 use tidegate_common::sys::tasks::{panic_message, thread};
 
 /// Maximum number of queued jobs per worker: one second of work for a model that takes 1 ms. The memory of the queued
@@ -27,25 +27,25 @@ const QUEUE_MAX: usize = 1024;
 const WORKERS_MAX: usize = 6;
 
 /// Timeout for loading a model and running its warm-up.
-const LOAD_MAX: Duration = Duration::from_secs(30);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Closure that creates the engine. It runs on the worker's thread.
 pub type Loader = Box<dyn FnOnce() -> Result<Box<dyn Engine>, String> + Send>;
 
 /// The score of one event, or the reason why there is none.
-pub type Outcome = Result<f32, Failure>;
+pub type Outcome = Result<f32, ScoreError>;
 
 /// Handle to the thread that runs one model version. The thread exits when the last handle is dropped.
 pub struct Worker {
     pub version: u64,
-    queue: SyncSender<Job>,
-    breaker: Mutex<Breaker>,
-    tally: Mutex<Tally>,
+    queue: SyncSender<ScoreJob>,
+    breaker: Mutex<CircuitBreaker>,
+    stats: Mutex<WorkerStats>,
 }
 
 /// Counts of the events submitted to a worker, by outcome.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Tally {
+pub struct WorkerStats {
     pub scored: u64,
     /// Events for which the model failed, or returned NaN or infinity.
     pub failed: u64,
@@ -55,8 +55,8 @@ pub struct Tally {
 
 /// Settings shared by all workers of one configured model.
 #[derive(Clone)]
-pub struct Setup {
-    pub fields: Fields,
+pub struct WorkerSettings {
+    pub fields: FeatureExtractor,
     /// Maximum number of rows per model run.
     pub batch_max: usize,
     /// Number of running worker threads for this model.
@@ -64,10 +64,10 @@ pub struct Setup {
 }
 
 /// Counts a worker thread until it is dropped.
-struct Alive(Arc<AtomicUsize>);
+struct ThreadCountGuard(Arc<AtomicUsize>);
 
 /// The event payloads of one HTTP request or MQTT packet, queued for scoring.
-struct Job {
+struct ScoreJob {
     rows: Vec<Bytes>,
     deadline: Instant,
     outcomes: Arc<Mutex<Vec<Option<Outcome>>>>,
@@ -75,9 +75,9 @@ struct Job {
 }
 
 /// Handle for awaiting the scores of a queued job.
-pub struct Answer {
+pub struct PendingScores {
     worker: Arc<Worker>,
-    asked: Asked,
+    ticket: BreakerTicket,
     count: usize,
     deadline: Instant,
     outcomes: Arc<Mutex<Vec<Option<Outcome>>>>,
@@ -87,14 +87,14 @@ pub struct Answer {
 impl Worker {
     /// Spawns a thread that loads the model and warms it up on rows of zeros. If the future is dropped, the thread
     /// exits once loading ends.
-    pub async fn start(version: u64, load: Loader, setup: Setup) -> Result<Arc<Self>, String> {
-        let alive = Alive::new(&setup.alive)
+    pub async fn start(version: u64, load: Loader, setup: WorkerSettings) -> Result<Arc<Self>, String> {
+        let alive = ThreadCountGuard::new(&setup.alive)
             .ok_or("too many threads of earlier model versions are stuck; restart the gateway")?;
         let (queue, jobs) = sync_channel(QUEUE_MAX);
         let (ready, is_ready) = oneshot::channel();
         let run = move || {
             let _alive = alive;
-            let loaded = contained(|| try_out(load()?, setup.fields.columns()));
+            let loaded = catch_panic(|| warm_up(load()?, setup.fields.columns()));
             let (engine, result) = match loaded {
                 Ok(engine) => (Some(engine), Ok(())),
                 Err(reason) => (None, Err(reason)),
@@ -105,55 +105,62 @@ impl Worker {
             }
         };
         thread("inference", run).map_err(|e| format!("cannot start a thread: {e}"))?;
-        match tokio::time::timeout(LOAD_MAX, is_ready).await {
-            Ok(Ok(Ok(()))) => Ok(Arc::new(Self { version, queue, breaker: Mutex::default(), tally: Mutex::default() })),
+        match tokio::time::timeout(LOAD_TIMEOUT, is_ready).await {
+            Ok(Ok(Ok(()))) => Ok(Arc::new(Self { version, queue, breaker: Mutex::default(), stats: Mutex::default() })),
             Ok(Ok(Err(reason))) => Err(reason),
             Ok(Err(_)) => Err("the worker thread exited while loading the model".to_owned()),
-            Err(_) => Err(format!("the model did not finish loading and warming up within {} s", LOAD_MAX.as_secs())),
+            Err(_) => {
+                Err(format!("the model did not finish loading and warming up within {} s", LOAD_TIMEOUT.as_secs()))
+            }
         }
     }
 
     /// Queues event payloads for scoring. Rows that are not scored by `deadline` count as late.
-    pub fn ask(self: &Arc<Self>, rows: Vec<Bytes>, now: Instant, deadline: Instant) -> Result<Answer, Failure> {
-        let asked = self.breaker().ask(now).ok_or(Failure::Resting)?;
+    pub fn submit(
+        self: &Arc<Self>,
+        rows: Vec<Bytes>,
+        now: Instant,
+        deadline: Instant,
+    ) -> Result<PendingScores, ScoreError> {
+        let ticket = self.breaker().try_acquire(now).ok_or(ScoreError::CircuitOpen)?;
         let count = rows.len();
         let outcomes = Arc::new(Mutex::new(vec![None; count]));
         let (done, is_done) = oneshot::channel();
-        let job = Job { rows, deadline, outcomes: outcomes.clone(), done };
+        let job = ScoreJob { rows, deadline, outcomes: outcomes.clone(), done };
         match self.queue.try_send(job) {
-            Ok(()) => Ok(Answer { worker: self.clone(), asked, count, deadline, outcomes, done: is_done }),
+            Ok(()) => Ok(PendingScores { worker: self.clone(), ticket, count, deadline, outcomes, done: is_done }),
             // The model is stuck or cannot keep up, so count this as a late result.
             Err(TrySendError::Full(_)) => {
-                self.breaker().told(asked, false, now);
-                Err(Failure::Busy)
+                self.breaker().record(ticket, false, now);
+                Err(ScoreError::Busy)
             }
-            Err(TrySendError::Disconnected(_)) => Err(Failure::Model),
+            Err(TrySendError::Disconnected(_)) => Err(ScoreError::Model),
         }
     }
 
-    pub fn tally(&self) -> Tally {
-        *self.tally.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn stats(&self) -> WorkerStats {
+        *self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn count(&self, outcomes: &[Outcome]) {
-        let mut tally = self.tally.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tally = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
         for outcome in outcomes {
             match outcome {
                 Ok(_) => tally.scored += 1,
-                Err(Failure::Model | Failure::NotFinite) => tally.failed += 1,
-                Err(Failure::Late) => tally.late += 1,
+                Err(ScoreError::Model | ScoreError::NotFinite) => tally.failed += 1,
+                Err(ScoreError::Late) => tally.late += 1,
                 // The remaining failures are caused by the event, not the model.
                 Err(_) => {}
             }
         }
     }
 
-    fn breaker(&self) -> std::sync::MutexGuard<'_, Breaker> {
+    fn breaker(&self) -> std::sync::MutexGuard<'_, CircuitBreaker> {
         self.breaker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Answer {
+impl PendingScores {
     /// Waits until the job is done or its deadline passes. Returns one outcome per event, and whether late results
     /// opened the circuit breaker.
     pub async fn outcomes(self) -> (Vec<Outcome>, bool) {
@@ -162,42 +169,42 @@ impl Answer {
         let mut outcomes = std::mem::take(&mut *self.outcomes.lock().unwrap_or_else(PoisonError::into_inner));
         outcomes.resize(self.count, None);
         let late = outcomes.iter().any(Option::is_none);
-        let rests = self.worker.breaker().told(self.asked, !late, Instant::now());
+        let rests = self.worker.breaker().record(self.ticket, !late, Instant::now());
         let outcomes: Vec<Outcome> =
-            outcomes.into_iter().map(|outcome| outcome.unwrap_or(Err(Failure::Late))).collect();
+            outcomes.into_iter().map(|outcome| outcome.unwrap_or(Err(ScoreError::Late))).collect();
         self.worker.count(&outcomes);
         (outcomes, rests)
     }
 }
 
-impl Alive {
+impl ThreadCountGuard {
     fn new(count: &Arc<AtomicUsize>) -> Option<Self> {
         let counted = Self(count.clone());
         (count.fetch_add(1, Ordering::AcqRel) < WORKERS_MAX).then_some(counted)
     }
 }
 
-impl Drop for Alive {
+impl Drop for ThreadCountGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
 /// Runs `work` and converts a panic into an error.
-fn contained<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+fn catch_panic<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work))
         .unwrap_or_else(|panic| Err(format!("the model panicked: {}", panic_message(panic.as_ref()))))
 }
 
 /// Runs the model on rows of zeros to reject one that cannot run at all. The scores are ignored.
-fn try_out(mut engine: Box<dyn Engine>, columns: usize) -> Result<Box<dyn Engine>, String> {
+fn warm_up(mut engine: Box<dyn Engine>, columns: usize) -> Result<Box<dyn Engine>, String> {
     for count in [1, 2] {
         engine::run(engine.as_mut(), &vec![0.0; columns * count], count)?;
     }
     Ok(engine)
 }
 
-fn serve(mut engine: Box<dyn Engine>, jobs: &Receiver<Job>, setup: &Setup) {
+fn serve(mut engine: Box<dyn Engine>, jobs: &Receiver<ScoreJob>, setup: &WorkerSettings) {
     while let Ok(first) = jobs.recv() {
         let mut batch = vec![first];
         let mut rows = batch.iter().map(|job| job.rows.len()).sum::<usize>();
@@ -216,31 +223,31 @@ fn serve(mut engine: Box<dyn Engine>, jobs: &Receiver<Job>, setup: &Setup) {
 }
 
 /// Location in a job where the outcome of one row is stored.
-struct Place<'j> {
-    job: &'j Job,
-    at: usize,
+struct RowSlot<'j> {
+    job: &'j ScoreJob,
+    index: usize,
 }
 
-impl Place<'_> {
-    fn settle(&self, outcome: Outcome) {
+impl RowSlot<'_> {
+    fn set(&self, outcome: Outcome) {
         let mut outcomes = self.job.outcomes.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(slot) = outcomes.get_mut(self.at) {
+        if let Some(slot) = outcomes.get_mut(self.index) {
             *slot = Some(outcome);
         }
     }
 }
 
-fn score(engine: &mut dyn Engine, jobs: &[Job], setup: &Setup) {
+fn score(engine: &mut dyn Engine, jobs: &[ScoreJob], setup: &WorkerSettings) {
     let (mut rows, mut places) = (Vec::new(), Vec::new());
     for job in jobs {
-        for (at, data) in job.rows.iter().enumerate() {
+        for (index, data) in job.rows.iter().enumerate() {
             if Instant::now() >= job.deadline {
                 break;
             }
-            let place = Place { job, at };
-            match setup.fields.row(data, &mut rows) {
+            let place = RowSlot { job, index };
+            match setup.fields.append_row(data, &mut rows) {
                 Ok(()) => places.push(place),
-                Err(why) => place.settle(Err(Failure::Unmapped(why))),
+                Err(why) => place.set(Err(ScoreError::Features(why))),
             }
             if places.len() == setup.batch_max {
                 run(engine, &rows, &places, setup);
@@ -252,19 +259,19 @@ fn score(engine: &mut dyn Engine, jobs: &[Job], setup: &Setup) {
     run(engine, &rows, &places, setup);
 }
 
-fn run(engine: &mut dyn Engine, rows: &[f32], places: &[Place<'_>], setup: &Setup) {
+fn run(engine: &mut dyn Engine, rows: &[f32], places: &[RowSlot<'_>], setup: &WorkerSettings) {
     if places.is_empty() {
         return;
     }
-    match contained(|| engine::run(engine, rows, places.len())) {
+    match catch_panic(|| engine::run(engine, rows, places.len())) {
         Ok(scores) => {
             for (place, score) in places.iter().zip(scores) {
-                place.settle(if score.is_finite() { Ok(score) } else { Err(Failure::NotFinite) });
+                place.set(if score.is_finite() { Ok(score) } else { Err(ScoreError::NotFinite) });
             }
         }
         Err(reason) if places.len() == 1 => {
             tracing::debug!(reason, "the model failed on an event");
-            places.iter().for_each(|place| place.settle(Err(Failure::Model)));
+            places.iter().for_each(|place| place.set(Err(ScoreError::Model)));
         }
         // One bad row may have failed the whole batch, so retry the rows individually.
         Err(_) => {

@@ -5,15 +5,15 @@
 //! cloud.
 
 pub mod bridge;
+mod command_results;
 pub mod dapr;
 pub mod decode;
-pub mod heard;
+pub mod device_activity;
 pub mod http;
 pub mod identity;
 pub mod mapping;
 pub mod mqtt;
-pub mod refusal;
-mod results;
+pub mod rejection;
 pub mod router;
 pub mod scoring;
 mod trace;

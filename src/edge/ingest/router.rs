@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, PoisonError, RwLock};
 
-use super::heard::Heard;
+use super::device_activity::DeviceActivity;
 use tidegate_common::event::pattern::matches;
 use tidegate_config::edge::Lane;
-use tidegate_storage::outbox::{Outbox, Writer};
+use tidegate_storage::outbox::{Outbox, OutboxWriter};
 
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum RouterError {
@@ -19,14 +19,14 @@ pub enum RouterError {
 #[derive(Clone)]
 pub struct Router {
     table: Arc<RwLock<Arc<Table>>>,
-    heard: Heard,
+    device_activity: DeviceActivity,
 }
 
 impl Router {
     /// Pairs every configured lane with its outbox writer.
     pub fn new(lanes: &[Lane], outbox: &Outbox) -> Result<Self, RouterError> {
         let table = Arc::new(RwLock::new(Arc::new(Table::new(lanes, outbox)?)));
-        Ok(Self { table, heard: Heard::default() })
+        Ok(Self { table, device_activity: DeviceActivity::default() })
     }
 
     /// Replaces the routing table. Callers that already hold the old table keep using it.
@@ -36,8 +36,8 @@ impl Router {
     }
 
     /// Returns the device activity table, in which every ingest protocol records its events.
-    pub fn heard(&self) -> &Heard {
-        &self.heard
+    pub fn device_activity(&self) -> &DeviceActivity {
+        &self.device_activity
     }
 
     /// Returns a snapshot of the routing table. Use one snapshot for all events that belong together.
@@ -49,8 +49,8 @@ impl Router {
 /// The lanes in configuration order, each with its outbox writer. Never empty.
 #[derive(Clone)]
 pub struct Table {
-    matching: Vec<(Vec<String>, Writer)>,
-    rest: Writer,
+    matching: Vec<(Vec<String>, OutboxWriter)>,
+    rest: OutboxWriter,
 }
 
 impl Table {
@@ -61,17 +61,17 @@ impl Table {
         Ok(Self { matching, rest: writer(last)? })
     }
 
-    pub fn lane_named(&self, name: &str) -> Option<&Writer> {
+    pub fn lane_named(&self, name: &str) -> Option<&OutboxWriter> {
         self.matching.iter().map(|(_, writer)| writer).chain([&self.rest]).find(|writer| writer.lane() == name)
     }
 
     /// Returns the lane `named` by a topic or mapping if it exists, otherwise the lane for the event type `ty`.
-    pub fn choose(&self, named: Option<&str>, ty: &str) -> &Writer {
+    pub fn choose(&self, named: Option<&str>, ty: &str) -> &OutboxWriter {
         named.and_then(|name| self.lane_named(name)).unwrap_or_else(|| self.lane_for(ty))
     }
 
     /// Returns the first lane whose patterns match the event type `ty`, or the last lane.
-    pub fn lane_for(&self, ty: &str) -> &Writer {
+    pub fn lane_for(&self, ty: &str) -> &OutboxWriter {
         self.matching
             .iter()
             .find(|(patterns, _)| patterns.is_empty() || patterns.iter().any(|p| matches(p, ty)))
@@ -104,7 +104,7 @@ mod tests {
         assert_eq!(router.lane_for("motor.alarm").lane(), "alarms");
         assert_eq!(router.lane_for("fire").lane(), "alarms");
         assert_eq!(router.lane_for("firewood").lane(), "rest");
-        assert_eq!(router.lane_named("rest").map(Writer::lane), Some("rest"));
+        assert_eq!(router.lane_named("rest").map(OutboxWriter::lane), Some("rest"));
         assert!(router.lane_named("other").is_none());
         assert_eq!(router.choose(Some("rest"), "fire").lane(), "rest");
         assert_eq!(router.choose(None, "fire").lane(), "alarms");

@@ -30,28 +30,32 @@ impl Scoring {
     }
 
     /// Returns `true` if a model scores events of type `ty`. Other events can skip scoring entirely.
-    pub fn wants(&self, ty: &str) -> bool {
-        self.inference.wants(ty)
+    pub fn needs_score(&self, ty: &str) -> bool {
+        self.inference.scores_type(ty)
     }
 
     /// Returns the events with their scores added.
     ///
     /// Alarms are stored first, because otherwise an event whose acknowledgment was lost could end up without its
     /// alarm. A resent event produces the same alarm, which is deduplicated.
-    pub async fn of(&self, events: Vec<Event>) -> Vec<Event> {
-        if !events.iter().any(|event| self.wants(&event.ty)) {
+    pub async fn score(&self, events: Vec<Event>) -> Vec<Event> {
+        if !events.iter().any(|event| self.needs_score(&event.ty)) {
             return events;
         }
-        self.finish(self.inference.begin(events)).await
+        self.finish(self.inference.submit(events)).await
     }
 
     /// Scores the events in `asked`, each given with its index in `batch`, and returns the updated batch.
     ///
     /// Scoring starts immediately. Alarms are stored only when the future is polled.
-    pub fn of_batch(&self, mut batch: Batch, asked: Vec<(usize, Event)>) -> impl Future<Output = Batch> + Send + use<> {
+    pub fn score_batch(
+        &self,
+        mut batch: Batch,
+        asked: Vec<(usize, Event)>,
+    ) -> impl Future<Output = Batch> + Send + use<> {
         let this = self.clone();
         let (places, events): (Vec<usize>, Vec<Event>) = asked.into_iter().unzip();
-        let pending = self.inference.begin(events);
+        let pending = self.inference.submit(events);
         async move {
             let events = this.finish(pending).await;
             batch.replace(places.into_iter().zip(&events));
@@ -59,7 +63,7 @@ impl Scoring {
         }
     }
 
-    async fn finish(&self, pending: crate::inference::Pending) -> Vec<Event> {
+    async fn finish(&self, pending: crate::inference::PendingEvents) -> Vec<Event> {
         let scored = pending.finish().await;
         if !scored.alarms.is_empty() {
             self.store(scored.alarms).await;
@@ -80,7 +84,7 @@ impl Scoring {
             let Some((batch, of_batch)) = batches.get_mut(at) else { continue };
             match batch.push(&alarm.event) {
                 Ok(()) => of_batch.push(alarm),
-                Err(e) => alarm.is_lost(&e.to_string()),
+                Err(e) => alarm.record_lost(&e.to_string()),
             }
         }
         batches.retain(|(batch, _)| !batch.is_empty());
@@ -88,7 +92,7 @@ impl Scoring {
             // A timeout is ignored: the alarm is already queued, and if the disk fails, the event's own append fails
             // too.
             if let Ok(Err(e)) = tokio::time::timeout_at(give_up, append(batch, give_up)).await {
-                alarms.iter().for_each(|alarm| alarm.is_lost(&e.to_string()));
+                alarms.iter().for_each(|alarm| alarm.record_lost(&e.to_string()));
             }
         }
     }
@@ -99,7 +103,7 @@ async fn append(mut batch: Batch, give_up: Instant) -> Result<(), AppendError> {
         match batch.submit() {
             Ok(receipt) => {
                 // Flush now, because the scored event waits for this commit and then for its own.
-                batch.hurry();
+                batch.flush();
                 return receipt.await.map(drop);
             }
             Err(AppendError::Busy { .. }) if Instant::now() + BUSY_RETRY < give_up => {
@@ -126,7 +130,7 @@ mod tests {
         config.outbox.commit_wait = Duration::from_secs(3600);
         let outbox = testing::open(&config);
         let scoring = Scoring::new(site.inference.clone(), Router::new(&config.lanes, &outbox).unwrap());
-        scoring.of(vec![event("1", 0.5, 0.5)]).await;
+        scoring.score(vec![event("1", 0.5, 0.5)]).await;
         let mut reader = outbox.reader("telemetry").unwrap();
         let stored = tokio::time::timeout(Duration::from_secs(60), reader.read(1, 1 << 20)).await;
         assert_eq!(stored.expect("the alarm").unwrap().len(), 1);

@@ -3,11 +3,11 @@
 use hyper::header::HeaderMap;
 
 use tidegate_common::event::Event;
-use tidegate_common::event::trace::{TRACEPARENT, TRACESTATE, TraceContext, says_something};
+use tidegate_common::event::trace::{TRACEPARENT, TRACESTATE, TraceContext, has_trace_attributes};
 use tidegate_common::observe::spans;
 
 /// Parses the trace context from HTTP headers (W3C Trace Context §3).
-pub fn of_headers(headers: &HeaderMap) -> Option<TraceContext> {
+pub fn from_headers(headers: &HeaderMap) -> Option<TraceContext> {
     if !headers.contains_key(TRACEPARENT) {
         return None;
     }
@@ -16,7 +16,7 @@ pub fn of_headers(headers: &HeaderMap) -> Option<TraceContext> {
 }
 
 /// Parses the trace context from MQTT 5.0 user properties (W3C Trace Context: MQTT protocol).
-pub fn of_properties(user: &[(String, String)]) -> Option<TraceContext> {
+pub fn from_properties(user: &[(String, String)]) -> Option<TraceContext> {
     let all =
         |wanted: &'static str| user.iter().filter(move |(name, _)| name == wanted).map(|(_, value)| value.as_str());
     TraceContext::new(all(TRACEPARENT), all(TRACESTATE))
@@ -25,13 +25,13 @@ pub fn of_properties(user: &[(String, String)]) -> Option<TraceContext> {
 /// Adds `context` to an event that has no trace context of its own, if the event stays within `bytes_max`.
 ///
 /// Without a context, a sample of the events starts a new trace (`trace.sample`).
-pub fn give(context: Option<&TraceContext>, event: &mut Event, bytes_max: u64) {
+pub fn attach(context: Option<&TraceContext>, event: &mut Event, bytes_max: u64) {
     match context {
-        Some(context) => context.give(event, bytes_max),
-        None if says_something(event) => {}
+        Some(context) => context.apply_to(event, bytes_max),
+        None if has_trace_attributes(event) => {}
         None => {
             if let Some(begun) = spans::sample(event) {
-                begun.give(event, bytes_max);
+                begun.apply_to(event, bytes_max);
             }
         }
     }

@@ -16,11 +16,11 @@ use serde::{Deserialize, Serialize};
 
 use super::store::Version;
 use crate::downlink::trial::STARTS_MAX;
-use tidegate_fleet::artefact::model::MODELS_MAX;
-use tidegate_fleet::artefact::{Mode, ModelAssigned};
-use tidegate_fleet::manifest::Name;
-use tidegate_fleet::number::Number;
-use tidegate_fleet::report::{ModelOutcome, What};
+use tidegate_fleet::artifact::model::MODELS_MAX;
+use tidegate_fleet::artifact::{Mode, ModelAssignment};
+use tidegate_fleet::manifest::ModelName;
+use tidegate_fleet::number::AssignmentNumber;
+use tidegate_fleet::report::{ModelOutcome, ReportBody};
 
 /// Maximum size of the encoded state in bytes: two lists of [`VERSIONS_MAX`] entries, plus the reports with their
 /// reason and detail texts.
@@ -28,7 +28,7 @@ pub const RECORD_BYTES_MAX: usize = 512 * 1024;
 
 /// Maximum number of tracked versions. This includes models that the latest assignment no longer lists, which stay
 /// unchanged.
-pub const WANTED_MAX: usize = 4 * MODELS_MAX;
+pub const VERSIONS_MAX: usize = 4 * MODELS_MAX;
 
 /// Maximum number of unacknowledged reports, beyond which the oldest is dropped. Each model version produces two
 /// reports.
@@ -60,17 +60,17 @@ pub enum Step {
 
 /// An assigned model version and its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wanted {
-    pub assigned: ModelAssigned,
+pub struct DesiredVersion {
+    pub assigned: ModelAssignment,
     /// Number of the assignment that requested this version.
-    pub number: Number,
+    pub number: AssignmentNumber,
     pub step: Step,
     /// Number of process starts during this step. Absent in records written by older releases.
     #[serde(default)]
     pub starts: u8,
 }
 
-impl Wanted {
+impl DesiredVersion {
     /// Returns the model name and version number.
     pub fn version(&self) -> Version {
         (self.assigned.name.clone(), self.assigned.version)
@@ -81,19 +81,19 @@ impl Wanted {
         self.starts > STARTS_MAX
     }
 
-    fn is_deciding(&self) -> bool {
+    fn is_undecided(&self) -> bool {
         matches!(self.step, Step::Trial | Step::Reverting { .. })
     }
 }
 
 /// A model report that the cloud has not acknowledged yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Told {
+pub struct PendingReport {
     /// Sequence number of the report, which increases with every report.
     pub seq: u64,
     /// Number of the assignment that the report refers to.
-    pub number: Number,
-    pub name: Name,
+    pub number: AssignmentNumber,
+    pub name: ModelName,
     pub version: u64,
     pub outcome: ModelOutcome,
     /// Machine-readable reason code, as in [`ReportBody::Model`].
@@ -104,8 +104,8 @@ pub struct Told {
     pub detail: String,
 }
 
-impl std::convert::From<&Told> for What {
-    fn from(told: &Told) -> Self {
+impl std::convert::From<&PendingReport> for ReportBody {
+    fn from(told: &PendingReport) -> Self {
         Self::Model {
             seq: told.seq,
             epoch: told.number.epoch,
@@ -121,59 +121,64 @@ impl std::convert::From<&Told> for What {
 
 /// An assignment that is deferred until the current trial ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Next {
-    at: Number,
-    models: Vec<ModelAssigned>,
+struct QueuedAssignment {
+    at: AssignmentNumber,
+    models: Vec<ModelAssignment>,
 }
 
 /// Durable state of all models assigned to this gateway, with the reports not yet acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Desired {
+pub struct DesiredModels {
     /// Number of the newest applied assignment.
-    at: Number,
-    next: Option<Next>,
+    at: AssignmentNumber,
+    next: Option<QueuedAssignment>,
     last_report: u64,
-    wanted: Vec<Wanted>,
-    reports: VecDeque<Told>,
+    wanted: Vec<DesiredVersion>,
+    reports: VecDeque<PendingReport>,
 }
 
-impl Desired {
+impl DesiredModels {
     /// Applies the models of assignment `at`, unless it is not newer than the last one. Models that it does not list
     /// stay unchanged.
     ///
     /// `used` returns whether a model is already in its assigned version and mode.
-    pub fn assign(&mut self, at: Number, models: &[ModelAssigned], used: impl Fn(&ModelAssigned) -> bool) {
+    pub fn assign(
+        &mut self,
+        at: AssignmentNumber,
+        models: &[ModelAssignment],
+        used: impl Fn(&ModelAssignment) -> bool,
+    ) {
         if at <= self.next.as_ref().map_or(self.at, |next| next.at) {
             return;
         }
         let before = self.next.take().map(|next| next.models).unwrap_or_default();
-        let is_listed = |name: &Name| models.iter().any(|model| model.name == *name);
+        let is_listed = |name: &ModelName| models.iter().any(|model| model.name == *name);
         let kept = before.into_iter().filter(|model| !is_listed(&model.name));
-        let models: Vec<ModelAssigned> = models.iter().cloned().chain(kept).take(WANTED_MAX).collect();
-        self.next = Some(Next { at, models });
-        self.go_on(used);
+        let models: Vec<ModelAssignment> = models.iter().cloned().chain(kept).take(VERSIONS_MAX).collect();
+        self.next = Some(QueuedAssignment { at, models });
+        self.advance(used);
     }
 
     /// Applies the queued assignment, unless a trial or revert is in progress.
-    pub fn go_on(&mut self, used: impl Fn(&ModelAssigned) -> bool) {
-        if self.wanted.iter().any(Wanted::is_deciding) {
+    pub fn advance(&mut self, used: impl Fn(&ModelAssignment) -> bool) {
+        if self.wanted.iter().any(DesiredVersion::is_undecided) {
             return;
         }
-        let Some(Next { at, models }) = self.next.take() else { return };
+        let Some(QueuedAssignment { at, models }) = self.next.take() else { return };
         self.at = at;
-        let is_listed = |wanted: &Wanted| models.iter().any(|model| model.name == wanted.assigned.name);
+        let is_listed = |wanted: &DesiredVersion| models.iter().any(|model| model.name == wanted.assigned.name);
         let (replaced, kept) = std::mem::take(&mut self.wanted).into_iter().partition::<Vec<_>, _>(is_listed);
         self.wanted = kept;
         for assigned in models {
-            let same = |wanted: &&Wanted| wanted.assigned == assigned && wanted.step == Step::Done;
+            let same = |wanted: &&DesiredVersion| wanted.assigned == assigned && wanted.step == Step::Done;
             let stays = replaced.iter().any(|wanted| same(&wanted)) && used(&assigned);
             let (mode, step) = (assigned.mode, if stays { Step::Done } else { Step::Fetch });
-            self.wanted.push(Wanted { assigned: assigned.clone(), number: at, step, starts: 0 });
+            self.wanted.push(DesiredVersion { assigned: assigned.clone(), number: at, step, starts: 0 });
             if stays {
-                self.tell(&assigned, at, as_assigned(mode), "", "");
+                self.report(&assigned, at, success_outcome(mode), "", "");
             }
         }
-        let over = self.wanted.len().saturating_sub(WANTED_MAX);
+        let over = self.wanted.len().saturating_sub(VERSIONS_MAX);
         self.wanted.drain(..over);
     }
 
@@ -181,7 +186,7 @@ impl Desired {
     ///
     /// A version on trial may have crashed the previous process, so it is reverted after too many starts. `is_shadow`
     /// returns whether a version is running as the shadow.
-    pub fn started(&mut self, is_shadow: impl Fn(&Version) -> bool) {
+    pub fn record_startup(&mut self, is_shadow: impl Fn(&Version) -> bool) {
         for wanted in &mut self.wanted {
             let is_tried = match (&wanted.step, wanted.assigned.mode) {
                 (Step::Trial, _) => true,
@@ -199,101 +204,101 @@ impl Desired {
     }
 
     /// Returns whether this version is being reverted.
-    pub fn is_going(&self, name: &Name, version: u64) -> bool {
-        let is = |wanted: &Wanted| (&wanted.assigned.name, wanted.assigned.version) == (name, version);
+    pub fn is_reverting(&self, name: &ModelName, version: u64) -> bool {
+        let is = |wanted: &DesiredVersion| (&wanted.assigned.name, wanted.assigned.version) == (name, version);
         self.wanted.iter().any(|wanted| is(wanted) && matches!(wanted.step, Step::Reverting { .. }))
     }
 
     /// Returns the version that is on trial or being reverted, if any.
-    pub fn deciding(&self) -> Option<&Wanted> {
-        self.wanted.iter().find(|wanted| wanted.is_deciding())
+    pub fn undecided(&self) -> Option<&DesiredVersion> {
+        self.wanted.iter().find(|wanted| wanted.is_undecided())
     }
 
     /// Returns the version of `name` that is on trial or being reverted, if any.
-    pub fn on_trial(&self, name: &Name) -> Option<&Wanted> {
-        self.wanted.iter().find(|wanted| wanted.assigned.name == *name && wanted.is_deciding())
+    pub fn on_trial(&self, name: &ModelName) -> Option<&DesiredVersion> {
+        self.wanted.iter().find(|wanted| wanted.assigned.name == *name && wanted.is_undecided())
     }
 
     /// Returns whether `wanted` is still part of the desired state, at the same step.
-    pub fn wants(&self, wanted: &Wanted) -> bool {
+    pub fn contains(&self, wanted: &DesiredVersion) -> bool {
         self.wanted.contains(wanted)
     }
 
-    pub fn wanted(&self) -> &[Wanted] {
+    pub fn versions(&self) -> &[DesiredVersion] {
         &self.wanted
     }
 
     /// Returns the versions that must not be evicted to free disk space.
-    pub fn keeps(&self) -> BTreeSet<Version> {
+    pub fn pinned(&self) -> BTreeSet<Version> {
         let uses = self.wanted.iter().filter(|w| w.assigned.mode != Mode::Off && w.step != Step::Over);
         uses.map(|wanted| (wanted.assigned.name.clone(), wanted.assigned.version)).collect()
     }
 
     /// Returns whether a version of `name` is assigned in shadow mode.
-    pub fn shadows(&self, name: &Name) -> bool {
+    pub fn has_shadow(&self, name: &ModelName) -> bool {
         self.wanted.iter().any(|w| w.assigned.name == *name && w.assigned.mode == Mode::Shadow && w.step != Step::Over)
     }
 
     /// Records that a version was fetched. In active mode, this starts its trial.
-    pub fn fetched(&mut self, of: &Wanted) {
+    pub fn fetched(&mut self, of: &DesiredVersion) {
         let step = if of.assigned.mode == Mode::Active { Step::Trial } else { Step::Fetch };
         if self.set(of, step) {
-            self.tell(&of.assigned, of.number, ModelOutcome::Fetched, "", "");
+            self.report(&of.assigned, of.number, ModelOutcome::Fetched, "", "");
         }
     }
 
     /// Records that a version has reached its assigned mode.
-    pub fn done(&mut self, of: &Wanted) {
+    pub fn done(&mut self, of: &DesiredVersion) {
         if self.set(of, Step::Done) {
-            self.tell(&of.assigned, of.number, as_assigned(of.assigned.mode), "", "");
+            self.report(&of.assigned, of.number, success_outcome(of.assigned.mode), "", "");
         }
     }
 
     /// Records that a version failed and must be reverted.
-    pub fn failing(&mut self, of: &Wanted, reason: &str, detail: &str) {
-        let step = Step::Reverting { reason: cut(reason), detail: cut(detail) };
+    pub fn start_revert(&mut self, of: &DesiredVersion, reason: &str, detail: &str) {
+        let step = Step::Reverting { reason: truncate(reason), detail: truncate(detail) };
         self.set(of, step);
     }
 
     /// Records that the previous version is active again.
-    pub fn reverted(&mut self, of: &Wanted) {
+    pub fn reverted(&mut self, of: &DesiredVersion) {
         if let Step::Reverting { reason, detail } = &of.step
             && self.set(of, Step::Over)
         {
-            self.tell(&of.assigned, of.number, ModelOutcome::Reverted, reason, detail);
+            self.report(&of.assigned, of.number, ModelOutcome::Reverted, reason, detail);
         }
     }
 
     /// Records that a version was rejected and must not be used.
-    pub fn refused(&mut self, of: &Wanted, reason: &str, detail: &str) {
+    pub fn rejected(&mut self, of: &DesiredVersion, reason: &str, detail: &str) {
         if self.set(of, Step::Over) {
-            self.tell(&of.assigned, of.number, ModelOutcome::Refused, reason, detail);
+            self.report(&of.assigned, of.number, ModelOutcome::Refused, reason, detail);
         }
     }
 
     /// Records that a version in use was found corrupted and was deactivated, and schedules it to be fetched again.
-    pub fn damaged(&mut self, name: &Name, version: u64) {
-        let is = |wanted: &&mut Wanted| (&wanted.assigned.name, wanted.assigned.version) == (name, version);
+    pub fn damaged(&mut self, name: &ModelName, version: u64) {
+        let is = |wanted: &&mut DesiredVersion| (&wanted.assigned.name, wanted.assigned.version) == (name, version);
         let done = self.wanted.iter_mut().filter(is).filter(|w| w.step == Step::Done && w.assigned.mode != Mode::Off);
         let damaged = done.map(|wanted| {
-            let again = Wanted { step: Step::Fetch, ..wanted.clone() };
+            let again = DesiredVersion { step: Step::Fetch, ..wanted.clone() };
             std::mem::replace(wanted, again)
         });
-        let damaged: Vec<Wanted> = damaged.collect();
+        let damaged: Vec<DesiredVersion> = damaged.collect();
         let detail = "the model file on this gateway's disk was damaged and is being fetched again; check the disk";
         for of in damaged {
-            self.tell(&of.assigned, of.number, ModelOutcome::Reverted, "damaged", detail);
+            self.report(&of.assigned, of.number, ModelOutcome::Reverted, "damaged", detail);
         }
     }
 
     /// Records a local rollback by an operator. The model is left unchanged until it is assigned again.
-    pub fn left(&mut self, name: &Name) {
-        let is = |wanted: &&mut Wanted| wanted.assigned.name == *name && wanted.assigned.mode == Mode::Active;
+    pub fn rolled_back_locally(&mut self, name: &ModelName) {
+        let is = |wanted: &&mut DesiredVersion| wanted.assigned.name == *name && wanted.assigned.mode == Mode::Active;
         self.wanted.iter_mut().filter(is).filter(|w| w.step == Step::Done).for_each(|wanted| wanted.step = Step::Over);
     }
 
     /// Returns the reports that the cloud has not acknowledged, oldest first.
-    pub fn reports(&self) -> impl Iterator<Item = &Told> {
+    pub fn reports(&self) -> impl Iterator<Item = &PendingReport> {
         self.reports.iter()
     }
 
@@ -319,23 +324,30 @@ impl Desired {
         (bytes.get(end..)? == format!("\n{:08x}\n", crc32fast::hash(json)).as_bytes()).then_some(read)
     }
 
-    fn set(&mut self, of: &Wanted, step: Step) -> bool {
+    fn set(&mut self, of: &DesiredVersion, step: Step) -> bool {
         let found = self.wanted.iter_mut().find(|wanted| *wanted == of);
         found.map(|wanted| (wanted.step, wanted.starts) = (step, 0)).is_some()
     }
 
-    fn tell(&mut self, of: &ModelAssigned, number: Number, outcome: ModelOutcome, reason: &str, detail: &str) {
+    fn report(
+        &mut self,
+        of: &ModelAssignment,
+        number: AssignmentNumber,
+        outcome: ModelOutcome,
+        reason: &str,
+        detail: &str,
+    ) {
         self.last_report += 1;
         if self.reports.len() >= REPORTS_MAX {
             self.reports.pop_front();
         }
         let (name, version, seq) = (of.name.clone(), of.version, self.last_report);
-        let (reason, detail) = (cut(reason), cut(detail));
-        self.reports.push_back(Told { seq, number, name, version, outcome, reason, detail });
+        let (reason, detail) = (truncate(reason), truncate(detail));
+        self.reports.push_back(PendingReport { seq, number, name, version, outcome, reason, detail });
     }
 }
 
-fn as_assigned(mode: Mode) -> ModelOutcome {
+fn success_outcome(mode: Mode) -> ModelOutcome {
     match mode {
         Mode::Active => ModelOutcome::Active,
         Mode::Shadow => ModelOutcome::Shadowing,
@@ -343,7 +355,7 @@ fn as_assigned(mode: Mode) -> ModelOutcome {
     }
 }
 
-fn cut(text: &str) -> String {
+fn truncate(text: &str) -> String {
     let end = (0..=text.len().min(TEXT_BYTES_MAX)).rev().find(|end| text.is_char_boundary(*end));
     text.get(..end.unwrap_or(0)).unwrap_or_default().to_owned()
 }
@@ -353,18 +365,18 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::models::turns::Turns;
-    use tidegate_fleet::artefact::Digest;
+    use crate::models::scheduler::ModelScheduler;
+    use tidegate_fleet::artifact::Sha256Digest;
 
     /// Returns the next work item, assuming none is in backoff.
-    fn work(desired: &Desired) -> Option<Wanted> {
-        Turns::default().next(desired, 0, true).cloned()
+    fn work(desired: &DesiredModels) -> Option<DesiredVersion> {
+        ModelScheduler::default().next(desired, 0, true).cloned()
     }
 
-    fn model(name: u8, version: u64, mode: u8) -> ModelAssigned {
+    fn model(name: u8, version: u64, mode: u8) -> ModelAssignment {
         let mode = [Mode::Active, Mode::Shadow, Mode::Off][usize::from(mode % 3)];
-        let name = Name::parse(&format!("m{name}")).unwrap();
-        ModelAssigned { name, version, digest: Digest::of(&version.to_le_bytes()), mode }
+        let name = ModelName::parse(&format!("m{name}")).unwrap();
+        ModelAssignment { name, version, digest: Sha256Digest::of(&version.to_le_bytes()), mode }
     }
 
     #[derive(Clone, Debug)]
@@ -393,9 +405,9 @@ mod tests {
 
         #[test]
         fn every_assigned_version_is_decided_once_and_a_trial_is_never_left_half_done(ops in ops()) {
-            let (mut desired, mut newest, mut told) = (Desired::default(), 0, 0);
+            let (mut desired, mut newest, mut told) = (DesiredModels::default(), 0, 0);
             // Activated versions whose health is not known yet.
-            let mut on_trial: BTreeSet<Name> = BTreeSet::new();
+            let mut on_trial: BTreeSet<ModelName> = BTreeSet::new();
             for op in ops {
                 let before = desired.clone();
                 match op {
@@ -412,12 +424,12 @@ mod tests {
                         match (&work.step, work.assigned.mode, well) {
                             (Step::Fetch, Mode::Active, true) => desired.fetched(&work),
                             (Step::Fetch, _, true) | (Step::Trial, _, true) => desired.done(&work),
-                            (Step::Fetch, _, false) => desired.refused(&work, "code", "words"),
-                            (Step::Trial, _, false) => desired.failing(&work, "code", "words"),
+                            (Step::Fetch, _, false) => desired.rejected(&work, "code", "words"),
+                            (Step::Trial, _, false) => desired.start_revert(&work, "code", "words"),
                             (Step::Reverting { .. }, _, _) => desired.reverted(&work),
                             (Step::Done | Step::Over, _, _) => prop_assert!(false, "{work:?} is no work"),
                         }
-                        desired.go_on(|_| true);
+                        desired.advance(|_| true);
                         if killed {
                             desired = before.clone();
                         }
@@ -427,20 +439,20 @@ mod tests {
                         seq.into_iter().for_each(|seq| desired.acknowledged(seq));
                     }
                 }
-                prop_assert_eq!(Desired::decode(&desired.encode()), Some(desired.clone()));
+                prop_assert_eq!(DesiredModels::decode(&desired.encode()), Some(desired.clone()));
                 prop_assert!(desired.encode().len() <= RECORD_BYTES_MAX);
                 prop_assert!(desired.last_report >= told && desired.reports().all(|r| r.seq <= desired.last_report));
                 told = desired.last_report;
-                for wanted in desired.wanted().iter().filter(|wanted| wanted.is_deciding()) {
+                for wanted in desired.versions().iter().filter(|wanted| wanted.is_undecided()) {
                     on_trial.insert(wanted.assigned.name.clone());
                 }
                 // A model on trial either stays on trial or has its outcome recorded under that assignment.
                 on_trial.retain(|name| {
-                    let of: Vec<_> = desired.wanted().iter().filter(|w| w.assigned.name == *name).collect();
+                    let of: Vec<_> = desired.versions().iter().filter(|w| w.assigned.name == *name).collect();
                     assert!(!of.is_empty(), "{name} was forgotten on trial");
-                    of.iter().any(|w| w.is_deciding())
+                    of.iter().any(|w| w.is_undecided())
                 });
-                prop_assert!(desired.wanted().iter().filter(|w| w.is_deciding()).count() <= 1);
+                prop_assert!(desired.versions().iter().filter(|w| w.is_undecided()).count() <= 1);
             }
             // All work eventually finishes.
             for _ in 0..200 {
@@ -450,7 +462,7 @@ mod tests {
                     (Step::Reverting { .. }, _) => desired.reverted(&work),
                     _ => desired.done(&work),
                 }
-                desired.go_on(|_| true);
+                desired.advance(|_| true);
             }
             prop_assert!(work(&desired).is_none() && desired.next.is_none());
             prop_assert_eq!(desired.at, newest.into());
@@ -458,21 +470,21 @@ mod tests {
 
         #[test]
         fn a_damaged_record_is_none(at in any::<prop::sample::Index>(), flip in 1_u8..) {
-            let mut desired = Desired::default();
+            let mut desired = DesiredModels::default();
             desired.assign(3.into(), &[model(1, 2, 0)], |_| true);
             let mut bytes = desired.encode();
             *at.get_mut(&mut bytes) ^= flip;
-            prop_assert_eq!(Desired::decode(&bytes), None);
+            prop_assert_eq!(DesiredModels::decode(&bytes), None);
         }
     }
 
     #[test]
     fn a_version_that_ends_the_process_each_time_is_taken_back_and_lets_a_newer_assignment_in() {
         for mode in [0, 1] {
-            let mut desired = Desired::default();
+            let mut desired = DesiredModels::default();
             desired.assign(1.into(), &[model(1, 1, mode)], |_| false);
             for _ in 0..10 {
-                desired.started(|_| false);
+                desired.record_startup(|_| false);
             }
             let fetched = work(&desired).unwrap();
             assert_eq!(fetched.step, Step::Fetch, "a start costs a fetch nothing");
@@ -482,34 +494,34 @@ mod tests {
             }
             let step = work(&desired).unwrap().step;
             for _ in 0..STARTS_MAX {
-                desired.started(|_| true);
-                desired = Desired::decode(&desired.encode()).unwrap();
+                desired.record_startup(|_| true);
+                desired = DesiredModels::decode(&desired.encode()).unwrap();
                 assert_eq!(work(&desired).unwrap().step, step);
             }
-            desired.started(|_| true);
+            desired.record_startup(|_| true);
             let going = work(&desired).unwrap();
-            assert!(desired.is_going(&going.assigned.name, 1), "{going:?}");
+            assert!(desired.is_reverting(&going.assigned.name, 1), "{going:?}");
             desired.reverted(&going);
             let told = desired.reports().last().unwrap();
             assert_eq!((told.outcome, told.reason.as_str()), (ModelOutcome::Reverted, "too-many-starts"));
-            desired.go_on(|_| false);
+            desired.advance(|_| false);
             assert_eq!(work(&desired).map(|next| next.assigned.mode), (mode == 0).then_some(Mode::Off));
         }
     }
 
     #[test]
     fn a_record_without_starts_is_read() {
-        let mut desired = Desired::default();
+        let mut desired = DesiredModels::default();
         desired.assign(1.into(), &[model(1, 1, 0)], |_| false);
         let text = String::from_utf8(desired.encode()).unwrap();
         let json = text.lines().next().unwrap().replace(",\"starts\":0", "");
         let before = format!("{json}\n{:08x}\n", crc32fast::hash(json.as_bytes()));
-        assert!(before.len() < text.len() && Desired::decode(before.as_bytes()) == Some(desired));
+        assert!(before.len() < text.len() && DesiredModels::decode(before.as_bytes()) == Some(desired));
     }
 
     #[test]
     fn what_is_not_listed_stays_and_what_is_in_use_already_is_told_again() {
-        let mut desired = Desired::default();
+        let mut desired = DesiredModels::default();
         desired.assign(1.into(), &[model(1, 1, 0), model(2, 5, 0)], |_| false);
         for _ in 0..4 {
             let work = work(&desired).unwrap();
@@ -519,7 +531,7 @@ mod tests {
         desired.assign(2.into(), &[model(1, 1, 0)], |_| true);
         let last = desired.reports().last().unwrap();
         assert_eq!((last.number, last.outcome, last.version), (2.into(), ModelOutcome::Active, 1));
-        assert!(work(&desired).is_none() && desired.keeps().len() == 2);
+        assert!(work(&desired).is_none() && desired.pinned().len() == 2);
         // A corrupt version is reported and downloaded again.
         desired.damaged(&model(2, 5, 0).name, 5);
         let last = desired.reports().last().unwrap();
@@ -529,7 +541,7 @@ mod tests {
         desired.fetched(&again);
         desired.done(&work(&desired).unwrap());
         // A newer assignment reactivates a version that was rolled back locally.
-        desired.left(&model(1, 1, 0).name);
+        desired.rolled_back_locally(&model(1, 1, 0).name);
         desired.assign(3.into(), &[model(1, 1, 0)], |_| false);
         assert_eq!(work(&desired).unwrap().step, Step::Fetch);
     }

@@ -12,16 +12,16 @@
 //!             └─────────────────────────────────────────────────────────────┘   Wait: for the budget or a message
 //! ```
 
-pub mod pace;
-pub mod places;
+pub mod entry_locator;
+pub mod prefetch;
 pub mod reader;
 pub mod run;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::plan::{Plan, Wanted};
-use tidegate_common::sys::bucket::Bucket;
+use super::plan::{FetchPlan, MissingParts};
+use tidegate_common::sys::token_bucket::TokenBucket;
 use tidegate_fleet::pack::{MESSAGE_BYTES_MAX, PIECE_BYTES_MAX};
 
 /// Maximum number of requested messages in flight; [`prefetch`] chooses the actual number. One megabyte in flight fills
@@ -37,13 +37,13 @@ pub(crate) const RESERVE_BYTES: u64 = PIECE_BYTES_MAX as u64 + 4096;
 
 /// Creates the budget of model downloads: `bytes_per_s`, and a burst of one second or one message, whichever is larger. Messages are
 /// charged when they are requested, because a slow link may deliver several at once.
-pub fn budget(bytes_per_s: u64) -> Bucket {
-    Bucket::with_burst(bytes_per_s.max(1), bytes_per_s.max(RESERVE_BYTES), Duration::ZERO)
+pub fn budget(bytes_per_s: u64) -> TokenBucket {
+    TokenBucket::with_burst(bytes_per_s.max(1), bytes_per_s.max(RESERVE_BYTES), Duration::ZERO)
 }
 
 /// Reserves the size of one message. The error is the time of the next attempt, in milliseconds; `None` means after the next
 /// requested message has arrived.
-pub(crate) fn reserve(budget: &mut Bucket, now_ms: u64) -> Result<(), Option<u64>> {
+pub(crate) fn reserve(budget: &mut TokenBucket, now_ms: u64) -> Result<(), Option<u64>> {
     budget.refill(Duration::from_millis(now_ms));
     if budget.reserved().saturating_add(RESERVE_BYTES) > budget.burst() {
         return Err(None);
@@ -59,41 +59,35 @@ pub(crate) fn reserve(budget: &mut Bucket, now_ms: u64) -> Result<(), Option<u64
 
 /// Position in a pack at which a reader starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum From {
+pub enum ReadStart {
     /// The message at this position, as accurately as it can be located.
-    Place(u32),
+    Position(u32),
     Earliest,
 }
 
 /// Effect returned by [`Fetch::poll`] for the caller to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum FetchAction {
     /// Open a reader on this pack, replacing any previous reader. Messages arrive only after a permit.
     Read {
         /// Identifies the new reader in later actions and events.
         epoch: u64,
         pack: u64,
-        from: From,
+        from: ReadStart,
     },
     /// Grant the reader a flow permit for one more message.
-    Permit {
-        epoch: u64,
-    },
+    Permit { epoch: u64 },
     /// Wait for the next event, but no longer than `until_ms` (in milliseconds) if it is set.
-    Wait {
-        until_ms: Option<u64>,
-    },
+    Wait { until_ms: Option<u64> },
     /// All missing pieces have been fetched.
     Done,
     /// Abandon the download because this pack lacks valid data. Pieces from other packs are kept.
-    GiveUp {
-        pack: u64,
-    },
+    Abandon { pack: u64 },
 }
 
 /// Input to [`Fetch::handle`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event {
+pub enum FetchEvent {
     Message {
         /// Epoch of the reader that received the message.
         epoch: u64,
@@ -102,9 +96,7 @@ pub enum Event {
         content: Content,
     },
     /// The reader reached the end of the pack, so its remaining permits will not be used.
-    End {
-        epoch: u64,
-    },
+    End { epoch: u64 },
     /// The connection was lost, and with it the reader.
     Lost,
 }
@@ -115,7 +107,7 @@ pub enum Content {
     /// The message is not a valid pack message.
     Unreadable,
     /// A part of the pack header, or a piece.
-    Place {
+    Part {
         place: u32,
         /// Whether all chunks expected at this position are now on disk.
         filled: bool,
@@ -123,10 +115,10 @@ pub enum Content {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Reader {
+struct ReaderState {
     epoch: u64,
     pack: u64,
-    from: From,
+    from: ReadStart,
     /// Position at which the reader was meant to start.
     target: u32,
     /// Expected position of the next message.
@@ -134,38 +126,38 @@ struct Reader {
     /// Number of requested messages that have not arrived yet.
     ahead: u32,
     /// Number of received messages that were not needed.
-    passed: u32,
+    skipped: u32,
     /// Whether any message has been received.
     seen: bool,
 }
 
 /// Reason why a reader passed a missing position without receiving it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Missed {
+enum SkippedPart {
     /// The reader apparently started after the position.
     Overshot,
     /// The reader started before the position, so the topic does not contain it.
-    NotThere,
+    Absent,
 }
 
-impl Reader {
+impl ReaderState {
     /// Returns whether to keep this reader in order to reach position `first`.
     ///
     /// Messages before the target, or when reading from the beginning, are read and skipped, because a new reader would
     /// land just as inaccurately. Other gaps are skipped by opening a new reader.
     fn reaches(&self, first: u32) -> bool {
-        self.next == first || (self.next < first && (first <= self.target || self.from == From::Earliest))
+        self.next == first || (self.next < first && (first <= self.target || self.from == ReadStart::Earliest))
     }
 }
 
 /// State machine for downloading the missing pieces of one model version.
 #[derive(Debug)]
 pub struct Fetch<'b> {
-    packs: BTreeMap<u64, Wanted>,
-    budget: &'b mut Bucket,
+    packs: BTreeMap<u64, MissingParts>,
+    budget: &'b mut TokenBucket,
     /// Current limit on requested messages in flight.
     ahead_max: u32,
-    reader: Option<Reader>,
+    reader: Option<ReaderState>,
     epochs: u64,
     /// Number of bad messages and missed positions, per pack.
     bad: BTreeMap<u64, u32>,
@@ -174,149 +166,154 @@ pub struct Fetch<'b> {
 }
 
 impl<'b> Fetch<'b> {
-    pub fn new(plan: Plan, budget: &'b mut Bucket) -> Self {
+    pub fn new(plan: FetchPlan, budget: &'b mut TokenBucket) -> Self {
         let (packs, bad) = (plan.packs, BTreeMap::new());
         Self { packs, budget, ahead_max: 1, reader: None, epochs: 0, bad, from_earliest: None }
     }
 
     /// Sets the limit on messages in flight, which is initially 1 and capped at [`AHEAD_MAX`]. Zero stops new requests,
     /// so that the download can end cleanly.
-    pub fn allow(&mut self, ahead_max: u32) {
+    pub fn set_prefetch(&mut self, ahead_max: u32) {
         self.ahead_max = ahead_max.min(AHEAD_MAX);
     }
 
     /// Returns the positions that are still missing, per pack.
-    pub fn lacking(&self) -> &BTreeMap<u64, Wanted> {
+    pub fn missing(&self) -> &BTreeMap<u64, MissingParts> {
         &self.packs
     }
 
     /// Returns the next action for the caller to perform.
-    pub fn poll(&mut self, now_ms: u64) -> Action {
-        self.packs.retain(|_, wanted| !wanted.lacking.is_empty());
+    pub fn poll(&mut self, now_ms: u64) -> FetchAction {
+        self.packs.retain(|_, wanted| !wanted.positions.is_empty());
         if let Some(pack) = self.packs.keys().find(|pack| self.bad.get(pack).is_some_and(|bad| *bad >= BAD_MAX)) {
-            return Action::GiveUp { pack: *pack };
+            return FetchAction::Abandon { pack: *pack };
         }
-        let Some((pack, wanted)) = self.packs.first_key_value() else { return Action::Done };
-        let (pack, first) = (*pack, wanted.lacking.first().copied().unwrap_or_default());
+        let Some((pack, wanted)) = self.packs.first_key_value() else { return FetchAction::Done };
+        let (pack, first) = (*pack, wanted.positions.first().copied().unwrap_or_default());
         let Some(reader) = self.reader.filter(|reader| reader.pack == pack && reader.reaches(first)) else {
             return self.read(pack, first);
         };
         // Grant permits only for messages that must be skipped and for consecutive missing positions.
         let asked_until = reader.next.saturating_add(reader.ahead);
-        let goes_on = asked_until <= first || wanted.lacking.contains(&asked_until);
+        let goes_on = asked_until <= first || wanted.positions.contains(&asked_until);
         if reader.ahead >= self.ahead_max || !goes_on {
-            return Action::Wait { until_ms: None };
+            return FetchAction::Wait { until_ms: None };
         }
         match reserve(self.budget, now_ms) {
-            Err(until_ms) => Action::Wait { until_ms },
+            Err(until_ms) => FetchAction::Wait { until_ms },
             Ok(()) => {
-                self.reader = Some(Reader { ahead: reader.ahead + 1, ..reader });
-                Action::Permit { epoch: reader.epoch }
+                self.reader = Some(ReaderState { ahead: reader.ahead + 1, ..reader });
+                FetchAction::Permit { epoch: reader.epoch }
             }
         }
     }
 
-    fn read(&mut self, pack: u64, first: u32) -> Action {
+    fn read(&mut self, pack: u64, first: u32) -> FetchAction {
         self.epochs += 1;
         let epoch = self.epochs;
         let (from, next) = match self.from_earliest {
-            Some(earliest) if earliest == pack => (From::Earliest, 0),
-            _ => (From::Place(first), first),
+            Some(earliest) if earliest == pack => (ReadStart::Earliest, 0),
+            _ => (ReadStart::Position(first), first),
         };
-        self.spend();
-        self.reader = Some(Reader { epoch, pack, from, target: first, next, ahead: 0, passed: 0, seen: false });
-        Action::Read { epoch, pack, from }
+        self.drop_reader();
+        self.reader = Some(ReaderState { epoch, pack, from, target: first, next, ahead: 0, skipped: 0, seen: false });
+        FetchAction::Read { epoch, pack, from }
     }
 
     /// Drops the reader and charges its outstanding permits to the budget, because the broker may already have sent
     /// those messages.
-    fn spend(&mut self) {
+    fn drop_reader(&mut self) {
         let held = self.reader.take().map_or(0, |reader| u64::from(reader.ahead) * RESERVE_BYTES);
-        self.budget.settle(held, held);
+        self.budget.finish_reservation(held, held);
     }
 
     /// Handles an event. No timestamp is needed, because the budget was reserved earlier and is refilled by the next
     /// poll.
-    pub fn handle(&mut self, event: Event) {
+    pub fn handle(&mut self, event: FetchEvent) {
         match event {
-            Event::Lost => self.spend(),
-            Event::End { epoch } => {
+            FetchEvent::Lost => self.drop_reader(),
+            FetchEvent::End { epoch } => {
                 if let Some(reader) = self.reader.filter(|reader| reader.epoch == epoch && reader.ahead > 0) {
                     // The broker sent nothing for the remaining permits, so refund them.
-                    self.budget.settle(u64::from(reader.ahead) * RESERVE_BYTES, 0);
-                    let reader = Reader { ahead: 0, ..reader };
-                    self.missed(reader, if reader.seen { Missed::NotThere } else { Missed::Overshot });
+                    self.budget.finish_reservation(u64::from(reader.ahead) * RESERVE_BYTES, 0);
+                    let reader = ReaderState { ahead: 0, ..reader };
+                    self.handle_miss(reader, if reader.seen { SkippedPart::Absent } else { SkippedPart::Overshot });
                 }
             }
-            Event::Message { epoch, bytes, content } => {
+            FetchEvent::Message { epoch, bytes, content } => {
                 let current = self.reader.filter(|reader| reader.epoch == epoch && reader.ahead > 0);
                 // Cap the charge, so that an oversized message cannot force an arbitrarily long wait.
                 let bytes = bytes.min(MESSAGE_BYTES_MAX as u64);
                 match current {
-                    Some(_) => self.budget.settle(RESERVE_BYTES, bytes),
-                    None if self.reader.is_some_and(|reader| reader.epoch == epoch) => self.budget.settle(0, bytes),
+                    Some(_) => self.budget.finish_reservation(RESERVE_BYTES, bytes),
+                    None if self.reader.is_some_and(|reader| reader.epoch == epoch) => {
+                        self.budget.finish_reservation(0, bytes)
+                    }
                     // Requests of earlier readers were already charged.
-                    None => self.budget.settle(0, bytes.saturating_sub(RESERVE_BYTES)),
+                    None => self.budget.finish_reservation(0, bytes.saturating_sub(RESERVE_BYTES)),
                 }
                 if let Some(reader) = current {
-                    self.came(Reader { ahead: reader.ahead - 1, ..reader }, content);
+                    self.handle_message(ReaderState { ahead: reader.ahead - 1, ..reader }, content);
                 }
             }
         }
     }
 
-    fn came(&mut self, reader: Reader, content: Content) {
+    fn handle_message(&mut self, reader: ReaderState, content: Content) {
         let pack = reader.pack;
-        let Content::Place { place, filled } = content else {
+        let Content::Part { place, filled } = content else {
             // Assume that the unreadable message occupies one position.
-            let after = Reader { next: reader.next.saturating_add(1), seen: true, ..reader };
+            let after = ReaderState { next: reader.next.saturating_add(1), seen: true, ..reader };
             self.reader = Some(after);
-            let first = self.packs.get(&pack).and_then(|wanted| wanted.lacking.first().copied());
+            let first = self.packs.get(&pack).and_then(|wanted| wanted.positions.first().copied());
             // An unreadable message before the first missing position is harmless.
             if first.is_some_and(|first| reader.next >= first) {
                 // A new reader may not have started at the expected position.
-                let is_known = reader.seen || reader.from == From::Earliest;
-                self.missed(after, if is_known { Missed::NotThere } else { Missed::Overshot });
+                let is_known = reader.seen || reader.from == ReadStart::Earliest;
+                self.handle_miss(after, if is_known { SkippedPart::Absent } else { SkippedPart::Overshot });
             }
             return;
         };
         let before = reader;
-        let reader = Reader { next: place.saturating_add(1), seen: true, ..reader };
+        let reader = ReaderState { next: place.saturating_add(1), seen: true, ..reader };
         self.reader = Some(reader);
         let Some(wanted) = self.packs.get_mut(&pack) else { return };
-        let first = wanted.lacking.first().copied().unwrap_or_default();
+        let first = wanted.positions.first().copied().unwrap_or_default();
         let was_lacking = match filled {
-            true => wanted.lacking.remove(&place),
-            false => wanted.lacking.contains(&place),
+            true => wanted.positions.remove(&place),
+            false => wanted.positions.contains(&place),
         };
         if !was_lacking {
-            let reader = Reader { passed: reader.passed.saturating_add(1), ..reader };
+            let reader = ReaderState { skipped: reader.skipped.saturating_add(1), ..reader };
             self.reader = Some(reader);
             // More unneeded messages than the pack contains means that they are repeating.
-            if reader.passed > wanted.places {
-                return self.missed(reader, Missed::Overshot);
+            if reader.skipped > wanted.message_count {
+                return self.handle_miss(reader, SkippedPart::Overshot);
             }
         } else if !filled {
-            self.note_bad(pack);
+            self.count_bad(pack);
         }
         if place > first {
-            self.missed(reader, if before.seen && before.next <= first { Missed::NotThere } else { Missed::Overshot });
+            self.handle_miss(
+                reader,
+                if before.seen && before.next <= first { SkippedPart::Absent } else { SkippedPart::Overshot },
+            );
         }
     }
 
     /// Handles a reader that has passed a missing position: restarts the pack from the beginning, or marks it as bad.
-    fn missed(&mut self, reader: Reader, how: Missed) {
+    fn handle_miss(&mut self, reader: ReaderState, how: SkippedPart) {
         self.reader = Some(reader);
-        if how == Missed::NotThere {
+        if how == SkippedPart::Absent {
             self.bad.insert(reader.pack, BAD_MAX);
-        } else if reader.from == From::Earliest {
-            self.note_bad(reader.pack);
+        } else if reader.from == ReadStart::Earliest {
+            self.count_bad(reader.pack);
         }
         self.from_earliest = Some(reader.pack);
-        self.spend();
+        self.drop_reader();
     }
 
-    fn note_bad(&mut self, pack: u64) {
+    fn count_bad(&mut self, pack: u64) {
         *self.bad.entry(pack).or_default() += 1;
     }
 }

@@ -19,8 +19,8 @@
 pub mod desired;
 pub mod fetch;
 pub mod plan;
+pub mod scheduler;
 pub mod store;
-pub mod turns;
 
 #[cfg(test)]
 mod tests;

@@ -2,29 +2,29 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidegate_fleet::index::{Entry, Index};
+use tidegate_fleet::index::{ChunkIndex, Entry};
 
 /// The pack messages that a gateway must download to complete a model version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct FetchPlan {
     /// Messages to read, keyed by the version number of their pack.
-    pub packs: BTreeMap<u64, Wanted>,
+    pub packs: BTreeMap<u64, MissingParts>,
     /// Uncompressed size of the missing chunks in bytes, counting each distinct chunk once.
     pub bytes: u64,
 }
 
 /// The messages to download from one pack.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct MissingParts {
     /// Total number of messages in the pack, including its header.
-    pub places: u32,
+    pub message_count: u32,
     /// Zero-based positions of the messages to read. Header messages are never included.
-    pub lacking: BTreeSet<u32>,
+    pub positions: BTreeSet<u32>,
 }
 
-impl Plan {
+impl FetchPlan {
     /// Builds the plan for `index`. `has` returns whether the chunk with a given entry number is already on disk.
-    pub fn of(index: &Index, has: impl Fn(u32) -> bool) -> Self {
+    pub fn of(index: &ChunkIndex, has: impl Fn(u32) -> bool) -> Self {
         let mut plan = Self::default();
         let mut seen = BTreeSet::new();
         for (number, entry) in (0..).zip(index.entries()) {
@@ -32,9 +32,9 @@ impl Plan {
                 continue;
             }
             plan.bytes += u64::from(entry.length);
-            if let Some((version, places, place)) = place(index, entry) {
-                let lacking = BTreeSet::new();
-                plan.packs.entry(version).or_insert(Wanted { places, lacking }).lacking.insert(place);
+            if let Some((version, message_count, place)) = locate(index, entry) {
+                let positions = BTreeSet::new();
+                plan.packs.entry(version).or_insert(MissingParts { message_count, positions }).positions.insert(place);
             }
         }
         plan
@@ -42,12 +42,12 @@ impl Plan {
 
     /// Returns the number of messages to download.
     pub fn messages(&self) -> usize {
-        self.packs.values().map(|wanted| wanted.lacking.len()).sum()
+        self.packs.values().map(|wanted| wanted.positions.len()).sum()
     }
 
     /// Returns whether the message at `place` in this pack contains a missing chunk.
-    pub fn wants(&self, pack: u64, place: u32) -> bool {
-        self.packs.get(&pack).is_some_and(|wanted| wanted.lacking.contains(&place))
+    pub fn needs(&self, pack: u64, place: u32) -> bool {
+        self.packs.get(&pack).is_some_and(|wanted| wanted.positions.contains(&place))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -57,7 +57,7 @@ impl Plan {
 
 /// Returns the pack version, the pack's message count and the message position for a chunk. Never `None` for a valid
 /// index.
-fn place(index: &Index, entry: &Entry) -> Option<(u64, u32, u32)> {
+fn locate(index: &ChunkIndex, entry: &Entry) -> Option<(u64, u32, u32)> {
     let pack = index.pack_of(entry)?;
     let places = pack.heads.checked_add(pack.pieces)?;
     Some((pack.version, places, pack.heads.checked_add(entry.piece)?))

@@ -21,7 +21,7 @@ pub struct Limits {
 
 /// Sequence range and size of the batch that is being filled for one partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Open {
+pub struct OpenBatch {
     pub lowest: u64,
     pub highest: u64,
     /// Number of events in the batch. If it is 0, the other fields are meaningless.
@@ -29,7 +29,7 @@ pub struct Open {
     pub bytes: usize,
 }
 
-impl Open {
+impl OpenBatch {
     /// Adds an event. Sequence numbers must be added in increasing order.
     pub fn add(&mut self, seq: u64, bytes: usize) {
         if self.events == 0 {
@@ -46,7 +46,7 @@ impl Open {
     }
 
     /// Returns whether the batch should be sent now, given `in_flight` unconfirmed batches on its partition.
-    pub fn may_leave(&self, in_flight: usize, limits: &Limits) -> bool {
+    pub fn should_send(&self, in_flight: usize, limits: &Limits) -> bool {
         self.events > 0 && (in_flight < PARTIAL_IN_FLIGHT || self.events >= limits.batch_events)
     }
 }
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn a_batch_ends_at_either_limit_and_always_takes_one() {
-        let mut open = Open::default();
+        let mut open = OpenBatch::default();
         assert!(!open.is_full_for(5000, &LIMITS), "an empty batch takes an event of any size");
         open.add(7, 60);
         assert!(!open.is_full_for(40, &LIMITS));
@@ -75,19 +75,19 @@ mod tests {
         open.add(9, 1);
         open.add(12, 1);
         assert!(open.is_full_for(1, &LIMITS));
-        assert_eq!(open, Open { lowest: 7, highest: 12, events: 3, bytes: 62 });
+        assert_eq!(open, OpenBatch { lowest: 7, highest: 12, events: 3, bytes: 62 });
     }
 
     #[test]
     fn a_lone_event_leaves_at_once_and_waits_under_load() {
-        let mut open = Open::default();
-        assert!(!open.may_leave(0, &LIMITS));
+        let mut open = OpenBatch::default();
+        assert!(!open.should_send(0, &LIMITS));
         open.add(1, 1);
-        assert!(open.may_leave(0, &LIMITS));
-        assert!(!open.may_leave(PARTIAL_IN_FLIGHT, &LIMITS));
+        assert!(open.should_send(0, &LIMITS));
+        assert!(!open.should_send(PARTIAL_IN_FLIGHT, &LIMITS));
         open.add(2, 1);
         open.add(3, 1);
-        assert!(open.may_leave(99, &LIMITS), "a full batch never waits");
+        assert!(open.should_send(99, &LIMITS), "a full batch never waits");
     }
 
     #[test]

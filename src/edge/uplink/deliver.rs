@@ -2,9 +2,9 @@
 //!
 //! This module only performs I/O. The state machine in `resume` decides what may be sent.
 
-mod aside;
+mod dead_letter;
+mod keepalive;
 mod queue;
-mod upkeep;
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -19,20 +19,20 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::error::LaneError;
-use super::lane::Lane;
-use super::open::{self, Session};
-use super::pump::{self, ANSWERS_MAX, Answer, Pipe};
+use super::lane::LaneTask;
+use super::open::{self, OpenTopic};
+use super::pump::{self, BROKER_MESSAGES_MAX, BrokerMessage, Pipe};
 use super::resume::{Effect, Input, Resume, Seq};
-use super::schedule::Turn;
-use super::wire::{self, Outgoing};
+use super::schedule::SendGrant;
+use super::wire::{self, OutgoingEvent};
+use keepalive::DedupProbe;
 use queue::Queue;
 use tidegate_common::event::record;
 use tidegate_common::observe::spans::{self, Span};
 use tidegate_pulsar::wire::frame::{self, Sender};
 use tidegate_pulsar::wire::keep_alive::KeepAlive;
 use tidegate_pulsar::wire::{LinkError, connection, requests};
-use tidegate_storage::outbox::{AsideError, Stored};
-use upkeep::Probe;
+use tidegate_storage::outbox::{DeadLetterError, StoredEvent};
 
 /// Age at sending beyond which an event is marked as late. Events accepted before the link came up are always late.
 pub const LATE_AFTER: Duration = Duration::from_secs(10);
@@ -47,7 +47,7 @@ const FILL_BYTES: usize = 256 << 10;
 /// Bytes reserved for the frame header and metadata of a Pulsar message.
 const MESSAGE_OVERHEAD: usize = 1 << 10;
 
-struct Wire {
+struct BrokerConnection {
     pipe: Pipe,
     broker: String,
     /// Encoded frames not yet passed to the pipe.
@@ -58,23 +58,23 @@ struct Wire {
     /// Whether receipts are slow. Data is then followed by a ping, to tell a slow link from a slow broker.
     is_slow: bool,
     /// Latency and size in bytes of the last confirmed batch, if any.
-    took: Option<(Duration, u64)>,
+    last_receipt: Option<(Duration, u64)>,
     /// Times of the broker's recent pings, used to detect a duplicate identity.
-    asked: VecDeque<Instant>,
+    broker_pings: VecDeque<Instant>,
     /// Total bytes passed to the pipe.
-    given: u64,
+    queued: u64,
     /// Total bytes written to the socket, as of the last tick.
     written: u64,
 }
 
-impl Wire {
+impl BrokerConnection {
     fn flush(&mut self) {
         if !self.out.is_empty() {
             if self.is_slow && !self.keep_alive.is_pinged() {
                 // The ping follows the data, so the pong shows when the link has carried it.
                 self.ping(Instant::now());
             }
-            self.given += self.out.len() as u64;
+            self.queued += self.out.len() as u64;
             // Sending fails only if the connection has ended, and its driver reports the cause.
             let _ = self.pipe.frames.send(self.out.split().freeze());
         }
@@ -93,20 +93,20 @@ struct Partition {
     /// Open trace spans of in-flight events, with their sequence numbers.
     spans: VecDeque<(Seq, Span)>,
     /// Copy of the in-flight event that may have to be dead-lettered.
-    suspect: Option<Stored>,
+    suspect: Option<StoredEvent>,
 }
 
 /// Result of trying to send the next event.
-enum Taken {
+enum TakeOutcome {
     /// The event was accepted for sending, with this encoded size in bytes.
     Sent(usize),
     /// The event must wait, because the in-flight window has no capacity for it.
-    NotYet,
-    Never(Unfit),
+    NoCapacity,
+    Undeliverable(Undeliverable),
 }
 
 /// Reason why an event cannot be turned into a Pulsar message.
-enum Unfit {
+enum Undeliverable {
     /// The stored record cannot be decoded.
     Record(String),
     /// The encoded event, of this many bytes, exceeds the broker's maximum message size.
@@ -114,30 +114,30 @@ enum Unfit {
 }
 
 /// Reason why a delivery session ended.
-pub enum End {
+pub enum SessionEnd {
     /// A stop was requested.
     Stopped,
     Failed(LaneError),
     /// A data limit or quiet hours paused delivery.
-    Held,
+    Paused,
 }
 
-impl From<LaneError> for End {
+impl From<LaneError> for SessionEnd {
     fn from(error: LaneError) -> Self {
         Self::Failed(error)
     }
 }
 
 /// One delivery session of a lane, from opening its producers until the connections end.
-pub struct Delivery<'a> {
-    lane: &'a Lane,
+pub struct DeliverySession<'a> {
+    lane: &'a LaneTask,
     core: &'a mut Resume,
-    wires: Vec<Wire>,
+    wires: Vec<BrokerConnection>,
     partitions: Vec<Partition>,
     drivers: FuturesUnordered<BoxFuture<'static, LinkError>>,
     /// Dead letter writes in progress.
-    burials: FuturesUnordered<BoxFuture<'static, Result<Seq, AsideError>>>,
-    answers: mpsc::Receiver<(usize, Answer)>,
+    dead_letter_writes: FuturesUnordered<BoxFuture<'static, Result<Seq, DeadLetterError>>>,
+    broker_messages: mpsc::Receiver<(usize, BrokerMessage)>,
     queue: Queue,
     effects: Vec<Effect>,
     entry: BytesMut,
@@ -146,35 +146,35 @@ pub struct Delivery<'a> {
     backlog_end: Seq,
     message_max: usize,
     /// Time of the last sign that another gateway requested this producer name.
-    twin: Option<Instant>,
+    duplicate_identity_at: Option<Instant>,
     /// Current allowance from the link scheduler.
-    turn: Turn,
+    grant: SendGrant,
     /// Ratio of wire bytes to event bytes in the last message. It is below 1 with compression.
-    squeeze: f64,
+    compression_ratio: f64,
     /// Whether a data limit or quiet hours currently forbid sending.
-    is_held: bool,
+    is_paused: bool,
     /// Whether the most recently read event was late.
     late: bool,
     /// Whether sending is blocked by an event that can be neither sent nor dead-lettered.
     blocked: bool,
     producer: String,
-    probe: Option<Probe>,
+    probe: Option<DedupProbe>,
     next_request: u64,
     stopping: bool,
 }
 
-impl<'a> Delivery<'a> {
+impl<'a> DeliverySession<'a> {
     /// Starts a session on the topic from [`open::open`]. `core` must already have handled the producers' last sequence
     /// numbers.
     pub fn new(
-        lane: &'a Lane,
+        lane: &'a LaneTask,
         core: &'a mut Resume,
-        session: Session,
+        session: OpenTopic,
         backlog_end: Seq,
         confirmed: &'a watch::Sender<Seq>,
     ) -> Self {
         let message_max = session.connections.iter().map(|c| c.message_max).min().unwrap_or(0);
-        let (sender, answers) = mpsc::channel(ANSWERS_MAX);
+        let (sender, broker_messages) = mpsc::channel(BROKER_MESSAGES_MAX);
         let drivers = FuturesUnordered::<BoxFuture<'static, LinkError>>::new();
         let mut wires = Vec::new();
         let now = Instant::now();
@@ -182,16 +182,16 @@ impl<'a> Delivery<'a> {
             let broker = connection.broker.clone();
             let (pipe, driver) = pump::start(connection, index, sender.clone());
             drivers.push(Box::pin(driver));
-            wires.push(Wire {
+            wires.push(BrokerConnection {
                 pipe,
                 broker,
                 out: BytesMut::new(),
                 keep_alive: KeepAlive::new(now),
                 ping_end: 0,
                 is_slow: false,
-                took: None,
-                asked: VecDeque::new(),
-                given: 0,
+                last_receipt: None,
+                broker_pings: VecDeque::new(),
+                queued: 0,
                 written: 0,
             });
         }
@@ -211,18 +211,18 @@ impl<'a> Delivery<'a> {
             wires,
             partitions: session.producers.into_iter().map(partition).collect(),
             drivers,
-            burials: FuturesUnordered::new(),
-            answers,
+            dead_letter_writes: FuturesUnordered::new(),
+            broker_messages,
             queue: Queue::default(),
             effects: Vec::new(),
             entry: BytesMut::new(),
             confirmed,
             backlog_end,
             message_max,
-            twin: None,
-            turn: Turn { window: 0, batch: 0, bytes: 0, events: 0 },
-            squeeze: 1.0,
-            is_held: false,
+            duplicate_identity_at: None,
+            grant: SendGrant { window: 0, batch: 0, bytes: 0, events: 0 },
+            compression_ratio: 1.0,
+            is_paused: false,
             late,
             blocked: false,
             producer,
@@ -234,30 +234,30 @@ impl<'a> Delivery<'a> {
     }
 
     /// Delivers the events from `chunks` until an error, a pause or `stop`.
-    pub async fn run(&mut self, mut chunks: mpsc::Receiver<Vec<Stored>>, stop: &CancellationToken) -> End {
+    pub async fn run(&mut self, mut chunks: mpsc::Receiver<Vec<StoredEvent>>, stop: &CancellationToken) -> SessionEnd {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        self.take_turn();
+        self.update_grant();
         loop {
             let more = match self.fill() {
                 Ok(more) => more,
                 Err(error) => return error.into(),
             };
-            if let Err(error) = self.begin_probe() {
+            if let Err(error) = self.start_probe() {
                 return error.into();
             }
-            if self.is_held {
+            if self.is_paused {
                 self.stop().await;
-                return End::Held;
+                return SessionEnd::Paused;
             }
             let outcome = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 Some(error) = self.drivers.next() => Err(error.into()),
-                Some((wire, answer)) = self.answers.recv() => self.take(wire, answer).await,
-                Some(done) = self.burials.next() => self.buried(done),
+                Some((wire, answer)) = self.broker_messages.recv() => self.handle_broker_message(wire, answer).await,
+                Some(done) = self.dead_letter_writes.next() => self.dead_lettered(done),
                 _ = ticks.tick() => self.tick(),
-                Some(chunk) = chunks.recv(), if self.queue.wants_more() => {
+                Some(chunk) = chunks.recv(), if self.queue.needs_more() => {
                     self.queue.extend(chunk);
                     Ok(())
                 }
@@ -268,72 +268,72 @@ impl<'a> Delivery<'a> {
             }
         }
         self.stop().await;
-        End::Stopped
+        SessionEnd::Stopped
     }
 
     /// Encodes queued events as far as the limits allow, and sends the batches that are ready. Returns `true` if more
     /// work is ready immediately.
     fn fill(&mut self) -> Result<bool, LaneError> {
-        if self.turn.bytes.min(self.turn.events) < FILL_BYTES {
+        if self.grant.bytes.min(self.grant.events) < FILL_BYTES {
             // The last grant was limited, and the link may have carried data since.
-            self.take_turn();
+            self.update_grant();
         }
         let (mut encoded, mut more, mut is_limited) = (0, false, false);
-        while !self.blocked && !self.stopping && self.probe.is_none() && self.burials.is_empty() {
+        while !self.blocked && !self.stopping && self.probe.is_none() && self.dead_letter_writes.is_empty() {
             let Some(stored) = self.queue.pop() else { break };
-            is_limited = self.on_wire(encoded) >= self.turn.bytes || encoded >= self.turn.events;
+            is_limited = self.on_wire(encoded) >= self.grant.bytes || encoded >= self.grant.events;
             more = encoded >= FILL_BYTES && !is_limited;
             if is_limited || more {
-                self.queue.put_back(stored);
+                self.queue.requeue(stored);
                 break;
             }
-            match self.event(&stored)? {
-                Taken::Sent(bytes) => encoded += bytes,
-                Taken::NotYet => {
-                    self.queue.put_back(stored);
+            match self.send_event(&stored)? {
+                TakeOutcome::Sent(bytes) => encoded += bytes,
+                TakeOutcome::NoCapacity => {
+                    self.queue.requeue(stored);
                     break;
                 }
-                Taken::Never(Unfit::Record(reason)) => self.bury(stored, reason),
-                Taken::Never(Unfit::Size(bytes)) => self.too_large(stored, bytes),
+                TakeOutcome::Undeliverable(Undeliverable::Record(reason)) => self.start_dead_letter(stored, reason),
+                TakeOutcome::Undeliverable(Undeliverable::Size(bytes)) => self.too_large(stored, bytes),
             }
         }
         if !more {
             self.handle(Input::Flush)?;
         }
-        self.wires.iter_mut().for_each(Wire::flush);
-        self.take_turn();
+        self.wires.iter_mut().for_each(BrokerConnection::flush);
+        self.update_grant();
         // The data may have compressed better than estimated, leaving part of the grant unused.
-        Ok(more || is_limited && self.turn.bytes.min(self.turn.events) > 0)
+        Ok(more || is_limited && self.grant.bytes.min(self.grant.events) > 0)
     }
 
     /// Estimates the compressed size of `bytes` of events, because rate limits apply to wire bytes.
     fn on_wire(&self, bytes: usize) -> usize {
-        (bytes as f64 * self.squeeze) as usize
+        (bytes as f64 * self.compression_ratio) as usize
     }
 
     /// Reports the lane's load to the link scheduler and applies the new grant.
-    fn take_turn(&mut self) {
-        let pending = |wire: &Wire| wire.given.saturating_sub(wire.pipe.written.load(Ordering::Relaxed));
+    fn update_grant(&mut self) {
+        let pending = |wire: &BrokerConnection| wire.queued.saturating_sub(wire.pipe.written.load(Ordering::Relaxed));
         let open: usize = self.partitions.iter().map(|p| p.entries.len()).sum();
         let given = self.wires.iter().map(pending).sum::<u64>();
         let pending = given + self.on_wire(open) as u64;
-        match self.lane.place.turn(self.core.outstanding_bytes(), self.late, pending, given + open as u64) {
+        match self.lane.schedule.grant(self.core.outstanding_bytes(), self.late, pending, given + open as u64) {
             Ok(turn) => {
                 let limits = &self.lane.limits;
                 let batch = limits.batch_bytes.min(self.message_max.saturating_sub(MESSAGE_OVERHEAD));
-                self.core.limit(limits.window.min(turn.window), batch.min(turn.batch));
-                self.turn = turn;
+                self.core.set_limits(limits.window.min(turn.window), batch.min(turn.batch));
+                self.grant = turn;
             }
-            Err(_) => self.is_held = true,
+            Err(_) => self.is_paused = true,
         }
     }
 
     /// Encodes one event and passes it to the resume state machine, if there is capacity.
-    fn event(&mut self, stored: &Stored) -> Result<Taken, LaneError> {
+    fn send_event(&mut self, stored: &StoredEvent) -> Result<TakeOutcome, LaneError> {
         let seq = stored.seq;
         let event = match record::decode(&stored.record) {
             Ok((event, _)) => event,
-            Err(e) => return Ok(Taken::Never(Unfit::Record(e.to_string()))),
+            Err(e) => return Ok(TakeOutcome::Undeliverable(Undeliverable::Record(e.to_string()))),
         };
         let late_by = self.lane.clock.unix_ms().saturating_sub(stored.accepted_ms);
         let late = seq <= self.backlog_end || late_by > LATE_AFTER.as_millis() as i64;
@@ -341,32 +341,32 @@ impl<'a> Delivery<'a> {
         let span = spans::uplink(&event);
         let traceparent = span.as_ref().map(Span::traceparent);
         let outgoing =
-            Outgoing { seq, late, stream: &self.lane.stream_text, event, traceparent: traceparent.as_deref() };
+            OutgoingEvent { seq, late, stream: &self.lane.stream_text, event, traceparent: traceparent.as_deref() };
         self.entry.clear();
         wire::batch_entry(&mut self.entry, &outgoing);
         let bytes = self.entry.len();
         if bytes + MESSAGE_OVERHEAD > self.message_max {
-            return Ok(Taken::Never(Unfit::Size(bytes)));
+            return Ok(TakeOutcome::Undeliverable(Undeliverable::Size(bytes)));
         }
         let partition = super::batch::partition(event.key(), self.partitions.len());
-        if !self.core.has_room(seq, partition, bytes) {
-            return Ok(Taken::NotYet);
+        if !self.core.has_capacity(seq, partition, bytes) {
+            return Ok(TakeOutcome::NoCapacity);
         }
         let mut effects = std::mem::take(&mut self.effects);
         self.core.handle(Input::Event { seq, partition, bytes }, &mut effects);
         for effect in effects.drain(..) {
             match effect {
                 Effect::Append { partition } => self.partitions[partition].entries.extend_from_slice(&self.entry),
-                Effect::Alone { partition, suspect, .. } => {
+                Effect::SendSingle { partition, suspect, .. } => {
                     self.partitions[partition].suspect = suspect.then(|| stored.clone());
-                    self.send_alone(partition, seq);
+                    self.send_single(partition, seq);
                 }
                 other => self.apply(other)?,
             }
         }
         self.effects = effects;
         self.partitions[partition].spans.extend(span.map(|span| (seq, span)));
-        Ok(Taken::Sent(bytes))
+        Ok(TakeOutcome::Sent(bytes))
     }
 
     fn handle(&mut self, input: Input<'_>) -> Result<(), LaneError> {
@@ -381,8 +381,8 @@ impl<'a> Delivery<'a> {
         match effect {
             // Only `Input::Event` produces these effects, and `send_event` applies them because it has the encoded
             // bytes.
-            Effect::Append { .. } | Effect::Alone { .. } => {}
-            Effect::Cut { partition, batch } => {
+            Effect::Append { .. } | Effect::SendSingle { .. } => {}
+            Effect::SendBatch { partition, batch } => {
                 let sender = self.lane.sender(&self.producer, partition);
                 let p = &mut self.partitions[partition];
                 let out = &mut self.wires[p.wire].out;
@@ -391,23 +391,23 @@ impl<'a> Delivery<'a> {
                 self.core.written(partition, size);
                 let (entries, bytes) = (p.entries.len(), out.len() - before);
                 p.entries.clear();
-                self.sent(partition, batch.events, entries, bytes);
+                self.record_sent(partition, batch.events, entries, bytes);
             }
             Effect::Confirm { through } => {
                 // The receiver is dropped when the session ends. The lane task then confirms the remainder.
                 let _ = self.confirmed.send(through);
             }
-            Effect::SetAside { partition, seq } => return self.overtaken(partition, seq),
+            Effect::DeadLetter { partition, seq } => return self.overtaken(partition, seq),
             Effect::Restart(doubt) => return Err(doubt.into()),
-            Effect::Remembered => self.lane.deduplicated(true),
-            Effect::NotRemembered => self.lane.deduplicated(false),
+            Effect::DedupEnabled => self.lane.set_deduplication(true),
+            Effect::DedupDisabled => self.lane.set_deduplication(false),
         }
         Ok(())
     }
 
     /// Sends one event as a batch of one. It is compressed like any batch, because the topic might otherwise reject as
     /// too large an event that it accepted before.
-    fn send_alone(&mut self, partition: usize, seq: Seq) {
+    fn send_single(&mut self, partition: usize, seq: Seq) {
         let sender = self.lane.sender(&self.producer, partition);
         let out = &mut self.wires[self.partitions[partition].wire].out;
         let before = out.len();
@@ -415,12 +415,12 @@ impl<'a> Delivery<'a> {
         let bytes = out.len() - before;
         self.core.written(partition, size);
         self.lane.metrics.resumed.inc();
-        self.sent(partition, 1, self.entry.len(), bytes);
+        self.record_sent(partition, 1, self.entry.len(), bytes);
     }
 
     /// Records a sent message of `bytes` wire bytes that holds `events` events of `entries` uncompressed bytes.
-    fn sent(&mut self, partition: usize, events: usize, entries: usize, bytes: usize) {
-        self.squeeze = bytes as f64 / entries.max(1) as f64;
+    fn record_sent(&mut self, partition: usize, events: usize, entries: usize, bytes: usize) {
+        self.compression_ratio = bytes as f64 / entries.max(1) as f64;
         let bytes = bytes as u64;
         self.lane.metrics.sent.inc_by(events as u64);
         self.lane.metrics.sent_bytes.inc_by(bytes);
@@ -431,38 +431,38 @@ impl<'a> Delivery<'a> {
         partition.sent.push_back((now, bytes));
     }
 
-    async fn take(&mut self, wire: usize, answer: Answer) -> Result<(), LaneError> {
+    async fn handle_broker_message(&mut self, wire: usize, answer: BrokerMessage) -> Result<(), LaneError> {
         let now = Instant::now();
         self.wires[wire].keep_alive.received(now);
         match answer {
-            Answer::Receipt { producer, seq, duplicate } => self.receipt(producer as usize, seq, duplicate, now),
-            Answer::Refused { producer, seq, code, message } => {
+            BrokerMessage::Receipt { producer, seq, duplicate } => self.receipt(producer as usize, seq, duplicate, now),
+            BrokerMessage::Rejected { producer, seq, code, message } => {
                 let what = format!("event {seq} on {}", self.topic(producer));
                 let error = connection::refused(&self.wires[wire].broker, what, code, message.clone());
-                self.refused(producer as usize, seq, (code, &message), error)
+                self.handle_send_error(producer as usize, seq, (code, &message), error)
             }
-            Answer::Closed { producer } => Err(LinkError::Closed {
+            BrokerMessage::Closed { producer } => Err(LinkError::Closed {
                 broker: self.wires[wire].broker.clone(),
                 what: "producer",
                 topic: self.topic(producer),
             }
             .into()),
-            Answer::Ping => {
+            BrokerMessage::Ping => {
                 frame::command(&mut self.wires[wire].out, &requests::pong());
-                self.asked(wire, now);
+                self.handle_ping(wire, now);
                 Ok(())
             }
-            Answer::Pong => {
+            BrokerMessage::Pong => {
                 let took = self.wires[wire].keep_alive.pong(now);
-                took.into_iter().for_each(|took| self.lane.place.pong(took, now));
+                took.into_iter().for_each(|took| self.lane.schedule.pong(took, now));
                 Ok(())
             }
-            Answer::Challenge => {
+            BrokerMessage::Challenge => {
                 let answer = connection::auth_response(&self.lane.connector.credentials).await?;
                 frame::command(&mut self.wires[wire].out, &answer);
                 Ok(())
             }
-            Answer::Reply(request, command) => self.reply(wire, request, *command),
+            BrokerMessage::Reply(request, command) => self.reply(wire, request, *command),
         }
     }
 
@@ -485,10 +485,10 @@ impl<'a> Delivery<'a> {
             metrics.latency.observe((now - sent).as_secs_f64());
             let bytes = bytes - self.core.outstanding_bytes();
             let wire = &mut self.wires[self.partitions[partition].wire];
-            wire.took = Some((now - sent, on_wire));
-            wire.is_slow = self.lane.place.receipt(bytes, now - sent, now);
+            wire.last_receipt = Some((now - sent, on_wire));
+            wire.is_slow = self.lane.schedule.receipt(bytes, now - sent, now);
         }
-        let answered = self.core.unanswered(partition).unwrap_or(Seq::MAX);
+        let answered = self.core.lowest_unconfirmed(partition).unwrap_or(Seq::MAX);
         let spans = &mut self.partitions[partition].spans;
         while spans.front().is_some_and(|(seq, _)| *seq < answered)
             && let Some((seq, span)) = spans.pop_front()
@@ -499,7 +499,7 @@ impl<'a> Delivery<'a> {
     }
 }
 
-impl Lane {
+impl LaneTask {
     fn sender<'p>(&self, producer: &'p str, partition: usize) -> Sender<'p> {
         Sender {
             producer_id: partition as u64,

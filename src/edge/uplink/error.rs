@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use pulsar::message::proto::ServerError;
 
-use super::resume::Doubt;
+use super::resume::StateMismatch;
 use tidegate_pulsar::wire::LinkError;
 use tidegate_pulsar::wire::error::is_limit;
-use tidegate_storage::outbox::{AsideError, ReadError};
+use tidegate_storage::outbox::{DeadLetterError, ReadError};
 
 /// Error that interrupts the delivery of a lane.
 #[derive(Debug, thiserror::Error)]
@@ -18,30 +18,20 @@ pub enum LaneError {
     #[error("{0}")]
     Link(#[from] LinkError),
     #[error("broker {broker} confirmed no event for {} s although events are in flight; closing the connection", limit.as_secs())]
-    NoReceipt {
-        broker: String,
-        limit: Duration,
-    },
+    NoReceipt { broker: String, limit: Duration },
     #[error("topic {topic} has {partitions} partitions, the limit is {limit}; provision it with fewer partitions")]
-    Partitions {
-        topic: String,
-        partitions: usize,
-        limit: usize,
-    },
+    Partitions { topic: String, partitions: usize, limit: usize },
     /// The broker's responses contradict the lane's state.
     #[error("{0}")]
-    Doubt(#[from] Doubt),
+    StateMismatch(#[from] StateMismatch),
     #[error("{0}")]
     Read(#[from] ReadError),
     /// An undeliverable event could not be written to the dead letters.
     #[error("{0}")]
-    Aside(#[from] AsideError),
+    DeadLetter(#[from] DeadLetterError),
     /// The broker's size limit is too small even for ordinary events, so the lane is blocked.
     #[error("event {seq} cannot be sent and stays in the outbox with all later events: {reason}")]
-    Unsendable {
-        seq: u64,
-        reason: String,
-    },
+    Unsendable { seq: u64, reason: String },
 }
 
 impl LaneError {
@@ -56,7 +46,7 @@ impl LaneError {
             Self::Link(LinkError::Refused { code, message, .. }) => {
                 *code != ServerError::ProducerBusy || is_limit(message)
             }
-            Self::Link(error) => matches!(error, LinkError::Owner { .. }),
+            Self::Link(error) => matches!(error, LinkError::OwnerUnreachable { .. }),
             _ => false,
         }
     }
@@ -67,8 +57,8 @@ impl LaneError {
             Self::Link(error) => error.class(),
             Self::NoReceipt { .. } => "timeout",
             Self::Partitions { .. } => "configuration",
-            Self::Doubt(_) => "doubt",
-            Self::Read(_) | Self::Aside(_) => "outbox",
+            Self::StateMismatch(_) => "doubt",
+            Self::Read(_) | Self::DeadLetter(_) => "outbox",
             Self::Unsendable { .. } => "unsendable",
         }
     }

@@ -8,23 +8,23 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::Allowed;
+use super::AddressAllowlist;
 use super::batch::Limits;
-use super::budget::Held;
-use super::deliver::{Delivery, End};
+use super::data_budget::PauseReason;
+use super::deliver::{DeliverySession, SessionEnd};
 use super::error::LaneError;
 use super::metrics::LaneMetrics;
-use super::open::{self, Session};
+use super::open::{self, OpenTopic};
 use super::resume::{Effect, Input, NEW_IDENTITY, Resume, Seq};
-use super::turns::Place;
-use tidegate_common::observe::news::News;
+use super::shared_schedule::ScheduleHandle;
+use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_common::sys::backoff::Jitter;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge::{Cluster, Compression};
 use tidegate_pulsar::names::Stream;
 use tidegate_pulsar::wire::Connector;
-use tidegate_storage::outbox::{Aside, ReadError, Reader, Stored};
+use tidegate_storage::outbox::{DeadLetterWriter, OutboxReader, ReadError, StoredEvent};
 
 /// Bytes to read from the outbox per request, enough for a few batches.
 const READ_BYTES: usize = 256 << 10;
@@ -33,31 +33,31 @@ const READ_BYTES: usize = 256 << 10;
 const CONFIRM_EVERY: Duration = Duration::from_millis(20);
 
 /// Interval at which a paused lane checks whether it may resume.
-const HELD_LOOK_EVERY: Duration = Duration::from_secs(1);
+const PAUSE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Uptime after which a link counts as stable, so that the next failure is logged as a new one.
-const WELL_AFTER: Duration = Duration::from_secs(60);
+const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 /// Maximum retry delay while a cluster refuses the topic, unless `uplink.retry_max` is longer.
-const REFUSED_MAX: Duration = Duration::from_secs(10);
+const REFUSED_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// Number of consecutive refusals that are retried without extra backoff. A topic that moves between brokers is refused
 /// for a second or two.
 const REFUSALS_SHORT: u32 = 3;
 
 /// Status message for a lane whose addresses are all blocked by the allowlist.
-const HELD_BACK: &str = "events are kept on disk because the control link found this gateway's assignment at none of this cluster's \
+const NO_ALLOWED_ADDRESS: &str = "events are kept on disk because the control link found this gateway's assignment at none of this cluster's \
      addresses in the pushed document";
 
 /// Configuration and shared handles of the task that delivers one lane.
-pub struct Lane {
+pub struct LaneTask {
     pub name: String,
     /// Pulsar clusters in order of preference.
     pub clusters: Vec<Cluster>,
     /// Index of the cluster to deliver to.
-    pub at: watch::Receiver<usize>,
+    pub current_cluster: watch::Receiver<usize>,
     /// Cluster addresses that may receive events.
-    pub allowed: watch::Receiver<Allowed>,
+    pub allowed: watch::Receiver<AddressAllowlist>,
     pub topic: String,
     pub stream: Stream,
     /// `stream`, preformatted as a string.
@@ -68,23 +68,23 @@ pub struct Lane {
     pub compression: Compression,
     pub receipt_timeout: Duration,
     /// After a failover, events that the previous cluster confirmed within this time are sent again.
-    pub repeat: Duration,
+    pub failover_resend: Duration,
     /// Whether events went to a different cluster before this task started.
-    pub moved: bool,
+    pub cluster_changed: bool,
     pub retry_max: Duration,
     /// This lane's handle on the scheduler of the shared link.
-    pub place: Place,
+    pub schedule: ScheduleHandle,
     /// Writer for events that can never be delivered.
-    pub aside: Aside,
+    pub dead_letters: DeadLetterWriter,
     pub links: Links,
     /// Suppresses repeated log lines until the link is stable again.
-    pub news: News,
+    pub log_throttle: LogThrottle,
     pub clock: Clock,
     pub metrics: LaneMetrics,
 }
 
 /// Returns the operator message for a duplicate identity, where another gateway requests this lane's producer name.
-fn twin() -> String {
+fn duplicate_identity_advice() -> String {
     format!(
         "duplicate identity: another gateway, possibly with a copied disk, tries to deliver as this one and is \
          rejected; on the newer one {NEW_IDENTITY}"
@@ -92,9 +92,9 @@ fn twin() -> String {
 }
 
 /// Delivers the lane until `stop` is canceled, following failovers between clusters.
-pub async fn run(lane: Lane, mut reader: Reader, stop: CancellationToken) -> Result<(), Infallible> {
-    let mut at = lane.at.clone();
-    prepare(&reader, lane.repeat, lane.moved);
+pub async fn run(lane: LaneTask, mut reader: OutboxReader, stop: CancellationToken) -> Result<(), Infallible> {
+    let mut at = lane.current_cluster.clone();
+    prepare(&reader, lane.failover_resend, lane.cluster_changed);
     loop {
         let number = *at.borrow_and_update();
         let Some(cluster) = lane.clusters.get(number) else { break };
@@ -114,30 +114,30 @@ pub async fn run(lane: Lane, mut reader: Reader, stop: CancellationToken) -> Res
             break;
         }
         // The previous cluster may have failed before it replicated its latest events.
-        reader.go_back();
+        reader.rewind();
     }
-    lane.state(LinkState::Down);
+    lane.set_state(LinkState::Down);
     Ok(())
 }
 
 /// Sets the failover resend window and, if the cluster has changed, rewinds to the start of that window.
-fn prepare(reader: &Reader, repeat: Duration, moved: bool) {
+fn prepare(reader: &OutboxReader, repeat: Duration, moved: bool) {
     if moved {
         // Rewind with the old window first, because the new one may be shorter or zero.
-        reader.go_back();
+        reader.rewind();
     }
-    reader.keep_confirmed(repeat);
+    reader.retain_confirmed(repeat);
     if moved {
         // Rewind with the new window too: the old one may have been zero, but some confirmed events may still be on
         // disk.
-        reader.go_back();
+        reader.rewind();
     }
 }
 
 /// Delivers to one cluster until `stop`, reconnecting as needed. Starts with a fresh resume state, because clusters
 /// deduplicate independently.
-async fn deliver_to(lane: &Lane, cluster: &Cluster, reader: &mut Reader, stop: &CancellationToken) {
-    let mut core = Resume::new(reader.begin().saturating_sub(1), lane.limits);
+async fn deliver_to(lane: &LaneTask, cluster: &Cluster, reader: &mut OutboxReader, stop: &CancellationToken) {
+    let mut core = Resume::new(reader.read_start().saturating_sub(1), lane.limits);
     let mut jitter = Jitter::new(tidegate_common::sys::random::bits());
     let mut allowed = lane.allowed.clone();
     let producer = lane.stream.producer(&cluster.name);
@@ -145,8 +145,8 @@ async fn deliver_to(lane: &Lane, cluster: &Cluster, reader: &mut Reader, stop: &
     lane.links.update(&lane.name, |l| l.cluster = (lane.clusters.len() > 1).then(|| cluster.name.clone()));
     for turn in 0.. {
         let opening = async {
-            lane.permitted().await;
-            lane.state(LinkState::Connecting);
+            lane.wait_while_paused().await;
+            lane.set_state(LinkState::Connecting);
             let url = lane.url(cluster, turn, &mut allowed).await?;
             Some(open::open(&lane.connector, url, &lane.topic, &producer).await)
         };
@@ -159,36 +159,42 @@ async fn deliver_to(lane: &Lane, cluster: &Cluster, reader: &mut Reader, stop: &
         let end = match opened {
             Ok(session) => {
                 refusals = 0;
-                life(lane, &mut core, reader, session, stop).await
+                run_session(lane, &mut core, reader, session, stop).await
             }
             Err(error) => {
                 refusals = if error.is_refusal() { refusals + 1 } else { 0 };
-                End::Failed(error)
+                SessionEnd::Failed(error)
             }
         };
         match end {
-            End::Stopped => break,
-            End::Failed(error) => lane.failed(&error),
+            SessionEnd::Stopped => break,
+            SessionEnd::Failed(error) => lane.report_error(&error),
             // The next iteration waits until the pause ends.
-            End::Held => {}
+            SessionEnd::Paused => {}
         }
         tokio::select! {
             biased;
             () = stop.cancelled() => break,
-            () = sleep(jitter.up_to(wait_after(refusals, lane.retry_max))) => {}
+            () = sleep(jitter.up_to(max_retry_delay(refusals, lane.retry_max))) => {}
         }
     }
 }
 
 /// Returns the upper bound of the retry delay after `refusals` consecutive refusals.
-fn wait_after(refusals: u32, retry_max: Duration) -> Duration {
+fn max_retry_delay(refusals: u32, retry_max: Duration) -> Duration {
     let doublings = refusals.saturating_sub(REFUSALS_SHORT).min(16);
-    retry_max.saturating_mul(1 << doublings).min(REFUSED_MAX).max(retry_max)
+    retry_max.saturating_mul(1 << doublings).min(REFUSED_DELAY_MAX).max(retry_max)
 }
 
 /// Runs one delivery session, from the brokers' last sequence numbers to the last receipt.
-async fn life(lane: &Lane, core: &mut Resume, reader: &mut Reader, session: Session, stop: &CancellationToken) -> End {
-    lane.state(LinkState::Resuming);
+async fn run_session(
+    lane: &LaneTask,
+    core: &mut Resume,
+    reader: &mut OutboxReader,
+    session: OpenTopic,
+    stop: &CancellationToken,
+) -> SessionEnd {
+    lane.set_state(LinkState::Resuming);
     lane.metrics.connects.inc();
     let last: Vec<_> = session.producers.iter().map(|p| p.last).collect();
     let backlog_end = reader.last_durable();
@@ -196,59 +202,59 @@ async fn life(lane: &Lane, core: &mut Resume, reader: &mut Reader, session: Sess
     core.handle(Input::Opened { last: &last, last_durable: backlog_end }, &mut effects);
     for effect in effects {
         match effect {
-            Effect::Restart(doubt) => return End::Failed(doubt.into()),
-            Effect::Remembered => lane.deduplicated(true),
+            Effect::Restart(doubt) => return SessionEnd::Failed(doubt.into()),
+            Effect::DedupEnabled => lane.set_deduplication(true),
             _ => {}
         }
     }
-    lane.state(LinkState::Up);
+    lane.set_state(LinkState::Up);
     let from = core.next();
     let up = || {
         let (producers, last) = (last.len(), last.iter().flatten().max());
         tracing::info!(lane = lane.name, producers, from, ?last, "link is up");
     };
     // A flapping link is logged once per hour, and again once it is stable.
-    let is_new = lane.news.is_new("link is up");
+    let is_new = lane.log_throttle.should_log("link is up");
     if is_new {
         up();
     }
     let well = async {
-        sleep(WELL_AFTER).await;
+        sleep(STABLE_AFTER).await;
         if !is_new {
             up();
         }
-        lane.news.forget();
-        std::future::pending::<End>().await
+        lane.log_throttle.reset();
+        std::future::pending::<SessionEnd>().await
     };
     let (chunks, queue) = mpsc::channel(1);
     let (confirmed, through) = watch::channel(from - 1);
-    let mut delivery = Delivery::new(lane, core, session, backlog_end, &confirmed);
+    let mut delivery = DeliverySession::new(lane, core, session, backlog_end, &confirmed);
     let end = tokio::select! {
         end = delivery.run(queue, stop) => end,
-        error = feed(reader, from, chunks, through) => End::Failed(error.into()),
+        error = feed(reader, from, chunks, through) => SessionEnd::Failed(error.into()),
         end = well => end,
     };
-    delivery.settle().await;
+    delivery.wait_for_dead_letters().await;
     drop(delivery);
-    lane.place.lost();
-    lane.has_twin(false);
+    lane.schedule.lost();
+    lane.set_duplicate_identity(false);
     core.handle(Input::Lost, &mut Vec::new());
     reader.confirm(core.next() - 1);
-    reader.rest();
-    lane.in_flight(core);
+    reader.release();
+    lane.export_in_flight(core);
     end
 }
 
 /// Reads ahead from the outbox and advances the cursor as events are confirmed. Returns only on a read error.
 async fn feed(
-    reader: &mut Reader,
+    reader: &mut OutboxReader,
     mut next: Seq,
-    chunks: mpsc::Sender<Vec<Stored>>,
+    chunks: mpsc::Sender<Vec<StoredEvent>>,
     mut confirmed: watch::Receiver<Seq>,
 ) -> ReadError {
     // Confirm through a second handle so that reads are never canceled. After a canceled read, the next one must scan
     // its whole segment again.
-    let cursor = reader.beside();
+    let cursor = reader.second_handle();
     let confirming = async {
         while confirmed.changed().await.is_ok() {
             cursor.confirm(*confirmed.borrow_and_update());
@@ -275,39 +281,39 @@ async fn feed(
     }
 }
 
-impl Lane {
+impl LaneTask {
     /// Returns the allowed address for attempt `turn`, waiting until there is one. Returns `None` if the allowlist's
     /// sender is dropped.
     async fn url<'c>(
         &self,
         cluster: &'c Cluster,
         turn: usize,
-        allowed: &mut watch::Receiver<Allowed>,
+        allowed: &mut watch::Receiver<AddressAllowlist>,
     ) -> Option<&'c str> {
         loop {
             let usable: Vec<&str> = {
                 let allowed = allowed.borrow_and_update();
-                cluster.urls.iter().map(String::as_str).filter(|url| allowed.has(url)).collect()
+                cluster.urls.iter().map(String::as_str).filter(|url| allowed.allows(url)).collect()
             };
             if let Some(url) = usable.get(turn % usable.len().max(1)) {
                 return Some(url);
             }
-            self.held_back();
+            self.report_no_allowed_address();
             allowed.changed().await.ok()?;
         }
     }
 
     /// Waits until no data limit or quiet hours apply. The lane stays disconnected meanwhile, because even an idle
     /// connection uses data.
-    async fn permitted(&self) {
-        while let Err(held) = self.place.is_open() {
-            self.hold(held);
-            sleep(HELD_LOOK_EVERY).await;
+    async fn wait_while_paused(&self) {
+        while let Err(held) = self.schedule.check_not_paused() {
+            self.report_paused(held);
+            sleep(PAUSE_POLL_INTERVAL).await;
         }
     }
 
-    fn hold(&self, held: Held) {
-        self.state(LinkState::Paused);
+    fn report_paused(&self, held: PauseReason) {
+        self.set_state(LinkState::Paused);
         let why = held.to_string();
         let mut is_known = false;
         self.links.update(&self.name, |l| is_known = l.paused_by.replace(why.clone()).as_deref() == Some(&why));
@@ -316,14 +322,15 @@ impl Lane {
         }
     }
 
-    fn held_back(&self) {
+    fn report_no_allowed_address(&self) {
         let now = self.clock.unix_ms();
-        self.state(LinkState::Down);
-        tracing::info!(lane = self.name, "{HELD_BACK}");
-        self.links.update(&self.name, |l| (l.last_error, l.last_error_ms) = (Some(HELD_BACK.to_owned()), Some(now)));
+        self.set_state(LinkState::Down);
+        tracing::info!(lane = self.name, "{NO_ALLOWED_ADDRESS}");
+        self.links
+            .update(&self.name, |l| (l.last_error, l.last_error_ms) = (Some(NO_ALLOWED_ADDRESS.to_owned()), Some(now)));
     }
 
-    pub fn state(&self, state: LinkState) {
+    pub fn set_state(&self, state: LinkState) {
         let now = self.clock.unix_ms();
         self.metrics.paused.set(i64::from(state == LinkState::Paused));
         self.links.update(&self.name, |l| {
@@ -338,12 +345,12 @@ impl Lane {
     }
 
     /// Reports an error in the metrics, the link status and the log.
-    pub fn failed(&self, error: &LaneError) {
+    pub fn report_error(&self, error: &LaneError) {
         self.metrics.error(error.class());
         let (text, now) = (error.to_string(), self.clock.unix_ms());
-        self.state(LinkState::Down);
+        self.set_state(LinkState::Down);
         self.links.update(&self.name, |l| (l.last_error, l.last_error_ms) = (Some(text.clone()), Some(now)));
-        if self.news.is_new(&text) {
+        if self.log_throttle.should_log(&text) {
             tracing::warn!(lane = self.name, class = error.class(), "{text}; nothing is lost, trying again");
         } else {
             tracing::debug!(lane = self.name, class = error.class(), "{text}");
@@ -351,20 +358,20 @@ impl Lane {
     }
 
     /// Records whether another gateway is trying to deliver with this gateway's identity.
-    pub fn has_twin(&self, is_there: bool) {
+    pub fn set_duplicate_identity(&self, is_there: bool) {
         self.metrics.duplicate_identity.set(i64::from(is_there));
         let mut was_there = false;
         self.links.update(&self.name, |l| {
             was_there = l.duplicate_identity.is_some();
-            l.duplicate_identity = is_there.then(twin);
+            l.duplicate_identity = is_there.then(duplicate_identity_advice);
         });
         if is_there && !was_there {
-            tracing::error!(lane = self.name, "{}", twin());
+            tracing::error!(lane = self.name, "{}", duplicate_identity_advice());
         }
     }
 
     /// Records whether the broker deduplicates, and logs an error if it does not.
-    pub fn deduplicated(&self, on: bool) {
+    pub fn set_deduplication(&self, on: bool) {
         let warning = (!on).then(|| {
             let namespace = self.topic.rsplit_once('/').map_or("", |(n, _)| n).trim_start_matches("persistent://");
             format!(
@@ -379,9 +386,9 @@ impl Lane {
     }
 
     /// Exports the in-flight counts and the data usage to the metrics and the link status.
-    pub fn in_flight(&self, core: &Resume) {
+    pub fn export_in_flight(&self, core: &Resume) {
         self.metrics.in_flight.set(core.outstanding_bytes() as i64);
-        let (carried, used) = (self.place.traffic.bytes(), self.place.used());
+        let (carried, used) = (self.schedule.traffic.bytes(), self.schedule.usage());
         self.links.update(&self.name, |l| {
             l.in_flight = core.outstanding_events() as u64;
             l.wire_bytes = carried;
@@ -395,7 +402,7 @@ mod tests {
     use tokio::task::spawn_blocking;
     use tokio::time::timeout;
 
-    use super::super::resume::Doubt;
+    use super::super::resume::StateMismatch;
     use super::*;
     use tidegate_common::event::testing::sample;
     use tidegate_storage::outbox::testing;
@@ -448,15 +455,15 @@ mod tests {
         let reader = outbox.reader("a").unwrap();
         prepare(&reader, Duration::from_secs(60), false);
         reader.confirm(1);
-        assert_eq!(reader.begin(), 2);
+        assert_eq!(reader.read_start(), 2);
         prepare(&reader, Duration::ZERO, true);
-        assert_eq!(reader.begin(), 1);
+        assert_eq!(reader.read_start(), 1);
     }
 
     #[test]
     fn who_is_told_to_move_a_copied_outbox_away_is_told_to_carry_its_events_over() {
-        let ahead = Doubt::AheadOfOutbox { last: 2, last_durable: 1 }.to_string();
-        for text in [twin(), ahead] {
+        let ahead = StateMismatch::AheadOfOutbox { last: 2, last_durable: 1 }.to_string();
+        for text in [duplicate_identity_advice(), ahead] {
             let steps = ["outbox export", "outbox away", "outbox import"].map(|step| text.find(step));
             assert!(steps[0].is_some() && steps.is_sorted(), "{text}");
         }

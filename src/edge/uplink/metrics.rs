@@ -8,11 +8,11 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
 /// Label set that identifies a lane.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct Lane {
+pub struct LaneLabels {
     lane: String,
 }
 
-impl From<&str> for Lane {
+impl From<&str> for LaneLabels {
     fn from(lane: &str) -> Self {
         Self { lane: lane.to_owned() }
     }
@@ -20,14 +20,14 @@ impl From<&str> for Lane {
 
 /// Label set for the error counter: lane and error class.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct LaneAndClass {
+pub struct LaneErrorLabels {
     lane: String,
     class: &'static str,
 }
 
 tidegate_common::metrics! {
     /// Delivery metrics of one lane.
-    pub struct LaneMetrics of Lane in UplinkMetrics {
+    pub struct LaneMetrics of LaneLabels in UplinkMetrics {
         pub sent: Counter = "uplink_sent_events", "Events sent to Pulsar, including resends";
         /// Includes frame headers.
         pub sent_bytes: Counter = "uplink_sent_bytes", "Bytes sent to Pulsar";
@@ -42,7 +42,7 @@ tidegate_common::metrics! {
         pub latency: Histogram = "uplink_receipt_seconds", "Time from sending to Pulsar's confirmation",
             Histogram::new(exponential_buckets(0.0005, 2.0, 16));
     } shared {
-        errors: Family<LaneAndClass, Counter> = "uplink_errors",
+        errors: Family<LaneErrorLabels, Counter> = "uplink_errors",
             "Failed or lost connections to Pulsar, by error class";
         pub token_end: Gauge = "uplink_token_expiry_timestamp_seconds",
             "Expiry of the Pulsar token in seconds since the Unix epoch, or 0 if it has none";
@@ -53,12 +53,12 @@ tidegate_common::metrics! {
 ///
 /// Excludes events that Pulsar reported as already stored at connect time, and those that it dropped as duplicates.
 #[derive(Clone, Debug)]
-pub struct Acknowledged {
+pub struct AckCounters {
     confirmed: Counter,
     duplicates: Counter,
 }
 
-impl Acknowledged {
+impl AckCounters {
     pub fn events(&self) -> u64 {
         // Each duplicate receipt stands for exactly one event, because possible duplicates are sent individually.
         self.confirmed.get().saturating_sub(self.duplicates.get())
@@ -66,11 +66,11 @@ impl Acknowledged {
 }
 
 impl LaneMetrics {
-    pub fn acknowledged(&self) -> Acknowledged {
-        Acknowledged { confirmed: self.confirmed.clone(), duplicates: self.duplicates.clone() }
+    pub fn acknowledged(&self) -> AckCounters {
+        AckCounters { confirmed: self.confirmed.clone(), duplicates: self.duplicates.clone() }
     }
 
     pub fn error(&self, class: &'static str) {
-        self.errors.get_or_create(&LaneAndClass { lane: self.label.lane.clone(), class }).inc();
+        self.errors.get_or_create(&LaneErrorLabels { lane: self.label.lane.clone(), class }).inc();
     }
 }

@@ -7,24 +7,24 @@
 //! Architecture Invariant: lanes share only the configuration and the link (`shared_schedule`). A failure in one lane
 //! never stops another.
 
-mod allowed;
+mod address_allowlist;
+mod ascii;
 mod batch;
-mod budget;
-mod choice;
-mod clusters;
+mod cluster_monitor;
+mod data_budget;
 mod deliver;
+pub mod diagnostics;
 mod error;
+mod failover;
 mod lane;
-pub mod look;
 mod metrics;
 mod open;
 mod pump;
 mod refusal;
 mod resume;
 mod schedule;
-mod text;
-mod token;
-mod turns;
+mod shared_schedule;
+mod token_expiry;
 #[doc(hidden)] // public for tests/uplink_trap.rs, which builds a producer without the resume rule
 pub mod wire;
 
@@ -34,8 +34,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 
+use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;
-use tidegate_common::observe::news::News;
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
@@ -43,16 +43,16 @@ use tidegate_config::{EdgeConfig, edge};
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::names::{self, Stream};
 use tidegate_pulsar::wire::{Address, Connector, LinkError};
-use tidegate_storage::outbox::{Outbox, Reader};
+use tidegate_storage::outbox::{Outbox, OutboxReader};
 
-pub use allowed::Allowed;
+pub use address_allowlist::AddressAllowlist;
 pub use deliver::LATE_AFTER;
 pub use error::LaneError;
-pub use metrics::Acknowledged;
-use turns::Turns;
+pub use metrics::AckCounters;
+use shared_schedule::SharedSchedule;
 
 /// Maximum time to wait for a lane task to stop. A task stops immediately unless it is waiting for the disk.
-const STOP_MAX: Duration = Duration::from_secs(8);
+const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Permanent configuration error that prevents the uplink from starting.
 #[derive(Debug, thiserror::Error)]
@@ -69,39 +69,39 @@ pub struct Uplink {
     metrics: metrics::UplinkMetrics,
     running: BTreeMap<String, Tasks>,
     config: Option<edge::Uplink>,
-    turns: Turns,
+    schedule: SharedSchedule,
     /// Whether the task that saves the data usage has been started.
-    keeps: bool,
+    saves_usage: bool,
     /// Pulsar addresses that may receive events.
-    allowed: watch::Sender<Allowed>,
+    allowed: watch::Sender<AddressAllowlist>,
     /// Index of the cluster in use, within the clusters of `config`.
-    at: watch::Sender<usize>,
+    current_cluster: watch::Sender<usize>,
     /// The cluster monitor task, if standby clusters are configured.
-    watching: Option<Tasks>,
+    cluster_monitor: Option<Tasks>,
     /// The task that exports the token's expiry time.
     token: Option<Tasks>,
     /// Whether the last configuration change switched to a different cluster.
-    moved: bool,
+    cluster_changed: bool,
 }
 
 impl Uplink {
     /// Creates an idle uplink. [`Uplink::configure`] starts the lanes.
     pub fn new(links: Links, clock: Clock, metrics: &Metrics) -> Self {
         let metrics = metrics::UplinkMetrics::new(metrics);
-        let (turns, allowed) = (Turns::new(clock.clone()), watch::Sender::default());
+        let (schedule, allowed) = (SharedSchedule::new(clock.clone()), watch::Sender::default());
         Self {
             links,
             clock,
             metrics,
             running: BTreeMap::new(),
             config: None,
-            turns,
-            keeps: false,
+            schedule,
+            saves_usage: false,
             allowed,
-            at: watch::Sender::new(0),
-            watching: None,
+            current_cluster: watch::Sender::new(0),
+            cluster_monitor: None,
             token: None,
-            moved: false,
+            cluster_changed: false,
         }
     }
 
@@ -119,32 +119,34 @@ impl Uplink {
     /// If `[uplink]` has changed or an address is no longer allowed, the running tasks are stopped first, without
     /// waiting for receipts. Unconfirmed events are sent again. Changed link limits apply without a restart. If the
     /// future is dropped before it completes, call this method again.
-    pub async fn set(
+    pub async fn configure(
         &mut self,
         tasks: &Tasks,
         config: &EdgeConfig,
-        allowed: Allowed,
+        allowed: AddressAllowlist,
         outbox: &Outbox,
     ) -> Result<(), StartError> {
         Self::check(&config.uplink)?;
-        if self.turns.set(config) && !self.keeps {
-            tasks.spawn("link usage", self.turns.clone().keep(tasks.stopping().clone()));
-            self.keeps = true;
+        if self.schedule.configure(config) && !self.saves_usage {
+            tasks.spawn("link usage", self.schedule.clone().persist_usage(tasks.stopping().clone()));
+            self.saves_usage = true;
         }
         let (fewer, links) = (!allowed.covers(&self.allowed.borrow()), without_limits(&config.uplink));
         if fewer || self.config.as_ref() != Some(&links) {
-            let parts = self.running.values().chain(&self.watching).chain(&self.token);
-            let ended = join_all(parts.map(|part| part.stop(STOP_MAX))).await;
+            let parts = self.running.values().chain(&self.cluster_monitor).chain(&self.token);
+            let ended = join_all(parts.map(|part| part.stop(STOP_TIMEOUT))).await;
             if ended.contains(&false) {
-                tracing::warn!("an uplink task did not stop within {STOP_MAX:?}; it will not send any more events");
+                tracing::warn!("an uplink task did not stop within {STOP_TIMEOUT:?}; it will not send any more events");
             }
             self.running.clear();
-            (self.watching, self.token) = (None, None);
+            (self.cluster_monitor, self.token) = (None, None);
             let name = |config: &edge::Uplink, at: usize| config.clusters().get(at).map(|cluster| cluster.name.clone());
-            let (before, at) =
-                (self.config.as_ref().and_then(|now| name(now, *self.at.borrow())), self.cluster_of(&links));
-            self.moved = before.is_some() && before != name(&links, at);
-            self.at.send_replace(at);
+            let (before, at) = (
+                self.config.as_ref().and_then(|now| name(now, *self.current_cluster.borrow())),
+                self.cluster_of(&links),
+            );
+            self.cluster_changed = before.is_some() && before != name(&links, at);
+            self.current_cluster.send_replace(at);
             self.config = Some(links);
             // Use a new channel, so that a task that failed to stop never learns the new addresses.
             self.allowed = watch::Sender::new(allowed);
@@ -156,7 +158,7 @@ impl Uplink {
             if config.uplink.pulsar.is_empty() {
                 self.links.update(&name, |l| l.state = LinkState::Off);
             } else if !self.running.contains_key(&name) {
-                let part = tasks.part();
+                let part = tasks.child();
                 let lane = self.lane(config, &reader, outbox.incarnation());
                 part.spawn("uplink lane", lane::run(lane, reader, part.stopping().clone()));
                 self.running.insert(name, part);
@@ -164,8 +166,8 @@ impl Uplink {
         }
         self.watch_clusters(tasks, config, outbox);
         if self.token.is_none() {
-            let (part, end) = (tasks.part(), self.metrics.token_end.clone());
-            let watch = token::watch(Credentials::from(&config.uplink), end, part.stopping().clone());
+            let (part, end) = (tasks.child(), self.metrics.token_end.clone());
+            let watch = token_expiry::watch(Credentials::from(&config.uplink), end, part.stopping().clone());
             part.spawn_contained("token expiry", watch);
             self.token = Some(part);
         }
@@ -174,12 +176,12 @@ impl Uplink {
 
     fn watch_clusters(&mut self, tasks: &Tasks, config: &EdgeConfig, outbox: &Outbox) {
         let (clusters, reader) = (config.uplink.clusters(), outbox.readers().into_iter().next());
-        let Some(reader) = reader.filter(|_| clusters.len() > 1 && self.watching.is_none()) else { return };
+        let Some(reader) = reader.filter(|_| clusters.len() > 1 && self.cluster_monitor.is_none()) else { return };
         let lane = self.lane(config, &reader, outbox.incarnation());
-        let watch = clusters::Watch {
+        let watch = cluster_monitor::ClusterMonitor {
             clusters,
-            patience: clusters::Watch::patience(&config.uplink),
-            at: self.at.clone(),
+            delays: cluster_monitor::ClusterMonitor::delays(&config.uplink),
+            current: self.current_cluster.clone(),
             allowed: lane.allowed,
             connector: lane.connector,
             topic: lane.topic,
@@ -188,21 +190,21 @@ impl Uplink {
             links: self.links.clone(),
             metrics: self.metrics.clone(),
         };
-        let part = tasks.part();
+        let part = tasks.child();
         part.spawn("cluster monitor", watch.run(part.stopping().clone()));
-        self.watching = Some(part);
+        self.cluster_monitor = Some(part);
     }
 
     /// Returns a receiver for the index of the cluster in use, which changes on failover.
     pub fn cluster(&self) -> watch::Receiver<usize> {
-        self.at.subscribe()
+        self.current_cluster.subscribe()
     }
 
     /// Returns the index of the cluster in use within `config`, or 0 if `config` lists different clusters than the
     /// running uplink.
     pub fn cluster_of(&self, config: &edge::Uplink) -> usize {
         let same = self.config.as_ref().is_some_and(|now| now.clusters() == config.clusters());
-        if same { *self.at.borrow() } else { 0 }
+        if same { *self.current_cluster.borrow() } else { 0 }
     }
 
     /// Returns the link status of all lanes.
@@ -211,24 +213,24 @@ impl Uplink {
     }
 
     /// Returns live counters of the events that Pulsar has confirmed for `lane`.
-    pub fn acknowledged(&self, lane: &str) -> Acknowledged {
+    pub fn acknowledged(&self, lane: &str) -> AckCounters {
         self.metrics.of(lane).acknowledged()
     }
 
-    fn lane(&self, config: &EdgeConfig, reader: &Reader, incarnation: &str) -> lane::Lane {
+    fn lane(&self, config: &EdgeConfig, reader: &OutboxReader, incarnation: &str) -> lane::LaneTask {
         let (uplink, name) = (&config.uplink, reader.lane());
-        let place = self.turns.place(name);
+        let schedule = self.schedule.handle(name);
         let bytes = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
         let stream =
             Stream { node: config.node.id.clone(), incarnation: incarnation.to_owned(), lane: name.to_owned() };
-        lane::Lane {
+        lane::LaneTask {
             clusters: uplink.clusters(),
-            at: self.at.subscribe(),
+            current_cluster: self.current_cluster.subscribe(),
             allowed: self.allowed.subscribe(),
             topic: names::lane_topic(&uplink.tenant, name),
             stream_text: stream.to_string(),
             stream,
-            connector: Connector { traffic: place.traffic.clone(), ..Connector::from(uplink) },
+            connector: Connector { traffic: schedule.traffic.clone(), ..Connector::from(uplink) },
             limits: batch::Limits {
                 batch_events: uplink.batch_events.max(1),
                 batch_bytes: bytes(uplink.batch_bytes),
@@ -237,13 +239,13 @@ impl Uplink {
             batch_bytes: uplink.batch_bytes,
             compression: uplink.compression,
             receipt_timeout: uplink.receipt_timeout,
-            repeat: uplink.repeats(),
-            moved: self.moved,
+            failover_resend: uplink.resend_window(),
+            cluster_changed: self.cluster_changed,
             retry_max: uplink.retry_max,
-            place,
-            aside: reader.aside(),
+            schedule,
+            dead_letters: reader.dead_letter_writer(),
             links: self.links.clone(),
-            news: News::default(),
+            log_throttle: LogThrottle::default(),
             clock: self.clock.clone(),
             metrics: self.metrics.of(name),
             name: name.to_owned(),
@@ -275,14 +277,14 @@ mod tests {
         let mut uplink = Uplink::new(Links::default(), Clock::set_to(1_800_000_000_000).0, &metrics);
         for (hours, held) in [(vec![Hours::parse("00:00-24:00").unwrap()], 1), (Vec::new(), 0)] {
             config.uplink.quiet_hours = hours;
-            uplink.set(&tasks, &config, Allowed::All, &outbox).await.unwrap();
+            uplink.configure(&tasks, &config, AddressAllowlist::All, &outbox).await.unwrap();
             let (line, begun) = (format!("tidegate_uplink_paused{{lane=\"a\"}} {held}\n"), Instant::now());
             while !metrics.text().unwrap().contains(&line) {
                 assert!(begun.elapsed() < Duration::from_secs(20), "no {line} in {}", metrics.text().unwrap());
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
-        tasks.stop(STOP_MAX).await;
+        tasks.stop(STOP_TIMEOUT).await;
         outbox.close().await;
     }
 }

@@ -8,14 +8,14 @@ use pulsar::message::proto::ProducerAccessMode;
 use super::error::LaneError;
 use super::resume::Seq;
 use tidegate_pulsar::names;
-use tidegate_pulsar::wire::lookup::Place;
+use tidegate_pulsar::wire::lookup::BrokerAddress;
 use tidegate_pulsar::wire::{Address, Cluster, Connection, Connector, LinkError, Pool, requests};
 
 /// Maximum number of partitions per lane. Each one costs a producer on the broker and a batch buffer in the gateway.
 pub const PARTITIONS_MAX: usize = 1024;
 
 /// A lane's topic with an open producer on every partition.
-pub struct Session {
+pub struct OpenTopic {
     /// Producer name, shared by all partitions.
     pub name: String,
     /// Broker connections, each with at least one producer.
@@ -36,12 +36,12 @@ pub struct Producer {
 }
 
 /// Opens a producer called `name` on every partition of `topic`, in the cluster at `url`.
-pub async fn open(connector: &Connector, url: &str, topic: &str, name: &str) -> Result<Session, LaneError> {
+pub async fn open(connector: &Connector, url: &str, topic: &str, name: &str) -> Result<OpenTopic, LaneError> {
     let cluster = cluster(connector, url)?;
     let mut pool = Pool::new(&cluster);
     let topics = partitions(&mut pool, topic).await?;
     let owners = pool.owners(&topics).await?;
-    let mut by_place: HashMap<&Place, Vec<usize>> = HashMap::new();
+    let mut by_place: HashMap<&BrokerAddress, Vec<usize>> = HashMap::new();
     for (i, place) in owners.iter().enumerate() {
         by_place.entry(place).or_default().push(i);
     }
@@ -57,7 +57,7 @@ pub async fn open(connector: &Connector, url: &str, topic: &str, name: &str) -> 
             produce(connection, topics, name, indices).await
         }
     });
-    let mut session = Session { name: name.to_owned(), connections: Vec::new(), producers: Vec::new() };
+    let mut session = OpenTopic { name: name.to_owned(), connections: Vec::new(), producers: Vec::new() };
     let mut producers = vec![None; topics.len()];
     for (connection, opened) in try_join_all(groups).await? {
         for (i, last) in opened {
@@ -86,16 +86,16 @@ pub(super) async fn partitions(pool: &mut Pool<'_>, topic: &str) -> Result<Vec<S
     }
 }
 
-type Opened = (Connection, Vec<(usize, Option<Seq>)>);
+type OpenProducers = (Connection, Vec<(usize, Option<Seq>)>);
 
 async fn produce(
     mut connection: Connection,
     topics: &[String],
     name: &str,
     indices: Vec<usize>,
-) -> Result<Opened, LinkError> {
+) -> Result<OpenProducers, LinkError> {
     let open = |i: &usize, id| requests::producer(&topics[*i], *i as u64, id, name, ProducerAccessMode::Shared);
-    let numbered = indices.iter().map(|i| (connection.number(), i));
+    let numbered = indices.iter().map(|i| (connection.next_id(), i));
     let producers = numbered.map(|(id, i)| (id, open(i, id))).collect();
     let answers = connection.requests("opening the producer", producers).await?;
     let mut opened = Vec::with_capacity(indices.len());

@@ -124,7 +124,7 @@ fn connector() -> Connector {
     }
 }
 
-async fn opened(url: &str, brokers: Vec<BoxFuture<'static, ()>>) -> Result<Session, LaneError> {
+async fn opened(url: &str, brokers: Vec<BoxFuture<'static, ()>>) -> Result<OpenTopic, LaneError> {
     let connector = connector();
     tokio::select! {
         outcome = open(&connector, url, "persistent://t/n/l", "me") => outcome,

@@ -8,15 +8,15 @@ use pulsar::message::proto::BaseCommand;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::sync::mpsc;
 
-use tidegate_pulsar::wire::connection::{Io, answered};
+use tidegate_pulsar::wire::connection::{Io, response_id};
 use tidegate_pulsar::wire::frame::Frames;
 use tidegate_pulsar::wire::{Connection, Frame, LinkError};
 
 /// Maximum number of broker messages queued for the lane. Reading pauses when the queue is full.
-pub const ANSWERS_MAX: usize = 1024;
+pub const BROKER_MESSAGES_MAX: usize = 1024;
 
 /// A message that the broker sends to a producer connection.
-pub enum Answer {
+pub enum BrokerMessage {
     /// A send receipt: the batch is stored, or was already stored.
     Receipt {
         producer: u64,
@@ -26,7 +26,7 @@ pub enum Answer {
         duplicate: bool,
     },
     /// A send error: the broker rejected a batch.
-    Refused {
+    Rejected {
         producer: u64,
         /// Lowest sequence number of the rejected batch.
         seq: u64,
@@ -59,7 +59,7 @@ pub struct Pipe {
 pub fn start(
     connection: Connection,
     index: usize,
-    answers: mpsc::Sender<(usize, Answer)>,
+    answers: mpsc::Sender<(usize, BrokerMessage)>,
 ) -> (Pipe, impl Future<Output = LinkError> + Send) {
     let (frames, queue) = mpsc::unbounded_channel();
     let written = Arc::new(AtomicU64::new(0));
@@ -103,14 +103,14 @@ async fn read(
     mut input: BytesMut,
     broker: &str,
     index: usize,
-    answers: mpsc::Sender<(usize, Answer)>,
+    answers: mpsc::Sender<(usize, BrokerMessage)>,
 ) -> LinkError {
     let lost = |reason: String| LinkError::Lost { broker: broker.to_owned(), reason };
     let mut frames = Frames::default();
     loop {
         loop {
             let answer = match frames.next(&mut input) {
-                Ok(Some(Frame::Command(command))) => understood(*command),
+                Ok(Some(Frame::Command(command))) => parse_command(*command),
                 Ok(Some(Frame::Entry(_))) => None,
                 Ok(None) => break,
                 Err(e) => return LinkError::protocol(broker, e),
@@ -129,28 +129,28 @@ async fn read(
     }
 }
 
-fn understood(command: BaseCommand) -> Option<Answer> {
+fn parse_command(command: BaseCommand) -> Option<BrokerMessage> {
     if let Some(receipt) = command.send_receipt {
         // Pulsar marks a duplicate with the message ID (-1, -1), which reads as `u64::MAX` here.
         let duplicate = receipt.message_id.is_some_and(|id| id.ledger_id == u64::MAX && id.entry_id == u64::MAX);
-        return Some(Answer::Receipt { producer: receipt.producer_id, seq: receipt.sequence_id, duplicate });
+        return Some(BrokerMessage::Receipt { producer: receipt.producer_id, seq: receipt.sequence_id, duplicate });
     }
     if let Some(e) = command.send_error {
         let (producer, seq, code) = (e.producer_id, e.sequence_id, e.error);
-        return Some(Answer::Refused { producer, seq, code, message: e.message });
+        return Some(BrokerMessage::Rejected { producer, seq, code, message: e.message });
     }
     if let Some(closed) = command.close_producer {
-        return Some(Answer::Closed { producer: closed.producer_id });
+        return Some(BrokerMessage::Closed { producer: closed.producer_id });
     }
     if command.ping.is_some() {
-        return Some(Answer::Ping);
+        return Some(BrokerMessage::Ping);
     }
     if command.pong.is_some() {
-        return Some(Answer::Pong);
+        return Some(BrokerMessage::Pong);
     }
     if command.auth_challenge.is_some() {
-        return Some(Answer::Challenge);
+        return Some(BrokerMessage::Challenge);
     }
-    let request = answered(&command)?;
-    Some(Answer::Reply(request, Box::new(command)))
+    let request = response_id(&command)?;
+    Some(BrokerMessage::Reply(request, Box::new(command)))
 }

@@ -25,7 +25,7 @@ use pulsar::message::proto::ServerError;
 pub const ORDINARY_BYTES: usize = 4 << 10;
 
 /// Returns whether a send error with this code and message means that the Pulsar message is too large.
-pub fn is_for_size(code: i32, words: &str) -> bool {
+pub fn is_too_large(code: i32, words: &str) -> bool {
     ServerError::try_from(code) == Ok(ServerError::NotAllowedError)
         && words.to_ascii_lowercase().contains("maximum message size")
 }
@@ -37,10 +37,10 @@ mod tests {
     #[test]
     fn only_the_size_is_a_property_of_the_event() {
         let not_allowed = ServerError::NotAllowedError as i32;
-        assert!(is_for_size(not_allowed, "Exceed maximum message size"));
-        assert!(!is_for_size(not_allowed, "Cannot send messages to a shadow topic"));
+        assert!(is_too_large(not_allowed, "Exceed maximum message size"));
+        assert!(!is_too_large(not_allowed, "Cannot send messages to a shadow topic"));
         for code in [ServerError::MetadataError, ServerError::AuthorizationError, ServerError::PersistenceError] {
-            assert!(!is_for_size(code as i32, "Exceed maximum message size"), "{code:?}");
+            assert!(!is_too_large(code as i32, "Exceed maximum message size"), "{code:?}");
         }
     }
 }

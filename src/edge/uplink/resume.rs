@@ -23,7 +23,7 @@
 
 use std::collections::VecDeque;
 
-use super::batch::{Limits, Open};
+use super::batch::{Limits, OpenBatch};
 use super::refusal::ORDINARY_BYTES;
 
 /// Sequence number: the position of an event in its lane.
@@ -59,7 +59,7 @@ pub enum Input<'a> {
         duplicate: bool,
     },
     /// The broker permanently rejected a batch. Batches sent after it may have been stored.
-    Refused {
+    Rejected {
         partition: usize,
         /// Any sequence number in the batch. Brokers report the highest one.
         seq: Seq,
@@ -68,9 +68,7 @@ pub enum Input<'a> {
     },
     /// An event is durably stored as a dead letter: either the lane's next event, or one named by
     /// [`Effect::DeadLetter`].
-    Aside {
-        seq: Seq,
-    },
+    DeadLettered { seq: Seq },
     /// An idle producer was closed and reopened to test whether the broker deduplicates.
     Probed {
         partition: usize,
@@ -85,7 +83,7 @@ pub enum Input<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Send the current event as a batch of one.
-    Alone {
+    SendSingle {
         partition: usize,
         seq: Seq,
         /// Whether the event may have to be dead-lettered. If so, keep a copy while its partition has anything in
@@ -93,31 +91,21 @@ pub enum Effect {
         suspect: bool,
     },
     /// Append the current event to the open batch of `partition`.
-    Append {
-        partition: usize,
-    },
+    Append { partition: usize },
     /// Send the open batch of `partition`.
-    Cut {
-        partition: usize,
-        batch: Open,
-    },
+    SendBatch { partition: usize, batch: OpenBatch },
     /// Move this event to the dead letters, because it can never be delivered under its sequence number.
     ///
     /// The event counts as in flight until the caller passes [`Input::DeadLettered`].
-    SetAside {
-        partition: usize,
-        seq: Seq,
-    },
+    DeadLetter { partition: usize, seq: Seq },
     /// All events up to and including `through` are confirmed.
-    Confirm {
-        through: Seq,
-    },
+    Confirm { through: Seq },
     /// Close the connection and restart the resume rule from step 1.
-    Restart(Doubt),
+    Restart(StateMismatch),
     /// The broker forgot a sequence number that it had confirmed, so deduplication is off.
-    NotRemembered,
+    DedupDisabled,
     /// The broker remembers confirmed sequence numbers, so deduplication is on.
-    Remembered,
+    DedupEnabled,
 }
 
 /// Operator instructions for giving a copied outbox a new identity. The export is needed because events accepted since
@@ -127,9 +115,9 @@ pub const NEW_IDENTITY: &str = "stop the service, save the backlog with `tidegat
 
 /// Contradiction between the broker's responses and the lane's state that forces a reconnect. No events are lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Doubt {
+pub enum StateMismatch {
     #[error("the broker sent a receipt for sequence {got} on partition {partition}, but {expected} was expected")]
-    Unexpected {
+    UnexpectedReceipt {
         partition: usize,
         got: Seq,
         /// Lowest sequence number of the oldest batch in flight, or 0 if there was none.
@@ -137,11 +125,7 @@ pub enum Doubt {
     },
     /// A batch that started beyond L was dropped as a duplicate, so it is unknown which of its events are stored.
     #[error("the broker dropped a batch ({lowest} to {highest}, partition {partition}) as a duplicate")]
-    BatchDropped {
-        partition: usize,
-        lowest: Seq,
-        highest: Seq,
-    },
+    BatchDropped { partition: usize, lowest: Seq, highest: Seq },
     /// The broker has sequence numbers that this outbox never assigned, and would drop new events as duplicates.
     #[error(
         "the broker already has events of this gateway up to sequence {last}, but the outbox ends at {last_durable}: \
@@ -158,10 +142,10 @@ pub enum Doubt {
 
 /// Maximum number of rejected ranges to remember. Further ones are merged into the newest range, because a needless
 /// dead letter is better than a lost event.
-const REFUSED_MAX: usize = 64;
+const REJECTED_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Unit {
+struct InFlightBatch {
     lowest: Seq,
     highest: Seq,
     events: usize,
@@ -174,7 +158,7 @@ struct Unit {
 
 /// Range of sequence numbers that the broker rejected in one batch.
 #[derive(Clone, Copy, Debug)]
-struct Refused {
+struct RejectedRange {
     partition: usize,
     lowest: Seq,
     highest: Seq,
@@ -184,7 +168,7 @@ struct Refused {
     overtaken: Option<bool>,
 }
 
-impl Refused {
+impl RejectedRange {
     fn has(&self, partition: usize, seq: Seq) -> bool {
         self.partition == partition && (self.lowest..=self.highest).contains(&seq)
     }
@@ -194,22 +178,22 @@ impl Refused {
 struct Partition {
     /// L at the time the producer was opened, or 0 if there was none. Sequence numbers start at 1.
     last: Seq,
-    open: Open,
-    in_flight: VecDeque<Unit>,
+    open: OpenBatch,
+    in_flight: VecDeque<InFlightBatch>,
     /// Whether the newest in-flight batch might be rejected, in which case nothing is sent behind it.
-    on_trial: bool,
+    may_be_rejected: bool,
 }
 
 impl Partition {
-    fn is_quiet(&self) -> bool {
+    fn is_idle(&self) -> bool {
         self.in_flight.is_empty() && self.open.events == 0
     }
 
     /// Removes and returns the oldest in-flight batch.
-    fn pop(&mut self) -> Unit {
+    fn pop(&mut self) -> InFlightBatch {
         let unit = self.in_flight.pop_front().unwrap_or_default();
         // A batch that might be rejected is always the last one in flight.
-        self.on_trial &= !self.in_flight.is_empty();
+        self.may_be_rejected &= !self.in_flight.is_empty();
         unit
     }
 
@@ -220,7 +204,7 @@ impl Partition {
 
 /// Progress in finding out whether the broker deduplicates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Memory {
+enum DedupStatus {
     Unknown,
     /// Events have been stored since the producers were opened, so a probe would be conclusive.
     Testable,
@@ -232,9 +216,9 @@ enum Memory {
 pub struct Resume {
     limits: Limits,
     partitions: Vec<Partition>,
-    refused: Vec<Refused>,
+    rejected: Vec<RejectedRange>,
     /// Size in bytes of the largest message that the topic is known to accept.
-    proven: usize,
+    accepted_size_max: usize,
     /// Size in bytes of the smallest single event that was rejected as too large.
     too_large: usize,
     /// Batch size limit in bytes: half of the smallest batch that was rejected as too large.
@@ -246,7 +230,7 @@ pub struct Resume {
     taken: Seq,
     outstanding_bytes: usize,
     outstanding_events: usize,
-    memory: Memory,
+    dedup: DedupStatus,
     #[cfg(test)]
     pub(super) bug: Option<tests::Bug>,
 }
@@ -257,8 +241,8 @@ impl Resume {
         Self {
             limits,
             partitions: Vec::new(),
-            refused: Vec::new(),
-            proven: ORDINARY_BYTES,
+            rejected: Vec::new(),
+            accepted_size_max: ORDINARY_BYTES,
             too_large: usize::MAX,
             batch_bytes_max: usize::MAX,
             stored: Vec::new(),
@@ -266,14 +250,14 @@ impl Resume {
             taken: confirmed,
             outstanding_bytes: 0,
             outstanding_events: 0,
-            memory: Memory::Unknown,
+            dedup: DedupStatus::Unknown,
             #[cfg(test)]
             bug: None,
         }
     }
 
     /// Sets the maximum bytes in flight and the maximum bytes per batch.
-    pub fn limit(&mut self, window: usize, batch_bytes: usize) {
+    pub fn set_limits(&mut self, window: usize, batch_bytes: usize) {
         self.limits = Limits { window, batch_bytes, ..self.limits };
     }
 
@@ -290,16 +274,16 @@ impl Resume {
     ///
     /// The window never blocks an event when nothing is in flight. No event is accepted while a probe is pending, or
     /// while its partition awaits the receipt for a batch that might be rejected.
-    pub fn has_room(&self, seq: Seq, partition: usize, bytes: usize) -> bool {
+    pub fn has_capacity(&self, seq: Seq, partition: usize, bytes: usize) -> bool {
         let p = &self.partitions[partition];
-        self.memory != Memory::Testable
+        self.dedup != DedupStatus::Testable
             && (self.outstanding_bytes == 0 || self.outstanding_bytes + bytes <= self.limits.window)
-            && !p.on_trial
-            && (p.is_quiet() || !self.is_suspect(seq, partition, bytes))
+            && !p.may_be_rejected
+            && (p.is_idle() || !self.is_suspect(seq, partition, bytes))
     }
 
     fn is_suspect(&self, seq: Seq, partition: usize, bytes: usize) -> bool {
-        bytes >= self.too_large || self.refused.iter().any(|r| r.has(partition, seq))
+        bytes >= self.too_large || self.rejected.iter().any(|r| r.has(partition, seq))
     }
 
     /// Records the size of the message that was just sent to `partition`, as the broker measures it.
@@ -308,11 +292,11 @@ impl Resume {
         if let Some(unit) = p.in_flight.back_mut() {
             unit.size = size;
             // Events up to L have already been overtaken, so holding back later ones would not help.
-            p.on_trial |= size > self.proven && unit.lowest > p.last;
+            p.may_be_rejected |= size > self.accepted_size_max && unit.lowest > p.last;
         }
         #[cfg(test)]
         if self.bug == Some(tests::Bug::NoTrial) {
-            p.on_trial = false;
+            p.may_be_rejected = false;
         }
     }
 
@@ -326,7 +310,7 @@ impl Resume {
     }
 
     /// Returns the lowest unconfirmed sequence number of a partition, if any.
-    pub fn unanswered(&self, partition: usize) -> Option<Seq> {
+    pub fn lowest_unconfirmed(&self, partition: usize) -> Option<Seq> {
         self.partitions.get(partition).and_then(Partition::lowest_unconfirmed)
     }
 
@@ -338,8 +322,8 @@ impl Resume {
     /// Returns a partition whose producer should be reopened to test whether the broker deduplicates.
     ///
     /// This is needed once per session, if the broker returned no usable L and has stored events since.
-    pub fn wants_probe(&self) -> Option<usize> {
-        if self.memory != Memory::Testable || self.outstanding_events > 0 {
+    pub fn needs_probe(&self) -> Option<usize> {
+        if self.dedup != DedupStatus::Testable || self.outstanding_events > 0 {
             return None;
         }
         self.stored.iter().position(|s| *s > 0)
@@ -352,14 +336,14 @@ impl Resume {
             Input::Event { seq, partition, bytes } => self.event(seq, partition, bytes, effects),
             Input::Flush => self.flush(effects),
             Input::Receipt { partition, seq, duplicate } => self.receipt(partition, seq, duplicate, effects),
-            Input::Refused { partition, seq, for_size } => self.refused(partition, seq, for_size, effects),
-            Input::Aside { seq } => self.aside(seq, effects),
+            Input::Rejected { partition, seq, for_size } => self.rejected(partition, seq, for_size, effects),
+            Input::DeadLettered { seq } => self.dead_lettered(seq, effects),
             Input::Probed { partition, last } => {
                 let remembered = last.unwrap_or(0) >= self.stored[partition];
                 // Probe only once: either result holds until the next connection.
-                self.memory = Memory::Known;
+                self.dedup = DedupStatus::Known;
                 self.partitions[partition].last = last.unwrap_or(0);
-                effects.push(if remembered { Effect::Remembered } else { Effect::NotRemembered });
+                effects.push(if remembered { Effect::DedupEnabled } else { Effect::DedupDisabled });
             }
             Input::Lost => self.lost(),
         }
@@ -368,14 +352,14 @@ impl Resume {
     fn opened(&mut self, last: &[Option<Seq>], last_durable: Seq, effects: &mut Vec<Effect>) {
         self.lost();
         if let Some(ahead) = last.iter().flatten().find(|l| **l > last_durable) {
-            effects.push(Effect::Restart(Doubt::AheadOfOutbox { last: *ahead, last_durable }));
+            effects.push(Effect::Restart(StateMismatch::AheadOfOutbox { last: *ahead, last_durable }));
             return;
         }
         if self.stored.len() < last.len() {
             self.stored.resize(last.len(), 0);
         }
         self.taken = self.next() - 1;
-        for refused in &mut self.refused {
+        for refused in &mut self.rejected {
             let last = last.get(refused.partition).copied().flatten().unwrap_or(0);
             refused.overtaken.get_or_insert(last >= refused.lowest);
         }
@@ -383,9 +367,9 @@ impl Resume {
         // With deduplication off, the broker never returns an L. With it on, L covers everything stored earlier.
         let forgot = last.iter().zip(&self.stored).any(|(l, stored)| l.unwrap_or(0) < *stored);
         let names_one = last.iter().any(Option::is_some);
-        self.memory = if names_one && !forgot { Memory::Known } else { Memory::Unknown };
-        if self.memory == Memory::Known {
-            effects.push(Effect::Remembered);
+        self.dedup = if names_one && !forgot { DedupStatus::Known } else { DedupStatus::Unknown };
+        if self.dedup == DedupStatus::Known {
+            effects.push(Effect::DedupEnabled);
         } else {
             // The broker also forgets long-inactive producers when deduplication is on, so only events stored from now
             // on are evidence.
@@ -411,14 +395,14 @@ impl Resume {
             // The open batch is empty: events up to L come first, and a suspect event waits until its partition is
             // idle.
             assert_eq!(p.open.events, 0, "a batch was started before the broker's last sequence number was passed");
-            p.in_flight.push_back(Unit { lowest: seq, highest: seq, events: 1, bytes, size: 0, suspect });
-            p.on_trial = suspect;
-            effects.push(Effect::Alone { partition, seq, suspect });
+            p.in_flight.push_back(InFlightBatch { lowest: seq, highest: seq, events: 1, bytes, size: 0, suspect });
+            p.may_be_rejected = suspect;
+            effects.push(Effect::SendSingle { partition, seq, suspect });
             return;
         }
         let batch_bytes = self.limits.batch_bytes.min(self.batch_bytes_max).min(self.too_large - 1);
         if p.open.is_full_for(bytes, &Limits { batch_bytes, ..self.limits }) {
-            cut(p, partition, effects);
+            send_batch(p, partition, effects);
         }
         p.open.add(seq, bytes);
         effects.push(Effect::Append { partition });
@@ -426,8 +410,8 @@ impl Resume {
 
     fn flush(&mut self, effects: &mut Vec<Effect>) {
         for (i, p) in self.partitions.iter_mut().enumerate() {
-            if !p.on_trial && p.open.may_leave(p.in_flight.len(), &self.limits) {
-                cut(p, i, effects);
+            if !p.may_be_rejected && p.open.should_send(p.in_flight.len(), &self.limits) {
+                send_batch(p, i, effects);
             }
         }
         #[cfg(test)]
@@ -440,14 +424,14 @@ impl Resume {
         let front = self.partitions.get(partition).and_then(|p| p.in_flight.front().copied());
         let Some(unit) = front.filter(|u| u.lowest == seq) else {
             let expected = front.map_or(0, |u| u.lowest);
-            effects.push(Effect::Restart(Doubt::Unexpected { partition, got: seq, expected }));
+            effects.push(Effect::Restart(StateMismatch::UnexpectedReceipt { partition, got: seq, expected }));
             return;
         };
-        let overtaken = duplicate && self.refused.iter().any(|r| r.overtaken == Some(true) && r.has(partition, seq));
+        let overtaken = duplicate && self.rejected.iter().any(|r| r.overtaken == Some(true) && r.has(partition, seq));
         #[cfg(test)]
         let overtaken = overtaken && self.bug != Some(tests::Bug::ForgetRefusal);
         if overtaken {
-            effects.push(Effect::SetAside { partition, seq });
+            effects.push(Effect::DeadLetter { partition, seq });
             return;
         }
         let doubtful = duplicate && unit.events > 1;
@@ -455,25 +439,25 @@ impl Resume {
         let doubtful = doubtful && self.bug != Some(tests::Bug::Straddle);
         if doubtful {
             let (lowest, highest) = (unit.lowest, unit.highest);
-            effects.push(Effect::Restart(Doubt::BatchDropped { partition, lowest, highest }));
+            effects.push(Effect::Restart(StateMismatch::BatchDropped { partition, lowest, highest }));
             return;
         }
-        self.answered(partition);
+        self.finish_oldest(partition);
         if !duplicate {
-            self.proven = self.proven.max(unit.size);
+            self.accepted_size_max = self.accepted_size_max.max(unit.size);
         }
         if !duplicate && unit.bytes >= self.too_large {
             // The topic's size limit must have been raised.
             (self.too_large, self.batch_bytes_max) = (usize::MAX, usize::MAX);
         }
         self.stored[partition] = self.stored[partition].max(unit.highest);
-        if self.memory == Memory::Unknown {
-            self.memory = Memory::Testable;
+        if self.dedup == DedupStatus::Unknown {
+            self.dedup = DedupStatus::Testable;
         }
         self.confirm(effects);
     }
 
-    fn answered(&mut self, partition: usize) {
+    fn finish_oldest(&mut self, partition: usize) {
         let unit = self.partitions[partition].pop();
         self.outstanding_bytes -= unit.bytes;
         self.outstanding_events -= unit.events;
@@ -484,37 +468,37 @@ impl Resume {
         let through = lowest.map_or(self.taken, |l| l - 1);
         if through > self.confirmed {
             self.confirmed = through;
-            self.refused.retain(|r| r.highest > through);
+            self.rejected.retain(|r| r.highest > through);
             effects.push(Effect::Confirm { through });
         }
     }
 
-    fn refused(&mut self, partition: usize, seq: Seq, for_size: bool, effects: &mut Vec<Effect>) {
+    fn rejected(&mut self, partition: usize, seq: Seq, for_size: bool, effects: &mut Vec<Effect>) {
         let Some(p) = self.partitions.get(partition) else { return };
         let Some(unit) = p.in_flight.iter().find(|u| (u.lowest..=u.highest).contains(&seq)).copied() else { return };
-        self.proven = self.proven.min(unit.size.saturating_sub(1));
+        self.accepted_size_max = self.accepted_size_max.min(unit.size.saturating_sub(1));
         if for_size && unit.events > 1 {
             self.batch_bytes_max = self.batch_bytes_max.min(unit.bytes / 2);
         }
         if for_size && unit.suspect && unit.size > ORDINARY_BYTES {
             self.too_large = self.too_large.min(unit.bytes);
-            effects.push(Effect::SetAside { partition, seq });
+            effects.push(Effect::DeadLetter { partition, seq });
             return;
         }
-        let refused = Refused { partition, lowest: unit.lowest, highest: unit.highest, overtaken: None };
-        self.refused.retain(|r| !(refused.has(r.partition, r.lowest) && refused.has(r.partition, r.highest)));
-        if self.refused.len() < REFUSED_MAX {
-            self.refused.push(refused);
-        } else if let Some(newest) = self.refused.iter_mut().rev().find(|r| r.partition == partition) {
+        let refused = RejectedRange { partition, lowest: unit.lowest, highest: unit.highest, overtaken: None };
+        self.rejected.retain(|r| !(refused.has(r.partition, r.lowest) && refused.has(r.partition, r.highest)));
+        if self.rejected.len() < REJECTED_MAX {
+            self.rejected.push(refused);
+        } else if let Some(newest) = self.rejected.iter_mut().rev().find(|r| r.partition == partition) {
             let (lowest, highest) = (newest.lowest.min(unit.lowest), newest.highest.max(unit.highest));
-            *newest = Refused { lowest, highest, ..refused };
+            *newest = RejectedRange { lowest, highest, ..refused };
         }
     }
 
-    fn aside(&mut self, seq: Seq, effects: &mut Vec<Effect>) {
+    fn dead_lettered(&mut self, seq: Seq, effects: &mut Vec<Effect>) {
         let waits = |p: &Partition| p.in_flight.front().is_some_and(|u| u.lowest == seq && u.suspect);
         match self.partitions.iter().position(waits) {
-            Some(partition) => self.answered(partition),
+            Some(partition) => self.finish_oldest(partition),
             None => {
                 assert!(seq > self.taken, "a dead-lettered event must be the next one, or the only one in flight");
                 self.taken = seq;
@@ -530,11 +514,11 @@ impl Resume {
     }
 }
 
-fn cut(p: &mut Partition, partition: usize, effects: &mut Vec<Effect>) {
+fn send_batch(p: &mut Partition, partition: usize, effects: &mut Vec<Effect>) {
     let batch = std::mem::take(&mut p.open);
-    let Open { lowest, highest, events, bytes } = batch;
-    p.in_flight.push_back(Unit { lowest, highest, events, bytes, ..Unit::default() });
-    effects.push(Effect::Cut { partition, batch });
+    let OpenBatch { lowest, highest, events, bytes } = batch;
+    p.in_flight.push_back(InFlightBatch { lowest, highest, events, bytes, ..InFlightBatch::default() });
+    effects.push(Effect::SendBatch { partition, batch });
 }
 
 #[cfg(test)]

@@ -78,7 +78,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 #[derive(Clone, Debug)]
-struct Sent {
+struct SentBatch {
     lowest: Seq,
     events: Vec<Seq>,
     bytes: usize,
@@ -86,7 +86,7 @@ struct Sent {
     connection: u64,
 }
 
-enum Answer {
+enum BrokerReply {
     Stored(Seq),
     Duplicate(Seq),
     Error,
@@ -98,10 +98,10 @@ struct Topic {
     limit: usize,
     pushed: Seq,
     persisted: Seq,
-    open_writes: VecDeque<Sent>,
+    open_writes: VecDeque<SentBatch>,
     log: Vec<Seq>,
-    to_broker: VecDeque<Sent>,
-    to_edge: VecDeque<Answer>,
+    to_broker: VecDeque<SentBatch>,
+    to_edge: VecDeque<BrokerReply>,
     connection: u64,
 }
 
@@ -128,15 +128,15 @@ impl Topic {
             self.pushed = *sent.events.last().unwrap();
             self.open_writes.push_back(sent);
         } else if sent.lowest <= self.persisted {
-            self.to_edge.push_back(Answer::Duplicate(sent.lowest));
+            self.to_edge.push_back(BrokerReply::Duplicate(sent.lowest));
         } else {
-            self.to_edge.push_back(Answer::Error);
+            self.to_edge.push_back(BrokerReply::Error);
         }
     }
 
     fn refuse(&mut self) {
         if let Some(highest) = self.to_broker.pop_front().and_then(|sent| sent.events.last().copied()) {
-            self.to_edge.push_back(Answer::Refused(highest));
+            self.to_edge.push_back(BrokerReply::Refused(highest));
         }
     }
 
@@ -145,7 +145,7 @@ impl Topic {
         self.persisted = *sent.events.last().unwrap();
         self.log.extend(&sent.events);
         if sent.connection == self.connection {
-            self.to_edge.push_back(Answer::Stored(sent.lowest));
+            self.to_edge.push_back(BrokerReply::Stored(sent.lowest));
         }
     }
 
@@ -155,7 +155,7 @@ impl Topic {
     }
 
     fn send(&mut self, events: Vec<Seq>, bytes: usize) {
-        self.to_broker.push_back(Sent { lowest: events[0], events, bytes, connection: self.connection });
+        self.to_broker.push_back(SentBatch { lowest: events[0], events, bytes, connection: self.connection });
     }
 
     fn disconnect(&mut self) {
@@ -301,7 +301,7 @@ impl World {
             if self.letters.contains(&seq) {
                 continue;
             }
-            if !self.core.has_room(seq, partition, bytes) {
+            if !self.core.has_capacity(seq, partition, bytes) {
                 break;
             }
             self.next = seq + 1;
@@ -323,13 +323,13 @@ impl World {
     fn deliver(&mut self, p: usize) -> Result<(), TestCaseError> {
         let (seq, duplicate) = match self.topics[p].to_edge.pop_front() {
             None => return Ok(()),
-            Some(Answer::Error) => {
+            Some(BrokerReply::Error) => {
                 self.cut();
                 return Ok(());
             }
-            Some(Answer::Refused(seq)) => {
+            Some(BrokerReply::Refused(seq)) => {
                 let mut effects = Vec::new();
-                self.core.handle(Input::Refused { partition: p, seq, for_size: true }, &mut effects);
+                self.core.handle(Input::Rejected { partition: p, seq, for_size: true }, &mut effects);
                 if effects.is_empty() {
                     self.cut();
                     return Ok(());
@@ -337,8 +337,8 @@ impl World {
                 self.apply(effects)?;
                 return self.probe();
             }
-            Some(Answer::Stored(seq)) => (seq, false),
-            Some(Answer::Duplicate(seq)) => (seq, true),
+            Some(BrokerReply::Stored(seq)) => (seq, false),
+            Some(BrokerReply::Duplicate(seq)) => (seq, true),
         };
         let mut effects = Vec::new();
         self.core.handle(Input::Receipt { partition: p, seq, duplicate }, &mut effects);
@@ -347,11 +347,11 @@ impl World {
     }
 
     fn probe(&mut self) -> Result<(), TestCaseError> {
-        if let Some(p) = self.core.wants_probe() {
+        if let Some(p) = self.core.needs_probe() {
             let last = Some(self.topics[p].pushed).filter(|l| *l > 0);
             let mut effects = Vec::new();
             self.core.handle(Input::Probed { partition: p, last }, &mut effects);
-            prop_assert_eq!(effects, vec![Effect::Remembered]);
+            prop_assert_eq!(effects, vec![Effect::DedupEnabled]);
         }
         Ok(())
     }
@@ -359,20 +359,20 @@ impl World {
     fn apply(&mut self, effects: Vec<Effect>) -> Result<(), TestCaseError> {
         for effect in effects {
             match effect {
-                Effect::Alone { partition, seq, .. } => self.transmit(partition, vec![seq]),
+                Effect::SendSingle { partition, seq, .. } => self.transmit(partition, vec![seq]),
                 Effect::Append { .. } => unreachable!("applied where the event is known"),
-                Effect::Cut { partition, batch } => {
+                Effect::SendBatch { partition, batch } => {
                     let events = std::mem::take(&mut self.batches[partition]);
                     prop_assert_eq!(batch.events, events.len());
                     prop_assert!(batch.events <= LIMITS.batch_events);
                     prop_assert_eq!(batch.lowest, events[0]);
                     self.transmit(partition, events);
                 }
-                Effect::SetAside { partition, seq } => {
+                Effect::DeadLetter { partition, seq } => {
                     prop_assert!(self.events.iter().any(|e| (e.0, e.1) == (seq, partition)));
                     prop_assert!(self.letters.insert(seq), "one letter per event");
                     let mut effects = Vec::new();
-                    self.core.handle(Input::Aside { seq }, &mut effects);
+                    self.core.handle(Input::DeadLettered { seq }, &mut effects);
                     self.apply(effects)?;
                 }
                 Effect::Confirm { through } => {
@@ -386,8 +386,8 @@ impl World {
                     self.cut();
                     return Ok(());
                 }
-                Effect::Remembered => {}
-                Effect::NotRemembered => prop_assert!(self.forgot, "false alarm"),
+                Effect::DedupEnabled => {}
+                Effect::DedupDisabled => prop_assert!(self.forgot, "false alarm"),
             }
         }
         Ok(())
@@ -552,12 +552,12 @@ fn up_to_l_alone_and_beyond_it_in_batches() {
         core.handle(Input::Event { seq, partition: 0, bytes: 10 }, &mut seen);
     }
     let append = Effect::Append { partition: 0 };
-    let alone = |seq| Effect::Alone { partition: 0, seq, suspect: false };
+    let alone = |seq| Effect::SendSingle { partition: 0, seq, suspect: false };
     assert_eq!(seen, [alone(5), alone(6), append.clone(), append.clone(), append]);
     assert_eq!(after(&mut core, Input::Flush), [], "two units wait already");
     after(&mut core, Input::Receipt { partition: 0, seq: 5, duplicate: true });
-    let batch = Open { lowest: 7, highest: 9, events: 3, bytes: 30 };
-    assert_eq!(after(&mut core, Input::Flush), [Effect::Cut { partition: 0, batch }]);
+    let batch = OpenBatch { lowest: 7, highest: 9, events: 3, bytes: 30 };
+    assert_eq!(after(&mut core, Input::Flush), [Effect::SendBatch { partition: 0, batch }]);
 }
 
 #[test]
@@ -568,7 +568,7 @@ fn a_dropped_batch_is_never_taken_for_stored() {
         after(&mut core, Input::Event { seq, partition: 0, bytes: 10 });
     }
     after(&mut core, Input::Flush);
-    let doubt = Doubt::BatchDropped { partition: 0, lowest: 1, highest: 2 };
+    let doubt = StateMismatch::BatchDropped { partition: 0, lowest: 1, highest: 2 };
     let answer = Input::Receipt { partition: 0, seq: 1, duplicate: true };
     assert_eq!(after(&mut core, answer), [Effect::Restart(doubt)]);
     assert_eq!(core.next(), 1);
@@ -578,7 +578,7 @@ fn a_dropped_batch_is_never_taken_for_stored() {
 fn a_broker_that_knows_more_than_the_outbox_gets_nothing() {
     let mut core = Resume::new(4, LIMITS);
     let opened = Input::Opened { last: &[Some(3), Some(12)], last_durable: 11 };
-    let doubt = Doubt::AheadOfOutbox { last: 12, last_durable: 11 };
+    let doubt = StateMismatch::AheadOfOutbox { last: 12, last_durable: 11 };
     assert_eq!(after(&mut core, opened), [Effect::Restart(doubt)]);
 }
 
@@ -588,15 +588,15 @@ fn a_broker_that_remembers_nothing_is_noticed_by_one_probe() {
     after(&mut core, Input::Opened { last: &[None, None], last_durable: 9 });
     after(&mut core, Input::Event { seq: 1, partition: 1, bytes: 10 });
     after(&mut core, Input::Flush);
-    assert_eq!(core.wants_probe(), None);
+    assert_eq!(core.needs_probe(), None);
     let stored = Input::Receipt { partition: 1, seq: 1, duplicate: false };
     assert_eq!(after(&mut core, stored), [Effect::Confirm { through: 1 }]);
-    assert!(!core.has_room(2, 0, 1), "the probe comes first");
-    assert_eq!(core.wants_probe(), Some(1));
+    assert!(!core.has_capacity(2, 0, 1), "the probe comes first");
+    assert_eq!(core.needs_probe(), Some(1));
     let answer = Input::Probed { partition: 1, last: None };
-    assert_eq!(after(&mut core, answer), [Effect::NotRemembered]);
-    assert!(core.has_room(2, 0, 1));
-    assert_eq!(core.wants_probe(), None);
+    assert_eq!(after(&mut core, answer), [Effect::DedupDisabled]);
+    assert!(core.has_capacity(2, 0, 1));
+    assert_eq!(core.needs_probe(), None);
 }
 
 #[test]
@@ -604,7 +604,10 @@ fn an_answer_that_fits_nothing_is_a_doubt() {
     let mut core = Resume::new(0, LIMITS);
     after(&mut core, Input::Opened { last: &[None], last_durable: 9 });
     let stray = Input::Receipt { partition: 0, seq: 3, duplicate: false };
-    assert!(matches!(after(&mut core, stray)[..], [Effect::Restart(Doubt::Unexpected { got: 3, expected: 0, .. })]));
+    assert!(matches!(
+        after(&mut core, stray)[..],
+        [Effect::Restart(StateMismatch::UnexpectedReceipt { got: 3, expected: 0, .. })]
+    ));
     let nowhere = Input::Receipt { partition: 7, seq: 3, duplicate: false };
-    assert!(matches!(after(&mut core, nowhere)[..], [Effect::Restart(Doubt::Unexpected { .. })]));
+    assert!(matches!(after(&mut core, nowhere)[..], [Effect::Restart(StateMismatch::UnexpectedReceipt { .. })]));
 }

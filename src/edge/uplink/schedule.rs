@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 const QUEUE_MAX: Duration = Duration::from_millis(400);
 
 /// Initial window in bytes, about the same as TCP's. Both double with every round trip.
-const WINDOW_FIRST: usize = 16 << 10;
+const WINDOW_INITIAL: usize = 16 << 10;
 
 /// Minimum window in bytes. A few events must stay in flight, so that receipts keep measuring the link.
 const WINDOW_MIN: usize = 4 << 10;
@@ -30,11 +30,11 @@ const WINDOW_MIN: usize = 4 << 10;
 const BATCHES: usize = 4;
 
 /// Time for which a ping's round trip remains a valid measurement of the link.
-const PONG_COUNTS: Duration = Duration::from_secs(1);
+const PONG_VALID_FOR: Duration = Duration::from_secs(1);
 
 /// A lane's configured share of the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Terms {
+pub struct LaneShare {
     /// Priority of the lane. Lower numbers go first, starting at 1.
     pub priority: u32,
     /// Relative share among lanes of the same rank.
@@ -45,9 +45,9 @@ pub struct Terms {
 
 /// Current load of a lane, as reported to the scheduler.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stand {
+pub struct LaneLoad {
     /// Bytes of events that are batched or sent, and not yet confirmed.
-    pub under_way: usize,
+    pub in_flight: usize,
     /// Whether the lane's next events are part of a backlog.
     pub late: bool,
     /// Total bytes that the lane has put on the wire, including those about to be written.
@@ -56,7 +56,7 @@ pub struct Stand {
 
 /// Limits on what a lane may send until it requests the next grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Turn {
+pub struct SendGrant {
     /// Maximum bytes in flight. A single event is always allowed.
     pub window: usize,
     /// Maximum bytes per batch. A batch that filled the whole window would leave the link idle until its receipt
@@ -70,9 +70,9 @@ pub struct Turn {
 }
 
 #[derive(Debug)]
-struct Lane {
-    terms: Terms,
-    stand: Stand,
+struct ScheduledLane {
+    share: LaneShare,
+    load: LaneLoad,
     /// Leaky bucket level for `uplink.max_rate`: this lane's bytes that a link of that rate would still be carrying.
     on_link: f64,
     /// Leaky bucket level for the lane's own `max_rate`.
@@ -81,10 +81,10 @@ struct Lane {
     pong: Option<(Instant, Duration)>,
 }
 
-impl Lane {
+impl ScheduledLane {
     /// Returns the lane's sort key: live lanes by priority, then all late lanes. Lower keys go first.
     fn rank(&self) -> (bool, u32) {
-        (self.stand.late, if self.stand.late { 0 } else { self.terms.priority })
+        (self.load.late, if self.load.late { 0 } else { self.share.priority })
     }
 }
 
@@ -95,15 +95,15 @@ pub struct Schedule {
     backlog_share: f64,
     /// Rate limit of the whole link, in bytes per second.
     rate: Option<u64>,
-    lanes: Vec<Lane>,
+    lanes: Vec<ScheduledLane>,
     /// Maximum bytes in flight for all lanes together.
     window: usize,
     /// Base round-trip time, without any queuing delay.
-    base: Duration,
+    base_rtt: Duration,
     /// Earliest time at which the last window reduction shows in measurements, or `None` if there was no reduction yet.
-    settled: Option<Instant>,
+    next_reduction: Option<Instant>,
     /// Time at which the leaky buckets were last drained.
-    leaked: Option<Instant>,
+    last_leak: Option<Instant>,
 }
 
 impl Default for Schedule {
@@ -112,56 +112,56 @@ impl Default for Schedule {
             backlog_share: 0.0,
             rate: None,
             lanes: Vec::new(),
-            window: WINDOW_FIRST,
-            base: Duration::MAX,
-            settled: None,
-            leaked: None,
+            window: WINDOW_INITIAL,
+            base_rtt: Duration::MAX,
+            next_reduction: None,
+            last_leak: None,
         }
     }
 }
 
 impl Schedule {
     /// Sets the minimum share for backlogs in percent, and the link's rate limit in bytes per second.
-    pub fn set(&mut self, backlog_percent: u32, rate: Option<u64>) {
+    pub fn configure(&mut self, backlog_percent: u32, rate: Option<u64>) {
         (self.backlog_share, self.rate) = (f64::from(backlog_percent) / 100.0, rate);
     }
 
     /// Adds a lane and returns its index.
-    pub fn add(&mut self, terms: Terms) -> usize {
-        self.lanes.push(Lane { terms, stand: Stand::default(), on_link: 0.0, on_lane: 0.0, pong: None });
+    pub fn add(&mut self, share: LaneShare) -> usize {
+        self.lanes.push(ScheduledLane { share, load: LaneLoad::default(), on_link: 0.0, on_lane: 0.0, pong: None });
         self.lanes.len() - 1
     }
 
-    pub fn set_terms(&mut self, lane: usize, terms: Terms) {
-        self.lanes[lane].terms = terms;
+    pub fn set_share(&mut self, lane: usize, terms: LaneShare) {
+        self.lanes[lane].share = terms;
     }
 
     /// Records that a lane lost its connection. If no lane has data in flight, resets the measurements, because the
     /// next connection may use another link.
     pub fn lost(&mut self, lane: usize) {
-        self.lanes[lane].stand.under_way = 0;
+        self.lanes[lane].load.in_flight = 0;
         self.lanes[lane].pong = None;
-        if self.under_way() == 0 {
-            (self.window, self.base, self.settled) = (WINDOW_FIRST, Duration::MAX, None);
+        if self.in_flight() == 0 {
+            (self.window, self.base_rtt, self.next_reduction) = (WINDOW_INITIAL, Duration::MAX, None);
             // Pongs from the previous link do not apply to the next one.
             self.lanes.iter_mut().for_each(|lane| lane.pong = None);
         }
     }
 
     /// Updates the load of a lane and returns what it may send next.
-    pub fn turn(&mut self, lane: usize, stand: Stand, now: Instant) -> Turn {
+    pub fn grant(&mut self, lane: usize, stand: LaneLoad, now: Instant) -> SendGrant {
         self.leak(now);
         let of = &mut self.lanes[lane];
         // The difference is negative if pending bytes were discarded with their connection.
-        let spent = stand.spent as f64 - of.stand.spent as f64;
-        of.stand = stand;
+        let spent = stand.spent as f64 - of.load.spent as f64;
+        of.load = stand;
         of.on_link = if self.rate.is_some() { (of.on_link + spent).max(0.0) } else { 0.0 };
-        of.on_lane = if of.terms.rate.is_some() { (of.on_lane + spent).max(0.0) } else { 0.0 };
+        of.on_lane = if of.share.rate.is_some() { (of.on_lane + spent).max(0.0) } else { 0.0 };
         let of = &self.lanes[lane];
-        let by_link = self.rate.map(|rate| room(self.part(lane, burst(rate), |l| l.on_link), of.on_link));
-        let by_lane = of.terms.rate.map(|rate| room(burst(rate), of.on_lane));
-        Turn {
-            window: self.part(lane, self.window as f64, |l| l.stand.under_way as f64) as usize,
+        let by_link = self.rate.map(|rate| available(self.share_of(lane, burst(rate), |l| l.on_link), of.on_link));
+        let by_lane = of.share.rate.map(|rate| available(burst(rate), of.on_lane));
+        SendGrant {
+            window: self.share_of(lane, self.window as f64, |l| l.load.in_flight as f64) as usize,
             batch: self.window / BATCHES,
             bytes: by_link.unwrap_or(usize::MAX).min(by_lane.unwrap_or(usize::MAX)),
             events: usize::MAX,
@@ -169,22 +169,22 @@ impl Schedule {
     }
 
     /// Returns the share of `window` for lane `me`, given the amount that each lane currently uses (`taken`).
-    fn part(&self, me: usize, window: f64, taken: impl Fn(&Lane) -> f64) -> f64 {
+    fn share_of(&self, me: usize, window: f64, taken: impl Fn(&ScheduledLane) -> f64) -> f64 {
         let mine = &self.lanes[me];
         let others = || self.lanes.iter().enumerate().filter(|(i, l)| *i != me && taken(l) >= 1.0).map(|(_, l)| l);
         let ahead: f64 = others().filter(|l| l.rank() < mine.rank()).map(&taken).sum();
         let backlogs = self.backlog_share * window;
-        let left = match mine.stand.late {
+        let left = match mine.load.late {
             true => (window - ahead).max(backlogs),
-            false if others().any(|l| l.stand.late) => (window - backlogs - ahead).max(0.0),
+            false if others().any(|l| l.load.late) => (window - backlogs - ahead).max(0.0),
             false => (window - ahead).max(0.0),
         };
-        let equals: u32 = others().filter(|l| l.rank() == mine.rank()).map(|l| l.terms.weight).sum();
-        left * f64::from(mine.terms.weight) / f64::from(mine.terms.weight + equals)
+        let equals: u32 = others().filter(|l| l.rank() == mine.rank()).map(|l| l.share.weight).sum();
+        left * f64::from(mine.share.weight) / f64::from(mine.share.weight + equals)
     }
 
-    fn under_way(&self) -> usize {
-        self.lanes.iter().map(|l| l.stand.under_way).sum()
+    fn in_flight(&self) -> usize {
+        self.lanes.iter().map(|l| l.load.in_flight).sum()
     }
 
     /// Drains the leaky buckets for the elapsed time, giving backlogs their configured share.
@@ -192,23 +192,23 @@ impl Schedule {
     /// A backlog requests grants less often than live lanes do, and would get less than its share if all drained
     /// equally.
     fn leak(&mut self, now: Instant) {
-        let seconds = self.leaked.map_or(0.0, |then| now.saturating_duration_since(then).as_secs_f64());
-        self.leaked = Some(now);
-        let on_link = |late| self.lanes.iter().filter(|l| l.stand.late == late).map(|l| l.on_link).sum::<f64>();
+        let seconds = self.last_leak.map_or(0.0, |then| now.saturating_duration_since(then).as_secs_f64());
+        self.last_leak = Some(now);
+        let on_link = |late| self.lanes.iter().filter(|l| l.load.late == late).map(|l| l.on_link).sum::<f64>();
         let (live, backlogs) = (on_link(false), on_link(true));
         let carried = self.rate.map_or(0.0, |rate| rate as f64 * seconds);
         let of_backlogs = (self.backlog_share * carried).max(carried - live).min(backlogs);
         let rest = |carried, all| if all > carried { 1.0 - carried / all } else { 0.0 };
         let rests = [rest(carried - of_backlogs, live), rest(of_backlogs, backlogs)];
         for lane in &mut self.lanes {
-            lane.on_link *= rests[usize::from(lane.stand.late)];
-            lane.on_lane = (lane.on_lane - lane.terms.rate.map_or(0.0, |rate| rate as f64 * seconds)).max(0.0);
+            lane.on_link *= rests[usize::from(lane.load.late)];
+            lane.on_lane = (lane.on_lane - lane.share.rate.map_or(0.0, |rate| rate as f64 * seconds)).max(0.0);
         }
     }
 
     /// Records the round-trip time of a ping on this lane's connection.
     pub fn pong(&mut self, lane: usize, took: Duration, now: Instant) {
-        self.base = self.base.min(took);
+        self.base_rtt = self.base_rtt.min(took);
         self.lanes[lane].pong = Some((now, took));
     }
 
@@ -217,34 +217,34 @@ impl Schedule {
     /// Returns `true` if the receipt was slow, in which case a ping would show whether the link or the broker is the
     /// cause.
     pub fn receipt(&mut self, lane: usize, bytes: usize, took: Duration, now: Instant) -> bool {
-        self.base = self.base.min(took);
+        self.base_rtt = self.base_rtt.min(took);
         // A broker with slow storage still answers pings quickly, which shows that the link is not the bottleneck.
-        let pong = self.lanes[lane].pong.filter(|(at, _)| now.saturating_duration_since(*at) < PONG_COUNTS);
+        let pong = self.lanes[lane].pong.filter(|(at, _)| now.saturating_duration_since(*at) < PONG_VALID_FOR);
         let on_link = pong.map_or(took, |(_, pong)| pong.min(took));
         // Saturate, because a pong may have been faster than the current base round-trip time.
-        let queue = on_link.saturating_sub(self.base);
+        let queue = on_link.saturating_sub(self.base_rtt);
         if queue < QUEUE_MAX / 2 {
             // Grow the window only if at least half of it is in use.
-            if 2 * self.under_way() >= self.window {
+            if 2 * self.in_flight() >= self.window {
                 // Double per round trip until the first reduction, then grow slowly to avoid overshooting. Grow less on
                 // high-latency links, where an overshoot shows one round trip later and causes a queue of that length.
-                self.window += match self.settled {
+                self.window += match self.next_reduction {
                     Some(_) => bytes / 4,
-                    None if self.base > QUEUE_MAX => bytes - bytes / 4,
+                    None if self.base_rtt > QUEUE_MAX => bytes - bytes / 4,
                     None => bytes,
                 };
             }
-        } else if queue > QUEUE_MAX && self.settled.is_none_or(|at| now >= at) {
+        } else if queue > QUEUE_MAX && self.next_reduction.is_none_or(|at| now >= at) {
             if self.window > WINDOW_MIN {
                 let smaller = self.window as f64 * QUEUE_MAX.as_secs_f64() / queue.as_secs_f64();
                 self.window = WINDOW_MIN.max(smaller as usize);
             } else {
                 // The window is already minimal, so the link's own latency must have increased.
-                self.base = on_link;
+                self.base_rtt = on_link;
             }
-            self.settled = Some(now + took);
+            self.next_reduction = Some(now + took);
         }
-        took - self.base.min(took) >= QUEUE_MAX / 2
+        took - self.base_rtt.min(took) >= QUEUE_MAX / 2
     }
 }
 
@@ -255,7 +255,7 @@ fn burst(rate: u64) -> f64 {
 
 /// Returns the unused bytes of `part`, or 0 if they are too few for a batch. An idle lane may always send one event, so
 /// that a small share cannot starve it.
-fn room(part: f64, taken: f64) -> usize {
+fn available(part: f64, taken: f64) -> usize {
     match part - taken {
         _ if taken < 1.0 => 1.max(part as usize),
         left if left < part / BATCHES as f64 => 0,

@@ -70,9 +70,9 @@ impl World {
             lanes: Vec::new(),
             next: BinaryHeap::new(),
         };
-        world.schedule.set(30, None);
+        world.schedule.configure(30, None);
         for (priority, demand) in demands {
-            let lane = world.schedule.add(Terms { priority: *priority, weight: 1, rate: None });
+            let lane = world.schedule.add(LaneShare { priority: *priority, weight: 1, rate: None });
             let waits = VecDeque::new();
             world.lanes.push(Sender {
                 demand: *demand,
@@ -129,18 +129,18 @@ impl World {
         self.link_free_us + self.way_us
     }
 
-    fn stand(&self, lane: usize) -> Stand {
+    fn stand(&self, lane: usize) -> LaneLoad {
         let of = &self.lanes[lane];
         let late = match of.demand {
             Demand::Backlog => true,
             Demand::Live { .. } => of.waits.front().is_some_and(|then| self.now_us - then > 10_000_000),
         };
-        Stand { under_way: of.under_way, late, spent: of.spent }
+        LaneLoad { in_flight: of.under_way, late, spent: of.spent }
     }
 
     fn fill(&mut self, lane: usize, now: Instant) {
         loop {
-            let turn = self.schedule.turn(lane, self.stand(lane), now);
+            let turn = self.schedule.grant(lane, self.stand(lane), now);
             let (mut taken, mut accepted) = (0, Vec::new());
             let (of, batch) = (&mut self.lanes[lane], turn.batch.min(BATCH));
             while (taken == 0 || taken + EVENT <= batch)
@@ -212,7 +212,7 @@ fn live_events_pass(link: u64, way_ms: u64) -> Result<(), TestCaseError> {
     world.run(40);
     let p99 = world.p99(0, 5);
     // On a very slow link, the initial window is itself a queue.
-    let first = WINDOW_FIRST as f64 / link as f64;
+    let first = WINDOW_INITIAL as f64 / link as f64;
     prop_assert!(p99 < 1.2 + first + way_ms as f64 / 1e3, "p99 {p99} s");
     let used = (world.rate(0, 20) + world.rate(1, 20)) / link as f64;
     prop_assert!(used > 0.9, "{used} of the link is used");
@@ -250,7 +250,7 @@ proptest! {
     #[test]
     fn a_limit_is_kept_and_used_and_divided_alike(rate in 2_000u64..1_000_000, part in 1.0f64..3.0) {
         let mut world = World::new(20_000_000, 5, &[(1, flood(rate, part)), BACKLOG]);
-        world.schedule.set(30, Some(rate));
+        world.schedule.configure(30, Some(rate));
         world.run(9);
         let share = world.rate(1, 2) / rate as f64;
         prop_assert!(rate < 30_000 || share > 0.28, "the backlog has {share} of the limit");
@@ -293,8 +293,8 @@ fn a_way_that_became_longer_is_learned() {
 #[test]
 fn equals_share_by_weight_and_a_lane_has_a_limit_of_its_own() {
     let mut world = World::new(1_000_000, 5, &[BACKLOG, BACKLOG, BACKLOG]);
-    world.schedule.set_terms(1, Terms { priority: 9, weight: 3, rate: None });
-    world.schedule.set_terms(2, Terms { priority: 1, weight: 3, rate: Some(20_000) });
+    world.schedule.set_share(1, LaneShare { priority: 9, weight: 3, rate: None });
+    world.schedule.set_share(2, LaneShare { priority: 1, weight: 3, rate: Some(20_000) });
     world.run(60);
     let [one, three, limited] = [0, 1, 2].map(|lane| world.rate(lane, 20));
     assert!((2.5..3.5).contains(&(three / one)), "{one} and {three} bytes a second");
@@ -302,7 +302,7 @@ fn equals_share_by_weight_and_a_lane_has_a_limit_of_its_own() {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Said {
+enum ScheduleInput {
     Lost,
     Pong(u64),
     Receipt(u64),
@@ -314,32 +314,32 @@ proptest! {
     #[test]
     fn whatever_is_said_in_whatever_order_there_is_a_turn(
         said in prop::collection::vec((0..3usize, 0..2_000u64, prop_oneof![
-            Just(Said::Lost), (0..3_000u64).prop_map(Said::Pong), (0..3_000u64).prop_map(Said::Receipt),
-            (0..100_000usize).prop_map(Said::Sent),
+            Just(ScheduleInput::Lost), (0..3_000u64).prop_map(ScheduleInput::Pong), (0..3_000u64).prop_map(ScheduleInput::Receipt),
+            (0..100_000usize).prop_map(ScheduleInput::Sent),
         ]), 0..80),
     ) {
         let (mut schedule, mut now, mut spent) = (Schedule::default(), Instant::now(), [0_u64; 3]);
-        schedule.set(30, Some(100_000));
-        (0..3).for_each(|priority| _ = schedule.add(Terms { priority, weight: 1, rate: None }));
+        schedule.configure(30, Some(100_000));
+        (0..3).for_each(|priority| _ = schedule.add(LaneShare { priority, weight: 1, rate: None }));
         for (lane, pause, said) in said {
             now += Duration::from_millis(pause);
-            let mut stand = schedule.lanes[lane].stand;
+            let mut stand = schedule.lanes[lane].load;
             match said {
-                Said::Lost => {
+                ScheduleInput::Lost => {
                     schedule.lost(lane);
-                    stand.under_way = 0;
+                    stand.in_flight = 0;
                 }
-                Said::Pong(ms) => schedule.pong(lane, Duration::from_millis(ms), now),
-                Said::Receipt(ms) => {
-                    let bytes = std::mem::take(&mut stand.under_way);
+                ScheduleInput::Pong(ms) => schedule.pong(lane, Duration::from_millis(ms), now),
+                ScheduleInput::Receipt(ms) => {
+                    let bytes = std::mem::take(&mut stand.in_flight);
                     schedule.receipt(lane, bytes, Duration::from_millis(ms), now);
                 }
-                Said::Sent(bytes) => {
-                    stand.under_way += bytes;
+                ScheduleInput::Sent(bytes) => {
+                    stand.in_flight += bytes;
                     spent[lane] += bytes as u64;
                 }
             }
-            let turn = schedule.turn(lane, Stand { spent: spent[lane], ..stand }, now);
+            let turn = schedule.grant(lane, LaneLoad { spent: spent[lane], ..stand }, now);
             prop_assert!(schedule.window >= WINDOW_MIN && turn.batch > 0, "{turn:?}");
         }
     }
@@ -351,7 +351,7 @@ fn a_fast_answer_from_before_does_no_harm() {
     let (ms, start) = (Duration::from_millis, Instant::now());
     let two = || {
         let mut schedule = Schedule::default();
-        let [other, idle] = [(); 2].map(|()| schedule.add(Terms { priority: 1, weight: 1, rate: None }));
+        let [other, idle] = [(); 2].map(|()| schedule.add(LaneShare { priority: 1, weight: 1, rate: None }));
         schedule.pong(idle, ms(10), start);
         (schedule, other, idle)
     };

@@ -12,7 +12,7 @@ use bytes::{BufMut, BytesMut};
 use prost::Message as _;
 use pulsar::message::proto::{CommandSend, CompressionType};
 
-use super::text;
+use super::ascii;
 use tidegate_common::event::{EventRef, trace};
 use tidegate_config::edge::Compression;
 use tidegate_pulsar::names;
@@ -24,7 +24,7 @@ const ZSTD_LEVEL: i32 = 1;
 
 /// An event with the delivery metadata needed to encode it for Pulsar.
 #[derive(Clone, Copy, Debug)]
-pub struct Outgoing<'a> {
+pub struct OutgoingEvent<'a> {
     /// Sequence number of the event in its lane.
     pub seq: u64,
     /// Whether the event is delivered from a backlog.
@@ -37,7 +37,7 @@ pub struct Outgoing<'a> {
 }
 
 /// Appends one event to `out` in the format of a batch entry.
-pub fn batch_entry(out: &mut BytesMut, outgoing: &Outgoing<'_>) {
+pub fn batch_entry(out: &mut BytesMut, outgoing: &OutgoingEvent<'_>) {
     let start = out.len();
     out.reserve(outgoing.event.data.len() + 512);
     out.put_u32(0);
@@ -98,11 +98,11 @@ const PAYLOAD_SIZE: u8 = 3;
 const EVENT_TIME: u8 = 5;
 const SEQUENCE_ID: u8 = 8;
 
-fn attributes(out: &mut BytesMut, o: &Outgoing<'_>) {
+fn attributes(out: &mut BytesMut, o: &OutgoingEvent<'_>) {
     let e = &o.event;
     let mut put = |key: &str, value: &[u8]| property(out, PROPERTIES, "", key, value);
     put(names::STREAM, o.stream.as_bytes());
-    put(names::SEQ, text::decimal(o.seq).as_bytes());
+    put(names::SEQ, ascii::decimal(o.seq).as_bytes());
     if o.late {
         put(names::LATE, b"1");
     }
@@ -110,7 +110,7 @@ fn attributes(out: &mut BytesMut, o: &Outgoing<'_>) {
     put(names::ID, e.id.as_bytes());
     put(names::SOURCE, e.source.as_bytes());
     put(names::TYPE, e.ty.as_bytes());
-    put(names::TIME, text::rfc3339(e.time).as_bytes());
+    put(names::TIME, ascii::rfc3339(e.time).as_bytes());
     for (key, value) in
         [(names::SUBJECT, e.subject), (names::CONTENT_TYPE, e.datacontenttype), (names::DATASCHEMA, e.dataschema)]
     {
@@ -120,7 +120,7 @@ fn attributes(out: &mut BytesMut, o: &Outgoing<'_>) {
     }
     for (name, value) in e.extensions() {
         property(out, PROPERTIES, names::CE_PREFIX, name, value.as_bytes());
-        if trace::is_ours(name) {
+        if trace::is_trace_attribute(name) {
             // Add an unprefixed copy, where OpenTelemetry's Pulsar instrumentations expect it. The prefixed attribute
             // keeps the event's original context.
             let now = o.traceparent.filter(|_| name == trace::TRACEPARENT).unwrap_or(value);

@@ -3,34 +3,42 @@
 use std::sync::Arc;
 
 use super::forms::Forms;
-use super::held::Limited;
 use super::inbound::Inbound;
-use super::outgoing::{Outgoing, Queue};
-use super::pot::Booked;
-use super::pull::Pulls;
-use super::record::{Message, Millis, Record};
-use super::session::{Connection, Session, Slot, Will};
+use super::outgoing::{OutgoingQueue, Queue};
+use super::queue_budget::SessionUsage;
+use super::record::{AppMessage, BrokerRecord, Millis};
+use super::retained_delivery::RetainedDeliveries;
+use super::session::{ClientSession, Connection, Slot, Will};
+use super::session_memory::LimitKind;
 use super::{
-    ALIASES_OUT_MAX, Broker, CLIENT_ID_BYTES_MAX, ConnectionId, Denied, Due, Reaction, WILL_BYTES_MAX, WINDOW_MAX, Who,
-    wake,
+    ALIASES_OUT_MAX, Broker, BrokerEffects, CLIENT_ID_BYTES_MAX, ClientIdentity, ConnectionId, DeniedOperation, Timer,
+    WILL_BYTES_MAX, WINDOW_MAX, wake,
 };
-use crate::packet::{Connack, Connect, Packet, Reason, Version, Will as SentWill};
+use crate::packet::{Connack, Connect, Packet, ReasonCode, Version, Will as SentWill};
 use crate::topic::Filter;
 use tidegate_common::event::topic;
 
 impl Broker {
     /// Handles CONNECT on a new connection. The reply is a CONNACK, after which the connection is either established or
     /// closed.
-    pub fn connect(&mut self, now: Millis, connection: ConnectionId, connect: Connect, who: Who) -> Reaction {
-        let mut reaction = Reaction::default();
-        self.happen(now, &mut reaction);
+    pub fn connect(
+        &mut self,
+        now: Millis,
+        connection: ConnectionId,
+        connect: Connect,
+        who: ClientIdentity,
+    ) -> BrokerEffects {
+        let mut reaction = BrokerEffects::default();
+        self.run_timers(now, &mut reaction);
         let version = connect.version;
-        if let Err((reason, why)) = self.welcome(now, connection, connect, who, &mut reaction) {
+        if let Err((reason, why)) = self.accept_connect(now, connection, connect, who, &mut reaction) {
             let reason = match (reason, version) {
                 // MQTT 3.1.1 has no such code. Use return code 3, server unavailable.
-                (Reason::QUOTA_EXCEEDED, Version::V311) => Reason::SERVER_UNAVAILABLE,
+                (ReasonCode::QUOTA_EXCEEDED, Version::V311) => ReasonCode::SERVER_UNAVAILABLE,
                 // Use return code 5, not authorized.
-                (Reason::TOPIC_NAME_INVALID | Reason::PACKET_TOO_LARGE, Version::V311) => Reason::NOT_AUTHORIZED,
+                (ReasonCode::TOPIC_NAME_INVALID | ReasonCode::PACKET_TOO_LARGE, Version::V311) => {
+                    ReasonCode::NOT_AUTHORIZED
+                }
                 (reason, _) => reason,
             };
             reaction.replies.push(Packet::Connack(Box::new(connack(reason))));
@@ -39,33 +47,33 @@ impl Broker {
         reaction
     }
 
-    fn welcome(
+    fn accept_connect(
         &mut self,
         now: Millis,
         id: ConnectionId,
         connect: Connect,
-        who: Who,
-        reaction: &mut Reaction,
-    ) -> Result<(), (Reason, &'static str)> {
-        self.begun = None;
+        who: ClientIdentity,
+        reaction: &mut BrokerEffects,
+    ) -> Result<(), (ReasonCode, &'static str)> {
+        self.last_started = None;
         if self.connections.contains_key(&id) {
-            return Err((Reason::PROTOCOL_ERROR, "second CONNECT"));
+            return Err((ReasonCode::PROTOCOL_ERROR, "second CONNECT"));
         }
         check(&connect, &who, reaction)?;
         let (client_id, assigned) = self.client_id(&connect, id, &who.owner);
         let known = self.slot_of_client(&who.owner, &client_id);
         // The same client ID from before the client had a credential. Anyone could have used that session, so it ends.
         let nameless = if who.owner.is_empty() { None } else { self.slot_of_client("", &client_id) };
-        if known.or(nameless).is_none() && !self.has_place(&who.owner) {
-            return Err((Reason::QUOTA_EXCEEDED, "the session limit is reached"));
+        if known.or(nameless).is_none() && !self.has_session_capacity(&who.owner) {
+            return Err((ReasonCode::QUOTA_EXCEEDED, "the session limit is reached"));
         }
         let mut will = connect.will.as_ref().map(will);
         if let Some(will) = &mut will {
             will.rules = Some(who.rules.clone());
         }
-        if !self.may_begin(known, connect.clean_start, (&client_id, &who.owner), will.as_deref()) {
-            self.tell_limit_of(now, client_id.as_str().into(), Limited::Session, "", reaction);
-            return Err((Reason::QUOTA_EXCEEDED, "not enough memory for the session or its will"));
+        if !self.may_start_session(known, connect.clean_start, (&client_id, &who.owner), will.as_deref()) {
+            self.log_limit_for_client(now, client_id.as_str().into(), LimitKind::Session, "", reaction);
+            return Err((ReasonCode::QUOTA_EXCEEDED, "not enough memory for the session or its will"));
         }
         if let Some(slot) = nameless {
             self.take_over(now, slot, true, reaction);
@@ -73,33 +81,35 @@ impl Broker {
         let resumed = known.and_then(|slot| self.take_over(now, slot, connect.clean_start, reaction));
         let asked = connect.session_expiry_s.unwrap_or(0);
         let expiry_s = asked.min(self.limits.session_expiry_max_s);
-        let link = self.link(id, &connect, who.rules);
+        let link = self.new_connection(id, &connect, who.rules);
         let slot = match resumed {
             Some(slot) => {
                 self.resume(now, slot, link, expiry_s, will, reaction);
                 slot
             }
             None => {
-                self.make_place(now, &who.owner, reaction);
-                let slot = self.begin_session(client_id.as_str().into(), who.owner, link, expiry_s, will, reaction)?;
-                self.begun = Some(slot);
+                self.make_room_for_session(now, &who.owner, reaction);
+                let slot = self.start_session(client_id.as_str().into(), who.owner, link, expiry_s, will, reaction)?;
+                self.last_started = Some(slot);
                 slot
             }
         };
-        if reaction.records.is_empty() && self.ended.recently(now, &client_id) {
-            reaction.records.push(Record::Time(now));
+        if reaction.records.is_empty() && self.ended.contains(now, &client_id) {
+            reaction.records.push(BrokerRecord::Time(now));
         }
         self.connections.insert(id, slot);
         if let Some(session) = self.sessions.get_mut(slot) {
             session.bridge = connect.bridge;
         }
-        let mut connack = connack(Reason::SUCCESS);
+        let mut connack = connack(ReasonCode::SUCCESS);
         connack.session_present = resumed.is_some();
         if connect.version == Version::V5 {
             self.announce(&connect, expiry_s, assigned.then_some(client_id), &mut connack);
         }
         reaction.replies.push(Packet::Connack(Box::new(connack)));
-        if let Some(session) = self.sessions.get_mut(slot).filter(|s| s.outgoing.len() > 0 || !s.pulls.is_empty()) {
+        if let Some(session) =
+            self.sessions.get_mut(slot).filter(|s| s.outgoing.len() > 0 || !s.retained_deliveries.is_empty())
+        {
             wake(session, reaction);
         }
         Ok(())
@@ -131,12 +141,12 @@ impl Broker {
 
     /// Closes the existing connection of a session [MQTT-3.1.4-3], and ends the session on a clean start. Returns the
     /// session if it can be resumed.
-    fn take_over(&mut self, now: Millis, slot: Slot, clean_start: bool, reaction: &mut Reaction) -> Option<Slot> {
+    fn take_over(&mut self, now: Millis, slot: Slot, clean_start: bool, reaction: &mut BrokerEffects) -> Option<Slot> {
         let session = self.sessions.get(slot)?;
         let id = session.id;
         if let Some(connection) = &session.connection {
             if !connection.closing {
-                reaction.kick.push((connection.id, Reason::SESSION_TAKEN_OVER));
+                reaction.kick.push((connection.id, ReasonCode::SESSION_TAKEN_OVER));
             }
             self.detach(now, slot, true, reaction);
         }
@@ -149,12 +159,17 @@ impl Broker {
         Some(slot)
     }
 
-    fn link(&self, id: ConnectionId, connect: &Connect, rules: Arc<dyn super::Rules>) -> Box<Connection> {
+    fn new_connection(
+        &self,
+        id: ConnectionId,
+        connect: &Connect,
+        rules: Arc<dyn super::TopicPermissions>,
+    ) -> Box<Connection> {
         Box::new(Connection {
             id,
             version: connect.version,
             rules,
-            asked_expiry_s: connect.session_expiry_s.unwrap_or(0),
+            requested_expiry_s: connect.session_expiry_s.unwrap_or(0),
             quota: self.limits.receive_max,
             window: usize::from(connect.receive_maximum.get().min(WINDOW_MAX)),
             max_packet: connect.maximum_packet_size.map_or(usize::MAX, |max| max as usize),
@@ -162,7 +177,7 @@ impl Broker {
             alias_bytes: 0,
             aliases_out: Vec::new(),
             aliases_out_max: connect.topic_alias_maximum.min(self.limits.topic_alias_max).min(ALIASES_OUT_MAX),
-            alias_room: false,
+            has_alias_capacity: false,
             unreliable: Queue::default(),
             awake: false,
             closing: false,
@@ -176,14 +191,14 @@ impl Broker {
         link: Box<Connection>,
         expiry_s: u32,
         will: Option<Box<Will>>,
-        reaction: &mut Reaction,
+        reaction: &mut BrokerEffects,
     ) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         if let Some(at) = session.expires_at.take() {
-            self.due.remove(&(at, Due::Session(session.id)));
+            self.timers.remove(&(at, Timer::Session(session.id)));
         }
         session.expiry_s = expiry_s;
-        self.set_absent(slot, None);
+        self.set_offline_since(slot, None);
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let rules = link.rules.clone();
         session.connection = Some(link);
@@ -192,36 +207,36 @@ impl Broker {
             // The session now ends with this connection or a restart, so nothing of it is needed on disk.
             session.persistent = false;
             self.ended.add(now, &session.client_id);
-            Record::SessionEnded { session: id }
+            BrokerRecord::SessionEnded { session: id }
         } else {
-            Record::SessionExpiry { session: id, expires_at: None, expiry_s }
+            BrokerRecord::SessionExpiry { session: id, expires_at: None, expiry_s }
         });
         let denied = |filter: &str| Filter::parse(filter).is_ok_and(|f| !rules.may_subscribe(f.pattern()));
         let denied: Vec<_> = session.subscriptions.iter().filter(|(f, _)| denied(f)).map(|(f, _)| f.clone()).collect();
         let has_lost_rights = !denied.is_empty();
         for filter in denied {
             self.remove_subscription(slot, &filter, reaction);
-            reaction.denied.push(Denied::Subscribe(filter.into()));
+            reaction.denied.push(DeniedOperation::Subscribe(filter.into()));
         }
         if has_lost_rights {
-            self.withdraw(now, slot, &*rules, reaction);
+            self.remove_denied_messages(now, slot, &*rules, reaction);
         }
-        self.book(slot);
+        self.update_usage(slot);
         // The previous connection's will must not be published anymore [MQTT-3.1.3-9].
         self.set_will(slot, will, reaction);
     }
 
-    fn begin_session(
+    fn start_session(
         &mut self,
         client_id: Arc<str>,
         owner: Arc<str>,
         link: Box<Connection>,
         expiry_s: u32,
         will: Option<Box<Will>>,
-        reaction: &mut Reaction,
-    ) -> Result<Slot, (Reason, &'static str)> {
+        reaction: &mut BrokerEffects,
+    ) -> Result<Slot, (ReasonCode, &'static str)> {
         let id = self.new_session_id();
-        let session = Box::new(Session {
+        let session = Box::new(ClientSession {
             id,
             client_id,
             owner,
@@ -229,32 +244,32 @@ impl Broker {
             persistent: expiry_s > 0,
             expiry_s,
             expires_at: None,
-            absent_since: None,
+            offline_since: None,
             subscriptions: Vec::new(),
             subscription_bytes: 0,
             subscription_levels: 0,
             forms: Forms::default(),
-            pulls: Pulls::default(),
+            retained_deliveries: RetainedDeliveries::default(),
             inbound: Inbound::default(),
-            outgoing: Outgoing::default(),
+            outgoing: OutgoingQueue::default(),
             will,
             connection: Some(link),
             shared_turn: 0,
-            booked: Booked::default(),
+            usage: SessionUsage::default(),
             evicted: 0,
-            evicted_told: None,
+            eviction_logged_at: None,
         });
         if session.persistent {
-            reaction.records.push(Record::Session(Box::new(session.state())));
+            reaction.records.push(BrokerRecord::Session(Box::new(session.state())));
         } else if session.is_on_disk() {
-            reaction.unpromised.push(Record::Session(Box::new(session.state())));
+            reaction.background_records.push(BrokerRecord::Session(Box::new(session.state())));
         }
         let name = session.name();
-        let slot = self.sessions.insert(session).ok_or((Reason::QUOTA_EXCEEDED, "the session table is full"))?;
-        self.owners.began(&name.0);
+        let slot = self.sessions.insert(session).ok_or((ReasonCode::QUOTA_EXCEEDED, "the session table is full"))?;
+        self.owners.add_session(&name.0);
         self.clients.insert(name, slot);
         self.by_id.insert(id, slot);
-        self.book(slot);
+        self.update_usage(slot);
         Ok(slot)
     }
 
@@ -274,36 +289,40 @@ impl Broker {
 }
 
 /// Validates a CONNECT packet, including whether the identity may publish its will.
-fn check(connect: &Connect, who: &Who, reaction: &mut Reaction) -> Result<(), (Reason, &'static str)> {
+fn check(
+    connect: &Connect,
+    who: &ClientIdentity,
+    reaction: &mut BrokerEffects,
+) -> Result<(), (ReasonCode, &'static str)> {
     if connect.authentication_method.is_some() {
-        return Err((Reason::BAD_AUTHENTICATION_METHOD, "enhanced authentication is not supported"));
+        return Err((ReasonCode::BAD_AUTHENTICATION_METHOD, "enhanced authentication is not supported"));
     }
     if connect.client_id.len() > CLIENT_ID_BYTES_MAX {
-        return Err((Reason::CLIENT_ID_NOT_VALID, "client id too long"));
+        return Err((ReasonCode::CLIENT_ID_NOT_VALID, "client id too long"));
     }
     if connect.client_id.is_empty() && !connect.clean_start && connect.version == Version::V311 {
-        return Err((Reason::CLIENT_ID_NOT_VALID, "a persistent session requires a client id")); // [MQTT-3.1.3-8]
+        return Err((ReasonCode::CLIENT_ID_NOT_VALID, "a persistent session requires a client id")); // [MQTT-3.1.3-8]
     }
     match &connect.will {
         Some(will) if will.message.topic.starts_with('$') => {
-            reaction.denied.push(Denied::Publish(will.message.topic.clone()));
-            Err((Reason::TOPIC_NAME_INVALID, "will on a topic that begins with $"))
+            reaction.denied.push(DeniedOperation::Publish(will.message.topic.clone()));
+            Err((ReasonCode::TOPIC_NAME_INVALID, "will on a topic that begins with $"))
         }
         Some(will) if topic::check_name(&will.message.topic).is_err() => {
-            Err((Reason::TOPIC_NAME_INVALID, "will on a topic with too many levels"))
+            Err((ReasonCode::TOPIC_NAME_INVALID, "will on a topic with too many levels"))
         }
         Some(will) if !who.rules.may_publish(&will.message.topic) => {
-            reaction.denied.push(Denied::Publish(will.message.topic.clone()));
-            Err((Reason::NOT_AUTHORIZED, "will on a topic that the client may not publish to"))
+            reaction.denied.push(DeniedOperation::Publish(will.message.topic.clone()));
+            Err((ReasonCode::NOT_AUTHORIZED, "will on a topic that the client may not publish to"))
         }
-        Some(sent) if will(sent).bytes > WILL_BYTES_MAX => Err((Reason::PACKET_TOO_LARGE, "the will is too large")),
+        Some(sent) if will(sent).bytes > WILL_BYTES_MAX => Err((ReasonCode::PACKET_TOO_LARGE, "the will is too large")),
         _ => Ok(()),
     }
 }
 
 fn will(sent: &SentWill) -> Box<Will> {
     let publish = &sent.message;
-    let message = Message {
+    let message = AppMessage {
         topic: publish.topic.clone(),
         qos: publish.qos,
         retain: publish.retain,
@@ -315,7 +334,7 @@ fn will(sent: &SentWill) -> Box<Will> {
     Will::new(Arc::new(message), sent.delay_s, None)
 }
 
-fn connack(reason: Reason) -> Connack {
+fn connack(reason: ReasonCode) -> Connack {
     Connack {
         session_present: false,
         reason,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Broker;
-use super::session::Session;
+use super::session::ClientSession;
 
 /// A snapshot of the broker's gauges, and its counters since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,9 +20,9 @@ pub struct Counts {
     pub queued_bytes: usize,
     /// Queued bytes that count against `max_total_bytes`: everything for offline clients, and the excess over the
     /// guaranteed share for online ones.
-    pub pot_bytes: usize,
+    pub queue_budget_bytes: usize,
     /// Bytes of session state other than messages, beyond each session's guaranteed share.
-    pub held_bytes: usize,
+    pub session_state_bytes: usize,
     // Counters since startup.
     /// Number of PUBLISH packets received from clients. `received_bytes` counts their payloads.
     pub received: u64,
@@ -35,12 +35,12 @@ pub struct Counts {
     pub sessions_expired: u64,
     /// Number of offline sessions evicted to make room for new ones.
     pub sessions_evicted: u64,
-    pub dropped: Dropped,
+    pub dropped: DropCounts,
 }
 
 /// Counts of dropped or rejected messages, by reason. A message counts once per subscriber.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Dropped {
+pub struct DropCounts {
     /// QoS 0 messages dropped because the client read too slowly.
     pub slow: u64,
     /// QoS 1 and 2 messages dropped because the session's queue was full.
@@ -71,9 +71,9 @@ pub struct Client {
 impl Broker {
     /// Returns the status of up to `most` clients.
     pub fn clients(&self, most: usize) -> Vec<Client> {
-        let client = |session: &Session| Client {
+        let client = |session: &ClientSession| Client {
             name: if session.owner.is_empty() { session.client_id.clone() } else { session.owner.clone() },
-            connected: session.absent_since.is_none(),
+            connected: session.offline_since.is_none(),
             queued: session.outgoing.len(),
         };
         self.sessions.from(0).take(most).map(|(_, session)| client(session)).collect()
@@ -87,10 +87,10 @@ impl Broker {
             shared_subscriptions: self.subscriptions.shared_len(),
             retained: self.retained.len(),
             retained_bytes: self.retained.bytes(),
-            queued: self.pot.messages,
-            queued_bytes: self.pot.bytes,
-            pot_bytes: self.pot.charge,
-            held_bytes: self.pot.held,
+            queued: self.queue_budget.messages,
+            queued_bytes: self.queue_budget.bytes,
+            queue_budget_bytes: self.queue_budget.charge,
+            session_state_bytes: self.queue_budget.state_bytes,
             ..self.counts
         }
     }

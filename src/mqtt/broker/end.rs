@@ -1,25 +1,25 @@
 //! Handles closed connections, the end of sessions, timers, and messages that the gateway itself publishes. [pure]
 
-use super::pot::Booked;
-use super::record::{Message, Millis, Record};
-use super::session::{NEVER, Session, Slot};
-use super::{Broker, ConnectionId, Due, Past, Reaction, Source};
+use super::queue_budget::SessionUsage;
+use super::record::{AppMessage, BrokerRecord, Millis};
+use super::session::{ClientSession, NEVER, Slot};
+use super::{Broker, BrokerEffects, ClosingConnection, ConnectionId, Source, Timer};
 use crate::topic::Filter;
 use tidegate_common::event::topic;
 
 impl Broker {
     /// Handles a closed connection. Publishes its will unless the client sent DISCONNECT, even if the gateway is
     /// shutting down (MQTT 5.0 §3.1.2.5).
-    pub fn closed(&mut self, now: Millis, connection: ConnectionId) -> Reaction {
-        let reaction = self.left(now, connection);
-        self.past.remove(&connection);
+    pub fn closed(&mut self, now: Millis, connection: ConnectionId) -> BrokerEffects {
+        let reaction = self.disconnected(now, connection);
+        self.closing.remove(&connection);
         reaction
     }
 
     /// Handles a closed connection whose messages are still being stored. Calls to [`Self::stored`] may follow, and
     /// then [`Self::closed`].
-    pub fn left(&mut self, now: Millis, connection: ConnectionId) -> Reaction {
-        let mut reaction = Reaction::default();
+    pub fn disconnected(&mut self, now: Millis, connection: ConnectionId) -> BrokerEffects {
+        let mut reaction = BrokerEffects::default();
         if let Some(&slot) = self.connections.get(&connection) {
             self.detach(now, slot, false, &mut reaction);
         }
@@ -30,15 +30,15 @@ impl Broker {
     ///
     /// No further replies are sent, neither for those records nor for messages still being stored. The caller must
     /// close the connection, and the client retries. `connects` is `true` if the records came from CONNECT.
-    pub fn unkept(&mut self, connection: ConnectionId, connects: bool) {
+    pub fn records_rejected(&mut self, connection: ConnectionId, connects: bool) {
         let Some(&slot) = self.connections.get(&connection) else { return };
-        if connects && self.begun == Some(slot) {
+        if connects && self.last_started == Some(slot) {
             // The CONNECT fails, so the session was never confirmed and its will must not be published.
             self.connections.remove(&connection);
             self.remove_session(slot);
             return;
         }
-        self.hand_over(slot);
+        self.remember_delivered(slot);
         if let Some(connection) = self.sessions.get_mut(slot).and_then(|session| session.connection.as_mut()) {
             connection.closing = true;
         }
@@ -52,29 +52,29 @@ impl Broker {
 
     /// Expires sessions and retained messages, and publishes delayed wills that are due. Call it at
     /// [`Self::next_deadline`].
-    pub fn tick(&mut self, now: Millis) -> Reaction {
-        let mut reaction = Reaction::default();
-        self.happen(now, &mut reaction);
+    pub fn tick(&mut self, now: Millis) -> BrokerEffects {
+        let mut reaction = BrokerEffects::default();
+        self.run_timers(now, &mut reaction);
         reaction
     }
 
     /// Returns the time at which [`Self::tick`] must be called next.
     pub fn next_deadline(&self) -> Option<Millis> {
-        self.due.first().map(|(at, _)| *at)
+        self.timers.first().map(|(at, _)| *at)
     }
 
-    pub(super) fn happen(&mut self, now: Millis, reaction: &mut Reaction) {
-        while self.due.first().is_some_and(|(at, _)| *at <= now)
-            && let Some((_, due)) = self.due.pop_first()
+    pub(super) fn run_timers(&mut self, now: Millis, reaction: &mut BrokerEffects) {
+        while self.timers.first().is_some_and(|(at, _)| *at <= now)
+            && let Some((_, due)) = self.timers.pop_first()
         {
             match due {
-                Due::Retained(topic) => self.expire_retained(now, &topic, reaction),
-                Due::Will(session) => {
+                Timer::Retained(topic) => self.expire_retained(now, &topic, reaction),
+                Timer::Will(session) => {
                     if let Some(&slot) = self.by_id.get(&session) {
                         self.publish_will(now, slot, reaction);
                     }
                 }
-                Due::Session(session) => {
+                Timer::Session(session) => {
                     if let Some(&slot) = self.by_id.get(&session) {
                         self.counts.sessions_expired += 1;
                         self.end_session(now, slot, reaction);
@@ -86,78 +86,78 @@ impl Broker {
 
     /// Detaches the connection from its session, which then ends or waits to be resumed. `is_back` means that a new
     /// connection is taking over.
-    pub(super) fn detach(&mut self, now: Millis, slot: Slot, is_back: bool, reaction: &mut Reaction) {
+    pub(super) fn detach(&mut self, now: Millis, slot: Slot, is_back: bool, reaction: &mut BrokerEffects) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let stored: Vec<_> = session.inbound.stored().filter(|_| session.persistent).collect();
         for (packet_id, name) in stored {
-            if session.inbound.put_upstream(packet_id, name) {
-                reaction.records.push(Record::Stored { session: session.id, packet_id });
+            if session.inbound.mark_in_outbox(packet_id, name) {
+                reaction.records.push(BrokerRecord::Stored { session: session.id, packet_id });
             }
         }
         if let Some(connection) = session.connection.take() {
             self.connections.remove(&connection.id);
             let storing: Vec<_> = session.inbound.storing().collect();
             if !storing.is_empty() {
-                self.past.insert(connection.id, Past { session: session.id, storing });
+                self.closing.insert(connection.id, ClosingConnection { session: session.id, storing });
             }
         }
         session.outgoing.requeue();
         session.inbound.disconnect();
         let over = !session.persistent || session.expiry_s == 0;
-        self.book(slot);
+        self.update_usage(slot);
         if over {
             self.end_session(now, slot, reaction);
             return;
         }
         if !is_back && !self.stopping {
-            self.share_out(now, slot, reaction);
+            self.reassign_unsent(now, slot, reaction);
         }
-        self.fit_pot(now, reaction);
+        self.enforce_queue_budget(now, reaction);
         self.start_expiry(now, slot, reaction);
         self.delay_will(now, slot, reaction);
     }
 
     /// Marks the session as offline and starts its expiry timer (MQTT 5.0 §3.1.2.11.2).
-    pub(super) fn start_expiry(&mut self, now: Millis, slot: Slot, reaction: &mut Reaction) {
+    pub(super) fn start_expiry(&mut self, now: Millis, slot: Slot, reaction: &mut BrokerEffects) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let expiry_s = session.expiry_s;
         session.expires_at = (expiry_s != NEVER).then(|| now + u64::from(expiry_s) * 1000);
         if let Some(at) = session.expires_at {
-            self.due.insert((at, Due::Session(session.id)));
+            self.timers.insert((at, Timer::Session(session.id)));
         }
         let (session, expires_at) = (session.id, session.expires_at);
-        reaction.records.push(Record::SessionExpiry { session, expires_at, expiry_s });
-        self.set_absent(slot, Some(now));
+        reaction.records.push(BrokerRecord::SessionExpiry { session, expires_at, expiry_s });
+        self.set_offline_since(slot, Some(now));
     }
 
     /// Ends a session, publishing its pending will first [MQTT-3.1.3-9].
-    pub(super) fn end_session(&mut self, now: Millis, slot: Slot, reaction: &mut Reaction) {
+    pub(super) fn end_session(&mut self, now: Millis, slot: Slot, reaction: &mut BrokerEffects) {
         self.publish_will(now, slot, reaction);
         let Some(mut session) = self.remove_session(slot) else { return };
-        self.bequeath(now, &mut session, reaction);
+        self.reassign_all(now, &mut session, reaction);
         if session.persistent {
-            reaction.records.push(Record::SessionEnded { session: session.id });
+            reaction.records.push(BrokerRecord::SessionEnded { session: session.id });
             self.ended.add(now, &session.client_id);
         }
     }
 
     /// Removes a session from all indexes, timers and usage totals.
-    pub(super) fn remove_session(&mut self, slot: Slot) -> Option<Box<Session>> {
+    pub(super) fn remove_session(&mut self, slot: Slot) -> Option<Box<ClientSession>> {
         let session = self.sessions.remove(slot)?;
         let filters = session.subscriptions.iter().filter_map(|(filter, _)| Filter::parse(filter).ok());
         self.subscriptions.remove_all(filters, slot);
         self.clients.remove(&session.name());
         self.by_id.remove(&session.id);
         if let Some(at) = session.expires_at {
-            self.due.remove(&(at, Due::Session(session.id)));
+            self.timers.remove(&(at, Timer::Session(session.id)));
         }
         if let Some(at) = session.will.as_ref().and_then(|will| will.due_at) {
-            self.due.remove(&(at, Due::Will(session.id)));
+            self.timers.remove(&(at, Timer::Will(session.id)));
         }
-        self.change_pot(slot, &session.owner, session.booked, Booked::default());
-        self.owners.matched(&session.owner, session.forms.matches(), 0);
-        self.owners.listens(&session.owner, slot, session.absent_since, None);
-        self.owners.ended(&session.owner, slot, session.absent_since);
+        self.apply_usage_change(slot, &session.owner, session.usage, SessionUsage::default());
+        self.owners.update_matches(&session.owner, session.forms.matches(), 0);
+        self.owners.update_offline_subscriber(&session.owner, slot, session.offline_since, None);
+        self.owners.remove_session(&session.owner, slot, session.offline_since);
         Some(session)
     }
 
@@ -165,8 +165,8 @@ impl Broker {
     ///
     /// A retained message is written to disk if `keep` is set, and otherwise stays in memory. A message with an invalid
     /// topic name, which a bridge can deliver, is dropped and counted.
-    pub fn publish_own(&mut self, now: Millis, source: Source, mut message: Message, keep: bool) -> Reaction {
-        let mut reaction = Reaction::default();
+    pub fn publish_own(&mut self, now: Millis, source: Source, mut message: AppMessage, keep: bool) -> BrokerEffects {
+        let mut reaction = BrokerEffects::default();
         if topic::check_name(&message.topic).is_err() {
             self.counts.dropped.not_allowed += 1;
             return reaction;
@@ -179,14 +179,14 @@ impl Broker {
             self.retain(None, &message, keep, &mut reaction);
         }
         if let Some((id, to)) = self.route(now, &message, source, &mut reaction) {
-            reaction.records.push(Record::Queued { id, message, to, received: None, moved: None });
+            reaction.records.push(BrokerRecord::Queued { id, message, to, received: None, moved: None });
         }
         reaction
     }
 
     /// Retains a message from the gateway in memory, without delivering it to current subscribers.
-    pub fn retain_own(&mut self, message: Message) -> Reaction {
-        let mut reaction = Reaction::default();
+    pub fn retain_own(&mut self, message: AppMessage) -> BrokerEffects {
+        let mut reaction = BrokerEffects::default();
         self.retain(None, &std::sync::Arc::new(message), false, &mut reaction);
         reaction
     }

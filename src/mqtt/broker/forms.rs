@@ -80,7 +80,7 @@ impl Forms {
     }
 
     /// Returns by how much adding `filter` would increase [`Self::matches`].
-    pub fn more(&self, filter: Filter<'_>) -> usize {
+    pub fn added_matches(&self, filter: Filter<'_>) -> usize {
         let form = Form::of(filter);
         if self.each.iter().any(|(known, _)| *known == form) { 0 } else { form.matches.into() }
     }
@@ -145,7 +145,7 @@ mod tests {
         ) {
             let (mut forms, topic) = (Forms::default(), topic.join("/"));
             for text in &filters {
-                let (before, more) = (forms.matches(), forms.more(parse(text)));
+                let (before, more) = (forms.matches(), forms.added_matches(parse(text)));
                 forms.add(parse(text));
                 prop_assert_eq!(forms.matches(), before + more);
             }

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::Unstored;
-use super::record::{Intent, Message};
+use super::StoreFailure;
+use super::record::{AppMessage, Intent};
 use crate::packet::{PacketId, QoS};
 
 /// The processing state of an incoming PUBLISH.
@@ -17,34 +17,34 @@ pub(super) enum Stage {
     /// The message is stored, and waits until earlier messages are acknowledged.
     Stored,
     /// The message was rejected, and the reply waits until earlier messages are acknowledged.
-    Refused(Unstored),
+    Rejected(StoreFailure),
     /// PUBREC was sent for a QoS 2 message, and PUBREL has not arrived yet.
     Received,
 }
 
 /// The state of one incoming QoS 1 or 2 message.
 #[derive(Debug)]
-pub(super) struct Incoming {
+pub(super) struct IncomingPublish {
     pub packet_id: PacketId,
     pub qos: QoS,
     pub stage: Stage,
     /// Hash of the message, used to recognize a retransmission. See [`super::record::digest`].
     pub digest: u64,
     /// The number in a QoS 2 message's event ID, or `None` if it has not been given one.
-    pub name: Option<u64>,
+    pub event_number: Option<u64>,
     /// The event ID dates from an earlier connection, so the outbox may already have the message.
-    pub again: bool,
+    pub is_retry: bool,
     /// The outbox has the message but the client was not acknowledged, so a retransmission only needs the reply.
-    pub upstream: bool,
+    pub in_outbox: bool,
     /// A QoS 2 message that is delivered to subscribers once it is stored. `None` if it is acknowledged but dropped.
-    pub message: Option<Arc<Message>>,
+    pub message: Option<Arc<AppMessage>>,
 }
 
 /// Memory used by one incoming message's state in bytes. Its record on disk is smaller.
-pub(super) const INCOMING_BYTES: usize = size_of::<Incoming>();
+pub(super) const INCOMING_BYTES: usize = size_of::<IncomingPublish>();
 
 /// Capacity that the queues shrink to when empty, so that a burst does not hold memory for the rest of the connection.
-const KEPT: usize = 16;
+const IDLE_CAPACITY: usize = 16;
 
 /// The incoming QoS 1 and 2 messages of one session.
 ///
@@ -55,13 +55,13 @@ pub(super) struct Inbound {
     /// Number of QoS 2 entries in `all`.
     exactly_once: usize,
     /// Sorted by packet ID. Clients increment IDs and are acknowledged in order, so most changes happen at either end.
-    all: VecDeque<Incoming>,
+    all: VecDeque<IncomingPublish>,
     /// Packet IDs that await an acknowledgment, in order of arrival.
     unanswered: VecDeque<PacketId>,
 }
 
 impl Inbound {
-    fn at(&self, id: PacketId) -> Result<usize, usize> {
+    fn position(&self, id: PacketId) -> Result<usize, usize> {
         match self.all.back() {
             Some(last) if last.packet_id < id => Err(self.all.len()),
             _ => self.all.binary_search_by_key(&id, |i| i.packet_id),
@@ -82,19 +82,19 @@ impl Inbound {
         self.exactly_once
     }
 
-    pub fn knows(&self, id: PacketId) -> bool {
-        self.at(id).is_ok()
+    pub fn contains(&self, id: PacketId) -> bool {
+        self.position(id).is_ok()
     }
 
-    pub fn get_mut(&mut self, id: PacketId) -> Option<&mut Incoming> {
-        let at = self.at(id).ok()?;
+    pub fn get_mut(&mut self, id: PacketId) -> Option<&mut IncomingPublish> {
+        let at = self.position(id).ok()?;
         self.all.get_mut(at)
     }
 
     /// Inserts a message, replacing any with the same packet ID.
-    pub fn put(&mut self, incoming: Incoming) {
+    pub fn put(&mut self, incoming: IncomingPublish) {
         self.exactly_once += usize::from(incoming.qos == QoS::ExactlyOnce);
-        match self.at(incoming.packet_id) {
+        match self.position(incoming.packet_id) {
             Ok(at) => {
                 let old = std::mem::replace(&mut self.all[at], incoming);
                 self.exactly_once -= usize::from(old.qos == QoS::ExactlyOnce);
@@ -104,29 +104,29 @@ impl Inbound {
     }
 
     /// Inserts a message and queues its acknowledgment behind all pending ones.
-    pub fn put_unanswered(&mut self, incoming: Incoming) {
+    pub fn put_unanswered(&mut self, incoming: IncomingPublish) {
         self.unanswered.push_back(incoming.packet_id);
         self.put(incoming);
     }
 
-    pub fn remove(&mut self, id: PacketId) -> Option<Incoming> {
-        let at = self.at(id).ok()?;
+    pub fn remove(&mut self, id: PacketId) -> Option<IncomingPublish> {
+        let at = self.position(id).ok()?;
         let incoming = self.all.remove(at)?;
         self.exactly_once -= usize::from(incoming.qos == QoS::ExactlyOnce);
         if self.all.is_empty() {
-            self.all.shrink_to(KEPT);
-            self.unanswered.shrink_to(KEPT);
+            self.all.shrink_to(IDLE_CAPACITY);
+            self.unanswered.shrink_to(IDLE_CAPACITY);
         }
         Some(incoming)
     }
 
     /// Returns the next message to acknowledge, or `None` while the oldest one is still being stored [MQTT-4.6.0-2],
     /// [MQTT-4.6.0-3].
-    pub fn next_answer(&mut self) -> Option<&mut Incoming> {
+    pub fn next_answer(&mut self) -> Option<&mut IncomingPublish> {
         loop {
             let id = *self.unanswered.front()?;
             // The entry is gone if PUBREL arrived before the PUBREC was repeated.
-            if let Ok(at) = self.at(id) {
+            if let Ok(at) = self.position(id) {
                 if matches!(self.all.get(at)?.stage, Stage::Storing | Stage::Intended) {
                     return None;
                 }
@@ -153,7 +153,7 @@ impl Inbound {
                 incoming.stage = Stage::Intended;
                 incoming.message = None;
             }
-            incoming.qos == QoS::ExactlyOnce && (incoming.stage == Stage::Received || incoming.name.is_some())
+            incoming.qos == QoS::ExactlyOnce && (incoming.stage == Stage::Received || incoming.event_number.is_some())
         });
         self.exactly_once = self.all.len();
         if self.all.is_empty() {
@@ -163,26 +163,32 @@ impl Inbound {
 
     /// Returns the unacknowledged QoS 2 messages that have an event ID, as journal intents.
     pub fn intents(&self) -> impl Iterator<Item = Intent> {
-        let intent =
-            |i: &Incoming| Some(Intent { packet_id: i.packet_id, name: i.name?, digest: i.digest, stored: i.upstream });
+        let intent = |i: &IncomingPublish| {
+            Some(Intent {
+                packet_id: i.packet_id,
+                event_number: i.event_number?,
+                digest: i.digest,
+                stored: i.in_outbox,
+            })
+        };
         self.of_qos_2().filter(|i| i.stage != Stage::Received).filter_map(intent)
     }
 
     /// Returns the packet ID and event number of each QoS 2 message that is being stored.
     pub fn storing(&self) -> impl Iterator<Item = (PacketId, u64)> {
-        self.of_qos_2().filter(|i| i.stage == Stage::Storing).filter_map(|i| Some((i.packet_id, i.name?)))
+        self.of_qos_2().filter(|i| i.stage == Stage::Storing).filter_map(|i| Some((i.packet_id, i.event_number?)))
     }
 
     /// Records that the outbox has this QoS 2 message, even if it cannot be acknowledged. Returns `false` if nothing
     /// changed.
-    pub fn put_upstream(&mut self, id: PacketId, name: u64) -> bool {
-        let known = self.get_mut(id).filter(|i| i.name == Some(name) && i.stage != Stage::Received);
-        known.is_some_and(|incoming| !std::mem::replace(&mut incoming.upstream, true))
+    pub fn mark_in_outbox(&mut self, id: PacketId, name: u64) -> bool {
+        let known = self.get_mut(id).filter(|i| i.event_number == Some(name) && i.stage != Stage::Received);
+        known.is_some_and(|incoming| !std::mem::replace(&mut incoming.in_outbox, true))
     }
 
     /// Returns the packet ID and event number of each stored QoS 2 message that awaits its acknowledgment.
     pub fn stored(&self) -> impl Iterator<Item = (PacketId, u64)> {
-        self.of_qos_2().filter(|i| i.stage == Stage::Stored).filter_map(|i| Some((i.packet_id, i.name?)))
+        self.of_qos_2().filter(|i| i.stage == Stage::Stored).filter_map(|i| Some((i.packet_id, i.event_number?)))
     }
 
     /// Returns the packet ID and digest of each QoS 2 message that awaits PUBREL.
@@ -195,7 +201,7 @@ impl Inbound {
         self.all.iter().filter(|i| i.qos == QoS::AtLeastOnce).map(|i| (i.packet_id, i.digest))
     }
 
-    fn of_qos_2(&self) -> impl Iterator<Item = &Incoming> {
+    fn of_qos_2(&self) -> impl Iterator<Item = &IncomingPublish> {
         self.all.iter().filter(|i| i.qos == QoS::ExactlyOnce)
     }
 }

@@ -3,49 +3,49 @@
 //! Each method takes an input and the current time, updates the state, and returns [`BrokerEffects`]. The caller
 //! performs them: it writes records, replies once they are durable, and wakes or closes connections. No method blocks.
 
+mod compact;
 mod connect;
 mod counts;
+mod delivered_unstored;
 mod end;
-mod ended;
 mod forms;
-mod handed;
-mod held;
 mod inbound;
+mod outbound;
 mod outgoing;
-mod owners;
 mod packets;
-mod pot;
 mod publish;
-mod pull;
+mod queue_budget;
+mod recent_ends;
 pub mod record;
 mod restore;
 mod retained;
+mod retained_delivery;
 mod route;
 mod session;
-mod share;
+mod session_memory;
+mod session_owners;
+mod shared_subscriptions;
 mod subscribe;
 mod table;
-mod take;
-mod tidy;
 mod will;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+pub use compact::CompactionCursor;
 pub use counts::{Client, Counts};
-use ended::Ended;
-use handed::Handed;
-pub use held::{Limited, Share};
-use owners::Owners;
-use pot::Pot;
-use record::{Message, MessageId, Millis, Record, SessionId};
-use retained::{Kept, Own};
+use delivered_unstored::DeliveredUnstored;
+use queue_budget::QueueBudget;
+use recent_ends::RecentlyEndedSessions;
+use record::{AppMessage, BrokerRecord, MessageId, Millis, SessionId};
+use retained::{RetainedMessage, RetainedUsage};
 use route::Target;
-use session::{Options, Session, Slot};
+use session::{ClientSession, Slot, SubscriptionOptions};
+pub use session_memory::{LimitKind, MemoryLimit};
+use session_owners::SessionOwners;
 use table::Table;
-pub use tidy::TidyCursor;
 
-use super::packet::{Packet, PacketId, Reason};
+use super::packet::{Packet, PacketId, ReasonCode};
 use super::topic::retained::Retained;
 use super::topic::subscriptions::Subscriptions;
 
@@ -83,20 +83,20 @@ pub const UNRELEASED_FACTOR: usize = 10;
 /// A clock with a dead battery can show any year, which would end all sessions and drop their queues. If the downtime
 /// was real, sessions merely last longer. Messages still expire, because late delivery is worse than loss
 /// [MQTT-3.3.2-5].
-pub const AWAY_DOUBTED_MS: Millis = 31 * 86_400_000;
+pub const PLAUSIBLE_DOWNTIME_MAX_MS: Millis = 31 * 86_400_000;
 
 /// Identifies one client connection. IDs are never reused within a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConnectionId(pub u64);
 
 /// The topics that a client's identity may publish and subscribe to.
-pub trait Rules: Send + Sync + std::fmt::Debug {
+pub trait TopicPermissions: Send + Sync + std::fmt::Debug {
     fn may_publish(&self, topic: &str) -> bool;
     /// Returns `true` if every topic that `filter` (without `$share/group/`) can match is allowed. Topics in
     /// [`Limits::deny_subscribe`] are exempt, because the broker omits them.
     fn may_subscribe(&self, filter: &str) -> bool;
     /// Returns `false` once the client's credential has been changed, disabled or removed, or has expired.
-    fn is_in_force(&self) -> bool {
+    fn is_current(&self) -> bool {
         true
     }
 }
@@ -107,19 +107,19 @@ pub trait Authority: Send + Sync + std::fmt::Debug {
     /// Returns `true` if `owner` may publish to `topic`. An empty owner is anonymous.
     fn may_publish(&self, owner: &str, topic: &str) -> bool;
     /// Returns `true` if a message that `owner` was allowed to publish on `topic` may still be delivered.
-    fn stands_by(&self, owner: &str, topic: &str) -> bool;
+    fn is_still_valid(&self, owner: &str, topic: &str) -> bool;
     /// Returns `true` if `owner` would be denied a connection now.
-    fn is_shut_out(&self, owner: &str) -> bool;
+    fn is_blocked(&self, owner: &str) -> bool;
     /// Returns `true` if devices trust messages on `topic` as coming from an operator.
-    fn is_for_operators(&self, topic: &str) -> bool;
+    fn is_operator_topic(&self, topic: &str) -> bool;
 }
 
 /// The authenticated identity of a connection, with its permissions.
 #[derive(Clone, Debug)]
-pub struct Who {
+pub struct ClientIdentity {
     /// Name of the identity, empty if anonymous. Client IDs and sessions are scoped per identity.
     pub owner: Arc<str>,
-    pub rules: Arc<dyn Rules>,
+    pub rules: Arc<dyn TopicPermissions>,
 }
 
 /// The broker's limits, mostly from the `[mqtt]` configuration section.
@@ -140,7 +140,7 @@ pub struct Limits {
     /// Bytes that each connected session may queue without counting against `max_total_bytes`.
     pub guaranteed_bytes: usize,
     /// Memory limit for session state other than queued messages.
-    pub held_bytes: Share,
+    pub session_memory: MemoryLimit,
     pub max_retained: usize,
     pub max_retained_bytes: usize,
     /// Topic patterns that are never delivered to any subscriber (`identity.deny_subscribe`).
@@ -166,37 +166,37 @@ pub enum Source {
 /// The caller must append records in the order the broker produced them, across all connections. It must also send each
 /// connection's replies in order, even if a later reply has no records to wait for.
 #[derive(Debug, Default)]
-pub struct Reaction {
+pub struct BrokerEffects {
     /// Journal records that must be durable before the replies are sent.
-    pub records: Vec<Record>,
+    pub records: Vec<BrokerRecord>,
     /// Journal records that no reply waits for, appended after `records`. If the journal is full, only session ends are
     /// appended, and compaction rewrites the rest.
-    pub unpromised: Vec<Record>,
+    pub background_records: Vec<BrokerRecord>,
     /// Packets to send on this connection, in order.
     pub replies: Vec<Packet>,
     /// Connections that now have packets to fetch with [`Broker::next_packets`].
     pub wake: Vec<ConnectionId>,
     /// Other connections to close, each with the reason code for an MQTT 5.0 DISCONNECT.
-    pub kick: Vec<(ConnectionId, Reason)>,
+    pub kick: Vec<(ConnectionId, ReasonCode)>,
     /// Published wills, which are forwarded like any other message if a mapping matches.
     pub published: Vec<LastWill>,
     /// Actions that this connection was denied, for the audit log.
-    pub denied: Vec<Denied>,
+    pub denied: Vec<DeniedOperation>,
     /// Wills that were suppressed because their owner lost permission.
-    pub withheld: Vec<Withheld>,
+    pub withheld: Vec<WithheldWill>,
     /// Conditions to log for the operator.
     pub notices: Vec<Notice>,
     /// Size in bytes of the next outgoing message, if it did not fit into the caller's allowance.
-    pub needs: Option<usize>,
+    pub needed_bytes: Option<usize>,
     /// Output for this connection is held back until the queues shrink. The caller must poll again after a delay.
-    pub later: bool,
+    pub poll_later: bool,
     /// Reason strings for negative acknowledgments, by packet ID.
-    pub words: Vec<(PacketId, &'static str)>,
+    pub reason_strings: Vec<(PacketId, &'static str)>,
     /// Requests that this connection be closed after the replies, followed by a call to [`Broker::closed`].
     ///
     /// MQTT 5.0 clients get a DISCONNECT with this reason. None is sent in 3.1.1, or after a failing CONNACK
     /// [MQTT-3.14.0-1].
-    pub close: Option<(Reason, &'static str)>,
+    pub close: Option<(ReasonCode, &'static str)>,
 }
 
 /// A condition that the caller should log for the operator.
@@ -210,7 +210,7 @@ pub enum Notice {
     },
     /// A client's request was rejected because a limit was reached.
     Limited {
-        what: Limited,
+        what: LimitKind,
         /// The topic or filter of the request, or empty if it has none.
         name: String,
         client_id: Arc<str>,
@@ -236,7 +236,7 @@ pub enum Notice {
 /// A published will message and the client it belonged to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LastWill {
-    pub message: Arc<Message>,
+    pub message: Arc<AppMessage>,
     pub client_id: Arc<str>,
     /// Name of the client's identity, empty if anonymous.
     pub owner: Arc<str>,
@@ -246,7 +246,7 @@ pub struct LastWill {
 
 /// A will that was suppressed because its owner may no longer publish to the topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Withheld {
+pub struct WithheldWill {
     /// Name of the client's identity, empty if anonymous.
     pub owner: Arc<str>,
     pub client_id: Arc<str>,
@@ -255,7 +255,7 @@ pub struct Withheld {
 
 /// A client action that the broker denied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Denied {
+pub enum DeniedOperation {
     /// Publishing to this topic, directly or as a will.
     Publish(Arc<str>),
     /// Subscribing to this filter, or keeping an existing subscription to it.
@@ -266,17 +266,17 @@ pub enum Denied {
 
 /// The result of handling a PUBLISH, which tells the caller whether to store the message.
 #[derive(Debug)]
-pub enum Published {
+pub enum PublishOutcome {
     /// A new message, which the caller must store in the outbox if a mapping matches.
     ///
     /// For QoS 1 and 2, the caller then waits for the journal records and calls [`Broker::stored`], even if the message
     /// stays local. Local subscribers already have QoS 0 and 1 messages. They get QoS 2 messages in `stored`.
     New {
         /// The message, with its topic alias resolved.
-        message: Arc<Message>,
+        message: Arc<AppMessage>,
         /// The event ID of a QoS 2 message in a persistent session, which stays the same if it is retransmitted after a
         /// crash. The intent record must be written (not synced) before the outbox append.
-        name: Option<EventName>,
+        name: Option<EventId>,
     },
     /// Nothing to store: the message was rejected, or is a QoS 2 duplicate. The reply is in the effects, or follows
     /// after earlier ones.
@@ -287,31 +287,31 @@ pub enum Published {
 
 /// The reason why an incoming message was not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Unstored {
+pub struct StoreFailure {
     /// The reason code for MQTT 5.0 clients.
-    pub reason: Reason,
+    pub reason: ReasonCode,
     /// The message itself is unacceptable, so a retry cannot succeed. An MQTT 3.1.1 client is acknowledged anyway, or
     /// it would resend the message endlessly and block its queue.
-    pub for_good: bool,
+    pub is_permanent: bool,
     /// The outbox was not checked, so an earlier transmission of this message may have been stored.
-    pub unsure: bool,
+    pub may_be_stored: bool,
 }
 
-impl Unstored {
+impl StoreFailure {
     /// Creates a failure caused by the message itself, which a retry cannot fix.
-    pub fn for_good(reason: Reason) -> Self {
-        Self { reason, for_good: true, unsure: false }
+    pub fn permanent(reason: ReasonCode) -> Self {
+        Self { reason, is_permanent: true, may_be_stored: false }
     }
 
     /// Creates a failure caused by the gateway, after which the client may retry.
-    pub fn for_now(reason: Reason) -> Self {
-        Self { reason, for_good: false, unsure: false }
+    pub fn transient(reason: ReasonCode) -> Self {
+        Self { reason, is_permanent: false, may_be_stored: false }
     }
 }
 
 /// A permanently unique event ID, which makes storing a QoS 2 message idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct EventName {
+pub struct EventId {
     pub session: record::SessionId,
     pub number: u64,
 }
@@ -334,31 +334,31 @@ pub struct Broker {
     sessions: Table,
     connections: HashMap<ConnectionId, Slot>,
     /// Closed connections whose messages the caller is still storing.
-    past: HashMap<ConnectionId, Past>,
+    closing: HashMap<ConnectionId, ClosingConnection>,
     clients: HashMap<ClientName, Slot>,
     by_id: HashMap<SessionId, Slot>,
-    subscriptions: Subscriptions<Slot, Options>,
-    retained: Retained<Kept>,
+    subscriptions: Subscriptions<Slot, SubscriptionOptions>,
+    retained: Retained<RetainedMessage>,
     /// Retained message usage of each named identity.
-    retained_by: HashMap<Arc<str>, Own>,
-    due: BTreeSet<(Millis, Due)>,
-    ended: Ended,
-    handed: Handed,
+    retained_by: HashMap<Arc<str>, RetainedUsage>,
+    timers: BTreeSet<(Millis, Timer)>,
+    ended: RecentlyEndedSessions,
+    delivered_unstored: DeliveredUnstored,
     /// The session that the most recent CONNECT started, if it started one.
-    begun: Option<Slot>,
+    last_started: Option<Slot>,
     next_session: SessionId,
-    next_name: u64,
+    next_event_number: u64,
     next_message: MessageId,
     next_turn: u64,
     /// Usage totals of all sessions' queues.
-    pot: Pot,
+    queue_budget: QueueBudget,
     /// Time of the last notice for each [`LimitKind`].
-    limits_told: [Option<Millis>; Limited::COUNT],
+    limits_logged_at: [Option<Millis>; LimitKind::COUNT],
     counts: Counts,
-    owners: Owners,
+    owners: SessionOwners,
     /// Number of sessions evicted since the last notice, which was logged at `evictions_logged_at`.
-    untold_evictions: u64,
-    evictions_told: Option<Millis>,
+    unlogged_evictions: u64,
+    evictions_logged_at: Option<Millis>,
     /// Set by [`Broker::stop`] when the gateway shuts down.
     stopping: bool,
     /// Scratch buffer for routing, reused to avoid an allocation per message.
@@ -369,7 +369,7 @@ pub struct Broker {
 
 /// A closed connection with QoS 2 messages that are still being stored.
 #[derive(Debug)]
-struct Past {
+struct ClosingConnection {
     session: SessionId,
     /// The packet ID and event number of each message.
     storing: Vec<(PacketId, u64)>,
@@ -377,7 +377,7 @@ struct Past {
 
 /// A timer: a delayed will, or the expiry of a session or retained message.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Due {
+enum Timer {
     Will(SessionId),
     Session(SessionId),
     Retained(Arc<str>),
@@ -392,26 +392,26 @@ impl Broker {
             authority,
             sessions: Table::default(),
             connections: HashMap::new(),
-            past: HashMap::new(),
+            closing: HashMap::new(),
             clients: HashMap::new(),
             by_id: HashMap::new(),
             subscriptions: Subscriptions::new(),
             retained: Retained::new(),
             retained_by: HashMap::new(),
-            due: BTreeSet::new(),
-            ended: Ended::default(),
-            handed: Handed::default(),
-            begun: None,
+            timers: BTreeSet::new(),
+            ended: RecentlyEndedSessions::default(),
+            delivered_unstored: DeliveredUnstored::default(),
+            last_started: None,
             next_session: first,
-            next_name: first,
+            next_event_number: first,
             next_message: 1,
             next_turn: 1,
-            pot: Pot::default(),
-            limits_told: [None; Limited::COUNT],
+            queue_budget: QueueBudget::default(),
+            limits_logged_at: [None; LimitKind::COUNT],
             counts: Counts::default(),
-            owners: Owners::default(),
-            untold_evictions: 0,
-            evictions_told: None,
+            owners: SessionOwners::default(),
+            unlogged_evictions: 0,
+            evictions_logged_at: None,
             stopping: false,
             targets: Vec::new(),
             no_topic: Arc::from(""),
@@ -447,7 +447,7 @@ impl Broker {
     }
 
     /// Returns `true` if the client has a persistent session.
-    pub fn keeps(&self, client_id: &str, owner: &str) -> bool {
+    pub fn has_persistent_session(&self, client_id: &str, owner: &str) -> bool {
         let session = self.slot_of_client(owner, client_id).and_then(|slot| self.sessions.get(slot));
         session.is_some_and(|session| session.persistent)
     }
@@ -467,7 +467,7 @@ impl Broker {
     }
 
     /// Asks the caller to close the connection, and ignores further packets from it.
-    fn close(&mut self, slot: Slot, reason: Reason, why: &'static str, reaction: &mut Reaction) {
+    fn close(&mut self, slot: Slot, reason: ReasonCode, why: &'static str, reaction: &mut BrokerEffects) {
         if let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) {
             connection.closing = true;
             reaction.close = Some((reason, why));
@@ -476,7 +476,7 @@ impl Broker {
 }
 
 /// Adds the session's connection to the wake list, unless it is already awake or closing.
-fn wake(session: &mut Session, reaction: &mut Reaction) {
+fn wake(session: &mut ClientSession, reaction: &mut BrokerEffects) {
     if let Some(connection) = session.connection.as_mut().filter(|c| !c.awake && !c.closing) {
         connection.awake = true;
         reaction.wake.push(connection.id);

@@ -4,8 +4,8 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
 use super::Limits;
-use super::record::{Message, MessageId, Millis, SessionId, Waiting};
-use super::route::Offer;
+use super::record::{AppMessage, MessageId, Millis, QueuedDelivery, SessionId};
+use super::route::NewDelivery;
 use crate::packet::{PacketId, QoS};
 
 /// Memory overhead of a queued message in bytes: queue slots, reference counts and map entries.
@@ -13,9 +13,9 @@ const ENTRY_BYTES: usize = 128;
 
 /// A message queued for one client, with its delivery state.
 #[derive(Clone, Debug)]
-pub(super) struct Delivery {
+pub(super) struct OutgoingDelivery {
     pub id: MessageId,
-    pub message: Arc<Message>,
+    pub message: Arc<AppMessage>,
     pub qos: QoS,
     pub retain: bool,
     /// Assigned when the message is queued for QoS 2, and when it is first sent for QoS 1.
@@ -29,8 +29,8 @@ pub(super) struct Delivery {
     pub share: Option<Arc<str>>,
 }
 
-impl Delivery {
-    pub fn new(offer: Offer<'_>) -> Self {
+impl OutgoingDelivery {
+    pub fn new(offer: NewDelivery<'_>) -> Self {
         Self {
             id: offer.id,
             message: offer.message.clone(),
@@ -59,8 +59,8 @@ impl Delivery {
         self.message.expires_at.is_some_and(|at| at <= now) && !(self.qos == QoS::ExactlyOnce && self.sent)
     }
 
-    pub fn waiting(&self, session: SessionId) -> Waiting {
-        Waiting {
+    pub fn to_record(&self, session: SessionId) -> QueuedDelivery {
+        QueuedDelivery {
             session,
             qos: self.qos,
             retain: self.retain,
@@ -80,7 +80,7 @@ pub(super) fn extra_bytes(subscription_ids: &[u32], share: Option<&str>) -> usiz
 }
 
 /// Returns the memory that a queued or retained message uses, in bytes.
-pub(super) fn bytes(message: &Message) -> usize {
+pub(super) fn bytes(message: &AppMessage) -> usize {
     let properties = message.properties.as_deref().map_or(0, |p| {
         p.user.iter().map(|(name, value)| name.len() + value.len() + 48).sum::<usize>()
             + p.content_type.as_ref().map_or(0, String::len)
@@ -94,17 +94,17 @@ pub(super) fn bytes(message: &Message) -> usize {
 /// A FIFO queue of messages that tracks their total size.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    pub messages: VecDeque<Delivery>,
+    pub messages: VecDeque<OutgoingDelivery>,
     pub bytes: usize,
 }
 
 impl Queue {
-    pub fn push(&mut self, delivery: Delivery) {
+    pub fn push(&mut self, delivery: OutgoingDelivery) {
         self.bytes += delivery.bytes();
         self.messages.push_back(delivery);
     }
 
-    pub fn pop(&mut self) -> Option<Delivery> {
+    pub fn pop(&mut self) -> Option<OutgoingDelivery> {
         let delivery = self.messages.pop_front()?;
         self.bytes -= delivery.bytes();
         Some(delivery)
@@ -116,10 +116,10 @@ impl Queue {
 /// `in_flight` followed by `queue` is sorted by message ID. Messages that were sent on an earlier connection are at the
 /// front of `queue`.
 #[derive(Debug, Default)]
-pub(super) struct Outgoing {
+pub(super) struct OutgoingQueue {
     /// Messages sent on the current connection and not fully acknowledged.
-    pub in_flight: VecDeque<Delivery>,
-    pub queue: VecDeque<Delivery>,
+    pub in_flight: VecDeque<OutgoingDelivery>,
+    pub queue: VecDeque<OutgoingDelivery>,
     pub bytes: usize,
     /// Lower bound for the earliest expiry time in `queue`.
     first_expiry: Option<Millis>,
@@ -128,17 +128,17 @@ pub(super) struct Outgoing {
     last_id: u16,
 }
 
-impl Outgoing {
+impl OutgoingQueue {
     pub fn len(&self) -> usize {
         self.in_flight.len() + self.queue.len()
     }
 
     /// Returns `true` if a message of `bytes` fits the session's limits. An empty queue accepts a message of any size.
-    pub fn has_room(&self, bytes: usize, limits: &Limits) -> bool {
+    pub fn has_capacity(&self, bytes: usize, limits: &Limits) -> bool {
         self.len() == 0 || self.len() < limits.max_queued && self.bytes + bytes <= limits.max_queued_bytes
     }
 
-    fn may_expire(&mut self, at: Option<Millis>) {
+    fn track_expiry(&mut self, at: Option<Millis>) {
         self.first_expiry = self.first_expiry.into_iter().chain(at).min();
     }
 
@@ -157,18 +157,18 @@ impl Outgoing {
         }
     }
 
-    pub fn push(&mut self, delivery: Delivery) {
+    pub fn push(&mut self, delivery: OutgoingDelivery) {
         self.bytes += delivery.bytes();
-        self.may_expire(delivery.message.expires_at);
+        self.track_expiry(delivery.message.expires_at);
         self.queue.push_back(delivery);
     }
 
     /// Inserts a message restored from disk, replacing any with the same ID.
-    pub fn restore(&mut self, delivery: Delivery) {
+    pub fn restore(&mut self, delivery: OutgoingDelivery) {
         self.remove(delivery.id);
         self.ids.extend(delivery.packet_id);
         self.bytes += delivery.bytes();
-        self.may_expire(delivery.message.expires_at);
+        self.track_expiry(delivery.message.expires_at);
         let at = self.queue.partition_point(|d| d.id < delivery.id);
         self.queue.insert(at, delivery);
     }
@@ -181,13 +181,13 @@ impl Outgoing {
     }
 
     /// Removes the first queued message and frees its packet ID.
-    pub fn pop(&mut self) -> Option<Delivery> {
+    pub fn pop(&mut self) -> Option<OutgoingDelivery> {
         let delivery = self.queue.pop_front()?;
         self.forget(&delivery);
         Some(delivery)
     }
 
-    fn forget(&mut self, delivery: &Delivery) {
+    fn forget(&mut self, delivery: &OutgoingDelivery) {
         self.bytes -= delivery.bytes();
         if let Some(id) = delivery.packet_id {
             self.ids.remove(&id);
@@ -195,26 +195,26 @@ impl Outgoing {
     }
 
     /// Removes a queued message by its message ID and frees its packet ID.
-    pub fn remove(&mut self, id: MessageId) -> Option<Delivery> {
+    pub fn remove(&mut self, id: MessageId) -> Option<OutgoingDelivery> {
         let at = self.queue.binary_search_by_key(&id, |d| d.id).ok()?;
         let delivery = self.queue.remove(at)?;
         self.forget(&delivery);
         Some(delivery)
     }
 
-    pub fn find_queued(&mut self, id: MessageId) -> Option<&mut Delivery> {
+    pub fn find_queued(&mut self, id: MessageId) -> Option<&mut OutgoingDelivery> {
         let at = self.queue.binary_search_by_key(&id, |d| d.id).ok()?;
         self.queue.get_mut(at)
     }
 
     /// Finds a sent message by its packet ID, including one that awaits retransmission after a reconnect.
-    pub fn find_sent(&mut self, id: PacketId) -> Option<&mut Delivery> {
+    pub fn find_sent(&mut self, id: PacketId) -> Option<&mut OutgoingDelivery> {
         let again = self.queue.iter_mut().take_while(|d| d.sent);
         self.in_flight.iter_mut().chain(again).find(|d| d.packet_id == Some(id))
     }
 
     /// Removes a sent message by its packet ID and frees the ID.
-    pub fn remove_sent(&mut self, id: PacketId) -> Option<Delivery> {
+    pub fn remove_sent(&mut self, id: PacketId) -> Option<OutgoingDelivery> {
         let delivery = if let Some(at) = self.in_flight.iter().position(|d| d.packet_id == Some(id)) {
             self.in_flight.remove(at)?
         } else {
@@ -229,7 +229,7 @@ impl Outgoing {
     /// order [MQTT-4.4.0-1], [MQTT-4.6.0-1].
     pub fn requeue(&mut self) {
         while let Some(delivery) = self.in_flight.pop_back() {
-            self.may_expire(delivery.message.expires_at);
+            self.track_expiry(delivery.message.expires_at);
             self.queue.push_front(delivery);
         }
     }
@@ -247,7 +247,7 @@ impl Outgoing {
     }
 
     /// Removes the oldest evictable message.
-    pub fn drop_oldest(&mut self) -> Option<Delivery> {
+    pub fn drop_oldest(&mut self) -> Option<OutgoingDelivery> {
         let delivery = self.queue.remove(self.oldest_unsent()?)?;
         self.forget(&delivery);
         Some(delivery)

@@ -2,37 +2,43 @@
 
 use std::sync::Arc;
 
-use super::held::{self, Limited};
-use super::inbound::{INCOMING_BYTES, Incoming, Stage};
+use super::inbound::{INCOMING_BYTES, IncomingPublish, Stage};
 use super::packets::ack;
-use super::record::{self, Message, Millis, Record};
+use super::record::{self, AppMessage, BrokerRecord, Millis};
 use super::retained;
 use super::session::Slot;
+use super::session_memory::{self, LimitKind};
 use super::{
-    Broker, ConnectionId, Denied, EventName, KEPT_TOPIC_BYTES_MAX, Published, Reaction, UNRELEASED_FACTOR, Unstored,
+    Broker, BrokerEffects, ConnectionId, DeniedOperation, EventId, KEPT_TOPIC_BYTES_MAX, PublishOutcome, StoreFailure,
+    UNRELEASED_FACTOR,
 };
-use crate::packet::{Packet, PacketId, Publish, QoS, Reason, Version};
+use crate::packet::{Packet, PacketId, Publish, QoS, ReasonCode, Version};
 use tidegate_common::event::topic;
 
 /// The result of the topic and permission checks on a PUBLISH.
 enum Verdict {
-    Take,
-    Refuse(Reason),
+    Accept,
+    Reject(ReasonCode),
     /// Acknowledge the message, but discard it.
     Ignore,
 }
 
 impl Broker {
     /// Handles a PUBLISH. The returned records must be on disk before [`Self::stored`] is called for it.
-    pub fn publish(&mut self, now: Millis, connection: ConnectionId, publish: Publish) -> (Published, Reaction) {
-        let mut reaction = Reaction::default();
+    pub fn publish(
+        &mut self,
+        now: Millis,
+        connection: ConnectionId,
+        publish: Publish,
+    ) -> (PublishOutcome, BrokerEffects) {
+        let mut reaction = BrokerEffects::default();
         let published = match self.slot_of(connection) {
             Some(slot) => {
-                let published = self.arrived(now, slot, publish, None, &mut reaction);
-                self.book(slot);
-                published.unwrap_or(Published::Answered)
+                let published = self.handle_publish(now, slot, publish, None, &mut reaction);
+                self.update_usage(slot);
+                published.unwrap_or(PublishOutcome::Answered)
             }
-            None => Published::Answered,
+            None => PublishOutcome::Answered,
         };
         (published, reaction)
     }
@@ -41,21 +47,21 @@ impl Broker {
     ///
     /// A QoS 2 message that may have been stored before a crash is accepted anyway, because rejecting it could cause a
     /// duplicate.
-    pub fn publish_refused(
+    pub fn reject_publish(
         &mut self,
         now: Millis,
         connection: ConnectionId,
         publish: Publish,
-        reason: Reason,
-    ) -> (Published, Reaction) {
-        let mut reaction = Reaction::default();
-        let Some(slot) = self.slot_of(connection) else { return (Published::Answered, reaction) };
-        if self.is_intended(slot, &publish) {
+        reason: ReasonCode,
+    ) -> (PublishOutcome, BrokerEffects) {
+        let mut reaction = BrokerEffects::default();
+        let Some(slot) = self.slot_of(connection) else { return (PublishOutcome::Answered, reaction) };
+        if self.has_intent(slot, &publish) {
             return self.publish(now, connection, publish);
         }
-        let published = self.arrived(now, slot, publish, Some(reason), &mut reaction);
-        self.book(slot);
-        (published.unwrap_or(Published::Answered), reaction)
+        let published = self.handle_publish(now, slot, publish, Some(reason), &mut reaction);
+        self.update_usage(slot);
+        (published.unwrap_or(PublishOutcome::Answered), reaction)
     }
 
     /// Rejects an oversized PUBLISH whose payload was skipped, keeping acknowledgments in order.
@@ -67,21 +73,21 @@ impl Broker {
         now: Millis,
         connection: ConnectionId,
         publish: Publish,
-    ) -> (Option<Arc<str>>, Reaction) {
-        let mut reaction = Reaction::default();
+    ) -> (Option<Arc<str>>, BrokerEffects) {
+        let mut reaction = BrokerEffects::default();
         let Some(slot) = self.slot_of(connection) else { return (None, reaction) };
-        let topic = self.topic(now, slot, &publish, &mut reaction);
+        let topic = self.resolve_topic(now, slot, &publish, &mut reaction);
         if let Some(topic) = &topic {
             let publish = Publish { topic: topic.clone(), properties: None, ..publish };
-            self.arrived(now, slot, publish, Some(Reason::QUOTA_EXCEEDED), &mut reaction);
+            self.handle_publish(now, slot, publish, Some(ReasonCode::QUOTA_EXCEEDED), &mut reaction);
         }
-        self.book(slot);
+        self.update_usage(slot);
         (topic, reaction)
     }
 
     /// Returns `true` if an intent exists for this QoS 2 packet. Compares only the packet ID, because the topic may be
     /// an alias. A false match merely skips the rejection.
-    fn is_intended(&mut self, slot: Slot, publish: &Publish) -> bool {
+    fn has_intent(&mut self, slot: Slot, publish: &Publish) -> bool {
         let session = self.sessions.get_mut(slot);
         let incoming = session.zip(publish.packet_id).and_then(|(session, id)| session.inbound.get_mut(id));
         publish.qos == QoS::ExactlyOnce && incoming.is_some_and(|incoming| incoming.stage == Stage::Intended)
@@ -89,32 +95,32 @@ impl Broker {
 
     /// Validates a PUBLISH and starts processing it. Returns `None` if it was rejected or dropped, or the connection
     /// was closed.
-    fn arrived(
+    fn handle_publish(
         &mut self,
         now: Millis,
         slot: Slot,
         publish: Publish,
-        refused: Option<Reason>,
-        reaction: &mut Reaction,
-    ) -> Option<Published> {
+        refused: Option<ReasonCode>,
+        reaction: &mut BrokerEffects,
+    ) -> Option<PublishOutcome> {
         self.counts.received += 1;
         self.counts.received_bytes += publish.payload.len() as u64;
-        let topic = self.topic(now, slot, &publish, reaction)?;
-        let verdict = refused.map_or_else(|| self.judge(slot, &topic), Verdict::Refuse);
-        if refused.is_none() && !matches!(verdict, Verdict::Take) {
-            reaction.denied.push(Denied::Publish(topic.clone()));
+        let topic = self.resolve_topic(now, slot, &publish, reaction)?;
+        let verdict = refused.map_or_else(|| self.check_topic(slot, &topic), Verdict::Reject);
+        if refused.is_none() && !matches!(verdict, Verdict::Accept) {
+            reaction.denied.push(DeniedOperation::Publish(topic.clone()));
         }
         let packet_id = match (publish.qos, publish.packet_id) {
             (QoS::AtMostOnce, _) => None,
             (_, Some(id)) => Some(id),
             (_, None) => {
-                self.close(slot, Reason::MALFORMED_PACKET, "PUBLISH without packet identifier", reaction);
+                self.close(slot, ReasonCode::MALFORMED_PACKET, "PUBLISH without packet identifier", reaction);
                 return None;
             }
         };
         let digest = packet_id.map_or(0, |_| record::digest(&topic, &publish.payload));
         if let Some(id) = packet_id
-            && let Some(known) = self.known(now, slot, id, publish.qos, digest, reaction)
+            && let Some(known) = self.check_duplicate(now, slot, id, publish.qos, digest, reaction)
         {
             return Some(known);
         }
@@ -125,9 +131,9 @@ impl Broker {
             return None;
         }
         let message = match verdict {
-            Verdict::Take => {
+            Verdict::Accept => {
                 let publisher = self.publisher(slot, &topic, publish.retain);
-                Some(Arc::new(Message { publisher, ..message(now, topic, &publish) }))
+                Some(Arc::new(AppMessage { publisher, ..message(now, topic, &publish) }))
             }
             _ => None,
         };
@@ -137,15 +143,15 @@ impl Broker {
                 return None;
             };
             self.deliver(now, &message, Some(slot), reaction);
-            return Some(Published::New { message, name: None });
+            return Some(PublishOutcome::New { message, name: None });
         };
         match (verdict, message) {
-            (Verdict::Take, Some(message)) => {
-                let arrival = Arrival { packet_id, dup: publish.dup, digest };
-                Some(self.begin(now, slot, arrival, message, reaction))
+            (Verdict::Accept, Some(message)) => {
+                let arrival = PublishMeta { packet_id, dup: publish.dup, digest };
+                Some(self.accept_publish(now, slot, arrival, message, reaction))
             }
-            (Verdict::Refuse(reason), _) => {
-                let stage = Stage::Refused(Unstored::for_good(reason));
+            (Verdict::Reject(reason), _) => {
+                let stage = Stage::Rejected(StoreFailure::permanent(reason));
                 self.decline(now, slot, packet_id, publish.qos, stage, reaction);
                 None
             }
@@ -157,18 +163,24 @@ impl Broker {
     }
 
     /// Returns the topic of a PUBLISH, resolving or registering its topic alias (MQTT 5.0 §3.3.2.3.4).
-    fn topic(&mut self, now: Millis, slot: Slot, publish: &Publish, reaction: &mut Reaction) -> Option<Arc<str>> {
+    fn resolve_topic(
+        &mut self,
+        now: Millis,
+        slot: Slot,
+        publish: &Publish,
+        reaction: &mut BrokerEffects,
+    ) -> Option<Arc<str>> {
         let alias = publish.properties.as_deref().and_then(|p| p.topic_alias);
         let Some(alias) = alias else {
             if publish.topic.is_empty() {
-                self.close(slot, Reason::PROTOCOL_ERROR, "PUBLISH with neither topic nor topic alias", reaction);
+                self.close(slot, ReasonCode::PROTOCOL_ERROR, "PUBLISH with neither topic nor topic alias", reaction);
                 return None;
             }
             return Some(publish.topic.clone());
         };
         let at = usize::from(alias.get()) - 1;
         if alias.get() > self.limits.topic_alias_max {
-            self.close(slot, Reason::TOPIC_ALIAS_INVALID, "topic alias above the maximum", reaction);
+            self.close(slot, ReasonCode::TOPIC_ALIAS_INVALID, "topic alias above the maximum", reaction);
             return None;
         }
         if publish.topic.is_empty() {
@@ -176,7 +188,7 @@ impl Broker {
             let known = connection.aliases_in.get(at).cloned().flatten();
             if known.is_none() {
                 // Reason code 0x94 applies only to aliases that are out of range (§3.3.4, [MQTT-4.13.1-1]).
-                self.close(slot, Reason::PROTOCOL_ERROR, "unknown topic alias", reaction);
+                self.close(slot, ReasonCode::PROTOCOL_ERROR, "unknown topic alias", reaction);
             }
             return known;
         }
@@ -185,19 +197,27 @@ impl Broker {
 
     /// Registers a topic alias, or closes the connection and returns `false` if it does not fit. Ignoring the alias
     /// would send later messages to its previous topic.
-    fn learn_alias(&mut self, now: Millis, slot: Slot, at: usize, topic: &Arc<str>, reaction: &mut Reaction) -> bool {
+    fn learn_alias(
+        &mut self,
+        now: Millis,
+        slot: Slot,
+        at: usize,
+        topic: &Arc<str>,
+        reaction: &mut BrokerEffects,
+    ) -> bool {
         if topic.len() > KEPT_TOPIC_BYTES_MAX {
-            self.close(slot, Reason::QUOTA_EXCEEDED, "topic alias for a topic of more than 1024 bytes", reaction);
+            self.close(slot, ReasonCode::QUOTA_EXCEEDED, "topic alias for a topic of more than 1024 bytes", reaction);
             return false;
         }
         let Some(session) = self.sessions.get(slot) else { return false };
         let Some(connection) = session.connection.as_ref() else { return false };
         let places = (at + 1).saturating_sub(connection.aliases_in.len());
-        let old = connection.aliases_in.get(at).and_then(|known| known.as_deref()).map_or(0, held::alias_bytes);
-        let new = held::alias_bytes(topic) + places * size_of::<Option<Arc<str>>>();
-        if !self.may_hold(slot, new.saturating_sub(old)) {
-            self.tell_limit(now, slot, Limited::Alias, topic, reaction);
-            self.close(slot, Reason::QUOTA_EXCEEDED, "not enough memory for a topic alias", reaction);
+        let old =
+            connection.aliases_in.get(at).and_then(|known| known.as_deref()).map_or(0, session_memory::alias_bytes);
+        let new = session_memory::alias_bytes(topic) + places * size_of::<Option<Arc<str>>>();
+        if !self.may_grow(slot, new.saturating_sub(old)) {
+            self.log_limit(now, slot, LimitKind::Alias, topic, reaction);
+            self.close(slot, ReasonCode::QUOTA_EXCEEDED, "not enough memory for a topic alias", reaction);
             return false;
         }
         let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) else { return false };
@@ -209,7 +229,7 @@ impl Broker {
         true
     }
 
-    fn judge(&self, slot: Slot, topic: &str) -> Verdict {
+    fn check_topic(&self, slot: Slot, topic: &str) -> Verdict {
         let Some(connection) = self.sessions.get(slot).and_then(|s| s.connection.as_ref()) else {
             return Verdict::Ignore;
         };
@@ -218,34 +238,34 @@ impl Broker {
             // connection would only cause a retransmission. No client may publish there, so the message is ignored
             // [MQTT-3.3.5-2].
             return match connection.version {
-                Version::V5 => Verdict::Refuse(Reason::TOPIC_NAME_INVALID),
+                Version::V5 => Verdict::Reject(ReasonCode::TOPIC_NAME_INVALID),
                 Version::V311 => Verdict::Ignore,
             };
         }
         if topic::check_name(topic).is_err() {
             // After decoding, this can only mean too many levels. MQTT 5.0 has a reason code (§3.4.2.1), 3.1.1 does
             // not.
-            return Verdict::Refuse(Reason::TOPIC_NAME_INVALID);
+            return Verdict::Reject(ReasonCode::TOPIC_NAME_INVALID);
         }
         if !connection.rules.may_publish(topic) {
             // MQTT 3.1.1 allows either an acknowledgment or a disconnect [MQTT-3.3.5-2]. We acknowledge, because after
             // a disconnect the client would resend this message ahead of all others.
-            return Verdict::Refuse(Reason::NOT_AUTHORIZED);
+            return Verdict::Reject(ReasonCode::NOT_AUTHORIZED);
         }
-        Verdict::Take
+        Verdict::Accept
     }
 
     /// Handles a PUBLISH whose packet ID is already in use. Returns `None` if the ID is free or the QoS 2 message must
     /// be stored again.
-    fn known(
+    fn check_duplicate(
         &mut self,
         now: Millis,
         slot: Slot,
         id: PacketId,
         qos: QoS,
         digest: u64,
-        reaction: &mut Reaction,
-    ) -> Option<Published> {
+        reaction: &mut BrokerEffects,
+    ) -> Option<PublishOutcome> {
         let session = self.sessions.get_mut(slot)?;
         let incoming = session.inbound.get_mut(id)?;
         let same = incoming.qos == qos && (qos == QoS::AtLeastOnce || [0, digest].contains(&incoming.digest));
@@ -253,8 +273,8 @@ impl Broker {
             Stage::Intended if same => None,
             Stage::Received if same => {
                 session.inbound.answer_again(id);
-                self.answer(now, slot, reaction);
-                Some(Published::Answered)
+                self.send_acks(now, slot, reaction);
+                Some(PublishOutcome::Answered)
             }
             Stage::Received | Stage::Intended => {
                 // The client lost its QoS 2 state and reuses the ID, despite [MQTT-2.3.1-4]. This is a different
@@ -265,15 +285,15 @@ impl Broker {
                     connection.quota = connection.quota.saturating_add(1).min(self.limits.receive_max);
                 }
                 if session.persistent {
-                    reaction.records.push(Record::Released { session: session.id, packet_id: id });
+                    reaction.records.push(BrokerRecord::Released { session: session.id, packet_id: id });
                 }
                 None
             }
-            _ if same => Some(Published::Pending),
+            _ if same => Some(PublishOutcome::Pending),
             _ => {
                 // A packet ID is not free until its exchange has ended [MQTT-2.2.1-3].
-                self.close(slot, Reason::PROTOCOL_ERROR, "packet identifier in use", reaction);
-                Some(Published::Answered)
+                self.close(slot, ReasonCode::PROTOCOL_ERROR, "packet identifier in use", reaction);
+                Some(PublishOutcome::Answered)
             }
         }
     }
@@ -287,12 +307,12 @@ impl Broker {
     /// QoS 1 is not checked. It completes without the client, and the caller reads no faster than it stores, so
     /// messages beyond the window [MQTT-3.3.4-7] simply wait. MQTT.js sends its whole backlog immediately (seen in
     /// 5.16), and would otherwise be disconnected repeatedly.
-    fn spend_quota(&mut self, slot: Slot, id: PacketId, reaction: &mut Reaction) -> bool {
+    fn spend_quota(&mut self, slot: Slot, id: PacketId, reaction: &mut BrokerEffects) -> bool {
         let Some(session) = self.sessions.get_mut(slot) else { return false };
         let unreleased_max = UNRELEASED_FACTOR * usize::from(self.limits.receive_max);
-        if session.inbound.exactly_once() >= unreleased_max && !session.inbound.knows(id) {
+        if session.inbound.exactly_once() >= unreleased_max && !session.inbound.contains(id) {
             let why = "too many QoS 2 messages that were not released";
-            self.close(slot, Reason::RECEIVE_MAXIMUM_EXCEEDED, why, reaction);
+            self.close(slot, ReasonCode::RECEIVE_MAXIMUM_EXCEEDED, why, reaction);
             return false;
         }
         let Some(connection) = session.connection.as_mut() else { return false };
@@ -305,27 +325,32 @@ impl Broker {
                 true
             }
             None => {
-                self.close(slot, Reason::RECEIVE_MAXIMUM_EXCEEDED, "more messages in flight than allowed", reaction);
+                self.close(
+                    slot,
+                    ReasonCode::RECEIVE_MAXIMUM_EXCEEDED,
+                    "more messages in flight than allowed",
+                    reaction,
+                );
                 false
             }
         }
     }
 
     /// Accepts a QoS 1 or 2 message for storing, unless a limit on retained messages or session memory rejects it.
-    fn begin(
+    fn accept_publish(
         &mut self,
         now: Millis,
         slot: Slot,
-        arrival: Arrival,
-        message: Arc<Message>,
-        reaction: &mut Reaction,
-    ) -> Published {
-        let Arrival { packet_id, dup, digest } = arrival;
+        arrival: PublishMeta,
+        message: Arc<AppMessage>,
+        reaction: &mut BrokerEffects,
+    ) -> PublishOutcome {
+        let PublishMeta { packet_id, dup, digest } = arrival;
         let (bytes, empty) = (retained::bytes(&message), message.payload.is_empty());
         let room = !message.retain || self.may_retain(Some(slot), &message.topic, bytes, empty);
         let version = self.sessions.get(slot).and_then(|s| s.connection.as_ref()).map(|c| c.version);
         // A QoS 2 message that already has an event ID may be stored, so rejecting it now could cause a duplicate.
-        let again = self.sessions.get(slot).is_some_and(|session| session.inbound.knows(packet_id));
+        let again = self.sessions.get(slot).is_some_and(|session| session.inbound.contains(packet_id));
         if !room && version == Some(Version::V5) && !again {
             // Current subscribers still get a QoS 1 message. QoS 2 is withheld, because the client may send it again.
             if message.qos == QoS::AtLeastOnce {
@@ -333,86 +358,106 @@ impl Broker {
             } else {
                 self.counts.dropped.not_retained += 1;
             }
-            self.no_room(now, slot, (packet_id, &message), Limited::Retained, reaction);
-            return Published::Answered;
+            self.reject_over_limit(now, slot, (packet_id, &message), LimitKind::Retained, reaction);
+            return PublishOutcome::Answered;
         }
-        if message.qos == QoS::ExactlyOnce && !again && !self.may_hold(slot, INCOMING_BYTES) {
-            self.no_room(now, slot, (packet_id, &message), Limited::ExactlyOnce, reaction);
-            return Published::Answered;
+        if message.qos == QoS::ExactlyOnce && !again && !self.may_grow(slot, INCOMING_BYTES) {
+            self.reject_over_limit(now, slot, (packet_id, &message), LimitKind::ExactlyOnce, reaction);
+            return PublishOutcome::Answered;
         }
         if message.qos == QoS::AtLeastOnce {
             let stage = Stage::Storing;
-            let (qos, again, upstream) = (message.qos, false, false);
-            let incoming = Incoming { packet_id, qos, stage, digest, name: None, again, upstream, message: None };
-            let Some(session) = self.sessions.get_mut(slot) else { return Published::Answered };
+            let (qos, is_retry, in_outbox) = (message.qos, false, false);
+            let incoming = IncomingPublish {
+                packet_id,
+                qos,
+                stage,
+                digest,
+                event_number: None,
+                is_retry,
+                in_outbox,
+                message: None,
+            };
+            let Some(session) = self.sessions.get_mut(slot) else { return PublishOutcome::Answered };
             session.inbound.put_unanswered(incoming);
             // Only retransmissions have the DUP flag (§3.3.1.1).
-            if dup && self.handed.take(&session.name(), packet_id, digest) {
+            if dup && self.delivered_unstored.take(&session.name(), packet_id, digest) {
                 // Make the acknowledgment wait until the records of the first delivery are on disk.
-                reaction.records.push(Record::Time(now));
+                reaction.records.push(BrokerRecord::Time(now));
             } else {
                 self.deliver(now, &message, Some(slot), reaction);
             }
-            return Published::New { message, name: None };
+            return PublishOutcome::New { message, name: None };
         }
-        let name = self.intend(slot, packet_id, digest, &message, reaction);
+        let name = self.record_intent(slot, packet_id, digest, &message, reaction);
         let incoming = self.sessions.get_mut(slot).and_then(|session| session.inbound.get_mut(packet_id));
-        if let Some(incoming) = incoming.filter(|incoming| incoming.upstream) {
+        if let Some(incoming) = incoming.filter(|incoming| incoming.in_outbox) {
             incoming.stage = Stage::Stored;
-            self.answer(now, slot, reaction);
-            return Published::Answered;
+            self.send_acks(now, slot, reaction);
+            return PublishOutcome::Answered;
         }
-        Published::New { message, name }
+        PublishOutcome::New { message, name }
     }
 
     /// Rejects a message temporarily because a memory limit is reached. MQTT 3.1.1 has no error reply, so those clients
     /// are disconnected.
-    fn no_room(
+    fn reject_over_limit(
         &mut self,
         now: Millis,
         slot: Slot,
-        (id, message): (PacketId, &Message),
-        what: Limited,
-        reaction: &mut Reaction,
+        (id, message): (PacketId, &AppMessage),
+        what: LimitKind,
+        reaction: &mut BrokerEffects,
     ) {
-        self.tell_limit(now, slot, what, &message.topic, reaction);
+        self.log_limit(now, slot, what, &message.topic, reaction);
         let words = match what {
-            Limited::Retained => "the limit for retained messages is reached; see mqtt.max_retained, mqtt.max_retained_bytes",
+            LimitKind::Retained => {
+                "the limit for retained messages is reached; see mqtt.max_retained, mqtt.max_retained_bytes"
+            }
             _ => "the memory limit for session state is reached; see mqtt.max_state_bytes",
         };
-        reaction.words.push((id, words));
-        let stage = Stage::Refused(Unstored::for_now(Reason::QUOTA_EXCEEDED));
+        reaction.reason_strings.push((id, words));
+        let stage = Stage::Rejected(StoreFailure::transient(ReasonCode::QUOTA_EXCEEDED));
         self.decline(now, slot, id, message.qos, stage, reaction);
     }
 
     /// Registers a QoS 2 message and returns its event ID, reusing an existing one. Only persistent sessions get event
     /// IDs.
-    fn intend(
+    fn record_intent(
         &mut self,
         slot: Slot,
         packet_id: PacketId,
         digest: u64,
-        message: &Arc<Message>,
-        reaction: &mut Reaction,
-    ) -> Option<EventName> {
+        message: &Arc<AppMessage>,
+        reaction: &mut BrokerEffects,
+    ) -> Option<EventId> {
         let session = self.sessions.get_mut(slot)?;
         let known = session.inbound.get_mut(packet_id);
-        let (known, upstream) = known.map_or((None, false), |incoming| (incoming.name, incoming.upstream));
-        let again = known.is_some();
-        let name = match known {
+        let (known, in_outbox) = known.map_or((None, false), |incoming| (incoming.event_number, incoming.in_outbox));
+        let is_retry = known.is_some();
+        let event_number = match known {
             Some(name) => Some(name),
             None if session.persistent => {
-                let name = self.next_name;
-                self.next_name = name.wrapping_add(1);
-                reaction.records.push(Record::Intent { session: session.id, packet_id, name, digest });
-                Some(name)
+                let event_number = self.next_event_number;
+                self.next_event_number = event_number.wrapping_add(1);
+                reaction.records.push(BrokerRecord::Intent { session: session.id, packet_id, event_number, digest });
+                Some(event_number)
             }
             None => None,
         };
         let (stage, message) = (Stage::Storing, Some(message.clone()));
         let qos = QoS::ExactlyOnce;
-        session.inbound.put_unanswered(Incoming { packet_id, qos, stage, digest, name, again, upstream, message });
-        name.map(|number| EventName { session: session.id, number })
+        session.inbound.put_unanswered(IncomingPublish {
+            packet_id,
+            qos,
+            stage,
+            digest,
+            event_number,
+            is_retry,
+            in_outbox,
+            message,
+        });
+        event_number.map(|number| EventId { session: session.id, number })
     }
 
     /// Queues the reply to a message that will not be stored, keeping acknowledgments in order.
@@ -423,17 +468,26 @@ impl Broker {
         packet_id: PacketId,
         qos: QoS,
         stage: Stage,
-        reaction: &mut Reaction,
+        reaction: &mut BrokerEffects,
     ) {
-        let over = matches!(stage, Stage::Refused(unstored) if unstored.reason == Reason::QUOTA_EXCEEDED);
+        let over = matches!(stage, Stage::Rejected(unstored) if unstored.reason == ReasonCode::QUOTA_EXCEEDED);
         self.counts.dropped.not_allowed += u64::from(!over);
         if let Some(session) = self.sessions.get_mut(slot) {
-            let known = session.inbound.get_mut(packet_id).map(|i| (i.name, i.digest, i.upstream));
-            let (name, digest, upstream) = known.unwrap_or_default();
-            let (again, message) = (false, None);
-            session.inbound.put_unanswered(Incoming { packet_id, qos, stage, digest, name, again, upstream, message });
+            let known = session.inbound.get_mut(packet_id).map(|i| (i.event_number, i.digest, i.in_outbox));
+            let (event_number, digest, in_outbox) = known.unwrap_or_default();
+            let (is_retry, message) = (false, None);
+            session.inbound.put_unanswered(IncomingPublish {
+                packet_id,
+                qos,
+                stage,
+                digest,
+                event_number,
+                is_retry,
+                in_outbox,
+                message,
+            });
         }
-        self.answer(now, slot, reaction);
+        self.send_acks(now, slot, reaction);
     }
 
     /// Handles the results of storing messages, and sends PUBACK and PUBREC in order of arrival [MQTT-4.6.0-2],
@@ -442,9 +496,9 @@ impl Broker {
         &mut self,
         now: Millis,
         connection: ConnectionId,
-        results: &[(PacketId, Result<(), Unstored>)],
-    ) -> Reaction {
-        let mut reaction = Reaction::default();
+        results: &[(PacketId, Result<(), StoreFailure>)],
+    ) -> BrokerEffects {
+        let mut reaction = BrokerEffects::default();
         let Some(slot) = self.slot_of(connection) else {
             self.stored_late(connection, results, &mut reaction);
             return reaction;
@@ -452,12 +506,12 @@ impl Broker {
         if let Some(session) = self.sessions.get_mut(slot) {
             for &(id, result) in results {
                 if let Some(incoming) = session.inbound.get_mut(id).filter(|i| i.stage == Stage::Storing) {
-                    incoming.stage = result.map_or_else(Stage::Refused, |()| Stage::Stored);
+                    incoming.stage = result.map_or_else(Stage::Rejected, |()| Stage::Stored);
                 }
             }
         }
-        self.answer(now, slot, &mut reaction);
-        self.book(slot);
+        self.send_acks(now, slot, &mut reaction);
+        self.update_usage(slot);
         reaction
     }
 
@@ -466,52 +520,52 @@ impl Broker {
     fn stored_late(
         &mut self,
         connection: ConnectionId,
-        results: &[(PacketId, Result<(), Unstored>)],
-        reaction: &mut Reaction,
+        results: &[(PacketId, Result<(), StoreFailure>)],
+        reaction: &mut BrokerEffects,
     ) {
         let attached = self.connections.get(&connection).and_then(|slot| self.sessions.get(*slot));
         let attached = attached.map(|session| (session.id, session.inbound.storing().collect::<Vec<_>>()));
-        let past = || self.past.get(&connection).map(|past| (past.session, past.storing.clone()));
+        let past = || self.closing.get(&connection).map(|past| (past.session, past.storing.clone()));
         let Some((id, storing)) = attached.or_else(past) else { return };
         let session = self.by_id.get(&id).and_then(|slot| self.sessions.get_mut(*slot));
         let Some(session) = session.filter(|session| session.persistent) else { return };
         for (packet_id, _) in results.iter().filter(|(_, result)| result.is_ok()) {
             let name = storing.iter().find(|(id, _)| id == packet_id).map(|(_, name)| *name);
-            if name.is_some_and(|name| session.inbound.put_upstream(*packet_id, name)) {
-                reaction.records.push(Record::Stored { session: id, packet_id: *packet_id });
+            if name.is_some_and(|name| session.inbound.mark_in_outbox(*packet_id, name)) {
+                reaction.records.push(BrokerRecord::Stored { session: id, packet_id: *packet_id });
             }
         }
     }
 
     /// Sends all acknowledgments that are ready, in order of arrival.
-    fn answer(&mut self, now: Millis, slot: Slot, reaction: &mut Reaction) {
+    fn send_acks(&mut self, now: Millis, slot: Slot, reaction: &mut BrokerEffects) {
         while let Some(session) = self.sessions.get_mut(slot) {
             let persistent = session.persistent.then_some(session.id);
             let Some(connection) = session.connection.as_mut().filter(|c| !c.closing) else { return };
             let Some(incoming) = session.inbound.next_answer() else { return };
             let (packet_id, qos, stage) = (incoming.packet_id, incoming.qos, incoming.stage);
-            let sent_before = incoming.again;
+            let sent_before = incoming.is_retry;
             let refused = match (stage, connection.version) {
                 // MQTT 3.1.1 has no negative acknowledgment, so permanent failures are acknowledged. The caller has
                 // counted them.
-                (Stage::Refused(unstored), Version::V311) if unstored.for_good => None,
-                (Stage::Refused(unstored), Version::V311) => {
+                (Stage::Rejected(unstored), Version::V311) if unstored.is_permanent => None,
+                (Stage::Rejected(unstored), Version::V311) => {
                     // An acknowledgment would lose the message. Disconnect, so that the client sends it again.
-                    self.hand_over(slot);
+                    self.remember_delivered(slot);
                     self.close(slot, unstored.reason, "message refused", reaction);
                     return;
                 }
-                (Stage::Refused(unstored), Version::V5) if unstored.unsure && sent_before => {
+                (Stage::Rejected(unstored), Version::V5) if unstored.may_be_stored && sent_before => {
                     // After a rejection the client would resend this as a new message. Disconnect instead, so that the
                     // retransmission keeps its event ID.
-                    self.hand_over(slot);
+                    self.remember_delivered(slot);
                     self.close(slot, unstored.reason, "cannot determine whether the message was stored", reaction);
                     return;
                 }
-                (Stage::Refused(unstored), Version::V5) => Some(unstored.reason),
+                (Stage::Rejected(unstored), Version::V5) => Some(unstored.reason),
                 _ => None,
             };
-            let reason = refused.unwrap_or(Reason::SUCCESS);
+            let reason = refused.unwrap_or(ReasonCode::SUCCESS);
             if qos == QoS::AtLeastOnce || refused.is_some() {
                 let incoming = session.inbound.remove(packet_id);
                 let answer = ack(packet_id, reason);
@@ -520,55 +574,57 @@ impl Broker {
                     continue;
                 }
                 connection.quota = connection.quota.saturating_add(1).min(self.limits.receive_max);
-                if let (Some(session), Some(_)) = (persistent, incoming.and_then(|i| i.name)) {
-                    reaction.records.push(Record::Released { session, packet_id });
+                if let (Some(session), Some(_)) = (persistent, incoming.and_then(|i| i.event_number)) {
+                    reaction.records.push(BrokerRecord::Released { session, packet_id });
                 }
                 reaction.replies.push(Packet::Pubrec(answer));
                 continue;
             }
             let again = std::mem::replace(&mut incoming.stage, Stage::Received) == Stage::Received;
             let message = incoming.message.take();
-            reaction.replies.push(Packet::Pubrec(ack(packet_id, Reason::SUCCESS)));
+            reaction.replies.push(Packet::Pubrec(ack(packet_id, ReasonCode::SUCCESS)));
             let received = persistent.map(|session| (session, packet_id));
             // The publisher may have lost its operator role while the message was being stored.
             let message = message.filter(|message| !self.is_withdrawn(message));
             match (message, received) {
                 _ if again => {}
                 (Some(message), received) => self.deliver_received(now, &message, Some(slot), received, reaction),
-                (None, Some((session, packet_id))) => reaction.records.push(Record::Received { session, packet_id }),
+                (None, Some((session, packet_id))) => {
+                    reaction.records.push(BrokerRecord::Received { session, packet_id })
+                }
                 (None, None) => {}
             }
         }
     }
 
     /// Remembers the unacknowledged QoS 1 messages, so that local subscribers do not get their retransmissions.
-    pub(super) fn hand_over(&mut self, slot: Slot) {
+    pub(super) fn remember_delivered(&mut self, slot: Slot) {
         let Some(session) = self.sessions.get(slot) else { return };
         let name = session.name();
         for (packet_id, digest) in session.inbound.unanswered_qos_1() {
-            self.handed.note(&name, packet_id, digest);
+            self.delivered_unstored.insert(&name, packet_id, digest);
         }
     }
 
     /// Handles PUBREL, which completes a QoS 2 exchange and frees its packet ID (MQTT 5.0 §4.3.3).
-    pub(super) fn released(&mut self, slot: Slot, packet_id: PacketId, reaction: &mut Reaction) {
+    pub(super) fn released(&mut self, slot: Slot, packet_id: PacketId, reaction: &mut BrokerEffects) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let Some(connection) = session.connection.as_mut() else { return };
         let known = session.inbound.get_mut(packet_id).filter(|i| i.qos == QoS::ExactlyOnce).map(|i| i.stage);
         let reason = match (known, connection.version) {
-            (Some(Stage::Received | Stage::Intended), _) => Reason::SUCCESS,
+            (Some(Stage::Received | Stage::Intended), _) => ReasonCode::SUCCESS,
             (Some(_), _) => {
-                self.close(slot, Reason::PROTOCOL_ERROR, "PUBREL before PUBREC", reaction);
+                self.close(slot, ReasonCode::PROTOCOL_ERROR, "PUBREL before PUBREC", reaction);
                 return;
             }
-            (None, Version::V5) => Reason::PACKET_ID_NOT_FOUND,
-            (None, Version::V311) => Reason::SUCCESS,
+            (None, Version::V5) => ReasonCode::PACKET_ID_NOT_FOUND,
+            (None, Version::V311) => ReasonCode::SUCCESS,
         };
         if known.is_some() {
             session.inbound.remove(packet_id);
             connection.quota = connection.quota.saturating_add(1).min(self.limits.receive_max);
             if session.persistent {
-                reaction.records.push(Record::Released { session: session.id, packet_id });
+                reaction.records.push(BrokerRecord::Released { session: session.id, packet_id });
             }
         }
         reaction.replies.push(Packet::Pubcomp(ack(packet_id, reason)));
@@ -576,13 +632,13 @@ impl Broker {
 }
 
 /// The fields of a PUBLISH that are needed to recognize a retransmission.
-struct Arrival {
+struct PublishMeta {
     packet_id: PacketId,
     dup: bool,
     digest: u64,
 }
 
-fn message(now: Millis, topic: Arc<str>, publish: &Publish) -> Message {
+fn message(now: Millis, topic: Arc<str>, publish: &Publish) -> AppMessage {
     let mut properties = publish.properties.clone();
     let mut expires_at = None;
     if let Some(p) = &mut properties {
@@ -594,5 +650,5 @@ fn message(now: Millis, topic: Arc<str>, publish: &Publish) -> Message {
         }
     }
     let (qos, retain, payload) = (publish.qos, publish.retain, publish.payload.clone());
-    Message { topic, qos, retain, payload, properties, expires_at, publisher: None }
+    AppMessage { topic, qos, retain, payload, properties, expires_at, publisher: None }
 }

@@ -20,7 +20,7 @@ pub type Millis = u64;
 
 /// An application message as the broker stores it: queued, retained, or as a will.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Message {
+pub struct AppMessage {
     pub topic: Arc<str>,
     pub qos: QoS,
     pub retain: bool,
@@ -54,7 +54,7 @@ pub fn digest(topic: &str, payload: &[u8]) -> u64 {
 
 /// One change to the broker's persistent state. A record lost in a power failure was never acknowledged to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Record {
+pub enum BrokerRecord {
     /// A full snapshot of a session that replaces its earlier records. Written for new sessions and during compaction.
     Session(Box<SessionState>),
     /// The session ended, and all its state is discarded.
@@ -85,7 +85,7 @@ pub enum Record {
     Intent {
         session: SessionId,
         packet_id: PacketId,
-        name: u64,
+        event_number: u64,
         /// Hash of the message, from [`digest`].
         digest: u64,
     },
@@ -111,8 +111,8 @@ pub enum Record {
     /// a shared subscription is listed more than once, each time with a different ID (MQTT 5.0 §4.8.2).
     Queued {
         id: MessageId,
-        message: Arc<Message>,
-        to: Vec<Waiting>,
+        message: Arc<AppMessage>,
+        to: Vec<QueuedDelivery>,
         /// The sender's session and packet ID for QoS 2, which makes this a `Received` record too. With two records, a
         /// power failure could lose or duplicate the message.
         received: Option<(SessionId, PacketId)>,
@@ -141,12 +141,12 @@ pub enum Record {
     /// Sets the retained message of a topic, or deletes it if `message` is `None`.
     Retained {
         topic: Arc<str>,
-        message: Option<Arc<Message>>,
+        message: Option<Arc<AppMessage>>,
     },
     /// Sets or clears the will of a persistent session, or a delayed will, so that it is published even after a crash.
     Will {
         session: SessionId,
-        will: Option<(Arc<Message>, u32)>,
+        will: Option<(Arc<AppMessage>, u32)>,
         due_at: Option<Millis>,
     },
     /// The current time on the broker's timeline, written periodically.
@@ -155,7 +155,7 @@ pub enum Record {
 
 /// One session's delivery state for a queued message, as stored in the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Waiting {
+pub struct QueuedDelivery {
     pub session: SessionId,
     /// The QoS of the delivery, either 1 or 2.
     pub qos: QoS,
@@ -179,7 +179,7 @@ pub struct Waiting {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Intent {
     pub packet_id: PacketId,
-    pub name: u64,
+    pub event_number: u64,
     /// Hash of the message, from [`digest`].
     pub digest: u64,
     /// Whether the outbox has the message. See [`BrokerRecord::Stored`].
@@ -202,9 +202,9 @@ pub struct SessionState {
     /// Packet ID and [`digest`] of each incoming QoS 2 message that awaits PUBREL.
     pub received: Vec<(PacketId, u64)>,
     /// Outgoing messages, ordered by message ID.
-    pub queue: Vec<(MessageId, Arc<Message>, Waiting)>,
+    pub queue: Vec<(MessageId, Arc<AppMessage>, QueuedDelivery)>,
     /// Whether the queue was too long for one record. If so, replay keeps the later entries it already has, and the
     /// rest follows in `Queued` records.
     pub queue_continues: bool,
-    pub will: Option<(Arc<Message>, u32, Option<Millis>)>,
+    pub will: Option<(Arc<AppMessage>, u32, Option<Millis>)>,
 }

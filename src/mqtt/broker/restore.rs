@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use super::forms::Forms;
-use super::inbound::{Inbound, Incoming, Stage};
-use super::outgoing::{Delivery, Outgoing};
-use super::pot::Booked;
-use super::pull::Pulls;
-use super::record::{Intent, Message, MessageId, Millis, Record, SessionId, SessionState, Waiting};
-use super::session::{Options, Session, Slot, Will};
-use super::{AWAY_DOUBTED_MS, Broker, Due, EventName, Reaction};
+use super::inbound::{Inbound, IncomingPublish, Stage};
+use super::outgoing::{OutgoingDelivery, OutgoingQueue};
+use super::queue_budget::SessionUsage;
+use super::record::{AppMessage, BrokerRecord, Intent, MessageId, Millis, QueuedDelivery, SessionId, SessionState};
+use super::retained_delivery::RetainedDeliveries;
+use super::session::{ClientSession, Slot, SubscriptionOptions, Will};
+use super::{Broker, BrokerEffects, EventId, PLAUSIBLE_DOWNTIME_MAX_MS, Timer};
 use crate::packet::{FilterOptions, PacketId, QoS};
 use crate::topic::Filter;
 
@@ -17,116 +17,126 @@ impl Broker {
     /// Replays one record. All records must be replayed in order before the first connection.
     ///
     /// Records of unknown sessions are ignored: such a session has ended, and its first record was compacted away.
-    pub fn restore(&mut self, record: Record) {
+    pub fn restore(&mut self, record: BrokerRecord) {
         match record {
-            Record::Session(state) => self.restore_session(*state),
-            Record::SessionEnded { session } => {
+            BrokerRecord::Session(state) => self.restore_session(*state),
+            BrokerRecord::SessionEnded { session } => {
                 if let Some(slot) = self.restored_slot(session) {
                     self.remove_session(slot);
                 }
             }
-            Record::SessionExpiry { session, expires_at, expiry_s } => self.with(session, |broker, slot| {
-                broker.set_expiry(slot, expires_at, expiry_s);
+            BrokerRecord::SessionExpiry { session, expires_at, expiry_s } => {
+                self.with_session(session, |broker, slot| {
+                    broker.set_expiry(slot, expires_at, expiry_s);
+                })
+            }
+            BrokerRecord::Subscribed { session, options, subscription_id } => {
+                self.with_session(session, |broker, slot| {
+                    broker.restore_subscription(slot, &options, subscription_id);
+                })
+            }
+            BrokerRecord::Unsubscribed { session, filter } => self.with_session(session, |broker, slot| {
+                broker.remove_subscription(slot, &filter, &mut BrokerEffects::default());
             }),
-            Record::Subscribed { session, options, subscription_id } => self.with(session, |broker, slot| {
-                broker.restore_subscription(slot, &options, subscription_id);
-            }),
-            Record::Unsubscribed { session, filter } => self.with(session, |broker, slot| {
-                broker.remove_subscription(slot, &filter, &mut Reaction::default());
-            }),
-            Record::Intent { session, packet_id, name, digest } => self.with(session, |broker, slot| {
-                if let Some(session) = broker.sessions.get_mut(slot) {
-                    session.inbound.put(qos_2(packet_id, Stage::Intended, Some(name), digest));
-                }
-            }),
-            Record::Stored { session, packet_id } => self.with(session, |broker, slot| {
+            BrokerRecord::Intent { session, packet_id, event_number: name, digest } => {
+                self.with_session(session, |broker, slot| {
+                    if let Some(session) = broker.sessions.get_mut(slot) {
+                        session.inbound.put(qos_2(packet_id, Stage::Intended, Some(name), digest));
+                    }
+                })
+            }
+            BrokerRecord::Stored { session, packet_id } => self.with_session(session, |broker, slot| {
                 let incoming = broker.sessions.get_mut(slot).and_then(|s| s.inbound.get_mut(packet_id));
                 if let Some(incoming) = incoming {
-                    incoming.upstream = true;
+                    incoming.in_outbox = true;
                 }
             }),
-            Record::Received { session, packet_id } => self.received(session, packet_id),
-            Record::Released { session, packet_id } => self.with(session, |broker, slot| {
+            BrokerRecord::Received { session, packet_id } => self.received(session, packet_id),
+            BrokerRecord::Released { session, packet_id } => self.with_session(session, |broker, slot| {
                 if let Some(session) = broker.sessions.get_mut(slot) {
                     session.inbound.remove(packet_id);
                 }
             }),
-            Record::Queued { id, message, to, received, moved } => {
+            BrokerRecord::Queued { id, message, to, received, moved } => {
                 if let Some((session, id)) = moved {
-                    self.with(session, |broker, slot| {
+                    self.with_session(session, |broker, slot| {
                         broker.replace_queue(slot, |outgoing| drop(outgoing.remove(id)));
                     });
                 }
                 for waiting in to {
-                    self.with(waiting.session, |broker, slot| broker.restore_waiting(slot, id, &message, waiting));
+                    self.with_session(waiting.session, |broker, slot| {
+                        broker.restore_waiting(slot, id, &message, waiting)
+                    });
                 }
                 self.next_message = self.next_message.max(id + 1);
                 if let Some((session, packet_id)) = received {
                     self.received(session, packet_id);
                 }
             }
-            Record::OutgoingSent { session, through } => self.with(session, |broker, slot| {
+            BrokerRecord::OutgoingSent { session, through } => self.with_session(session, |broker, slot| {
                 broker.replace_queue(slot, |outgoing| outgoing.sent_through(through));
             }),
-            Record::OutgoingReceived { session, id } => self.with(session, |broker, slot| {
+            BrokerRecord::OutgoingReceived { session, id } => self.with_session(session, |broker, slot| {
                 let queued = broker.sessions.get_mut(slot).and_then(|s| s.outgoing.find_queued(id));
                 if let Some(delivery) = queued {
                     delivery.received = true;
                 }
             }),
-            Record::OutgoingDone { session, id } => self.with(session, |broker, slot| {
+            BrokerRecord::OutgoingDone { session, id } => self.with_session(session, |broker, slot| {
                 broker.replace_queue(slot, |outgoing| drop(outgoing.remove(id)));
             }),
-            Record::Retained { topic, message: Some(message) } => {
+            BrokerRecord::Retained { topic, message: Some(message) } => {
                 debug_assert_eq!(topic, message.topic);
                 self.restore_retained(message);
             }
-            Record::Retained { topic, message: None } => self.forget_retained(&topic, &mut Reaction::default()),
-            Record::Will { session, will, due_at } => self.with(session, |broker, slot| {
+            BrokerRecord::Retained { topic, message: None } => {
+                self.forget_retained(&topic, &mut BrokerEffects::default())
+            }
+            BrokerRecord::Will { session, will, due_at } => self.with_session(session, |broker, slot| {
                 let will = will.map(|(message, delay_s)| Will::new(message, delay_s, due_at));
                 broker.restore_will(slot, will);
             }),
-            Record::Time(_) => {}
+            BrokerRecord::Time(_) => {}
         }
     }
 
     /// Finishes the replay, treating connections of the previous run as closed now. `away_ms` is the downtime (see
     /// [`PLAUSIBLE_DOWNTIME_MAX_MS`]).
-    pub fn restored(&mut self, now: Millis, away_ms: Millis) -> Reaction {
-        let mut reaction = Reaction::default();
-        if away_ms > AWAY_DOUBTED_MS {
+    pub fn finish_restore(&mut self, now: Millis, away_ms: Millis) -> BrokerEffects {
+        let mut reaction = BrokerEffects::default();
+        if away_ms > PLAUSIBLE_DOWNTIME_MAX_MS {
             self.postpone_expiry(away_ms, &mut reaction);
         }
-        let cut_off = |session: &Session| {
+        let cut_off = |session: &ClientSession| {
             let waits = session.expires_at.is_some() || session.expiry_s == super::session::NEVER;
             (!waits, session.will.as_ref().is_some_and(|will| will.due_at.is_none()))
         };
         let slots: Vec<_> = self.sessions.from(0).map(|(slot, session)| (slot, cut_off(session))).collect();
         for (slot, (in_use, has_will)) in slots {
-            self.book(slot);
+            self.update_usage(slot);
             if in_use {
                 self.start_expiry(now, slot, &mut reaction);
             }
-            if self.sessions.get(slot).is_some_and(|session| session.absent_since.is_none()) {
+            if self.sessions.get(slot).is_some_and(|session| session.offline_since.is_none()) {
                 // For sessions that never expire, the time of the disconnect is not recorded.
-                self.set_absent(slot, Some(now));
+                self.set_offline_since(slot, Some(now));
             }
             if has_will {
                 self.delay_will(now, slot, &mut reaction);
             }
         }
-        self.happen(now, &mut reaction);
-        self.fit_pot(now, &mut reaction);
-        self.watch_pot(&mut reaction);
+        self.run_timers(now, &mut reaction);
+        self.enforce_queue_budget(now, &mut reaction);
+        self.warn_if_nearly_full(&mut reaction);
         reaction
     }
 
-    fn postpone_expiry(&mut self, by_ms: Millis, reaction: &mut Reaction) {
+    fn postpone_expiry(&mut self, by_ms: Millis, reaction: &mut BrokerEffects) {
         let waiting = self.sessions.from(0).filter_map(|(slot, s)| Some((slot, s.id, s.expires_at?, s.expiry_s)));
         for (slot, session, at, expiry_s) in waiting.collect::<Vec<_>>() {
             let expires_at = Some(at.saturating_add(by_ms));
             self.set_expiry(slot, expires_at, expiry_s);
-            reaction.records.push(Record::SessionExpiry { session, expires_at, expiry_s });
+            reaction.records.push(BrokerRecord::SessionExpiry { session, expires_at, expiry_s });
         }
     }
 
@@ -135,16 +145,16 @@ impl Broker {
     ///
     /// A retransmission is then acknowledged even if the outbox has forgotten the ID by that time. The other messages
     /// keep their IDs, since their outcome is unknown.
-    pub fn resolve(&mut self, is_stored: impl Fn(&str, EventName) -> bool) -> Reaction {
-        let mut reaction = Reaction::default();
+    pub fn resolve_intents(&mut self, is_stored: impl Fn(&str, EventId) -> bool) -> BrokerEffects {
+        let mut reaction = BrokerEffects::default();
         let slots: Vec<_> = self.sessions.from(0).map(|(slot, _)| slot).collect();
         for slot in slots {
             let Some(session) = self.sessions.get_mut(slot).filter(|session| session.persistent) else { continue };
             let unresolved: Vec<_> = session.inbound.intents().filter(|intent| !intent.stored).collect();
-            for Intent { packet_id, name: number, .. } in unresolved {
-                let name = EventName { session: session.id, number };
-                if is_stored(&session.client_id, name) && session.inbound.put_upstream(packet_id, number) {
-                    reaction.records.push(Record::Stored { session: session.id, packet_id });
+            for Intent { packet_id, event_number: number, .. } in unresolved {
+                let name = EventId { session: session.id, number };
+                if is_stored(&session.client_id, name) && session.inbound.mark_in_outbox(packet_id, number) {
+                    reaction.records.push(BrokerRecord::Stored { session: session.id, packet_id });
                 }
             }
         }
@@ -155,7 +165,7 @@ impl Broker {
         self.by_id.get(&session).copied()
     }
 
-    fn with(&mut self, session: SessionId, change: impl FnOnce(&mut Self, Slot)) {
+    fn with_session(&mut self, session: SessionId, change: impl FnOnce(&mut Self, Slot)) {
         if let Some(slot) = self.restored_slot(session) {
             change(self, slot);
         }
@@ -163,7 +173,7 @@ impl Broker {
 
     /// Marks a QoS 2 message as awaiting PUBREL, keeping the digest from its intent.
     fn received(&mut self, session: SessionId, packet_id: PacketId) {
-        self.with(session, |broker, slot| {
+        self.with_session(session, |broker, slot| {
             if let Some(session) = broker.sessions.get_mut(slot) {
                 let digest = session.inbound.get_mut(packet_id).map_or(0, |intended| intended.digest);
                 session.inbound.put(qos_2(packet_id, Stage::Received, None, digest));
@@ -178,10 +188,10 @@ impl Broker {
                 let last = state.queue.last().map_or(0, |(id, ..)| *id);
                 self.replace_queue(slot, |outgoing| outgoing.clear_through(Some(last)));
                 let outgoing = self.sessions.get_mut(slot).map(|s| std::mem::take(&mut s.outgoing)).unwrap_or_default();
-                self.book(slot);
+                self.update_usage(slot);
                 outgoing
             }
-            _ => Outgoing::default(),
+            _ => OutgoingQueue::default(),
         };
         if let Some(slot) = self.restored_slot(state.session) {
             self.remove_session(slot);
@@ -191,16 +201,16 @@ impl Broker {
             self.remove_session(slot);
         }
         let mut inbound = Inbound::default();
-        for Intent { packet_id, name, digest, stored } in state.intents {
+        for Intent { packet_id, event_number: name, digest, stored } in state.intents {
             inbound.put(qos_2(packet_id, Stage::Intended, Some(name), digest));
             if stored {
-                inbound.put_upstream(packet_id, name);
+                inbound.mark_in_outbox(packet_id, name);
             }
         }
         for (packet_id, digest) in state.received {
             inbound.put(qos_2(packet_id, Stage::Received, None, digest));
         }
-        let session = Box::new(Session {
+        let session = Box::new(ClientSession {
             id: state.session,
             client_id: state.client_id.as_str().into(),
             owner: state.owner.as_str().into(),
@@ -208,27 +218,27 @@ impl Broker {
             persistent: true,
             expiry_s: state.expiry_s,
             expires_at: None,
-            absent_since: None,
+            offline_since: None,
             subscriptions: Vec::new(),
             subscription_bytes: 0,
             subscription_levels: 0,
             forms: Forms::default(),
-            pulls: Pulls::default(),
+            retained_deliveries: RetainedDeliveries::default(),
             inbound,
             outgoing,
             will: None,
             connection: None,
             shared_turn: 0,
-            booked: Booked::default(),
+            usage: SessionUsage::default(),
             evicted: 0,
-            evicted_told: None,
+            eviction_logged_at: None,
         });
         let name = session.name();
         let Some(slot) = self.sessions.insert(session) else { return };
-        self.owners.began(&name.0);
+        self.owners.add_session(&name.0);
         self.clients.insert(name, slot);
         self.by_id.insert(state.session, slot);
-        self.book(slot);
+        self.update_usage(slot);
         self.set_expiry(slot, state.expires_at, state.expiry_s);
         for (options, id) in state.subscriptions {
             self.restore_subscription(slot, &options, id);
@@ -242,36 +252,36 @@ impl Broker {
     fn set_expiry(&mut self, slot: Slot, expires_at: Option<Millis>, expiry_s: u32) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         if let Some(at) = session.expires_at {
-            self.due.remove(&(at, Due::Session(session.id)));
+            self.timers.remove(&(at, Timer::Session(session.id)));
         }
         if let Some(at) = expires_at {
-            self.due.insert((at, Due::Session(session.id)));
+            self.timers.insert((at, Timer::Session(session.id)));
         }
         session.expires_at = expires_at;
         session.expiry_s = expiry_s;
-        self.set_absent(slot, expires_at.map(|at| at.saturating_sub(u64::from(expiry_s) * 1000)));
+        self.set_offline_since(slot, expires_at.map(|at| at.saturating_sub(u64::from(expiry_s) * 1000)));
     }
 
     fn restore_subscription(&mut self, slot: Slot, filter: &FilterOptions, id: Option<u32>) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let Ok(parsed) = Filter::parse(&filter.filter) else { return };
-        let options = Options::new(filter, id);
+        let options = SubscriptionOptions::new(filter, id);
         match session.subscriptions.binary_search_by(|(f, _)| (**f).cmp(&filter.filter)) {
             Ok(at) => session.subscriptions[at].1 = options,
             Err(at) => {
-                self.owners.listens(&session.owner, slot, None, session.absent_since);
+                self.owners.update_offline_subscriber(&session.owner, slot, None, session.offline_since);
                 self.put_subscription(slot, at, parsed, &filter.filter, options);
             }
         }
         self.subscriptions.insert(parsed, slot, options);
     }
 
-    fn restore_waiting(&mut self, slot: Slot, id: MessageId, message: &Arc<Message>, waiting: Waiting) {
+    fn restore_waiting(&mut self, slot: Slot, id: MessageId, message: &Arc<AppMessage>, waiting: QueuedDelivery) {
         let id = waiting.id.unwrap_or(id);
         self.next_message = self.next_message.max(id + 1);
         // Share the filter string between deliveries. The subscription is restored before its messages.
         let known = |share: &Arc<str>| Some(self.subscriptions.group(Filter::parse(share).ok()?)?.filter().clone());
-        let delivery = Delivery {
+        let delivery = OutgoingDelivery {
             id,
             message: message.clone(),
             qos: waiting.qos,
@@ -289,22 +299,31 @@ impl Broker {
     fn restore_will(&mut self, slot: Slot, will: Option<Box<Will>>) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         if let Some(at) = session.will.as_ref().and_then(|will| will.due_at) {
-            self.due.remove(&(at, Due::Will(session.id)));
+            self.timers.remove(&(at, Timer::Will(session.id)));
         }
         if let Some(at) = will.as_ref().and_then(|will| will.due_at) {
-            self.due.insert((at, Due::Will(session.id)));
+            self.timers.insert((at, Timer::Will(session.id)));
         }
         session.will = will;
     }
 
     /// Applies `change` to a session's outgoing queue and updates its usage.
-    fn replace_queue(&mut self, slot: Slot, change: impl FnOnce(&mut Outgoing)) {
+    fn replace_queue(&mut self, slot: Slot, change: impl FnOnce(&mut OutgoingQueue)) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         change(&mut session.outgoing);
-        self.book(slot);
+        self.update_usage(slot);
     }
 }
 
-fn qos_2(packet_id: PacketId, stage: Stage, name: Option<u64>, digest: u64) -> Incoming {
-    Incoming { packet_id, qos: QoS::ExactlyOnce, stage, digest, name, again: false, upstream: false, message: None }
+fn qos_2(packet_id: PacketId, stage: Stage, event_number: Option<u64>, digest: u64) -> IncomingPublish {
+    IncomingPublish {
+        packet_id,
+        qos: QoS::ExactlyOnce,
+        stage,
+        digest,
+        event_number,
+        is_retry: false,
+        in_outbox: false,
+        message: None,
+    }
 }

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use super::record::{Message, MessageId, Millis, Record, device_of};
+use super::record::{AppMessage, BrokerRecord, MessageId, Millis, device_of};
 use super::session::Slot;
-use super::{Broker, Due, KEPT_TOPIC_BYTES_MAX, Reaction, outgoing};
+use super::{Broker, BrokerEffects, KEPT_TOPIC_BYTES_MAX, Timer, outgoing};
 use tidegate_common::sys::fair_share::FairShare;
 
 /// Share of all retained messages, and of their bytes, that one identity may use. After that it can only replace its messages.
@@ -15,17 +15,17 @@ const SHARE: FairShare = FairShare(3);
 const RESERVE: usize = 8;
 
 /// Memory overhead of a retained message's index entry in bytes, excluding the message and its topic.
-const PLACE_BYTES: usize = 96;
+const INDEX_ENTRY_BYTES: usize = 96;
 
 /// Returns the memory used by a retained message. Its topic counts twice, because the index holds a copy.
-pub(super) fn bytes(message: &Message) -> usize {
-    PLACE_BYTES + message.topic.len() + outgoing::bytes(message)
+pub(super) fn bytes(message: &AppMessage) -> usize {
+    INDEX_ENTRY_BYTES + message.topic.len() + outgoing::bytes(message)
 }
 
 /// The current retained message of a topic.
 #[derive(Debug)]
-pub(super) struct Kept {
-    pub message: Arc<Message>,
+pub(super) struct RetainedMessage {
+    pub message: Arc<AppMessage>,
     /// Whether the message is also on disk. The gateway's own status messages are not.
     pub durable: bool,
     /// A message ID taken when the message was retained, which orders it relative to queued messages.
@@ -36,7 +36,7 @@ pub(super) struct Kept {
 
 /// The number and total size of one identity's retained messages.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Own {
+pub(super) struct RetainedUsage {
     messages: usize,
     bytes: usize,
 }
@@ -85,18 +85,18 @@ impl Broker {
     pub(super) fn publisher(&self, from: Slot, topic: &str, retain: bool) -> Option<Arc<str>> {
         let owner = &self.sessions.get(from)?.owner;
         let is_named = || owner.is_empty() || device_of(topic) == Some(&**owner);
-        (self.authority.is_for_operators(topic) || retain && !is_named()).then(|| owner.clone())
+        (self.authority.is_operator_topic(topic) || retain && !is_named()).then(|| owner.clone())
     }
 
     /// Returns `false` if a retained message's publisher was disabled or removed, or may no longer publish it. The
     /// message stays stored, since that can change again.
-    pub(super) fn may_hand_out(&self, kept: &Kept) -> bool {
+    pub(super) fn may_deliver_retained(&self, kept: &RetainedMessage) -> bool {
         let topic = &kept.message.topic;
         match &kept.message.publisher {
             // Messages from the gateway itself are always allowed.
             _ if !kept.durable => true,
-            Some(publisher) => self.authority.stands_by(publisher, topic),
-            None => device_of(topic).is_none_or(|device| !self.authority.is_shut_out(device)),
+            Some(publisher) => self.authority.is_still_valid(publisher, topic),
+            None => device_of(topic).is_none_or(|device| !self.authority.is_blocked(device)),
         }
     }
 
@@ -110,9 +110,9 @@ impl Broker {
     pub(super) fn retain(
         &mut self,
         from: Option<Slot>,
-        message: &Arc<Message>,
+        message: &Arc<AppMessage>,
         durable: bool,
-        reaction: &mut Reaction,
+        reaction: &mut BrokerEffects,
     ) -> bool {
         let bytes = bytes(message);
         if message.payload.is_empty() {
@@ -126,13 +126,13 @@ impl Broker {
         let was_durable = self.put_retained(self.owner(from), message.clone(), durable);
         if durable || was_durable {
             let message_if_durable = durable.then(|| message.clone());
-            reaction.records.push(Record::Retained { topic: message.topic.clone(), message: message_if_durable });
+            reaction.records.push(BrokerRecord::Retained { topic: message.topic.clone(), message: message_if_durable });
         }
         true
     }
 
     /// Inserts a retained message that was read from the journal.
-    pub(super) fn restore_retained(&mut self, message: Arc<Message>) {
+    pub(super) fn restore_retained(&mut self, message: Arc<AppMessage>) {
         let owner = match &message.publisher {
             Some(publisher) => Some(publisher.clone()).filter(|publisher| !publisher.is_empty()),
             None => device_of(&message.topic).map(Arc::from),
@@ -141,58 +141,60 @@ impl Broker {
     }
 
     /// Inserts a retained message, and returns `true` if it replaced one that was on disk.
-    fn put_retained(&mut self, owner: Option<Arc<str>>, message: Arc<Message>, durable: bool) -> bool {
+    fn put_retained(&mut self, owner: Option<Arc<str>>, message: Arc<AppMessage>, durable: bool) -> bool {
         let bytes = bytes(&message);
         if let Some(at) = message.expires_at {
-            self.due.insert((at, Due::Retained(message.topic.clone())));
+            self.timers.insert((at, Timer::Retained(message.topic.clone())));
         }
         let (topic, expires_at) = (message.topic.clone(), message.expires_at);
         let since = self.new_message_id();
         if let Some(owner) = &owner {
             let own = self.retained_by.entry(owner.clone()).or_default();
-            *own = Own { messages: own.messages + 1, bytes: own.bytes + bytes };
+            *own = RetainedUsage { messages: own.messages + 1, bytes: own.bytes + bytes };
         }
-        let Some(old) = self.retained.set(&topic, Kept { message, durable, since, owner }, bytes) else { return false };
-        self.count_out(&old);
+        let Some(old) = self.retained.set(&topic, RetainedMessage { message, durable, since, owner }, bytes) else {
+            return false;
+        };
+        self.release_retained_usage(&old);
         if let Some(at) = old.message.expires_at
             && Some(at) != expires_at
         {
-            self.due.remove(&(at, Due::Retained(topic)));
+            self.timers.remove(&(at, Timer::Retained(topic)));
         }
         old.durable
     }
 
     /// Deletes the retained message of a topic without notifying subscribers.
-    pub fn forget_retained(&mut self, topic: &Arc<str>, reaction: &mut Reaction) {
+    pub fn forget_retained(&mut self, topic: &Arc<str>, reaction: &mut BrokerEffects) {
         let Some(old) = self.retained.remove(topic) else { return };
-        self.count_out(&old);
+        self.release_retained_usage(&old);
         if let Some(at) = old.message.expires_at {
-            self.due.remove(&(at, Due::Retained(topic.clone())));
+            self.timers.remove(&(at, Timer::Retained(topic.clone())));
         }
         if old.durable {
-            reaction.records.push(Record::Retained { topic: topic.clone(), message: None });
+            reaction.records.push(BrokerRecord::Retained { topic: topic.clone(), message: None });
         }
     }
 
     /// Deletes the retained message of a topic if it belongs to `owner`.
-    pub(super) fn forget_retained_of(&mut self, owner: &str, topic: &Arc<str>, reaction: &mut Reaction) {
+    pub(super) fn forget_retained_of(&mut self, owner: &str, topic: &Arc<str>, reaction: &mut BrokerEffects) {
         if self.retained.get(topic).is_some_and(|(kept, _)| kept.owner.as_deref() == Some(owner)) {
             self.forget_retained(topic, reaction);
         }
     }
 
     /// Subtracts a removed message from its owner's usage.
-    fn count_out(&mut self, old: &Kept) {
+    fn release_retained_usage(&mut self, old: &RetainedMessage) {
         let Some(owner) = &old.owner else { return };
         let Some(own) = self.retained_by.get_mut(owner) else { return };
-        *own = Own { messages: own.messages - 1, bytes: own.bytes - bytes(&old.message) };
+        *own = RetainedUsage { messages: own.messages - 1, bytes: own.bytes - bytes(&old.message) };
         if own.messages == 0 {
             self.retained_by.remove(owner);
         }
     }
 
-    pub(super) fn expire_retained(&mut self, now: Millis, topic: &Arc<str>, reaction: &mut Reaction) {
-        let expired = |kept: &Kept| kept.message.expires_at.is_some_and(|at| at <= now);
+    pub(super) fn expire_retained(&mut self, now: Millis, topic: &Arc<str>, reaction: &mut BrokerEffects) {
+        let expired = |kept: &RetainedMessage| kept.message.expires_at.is_some_and(|at| at <= now);
         if self.retained.get(topic).is_some_and(|(kept, _)| expired(kept)) {
             self.forget_retained(topic, reaction);
             self.counts.dropped.expired += 1;

@@ -3,19 +3,19 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use super::held::Limited;
-use super::outgoing::{self, Delivery};
-use super::record::{Message, MessageId, Millis, Record, SessionId, Waiting};
-use super::session::{Options, Slot};
-use super::{Broker, Reaction, Source, share, wake};
+use super::outgoing::{self, OutgoingDelivery};
+use super::record::{AppMessage, BrokerRecord, MessageId, Millis, QueuedDelivery, SessionId};
+use super::session::{Slot, SubscriptionOptions};
+use super::session_memory::LimitKind;
+use super::{Broker, BrokerEffects, Source, shared_subscriptions, wake};
 use crate::packet::{PacketId, QoS};
-use crate::rules::is_denied;
+use crate::permissions::is_denied;
 use crate::topic::subscriptions::Match;
 
 /// The default client ID prefix of Node-RED, which drops messages that carry several subscription identifiers.
 ///
 /// Such clients get one copy per identifier instead, which the standard also allows (MQTT 5.0 §3.3.4).
-const ONE_IDENTIFIER_EACH: &str = "nodered";
+const NODE_RED_PREFIX: &str = "nodered";
 
 /// A session that receives a message, with the options of its matching subscriptions.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(super) struct Target {
 }
 
 impl Target {
-    fn new(slot: Slot, options: &Options, share: Option<Arc<str>>) -> Self {
+    fn new(slot: Slot, options: &SubscriptionOptions, share: Option<Arc<str>>) -> Self {
         Self {
             slot,
             qos: options.qos,
@@ -50,9 +50,9 @@ impl Target {
 }
 
 /// A message about to be queued for one client, with that client's QoS and flags.
-pub(super) struct Offer<'a> {
+pub(super) struct NewDelivery<'a> {
     pub id: MessageId,
-    pub message: &'a Arc<Message>,
+    pub message: &'a Arc<AppMessage>,
     pub qos: QoS,
     pub retain: bool,
     pub ids: Vec<u32>,
@@ -60,7 +60,7 @@ pub(super) struct Offer<'a> {
     pub share: Option<Arc<str>>,
 }
 
-impl Offer<'_> {
+impl NewDelivery<'_> {
     fn bytes(&self) -> usize {
         outgoing::bytes(self.message) + outgoing::extra_bytes(&self.ids, self.share.as_deref())
     }
@@ -69,7 +69,13 @@ impl Offer<'_> {
 impl Broker {
     /// Delivers a message to all subscribers, and retains it if its RETAIN flag is set. `from` is the publisher's
     /// session.
-    pub(super) fn deliver(&mut self, now: Millis, message: &Arc<Message>, from: Option<Slot>, reaction: &mut Reaction) {
+    pub(super) fn deliver(
+        &mut self,
+        now: Millis,
+        message: &Arc<AppMessage>,
+        from: Option<Slot>,
+        reaction: &mut BrokerEffects,
+    ) {
         self.deliver_received(now, message, from, None, reaction);
     }
 
@@ -77,23 +83,23 @@ impl Broker {
     pub(super) fn deliver_received(
         &mut self,
         now: Millis,
-        message: &Arc<Message>,
+        message: &Arc<AppMessage>,
         from: Option<Slot>,
         received: Option<(SessionId, PacketId)>,
-        reaction: &mut Reaction,
+        reaction: &mut BrokerEffects,
     ) {
         if message.retain
             && !self.retain(from, message, true, reaction)
             && let Some(slot) = from
         {
-            self.tell_limit(now, slot, Limited::Retained, &message.topic, reaction);
+            self.log_limit(now, slot, LimitKind::Retained, &message.topic, reaction);
         }
         let source = from.map_or(Source::Gateway, Source::Client);
         match (self.route(now, message, source, reaction), received) {
             (Some((id, to)), _) => {
-                reaction.records.push(Record::Queued { id, message: message.clone(), to, received, moved: None });
+                reaction.records.push(BrokerRecord::Queued { id, message: message.clone(), to, received, moved: None });
             }
-            (None, Some((session, packet_id))) => reaction.records.push(Record::Received { session, packet_id }),
+            (None, Some((session, packet_id))) => reaction.records.push(BrokerRecord::Received { session, packet_id }),
             (None, None) => {}
         }
     }
@@ -103,24 +109,24 @@ impl Broker {
     pub(super) fn route(
         &mut self,
         now: Millis,
-        message: &Arc<Message>,
+        message: &Arc<AppMessage>,
         source: Source,
-        reaction: &mut Reaction,
-    ) -> Option<(MessageId, Vec<Waiting>)> {
+        reaction: &mut BrokerEffects,
+    ) -> Option<(MessageId, Vec<QueuedDelivery>)> {
         let mut targets = std::mem::take(&mut self.targets);
-        self.find(message, source, &mut targets);
+        self.find_targets(message, source, &mut targets);
         let mut on_disk = None;
         for target in targets.iter().filter(|target| target.share.is_none()) {
-            self.pull_ahead(now, target.slot, message, reaction);
+            self.deliver_retained_ahead(now, target.slot, message, reaction);
         }
         if !targets.is_empty() {
             let id = self.new_message_id();
-            let (mut to, evicted, mut last) = (Vec::new(), self.pot.evicted(), None);
+            let (mut to, evicted, mut last) = (Vec::new(), self.queue_budget.evicted(), None);
             for target in targets.drain(..) {
                 // A further copy for the same session needs its own ID, so that records can tell the copies apart.
                 let own = (last == Some(target.slot)).then(|| self.new_message_id());
                 last = Some(target.slot);
-                let offer = Offer {
+                let offer = NewDelivery {
                     id: own.unwrap_or(id),
                     message,
                     qos: target.qos.min(message.qos),
@@ -129,11 +135,11 @@ impl Broker {
                     share: target.share,
                 };
                 let waiting = self.offer(now, target.slot, offer, reaction);
-                to.extend(waiting.map(|waiting| Waiting { id: own, ..waiting }));
+                to.extend(waiting.map(|waiting| QueuedDelivery { id: own, ..waiting }));
             }
-            if evicted != self.pot.evicted() {
+            if evicted != self.queue_budget.evicted() {
                 // Making room for a later subscriber may have evicted this message from an earlier one's queue.
-                to.retain(|waiting: &Waiting| self.waits(waiting.session, waiting.id.unwrap_or(id)));
+                to.retain(|waiting: &QueuedDelivery| self.is_queued(waiting.session, waiting.id.unwrap_or(id)));
             }
             on_disk = Some((id, to)).filter(|(_, to)| !to.is_empty());
         }
@@ -142,7 +148,7 @@ impl Broker {
     }
 
     /// Collects the recipients of a message into `targets`, sorted by session.
-    fn find(&mut self, message: &Message, source: Source, targets: &mut Vec<Target>) {
+    fn find_targets(&mut self, message: &AppMessage, source: Source, targets: &mut Vec<Target>) {
         // Thousands of groups may match, so `chosen` is a set: searching a list for every member would be too slow.
         let (mut turns, mut chosen) = (Vec::new(), HashSet::new());
         let sessions = &self.sessions;
@@ -156,7 +162,8 @@ impl Broker {
         self.subscriptions.matches(&message.topic, |found| match found {
             Match::Each(subscribers) => {
                 let own = |slot| source == Source::Client(slot);
-                let wanted = |(slot, options): &&(Slot, Options)| !(options.no_local && own(*slot)) && open(*slot);
+                let wanted =
+                    |(slot, options): &&(Slot, SubscriptionOptions)| !(options.no_local && own(*slot)) && open(*slot);
                 let wanted = subscribers.iter().filter(wanted);
                 targets.extend(wanted.map(|(slot, options)| Target::new(*slot, options, None)));
             }
@@ -169,8 +176,8 @@ impl Broker {
                 });
                 let next = able.min_by_key(|(session, (slot, options))| {
                     let qos = options.qos.min(message.qos);
-                    let has_room = share::has_room(session, qos, bytes, limits);
-                    share::turn(session, has_room, chosen.contains(slot))
+                    let has_room = shared_subscriptions::has_capacity(session, qos, bytes, limits);
+                    shared_subscriptions::member_rank(session, has_room, chosen.contains(slot))
                 });
                 if let Some((_, (slot, options))) = next {
                     turns.push(*slot);
@@ -189,7 +196,7 @@ impl Broker {
             // The stable sort keeps the deterministic order of the filters.
             targets.sort_by_key(|target| (target.slot, target.share.is_some()));
             let sessions = &self.sessions;
-            let of_each = |slot| sessions.get(slot).is_some_and(|s| s.client_id.starts_with(ONE_IDENTIFIER_EACH));
+            let of_each = |slot| sessions.get(slot).is_some_and(|s| s.client_id.starts_with(NODE_RED_PREFIX));
             targets.dedup_by(|later, earlier| {
                 let same = later.slot == earlier.slot
                     && later.share.is_none()
@@ -209,9 +216,9 @@ impl Broker {
         &mut self,
         now: Millis,
         slot: Slot,
-        offer: Offer<'_>,
-        reaction: &mut Reaction,
-    ) -> Option<Waiting> {
+        offer: NewDelivery<'_>,
+        reaction: &mut BrokerEffects,
+    ) -> Option<QueuedDelivery> {
         if offer.qos == QoS::AtMostOnce {
             self.offer_unreliable(now, slot, offer, reaction);
             return None;
@@ -221,9 +228,9 @@ impl Broker {
             return None;
         }
         let bytes = offer.bytes();
-        if !self.has_room(slot, bytes) {
+        if !self.has_queue_capacity(slot, bytes) {
             self.drop_expired(now, slot, reaction);
-            if !self.has_room(slot, bytes) {
+            if !self.has_queue_capacity(slot, bytes) {
                 self.counts.dropped.full += 1;
                 return None;
             }
@@ -236,9 +243,14 @@ impl Broker {
     }
 
     /// Queues a QoS 1 or 2 message without checking the byte limits.
-    pub(super) fn queue(&mut self, slot: Slot, offer: Offer<'_>, reaction: &mut Reaction) -> Option<Waiting> {
+    pub(super) fn queue(
+        &mut self,
+        slot: Slot,
+        offer: NewDelivery<'_>,
+        reaction: &mut BrokerEffects,
+    ) -> Option<QueuedDelivery> {
         let session = self.sessions.get_mut(slot)?;
-        let mut delivery = Delivery::new(offer);
+        let mut delivery = OutgoingDelivery::new(offer);
         if delivery.qos == QoS::ExactlyOnce {
             delivery.packet_id = session.outgoing.take_packet_id();
             if delivery.packet_id.is_none() {
@@ -246,27 +258,27 @@ impl Broker {
                 return None;
             }
         }
-        let waiting = session.persistent.then(|| delivery.waiting(session.id));
+        let waiting = session.persistent.then(|| delivery.to_record(session.id));
         session.outgoing.push(delivery);
         wake(session, reaction);
-        self.book(slot);
-        self.watch_pot(reaction);
+        self.update_usage(slot);
+        self.warn_if_nearly_full(reaction);
         waiting
     }
 
-    fn waits(&mut self, session: SessionId, id: MessageId) -> bool {
+    fn is_queued(&mut self, session: SessionId, id: MessageId) -> bool {
         let session = self.by_id.get(&session).and_then(|slot| self.sessions.get_mut(*slot));
         session.is_some_and(|session| session.outgoing.find_queued(id).is_some())
     }
 
     /// Returns `true` if the session's own limits allow another message of `bytes`. An empty queue accepts any size.
-    pub(super) fn has_room(&self, slot: Slot, bytes: usize) -> bool {
-        self.sessions.get(slot).is_some_and(|session| session.outgoing.has_room(bytes, &self.limits))
+    pub(super) fn has_queue_capacity(&self, slot: Slot, bytes: usize) -> bool {
+        self.sessions.get(slot).is_some_and(|session| session.outgoing.has_capacity(bytes, &self.limits))
     }
 
     /// Queues a QoS 0 message for a connected client. A slow client loses its oldest QoS 0 messages, so that it does
     /// not affect others.
-    fn offer_unreliable(&mut self, now: Millis, slot: Slot, offer: Offer<'_>, reaction: &mut Reaction) {
+    fn offer_unreliable(&mut self, now: Millis, slot: Slot, offer: NewDelivery<'_>, reaction: &mut BrokerEffects) {
         let bytes = offer.bytes();
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let Some(connection) = session.connection.as_mut() else { return };
@@ -275,7 +287,7 @@ impl Broker {
             queue.pop();
             self.counts.dropped.slow += 1;
         }
-        self.book(slot);
+        self.update_usage(slot);
         if !self.make_room(now, slot, bytes, false, reaction) {
             self.counts.dropped.slow += 1;
             return;
@@ -284,33 +296,33 @@ impl Broker {
     }
 
     /// Queues a QoS 0 message without checking the limits.
-    pub(super) fn queue_unreliable(&mut self, slot: Slot, offer: Offer<'_>, reaction: &mut Reaction) {
+    pub(super) fn queue_unreliable(&mut self, slot: Slot, offer: NewDelivery<'_>, reaction: &mut BrokerEffects) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let Some(connection) = session.connection.as_mut() else { return };
-        connection.unreliable.push(Delivery::new(offer));
+        connection.unreliable.push(OutgoingDelivery::new(offer));
         wake(session, reaction);
-        self.book(slot);
+        self.update_usage(slot);
     }
 
     /// Drops expired messages from a session's queue to make room.
-    fn drop_expired(&mut self, now: Millis, slot: Slot, reaction: &mut Reaction) {
+    fn drop_expired(&mut self, now: Millis, slot: Slot, reaction: &mut BrokerEffects) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let before = session.outgoing.len();
         for id in session.outgoing.drop_expired(now) {
             if session.persistent {
-                reaction.records.push(Record::OutgoingDone { session: session.id, id });
+                reaction.records.push(BrokerRecord::OutgoingDone { session: session.id, id });
             }
         }
         let gone = before - session.outgoing.len();
         self.counts.dropped.expired += gone as u64;
-        self.book(slot);
+        self.update_usage(slot);
     }
 
     /// Updates usage and the journal after a message was removed from a session's queue.
-    pub(super) fn done(&mut self, slot: Slot, delivery: &Delivery, reaction: &mut Reaction) {
-        self.book(slot);
+    pub(super) fn finish_delivery(&mut self, slot: Slot, delivery: &OutgoingDelivery, reaction: &mut BrokerEffects) {
+        self.update_usage(slot);
         if let Some(session) = self.sessions.get(slot).filter(|s| s.persistent) {
-            reaction.records.push(Record::OutgoingDone { session: session.id, id: delivery.id });
+            reaction.records.push(BrokerRecord::OutgoingDone { session: session.id, id: delivery.id });
         }
     }
 }

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use super::forms::Forms;
 use super::inbound::Inbound;
-use super::outgoing::{self, Delivery, Outgoing, Queue};
-use super::pot::Booked;
-use super::pull::Pulls;
-use super::record::{Message, Millis, SessionId, SessionState};
-use super::{ClientName, ConnectionId, Rules};
+use super::outgoing::{self, OutgoingDelivery, OutgoingQueue, Queue};
+use super::queue_budget::SessionUsage;
+use super::record::{AppMessage, Millis, SessionId, SessionState};
+use super::retained_delivery::RetainedDeliveries;
+use super::{ClientName, ConnectionId, TopicPermissions};
 use crate::packet::{FilterOptions, QoS, RetainHandling, Version};
 
 /// The index of a session in the broker's table, reused after the session ends.
@@ -20,7 +20,7 @@ pub(super) type Slot = u32;
 pub(super) const NEVER: u32 = u32::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Options {
+pub(super) struct SubscriptionOptions {
     pub qos: QoS,
     pub no_local: bool,
     pub retain_as_published: bool,
@@ -28,7 +28,7 @@ pub(super) struct Options {
     pub id: Option<NonZeroU32>,
 }
 
-impl Options {
+impl SubscriptionOptions {
     pub fn new(filter: &FilterOptions, id: Option<u32>) -> Self {
         Self {
             qos: filter.qos,
@@ -54,25 +54,25 @@ impl Options {
 /// A will that has not been published yet, because its client is connected or its delay is running.
 #[derive(Debug)]
 pub(super) struct Will {
-    pub message: Arc<Message>,
+    pub message: Arc<AppMessage>,
     pub delay_s: u32,
     /// When the will is to be published, or `None` while the client is connected.
     pub due_at: Option<Millis>,
     /// Memory used by the message, in bytes.
     pub bytes: usize,
     /// The client's permissions, or `None` if the will was restored from the journal.
-    pub rules: Option<Arc<dyn Rules>>,
+    pub rules: Option<Arc<dyn TopicPermissions>>,
 }
 
 impl Will {
-    pub fn new(message: Arc<Message>, delay_s: u32, due_at: Option<Millis>) -> Box<Self> {
+    pub fn new(message: Arc<AppMessage>, delay_s: u32, due_at: Option<Millis>) -> Box<Self> {
         let bytes = outgoing::bytes(&message);
         Box::new(Self { message, delay_s, due_at, bytes, rules: None })
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct ClientSession {
     pub id: SessionId,
     pub client_id: Arc<str>,
     pub owner: Arc<str>,
@@ -84,27 +84,27 @@ pub(super) struct Session {
     pub expires_at: Option<Millis>,
     /// When the client went offline, or `None` while it is connected. Set only by
     /// [`Broker::set_offline_since`](super::Broker).
-    pub absent_since: Option<Millis>,
+    pub offline_since: Option<Millis>,
     /// Subscriptions, sorted by the filter text that the client sent.
-    pub subscriptions: Vec<(Box<str>, Options)>,
+    pub subscriptions: Vec<(Box<str>, SubscriptionOptions)>,
     pub subscription_bytes: usize,
     /// Total number of levels in all of the session's filters.
     pub subscription_levels: usize,
     pub forms: Forms,
     /// Retained messages that new subscriptions have yet to receive.
-    pub pulls: Pulls,
+    pub retained_deliveries: RetainedDeliveries,
     pub inbound: Inbound,
-    pub outgoing: Outgoing,
+    pub outgoing: OutgoingQueue,
     pub will: Option<Box<Will>>,
     pub connection: Option<Box<Connection>>,
     /// Value of the broker's turn counter when a shared subscription last chose this session.
     pub shared_turn: u64,
     /// The usage currently included in the broker's totals. See [`Broker::update_usage`](super::Broker).
-    pub booked: Booked,
+    pub usage: SessionUsage,
     /// Number of messages evicted from this session's queue since the last notice.
     pub evicted: u64,
     /// Time of the last notice about evicted messages.
-    pub evicted_told: Option<Millis>,
+    pub eviction_logged_at: Option<Millis>,
 }
 
 /// The part of a session's state that lasts only as long as the connection.
@@ -112,9 +112,9 @@ pub(super) struct Session {
 pub(super) struct Connection {
     pub id: ConnectionId,
     pub version: Version,
-    pub rules: Arc<dyn Rules>,
+    pub rules: Arc<dyn TopicPermissions>,
     /// The session expiry requested in CONNECT. If it is 0, DISCONNECT must not raise it (MQTT 5.0 §3.14.2.2.2).
-    pub asked_expiry_s: u32,
+    pub requested_expiry_s: u32,
     /// How many more QoS 2 messages the client may have in flight (MQTT 5.0 §4.9).
     pub quota: u16,
     /// Maximum number of QoS 1 and 2 messages in flight to the client.
@@ -127,7 +127,7 @@ pub(super) struct Connection {
     pub aliases_out: Vec<Arc<str>>,
     pub aliases_out_max: u16,
     /// Whether the session's memory limit allows another outgoing alias.
-    pub alias_room: bool,
+    pub has_alias_capacity: bool,
     /// QoS 0 messages waiting to be written to the socket.
     pub unreliable: Queue,
     /// Whether the connection was woken and has not drained its output yet.
@@ -144,7 +144,7 @@ impl Connection {
     }
 }
 
-impl Session {
+impl ClientSession {
     pub fn name(&self) -> ClientName {
         (self.owner.clone(), self.client_id.clone())
     }
@@ -183,7 +183,7 @@ impl Session {
     }
 
     /// Iterates over the QoS 1 and 2 messages in sending order, starting with those in flight.
-    pub fn waiting(&self) -> impl Iterator<Item = &Delivery> {
+    pub fn waiting(&self) -> impl Iterator<Item = &OutgoingDelivery> {
         self.outgoing.in_flight.iter().chain(&self.outgoing.queue)
     }
 }

@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 
-use super::held::{self, Limited};
-use super::record::{Millis, Record};
-use super::session::{Options, Slot};
-use super::{Broker, Denied, Reaction};
-use crate::packet::{Answers, FilterOptions, Packet, Reason, RetainHandling, Subscribe, Unsubscribe};
-use crate::rules::is_hidden;
+use super::record::{BrokerRecord, Millis};
+use super::session::{Slot, SubscriptionOptions};
+use super::session_memory::{self, LimitKind};
+use super::{Broker, BrokerEffects, DeniedOperation};
+use crate::packet::{FilterOptions, Packet, ReasonCode, RetainHandling, Subscribe, SubscriptionAck, Unsubscribe};
+use crate::permissions::is_hidden;
 use crate::topic::Filter;
 
 /// Reason code 0x80 for filters that are denied to all clients: the server "does not wish to reveal the reason"
@@ -15,11 +15,11 @@ use crate::topic::Filter;
 ///
 /// "Not authorized" would wrongly blame this client's permissions. Paho's test suite expects 0x80, and its client
 /// accepts no other code.
-const HIDDEN: Reason = Reason::UNSPECIFIED;
+const HIDDEN: ReasonCode = ReasonCode::UNSPECIFIED;
 
 /// The positions of one filter's entries in the lists of retained deliveries and journal records.
 #[derive(Default)]
-struct Place {
+struct FilterPositions {
     pull: Option<usize>,
     record: Option<usize>,
 }
@@ -36,15 +36,15 @@ fn put<T>(list: &mut Vec<T>, place: &mut Option<usize>, item: T) {
 }
 
 impl Broker {
-    pub(super) fn subscribe(&mut self, now: Millis, slot: Slot, subscribe: Subscribe, reaction: &mut Reaction) {
+    pub(super) fn subscribe(&mut self, now: Millis, slot: Slot, subscribe: Subscribe, reaction: &mut BrokerEffects) {
         let mut reasons = Vec::with_capacity(subscribe.filters.len());
-        let mut with_retained: Vec<(String, Options)> = Vec::new();
+        let mut with_retained: Vec<(String, SubscriptionOptions)> = Vec::new();
         // A filter repeated thousands of times in one packet must produce only one record and one retained delivery.
-        let mut places: HashMap<String, Place> = HashMap::new();
+        let mut places: HashMap<String, FilterPositions> = HashMap::new();
         let shared_no_local =
             |f: &FilterOptions| f.no_local && Filter::parse(&f.filter).is_ok_and(|f| f.group().is_some());
         if subscribe.filters.iter().any(shared_no_local) {
-            self.close(slot, Reason::PROTOCOL_ERROR, "no local with a shared subscription", reaction); // [MQTT-3.8.3-4]
+            self.close(slot, ReasonCode::PROTOCOL_ERROR, "no local with a shared subscription", reaction); // [MQTT-3.8.3-4]
             return;
         }
         let bridge = self.sessions.get(slot).is_some_and(|session| session.bridge);
@@ -55,10 +55,10 @@ impl Broker {
                 filter.no_local = Filter::parse(&filter.filter).is_ok_and(|f| f.group().is_none());
                 filter.retain_as_published = true;
             }
-            let options = Options::new(&filter, subscribe.subscription_id);
+            let options = SubscriptionOptions::new(&filter, subscribe.subscription_id);
             match self.add_subscription(now, slot, &filter.filter, options, reaction) {
                 Ok(new) => {
-                    reasons.push(Reason(filter.qos as u8));
+                    reasons.push(ReasonCode(filter.qos as u8));
                     let send = match filter.retain_handling {
                         RetainHandling::Send => true,
                         RetainHandling::SendIfNew => new,
@@ -71,20 +71,20 @@ impl Broker {
                     }
                     if let Some(session) = self.sessions.get(slot).filter(|s| s.persistent) {
                         let (session, subscription_id) = (session.id, subscribe.subscription_id);
-                        let record = Record::Subscribed { session, options: filter, subscription_id };
+                        let record = BrokerRecord::Subscribed { session, options: filter, subscription_id };
                         put(&mut reaction.records, &mut place.record, record);
                     }
                 }
                 Err(reason) => {
                     reasons.push(reason);
-                    if [Reason::NOT_AUTHORIZED, HIDDEN].contains(&reason) {
-                        reaction.denied.push(Denied::Subscribe(filter.filter));
+                    if [ReasonCode::NOT_AUTHORIZED, HIDDEN].contains(&reason) {
+                        reaction.denied.push(DeniedOperation::Subscribe(filter.filter));
                     }
                 }
             }
         }
-        reaction.replies.push(Packet::Suback(Answers { packet_id: subscribe.packet_id, reasons }));
-        self.begin_pulls(slot, with_retained, reaction);
+        reaction.replies.push(Packet::Suback(SubscriptionAck { packet_id: subscribe.packet_id, reasons }));
+        self.start_retained_deliveries(slot, with_retained, reaction);
     }
 
     /// Adds a subscription, or updates the options of an existing one [MQTT-3.8.4-3]. Returns `true` if it is new.
@@ -93,88 +93,95 @@ impl Broker {
         now: Millis,
         slot: Slot,
         filter: &str,
-        options: Options,
-        reaction: &mut Reaction,
-    ) -> Result<bool, Reason> {
-        let parsed = Filter::parse(filter).map_err(|_| Reason::TOPIC_FILTER_INVALID)?;
-        let session = self.sessions.get_mut(slot).ok_or(Reason::UNSPECIFIED)?;
-        let connection = session.connection.as_ref().ok_or(Reason::UNSPECIFIED)?;
+        options: SubscriptionOptions,
+        reaction: &mut BrokerEffects,
+    ) -> Result<bool, ReasonCode> {
+        let parsed = Filter::parse(filter).map_err(|_| ReasonCode::TOPIC_FILTER_INVALID)?;
+        let session = self.sessions.get_mut(slot).ok_or(ReasonCode::UNSPECIFIED)?;
+        let connection = session.connection.as_ref().ok_or(ReasonCode::UNSPECIFIED)?;
         if is_hidden(&self.limits.deny_subscribe, &session.owner, parsed.pattern()) {
             return Err(HIDDEN);
         }
         if !connection.rules.may_subscribe(parsed.pattern()) {
-            return Err(Reason::NOT_AUTHORIZED);
+            return Err(ReasonCode::NOT_AUTHORIZED);
         }
         match session.subscriptions.binary_search_by(|(f, _)| (**f).cmp(filter)) {
             Ok(at) => session.subscriptions[at].1 = options,
             Err(at) => {
-                let limited = if !self.may_hold(slot, held::subscription_bytes(filter, parsed.levels())) {
-                    Some(Limited::Subscription)
+                let limited = if !self.may_grow(slot, session_memory::subscription_bytes(filter, parsed.levels())) {
+                    Some(LimitKind::Subscription)
                 } else if !self.may_match(now, slot, parsed, reaction) {
-                    Some(Limited::Overlap)
+                    Some(LimitKind::Overlap)
                 } else {
                     None
                 };
                 if let Some(limited) = limited {
                     // Most clients ignore the SUBACK code, so log the rejection for the operator.
-                    self.tell_limit(now, slot, limited, filter, reaction);
-                    reaction.denied.push(Denied::Limited(filter.to_owned()));
-                    return Err(Reason::QUOTA_EXCEEDED);
+                    self.log_limit(now, slot, limited, filter, reaction);
+                    reaction.denied.push(DeniedOperation::Limited(filter.to_owned()));
+                    return Err(ReasonCode::QUOTA_EXCEEDED);
                 }
                 self.put_subscription(slot, at, parsed, filter, options);
-                self.book(slot);
+                self.update_usage(slot);
             }
         }
         Ok(self.subscriptions.insert(parsed, slot, options).is_none())
     }
 
     /// Inserts a new subscription at index `at` of the session's sorted list. `text` is the complete filter.
-    pub(super) fn put_subscription(&mut self, slot: Slot, at: usize, filter: Filter<'_>, text: &str, options: Options) {
+    pub(super) fn put_subscription(
+        &mut self,
+        slot: Slot,
+        at: usize,
+        filter: Filter<'_>,
+        text: &str,
+        options: SubscriptionOptions,
+    ) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let before = session.forms.matches();
         session.forms.add(filter);
         session.subscription_bytes += text.len();
         session.subscription_levels += filter.levels();
         session.subscriptions.insert(at, (text.into(), options));
-        self.owners.matched(&session.owner, before, session.forms.matches());
+        self.owners.update_matches(&session.owner, before, session.forms.matches());
     }
 
-    pub(super) fn unsubscribe(&mut self, slot: Slot, unsubscribe: &Unsubscribe, reaction: &mut Reaction) {
+    pub(super) fn unsubscribe(&mut self, slot: Slot, unsubscribe: &Unsubscribe, reaction: &mut BrokerEffects) {
         let mut reasons = Vec::with_capacity(unsubscribe.filters.len());
         for filter in &unsubscribe.filters {
             reasons.push(if Filter::parse(filter).is_err() {
-                Reason::TOPIC_FILTER_INVALID
+                ReasonCode::TOPIC_FILTER_INVALID
             } else if self.remove_subscription(slot, filter, reaction) {
-                Reason::SUCCESS
+                ReasonCode::SUCCESS
             } else {
-                Reason::NO_SUBSCRIPTION_EXISTED
+                ReasonCode::NO_SUBSCRIPTION_EXISTED
             });
         }
-        reaction.replies.push(Packet::Unsuback(Answers { packet_id: unsubscribe.packet_id, reasons }));
+        reaction.replies.push(Packet::Unsuback(SubscriptionAck { packet_id: unsubscribe.packet_id, reasons }));
     }
 
     /// Removes a subscription, and returns `true` if it existed.
-    pub(super) fn remove_subscription(&mut self, slot: Slot, filter: &str, reaction: &mut Reaction) -> bool {
+    pub(super) fn remove_subscription(&mut self, slot: Slot, filter: &str, reaction: &mut BrokerEffects) -> bool {
         let Some(session) = self.sessions.get_mut(slot) else { return false };
         let Ok(at) = session.subscriptions.binary_search_by(|(f, _)| (**f).cmp(filter)) else { return false };
         session.subscriptions.remove(at);
         if session.subscriptions.is_empty() {
             // During journal replay, the session may be offline.
-            self.owners.listens(&session.owner, slot, session.absent_since, None);
+            self.owners.update_offline_subscriber(&session.owner, slot, session.offline_since, None);
         }
         session.subscription_bytes -= filter.len();
         if let Ok(parsed) = Filter::parse(filter) {
             let before = session.forms.matches();
             session.forms.remove(parsed);
-            self.owners.matched(&session.owner, before, session.forms.matches());
+            self.owners.update_matches(&session.owner, before, session.forms.matches());
             session.subscription_levels -= parsed.levels();
             self.subscriptions.remove(parsed, slot);
         }
-        session.pulls.remove(filter);
+        session.retained_deliveries.remove(filter);
         if session.persistent {
-            reaction.records.push(Record::Unsubscribed { session: session.id, filter: filter.to_owned() });
+            reaction.records.push(BrokerRecord::Unsubscribed { session: session.id, filter: filter.to_owned() });
         }
-        self.book(slot);
+        self.update_usage(slot);
         true
     }
 }

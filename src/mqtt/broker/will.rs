@@ -2,21 +2,21 @@
 
 use std::sync::Arc;
 
-use super::record::{Message, Millis, Record};
+use super::record::{AppMessage, BrokerRecord, Millis};
 use super::session::{Slot, Will};
-use super::{Broker, Due, LastWill, Reaction, Withheld};
+use super::{Broker, BrokerEffects, LastWill, Timer, WithheldWill};
 
 impl Broker {
     /// Replaces or clears a session's will, and records the change.
-    pub(super) fn set_will(&mut self, slot: Slot, will: Option<Box<Will>>, reaction: &mut Reaction) {
+    pub(super) fn set_will(&mut self, slot: Slot, will: Option<Box<Will>>, reaction: &mut BrokerEffects) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let old = std::mem::replace(&mut session.will, will);
         if let Some(at) = old.as_ref().and_then(|old| old.due_at) {
-            self.due.remove(&(at, Due::Will(session.id)));
+            self.timers.remove(&(at, Timer::Will(session.id)));
         }
         if session.persistent && (old.is_some() || session.will.is_some()) {
             let will = session.will.as_ref();
-            reaction.records.push(Record::Will {
+            reaction.records.push(BrokerRecord::Will {
                 session: session.id,
                 will: will.map(|will| (will.message.clone(), will.delay_s)),
                 due_at: will.and_then(|will| will.due_at),
@@ -25,17 +25,17 @@ impl Broker {
             // No reply waits for these records, so a departing client's last messages are stored even while the journal
             // is failing.
             if old.is_some_and(|old| old.message.retain) {
-                reaction.unpromised.push(Record::SessionEnded { session: session.id });
+                reaction.background_records.push(BrokerRecord::SessionEnded { session: session.id });
             }
             if session.is_on_disk() {
-                reaction.unpromised.push(Record::Session(Box::new(session.state())));
+                reaction.background_records.push(BrokerRecord::Session(Box::new(session.state())));
             }
         }
-        self.book(slot);
+        self.update_usage(slot);
     }
 
     /// Publishes the will of a closed connection, or schedules it if it has a delay [MQTT-3.1.2-8].
-    pub(super) fn delay_will(&mut self, now: Millis, slot: Slot, reaction: &mut Reaction) {
+    pub(super) fn delay_will(&mut self, now: Millis, slot: Slot, reaction: &mut BrokerEffects) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let Some(will) = session.will.as_ref() else { return };
         let due_at = now + u64::from(will.delay_s) * 1000;
@@ -45,18 +45,18 @@ impl Broker {
         }
         let rules = will.rules.clone();
         let will = Box::new(Will { rules, ..*Will::new(will.message.clone(), will.delay_s, Some(due_at)) });
-        self.due.insert((due_at, Due::Will(session.id)));
+        self.timers.insert((due_at, Timer::Will(session.id)));
         self.set_will(slot, Some(will), reaction);
     }
 
     /// Publishes the session's will, provided that its identity may still publish to the topic.
-    pub(super) fn publish_will(&mut self, now: Millis, slot: Slot, reaction: &mut Reaction) {
+    pub(super) fn publish_will(&mut self, now: Millis, slot: Slot, reaction: &mut BrokerEffects) {
         let Some(session) = self.sessions.get(slot) else { return };
         let Some(will) = session.will.as_ref() else { return };
         let (message, bytes) = (will.message.clone(), will.bytes);
         let (client_id, owner) = (session.client_id.clone(), session.owner.clone());
         let is_allowed = match &will.rules {
-            Some(rules) if rules.is_in_force() => rules.may_publish(&message.topic),
+            Some(rules) if rules.is_current() => rules.may_publish(&message.topic),
             _ => self.authority.may_publish(&owner, &message.topic),
         };
         if !is_allowed {
@@ -65,7 +65,7 @@ impl Broker {
                 // The will would have replaced a retained value such as "online", which is now stale.
                 self.forget_retained_of(&owner, &message.topic, reaction);
             }
-            reaction.withheld.push(Withheld { owner, client_id, topic: message.topic.clone() });
+            reaction.withheld.push(WithheldWill { owner, client_id, topic: message.topic.clone() });
             self.set_will(slot, None, reaction);
             return;
         }
@@ -74,7 +74,7 @@ impl Broker {
         let message = if expiry_s.is_some() || publisher.is_some() {
             // The will's message expiry interval starts when it is published (§3.1.3.2.4).
             let expires_at = expiry_s.map(|s| now + u64::from(s) * 1000);
-            Arc::new(Message { expires_at, publisher, ..(*message).clone() })
+            Arc::new(AppMessage { expires_at, publisher, ..(*message).clone() })
         } else {
             message
         };

@@ -23,15 +23,15 @@ use mqtt_protocol_core::mqtt::result_code::{
     AuthReasonCode, DisconnectReasonCode, PubackReasonCode, PubcompReasonCode, PubrecReasonCode, PubrelReasonCode,
 };
 
-use super::error::{Answer, Fault, PacketError, fault, forbidden, malformed};
-use super::properties::{self, Block, DOES_NOT_BELONG};
-use super::reader::{ENDLESS, OVERLONG, Reader};
-use super::{Ack, Disconnect, Packet, Reason, Version};
+use super::error::{ErrorReply, PacketError, ProtocolViolation, forbidden, malformed, violation};
+use super::properties::{self, DOES_NOT_BELONG, PropertyBlock};
+use super::reader::{ENDLESS, OVERLONG, PacketReader};
+use super::{Ack, Disconnect, Packet, ReasonCode, Version};
 
 pub use oversized::Oversized;
 pub use subscribe::FILTERS_MAX;
 
-use kind::Kind;
+use kind::PacketKind;
 
 /// A stateful packet decoder for one client connection.
 #[derive(Clone, Debug)]
@@ -45,7 +45,7 @@ pub struct Decoder {
 /// The fixed header of a packet, two to five bytes long (MQTT 5.0 §2.1).
 #[derive(Clone, Copy)]
 struct Header {
-    kind: Kind,
+    kind: PacketKind,
     flags: u8,
     length: usize,
     body: usize,
@@ -77,7 +77,7 @@ impl Decoder {
     pub fn next(&mut self, buffer: &mut BytesMut) -> Result<Option<Packet>, PacketError> {
         let Some(header) = self.header(buffer)? else { return Ok(None) };
         let Some(body) = buffer.get(header.length..header.length + header.body) else { return Ok(None) };
-        let packet = self.packet(header, &mut Reader::new(body))?;
+        let packet = self.packet(header, &mut PacketReader::new(body))?;
         buffer.advance(header.length + header.body);
         Ok(Some(packet))
     }
@@ -89,7 +89,7 @@ impl Decoder {
     pub fn next_or_discard(&mut self, buffer: &mut BytesMut) -> Result<Option<Packet>, PacketError> {
         if self.oversized.is_none() {
             match (self.next(buffer), self.version) {
-                (Err(error), Some(version)) if error.reason == Reason::PACKET_TOO_LARGE => {
+                (Err(error), Some(version)) if error.reason == ReasonCode::PACKET_TOO_LARGE => {
                     self.oversized = Some(Oversized::at_front(buffer, version).ok_or(error)?);
                 }
                 (next, _) => return next,
@@ -111,92 +111,95 @@ impl Decoder {
 
     fn header(&self, bytes: &[u8]) -> Result<Option<Header>, PacketError> {
         let Some((&first, lengths)) = bytes.split_first() else { return Ok(None) };
-        let kind = Kind::of(first >> 4);
+        let kind = PacketKind::of(first >> 4);
         let flags = first & 0x0F;
-        self.admit(kind, flags).map_err(|fault| self.refuse(kind, fault))?;
+        self.admit(kind, flags).map_err(|fault| self.reject(kind, fault))?;
         match remaining_length(lengths) {
             Some((body, bytes)) => {
                 let overlong = bytes > 1 && lengths[bytes - 1] == 0;
-                self.fits(Header { kind, flags, length: 1 + bytes, body, overlong }).map(Some)
+                self.check_size(Header { kind, flags, length: 1 + bytes, body, overlong }).map(Some)
             }
             None if lengths.len() < 4 => Ok(None),
-            None => Err(self.refuse(kind, ENDLESS)),
+            None => Err(self.reject(kind, ENDLESS)),
         }
     }
 
-    fn fits(&self, header: Header) -> Result<Header, PacketError> {
+    fn check_size(&self, header: Header) -> Result<Header, PacketError> {
         let size = header.length + header.body;
         if u32::try_from(size).is_ok_and(|size| size <= self.max_packet) {
             return Ok(header);
         }
         let what = format!("the packet has {size} bytes, the limit is {} (MQTT 5.0 §3.2.2.3.6)", self.max_packet);
-        Err(PacketError { what: what.into(), ..self.refuse(header.kind, fault(Reason::PACKET_TOO_LARGE, "")) })
+        Err(PacketError { what: what.into(), ..self.reject(header.kind, violation(ReasonCode::PACKET_TOO_LARGE, "")) })
     }
 
     /// Checks that the packet type and flags are allowed in the connection's current state (MQTT 5.0 §2.1.2, §2.1.3).
-    fn admit(&self, kind: Kind, flags: u8) -> Result<(), Fault> {
-        const FLAGS: Fault = malformed("wrong flags in the fixed header (MQTT 5.0 §2.1.3, 3.1.1 §2.2.2)");
+    fn admit(&self, kind: PacketKind, flags: u8) -> Result<(), ProtocolViolation> {
+        const FLAGS: ProtocolViolation = malformed("wrong flags in the fixed header (MQTT 5.0 §2.1.3, 3.1.1 §2.2.2)");
         let wanted = match kind {
-            Kind::Publish => return self.connected().and_then(|()| publish::check_flags(flags)),
-            Kind::Reserved => return Err(malformed("packet type 0 (MQTT 5.0 §2.1.2, 3.1.1 §2.2.1)")),
-            Kind::Auth if self.version == Some(Version::V311) => {
+            PacketKind::Publish => return self.connected().and_then(|()| publish::check_flags(flags)),
+            PacketKind::Reserved => return Err(malformed("packet type 0 (MQTT 5.0 §2.1.2, 3.1.1 §2.2.1)")),
+            PacketKind::Auth if self.version == Some(Version::V311) => {
                 return Err(malformed("packet type 15 (3.1.1 §2.2.1)"));
             }
-            Kind::Connack | Kind::Suback | Kind::Unsuback | Kind::Pingresp => {
+            PacketKind::Connack | PacketKind::Suback | PacketKind::Unsuback | PacketKind::Pingresp => {
                 return Err(forbidden("only a server may send this packet (MQTT 5.0 §2.1.2, 3.1.1 §2.2.1)"));
             }
-            Kind::Pubrel | Kind::Subscribe | Kind::Unsubscribe => 0x02,
+            PacketKind::Pubrel | PacketKind::Subscribe | PacketKind::Unsubscribe => 0x02,
             _ => 0,
         };
         match (kind, self.version) {
-            (Kind::Connect, None) => {}
-            (Kind::Connect, Some(_)) => return Err(forbidden("a second CONNECT (MQTT 5.0 §3.1, 3.1.1 §3.1)")),
+            (PacketKind::Connect, None) => {}
+            (PacketKind::Connect, Some(_)) => return Err(forbidden("a second CONNECT (MQTT 5.0 §3.1, 3.1.1 §3.1)")),
             _ => self.connected()?,
         }
         if flags == wanted { Ok(()) } else { Err(FLAGS) }
     }
 
-    fn connected(&self) -> Result<(), Fault> {
+    fn connected(&self) -> Result<(), ProtocolViolation> {
         match self.version {
             Some(_) => Ok(()),
             None => Err(forbidden("the first packet must be CONNECT (MQTT 5.0 §3.1, 3.1.1 §3.1)")),
         }
     }
 
-    fn packet(&mut self, header: Header, body: &mut Reader<'_>) -> Result<Packet, PacketError> {
+    fn packet(&mut self, header: Header, body: &mut PacketReader<'_>) -> Result<Packet, PacketError> {
         let Some(version) = self.version else {
             let connect = connect::connect(body).and_then(|connect| {
                 let overlong = header.overlong && connect.version == Version::V5;
                 if overlong { Err((OVERLONG, Some(Version::V5))) } else { Ok(connect) }
             });
-            let connect = connect.map_err(|(fault, version)| refuse_connect(fault, version))?;
+            let connect = connect.map_err(|(fault, version)| reject_connect(fault, version))?;
             self.version = Some(connect.version);
             return Ok(Packet::Connect(Box::new(connect)));
         };
         if header.overlong && version == Version::V5 {
-            return Err(self.refuse(header.kind, OVERLONG));
+            return Err(self.reject(header.kind, OVERLONG));
         }
         let packet = match header.kind {
-            Kind::Publish => publish::publish(header.flags, body, version).map(|p| Packet::Publish(Box::new(p))),
-            Kind::Puback => ack::<PubackReasonCode>(body, version).map(Packet::Puback),
-            Kind::Pubrec => ack::<PubrecReasonCode>(body, version).map(Packet::Pubrec),
-            Kind::Pubrel => ack::<PubrelReasonCode>(body, version).map(Packet::Pubrel),
-            Kind::Pubcomp => ack::<PubcompReasonCode>(body, version).map(Packet::Pubcomp),
-            Kind::Subscribe => subscribe::subscribe(body, version).map(|s| Packet::Subscribe(Box::new(s))),
-            Kind::Unsubscribe => subscribe::unsubscribe(body, version).map(|u| Packet::Unsubscribe(Box::new(u))),
-            Kind::Pingreq => body.end().map(|()| Packet::Pingreq),
-            Kind::Disconnect => disconnect(body, version).map(|d| Packet::Disconnect(Box::new(d))),
-            Kind::Auth => auth(body).map(Packet::Auth),
+            PacketKind::Publish => publish::publish(header.flags, body, version).map(|p| Packet::Publish(Box::new(p))),
+            PacketKind::Puback => ack::<PubackReasonCode>(body, version).map(Packet::Puback),
+            PacketKind::Pubrec => ack::<PubrecReasonCode>(body, version).map(Packet::Pubrec),
+            PacketKind::Pubrel => ack::<PubrelReasonCode>(body, version).map(Packet::Pubrel),
+            PacketKind::Pubcomp => ack::<PubcompReasonCode>(body, version).map(Packet::Pubcomp),
+            PacketKind::Subscribe => subscribe::subscribe(body, version).map(|s| Packet::Subscribe(Box::new(s))),
+            PacketKind::Unsubscribe => subscribe::unsubscribe(body, version).map(|u| Packet::Unsubscribe(Box::new(u))),
+            PacketKind::Pingreq => body.end().map(|()| Packet::Pingreq),
+            PacketKind::Disconnect => disconnect(body, version).map(|d| Packet::Disconnect(Box::new(d))),
+            PacketKind::Auth => auth(body).map(Packet::Auth),
             // Unreachable: `admit` has already rejected these types.
-            Kind::Reserved | Kind::Connect | Kind::Connack | Kind::Suback | Kind::Unsuback | Kind::Pingresp => {
-                Err(forbidden("not a client's packet (MQTT 5.0 §2.1.2)"))
-            }
+            PacketKind::Reserved
+            | PacketKind::Connect
+            | PacketKind::Connack
+            | PacketKind::Suback
+            | PacketKind::Unsuback
+            | PacketKind::Pingresp => Err(forbidden("not a client's packet (MQTT 5.0 §2.1.2)")),
         };
-        packet.map_err(|fault| self.refuse(header.kind, fault))
+        packet.map_err(|fault| self.reject(header.kind, fault))
     }
 
-    fn refuse(&self, kind: Kind, fault: Fault) -> PacketError {
-        refuse(self.version, kind, fault)
+    fn reject(&self, kind: PacketKind, fault: ProtocolViolation) -> PacketError {
+        reject(self.version, kind, fault)
     }
 }
 
@@ -214,29 +217,29 @@ fn remaining_length(lengths: &[u8]) -> Option<(usize, usize)> {
     None
 }
 
-fn refuse(version: Option<Version>, kind: Kind, fault: Fault) -> PacketError {
-    let answer = if version == Some(Version::V5) { Answer::Disconnect } else { Answer::Silence };
+fn reject(version: Option<Version>, kind: PacketKind, fault: ProtocolViolation) -> PacketError {
+    let answer = if version == Some(Version::V5) { ErrorReply::Disconnect } else { ErrorReply::NoReply };
     PacketError { packet: kind.name(), reason: fault.reason, what: Cow::Borrowed(fault.what), answer }
 }
 
 /// Builds the error for an invalid CONNECT. MQTT 3.1.1 sends a CONNACK only if a return code fits, and otherwise just
 /// closes (MQTT-3.1.4-1).
-fn refuse_connect(fault: Fault, version: Option<Version>) -> PacketError {
+fn reject_connect(fault: ProtocolViolation, version: Option<Version>) -> PacketError {
     let answer = match (version, fault.reason) {
-        (Some(Version::V5), _) => Answer::Connack(Version::V5),
-        (Some(Version::V311), Reason::UNSUPPORTED_PROTOCOL_VERSION | Reason::CLIENT_ID_NOT_VALID) => {
-            Answer::Connack(Version::V311)
+        (Some(Version::V5), _) => ErrorReply::Connack(Version::V5),
+        (Some(Version::V311), ReasonCode::UNSUPPORTED_PROTOCOL_VERSION | ReasonCode::CLIENT_ID_NOT_VALID) => {
+            ErrorReply::Connack(Version::V311)
         }
-        _ => Answer::Silence,
+        _ => ErrorReply::NoReply,
     };
-    PacketError { packet: Kind::Connect.name(), reason: fault.reason, what: Cow::Borrowed(fault.what), answer }
+    PacketError { packet: PacketKind::Connect.name(), reason: fault.reason, what: Cow::Borrowed(fault.what), answer }
 }
 
-const REASON: Fault = forbidden("the reason code is not valid for this packet type (MQTT 5.0 §2.4)");
+const REASON: ProtocolViolation = forbidden("the reason code is not valid for this packet type (MQTT 5.0 §2.4)");
 
 /// Decodes PUBACK, PUBREC, PUBREL or PUBCOMP (MQTT 5.0 §3.4 to §3.7). The reason code and properties are optional.
-fn ack<Code: TryFrom<u8>>(body: &mut Reader<'_>, version: Version) -> Result<Ack, Fault> {
-    let mut ack = Ack { packet_id: body.packet_id()?, reason: Reason::SUCCESS, reason_string: None };
+fn ack<Code: TryFrom<u8>>(body: &mut PacketReader<'_>, version: Version) -> Result<Ack, ProtocolViolation> {
+    let mut ack = Ack { packet_id: body.packet_id()?, reason: ReasonCode::SUCCESS, reason_string: None };
     if version == Version::V5 && !body.is_empty() {
         ack.reason = reason::<Code>(body)?;
         if !body.is_empty() {
@@ -247,21 +250,21 @@ fn ack<Code: TryFrom<u8>>(body: &mut Reader<'_>, version: Version) -> Result<Ack
     Ok(ack)
 }
 
-fn reason<Code: TryFrom<u8>>(body: &mut Reader<'_>) -> Result<Reason, Fault> {
+fn reason<Code: TryFrom<u8>>(body: &mut PacketReader<'_>) -> Result<ReasonCode, ProtocolViolation> {
     let code = body.u8()?;
-    if Code::try_from(code).is_ok() { Ok(Reason(code)) } else { Err(REASON) }
+    if Code::try_from(code).is_ok() { Ok(ReasonCode(code)) } else { Err(REASON) }
 }
 
 /// Decodes a DISCONNECT packet (MQTT 5.0 §3.14, 3.1.1 §3.14).
-fn disconnect(body: &mut Reader<'_>, version: Version) -> Result<Disconnect, Fault> {
-    let mut disconnect = Disconnect { reason: Reason::SUCCESS, session_expiry_s: None, reason_string: None };
+fn disconnect(body: &mut PacketReader<'_>, version: Version) -> Result<Disconnect, ProtocolViolation> {
+    let mut disconnect = Disconnect { reason: ReasonCode::SUCCESS, session_expiry_s: None, reason_string: None };
     if version == Version::V5 && !body.is_empty() {
         disconnect.reason = reason::<DisconnectReasonCode>(body)?;
-        if !clients_reason(disconnect.reason) {
+        if !is_client_reason(disconnect.reason) {
             return Err(forbidden("a reason code that only a server sends (MQTT 5.0 §3.14.2.1)"));
         }
         if !body.is_empty() {
-            let mut block = Block::from(body)?;
+            let mut block = PropertyBlock::from(body)?;
             while let Some(id) = block.next()? {
                 match id {
                     PropertyId::SessionExpiryInterval => disconnect.session_expiry_s = Some(block.reader().u32()?),
@@ -277,24 +280,24 @@ fn disconnect(body: &mut Reader<'_>, version: Version) -> Result<Disconnect, Fau
 }
 
 /// Returns `true` if a client may use this DISCONNECT reason code (MQTT 5.0 §3.14.2.1, table 3-10).
-fn clients_reason(reason: Reason) -> bool {
+fn is_client_reason(reason: ReasonCode) -> bool {
     matches!(reason.0, 0x00 | 0x04 | 0x80..=0x83 | 0x90 | 0x93..=0x99)
 }
 
 /// Decodes an AUTH packet (MQTT 5.0 §3.15). A client must name a method, and must not send the success code.
-fn auth(body: &mut Reader<'_>) -> Result<Reason, Fault> {
-    const NO_METHOD: Fault = forbidden("AUTH without an authentication method (MQTT 5.0 §3.15.2.2.2)");
+fn auth(body: &mut PacketReader<'_>) -> Result<ReasonCode, ProtocolViolation> {
+    const NO_METHOD: ProtocolViolation = forbidden("AUTH without an authentication method (MQTT 5.0 §3.15.2.2.2)");
     if body.is_empty() {
         return Err(forbidden("AUTH with success, which only a server sends (MQTT 5.0 §3.15.2.1)"));
     }
     let reason = reason::<AuthReasonCode>(body)?;
-    if reason == Reason::SUCCESS {
+    if reason == ReasonCode::SUCCESS {
         return Err(forbidden("AUTH with success, which only a server sends (MQTT 5.0 §3.15.2.1)"));
     }
     if body.is_empty() {
         return Err(NO_METHOD);
     }
-    let mut block = Block::from(body)?;
+    let mut block = PropertyBlock::from(body)?;
     let mut method = false;
     while let Some(id) = block.next()? {
         match id {

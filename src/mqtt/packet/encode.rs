@@ -5,7 +5,7 @@ mod body;
 use bytes::{BufMut, BytesMut};
 use mqtt_protocol_core::mqtt::packet::FixedHeader;
 
-use super::{Packet, Publish, Reason, Version};
+use super::{Packet, Publish, ReasonCode, Version};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
@@ -15,10 +15,7 @@ pub enum EncodeError {
     TooLong(usize),
     /// The packet exceeds the client's maximum packet size, so it must not be sent (MQTT 5.0 §3.1.2.11.4).
     #[error("the packet has {size} bytes, the client accepts at most {max} (MQTT 5.0 §3.1.2.11.4)")]
-    TooLarge {
-        size: usize,
-        max: u32,
-    },
+    TooLarge { size: usize, max: u32 },
     #[error("MQTT 3.1.1 does not support {0} packets")]
     NotInVersion(&'static str),
 }
@@ -33,7 +30,7 @@ const REMAINING_MAX: usize = 268_435_455;
 pub fn encode(packet: &Packet, version: Version, to: &mut BytesMut) -> Result<(), EncodeError> {
     // Fast path for plain acknowledgments, by far the most common reply.
     if let Packet::Puback(ack) | Packet::Pubrec(ack) | Packet::Pubrel(ack) | Packet::Pubcomp(ack) = packet
-        && (version == Version::V311 || (ack.reason == Reason::SUCCESS && ack.reason_string.is_none()))
+        && (version == Version::V311 || (ack.reason == ReasonCode::SUCCESS && ack.reason_string.is_none()))
     {
         let [high, low] = ack.packet_id.get().to_be_bytes();
         to.put_slice(&[first_byte(packet), 2, high, low]);
@@ -89,13 +86,13 @@ fn body_len(packet: &Packet, version: Version) -> Result<usize, EncodeError> {
 }
 
 /// Maps an MQTT 5.0 reason code to an MQTT 3.1.1 CONNACK return code (§3.2.2.3).
-pub fn return_code(reason: Reason) -> u8 {
+pub fn return_code(reason: ReasonCode) -> u8 {
     match reason {
-        Reason::SUCCESS => 0,
-        Reason::UNSUPPORTED_PROTOCOL_VERSION => 1,
-        Reason::CLIENT_ID_NOT_VALID => 2,
-        Reason::BAD_USER_NAME_OR_PASSWORD => 4,
-        Reason::NOT_AUTHORIZED | Reason::BANNED | Reason::BAD_AUTHENTICATION_METHOD => 5,
+        ReasonCode::SUCCESS => 0,
+        ReasonCode::UNSUPPORTED_PROTOCOL_VERSION => 1,
+        ReasonCode::CLIENT_ID_NOT_VALID => 2,
+        ReasonCode::BAD_USER_NAME_OR_PASSWORD => 4,
+        ReasonCode::NOT_AUTHORIZED | ReasonCode::BANNED | ReasonCode::BAD_AUTHENTICATION_METHOD => 5,
         // Everything without a code of its own becomes "server unavailable".
         _ => 3,
     }

@@ -2,36 +2,36 @@
 
 use std::borrow::Cow;
 
-use super::{Connack, Disconnect, Packet, Reason, Version};
+use super::{Connack, Disconnect, Packet, ReasonCode, Version};
 
 /// A violated protocol rule, with a description that cites the section of the standard.
 ///
 /// MQTT 5.0 §1.2 distinguishes malformed packets, which cannot be parsed, from protocol errors, which parse but are not
 /// allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Fault {
-    pub(super) reason: Reason,
+pub(super) struct ProtocolViolation {
+    pub(super) reason: ReasonCode,
     pub(super) what: &'static str,
 }
 
-pub(super) const fn malformed(what: &'static str) -> Fault {
-    Fault { reason: Reason::MALFORMED_PACKET, what }
+pub(super) const fn malformed(what: &'static str) -> ProtocolViolation {
+    ProtocolViolation { reason: ReasonCode::MALFORMED_PACKET, what }
 }
 
-pub(super) const fn forbidden(what: &'static str) -> Fault {
-    Fault { reason: Reason::PROTOCOL_ERROR, what }
+pub(super) const fn forbidden(what: &'static str) -> ProtocolViolation {
+    ProtocolViolation { reason: ReasonCode::PROTOCOL_ERROR, what }
 }
 
-pub(super) const fn fault(reason: Reason, what: &'static str) -> Fault {
-    Fault { reason, what }
+pub(super) const fn violation(reason: ReasonCode, what: &'static str) -> ProtocolViolation {
+    ProtocolViolation { reason, what }
 }
 
 /// The packet to send to a client before closing its connection because of an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ErrorReply {
     /// Send nothing, because MQTT 3.1.1 has no suitable reply or the peer may not be an MQTT client (3.1.1 §4.8,
     /// MQTT-3.1.4-1).
-    Silence,
+    NoReply,
     /// Send a CONNACK in this protocol version.
     Connack(Version),
     /// Send a DISCONNECT, which only MQTT 5.0 servers may do (MQTT 5.0 §4.13).
@@ -45,23 +45,23 @@ pub enum Answer {
 pub struct PacketError {
     /// The packet type's name in the standard, such as "PUBLISH".
     pub packet: &'static str,
-    pub reason: Reason,
+    pub reason: ReasonCode,
     /// The violated rule, with its section in the standard.
     pub what: Cow<'static, str>,
-    pub answer: Answer,
+    pub answer: ErrorReply,
 }
 
 impl PacketError {
     /// Returns the packet to send before closing, and its protocol version. CONNACK and DISCONNECT may always carry a
     /// reason string (MQTT 5.0 §3.1.2.11.7).
-    pub fn answer_packet(&self) -> Option<(Packet, Version)> {
+    pub fn reply_packet(&self) -> Option<(Packet, Version)> {
         let reason_string = Some(self.what.clone().into_owned());
         match self.answer {
-            Answer::Silence => None,
-            Answer::Connack(version) => {
+            ErrorReply::NoReply => None,
+            ErrorReply::Connack(version) => {
                 Some((Packet::Connack(Box::new(Connack { reason_string, ..Connack::refused(self.reason) })), version))
             }
-            Answer::Disconnect => {
+            ErrorReply::Disconnect => {
                 let disconnect = Disconnect { reason: self.reason, session_expiry_s: None, reason_string };
                 Some((Packet::Disconnect(Box::new(disconnect)), Version::V5))
             }
@@ -71,7 +71,7 @@ impl PacketError {
 
 impl Connack {
     /// Creates a CONNACK that rejects the connection and carries only the reason code.
-    pub fn refused(reason: Reason) -> Self {
+    pub fn refused(reason: ReasonCode) -> Self {
         Self {
             session_present: false,
             reason,

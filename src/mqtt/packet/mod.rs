@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 pub use decode::{Decoder, Oversized};
 pub use encode::{EncodeError, encode, encode_up_to, encoded_len};
-pub use error::{Answer, PacketError};
+pub use error::{ErrorReply, PacketError};
 
 /// A packet identifier, which is never zero (MQTT 5.0 §2.2.1, 3.1.1 §2.3.1).
 pub type PacketId = NonZeroU16;
@@ -37,8 +37,8 @@ pub enum QoS {
 
 /// An MQTT 5.0 reason code (§2.4). For 3.1.1, the encoder translates it into the return codes of CONNACK and SUBACK.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Reason(pub u8);
-impl Reason {
+pub struct ReasonCode(pub u8);
+impl ReasonCode {
     pub const SUCCESS: Self = Self(0x00);
     pub const DISCONNECT_WITH_WILL: Self = Self(0x04);
     pub const NO_MATCHING_SUBSCRIBERS: Self = Self(0x10);
@@ -95,16 +95,16 @@ pub enum Packet {
     Pubcomp(Ack),
     Subscribe(Box<Subscribe>),
     /// The reply to SUBSCRIBE, with the granted QoS (0, 1 or 2) or an error code for each filter.
-    Suback(Answers),
+    Suback(SubscriptionAck),
     Unsubscribe(Box<Unsubscribe>),
     /// The reply to UNSUBSCRIBE. In MQTT 3.1.1 it carries no reason codes.
-    Unsuback(Answers),
+    Unsuback(SubscriptionAck),
     Pingreq,
     Pingresp,
     /// Sent by either side in MQTT 5.0, and only by the client in 3.1.1.
     Disconnect(Box<Disconnect>),
     /// MQTT 5.0 enhanced authentication. It is decoded and then rejected, since no method is supported.
-    Auth(Reason),
+    Auth(ReasonCode),
 }
 
 /// The fields of a CONNECT packet (MQTT 5.0 §3.1).
@@ -154,7 +154,7 @@ pub struct Will {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connack {
     pub session_present: bool,
-    pub reason: Reason,
+    pub reason: ReasonCode,
     pub reason_string: Option<String>,
     pub session_expiry_s: Option<u32>,
     pub receive_maximum: Option<u16>,
@@ -201,7 +201,7 @@ pub struct Properties {
 pub struct Ack {
     pub packet_id: PacketId,
     /// The reason code, which is always success in MQTT 3.1.1.
-    pub reason: Reason,
+    pub reason: ReasonCode,
     /// Human-readable explanation, sent only if the client requested problem information.
     pub reason_string: Option<String>,
 }
@@ -246,10 +246,10 @@ pub enum RetainHandling {
 
 /// The fields of a SUBACK or UNSUBACK packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answers {
+pub struct SubscriptionAck {
     pub packet_id: PacketId,
     /// One reason code for each filter of the request, in the same order.
-    pub reasons: Vec<Reason>,
+    pub reasons: Vec<ReasonCode>,
 }
 
 /// The fields of an UNSUBSCRIBE packet (MQTT 5.0 §3.10).
@@ -264,7 +264,7 @@ pub struct Unsubscribe {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disconnect {
     /// The reason code, which is always success in MQTT 3.1.1.
-    pub reason: Reason,
+    pub reason: ReasonCode,
     /// A new session expiry interval in seconds. Only clients may send it.
     pub session_expiry_s: Option<u32>,
     pub reason_string: Option<String>,

@@ -38,13 +38,13 @@ pub enum Match<'a, K, V> {
 #[derive(Debug)]
 struct Node<K, V> {
     here: Option<Box<Slot<K, V>>>,
-    below: Option<Box<Below<K, V>>>,
+    below: Option<Box<Children<K, V>>>,
 }
 
 /// The children of a node. They are boxed separately, because most nodes are leaves.
 #[derive(Debug)]
-struct Below<K, V> {
-    named: Named<K, V>,
+struct Children<K, V> {
+    named: NamedChildren<K, V>,
     plus: Option<Box<Node<K, V>>>,
     hash: Option<Box<Slot<K, V>>>,
 }
@@ -52,7 +52,7 @@ struct Below<K, V> {
 /// The child nodes for literal level names. Most nodes have few, and a list is then as fast as a map in a third of the
 /// memory.
 #[derive(Debug)]
-enum Named<K, V> {
+enum NamedChildren<K, V> {
     Few(Vec<(Box<str>, Node<K, V>)>),
     /// Uses the standard keyed hasher, because clients choose the names and could provoke collisions.
     #[allow(clippy::box_collection)] // an inline map would double the size of the common list variant
@@ -269,13 +269,13 @@ impl<K: Copy + Ord, V> Node<K, V> {
     }
 }
 
-impl<K, V> Default for Below<K, V> {
+impl<K, V> Default for Children<K, V> {
     fn default() -> Self {
-        Self { named: Named::Few(Vec::new()), plus: None, hash: None }
+        Self { named: NamedChildren::Few(Vec::new()), plus: None, hash: None }
     }
 }
 
-impl<K, V> Named<K, V> {
+impl<K, V> NamedChildren<K, V> {
     fn is_empty(&self) -> bool {
         match self {
             Self::Few(list) => list.is_empty(),
@@ -501,14 +501,14 @@ mod tests {
         fn heap_bytes(&self) -> usize {
             let here = self.here.as_ref().map_or(0, |slot| slot.heap_bytes());
             let Some(below) = &self.below else { return here };
-            let mut bytes = here + size_of::<Below<K, V>>();
+            let mut bytes = here + size_of::<Children<K, V>>();
             let one = |name: &str, node: &Self| name.len() + node.heap_bytes();
             bytes += match &below.named {
-                Named::Few(list) => {
+                NamedChildren::Few(list) => {
                     let names = list.iter().map(|(name, node)| one(name, node)).sum::<usize>();
                     list.capacity() * size_of::<(Box<str>, Self)>() + names
                 }
-                Named::Many(map) => {
+                NamedChildren::Many(map) => {
                     // The bucket count is a power of two, with an eighth kept free. Each bucket has a control byte,
                     // plus 16 extra.
                     let buckets = (map.capacity() * 8 / 7).next_power_of_two();

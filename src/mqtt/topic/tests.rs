@@ -10,7 +10,7 @@ use super::retained::{Cursor, Retained};
 use super::subscriptions::{Match, Subscriptions};
 
 type Key = u8;
-type Found = Vec<(Option<String>, Vec<(Key, u32)>)>;
+type MatchedSubscribers = Vec<(Option<String>, Vec<(Key, u32)>)>;
 
 fn filter(text: &str) -> Filter<'_> {
     Filter::parse(text).unwrap()
@@ -63,21 +63,21 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 /// Returns the expected members of each matching filter, in order.
-fn expected(list: &BTreeMap<(String, Key), u32>, topic: &str) -> Found {
+fn expected(list: &BTreeMap<(String, Key), u32>, topic: &str) -> MatchedSubscribers {
     let mut found: BTreeMap<&str, Vec<(Key, u32)>> = BTreeMap::new();
     for ((text, key), value) in list {
         if matches(filter(text).pattern(), topic) {
             found.entry(text).or_default().push((*key, *value));
         }
     }
-    let mut found: Found =
+    let mut found: MatchedSubscribers =
         found.into_iter().map(|(text, members)| (filter(text).group().map(str::to_owned), members)).collect();
     found.sort();
     found
 }
 
-fn found(tree: &Subscriptions<Key, u32>, topic: &str) -> Found {
-    let mut found = Found::new();
+fn found(tree: &Subscriptions<Key, u32>, topic: &str) -> MatchedSubscribers {
+    let mut found = MatchedSubscribers::new();
     tree.matches(topic, |matched| {
         found.push(match matched {
             Match::Each(members) => (None, members.to_vec()),

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
-use super::apply::{ProvisionError, connect, look_error};
-use super::desired::{ClusterAt, Desired};
+use super::apply::{ProvisionError, access_error, connect};
+use super::desired::{ClusterEndpoint, DesiredSetup};
 use crate::admin::{Admin, Change, Verb, encode};
 use crate::admin_error::AdminError;
 use crate::names;
@@ -14,16 +14,16 @@ use tidegate_config::CloudConfig;
 
 /// A Pulsar permission: one action on one topic or namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Right {
+pub struct Permission {
     /// The Pulsar action, either `produce` or `consume`.
     pub action: &'static str,
     /// The resource, as `namespace/topic` or a whole `namespace`.
-    pub of: String,
+    pub resource: String,
     /// The resource's admin path, relative to `/admin/v2`.
     path: String,
 }
 
-impl Right {
+impl Permission {
     fn is_topic(&self) -> bool {
         self.path.starts_with("persistent/")
     }
@@ -31,34 +31,39 @@ impl Right {
 
 /// The result of granting or revoking a role's permissions at one cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Access {
+pub struct RolePermissions {
     pub cluster: String,
     /// Permissions that were granted or revoked, or would be in a dry run.
-    pub changed: Vec<Right>,
+    pub changed: Vec<Permission>,
     /// Permissions that the role already had. After [`revoke`], those that it keeps through a namespace-level grant.
-    pub left: Vec<Right>,
+    pub unchanged: Vec<Permission>,
 }
 
 /// Returns the permissions that gateway `node` needs.
-fn rights(tenant: &str, lanes: &[String], node: &str) -> Vec<Right> {
+fn required_permissions(tenant: &str, lanes: &[String], node: &str) -> Vec<Permission> {
     let topic = |action, topic: String| {
         let path = topic.replace("://", "/");
-        let of = path.splitn(3, '/').last().unwrap_or_default().to_owned();
-        Right { action, of, path }
+        let resource = path.splitn(3, '/').last().unwrap_or_default().to_owned();
+        Permission { action, resource, path }
     };
     let lanes = lanes.iter().map(|lane| topic("produce", names::lane_topic(tenant, lane)));
-    let mut all: Vec<Right> = lanes.collect();
+    let mut all: Vec<Permission> = lanes.collect();
     all.push(topic("produce", names::reports_topic(tenant)));
     all.push(topic("consume", names::inbox_topic(tenant, node)));
     all.push(topic("consume", names::commands_topic(tenant, node)));
     // Every model pack is a new topic, so the permission must cover the namespace.
     let path = format!("namespaces/{tenant}/{}", names::MODELS);
-    all.push(Right { action: "consume", of: names::MODELS.to_owned(), path });
+    all.push(Permission { action: "consume", resource: names::MODELS.to_owned(), path });
     all
 }
 
 /// Grants `role` the permissions that gateway `node` needs at every cluster. Its other permissions are kept.
-pub fn grant(config: &CloudConfig, node: &str, role: &str, dry_run: bool) -> Result<Vec<Access>, ProvisionError> {
+pub fn grant(
+    config: &CloudConfig,
+    node: &str,
+    role: &str,
+    dry_run: bool,
+) -> Result<Vec<RolePermissions>, ProvisionError> {
     at_each(config, node, |admin, rights| {
         let (mut changed, mut left) = (Vec::new(), Vec::new());
         for right in rights {
@@ -78,7 +83,7 @@ pub fn grant(config: &CloudConfig, node: &str, role: &str, dry_run: bool) -> Res
     })
 }
 
-fn permit(admin: &Admin, right: &Right, role: &str, actions: &[String]) -> Result<(), AdminError> {
+fn permit(admin: &Admin, right: &Permission, role: &str, actions: &[String]) -> Result<(), AdminError> {
     let path = format!("{}/permissions/{}", right.path, encode(role));
     let permission = Change { verb: Verb::Post, path, body: Some(json!(actions)) };
     let done = match admin.change(&permission) {
@@ -95,7 +100,7 @@ fn permit(admin: &Admin, right: &Right, role: &str, actions: &[String]) -> Resul
 /// Revokes all of `role`'s permissions on the resources that [`grant`] covers.
 ///
 /// The topics are then unloaded so that the change takes effect immediately. Other gateways reconnect within a second.
-pub fn revoke(config: &CloudConfig, node: &str, role: &str) -> Result<Vec<Access>, ProvisionError> {
+pub fn revoke(config: &CloudConfig, node: &str, role: &str) -> Result<Vec<RolePermissions>, ProvisionError> {
     at_each(config, node, |admin, rights| {
         let (mut changed, mut left) = (Vec::new(), Vec::new());
         for right in rights {
@@ -126,19 +131,20 @@ pub fn revoke(config: &CloudConfig, node: &str, role: &str) -> Result<Vec<Access
 fn at_each(
     config: &CloudConfig,
     node: &str,
-    mut change: impl FnMut(&Admin, Vec<Right>) -> Result<(Vec<Right>, Vec<Right>), AdminError>,
-) -> Result<Vec<Access>, ProvisionError> {
-    let Desired { tenant, clusters, .. } = Desired::from_config(config)?;
+    mut change: impl FnMut(&Admin, Vec<Permission>) -> Result<(Vec<Permission>, Vec<Permission>), AdminError>,
+) -> Result<Vec<RolePermissions>, ProvisionError> {
+    let DesiredSetup { tenant, clusters, .. } = DesiredSetup::from_config(config)?;
     let lanes: Vec<String> = config.lanes.iter().map(|lane| lane.name.clone()).collect();
-    let access = |(at, admin): (&ClusterAt, Admin)| {
-        let (changed, left) = change(&admin, rights(&tenant, &lanes, node)).map_err(|error| look_error(at, error))?;
-        Ok(Access { cluster: at.name.clone(), changed, left })
+    let access = |(at, admin): (&ClusterEndpoint, Admin)| {
+        let (changed, unchanged) =
+            change(&admin, required_permissions(&tenant, &lanes, node)).map_err(|error| access_error(at, error))?;
+        Ok(RolePermissions { cluster: at.name.clone(), changed, unchanged })
     };
     clusters.iter().zip(connect(&clusters, &config.pulsar)?).map(access).collect()
 }
 
 /// Returns the actions that `role` has on the resource, including those inherited from the namespace.
-fn actions(admin: &Admin, right: &Right, role: &str) -> Result<Vec<String>, AdminError> {
+fn actions(admin: &Admin, right: &Permission, role: &str) -> Result<Vec<String>, AdminError> {
     let path = format!("{}/permissions", right.path);
     let mut all: BTreeMap<String, Vec<String>> = admin.get(&path)?.unwrap_or_default();
     Ok(all.remove(role).unwrap_or_default())

@@ -3,17 +3,17 @@
 use std::time::{Duration, Instant};
 
 use super::conflict::Conflict;
-use super::desired::{ClusterAt, Desired, DesiredError};
+use super::desired::{ClusterEndpoint, DesiredError, DesiredSetup};
 use super::observe::{Observed, observe};
-use super::plan::{Plan, Step, plan};
+use super::plan::{ProvisionPlan, Step, plan};
 use crate::admin::Admin;
-use crate::admin_error::{AdminError, Class};
+use crate::admin_error::{AdminError, ErrorClass};
 use crate::credentials::Credentials;
 use tidegate_config::{CloudConfig, cloud};
 
 /// How long to wait for accepted changes to become visible. Brokers propagate them within a second, and replicators of
 /// busy topics appear within a few.
-const SETTLE_MAX: Duration = Duration::from_secs(30);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between two rounds of observing and applying.
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
 /// Maximum attempts for a step with a transient error, such as a topic being loaded or a broker that just started.
@@ -26,13 +26,13 @@ const REACH_PAUSE: Duration = Duration::from_millis(500);
 /// Callbacks that report the progress of provisioning.
 pub trait Progress {
     /// Called with the plan before anything is changed.
-    fn planned(&mut self, clusters: &[ClusterAt], plan: &Plan);
+    fn planned(&mut self, clusters: &[ClusterEndpoint], plan: &ProvisionPlan);
     /// Called when step `n` of `of` starts, counting from 1.
-    fn begins(&mut self, n: usize, of: usize, cluster: &str, step: &Step);
+    fn step_started(&mut self, n: usize, of: usize, cluster: &str, step: &Step);
     /// Called when the current step has finished.
-    fn done(&mut self, took: Duration);
+    fn step_finished(&mut self, took: Duration);
     /// Called when a cluster could not be reached and will be retried.
-    fn waits(&mut self, cluster: &str, error: &AdminError);
+    fn retrying(&mut self, cluster: &str, error: &AdminError);
 }
 
 /// The numbers of steps and warnings of a provisioning run.
@@ -49,10 +49,7 @@ pub enum ProvisionError {
     #[error(transparent)]
     Desired(#[from] DesiredError),
     #[error("cannot access cluster {cluster}: {error}")]
-    Look {
-        cluster: String,
-        error: Box<AdminError>,
-    },
+    Access { cluster: String, error: Box<AdminError> },
     /// The clusters' current state conflicts with the configuration. Nothing was changed.
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
     Conflicts(Vec<Conflict>),
@@ -73,18 +70,18 @@ pub enum ProvisionError {
     #[error(
         "Pulsar accepted every step, but changes are still missing after {} s: {}; run the command again, and check \
          the brokers' logs if this persists",
-        SETTLE_MAX.as_secs(),
+        CONVERGENCE_TIMEOUT.as_secs(),
         .0.join("; ")
     )]
-    NotSettled(Vec<String>),
+    NotConverged(Vec<String>),
 }
 
 impl ProvisionError {
-    pub fn class(&self) -> Class {
+    pub fn class(&self) -> ErrorClass {
         match self {
-            Self::Desired(_) | Self::Conflicts(_) => Class::Refuse,
-            Self::Look { error, .. } | Self::Step { error, .. } => error.class(),
-            Self::NotSettled(_) => Class::Retry,
+            Self::Desired(_) | Self::Conflicts(_) => ErrorClass::Refuse,
+            Self::Access { error, .. } | Self::Step { error, .. } => error.class(),
+            Self::NotConverged(_) => ErrorClass::Retry,
         }
     }
 }
@@ -101,10 +98,10 @@ pub fn provision(
     progress: &mut dyn Progress,
 ) -> Result<Summary, ProvisionError> {
     let begun = Instant::now();
-    let desired = Desired { grow, ..Desired::from_config(config)? };
+    let desired = DesiredSetup { grow, ..DesiredSetup::from_config(config)? };
     let clusters = Clusters::connect(&desired, &config.pulsar)?;
     let mut summary = Summary::default();
-    let mut seen = clusters.look(wait, progress)?;
+    let mut seen = clusters.observe_all(wait, progress)?;
     let mut next = plan(&desired, &seen).map_err(ProvisionError::Conflicts)?;
     progress.planned(&desired.clusters, &next);
     summary.warnings = next.warnings.len();
@@ -115,68 +112,68 @@ pub fn provision(
     let mut settling = None;
     while !(next.steps.is_empty() && next.waiting.is_empty()) {
         if let Some(since) = settling {
-            if Instant::elapsed(&since) > SETTLE_MAX {
-                return Err(ProvisionError::NotSettled(left(next)));
+            if Instant::elapsed(&since) > CONVERGENCE_TIMEOUT {
+                return Err(ProvisionError::NotConverged(describe_remaining(next)));
             }
             std::thread::sleep(ROUND_PAUSE);
         }
         match clusters.apply(&next, &mut summary, progress) {
             Err(ProvisionError::Step { cluster, error, .. }) if error.may_be_starting() && begun.elapsed() < wait => {
-                progress.waits(&cluster, &error);
+                progress.retrying(&cluster, &error);
                 std::thread::sleep(REACH_PAUSE);
                 continue;
             }
             applied => applied?,
         }
         settling = settling.or_else(|| Some(Instant::now()));
-        seen = clusters.look(Duration::ZERO, progress)?;
+        seen = clusters.observe_all(Duration::ZERO, progress)?;
         next = plan(&desired, &seen).map_err(ProvisionError::Conflicts)?;
     }
     Ok(summary)
 }
 
 /// Creates an admin client for each of `clusters`, in the same order.
-pub(super) fn connect(clusters: &[ClusterAt], pulsar: &cloud::Pulsar) -> Result<Vec<Admin>, ProvisionError> {
+pub(super) fn connect(clusters: &[ClusterEndpoint], pulsar: &cloud::Pulsar) -> Result<Vec<Admin>, ProvisionError> {
     let credentials = Credentials::from(pulsar);
-    let connect = |at: &ClusterAt| {
+    let connect = |at: &ClusterEndpoint| {
         let admin = Admin::new(&at.admin, &credentials, pulsar.ca_file.as_deref());
-        admin.map_err(|error| look_error(at, error))
+        admin.map_err(|error| access_error(at, error))
     };
     clusters.iter().map(connect).collect()
 }
 
-pub(super) fn look_error(at: &ClusterAt, error: AdminError) -> ProvisionError {
-    ProvisionError::Look { cluster: at.name.clone(), error: Box::new(error) }
+pub(super) fn access_error(at: &ClusterEndpoint, error: AdminError) -> ProvisionError {
+    ProvisionError::Access { cluster: at.name.clone(), error: Box::new(error) }
 }
 
-fn left(plan: Plan) -> Vec<String> {
-    let steps = plan.steps.into_iter().map(|s| format!("could not {}", s.sentence));
+fn describe_remaining(plan: ProvisionPlan) -> Vec<String> {
+    let steps = plan.steps.into_iter().map(|s| format!("could not {}", s.description));
     steps.chain(plan.waiting.into_iter().map(|r| format!("{}: {}", r.cluster, r.text))).collect()
 }
 
 struct Clusters<'a> {
-    desired: &'a Desired,
+    desired: &'a DesiredSetup,
     admins: Vec<Admin>,
 }
 
 impl<'a> Clusters<'a> {
-    fn connect(desired: &'a Desired, pulsar: &cloud::Pulsar) -> Result<Self, ProvisionError> {
+    fn connect(desired: &'a DesiredSetup, pulsar: &cloud::Pulsar) -> Result<Self, ProvisionError> {
         Ok(Self { desired, admins: connect(&desired.clusters, pulsar)? })
     }
 
     /// Reads the current state of all clusters, before any of them is changed.
-    fn look(&self, wait: Duration, progress: &mut dyn Progress) -> Result<Vec<Observed>, ProvisionError> {
+    fn observe_all(&self, wait: Duration, progress: &mut dyn Progress) -> Result<Vec<Observed>, ProvisionError> {
         let begun = Instant::now();
         let mut all = Vec::with_capacity(self.admins.len());
         for (at, admin) in self.desired.clusters.iter().zip(&self.admins) {
             let seen = loop {
                 match observe(admin, self.desired) {
                     Ok(seen) => break seen,
-                    Err(e) if e.class() == Class::Retry && begun.elapsed() < wait => {
-                        progress.waits(&at.name, &e);
+                    Err(e) if e.class() == ErrorClass::Retry && begun.elapsed() < wait => {
+                        progress.retrying(&at.name, &e);
                         std::thread::sleep(REACH_PAUSE);
                     }
-                    Err(error) => return Err(look_error(at, error)),
+                    Err(error) => return Err(access_error(at, error)),
                 }
             };
             all.push(seen);
@@ -184,19 +181,24 @@ impl<'a> Clusters<'a> {
         Ok(all)
     }
 
-    fn apply(&self, plan: &Plan, summary: &mut Summary, progress: &mut dyn Progress) -> Result<(), ProvisionError> {
+    fn apply(
+        &self,
+        plan: &ProvisionPlan,
+        summary: &mut Summary,
+        progress: &mut dyn Progress,
+    ) -> Result<(), ProvisionError> {
         for (n, step) in plan.steps.iter().enumerate() {
-            let cluster = &self.desired.clusters[step.at].name;
+            let cluster = &self.desired.clusters[step.cluster_index].name;
             let begun = Instant::now();
-            progress.begins(n + 1, plan.steps.len(), cluster, step);
-            change(&self.admins[step.at], step).map_err(|error| ProvisionError::Step {
+            progress.step_started(n + 1, plan.steps.len(), cluster, step);
+            change(&self.admins[step.cluster_index], step).map_err(|error| ProvisionError::Step {
                 cluster: cluster.clone(),
-                sentence: step.sentence.clone(),
+                sentence: step.description.clone(),
                 error: Box::new(error),
                 done: summary.steps,
             })?;
             summary.steps += 1;
-            progress.done(begun.elapsed());
+            progress.step_finished(begun.elapsed());
         }
         Ok(())
     }
@@ -208,7 +210,7 @@ fn change(admin: &Admin, step: &Step) -> Result<(), AdminError> {
     let mut pause = TRY_PAUSE;
     for _ in 1..TRIES_MAX {
         match admin.change(&step.change) {
-            Err(e) if e.class() == Class::Retry => std::thread::sleep(pause),
+            Err(e) if e.class() == ErrorClass::Retry => std::thread::sleep(pause),
             other => return other.map(|_| ()),
         }
         pause *= 2;

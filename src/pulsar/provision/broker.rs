@@ -12,7 +12,7 @@ const PRODUCERS_LOW: i64 = 10_000;
 
 /// The broker settings that affect delivery guarantees. `None` means that the broker did not report the setting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Broker {
+pub struct BrokerSettings {
     pub cluster: Option<String>,
     /// How long deduplication remembers a disconnected producer, in minutes.
     pub inactivity_minutes: Option<i64>,
@@ -26,7 +26,7 @@ pub struct Broker {
     pub evicts_backlog: bool,
 }
 
-impl Broker {
+impl BrokerSettings {
     /// Extracts the settings from the response to `GET brokers/configuration/runtime`, in which every value is a
     /// string.
     pub fn read(settings: &Map<String, Value>) -> Self {

@@ -1,6 +1,6 @@
 //! Finds all conflicts that provisioning cannot resolve, before anything is changed. [pure]
 
-use super::desired::Desired;
+use super::desired::DesiredSetup;
 use super::observe::Observed;
 use crate::names;
 
@@ -18,57 +18,40 @@ pub enum Conflict {
         /// The name that the cluster reports, or else the cluster names that it knows.
         found: String,
     },
-    #[error("cluster {at} does not know the cluster {name:?}; add a [[cluster]] for each cluster, with its service and \
-         admin URLs")]
-    UnknownCluster {
-        at: String,
-        name: String,
-    },
     #[error(
-        "lane {lane:?} has {there} partitions at {at} and {wanted} in the configuration, but Pulsar cannot remove \
-         partitions; set partitions = {there}, or use another lane name"
+        "cluster {at} does not know the cluster {name:?}; add a [[cluster]] for each cluster, with its service and \
+         admin URLs"
     )]
-    Shrink {
-        lane: String,
-        at: String,
-        there: u32,
-        wanted: u32,
-    },
+    UnknownCluster { at: String, name: String },
+    #[error(
+        "lane {lane:?} has {actual} partitions at {at} and {desired} in the configuration, but Pulsar cannot remove \
+         partitions; set partitions = {actual}, or use another lane name"
+    )]
+    Shrink { lane: String, at: String, actual: u32, desired: u32 },
     /// The configuration adds partitions to a topic that gateways may be sending to.
     ///
     /// A device's events would move to another partition, whose sequence IDs may be further ahead. The broker would
     /// then drop a resent, unconfirmed event as a duplicate.
     #[error(
-        "lane {lane:?} has {there} partitions at {at} and {wanted} in the configuration, and adding partitions can \
+        "lane {lane:?} has {actual} partitions at {at} and {desired} in the configuration, and adding partitions can \
          lose or duplicate events in flight; stop or drain every gateway (no backlog in /v1/status) and run this \
-         with --grow-partitions, or set partitions = {there}"
+         with --grow-partitions, or set partitions = {actual}"
     )]
-    Grow {
-        lane: String,
-        at: String,
-        there: u32,
-        wanted: u32,
-    },
+    Grow { lane: String, at: String, actual: u32, desired: u32 },
     #[error(
         "the topic {topic} at {at} exists without partitions, probably auto-created, and Pulsar cannot add them; \
          consume its messages and delete it, or use another lane name"
     )]
-    NotPartitioned {
-        topic: String,
-        at: String,
-    },
+    NotPartitioned { topic: String, at: String },
     #[error(
         "the topic {topic} at {at} has partitions, but a dead letter topic must have none; delete it, or rename the \
          lane"
     )]
-    Partitioned {
-        topic: String,
-        at: String,
-    },
+    Partitioned { topic: String, at: String },
 }
 
 /// Returns all conflicts between the desired state and the observed clusters.
-pub(super) fn conflicts(desired: &Desired, seen: &[Observed]) -> Vec<Conflict> {
+pub(super) fn conflicts(desired: &DesiredSetup, seen: &[Observed]) -> Vec<Conflict> {
     let mut all = Vec::new();
     for (here, seen) in desired.clusters.iter().zip(seen) {
         let itself = seen.broker.as_ref().and_then(|b| b.cluster.clone());
@@ -93,11 +76,11 @@ pub(super) fn conflicts(desired: &Desired, seen: &[Observed]) -> Vec<Conflict> {
             let full = || format!("{}/{}/{}", desired.tenant, names::TELEMETRY, topic.name);
             match (topic.partitions, there.partitions) {
                 (Some(_), 0) => all.push(Conflict::NotPartitioned { topic: full(), at }),
-                (Some(wanted), there) if there > wanted => {
-                    all.push(Conflict::Shrink { lane: topic.lane.clone(), at, there, wanted });
+                (Some(wanted), actual) if actual > wanted => {
+                    all.push(Conflict::Shrink { lane: topic.lane.clone(), at, actual, desired: wanted });
                 }
-                (Some(wanted), there) if there < wanted && !desired.grow => {
-                    all.push(Conflict::Grow { lane: topic.lane.clone(), at, there, wanted });
+                (Some(wanted), actual) if actual < wanted && !desired.grow => {
+                    all.push(Conflict::Grow { lane: topic.lane.clone(), at, actual, desired: wanted });
                 }
                 (None, n) if n > 0 => all.push(Conflict::Partitioned { topic: full(), at }),
                 _ => {}

@@ -30,10 +30,10 @@ const REPORTS_MB: i64 = 2048;
 
 /// The tenant, namespaces and topics that should exist on every cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Desired {
+pub struct DesiredSetup {
     pub tenant: String,
     /// The clusters to provision, each through its own admin URL. Never empty.
-    pub clusters: Vec<ClusterAt>,
+    pub clusters: Vec<ClusterEndpoint>,
     /// Names of the clusters that the tenant may use and that its topics are replicated to.
     pub names: Vec<String>,
     /// The tenant's namespaces.
@@ -46,7 +46,7 @@ pub struct Desired {
 
 /// The name and URLs of a Pulsar cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClusterAt {
+pub struct ClusterEndpoint {
     pub name: String,
     /// The service URL at which the other clusters reach this one.
     pub service: String,
@@ -87,29 +87,23 @@ pub struct Topic {
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DesiredError {
-    #[error("[pulsar] clusters lists {name:?}, but there is no [[cluster]] with that name; add one, or remove the name")]
-    Nowhere {
-        name: String,
-    },
+    #[error(
+        "[pulsar] clusters lists {name:?}, but there is no [[cluster]] with that name; add one, or remove the name"
+    )]
+    UndefinedCluster { name: String },
     #[error("duplicate [[cluster]] name {name:?}; rename or remove one of them")]
-    Twice {
-        name: String,
-    },
+    DuplicateCluster { name: String },
     #[error("[pulsar] clusters is empty; add the name of the cluster that `admin` points to, such as \"standalone\"")]
     NoCluster,
     #[error("the configuration has no [[lane]]; add at least one")]
     NoLane,
     #[error("two lanes need the topic {topic:?} (a lane's dead letters go to \"<lane>-dead\"); rename one of them")]
-    Topic {
-        topic: String,
-    },
+    Topic { topic: String },
     #[error("lane {lane:?} has partitions = 0; set it to at least 1")]
-    Partitions {
-        lane: String,
-    },
+    Partitions { lane: String },
 }
 
-impl Desired {
+impl DesiredSetup {
     pub fn from_config(config: &CloudConfig) -> Result<Self, DesiredError> {
         let pulsar = &config.pulsar;
         let (clusters, names) = clusters(config)?;
@@ -142,24 +136,24 @@ impl Desired {
 
 /// Returns the `[[cluster]]` entries. Without any, returns the cluster at `[pulsar] admin`, named after the first entry
 /// of `clusters`.
-fn clusters(config: &CloudConfig) -> Result<(Vec<ClusterAt>, Vec<String>), DesiredError> {
+fn clusters(config: &CloudConfig) -> Result<(Vec<ClusterEndpoint>, Vec<String>), DesiredError> {
     let pulsar = &config.pulsar;
     if config.clusters.is_empty() {
         let name = pulsar.clusters.first().ok_or(DesiredError::NoCluster)?.clone();
-        let only = ClusterAt { name, service: pulsar.service.clone(), admin: pulsar.admin.clone() };
+        let only = ClusterEndpoint { name, service: pulsar.service.clone(), admin: pulsar.admin.clone() };
         return Ok((vec![only], pulsar.clusters.clone()));
     }
     let names: Vec<String> = config.clusters.iter().map(|c| c.name.clone()).collect();
     if let Some(at) = (1..names.len()).find(|&i| names[..i].contains(&names[i])) {
-        return Err(DesiredError::Twice { name: names[at].clone() });
+        return Err(DesiredError::DuplicateCluster { name: names[at].clone() });
     }
     // Skip this check if `clusters` still has its default value.
     if pulsar.clusters != CloudConfig::default().pulsar.clusters
         && let Some(name) = pulsar.clusters.iter().find(|n| !names.contains(n))
     {
-        return Err(DesiredError::Nowhere { name: name.clone() });
+        return Err(DesiredError::UndefinedCluster { name: name.clone() });
     }
-    let at = |c: &tidegate_config::cloud::Cluster| ClusterAt {
+    let at = |c: &tidegate_config::cloud::Cluster| ClusterEndpoint {
         name: c.name.clone(),
         service: c.service.clone(),
         admin: c.admin.clone(),

@@ -22,6 +22,6 @@ pub mod plan;
 
 pub use apply::{Progress, ProvisionError, Summary, provision};
 pub use conflict::Conflict;
-pub use desired::Desired;
+pub use desired::DesiredSetup;
 pub use observe::Observed;
-pub use plan::{Plan, Step, plan};
+pub use plan::{ProvisionPlan, Step, plan};

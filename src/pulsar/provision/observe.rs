@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::broker::Broker;
-use super::desired::{Desired, Retention};
+use super::broker::BrokerSettings;
+use super::desired::{DesiredSetup, Retention};
 use crate::admin::{Admin, encode};
 use crate::admin_error::AdminError;
 use crate::names;
@@ -27,7 +27,7 @@ pub struct Observed {
     /// The desired topics that already exist.
     pub topics: BTreeMap<String, Topic>,
     /// The broker's settings, or `None` if the token may not read them.
-    pub broker: Option<Broker>,
+    pub broker: Option<BrokerSettings>,
 }
 
 /// A tenant as returned by the Pulsar admin API.
@@ -126,7 +126,7 @@ pub struct Replicator {
     pub backlog: i64,
 }
 
-pub fn observe(admin: &Admin, desired: &Desired) -> Result<Observed, AdminError> {
+pub fn observe(admin: &Admin, desired: &DesiredSetup) -> Result<Observed, AdminError> {
     let mut seen = Observed { broker: broker(admin)?, ..Observed::default() };
     for name in admin.get::<Vec<String>>("clusters")?.unwrap_or_default() {
         if let Some(data) = admin.get(&format!("clusters/{}", encode(&name)))? {
@@ -168,7 +168,7 @@ fn observe_topic(admin: &Admin, tenant: &str, name: &str, replicated: bool) -> R
     let Some(Metadata { partitions }) = admin.get(&format!("{path}/partitions"))? else { return Ok(None) };
     if partitions > PARTITIONS_MAX {
         let reason = format!("the topic has {partitions} partitions, the limit is {PARTITIONS_MAX}");
-        return Err(AdminError::Answer { url: format!("{}/admin/v2/{path}", admin.url()), reason });
+        return Err(AdminError::UnexpectedResponse { url: format!("{}/admin/v2/{path}", admin.url()), reason });
     }
     // Query each partition: a partitioned topic lists the union of their subscriptions, which hides one that is missing
     // on a single partition (seen with 4.0.7).
@@ -189,9 +189,9 @@ fn observe_topic(admin: &Admin, tenant: &str, name: &str, replicated: bool) -> R
 }
 
 /// Reads the broker's settings. Returns `None` if the token is not a superuser's.
-fn broker(admin: &Admin) -> Result<Option<Broker>, AdminError> {
+fn broker(admin: &Admin) -> Result<Option<BrokerSettings>, AdminError> {
     match admin.get::<Map<String, Value>>("brokers/configuration/runtime") {
-        Ok(settings) => Ok(settings.as_ref().map(Broker::read)),
+        Ok(settings) => Ok(settings.as_ref().map(BrokerSettings::read)),
         Err(AdminError::Refused { status: 401 | 403, .. }) => Ok(None),
         Err(e) => Err(e),
     }

@@ -12,50 +12,50 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::conflict::{Conflict, conflicts};
-use super::desired::{ClusterAt, Desired, Namespace, Retention, Topic};
+use super::desired::{ClusterEndpoint, DesiredSetup, Namespace, Retention, Topic};
 use super::observe::{Observed, Policies};
 use crate::admin::{Change, Verb, encode};
 use crate::names;
 
 /// The provisioning steps to apply, and the notes and warnings to show.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Plan {
+pub struct ProvisionPlan {
     /// The steps in the order in which they must be applied.
     pub steps: Vec<Step>,
     /// Changes that Pulsar makes asynchronously after a step and that are still pending.
-    pub waiting: Vec<Remark>,
+    pub waiting: Vec<ClusterNote>,
     /// Differences from the configuration that are deliberately left unchanged.
-    pub notes: Vec<Remark>,
+    pub notes: Vec<ClusterNote>,
     /// Settings that can lose events, but that provisioning does not change.
-    pub warnings: Vec<Remark>,
+    pub warnings: Vec<ClusterNote>,
 }
 
 /// One admin request to one cluster, with its description.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Step {
     /// Index of the cluster in [`DesiredSetup::clusters`].
-    pub at: usize,
+    pub cluster_index: usize,
     /// Human-readable description of the step.
-    pub sentence: String,
+    pub description: String,
     pub change: Change,
 }
 
 /// A human-readable note or warning about one cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Remark {
+pub struct ClusterNote {
     pub cluster: String,
     pub text: String,
 }
 
 /// Returns the steps that lead from `seen` to `desired`, or all conflicts. `seen` has one entry for each of
 /// [`DesiredSetup::clusters`].
-pub fn plan(desired: &Desired, seen: &[Observed]) -> Result<Plan, Vec<Conflict>> {
+pub fn plan(desired: &DesiredSetup, seen: &[Observed]) -> Result<ProvisionPlan, Vec<Conflict>> {
     assert_eq!(desired.clusters.len(), seen.len(), "expected one observation per cluster");
     let conflicts = conflicts(desired, seen);
     if !conflicts.is_empty() {
         return Err(conflicts);
     }
-    let mut planner = Planner { desired, plan: Plan::default(), last: Vec::new() };
+    let mut planner = Planner { desired, plan: ProvisionPlan::default(), last: Vec::new() };
     let each = || desired.clusters.iter().zip(seen).enumerate();
     each().for_each(|(at, (here, seen))| planner.clusters(at, here, seen));
     each().for_each(|(at, (_, seen))| planner.tenant(at, seen));
@@ -78,26 +78,26 @@ pub fn plan(desired: &Desired, seen: &[Observed]) -> Result<Plan, Vec<Conflict>>
 }
 
 struct Planner<'a> {
-    desired: &'a Desired,
-    plan: Plan,
+    desired: &'a DesiredSetup,
+    plan: ProvisionPlan,
     last: Vec<Step>,
 }
 
 impl Planner<'_> {
-    fn step(&mut self, at: usize, sentence: String, verb: Verb, path: String, body: Option<Value>) {
-        self.plan.steps.push(Step { at, sentence, change: Change { verb, path, body } });
+    fn step(&mut self, cluster_index: usize, description: String, verb: Verb, path: String, body: Option<Value>) {
+        self.plan.steps.push(Step { cluster_index, description, change: Change { verb, path, body } });
     }
 
     fn note(&mut self, at: usize, text: String) {
-        self.plan.notes.push(Remark { cluster: self.desired.clusters[at].name.clone(), text });
+        self.plan.notes.push(ClusterNote { cluster: self.desired.clusters[at].name.clone(), text });
     }
 
     fn warn(&mut self, at: usize, text: String) {
-        self.plan.warnings.push(Remark { cluster: self.desired.clusters[at].name.clone(), text });
+        self.plan.warnings.push(ClusterNote { cluster: self.desired.clusters[at].name.clone(), text });
     }
 
     /// Plans the registration of all other clusters at this one. The cluster's own entry is never changed.
-    fn clusters(&mut self, at: usize, here: &ClusterAt, seen: &Observed) {
+    fn clusters(&mut self, at: usize, here: &ClusterEndpoint, seen: &Observed) {
         for other in self.desired.clusters.iter().filter(|c| c.name != here.name) {
             let wanted = addresses(other);
             let path = format!("clusters/{}", encode(&other.name));
@@ -197,15 +197,15 @@ impl Planner<'_> {
         }
     }
 
-    fn replication(&mut self, at: usize, name: &str, path: &str, there: &Policies) {
+    fn replication(&mut self, cluster_index: usize, name: &str, path: &str, there: &Policies) {
         if let Some((all, added)) = union(&there.replication_clusters, &self.desired.names) {
-            let sentence = format!("replicate {name} to {} as well", list(&added));
+            let description = format!("replicate {name} to {} as well", list(&added));
             let change = Change { verb: Verb::Post, path: format!("{path}/replication"), body: Some(json!(all)) };
-            self.last.push(Step { at, sentence, change });
+            self.last.push(Step { cluster_index, description, change });
         }
         let extra = others(&there.replication_clusters, &self.desired.names);
         if !extra.is_empty() {
-            self.note(at, format!("{name} is also replicated to {}; left as it is", list(&extra)));
+            self.note(cluster_index, format!("{name} is also replicated to {}; left as it is", list(&extra)));
         }
     }
 
@@ -213,10 +213,7 @@ impl Planner<'_> {
     /// deliberately.
     fn risks(&mut self, at: usize, name: &str, there: &Policies) {
         if let Some(seconds) = there.message_ttl_in_seconds.filter(|&n| n > 0) {
-            self.warn(
-                at,
-                format!("{name} drops unconsumed events after {seconds} s: remove its message TTL"),
-            );
+            self.warn(at, format!("{name} drops unconsumed events after {seconds} s: remove its message TTL"));
         }
         if let Some(minutes) = there.subscription_expiration_time_minutes.filter(|&n| n > 0) {
             self.warn(
@@ -299,7 +296,7 @@ impl Planner<'_> {
     /// A new replicator starts at the latest message, and Pulsar creates those of existing topics some time *after* it
     /// confirms the replication change. Anything sent in between never reaches the other cluster. With 4.0.7, 3 of 16
     /// partitions still had no replicator after 170 ms.
-    fn replicators(&mut self, at: usize, here: &ClusterAt, seen: &Observed) {
+    fn replicators(&mut self, at: usize, here: &ClusterEndpoint, seen: &Observed) {
         for (name, topic) in &seen.topics {
             let mut stuck = std::collections::BTreeMap::<&String, i64>::new();
             for (i, there) in topic.replicators.iter().enumerate() {
@@ -307,7 +304,7 @@ impl Planner<'_> {
                     match there.get(other) {
                         None => {
                             let text = format!("replication of {name} (partition {i}) to {other} has not begun");
-                            self.plan.waiting.push(Remark { cluster: here.name.clone(), text });
+                            self.plan.waiting.push(ClusterNote { cluster: here.name.clone(), text });
                         }
                         Some(r) if !r.connected && r.backlog > 0 => *stuck.entry(other).or_default() += r.backlog,
                         Some(_) => {}
@@ -345,7 +342,7 @@ impl Planner<'_> {
 }
 
 /// Returns the URL fields of Pulsar's `ClusterData` for `cluster`.
-fn addresses(cluster: &ClusterAt) -> serde_json::Map<String, Value> {
+fn addresses(cluster: &ClusterEndpoint) -> serde_json::Map<String, Value> {
     let admin = cluster.admin.trim_end_matches('/');
     let mut data = serde_json::Map::new();
     let key = if admin.starts_with("https:") { "serviceUrlTls" } else { "serviceUrl" };

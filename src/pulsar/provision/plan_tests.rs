@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 use serde_json::Map;
 
-use super::super::broker::Broker;
+use super::super::broker::BrokerSettings;
 use super::super::desired::DesiredError;
 use super::super::observe;
 use super::*;
@@ -25,10 +25,10 @@ fn config(clusters: usize, partitions: u32) -> CloudConfig {
     config
 }
 
-fn fresh(desired: &Desired) -> Vec<Observed> {
-    let one = |here: &ClusterAt| Observed {
+fn fresh(desired: &DesiredSetup) -> Vec<Observed> {
+    let one = |here: &ClusterEndpoint| Observed {
         known: [(here.name.clone(), addresses(here))].into(),
-        broker: Some(Broker { cluster: Some(here.name.clone()), ..Broker::default() }),
+        broker: Some(BrokerSettings { cluster: Some(here.name.clone()), ..BrokerSettings::default() }),
         ..Observed::default()
     };
     desired.clusters.iter().map(one).collect()
@@ -125,8 +125,8 @@ fn perform_on_topic(seen: &mut Observed, verb: Verb, rest: &[&str], body: &Value
     }
 }
 
-fn perform_all(seen: &mut [Observed], plan: &Plan) {
-    plan.steps.iter().for_each(|step| perform(&mut seen[step.at], &step.change));
+fn perform_all(seen: &mut [Observed], plan: &ProvisionPlan) {
+    plan.steps.iter().for_each(|step| perform(&mut seen[step.cluster_index], &step.change));
 }
 
 /// Generates any state that an operator, an older release or an interrupted run may have left.
@@ -198,7 +198,7 @@ proptest! {
         (clusters, mut seen) in (1..4usize).prop_flat_map(|n| (Just(n), observed((0..n).map(|i| format!("c{i}")).collect()))),
         partitions in 1..8u32,
     ) {
-        let desired = Desired { grow: true, ..Desired::from_config(&config(clusters, partitions)).unwrap() };
+        let desired = DesiredSetup { grow: true, ..DesiredSetup::from_config(&config(clusters, partitions)).unwrap() };
         let before = seen.clone();
         match plan(&desired, &seen) {
             Err(conflicts) => {
@@ -242,10 +242,10 @@ fn nothing_lost(before: &Observed, after: &Observed) -> bool {
 
 #[test]
 fn a_fresh_cluster_gets_its_safety_before_its_topics() {
-    let desired = Desired { grow: true, ..Desired::from_config(&config(2, 4)).unwrap() };
+    let desired = DesiredSetup { grow: true, ..DesiredSetup::from_config(&config(2, 4)).unwrap() };
     let mut seen = fresh(&desired);
     let plan = plan(&desired, &seen).unwrap();
-    let position = |text: &str| plan.steps.iter().position(|s| s.sentence.contains(text)).unwrap();
+    let position = |text: &str| plan.steps.iter().position(|s| s.description.contains(text)).unwrap();
     assert!(position("register cluster") < position("create tenant"));
     assert!(position("create tenant") < position("create namespace tidegate/telemetry"));
     assert!(position("create namespace tidegate/telemetry") < position("create topic telemetry with 4 partitions"));
@@ -260,9 +260,9 @@ fn a_fresh_cluster_gets_its_safety_before_its_topics() {
 
 #[test]
 fn all_conflicts_are_told_at_once() {
-    let desired = Desired { grow: true, ..Desired::from_config(&config(2, 2)).unwrap() };
+    let desired = DesiredSetup { grow: true, ..DesiredSetup::from_config(&config(2, 2)).unwrap() };
     let mut seen = fresh(&desired);
-    seen[0].broker = Some(Broker { cluster: Some("standalone".into()), ..Broker::default() });
+    seen[0].broker = Some(BrokerSettings { cluster: Some("standalone".into()), ..BrokerSettings::default() });
     seen[1].topics.insert(
         "telemetry".into(),
         observe::Topic { partitions: 3, subscriptions: vec![None; 3], ..Default::default() },
@@ -278,7 +278,7 @@ fn all_conflicts_are_told_at_once() {
 
 #[test]
 fn provisioning_waits_for_every_replicator() {
-    let desired = Desired { grow: true, ..Desired::from_config(&config(2, 2)).unwrap() };
+    let desired = DesiredSetup { grow: true, ..DesiredSetup::from_config(&config(2, 2)).unwrap() };
     let mut seen = fresh(&desired);
     let first = plan(&desired, &seen).unwrap();
     perform_all(&mut seen, &first);
@@ -287,7 +287,7 @@ fn provisioning_waits_for_every_replicator() {
     topic.replicators = vec![there(false, 0), Default::default()];
     let plan_now = plan(&desired, &seen).unwrap();
     let text = "replication of telemetry (partition 1) to c1 has not begun".to_owned();
-    assert_eq!(plan_now.waiting, vec![Remark { cluster: "c0".into(), text }]);
+    assert_eq!(plan_now.waiting, vec![ClusterNote { cluster: "c0".into(), text }]);
     assert_eq!(plan_now.warnings, vec![], "one that has nothing to do may be disconnected");
 
     seen[0].topics.get_mut("telemetry").unwrap().replicators = vec![there(false, 3), there(true, 5)];
@@ -298,7 +298,7 @@ fn provisioning_waits_for_every_replicator() {
 
 #[test]
 fn low_broker_defaults_are_warned_of() {
-    let read = |text: &str| Broker::read(serde_json::from_str::<Value>(text).unwrap().as_object().unwrap());
+    let read = |text: &str| BrokerSettings::read(serde_json::from_str::<Value>(text).unwrap().as_object().unwrap());
     let low = read(
         r#"{"clusterName":"a","brokerDeduplicationProducerInactivityTimeoutMinutes":"360",
             "brokerDeduplicationMaxNumberOfProducers":"10000","ttlDurationDefaultInSeconds":"9",
@@ -319,11 +319,11 @@ fn a_configuration_that_cannot_be_meant_is_refused() {
     let of = |change: fn(&mut CloudConfig)| {
         let mut config = config(2, 1);
         change(&mut config);
-        Desired::from_config(&config).unwrap_err()
+        DesiredSetup::from_config(&config).unwrap_err()
     };
     assert_eq!(of(|c| c.lanes.clear()), DesiredError::NoLane);
-    assert_eq!(of(|c| c.clusters[1].name = "c0".into()), DesiredError::Twice { name: "c0".into() });
-    assert_eq!(of(|c| c.pulsar.clusters = vec!["c2".into()]), DesiredError::Nowhere { name: "c2".into() });
+    assert_eq!(of(|c| c.clusters[1].name = "c0".into()), DesiredError::DuplicateCluster { name: "c0".into() });
+    assert_eq!(of(|c| c.pulsar.clusters = vec!["c2".into()]), DesiredError::UndefinedCluster { name: "c2".into() });
     assert_eq!(
         of(|c| c.lanes.push(Lane { name: "telemetry-dead".into(), partitions: 1 })),
         DesiredError::Topic { topic: "telemetry-dead".into() }

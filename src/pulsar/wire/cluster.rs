@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use super::connection::{Connection, Connector};
 use super::error::LinkError;
-use super::lookup::{Lookup, Place};
+use super::lookup::{BrokerAddress, Lookup};
 use super::requests;
 
 /// The service address and connection settings of a Pulsar cluster.
@@ -12,14 +12,14 @@ use super::requests;
 pub struct Cluster {
     pub connector: Connector,
     /// The broker or proxy that receives the first lookup request.
-    pub service: Place,
+    pub service: BrokerAddress,
 }
 
 impl Cluster {
     /// Connects to `place`, which is the service address or the result of a lookup.
-    pub async fn connect(&self, place: &Place) -> Result<Connection, LinkError> {
+    pub async fn connect(&self, place: &BrokerAddress) -> Result<Connection, LinkError> {
         let connected = self.connector.connect(&place.0, place.1.as_deref()).await;
-        connected.map_err(|error| if place.0 == self.service.0 { error } else { error.of_owner() })
+        connected.map_err(|error| if place.0 == self.service.0 { error } else { error.for_owner() })
     }
 
     /// Connects to the broker of `topic`.
@@ -31,7 +31,7 @@ impl Cluster {
 /// One connection per broker, used only for requests such as lookups.
 pub struct Pool<'c> {
     cluster: &'c Cluster,
-    connections: HashMap<Place, Connection>,
+    connections: HashMap<BrokerAddress, Connection>,
 }
 
 impl<'c> Pool<'c> {
@@ -40,14 +40,14 @@ impl<'c> Pool<'c> {
     }
 
     /// Returns the connection to the broker at `place`, and opens one if necessary.
-    pub async fn connection(&mut self, place: &Place) -> Result<&mut Connection, LinkError> {
+    pub async fn connection(&mut self, place: &BrokerAddress) -> Result<&mut Connection, LinkError> {
         if !self.connections.contains_key(place) {
             self.connections.insert(place.clone(), self.cluster.connect(place).await?);
         }
         self.connections.get_mut(place).ok_or_else(|| requests::unexpected(&place.0.authority()))
     }
 
-    pub fn remove(&mut self, place: &Place) -> Option<Connection> {
+    pub fn remove(&mut self, place: &BrokerAddress) -> Option<Connection> {
         self.connections.remove(place)
     }
 
@@ -55,12 +55,12 @@ impl<'c> Pool<'c> {
     pub async fn partitions(&mut self, topic: &str) -> Result<u32, LinkError> {
         let connection = self.connection(&self.cluster.service).await?;
         let answer = connection.request("fetching the partition count", |id| requests::partitions(topic, id)).await?;
-        requests::partitions_found(&connection.broker, topic, answer)
+        requests::parse_partitions(&connection.broker, topic, answer)
     }
 
     /// Looks up the broker of each topic. The result has the same order as `topics`.
-    pub async fn owners(&mut self, topics: &[String]) -> Result<Vec<Place>, LinkError> {
-        let mut found: Vec<Option<Place>> = vec![None; topics.len()];
+    pub async fn owners(&mut self, topics: &[String]) -> Result<Vec<BrokerAddress>, LinkError> {
+        let mut found: Vec<Option<BrokerAddress>> = vec![None; topics.len()];
         let lookups = topics.iter().map(|topic| Lookup::new(&self.cluster.service, topic));
         let mut lookups: Vec<(usize, Lookup)> = lookups.enumerate().collect();
         while let Some((_, lookup)) = lookups.first() {
@@ -68,11 +68,11 @@ impl<'c> Pool<'c> {
             let (here, mut others): (Vec<_>, Vec<_>) =
                 lookups.into_iter().partition(|(_, lookup)| *lookup.next() == place);
             let connection = self.connection(&place).await?;
-            let numbered = here.iter().map(|(_, lookup)| (connection.number(), lookup));
+            let numbered = here.iter().map(|(_, lookup)| (connection.next_id(), lookup));
             let requests = numbered.map(|(id, lookup)| (id, lookup.request(id))).collect();
             let answers = connection.requests("looking up the topic", requests).await?;
             for ((index, mut lookup), answer) in here.into_iter().zip(answers) {
-                match lookup.answered(&connection.broker, answer)? {
+                match lookup.handle_response(&connection.broker, answer)? {
                     Some(owner) => found[index] = Some(owner),
                     None => others.push((index, lookup)),
                 }

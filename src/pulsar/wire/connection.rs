@@ -24,7 +24,7 @@ use super::error::LinkError;
 use super::frame::{self, Frame, Frames};
 use super::keep_alive::{Check, KeepAlive};
 use super::requests::{self, unexpected};
-use super::traffic::{Counted, Traffic};
+use super::traffic::{ByteCounter, CountingStream};
 use crate::credentials::Credentials;
 use tidegate_common::security::tls;
 use tidegate_config::edge;
@@ -41,7 +41,7 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(10);
 
 /// Delay before another connection attempt starts in parallel to a pending one. The kernel retransmits a lost SYN only
 /// after 1, 3, 7 and 15 s, but sending should resume within a second after the link recovers.
-const DIAL_AGAIN: Duration = Duration::from_millis(800);
+const DIAL_INTERVAL: Duration = Duration::from_millis(800);
 
 /// Maximum number of concurrent TCP connection attempts.
 const DIALS_MAX: usize = 8;
@@ -136,7 +136,7 @@ pub struct Connector {
     /// Total time limit for the TCP, TLS and Pulsar handshakes.
     pub connect_timeout: Duration,
     /// Counts the bytes sent and received on all connections of this connector.
-    pub traffic: Traffic,
+    pub traffic: ByteCounter,
 }
 
 /// The result of [`Connection::poll`].
@@ -178,7 +178,7 @@ impl From<&edge::Uplink> for Connector {
             ca_file: uplink.ca_file.clone(),
             identity: uplink.certificate_file.clone().zip(uplink.key_file.clone()),
             connect_timeout: uplink.connect_timeout,
-            traffic: Traffic::default(),
+            traffic: ByteCounter::default(),
         }
     }
 }
@@ -189,7 +189,7 @@ impl Connector {
         let broker = address.authority();
         let limit = self.connect_timeout;
         // Boxed, because this future is large and short-lived. Otherwise every caller's future would keep space for it.
-        timeout(limit, Box::pin(self.connect_unbounded(address, proxied))).await.map_err(|_| LinkError::Slow {
+        timeout(limit, Box::pin(self.connect_unbounded(address, proxied))).await.map_err(|_| LinkError::Timeout {
             broker,
             step: "connecting",
             limit,
@@ -198,18 +198,20 @@ impl Connector {
 
     async fn connect_unbounded(&self, address: &Address, proxied: Option<&str>) -> Result<Connection, LinkError> {
         let broker = address.authority();
-        let stream = Counted { stream: dial(address).await?, traffic: self.traffic.clone() };
+        let stream = CountingStream { stream: dial(address).await?, traffic: self.traffic.clone() };
         let io: Box<dyn Io> = if address.tls { self.secure(stream, address).await? } else { Box::new(stream) };
         let mut connection = Connection::new(io, broker, self.credentials.clone());
         connection.handshake(self.identity.is_some(), proxied).await?;
         Ok(connection)
     }
 
-    async fn secure(&self, stream: Counted, address: &Address) -> Result<Box<dyn Io>, LinkError> {
+    async fn secure(&self, stream: CountingStream, address: &Address) -> Result<Box<dyn Io>, LinkError> {
         let identity = self.identity.as_ref().map(|(certificate, key)| (certificate.as_path(), key.as_path()));
         let config = tls::client_as(self.ca_file.as_deref(), identity)?;
-        let name = ServerName::try_from(address.host.clone())
-            .map_err(|_| LinkError::Url { url: address.host.clone(), reason: "the host name is not a valid TLS server name" })?;
+        let name = ServerName::try_from(address.host.clone()).map_err(|_| LinkError::Url {
+            url: address.host.clone(),
+            reason: "the host name is not a valid TLS server name",
+        })?;
         let secured = TlsConnector::from(config).connect(name, stream).await.map_err(|reason| LinkError::Tls {
             broker: address.authority(),
             advice: tls_advice(&reason),
@@ -271,7 +273,7 @@ async fn connect_any(addresses: &[SocketAddr]) -> std::io::Result<TcpStream> {
         }
         let (address, outcome) = tokio::select! {
             Some(ended) = attempts.next() => ended,
-            () = sleep(DIAL_AGAIN) => continue,
+            () = sleep(DIAL_INTERVAL) => continue,
         };
         match outcome {
             Ok(stream) => return Ok(stream),
@@ -305,7 +307,7 @@ impl Connection {
 
     /// Wraps `io` in a connection that skips the handshake.
     #[cfg(any(test, feature = "testing"))]
-    pub fn over(io: impl Io + 'static) -> Self {
+    pub fn from_io(io: impl Io + 'static) -> Self {
         Self::new(Box::new(io), "broker".to_owned(), Credentials::None)
     }
 
@@ -341,18 +343,18 @@ impl Connection {
     }
 
     /// Returns a new ID for a request, producer or consumer.
-    pub fn number(&mut self) -> u64 {
+    pub fn next_id(&mut self) -> u64 {
         self.last_request += 1;
         self.last_request
     }
 
     /// Accepts entries of up to `bytes_max` bytes. Call it before opening a consumer.
-    pub fn take_entries(&mut self, bytes_max: usize) {
+    pub fn accept_entries(&mut self, bytes_max: usize) {
         self.frames = Frames::with_entries(bytes_max);
     }
 
     /// Sets how many bytes are read per call. Larger reads are faster for many small entries.
-    pub fn read_at_once(&mut self, bytes: usize) {
+    pub fn set_read_size(&mut self, bytes: usize) {
         self.read_bytes = bytes;
     }
 
@@ -363,7 +365,7 @@ impl Connection {
         step: &'static str,
         make: impl FnOnce(u64) -> BaseCommand,
     ) -> Result<BaseCommand, LinkError> {
-        let number = self.number();
+        let number = self.next_id();
         let answers = self.requests(step, vec![(number, make(number))]).await?;
         answers.into_iter().next().ok_or_else(|| unexpected(&self.broker))
     }
@@ -383,10 +385,10 @@ impl Connection {
             while answers.iter().any(Option::is_none) {
                 // Entries belong to a consumer that was opened earlier; the broker sends them again.
                 let Frame::Command(answer) = self.next_frame().await? else { continue };
-                if let Some(closed) = closed(&self.broker, &answer, &requests) {
+                if let Some(closed) = closed_error(&self.broker, &answer, &requests) {
                     return Err(closed);
                 }
-                let id = answered(&answer);
+                let id = response_id(&answer);
                 if let Some(i) = requests.iter().position(|(request, _)| Some(*request) == id) {
                     answers[i] = Some(*answer);
                 }
@@ -394,7 +396,7 @@ impl Connection {
             Ok(answers.into_iter().flatten().collect())
         });
         let outcome = timeout(REQUEST_TIMEOUT, exchange).await;
-        outcome.map_err(|_| LinkError::Slow { broker, step, limit: REQUEST_TIMEOUT })?
+        outcome.map_err(|_| LinkError::Timeout { broker, step, limit: REQUEST_TIMEOUT })?
     }
 
     /// Returns the next frame that the connection does not handle itself, or `None` if none arrived for [`PING_AFTER`]. Fails if the broker
@@ -555,7 +557,7 @@ pub fn is_final(code: i32) -> bool {
 }
 
 /// Returns the ID of the request that `command` responds to, if any.
-pub fn answered(command: &BaseCommand) -> Option<u64> {
+pub fn response_id(command: &BaseCommand) -> Option<u64> {
     let c = command;
     c.partition_metadata_response
         .as_ref()
@@ -571,7 +573,7 @@ pub fn answered(command: &BaseCommand) -> Option<u64> {
 /// Returns an error if `command` closes a producer or consumer that one of `requests` refers to, for example because
 /// its topic moves. The request may still get a response, or have one already, but the broker would silently ignore
 /// anything sent afterward.
-fn closed(broker: &str, command: &BaseCommand, requests: &[(u64, BaseCommand)]) -> Option<LinkError> {
+fn closed_error(broker: &str, command: &BaseCommand, requests: &[(u64, BaseCommand)]) -> Option<LinkError> {
     let (what, topic) = requests.iter().find_map(|(_, request)| {
         if let (Some(closed), Some(opened)) = (&command.close_producer, &request.producer) {
             return (closed.producer_id == opened.producer_id).then(|| ("producer", opened.topic.clone()));

@@ -14,7 +14,7 @@ fn connector() -> Connector {
         ca_file: None,
         identity: None,
         connect_timeout: Duration::from_millis(300),
-        traffic: Traffic::default(),
+        traffic: ByteCounter::default(),
     }
 }
 
@@ -104,7 +104,7 @@ async fn an_address_that_fails_at_once_does_not_end_the_attempt_at_a_slow_one() 
         streams.push(stream.unwrap());
     }
     let answer = async {
-        sleep(3 * DIAL_AGAIN).await;
+        sleep(3 * DIAL_INTERVAL).await;
         while let Ok((stream, _)) = listener.accept().await {
             streams.push(stream);
         }
@@ -146,7 +146,7 @@ async fn what_does_not_answer_or_is_no_pulsar_is_named() {
 #[tokio::test(start_paused = true)]
 async fn what_comes_slowly_is_waited_for_and_silence_ends_a_connection() {
     let (ours, mut theirs) = duplex(64);
-    let mut connection = Connection::over(ours);
+    let mut connection = Connection::from_io(ours);
     let mut frame = BytesMut::new();
     frame::command(&mut frame, &requests::flow(1, 1));
     assert!(PING_AFTER * frame.len() as u32 > 2 * SILENCE_MAX);
@@ -166,7 +166,7 @@ async fn what_comes_slowly_is_waited_for_and_silence_ends_a_connection() {
 #[tokio::test(start_paused = true)]
 async fn who_was_not_asked_is_not_taken_for_dead() {
     let (ours, theirs) = duplex(1 << 10);
-    let [mut connection, mut other] = [ours, theirs].map(Connection::over);
+    let [mut connection, mut other] = [ours, theirs].map(Connection::from_io);
     let answers = async { while other.next().await.is_ok() {} };
     let speaks = async {
         for _ in 0..10 {

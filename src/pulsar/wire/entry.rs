@@ -28,7 +28,7 @@ pub struct Limits {
 
 /// The reason why a topic entry cannot be unpacked.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unreadable {
+pub enum EntryError {
     #[error("the entry has {bytes} bytes, the limit is {max}")]
     TooLarge {
         /// The entry's size, or its declared size after decompression.
@@ -46,7 +46,7 @@ pub enum Unreadable {
     Unsupported(String),
 }
 
-impl Unreadable {
+impl EntryError {
     /// Returns a stable, machine-readable code for the error.
     pub fn reason(&self) -> &'static str {
         match self {
@@ -72,21 +72,23 @@ impl Payload {
     }
 
     /// Unpacks the entry into messages, which all get its publish time. Pulsar's marker entries contain no messages.
-    pub fn messages(self, limits: &Limits) -> Result<Vec<Self>, Unreadable> {
+    pub fn messages(self, limits: &Limits) -> Result<Vec<Self>, EntryError> {
         if self.metadata.marker_type.is_some() {
             return Ok(Vec::new());
         }
-        let too_large = |bytes| Unreadable::TooLarge { bytes, max: limits.bytes };
+        let too_large = |bytes| EntryError::TooLarge { bytes, max: limits.bytes };
         if self.is_chunk() {
             let whole = self.metadata.total_chunk_msg_size.and_then(|size| usize::try_from(size).ok());
             let unsupported = "the message was sent in chunks; disable chunking in its producer";
             return Err(match whole.filter(|bytes| *bytes > limits.bytes) {
                 Some(bytes) => too_large(bytes),
-                None => Unreadable::Unsupported(unsupported.to_owned()),
+                None => EntryError::Unsupported(unsupported.to_owned()),
             });
         }
         if self.is_opaque() {
-            return Err(Unreadable::Unsupported("the message is encrypted; disable encryption in its producer".to_owned()));
+            return Err(EntryError::Unsupported(
+                "the message is encrypted; disable encryption in its producer".to_owned(),
+            ));
         }
         let claimed = self.metadata.uncompressed_size.unwrap_or(0) as usize;
         if claimed > limits.bytes {
@@ -105,10 +107,10 @@ impl Payload {
     }
 }
 
-fn decompress(metadata: &MessageMetadata, data: Bytes) -> Result<Bytes, Unreadable> {
+fn decompress(metadata: &MessageMetadata, data: Bytes) -> Result<Bytes, EntryError> {
     let size = metadata.uncompressed_size.unwrap_or(0) as usize;
-    let failed = |e: std::io::Error| Unreadable::Damaged(format!("the entry cannot be decompressed: {e}"));
-    let plain = match CompressionType::try_from(metadata.compression.unwrap_or(0)).map_err(Unreadable::damaged)? {
+    let failed = |e: std::io::Error| EntryError::Damaged(format!("the entry cannot be decompressed: {e}"));
+    let plain = match CompressionType::try_from(metadata.compression.unwrap_or(0)).map_err(EntryError::damaged)? {
         CompressionType::None => return Ok(data),
         // Pulsar uses the raw LZ4 block format; the uncompressed size is in the metadata.
         CompressionType::Lz4 => {
@@ -123,36 +125,37 @@ fn decompress(metadata: &MessageMetadata, data: Bytes) -> Result<Bytes, Unreadab
             plain
         }
         CompressionType::Snappy => {
-            let unsupported = "the entry is compressed with Snappy; configure its producer to use LZ4, Zlib, Zstd or no compression";
-            return Err(Unreadable::Unsupported(unsupported.to_owned()));
+            let unsupported =
+                "the entry is compressed with Snappy; configure its producer to use LZ4, Zlib, Zstd or no compression";
+            return Err(EntryError::Unsupported(unsupported.to_owned()));
         }
     };
     if plain.len() != size {
-        return Err(Unreadable::damaged("the entry's size after decompression differs from its declared size"));
+        return Err(EntryError::damaged("the entry's size after decompression differs from its declared size"));
     }
     Ok(plain.into())
 }
 
 /// Splits a batch into messages. Each is encoded as metadata size, metadata and data.
-fn split(batch: &MessageMetadata, count: i32, mut data: Bytes, limits: &Limits) -> Result<Vec<Payload>, Unreadable> {
+fn split(batch: &MessageMetadata, count: i32, mut data: Bytes, limits: &Limits) -> Result<Vec<Payload>, EntryError> {
     if !(1..=limits.messages).contains(&count) {
         let max = limits.messages;
         let says = format!("the entry declares a batch of {count} messages, the allowed range is 1 to {max}");
-        return Err(Unreadable::Unsupported(says));
+        return Err(EntryError::Unsupported(says));
     }
-    let cut_off = || Unreadable::damaged("the batch ends before its last message");
+    let cut_off = || EntryError::damaged("the batch ends before its last message");
     let (mut messages, mut metadata_left) = (Vec::new(), limits.metadata_bytes);
     for _ in 0..count {
         let single = take_sized(&mut data).ok_or_else(cut_off)?;
         metadata_left = metadata_left.checked_sub(single.len()).ok_or_else(|| {
             let max = limits.metadata_bytes;
-            Unreadable::Unsupported(format!("the metadata of the batch's messages exceeds {max} bytes"))
+            EntryError::Unsupported(format!("the metadata of the batch's messages exceeds {max} bytes"))
         })?;
-        let single = SingleMessageMetadata::decode(&single[..]).map_err(Unreadable::damaged)?;
+        let single = SingleMessageMetadata::decode(&single[..]).map_err(EntryError::damaged)?;
         let size = usize::try_from(single.payload_size).ok().filter(|size| *size <= data.len()).ok_or_else(cut_off)?;
         let message = data.split_to(size);
         if !single.compacted_out.unwrap_or(false) {
-            messages.push(Payload { metadata: of_one(batch, single), data: message });
+            messages.push(Payload { metadata: message_metadata(batch, single), data: message });
         }
     }
     Ok(messages)
@@ -160,7 +163,7 @@ fn split(batch: &MessageMetadata, count: i32, mut data: Bytes, limits: &Limits) 
 
 /// Builds the metadata of one message in a batch. Copies only numbers from the batch's metadata, which can be megabytes
 /// in size for a batch of up to 100,000 messages.
-fn of_one(batch: &MessageMetadata, single: SingleMessageMetadata) -> MessageMetadata {
+fn message_metadata(batch: &MessageMetadata, single: SingleMessageMetadata) -> MessageMetadata {
     MessageMetadata {
         properties: single.properties,
         partition_key: single.partition_key,

@@ -15,37 +15,26 @@ pub enum LinkError {
     #[error(
         "{url:?} is not a service URL ({reason}); set uplink.pulsar to pulsar://host:6650 or pulsar+ssl://host:6651"
     )]
-    Url {
-        url: String,
-        reason: &'static str,
-    },
+    Url { url: String, reason: &'static str },
     #[error("cannot find the address of {host}: {reason}; check uplink.pulsar and this machine's DNS")]
-    Dns {
-        host: String,
-        reason: String,
-    },
-    #[error("cannot connect to {broker}: {reason}; check that Pulsar is running there and that no firewall blocks the \
-         connection")]
-    Connect {
-        broker: String,
-        reason: std::io::Error,
-    },
+    Dns { host: String, reason: String },
+    #[error(
+        "cannot connect to {broker}: {reason}; check that Pulsar is running there and that no firewall blocks the \
+         connection"
+    )]
+    Connect { broker: String, reason: std::io::Error },
     /// The broker that a topic lookup returned is unreachable.
     #[error(
         "the topic's broker {broker} is unreachable: {reason}; if it is running, set advertisedAddress in its \
          broker.conf to an address that gateways can reach, or set uplink.pulsar to Pulsar's proxy"
     )]
-    Owner {
+    OwnerUnreachable {
         /// The broker's host, with the port unless the DNS lookup failed.
         broker: String,
         reason: String,
     },
     #[error("TLS handshake with {broker} failed: {reason}; {advice}")]
-    Tls {
-        broker: String,
-        reason: std::io::Error,
-        advice: &'static str,
-    },
+    Tls { broker: String, reason: std::io::Error, advice: &'static str },
     /// A CA certificate, client certificate or key cannot be loaded.
     #[error("{0}; check uplink.ca_file")]
     Trust(#[from] TlsError),
@@ -53,7 +42,7 @@ pub enum LinkError {
     #[error("{0}; check uplink.{key}", key = .0.key())]
     Credentials(#[from] CredentialsError),
     #[error("timeout at broker {broker}: {step} took longer than {} ms", limit.as_millis())]
-    Slow {
+    Timeout {
         broker: String,
         /// The operation that timed out, such as "connecting".
         step: &'static str,
@@ -61,24 +50,15 @@ pub enum LinkError {
     },
     /// The peer or the operating system closed the connection.
     #[error("connection to {broker} lost: {reason}")]
-    Lost {
-        broker: String,
-        reason: String,
-    },
+    Lost { broker: String, reason: String },
     #[error("received nothing from {broker} for {} s; closing the connection", silence.as_secs())]
-    Silent {
-        broker: String,
-        silence: Duration,
-    },
+    Silent { broker: String, silence: Duration },
     /// The received bytes do not follow Pulsar's binary protocol.
     #[error(
         "invalid response from {broker}: {reason}; check that this is Pulsar's binary port (usually 6650, TLS 6651) \
          and that no captive portal intercepts the connection"
     )]
-    Protocol {
-        broker: String,
-        reason: String,
-    },
+    Protocol { broker: String, reason: String },
     #[error("broker {broker} refused {what}: {message} ({code:?}){}", advice(*code, message))]
     Refused {
         broker: String,
@@ -101,14 +81,9 @@ pub enum LinkError {
         "the inbox on {broker} holds no assignment for this gateway; correct uplink.pulsar if this is the wrong \
          cluster, or repeat the assignment if the cluster lost it"
     )]
-    NotOurs {
-        broker: String,
-    },
+    NoAssignment { broker: String },
     #[error("lookup of {topic} was redirected more than {limit} times; check the brokers' advertised addresses")]
-    Redirects {
-        topic: String,
-        limit: usize,
-    },
+    Redirects { topic: String, limit: usize },
 }
 
 /// Returns whether a broker's error message reports a reached limit. Brokers use the same error codes for that as for a
@@ -152,7 +127,9 @@ fn advice(code: ServerError, words: &str) -> &'static str {
         E::ProducerBlockedQuotaExceededError | E::ProducerBlockedQuotaExceededException => {
             "; the topic's backlog quota is exceeded: check for a subscription that is not consuming"
         }
-        E::ServiceNotReady | E::PersistenceError | E::UnknownError => "; the broker is not ready, which is usually temporary",
+        E::ServiceNotReady | E::PersistenceError | E::UnknownError => {
+            "; the broker is not ready, which is usually temporary"
+        }
         E::NotAllowedError => "; see the policies of the topic and its namespace (maxMessageSize)",
         E::TopicTerminatedError => {
             "; the topic was terminated: once the cloud has read it to its end, delete it and run `tidegate provision`"
@@ -169,13 +146,13 @@ impl LinkError {
         match self {
             Self::Url { .. } | Self::Trust(_) | Self::Credentials(_) => "configuration",
             Self::Dns { .. } => "dns",
-            Self::Connect { .. } | Self::Owner { .. } => "connect",
+            Self::Connect { .. } | Self::OwnerUnreachable { .. } => "connect",
             Self::Tls { .. } => "tls",
-            Self::Slow { .. } | Self::Silent { .. } => "timeout",
+            Self::Timeout { .. } | Self::Silent { .. } => "timeout",
             Self::Lost { .. } => "lost",
             Self::Protocol { .. } | Self::Redirects { .. } => "protocol",
             Self::Closed { .. } => "moved",
-            Self::NotOurs { .. } => "not-ours",
+            Self::NoAssignment { .. } => "not-ours",
             Self::Refused { code, .. } => match code {
                 E::AuthenticationError | E::AuthorizationError => "not-allowed",
                 E::ProducerBusy | E::ConsumerBusy => "busy",
@@ -187,12 +164,12 @@ impl LinkError {
 
     /// Converts DNS, connect and timeout errors into [`Self::OwnerUnreachable`]. Use it if the address came from a
     /// lookup instead of the configuration.
-    pub fn of_owner(self) -> Self {
+    pub fn for_owner(self) -> Self {
         match self {
-            Self::Dns { host, reason } => Self::Owner { broker: host, reason },
-            Self::Connect { broker, reason } => Self::Owner { broker, reason: reason.to_string() },
-            Self::Slow { broker, step, limit } => {
-                Self::Owner { broker, reason: format!("{step} took longer than {} ms", limit.as_millis()) }
+            Self::Dns { host, reason } => Self::OwnerUnreachable { broker: host, reason },
+            Self::Connect { broker, reason } => Self::OwnerUnreachable { broker, reason: reason.to_string() },
+            Self::Timeout { broker, step, limit } => {
+                Self::OwnerUnreachable { broker, reason: format!("{step} took longer than {} ms", limit.as_millis()) }
             }
             other => other,
         }

@@ -11,7 +11,7 @@ use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use pulsar::message::proto::{BaseCommand, CommandMessage, CommandSend, MessageMetadata, base_command};
 
-use super::entry::{Payload, Unreadable, take_sized};
+use super::entry::{EntryError, Payload, take_sized};
 use tidegate_common::sys::crc32c::CRC32C;
 
 /// Maximum frame size in bytes on a connection without consumers. The longest commands carry an error message.
@@ -69,7 +69,7 @@ pub struct Entry {
     /// Number of permits that the broker counts for this entry ([`permits`](super::permits)); `None` if it cannot be read.
     pub counted: Option<i32>,
     /// The entry's content, or the error that made it unreadable.
-    pub payload: Result<Payload, Unreadable>,
+    pub payload: Result<Payload, EntryError>,
 }
 
 /// Splits the bytes of one connection into frames. Entries that are too large are skipped without being held in memory.
@@ -93,7 +93,7 @@ impl Frames {
 
     /// Returns the number of bytes that the first frame in `input` still needs; 0 if its size is unknown or it is skipped.
     pub fn missing(&self, input: &BytesMut) -> usize {
-        let size = number(input, 0).filter(|size| self.skip == 0 && *size <= self.bytes_max());
+        let size = u32_at(input, 0).filter(|size| self.skip == 0 && *size <= self.bytes_max());
         size.map_or(0, |size| (size + 4).saturating_sub(input.len()))
     }
 
@@ -102,13 +102,13 @@ impl Frames {
         let gone = self.skip.min(input.len());
         input.advance(gone);
         self.skip -= gone;
-        let Some(size) = number(input, 0).filter(|_| self.skip == 0) else { return Ok(None) };
+        let Some(size) = u32_at(input, 0).filter(|_| self.skip == 0) else { return Ok(None) };
         let size_max = if self.entry_bytes_max.is_some() { FRAME_BYTES_SANE } else { COMMAND_BYTES_MAX };
         if !(4..=size_max).contains(&size) {
             return Err(WireError(format!("a frame of {size} bytes")));
         }
         if size > self.bytes_max() {
-            return self.refuse(input, size);
+            return self.skip_oversized(input, size);
         }
         if input.len() < size + 4 {
             return Ok(None);
@@ -128,8 +128,8 @@ impl Frames {
     }
 
     /// Skips a frame that is too large. Only its head is read, because it names the consumer.
-    fn refuse(&mut self, input: &mut BytesMut, size: usize) -> Result<Option<Frame>, WireError> {
-        let Some(command_size) = number(input, 4) else { return Ok(None) };
+    fn skip_oversized(&mut self, input: &mut BytesMut, size: usize) -> Result<Option<Frame>, WireError> {
+        let Some(command_size) = u32_at(input, 4) else { return Ok(None) };
         if command_size > HEAD_BYTES_MAX {
             return Err(WireError(format!("a command of {command_size} bytes")));
         }
@@ -141,7 +141,7 @@ impl Frames {
         let Some(magic) = input.get(after_command..after_command + 2) else { return Ok(None) };
         let size_at = after_command + if magic == MAGIC_CRC32C.to_be_bytes() { 6 } else { 0 };
         let metadata_at = size_at + 4;
-        let Some(metadata_size) = number(input, size_at) else { return Ok(None) };
+        let Some(metadata_size) = u32_at(input, size_at) else { return Ok(None) };
         let mut counted = None;
         let mut head = metadata_at;
         if metadata_size <= HEAD_BYTES_MAX {
@@ -152,14 +152,14 @@ impl Frames {
         input.advance(head);
         self.skip = (size + 4).saturating_sub(head);
         let max = self.entry_bytes_max.unwrap_or(0);
-        let payload = Err(Unreadable::TooLarge { bytes: size, max });
+        let payload = Err(EntryError::TooLarge { bytes: size, max });
         Ok(Some(Frame::Entry(Box::new(Entry { to, counted, payload }))))
     }
 }
 
 /// Decodes the metadata and payload that follow the command. The checksum is optional: brokers accept messages without
 /// one and forward them unchanged.
-fn read_message(mut rest: Bytes) -> (Option<i32>, Result<Payload, Unreadable>) {
+fn read_message(mut rest: Bytes) -> (Option<i32>, Result<Payload, EntryError>) {
     let mut is_sound = true;
     if rest.get(..2) == Some(&MAGIC_CRC32C.to_be_bytes()[..]) && rest.len() >= 6 {
         rest.advance(2);
@@ -167,21 +167,22 @@ fn read_message(mut rest: Bytes) -> (Option<i32>, Result<Payload, Unreadable>) {
         is_sound = CRC32C.checksum(&rest) == sum;
     }
     let Some(metadata) = take_sized(&mut rest) else {
-        return (None, Err(Unreadable::Damaged("the entry's metadata is longer than its frame".to_owned())));
+        return (None, Err(EntryError::Damaged("the entry's metadata is longer than its frame".to_owned())));
     };
     if !is_sound {
-        return (Some(batch_size(&metadata)), Err(Unreadable::Checksum));
+        return (Some(batch_size(&metadata)), Err(EntryError::Checksum));
     }
     match MessageMetadata::decode(&metadata[..]) {
         Ok(metadata) => (Some(metadata.num_messages_in_batch.unwrap_or(1)), Ok(Payload { metadata, data: rest })),
         // A key or a property may not be UTF-8, which proto2 clients and brokers do not check.
-        Err(e) => {
-            (Some(batch_size(&metadata)), Err(Unreadable::Damaged(format!("the entry's metadata cannot be decoded: {e}"))))
-        }
+        Err(e) => (
+            Some(batch_size(&metadata)),
+            Err(EntryError::Damaged(format!("the entry's metadata cannot be decoded: {e}"))),
+        ),
     }
 }
 
-fn number(input: &BytesMut, at: usize) -> Option<usize> {
+fn u32_at(input: &BytesMut, at: usize) -> Option<usize> {
     let bytes = input.get(at..at.checked_add(4)?)?;
     Some(u32::from_be_bytes(bytes.try_into().ok()?) as usize)
 }

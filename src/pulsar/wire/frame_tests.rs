@@ -138,12 +138,12 @@ fn only_a_whole_message_with_unreadable_metadata_is_taken_for_unreadable() {
     let mut damaged = bad.clone();
     *damaged.last_mut().unwrap() ^= 1;
     let damaged = next_entry(&mut damaged).unwrap().payload;
-    assert_eq!(damaged, Err(Unreadable::Checksum), "it may be whole when it comes again");
+    assert_eq!(damaged, Err(EntryError::Checksum), "it may be whole when it comes again");
     let mut input = bad.clone();
     input.extend_from_slice(&with_key(b"next"));
     let entry = next_entry(&mut input).unwrap();
     let id = entry.to.message_id;
-    assert!((id.ledger_id, id.entry_id) == (3, 5) && matches!(entry.payload, Err(Unreadable::Damaged(_))));
+    assert!((id.ledger_id, id.entry_id) == (3, 5) && matches!(entry.payload, Err(EntryError::Damaged(_))));
     assert!(next_entry(&mut input).unwrap().payload.is_ok() && input.is_empty());
 }
 

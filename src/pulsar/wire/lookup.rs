@@ -12,31 +12,31 @@ use super::requests::unexpected;
 const REDIRECTS_MAX: usize = 20;
 
 /// The address to connect to and, if that is a proxy, the `host:port` of the broker behind it.
-pub type Place = (Address, Option<String>);
+pub type BrokerAddress = (Address, Option<String>);
 
 /// The state of one topic lookup across redirects.
 #[derive(Clone, Debug)]
 pub struct Lookup {
     topic: String,
-    service: Place,
-    next: Place,
+    service: BrokerAddress,
+    next: BrokerAddress,
     /// The protocol's `authoritative` flag from the last redirect.
     authoritative: bool,
     redirects: usize,
 }
 
 impl Lookup {
-    pub fn new(service: &Place, topic: &str) -> Self {
+    pub fn new(service: &BrokerAddress, topic: &str) -> Self {
         let (service, next) = (service.clone(), service.clone());
         Self { topic: topic.to_owned(), service, next, authoritative: false, redirects: 0 }
     }
 
-    pub fn service(&self) -> &Place {
+    pub fn service(&self) -> &BrokerAddress {
         &self.service
     }
 
     /// Returns the broker that the next lookup request must be sent to.
-    pub fn next(&self) -> &Place {
+    pub fn next(&self) -> &BrokerAddress {
         &self.next
     }
 
@@ -55,13 +55,13 @@ impl Lookup {
     }
 
     /// Handles the response from `broker`. Returns the topic's owner, or `None` if the lookup was redirected.
-    pub fn answered(&mut self, broker: &str, answer: BaseCommand) -> Result<Option<Place>, LinkError> {
-        match located(broker, &self.service, &self.topic, answer)? {
-            Located::At(place) => Ok(Some(place)),
-            Located::Ask(..) if self.redirects == REDIRECTS_MAX => {
+    pub fn handle_response(&mut self, broker: &str, answer: BaseCommand) -> Result<Option<BrokerAddress>, LinkError> {
+        match parse_response(broker, &self.service, &self.topic, answer)? {
+            LookupResult::Found(place) => Ok(Some(place)),
+            LookupResult::Redirect(..) if self.redirects == REDIRECTS_MAX => {
                 Err(LinkError::Redirects { topic: self.topic.clone(), limit: REDIRECTS_MAX })
             }
-            Located::Ask(place, authoritative) => {
+            LookupResult::Redirect(place, authoritative) => {
                 (self.next, self.authoritative) = (place, authoritative);
                 self.redirects += 1;
                 Ok(None)
@@ -70,14 +70,19 @@ impl Lookup {
     }
 }
 
-enum Located {
+enum LookupResult {
     /// The broker that owns the topic.
-    At(Place),
+    Found(BrokerAddress),
     /// The broker to query next, and the `authoritative` flag to send to it.
-    Ask(Place, bool),
+    Redirect(BrokerAddress, bool),
 }
 
-fn located(broker: &str, service: &Place, topic: &str, answer: BaseCommand) -> Result<Located, LinkError> {
+fn parse_response(
+    broker: &str,
+    service: &BrokerAddress,
+    topic: &str,
+    answer: BaseCommand,
+) -> Result<LookupResult, LinkError> {
     let what = || format!("the lookup of {topic}");
     if let Some(error) = answer.error {
         return Err(refused(broker, what(), error.error, error.message));
@@ -100,8 +105,8 @@ fn located(broker: &str, service: &Place, topic: &str, answer: BaseCommand) -> R
         false => (owner, None),
     };
     Ok(match answer.response() {
-        LookupType::Redirect => Located::Ask(place, answer.authoritative.unwrap_or(false)),
-        _ => Located::At(place),
+        LookupType::Redirect => LookupResult::Redirect(place, answer.authoritative.unwrap_or(false)),
+        _ => LookupResult::Found(place),
     })
 }
 
@@ -120,8 +125,8 @@ mod tests {
             ..CommandLookupTopicResponse::default()
         };
         let answer = BaseCommand { lookup_topic_response: Some(answer), ..BaseCommand::default() };
-        match located("broker", &(Address::parse(service).unwrap(), None), "topic", answer) {
-            Ok(Located::At((address, None))) => Some(address.to_string()),
+        match parse_response("broker", &(Address::parse(service).unwrap(), None), "topic", answer) {
+            Ok(LookupResult::Found((address, None))) => Some(address.to_string()),
             _ => None,
         }
     }

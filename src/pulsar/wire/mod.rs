@@ -22,7 +22,7 @@ pub mod traffic;
 
 pub use cluster::{Cluster, Pool};
 pub use connection::{Address, Connection, Connector};
-pub use entry::{Payload, Unreadable};
+pub use entry::{EntryError, Payload};
 pub use error::LinkError;
 pub use frame::{Entry, Frame};
-pub use traffic::Traffic;
+pub use traffic::ByteCounter;

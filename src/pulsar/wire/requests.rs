@@ -109,7 +109,7 @@ pub fn partitions(topic: &str, request_id: u64) -> BaseCommand {
 }
 
 /// Parses the response to [`partitions`]. Returns 0 if the topic is not partitioned or does not exist.
-pub fn partitions_found(broker: &str, topic: &str, answer: BaseCommand) -> Result<u32, LinkError> {
+pub fn parse_partitions(broker: &str, topic: &str, answer: BaseCommand) -> Result<u32, LinkError> {
     let refused = |code, message| Err(refused(broker, format!("the partitions of {topic}"), code, message));
     if let Some(error) = answer.error {
         return refused(error.error, error.message);
@@ -132,7 +132,7 @@ pub fn last_message(consumer_id: u64, request_id: u64) -> BaseCommand {
 
 /// Parses the response to [`last_message`]. Returns `None` if the broker cannot read that message and therefore returns
 /// no ID.
-pub fn last_message_found(
+pub fn parse_last_message(
     broker: &str,
     topic: &str,
     answer: BaseCommand,
@@ -147,7 +147,7 @@ pub fn last_message_found(
 }
 
 /// Builds the request for a consumer's statistics, which include its backlog.
-pub fn what_is_left(consumer_id: u64, request_id: u64) -> BaseCommand {
+pub fn consumer_stats(consumer_id: u64, request_id: u64) -> BaseCommand {
     BaseCommand {
         r#type: Type::ConsumerStats as i32,
         consumer_stats: Some(CommandConsumerStats { request_id, consumer_id }),
@@ -165,7 +165,7 @@ pub fn flow(consumer_id: u64, permits: u32) -> BaseCommand {
 }
 
 /// Builds the FLOW commands that restore the permits of an entry that the broker counted as `count` messages.
-pub fn give_back(consumer_id: u64, count: i32) -> impl Iterator<Item = BaseCommand> {
+pub fn restore_permits(consumer_id: u64, count: i32) -> impl Iterator<Item = BaseCommand> {
     permits::requests(count).map(move |permits| flow(consumer_id, permits))
 }
 

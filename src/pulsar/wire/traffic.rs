@@ -11,18 +11,18 @@ use tokio::net::TcpStream;
 
 /// A shared counter of bytes sent and received. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Traffic(Arc<AtomicU64>);
+pub struct ByteCounter(Arc<AtomicU64>);
 
 /// Always equal, so that traffic does not affect the comparison of connection settings.
-impl PartialEq for Traffic {
+impl PartialEq for ByteCounter {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Traffic {}
+impl Eq for ByteCounter {}
 
-impl Traffic {
+impl ByteCounter {
     pub fn bytes(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -34,12 +34,12 @@ impl Traffic {
 
 /// A TCP stream that adds all bytes read and written to a [`ByteCounter`].
 #[derive(Debug)]
-pub struct Counted {
+pub struct CountingStream {
     pub stream: TcpStream,
-    pub traffic: Traffic,
+    pub traffic: ByteCounter,
 }
 
-impl AsyncRead for Counted {
+impl AsyncRead for CountingStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let read = ready!(Pin::new(&mut self.stream).poll_read(cx, buffer));
@@ -48,7 +48,7 @@ impl AsyncRead for Counted {
     }
 }
 
-impl AsyncWrite for Counted {
+impl AsyncWrite for CountingStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
         self.traffic.add(written);

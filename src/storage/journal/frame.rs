@@ -47,7 +47,7 @@ pub struct Header {
 
 /// The reason why a segment header cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NoHeader {
+pub enum HeaderError {
     /// The header is too short or all zeros, because the machine stopped while the segment was being created.
     Blank,
     /// The header's checksum or magic number is wrong.
@@ -73,13 +73,13 @@ impl Header {
     }
 
     /// Decodes the header from the first bytes of a segment file.
-    pub fn decode(bytes: &[u8]) -> Result<Self, NoHeader> {
-        let Some(bytes) = bytes.get(..HEADER_LEN) else { return Err(NoHeader::Blank) };
+    pub fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
+        let Some(bytes) = bytes.get(..HEADER_LEN) else { return Err(HeaderError::Blank) };
         if bytes.iter().all(|b| *b == 0) {
-            return Err(NoHeader::Blank);
+            return Err(HeaderError::Blank);
         }
         if bytes[..8] != MAGIC || u32_at(bytes, 60) != CRC32C.checksum(&bytes[..60]) {
-            return Err(NoHeader::Damaged);
+            return Err(HeaderError::Damaged);
         }
         match u32_at(bytes, 8) {
             VERSION => Ok(Self {
@@ -91,7 +91,7 @@ impl Header {
                 rewrite: u64_at(bytes, 48),
                 carried: u32_at(bytes, 56),
             }),
-            other => Err(NoHeader::Version(other)),
+            other => Err(HeaderError::Version(other)),
         }
     }
 }
@@ -107,7 +107,7 @@ pub fn push(frames: &mut Vec<u8>, record: &[u8]) {
 }
 
 /// Returns an unsealed frame without a record. Its only purpose is to record how much of the segment is durable.
-pub fn note() -> Vec<u8> {
+pub fn sync_marker() -> Vec<u8> {
     let mut frame = Vec::with_capacity(FRAME_LEN);
     push(&mut frame, &[]);
     frame
@@ -145,7 +145,7 @@ pub fn first_len(frames: &[u8]) -> usize {
 
 /// The known end of a segment's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum SegmentEnd {
     /// The records end at this offset, and all bytes before it were durable.
     At(usize),
     /// The records end with the file, and the whole file was durable.
@@ -156,35 +156,35 @@ pub enum End {
 
 /// The records and damaged ranges that [`scan`] found in a segment.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct SegmentContents {
     /// Byte ranges of the records, in order.
     pub records: Vec<Range<usize>>,
     /// Byte ranges that were once durable but are now corrupt.
     pub damage: Vec<Range<usize>>,
     /// The offset up to which the segment is known to have been durable. Except in the last segment, this is its end.
-    pub vouched: usize,
+    pub durable_len: usize,
 }
 
 /// Finds the records and the damaged ranges in `bytes`, which hold a whole segment including its header.
-pub fn scan(bytes: &[u8], header: &Header, end: End) -> Found {
+pub fn scan(bytes: &[u8], header: &Header, end: SegmentEnd) -> SegmentContents {
     let limit = match end {
-        End::At(len) => len.min(bytes.len()),
-        End::File | End::Torn => bytes.len(),
+        SegmentEnd::At(len) => len.min(bytes.len()),
+        SegmentEnd::File | SegmentEnd::Torn => bytes.len(),
     };
     let walk = walk(&bytes[..limit], header.salt);
-    let mut found = Found { vouched: limit, ..Found::default() };
+    let mut found = SegmentContents { durable_len: limit, ..SegmentContents::default() };
     let mut cut = limit;
-    if end == End::Torn {
-        found.vouched = walk.vouched.max(HEADER_LEN);
+    if end == SegmentEnd::Torn {
+        found.durable_len = walk.durable_len.max(HEADER_LEN);
         // The log ends at the first invalid bytes that are not known to have been durable. Nothing after them was
         // durable either.
-        if let Some(torn) = walk.bad.iter().find(|b| b.end > found.vouched) {
-            cut = torn.start.max(found.vouched);
+        if let Some(torn) = walk.bad.iter().find(|b| b.end > found.durable_len) {
+            cut = torn.start.max(found.durable_len);
         }
     }
     found.records = walk.records.into_iter().filter(|r| r.end <= cut).collect();
     found.damage = walk.bad.into_iter().map(|b| b.start..b.end.min(cut)).filter(|b| b.start < b.end).collect();
-    if let End::At(len) = end
+    if let SegmentEnd::At(len) = end
         && len > bytes.len()
     {
         found.damage.push(bytes.len()..len);
@@ -196,14 +196,14 @@ pub fn scan(bytes: &[u8], header: &Header, end: End) -> Found {
 pub fn is_complete(bytes: &[u8], header: &Header) -> bool {
     let end = HEADER_LEN + header.carried as usize;
     let carried = bytes.get(..end).map(|b| walk(b, header.salt));
-    carried.is_some_and(|w| w.bad.is_empty()) || walk(bytes, header.salt).vouched >= end
+    carried.is_some_and(|w| w.bad.is_empty()) || walk(bytes, header.salt).durable_len >= end
 }
 
 #[derive(Default)]
 struct Walk {
     records: Vec<Range<usize>>,
     bad: Vec<Range<usize>>,
-    vouched: usize,
+    durable_len: usize,
 }
 
 fn walk(bytes: &[u8], salt: u64) -> Walk {
@@ -211,15 +211,15 @@ fn walk(bytes: &[u8], salt: u64) -> Walk {
     let mut at = HEADER_LEN;
     while at < bytes.len() {
         match frame(bytes, at, salt) {
-            Some(f) if f.sound => {
-                walk.vouched = walk.vouched.max(f.settled);
+            Some(f) if f.is_valid => {
+                walk.durable_len = walk.durable_len.max(f.settled);
                 if f.record.start < f.record.end {
                     walk.records.push(f.record.clone());
                 }
                 at = f.record.end;
             }
             _ => {
-                let next = (at + 1..bytes.len()).find(|i| frame(bytes, *i, salt).is_some_and(|f| f.sound));
+                let next = (at + 1..bytes.len()).find(|i| frame(bytes, *i, salt).is_some_and(|f| f.is_valid));
                 let next = next.unwrap_or(bytes.len());
                 walk.bad.push(at..next);
                 at = next;
@@ -232,7 +232,7 @@ fn walk(bytes: &[u8], salt: u64) -> Walk {
 struct Frame {
     record: Range<usize>,
     settled: usize,
-    sound: bool,
+    is_valid: bool,
 }
 
 fn frame(bytes: &[u8], at: usize, salt: u64) -> Option<Frame> {
@@ -243,8 +243,8 @@ fn frame(bytes: &[u8], at: usize, salt: u64) -> Option<Frame> {
     if !possible || u32_at(head, 12) != frame_crc(&head[..12], salt, u32::try_from(at).ok()?) {
         return None;
     }
-    let sound = CRC32C.checksum(&bytes[record.clone()]) == u32_at(head, 8);
-    Some(Frame { record, settled, sound })
+    let is_valid = CRC32C.checksum(&bytes[record.clone()]) == u32_at(head, 8);
+    Some(Frame { record, settled, is_valid })
 }
 
 fn frame_crc(head: &[u8], salt: u64, offset: u32) -> u32 {
@@ -298,7 +298,7 @@ mod tests {
         (bytes, ends)
     }
 
-    fn contents(bytes: &[u8], found: &Found) -> Vec<Vec<u8>> {
+    fn contents(bytes: &[u8], found: &SegmentContents) -> Vec<Vec<u8>> {
         found.records.iter().map(|r| bytes[r.clone()].to_vec()).collect()
     }
 
@@ -309,10 +309,10 @@ mod tests {
         for bit in 0..HEADER_LEN * 8 {
             let mut wrong = bytes;
             wrong[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Header::decode(&wrong), Err(NoHeader::Damaged), "bit {bit}");
+            assert_eq!(Header::decode(&wrong), Err(HeaderError::Damaged), "bit {bit}");
         }
-        assert_eq!(Header::decode(&bytes[..63]), Err(NoHeader::Blank));
-        assert_eq!(Header::decode(&[0; 80]), Err(NoHeader::Blank));
+        assert_eq!(Header::decode(&bytes[..63]), Err(HeaderError::Blank));
+        assert_eq!(Header::decode(&[0; 80]), Err(HeaderError::Blank));
     }
 
     #[test]
@@ -321,7 +321,7 @@ mod tests {
         golden.extend(b"\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0");
         golden.extend(GOLDEN_TAIL);
         assert_eq!(segment(&[b"hello".to_vec()], &[]).0, golden);
-        let found = scan(&golden, &Header::decode(&golden).unwrap(), End::File);
+        let found = scan(&golden, &Header::decode(&golden).unwrap(), SegmentEnd::File);
         assert_eq!(contents(&golden, &found), [b"hello"]);
     }
 
@@ -340,7 +340,7 @@ mod tests {
             let at = HEADER_LEN + place.index(bytes.len() - HEADER_LEN);
             bytes[at] ^= flip;
             let hit = ends.iter().rposition(|e| *e <= at).unwrap();
-            let found = scan(&bytes, &HEADER, End::At(bytes.len()));
+            let found = scan(&bytes, &HEADER, SegmentEnd::At(bytes.len()));
             let mut expected = records;
             expected.remove(hit);
             prop_assert_eq!(contents(&bytes, &found), expected);
@@ -357,11 +357,11 @@ mod tests {
             let at = HEADER_LEN + place.index(bytes.len() - HEADER_LEN);
             let hit = ends.iter().rposition(|e| *e <= at).unwrap();
             if cut { bytes.truncate(at) } else { bytes[at] ^= flip }
-            let found = scan(&bytes, &HEADER, End::Torn);
+            let found = scan(&bytes, &HEADER, SegmentEnd::Torn);
             // Every intact frame still attests to what was durable when it was written.
             let vouched = (0..records.len()).filter(|i| if cut { *i < hit } else { *i != hit })
                 .map(|i| settled[i]).max().unwrap_or(0);
-            prop_assert_eq!(found.vouched, ends[vouched]);
+            prop_assert_eq!(found.durable_len, ends[vouched]);
             let mut expected = records;
             if hit < vouched { expected.remove(hit); } else { expected.truncate(hit); }
             prop_assert_eq!(contents(&bytes, &found), expected);
@@ -372,7 +372,7 @@ mod tests {
         fn arbitrary_bytes_are_no_records(noise in prop::collection::vec(any::<u8>(), 0..300)) {
             let mut bytes = HEADER.encode().to_vec();
             bytes.extend(noise);
-            for end in [End::File, End::Torn, End::At(200)] {
+            for end in [SegmentEnd::File, SegmentEnd::Torn, SegmentEnd::At(200)] {
                 prop_assert!(scan(&bytes, &HEADER, end).records.is_empty());
             }
         }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::Settings;
 use super::frame::{self, Header};
-use super::meter::Meter;
+use super::metrics::JournalMetrics;
 use super::segment::{self, Segment};
 use tidegate_common::sys::files;
 
@@ -14,7 +14,7 @@ const DAMAGED_MAX: usize = 2;
 
 /// A segment that no longer receives writes, because it is complete or a write to it failed.
 #[derive(Clone, Copy, Debug)]
-pub struct Kept {
+pub struct SealedSegment {
     pub(super) number: u64,
     pub(super) bytes: u64,
     /// Whether the file is kept for inspection instead of being removed.
@@ -23,7 +23,7 @@ pub struct Kept {
 
 /// The last segment of the log and its valid length in bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Tail {
+pub struct LogEnd {
     pub(super) number: u64,
     pub(super) len: u32,
 }
@@ -33,29 +33,29 @@ pub struct Tail {
 pub struct Log {
     pub(super) dir: PathBuf,
     pub(super) settings: Settings,
-    pub(super) meter: Meter,
+    pub(super) metrics: JournalMetrics,
     /// All segments except the open one, oldest first.
-    pub(super) kept: Vec<Kept>,
+    pub(super) sealed: Vec<SealedSegment>,
     /// Numbers of invalid segments that must be deleted before a rewrite starts.
-    pub(super) refuse: Vec<u64>,
+    pub(super) abandoned: Vec<u64>,
     /// Numbers of the damaged segments that are kept for inspection.
-    pub(super) aside: Vec<u64>,
+    pub(super) quarantined: Vec<u64>,
     pub(super) open: Option<Segment>,
-    pub(super) tail: Tail,
+    pub(super) tail: LogEnd,
     /// Frames found after the tail at startup that are not known to be durable, because a sync may have failed. They
     /// are written again into the first new segment.
     pub(super) carry: Vec<u8>,
     /// Segments found at startup that become obsolete once the first new segment is written.
-    pub(super) garbage: Vec<Kept>,
+    pub(super) garbage: Vec<SealedSegment>,
     pub(super) next: u64,
     pub(super) void_below: u64,
     /// First segment of the running compaction.
-    pub(super) tidy_from: Option<u64>,
+    pub(super) compaction_from: Option<u64>,
     /// Size limit of the log in bytes: a third of the configured total, or of the available disk space if that is less.
     /// This leaves space for a rewrite, unless other writers use it up.
-    pub(super) share: u64,
+    pub(super) disk_limit: u64,
     /// The first segment of the running rewrite, and the end of the log before it.
-    pub(super) rewrite: Option<(u64, Tail)>,
+    pub(super) rewrite: Option<(u64, LogEnd)>,
 }
 
 impl Log {
@@ -64,22 +64,22 @@ impl Log {
         while !frames.is_empty() {
             let max = self.settings.segment_bytes_max;
             let Some(segment) = &mut self.open else {
-                self.turn_over()?;
+                self.rotate()?;
                 continue;
             };
-            let (mut bytes, _) = frame::fitting(frames, segment.room(max));
+            let (mut bytes, _) = frame::fitting(frames, segment.remaining(max));
             if bytes == 0 && segment.is_empty() {
                 bytes = frame::first_len(frames);
             }
             if bytes == 0 {
-                self.turn_over()?;
+                self.rotate()?;
                 continue;
             }
             let (now, later) = frames.split_at_mut(bytes);
             segment.write(now)?;
-            self.meter.written_bytes.inc_by(bytes as u64);
+            self.metrics.written_bytes.inc_by(bytes as u64);
             if !self.settings.durable {
-                segment.settle();
+                segment.assume_durable();
             }
             frames = later;
         }
@@ -89,22 +89,22 @@ impl Log {
     /// Syncs the open segment if it has unsynced writes.
     pub fn sync(&mut self) -> io::Result<()> {
         match &mut self.open {
-            Some(segment) if segment.unsynced() => segment.sync(&self.meter),
+            Some(segment) if segment.unsynced() => segment.sync(&self.metrics),
             _ => Ok(()),
         }
     }
 
     /// Writes a sync marker if needed, so that recovery can tell corruption of durable bytes from a torn write.
-    pub fn note(&mut self) -> io::Result<()> {
+    pub fn write_sync_marker(&mut self) -> io::Result<()> {
         match &mut self.open {
-            Some(segment) if segment.wants_note() => segment.note(),
+            Some(segment) if segment.needs_sync_marker() => segment.write_sync_marker(),
             _ => Ok(()),
         }
     }
 
     /// Seals the open segment, if any, and starts the next. Syncs first, because the new header declares the earlier
     /// bytes durable.
-    fn turn_over(&mut self) -> io::Result<u64> {
+    fn rotate(&mut self) -> io::Result<u64> {
         self.sync()?;
         let header = Header {
             number: self.next,
@@ -116,76 +116,76 @@ impl Log {
         };
         self.next += 1;
         let made = Segment::create(&self.dir, header, &mut self.carry, self.settings.durable);
-        let made = made.inspect_err(|_| self.refuse.push(header.number))?;
+        let made = made.inspect_err(|_| self.abandoned.push(header.number))?;
         self.carry = Vec::new();
         self.retire();
         self.open = Some(made);
         self.clear_garbage();
-        self.measure();
+        self.update_disk_limit();
         Ok(header.number)
     }
 
     /// Recomputes [`Log::disk_limit`] from the free disk space. Once per segment is enough: if the disk fills up in
     /// between, a write fails.
-    pub fn measure(&mut self) {
+    pub fn update_disk_limit(&mut self) {
         let free = files::free_bytes(&self.dir).unwrap_or(u64::MAX);
-        self.share = self.settings.total_bytes_max.min(self.bytes().saturating_add(free)) / 3;
+        self.disk_limit = self.settings.total_bytes_max.min(self.bytes().saturating_add(free)) / 3;
     }
 
-    fn end(&self) -> Tail {
-        self.open.as_ref().map_or(self.tail, |s| Tail { number: s.number, len: s.settled })
+    fn end(&self) -> LogEnd {
+        self.open.as_ref().map_or(self.tail, |s| LogEnd { number: s.number, len: s.settled })
     }
 
     fn retire(&mut self) {
         if let Some(old) = self.open.take() {
-            self.tail = Tail { number: old.number, len: old.settled };
-            self.kept.push(Kept { number: old.number, bytes: old.len.into(), damaged: false });
+            self.tail = LogEnd { number: old.number, len: old.settled };
+            self.sealed.push(SealedSegment { number: old.number, bytes: old.len.into(), damaged: false });
         }
     }
 
     /// Starts a compaction in a new segment.
-    pub fn begin_tidying(&mut self) -> io::Result<()> {
+    pub fn begin_compaction(&mut self) -> io::Result<()> {
         if !self.carry.is_empty() {
-            self.turn_over()?; // the carried frames belong to the superseded part
+            self.rotate()?; // the carried frames belong to the superseded part
         }
-        self.tidy_from = Some(self.turn_over()?);
+        self.compaction_from = Some(self.rotate()?);
         Ok(())
     }
 
     /// Durably marks the segments from before the compaction as superseded, then deletes them. Does nothing if no
     /// compaction is running.
-    pub fn finish_tidying(&mut self) -> io::Result<()> {
-        let Some(from) = self.tidy_from else { return Ok(()) };
+    pub fn finish_compaction(&mut self) -> io::Result<()> {
+        let Some(from) = self.compaction_from else { return Ok(()) };
         // Sync even if the journal is not durable. Otherwise a power cut between the deletion and the kernel's
         // writeback would lose all state instead of the last few seconds.
         if let Some(segment) = &mut self.open {
-            segment.sync(&self.meter)?;
+            segment.sync(&self.metrics)?;
         }
         let durable = std::mem::replace(&mut self.settings.durable, true);
         let before = (self.void_below, self.rewrite);
         (self.void_below, self.rewrite) = (from, None);
-        let made = self.turn_over();
+        let made = self.rotate();
         self.settings.durable = durable;
         if made.is_err() {
             (self.void_below, self.rewrite) = before;
         }
         made?;
-        self.tidy_from = None;
+        self.compaction_from = None;
         self.remove_before(from);
-        self.meter.tidyings.inc();
+        self.metrics.compactions.inc();
         Ok(())
     }
 
     fn remove_before(&mut self, from: u64) {
-        let (void, kept) = std::mem::take(&mut self.kept).into_iter().partition(|k| k.number < from);
-        self.kept = kept;
+        let (void, kept) = std::mem::take(&mut self.sealed).into_iter().partition(|k| k.number < from);
+        self.sealed = kept;
         self.garbage.extend(void);
         self.clear_garbage();
     }
 
     /// Deletes superseded segments and renames damaged ones. Failures are retried at the next rotation.
     fn clear_garbage(&mut self) {
-        let (dir, aside) = (&self.dir, &mut self.aside);
+        let (dir, aside) = (&self.dir, &mut self.quarantined);
         self.garbage.retain(|kept| {
             let path = dir.join(segment::name(kept.number));
             let gone = if kept.damaged {
@@ -208,30 +208,30 @@ impl Log {
     pub fn fail(&mut self) {
         self.retire();
         self.carry = Vec::new(); // the rewrite includes these records
-        self.tidy_from = None;
+        self.compaction_from = None;
         if let Some((from, tail)) = self.rewrite.take() {
-            self.refuse.extend(self.kept.iter().filter(|k| k.number >= from).map(|k| k.number));
-            self.kept.retain(|k| k.number < from);
+            self.abandoned.extend(self.sealed.iter().filter(|k| k.number >= from).map(|k| k.number));
+            self.sealed.retain(|k| k.number < from);
             self.tail = tail;
         }
-        self.refuse.sort_unstable();
-        self.refuse.dedup();
+        self.abandoned.sort_unstable();
+        self.abandoned.dedup();
     }
 
     /// Starts a rewrite of all live records in a new segment. Fails if the disk is still not writable.
-    pub fn begin_rewriting(&mut self) -> io::Result<()> {
-        self.clear_refuse()?;
+    pub fn begin_rewrite(&mut self) -> io::Result<()> {
+        self.remove_abandoned()?;
         self.rewrite = Some((self.next, self.tail));
-        self.begin_tidying()
+        self.begin_compaction()
     }
 
     /// Deletes abandoned segments, newest first and with a directory sync after each. The newest one may mark the
     /// others as complete.
-    fn clear_refuse(&mut self) -> io::Result<()> {
-        while let Some(number) = self.refuse.last() {
+    fn remove_abandoned(&mut self) -> io::Result<()> {
+        while let Some(number) = self.abandoned.last() {
             segment::remove(&self.dir.join(segment::name(*number)))?;
             files::sync_dir(&self.dir)?;
-            self.refuse.pop();
+            self.abandoned.pop();
         }
         Ok(())
     }
@@ -239,11 +239,11 @@ impl Log {
     /// Returns the size of the log's segments on disk, in bytes.
     pub fn bytes(&self) -> u64 {
         let open = self.open.as_ref().map_or(0, |s| u64::from(s.len));
-        self.kept.iter().chain(&self.garbage).map(|k| k.bytes).sum::<u64>() + open
+        self.sealed.iter().chain(&self.garbage).map(|k| k.bytes).sum::<u64>() + open
     }
 
     pub fn segments(&self) -> usize {
-        self.kept.len() + usize::from(self.open.is_some())
+        self.sealed.len() + usize::from(self.open.is_some())
     }
 
     /// Returns whether the open segment has unsynced writes.
@@ -252,7 +252,7 @@ impl Log {
     }
 
     /// Returns whether [`Log::write_sync_marker`] would write a marker.
-    pub fn wants_note(&self) -> bool {
-        self.open.as_ref().is_some_and(Segment::wants_note)
+    pub fn needs_sync_marker(&self) -> bool {
+        self.open.as_ref().is_some_and(Segment::needs_sync_marker)
     }
 }

@@ -18,15 +18,15 @@
 //! into a third. If the disk has less space, that space is split instead.
 
 mod frame;
-pub mod line;
 mod log;
-mod meter;
-mod restore;
+mod metrics;
+mod recovery;
+pub mod running_timeline;
 mod segment;
 mod shared;
 #[cfg(test)]
 mod tests;
-pub mod time_line;
+pub mod timeline;
 mod writer;
 
 use std::fmt;
@@ -37,13 +37,13 @@ use std::thread::JoinHandle;
 use tokio::sync::watch;
 
 pub use frame::RECORD_BYTES_MAX;
-pub use meter::{Meter, Meters};
+pub use metrics::{JournalMetrics, JournalMetricsFamily};
 #[cfg(test)]
 pub use segment::faults;
 pub use shared::QUEUE_BYTES_MAX;
 
 use log::Log;
-use shared::Shared;
+use shared::SharedJournal;
 use tidegate_common::sys::files::{self, DirLock};
 use tidegate_common::sys::tasks;
 use writer::Writer;
@@ -81,7 +81,7 @@ pub struct Progress {
     /// The reason why the journal currently rejects appends, if it is failing.
     pub failing: Option<Arc<str>>,
     /// Whether [`Journal::compact`] would start a compaction.
-    pub tidy_due: bool,
+    pub compaction_due: bool,
     /// Whether the journal is closed and its writer thread has finished.
     pub ended: bool,
 }
@@ -98,7 +98,7 @@ pub enum AppendError {
         "the journal is full: it holds {used} bytes, the limit between compactions is {share} (a third of its \
          maximum size or of the available disk space)"
     )]
-    OverShare { used: u64, share: u64 },
+    DiskLimit { used: u64, share: u64 },
     /// The journal is failing. A rewrite starts as soon as the disk works again.
     #[error("the journal cannot be written: {reason}")]
     Failing { reason: Arc<str> },
@@ -146,13 +146,18 @@ pub struct Journal(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    shared: Arc<Shared>,
+    shared: Arc<SharedJournal>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Journal {
     /// Opens or creates the journal in `dir` and passes every record to `each`, in order. Performs blocking I/O.
-    pub fn open(dir: &Path, settings: Settings, meter: Meter, each: impl FnMut(&[u8])) -> Result<Self, OpenError> {
+    pub fn open(
+        dir: &Path,
+        settings: Settings,
+        metrics: JournalMetrics,
+        each: impl FnMut(&[u8]),
+    ) -> Result<Self, OpenError> {
         let Settings { segment_bytes_max, total_bytes_max, .. } = settings;
         if !(64 << 10..=1 << 30).contains(&segment_bytes_max) || total_bytes_max / 6 < segment_bytes_max {
             return Err(OpenError::Settings { segment_bytes_max, total_bytes_max });
@@ -160,30 +165,30 @@ impl Journal {
         let failed = |e: std::io::Error| OpenError::Io { dir: dir.to_owned(), reason: e.to_string() };
         files::create_dir_durable(dir).map_err(failed)?;
         let lock = DirLock::claim(dir).map_err(failed)?.ok_or_else(|| OpenError::InUse { dir: dir.to_owned() })?;
-        let restored = restore::restore(dir, each)?;
-        meter.damaged.inc_by(restored.damaged);
-        let shared = Arc::new(Shared::new(settings.clone(), meter.clone()));
+        let restored = recovery::recover(dir, each)?;
+        metrics.damaged.inc_by(restored.damaged);
+        let shared = Arc::new(SharedJournal::new(settings.clone(), metrics.clone()));
         let mut log = Log {
             dir: dir.to_owned(),
             settings,
-            meter,
-            kept: restored.kept,
-            refuse: Vec::new(),
-            aside: restored.aside,
+            metrics,
+            sealed: restored.sealed,
+            abandoned: Vec::new(),
+            quarantined: restored.quarantined,
             open: None,
             tail: restored.tail,
             carry: restored.carry,
             garbage: restored.garbage,
             next: restored.next,
             void_below: restored.void_below,
-            tidy_from: None,
+            compaction_from: None,
             rewrite: None,
-            share: 0,
+            disk_limit: 0,
         };
-        log.measure();
+        log.update_disk_limit();
         let history = log.bytes() + log.carry.len() as u64;
-        shared.lock().found(history, log.share, log.segments(), restored.damaged > 0);
-        shared.tell_whether_due();
+        shared.lock().init(history, log.disk_limit, log.segments(), restored.damaged > 0);
+        shared.update_compaction_due();
         let writer = Writer::new(shared.clone(), log, lock);
         let thread = tasks::thread("journal", move || writer.run()).map_err(failed)?;
         Ok(Self(Arc::new(Inner { shared, thread: Mutex::new(Some(thread)) })))
@@ -199,7 +204,7 @@ impl Journal {
     ///
     /// An error is not final: after a failure, the position becomes durable with the rewrite that follows.
     pub async fn durable(&self, position: Position) -> Result<(), JournalError> {
-        self.want(position);
+        self.request_sync(position);
         wait(self.0.shared.durable.subscribe(), |p| p.durable_verdict(position)).await
     }
 
@@ -209,8 +214,8 @@ impl Journal {
     }
 
     /// Requests a sync up to `position` without waiting for it. [`Journal::progress`] reports the result.
-    pub fn want(&self, position: Position) {
-        self.0.shared.want(position);
+    pub fn request_sync(&self, position: Position) {
+        self.0.shared.request_sync(position);
     }
 
     /// Subscribes to the journal's progress. Notifies when more is durable, a failure starts or ends, or a compaction
@@ -226,36 +231,40 @@ impl Journal {
 
     /// Returns whether the journal has capacity for more appends. If not, callers should apply backpressure, for
     /// example by pausing reads. Changes that shrink the live state must not wait.
-    pub fn has_room(&self) -> bool {
-        !self.0.shared.lock().crowded(&self.0.shared.settings)
+    pub fn has_capacity(&self) -> bool {
+        !self.0.shared.lock().needs_backpressure(&self.0.shared.settings)
     }
 
     /// Waits until the journal has capacity, fails or is closed. Cancel-safe.
-    pub async fn room(&self) {
-        self.0.shared.wait_for_room(|| self.has_room()).await;
+    pub async fn wait_for_capacity(&self) {
+        self.0.shared.wait_for_capacity(|| self.has_capacity()).await;
     }
 
     /// Returns the reason why the journal is failing, if it is. A failure lasts until all live records are rewritten.
-    pub fn trouble(&self) -> Option<Arc<str>> {
-        self.0.shared.lock().trouble()
+    pub fn failure(&self) -> Option<Arc<str>> {
+        self.0.shared.lock().failure()
     }
 
     /// Returns the log's current size limit in bytes, which depends on the free disk space. See
     /// [`AppendError::DiskLimit`].
-    pub fn share(&self) -> u64 {
-        self.0.shared.lock().share
+    pub fn disk_limit(&self) -> u64 {
+        self.0.shared.lock().disk_limit
     }
 
     /// Waits until a compaction is due. Returns `false` if the journal was closed instead. Cancel-safe.
-    pub async fn tidy_due(&self) -> bool {
-        let due = |p: &Progress| (p.tidy_due || p.ended).then_some(p.tidy_due && !p.ended);
+    pub async fn compaction_due(&self) -> bool {
+        let due = |p: &Progress| (p.compaction_due || p.ended).then_some(p.compaction_due && !p.ended);
         wait(self.0.shared.durable.subscribe(), |p| due(p).map(Ok)).await.unwrap_or(false)
     }
 
     /// Starts a compaction if one is due: the log is much larger than the live state, is damaged, or needs a rewrite
     /// after a failure. Reserves `expected` bytes, the approximate size of the live records.
-    pub fn tidy(&self, expected: u64) -> Option<Tidy> {
-        self.0.shared.begin(expected).map(|number| Tidy { shared: self.0.shared.clone(), number, finished: false })
+    pub fn compact(&self, expected: u64) -> Option<Compaction> {
+        self.0.shared.begin_compaction(expected).map(|number| Compaction {
+            shared: self.0.shared.clone(),
+            number,
+            finished: false,
+        })
     }
 
     /// Syncs all records and stops the writer thread. A hung disk blocks this call, so use a timeout. Cancel-safe.
@@ -279,21 +288,21 @@ impl Drop for Inner {
 /// A running compaction. Append all live records in batches, each under the lock that guards the state. Concurrent
 /// changes go to the journal as usual. Dropping it before [`Compaction::finish`] deletes nothing.
 #[derive(Debug)]
-pub struct Tidy {
-    shared: Arc<Shared>,
+pub struct Compaction {
+    shared: Arc<SharedJournal>,
     number: u64,
     finished: bool,
 }
 
-impl Tidy {
+impl Compaction {
     /// Appends live records, with the same rules as [`Journal::append`].
     pub fn append<R: AsRef<[u8]>>(&self, records: &[R]) -> Result<Position, AppendError> {
         self.shared.append(records, Some(self.number))
     }
 
     /// Waits until the queue has capacity for more records, or the journal fails or is closed. Cancel-safe.
-    pub async fn room(&self) {
-        self.shared.wait_for_room(|| !self.shared.lock().half_full()).await;
+    pub async fn wait_for_capacity(&self) {
+        self.shared.wait_for_capacity(|| !self.shared.lock().half_full()).await;
     }
 
     /// Completes the compaction after all live records were appended. Once the returned position is durable, the old
@@ -304,7 +313,7 @@ impl Tidy {
     }
 }
 
-impl Drop for Tidy {
+impl Drop for Compaction {
     fn drop(&mut self) {
         if !self.finished {
             self.shared.abandon(self.number);

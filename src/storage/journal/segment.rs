@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use super::frame::{self, HEADER_LEN, Header};
-use super::meter::Meter;
+use super::metrics::JournalMetrics;
 use tidegate_common::sys::{files, random};
 
 /// The open journal segment that receives new records.
@@ -23,7 +23,7 @@ pub struct Segment {
     /// Number of bytes that count as durable.
     pub(super) settled: u32,
     /// Number of bytes that a written frame records as durable.
-    vouched: u32,
+    marked_durable: u32,
 }
 
 impl Segment {
@@ -35,11 +35,11 @@ impl Segment {
         let header = Header { salt: random::bits(), carried: bytes, ..header };
         frame::seal(carried, header.salt, HEADER_LEN as u32, HEADER_LEN as u32);
         let mut file = OpenOptions::new().write(true).create_new(true).open(&path)?;
-        faults::check(&path, faults::Call::Write)?;
+        faults::check(&path, faults::FileOperation::Write)?;
         file.write_all(&header.encode())?;
         file.write_all(carried)?;
         if sync {
-            faults::check(&path, faults::Call::Sync)?;
+            faults::check(&path, faults::FileOperation::Sync)?;
             file.sync_all()?;
             files::sync_dir(dir)?;
         }
@@ -53,12 +53,12 @@ impl Segment {
             len,
             records_end: len,
             settled: len,
-            vouched: HEADER_LEN as u32,
+            marked_durable: HEADER_LEN as u32,
         })
     }
 
     /// Returns how many more bytes fit before the segment reaches `max`.
-    pub fn room(&self, max: u64) -> usize {
+    pub fn remaining(&self, max: u64) -> usize {
         usize::try_from(max.saturating_sub(u64::from(self.len))).unwrap_or(usize::MAX)
     }
 
@@ -70,17 +70,17 @@ impl Segment {
     pub fn write(&mut self, frames: &mut [u8]) -> io::Result<()> {
         let bytes = u32::try_from(frames.len()).map_err(io::Error::other)?;
         frame::seal(frames, self.salt, self.len, self.settled);
-        faults::check(&self.path, faults::Call::Write)?;
+        faults::check(&self.path, faults::FileOperation::Write)?;
         self.file.write_all(frames)?;
         self.len += bytes;
-        (self.records_end, self.vouched) = (self.len, self.settled);
+        (self.records_end, self.marked_durable) = (self.len, self.settled);
         Ok(())
     }
 
     /// Writes a sync marker, which records how many bytes are durable. The marker itself does not need a sync.
-    pub fn note(&mut self) -> io::Result<()> {
+    pub fn write_sync_marker(&mut self) -> io::Result<()> {
         let records_end = self.records_end;
-        self.write(&mut frame::note())?;
+        self.write(&mut frame::sync_marker())?;
         self.records_end = records_end;
         Ok(())
     }
@@ -92,9 +92,9 @@ impl Segment {
 
     /// Syncs all writes to disk. After an error the segment must not be written again, because the kernel may have
     /// dropped the dirty pages.
-    pub fn sync(&mut self, meter: &Meter) -> io::Result<()> {
+    pub fn sync(&mut self, meter: &JournalMetrics) -> io::Result<()> {
         let start = Instant::now();
-        faults::check(&self.path, faults::Call::Sync)?;
+        faults::check(&self.path, faults::FileOperation::Sync)?;
         self.file.sync_data()?;
         meter.sync_seconds.observe(start.elapsed().as_secs_f64());
         faults::synced(&self.path, self.len);
@@ -103,13 +103,13 @@ impl Segment {
     }
 
     /// Treats all written bytes as durable without syncing them, for journals with `durable = false`.
-    pub fn settle(&mut self) {
+    pub fn assume_durable(&mut self) {
         self.settled = self.len;
     }
 
     /// Returns whether more bytes are durable than any frame records.
-    pub fn wants_note(&self) -> bool {
-        self.vouched < self.settled
+    pub fn needs_sync_marker(&self) -> bool {
+        self.marked_durable < self.settled
     }
 }
 
@@ -153,12 +153,12 @@ mod faults {
     use std::io;
     use std::path::Path;
 
-    pub enum Call {
+    pub enum FileOperation {
         Write,
         Sync,
     }
 
-    pub fn check(_: &Path, _: Call) -> io::Result<()> {
+    pub fn check(_: &Path, _: FileOperation) -> io::Result<()> {
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
 use super::frame::{self, FRAME_LEN, RECORD_BYTES_MAX};
-use super::meter::Meter;
+use super::metrics::JournalMetrics;
 use super::{AppendError, JournalError, Position, Progress, Settings};
 
 /// Maximum bytes queued for the writer thread, chosen above what a slow disk writes in a second. A single append may be
@@ -18,7 +18,7 @@ pub const QUEUE_BYTES_MAX: usize = 8 << 20;
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 
 /// Interval at which a caller that waits for capacity checks again without being notified.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CAPACITY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of partly filled segments above which a compaction is due. Every startup creates one and has to read them
 /// all.
@@ -26,7 +26,7 @@ const SEGMENTS_MAX: usize = 64;
 
 /// A request in the queue of the journal's writer thread.
 #[derive(Debug)]
-pub enum Chunk {
+pub enum WriterRequest {
     /// Unsealed frames to write, and their count.
     Records(Vec<u8>, u64),
     /// Starts a compaction in a new segment.
@@ -41,9 +41,9 @@ pub enum Chunk {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// The log matches the caller's state.
-    Sound,
+    Healthy,
     /// An append was rejected. Earlier appends are still written, then the journal fails.
-    Holed(Arc<str>),
+    Incomplete(Arc<str>),
     /// The log is behind the caller's state. The disk is retried at the given time.
     Failing(Arc<str>, Instant),
     /// The disk works again, and a new segment is ready for the rewrite.
@@ -54,34 +54,34 @@ pub enum Phase {
 
 /// The journal's queue and bookkeeping, guarded by one mutex.
 #[derive(Debug)]
-pub struct State {
+pub struct JournalState {
     /// Requests waiting for the writer thread.
-    pub chunks: VecDeque<Chunk>,
+    pub requests: VecDeque<WriterRequest>,
     queued_bytes: usize,
     /// Position of the last append.
     pub appended: u64,
     /// Highest position for which a sync was requested.
-    pub wanted: u64,
+    pub sync_requested: u64,
     /// Number of appends since the writer thread last drained the queue.
     pub appends: usize,
     /// Whether the journal is closed to new appends.
     pub closed: bool,
     pub phase: Phase,
     /// ID of the running compaction. IDs are never reused.
-    tidying: Option<u64>,
-    tidyings: u64,
+    compaction: Option<u64>,
+    compactions_started: u64,
     /// Written and queued bytes that the running or next compaction supersedes.
     history: u64,
     /// Written and queued bytes since the running compaction started.
     fresh: u64,
     /// The part of `fresh` that the compaction itself appended.
-    pieces: u64,
+    compacted_bytes: u64,
     /// Size of the live records at the last compaction, in bytes; 0 if unknown.
-    alive: u64,
+    live_bytes: u64,
     /// The caller's estimate of the total bytes that the running compaction will write.
     expected: u64,
     /// Limit in bytes that applies to `history` and to `fresh` separately.
-    pub share: u64,
+    pub disk_limit: u64,
     pub segments: usize,
     /// Whether a segment on disk is damaged.
     pub damaged: bool,
@@ -89,64 +89,64 @@ pub struct State {
     pub sleeping_for: usize,
     /// Number of times the writer thread checked for work.
     #[cfg(test)]
-    pub looks: u64,
+    pub polls: u64,
     /// Set by tests to stop the writer thread abruptly, like `kill -9`.
     pub killed: bool,
 }
 
 /// The state and notifications that journal handles share with the writer thread.
 #[derive(Debug)]
-pub struct Shared {
+pub struct SharedJournal {
     pub(super) settings: Settings,
-    pub(super) meter: Meter,
-    state: Mutex<State>,
+    pub(super) metrics: JournalMetrics,
+    state: Mutex<JournalState>,
     /// Wakes the writer thread.
     pub changed: Condvar,
     /// Notified when the journal has capacity again.
-    pub room: Notify,
+    pub capacity: Notify,
     /// Notifies subscribers when `durable`, `failing`, `ended` or `compaction_due` changes.
     pub durable: watch::Sender<Progress>,
     /// Notifies subscribers when `written`, `failing` or `ended` changes.
     pub written: watch::Sender<Progress>,
 }
 
-impl Shared {
-    pub(super) fn new(settings: Settings, meter: Meter) -> Self {
+impl SharedJournal {
+    pub(super) fn new(settings: Settings, metrics: JournalMetrics) -> Self {
         Self {
             settings,
-            meter,
-            state: Mutex::new(State {
-                chunks: VecDeque::new(),
+            metrics,
+            state: Mutex::new(JournalState {
+                requests: VecDeque::new(),
                 queued_bytes: 0,
                 appended: 0,
-                wanted: 0,
+                sync_requested: 0,
                 appends: 0,
                 closed: false,
-                phase: Phase::Sound,
-                tidying: None,
-                tidyings: 0,
+                phase: Phase::Healthy,
+                compaction: None,
+                compactions_started: 0,
                 history: 0,
                 fresh: 0,
-                pieces: 0,
-                alive: 0,
+                compacted_bytes: 0,
+                live_bytes: 0,
                 expected: 0,
-                share: 0,
+                disk_limit: 0,
                 segments: 0,
                 damaged: false,
                 sleeping_for: 0,
                 #[cfg(test)]
-                looks: 0,
+                polls: 0,
                 killed: false,
             }),
             changed: Condvar::new(),
-            room: Notify::new(),
+            capacity: Notify::new(),
             durable: watch::channel(Progress::default()).0,
             written: watch::channel(Progress::default()).0,
         }
     }
 
     /// Locks the state. Poisoning is ignored, because every change is applied in one step.
-    pub fn lock(&self) -> MutexGuard<'_, State> {
+    pub fn lock(&self) -> MutexGuard<'_, JournalState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -168,14 +168,14 @@ impl Shared {
         if frames.is_empty() {
             return Ok(Position(state.appended));
         }
-        if let Some(refused) = state.no_room(bytes) {
-            self.meter.errors.inc();
+        if let Some(refused) = state.capacity_error(bytes) {
+            self.metrics.errors.inc();
             // The log now has a gap, which only a rewrite of all live records can close.
-            state.phase = Phase::Holed(refused.to_string().into());
+            state.phase = Phase::Incomplete(refused.to_string().into());
             self.wake(state);
             return Err(refused);
         }
-        let position = state.take(frames, records.len() as u64, piece);
+        let position = state.enqueue(frames, records.len() as u64, piece);
         state.appends += 1;
         if state.sleeping_for > 0 && state.appends >= state.sleeping_for {
             self.wake(state);
@@ -184,13 +184,13 @@ impl Shared {
     }
 
     /// Requests a sync of all records up to `position`.
-    pub fn want(&self, position: Position) {
+    pub fn request_sync(&self, position: Position) {
         if self.durable.borrow().durable >= position {
             return;
         }
         let mut state = self.lock();
-        if position.0 > state.wanted {
-            state.wanted = position.0.min(state.appended);
+        if position.0 > state.sync_requested {
+            state.sync_requested = position.0.min(state.appended);
             if state.sleeping_for == 1 {
                 self.wake(state);
             }
@@ -198,20 +198,20 @@ impl Shared {
     }
 
     /// Starts a compaction of about `expected` bytes if one is due or needed, and returns its ID.
-    pub fn begin(&self, expected: u64) -> Option<u64> {
+    pub fn begin_compaction(&self, expected: u64) -> Option<u64> {
         let mut state = self.lock();
         match state.phase {
             _ if state.closed => return None,
-            Phase::Sound if state.tidying.is_none() && state.tidy_due(&self.settings) => {
-                state.chunks.push_back(Chunk::Begin);
+            Phase::Healthy if state.compaction.is_none() && state.compaction_due(&self.settings) => {
+                state.requests.push_back(WriterRequest::Begin);
             }
             Phase::Ready(_) => state.phase = Phase::Rewriting,
             _ => return None,
         }
-        state.tidyings += 1;
-        let number = state.tidyings;
-        (state.tidying, state.fresh, state.pieces, state.expected) = (Some(number), 0, 0, expected);
-        self.tell(|p| (p.failing, p.tidy_due) = (None, false)); // under the lock, so that it cannot overwrite an update from the writer thread
+        state.compactions_started += 1;
+        let number = state.compactions_started;
+        (state.compaction, state.fresh, state.compacted_bytes, state.expected) = (Some(number), 0, 0, expected);
+        self.update_progress(|p| (p.failing, p.compaction_due) = (None, false)); // under the lock, so that it cannot overwrite an update from the writer thread
         self.wake(state);
         Some(number)
     }
@@ -220,10 +220,10 @@ impl Shared {
     pub fn finish(&self, number: u64) -> Result<Position, AppendError> {
         let mut state = self.lock();
         state.may_append(Some(number))?;
-        state.chunks.push_back(Chunk::Finish);
+        state.requests.push_back(WriterRequest::Finish);
         state.appended += 1;
         // Request a sync: the caller waits for the compaction's end, which should not stay unsynced anyway.
-        state.wanted = state.appended;
+        state.sync_requested = state.appended;
         let position = Position(state.appended);
         self.wake(state);
         Ok(position)
@@ -232,14 +232,14 @@ impl Shared {
     /// Cancels compaction `number`. Canceling a rewrite makes the journal fail again.
     pub fn abandon(&self, number: u64) {
         let mut state = self.lock();
-        if state.tidying != Some(number) {
+        if state.compaction != Some(number) {
             return;
         }
         if state.phase == Phase::Rewriting {
-            state.phase = Phase::Holed("the rewrite of the journal was abandoned".into());
+            state.phase = Phase::Incomplete("the rewrite of the journal was abandoned".into());
         } else {
-            (state.tidying, state.history, state.fresh) = (None, state.history + state.fresh, 0);
-            state.chunks.push_back(Chunk::Abandon);
+            (state.compaction, state.history, state.fresh) = (None, state.history + state.fresh, 0);
+            state.requests.push_back(WriterRequest::Abandon);
         }
         self.wake(state);
     }
@@ -252,7 +252,7 @@ impl Shared {
     }
 
     /// Applies `change` to the progress and notifies the subscribers that it affects.
-    pub fn tell(&self, change: impl Fn(&mut Progress)) {
+    pub fn update_progress(&self, change: impl Fn(&mut Progress)) {
         let apply = |p: &mut Progress, differs: fn(&Progress, &Progress) -> bool| {
             let before = p.clone();
             change(p);
@@ -263,73 +263,73 @@ impl Shared {
         });
         self.durable.send_if_modified(|p| {
             apply(p, |a, b| {
-                (a.durable, &a.failing, a.ended, a.tidy_due) != (b.durable, &b.failing, b.ended, b.tidy_due)
+                (a.durable, &a.failing, a.ended, a.compaction_due) != (b.durable, &b.failing, b.ended, b.compaction_due)
             })
         });
     }
 
     /// Updates [`Progress::compaction_due`] from the current state.
-    pub fn tell_whether_due(&self) {
+    pub fn update_compaction_due(&self) {
         let state = self.lock();
         let due = match state.phase {
-            Phase::Sound => state.tidying.is_none() && state.tidy_due(&self.settings),
+            Phase::Healthy => state.compaction.is_none() && state.compaction_due(&self.settings),
             Phase::Ready(_) => true,
             _ => false,
         };
-        if self.durable.borrow().tidy_due != due {
-            self.tell(|p| p.tidy_due = due);
+        if self.durable.borrow().compaction_due != due {
+            self.update_progress(|p| p.compaction_due = due);
         }
     }
 
     /// Waits until the predicate `there_is` reports free capacity.
-    pub async fn wait_for_room(&self, there_is: impl Fn() -> bool) {
+    pub async fn wait_for_capacity(&self, there_is: impl Fn() -> bool) {
         loop {
-            let told = self.room.notified();
+            let told = self.capacity.notified();
             if there_is() {
                 return;
             }
             // Poll as well, because free disk space changes without a notification.
-            let _ = tokio::time::timeout(LOOK_EVERY, told).await;
+            let _ = tokio::time::timeout(CAPACITY_POLL_INTERVAL, told).await;
         }
     }
 
-    fn wake(&self, mut state: MutexGuard<'_, State>) {
+    fn wake(&self, mut state: MutexGuard<'_, JournalState>) {
         state.sleeping_for = 0;
         drop(state);
         self.changed.notify_one();
     }
 }
 
-impl State {
+impl JournalState {
     fn may_append(&self, piece: Option<u64>) -> Result<(), AppendError> {
         if self.closed {
             return Err(AppendError::Closed);
         }
         match &self.phase {
-            Phase::Sound | Phase::Rewriting => {}
-            Phase::Holed(reason) | Phase::Failing(reason, _) | Phase::Ready(reason) => {
+            Phase::Healthy | Phase::Rewriting => {}
+            Phase::Incomplete(reason) | Phase::Failing(reason, _) | Phase::Ready(reason) => {
                 return Err(AppendError::Failing { reason: reason.clone() });
             }
         }
         match piece {
-            Some(number) if self.tidying != Some(number) => Err(AppendError::Superseded),
+            Some(number) if self.compaction != Some(number) => Err(AppendError::Superseded),
             _ => Ok(()),
         }
     }
 
     /// Returns the error for an append of `bytes` that exceeds the queue limit or the disk limit.
-    fn no_room(&self, bytes: usize) -> Option<AppendError> {
-        if !self.chunks.is_empty() && self.queued_bytes + bytes > QUEUE_BYTES_MAX {
+    fn capacity_error(&self, bytes: usize) -> Option<AppendError> {
+        if !self.requests.is_empty() && self.queued_bytes + bytes > QUEUE_BYTES_MAX {
             let reason = format!("{} bytes are queued for the disk, the limit is {QUEUE_BYTES_MAX}", self.queued_bytes);
             return Some(AppendError::Full { reason: reason.into() });
         }
-        let (used, share) = (self.used(), self.share);
-        (used + bytes as u64 > share).then_some(AppendError::OverShare { used, share })
+        let (used, share) = (self.used(), self.disk_limit);
+        (used + bytes as u64 > share).then_some(AppendError::DiskLimit { used, share })
     }
 
     /// Returns the bytes that count against the disk limit.
     fn used(&self) -> u64 {
-        if self.tidying.is_some() { self.fresh } else { self.history }
+        if self.compaction.is_some() { self.fresh } else { self.history }
     }
 
     /// Returns whether callers should apply backpressure. That is the case when the queue is half full, or usage is
@@ -337,52 +337,52 @@ impl State {
     ///
     /// The remainder is for appends that cannot wait and for the compaction. Its expected bytes count as used from its
     /// start, so that other appends cannot starve it. A journal that rejects appends never makes callers wait.
-    pub fn crowded(&self, settings: &Settings) -> bool {
-        if self.closed || !matches!(self.phase, Phase::Sound | Phase::Rewriting) {
+    pub fn needs_backpressure(&self, settings: &Settings) -> bool {
+        if self.closed || !matches!(self.phase, Phase::Healthy | Phase::Rewriting) {
             return false;
         }
-        let to_come = if self.tidying.is_some() { self.expected.saturating_sub(self.pieces) } else { 0 };
-        let due = self.tidy_at(settings);
-        self.half_full() || self.used() + to_come > due + (self.share - due) / 2
+        let to_come = if self.compaction.is_some() { self.expected.saturating_sub(self.compacted_bytes) } else { 0 };
+        let due = self.compaction_threshold(settings);
+        self.half_full() || self.used() + to_come > due + (self.disk_limit - due) / 2
     }
 
     /// Returns the reason why the journal currently confirms nothing, if any.
-    pub fn trouble(&self) -> Option<Arc<str>> {
+    pub fn failure(&self) -> Option<Arc<str>> {
         match &self.phase {
-            Phase::Sound => None,
-            Phase::Holed(reason) | Phase::Failing(reason, _) | Phase::Ready(reason) => Some(reason.clone()),
+            Phase::Healthy => None,
+            Phase::Incomplete(reason) | Phase::Failing(reason, _) | Phase::Ready(reason) => Some(reason.clone()),
             Phase::Rewriting => Some("the journal is being rewritten after a failure".into()),
         }
     }
 
     /// Queues frames that have passed the capacity checks.
-    pub fn take(&mut self, frames: Vec<u8>, count: u64, piece: Option<u64>) -> Position {
+    pub fn enqueue(&mut self, frames: Vec<u8>, count: u64, piece: Option<u64>) -> Position {
         let bytes = frames.len();
         self.queued_bytes += bytes;
         self.appended += count;
-        match self.tidying {
+        match self.compaction {
             Some(_) => self.fresh += bytes as u64,
             None => self.history += bytes as u64,
         }
         if piece.is_some() {
-            self.pieces += bytes as u64;
+            self.compacted_bytes += bytes as u64;
         }
-        match self.chunks.back_mut() {
-            Some(Chunk::Records(last, n)) if last.len() + bytes <= CHUNK_BYTES_MAX => {
+        match self.requests.back_mut() {
+            Some(WriterRequest::Records(last, n)) if last.len() + bytes <= CHUNK_BYTES_MAX => {
                 last.extend_from_slice(&frames);
                 *n += count;
             }
-            _ => self.chunks.push_back(Chunk::Records(frames, count)),
+            _ => self.requests.push_back(WriterRequest::Records(frames, count)),
         }
         Position(self.appended)
     }
 
     /// Removes all queued requests. The flag is `true` if callers may be waiting for capacity.
-    pub fn drain(&mut self) -> (VecDeque<Chunk>, bool) {
+    pub fn drain(&mut self) -> (VecDeque<WriterRequest>, bool) {
         let was_half_full = self.half_full();
         self.queued_bytes = 0;
         self.appends = 0;
-        (std::mem::take(&mut self.chunks), was_half_full)
+        (std::mem::take(&mut self.requests), was_half_full)
     }
 
     pub fn half_full(&self) -> bool {
@@ -390,41 +390,41 @@ impl State {
     }
 
     /// Returns whether the log is damaged, has too many small segments, or is much larger than its live records.
-    fn tidy_due(&self, settings: &Settings) -> bool {
+    fn compaction_due(&self, settings: &Settings) -> bool {
         let full = usize::try_from(self.history / settings.segment_bytes_max).unwrap_or(usize::MAX);
         let small = self.segments.saturating_sub(2 * full);
-        self.damaged || self.history >= self.tidy_at(settings) || small > SEGMENTS_MAX
+        self.damaged || self.history >= self.compaction_threshold(settings) || small > SEGMENTS_MAX
     }
 
     /// Returns the size of the log, in bytes, at which a compaction is due.
-    fn tidy_at(&self, settings: &Settings) -> u64 {
-        let share = self.share;
-        let ample = settings.segment_bytes_max.max(self.alive * 3).min(share / 2);
+    fn compaction_threshold(&self, settings: &Settings) -> u64 {
+        let share = self.disk_limit;
+        let ample = settings.segment_bytes_max.max(self.live_bytes * 3).min(share / 2);
         // If most of the log is live, another early compaction would gain little.
-        let worth = (self.alive + self.alive / 4).min((self.alive + share) / 2);
+        let worth = (self.live_bytes + self.live_bytes / 4).min((self.live_bytes + share) / 2);
         ample.max(worth).min(share)
     }
 
     /// Records a completed compaction. `history` is the log's new size on disk.
-    pub fn tidied(&mut self, history: u64) {
+    pub fn on_compacted(&mut self, history: u64) {
         let queued: u64 = self.queued_bytes as u64;
-        (self.alive, self.history, self.fresh) = (self.pieces, history + queued, 0);
-        (self.tidying, self.damaged) = (None, false);
+        (self.live_bytes, self.history, self.fresh) = (self.compacted_bytes, history + queued, 0);
+        (self.compaction, self.damaged) = (None, false);
         if self.phase == Phase::Rewriting {
-            self.phase = Phase::Sound;
+            self.phase = Phase::Healthy;
         }
     }
 
     /// Drops the queue and enters the failing phase until `retry_at`. `history` is the log's size on disk.
     pub fn failed(&mut self, reason: Arc<str>, retry_at: Instant, history: u64) {
         self.drain();
-        (self.history, self.fresh, self.tidying) = (history, 0, None);
+        (self.history, self.fresh, self.compaction) = (history, 0, None);
         self.phase = Phase::Failing(reason, retry_at);
     }
 
     /// Initializes the state from the result of recovery.
-    pub fn found(&mut self, history: u64, share: u64, segments: usize, damaged: bool) {
-        (self.history, self.share, self.segments, self.damaged) = (history, share, segments, damaged);
+    pub fn init(&mut self, history: u64, share: u64, segments: usize, damaged: bool) {
+        (self.history, self.disk_limit, self.segments, self.damaged) = (history, share, segments, damaged);
     }
 }
 

@@ -19,8 +19,8 @@
 
 use bytes::Bytes;
 
-use super::codec::{Codec, Sealer, Unopened};
-use super::{Seq, Stored};
+use super::codec::{Codec, Sealer, UnsealError};
+use super::{Seq, StoredEvent};
 use tidegate_common::event::record;
 
 /// Maximum size of a sled value, in bytes. Nine of these in one page stay below 128 KB, the size at which sled switches
@@ -45,7 +45,7 @@ const KIND_SCATTERED: u8 = 2;
 
 /// Offset of the header fields that identify a block and its position. Encryption authenticates the header from here
 /// on.
-const PLACE: usize = 12;
+const IDENTITY_OFFSET: usize = 12;
 
 /// Number of values' worth of events that are compressed together. If the result exceeds one value, each is compressed
 /// separately. The total must fit the 16-bit `opened length`.
@@ -56,7 +56,7 @@ const SCATTERED_HEAD: usize = 16;
 
 /// The decoded header of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct BlockHeader {
     /// Sequence number of the block's first event, or of the event that it is a part of.
     pub first: Seq,
     /// Sequence number of the block's last event.
@@ -79,7 +79,7 @@ pub struct Head {
     pub form: u8,
 }
 
-impl Head {
+impl BlockHeader {
     /// Returns whether the block holds one part of a split event.
     pub fn is_part(&self) -> bool {
         self.part.1 > 1
@@ -109,7 +109,7 @@ pub enum BlockError {
 
 /// An encoded block that is ready to be written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Packed {
+pub struct EncodedBlock {
     pub first: Seq,
     pub last: Seq,
     /// Part index and part count of a split event; `(0, 1)` otherwise.
@@ -120,7 +120,7 @@ pub struct Packed {
     pub payload: Bytes,
 }
 
-impl Packed {
+impl EncodedBlock {
     /// Returns the block's key in sled. Keys sort by sequence number, then by part.
     pub fn key(&self) -> [u8; 10] {
         let mut key = [0; 10];
@@ -150,7 +150,7 @@ impl Group {
 }
 
 /// Packs `records`, one per event, into as few blocks as possible, preserving their order.
-pub fn pack<'a>(group: &Group, sealer: Sealer<'_>, records: impl Iterator<Item = &'a [u8]>) -> Vec<Packed> {
+pub fn pack<'a>(group: &Group, sealer: Sealer<'_>, records: impl Iterator<Item = &'a [u8]>) -> Vec<EncodedBlock> {
     let mut packer = Packer::new(group, sealer, false);
     (group.first..).zip(records).for_each(|(seq, record)| packer.push(seq, group.accepted_ms, record));
     packer.close();
@@ -158,7 +158,7 @@ pub fn pack<'a>(group: &Group, sealer: Sealer<'_>, records: impl Iterator<Item =
 }
 
 /// Packs events whose sequence numbers have gaps. Do not use a plain [`Sealer`]: format version 1 has no such blocks.
-pub fn scatter(tag: u64, sealer: Sealer<'_>, events: &[Stored]) -> Vec<Packed> {
+pub fn scatter(tag: u64, sealer: Sealer<'_>, events: &[StoredEvent]) -> Vec<EncodedBlock> {
     let mut packer = Packer::new(&Group { tag, first: 0, len: 0, accepted_ms: 0 }, sealer, true);
     events.iter().for_each(|event| packer.push(event.seq, event.accepted_ms, &event.record));
     packer.close();
@@ -170,8 +170,8 @@ struct Packer<'a> {
     sealer: Sealer<'a>,
     scattered: bool,
     /// Maximum payload of the open block, in bytes.
-    room: usize,
-    out: Vec<Packed>,
+    capacity: usize,
+    out: Vec<EncodedBlock>,
     /// The block being filled: space for its header, followed by the payload so far.
     open: Vec<u8>,
     count: u32,
@@ -183,24 +183,24 @@ struct Packer<'a> {
 impl<'a> Packer<'a> {
     fn new(group: &Group, sealer: Sealer<'a>, scattered: bool) -> Self {
         let sure = PAYLOAD_BYTES_MAX - sealer.added_bytes();
-        let room = if sealer.compresses() { COMPRESSED_VALUES * sure } else { sure };
+        let capacity = if sealer.compresses() { COMPRESSED_VALUES * sure } else { sure };
         let (out, open) = (Vec::new(), Vec::new());
-        Self { group: *group, sealer, scattered, room, out, open, count: 0, span: (0, 0), accepted_ms: 0 }
+        Self { group: *group, sealer, scattered, capacity, out, open, count: 0, span: (0, 0), accepted_ms: 0 }
     }
 
     /// Returns the payload size that always fits into a value, even if it does not compress.
-    fn sure(&self) -> usize {
+    fn safe_payload_len(&self) -> usize {
         PAYLOAD_BYTES_MAX - self.sealer.added_bytes()
     }
 
     fn push(&mut self, seq: Seq, accepted_ms: i64, record: &[u8]) {
         let bytes = if self.scattered { SCATTERED_HEAD + record.len() } else { record.len() };
-        if bytes > self.sure() {
+        if bytes > self.safe_payload_len() {
             self.close();
             self.push_parts(seq, accepted_ms, record);
             return;
         }
-        if self.open.len() + bytes > HEAD + self.room {
+        if self.open.len() + bytes > HEAD + self.capacity {
             self.close();
         }
         if self.count == 0 {
@@ -219,7 +219,7 @@ impl<'a> Packer<'a> {
     fn push_parts(&mut self, seq: Seq, accepted_ms: i64, record: &[u8]) {
         (self.span, self.accepted_ms) = ((seq, seq), accepted_ms);
         // Use at least two parts. A single part would be parsed as a scattered block, whose events have a prefix.
-        let sure = self.sure().min(record.len() - 1);
+        let sure = self.safe_payload_len().min(record.len() - 1);
         // The writer rejects records larger than RECORD_BYTES_MAX.
         let parts = u16::try_from(record.len().div_ceil(sure)).unwrap_or(u16::MAX);
         for (part, payload) in (0..parts).zip(record.chunks(sure)) {
@@ -238,19 +238,19 @@ impl<'a> Packer<'a> {
         let (open, count) = (std::mem::take(&mut self.open), std::mem::take(&mut self.count));
         if let Err((head, payload)) = self.finish(open, count, (0, 1)) {
             // The payload did not compress enough, so repack it into smaller blocks.
-            let sure = self.sure();
-            let room = std::mem::replace(&mut self.room, sure);
+            let sure = self.safe_payload_len();
+            let room = std::mem::replace(&mut self.capacity, sure);
             let events = events(&head, &payload).unwrap_or_default(); // cannot fail: we just encoded it
             events.iter().for_each(|event| self.push(event.seq, event.accepted_ms, &event.record));
             self.close();
-            self.room = room;
+            self.capacity = room;
         }
     }
 
     /// Encodes `open` as a block. Returns the header and payload instead if the result does not fit into a value.
-    fn finish(&mut self, open: Vec<u8>, count: u32, part: (u16, u16)) -> Result<(), (Head, Bytes)> {
+    fn finish(&mut self, open: Vec<u8>, count: u32, part: (u16, u16)) -> Result<(), (BlockHeader, Bytes)> {
         let len = open.len() - HEAD;
-        let mut head = Head {
+        let mut head = BlockHeader {
             first: self.span.0,
             last: self.span.1,
             events: u64::from(count),
@@ -266,7 +266,7 @@ impl<'a> Packer<'a> {
         if self.sealer.is_plain() {
             let bytes = Bytes::from(self.sign(&head, open));
             let payload = bytes.slice(HEAD..);
-            self.out.push(Packed { first, last, part, bytes, payload });
+            self.out.push(EncodedBlock { first, last, part, bytes, payload });
             return Ok(());
         }
         let payload = Bytes::from(open).slice(HEAD..);
@@ -279,14 +279,14 @@ impl<'a> Packer<'a> {
         let mut bytes = Vec::with_capacity(head.total());
         bytes.resize(HEAD, 0);
         self.write(&head, &mut bytes);
-        self.sealer.put(body, &mut bytes, PLACE);
+        self.sealer.put(body, &mut bytes, IDENTITY_OFFSET);
         let bytes = Bytes::from(self.sign(&head, bytes));
-        self.out.push(Packed { first, last, part, bytes, payload });
+        self.out.push(EncodedBlock { first, last, part, bytes, payload });
         Ok(())
     }
 
     /// Writes the block's header, including the checksum.
-    fn sign(&self, head: &Head, mut bytes: Vec<u8>) -> Vec<u8> {
+    fn sign(&self, head: &BlockHeader, mut bytes: Vec<u8>) -> Vec<u8> {
         self.write(head, &mut bytes);
         let crc = crc32fast::hash(&bytes[8..]);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
@@ -294,7 +294,7 @@ impl<'a> Packer<'a> {
     }
 
     /// Writes all header fields except the checksum.
-    fn write(&self, head: &Head, bytes: &mut [u8]) {
+    fn write(&self, head: &BlockHeader, bytes: &mut [u8]) {
         let kind = match (head.part.1 > 1, head.scattered) {
             (true, _) => KIND_PART,
             (_, true) => KIND_SCATTERED,
@@ -320,10 +320,10 @@ impl<'a> Packer<'a> {
 }
 
 /// Parses and validates the block at the start of `bytes`.
-pub fn parse(bytes: &[u8], tag: u64) -> Result<Head, BlockError> {
+pub fn parse(bytes: &[u8], tag: u64) -> Result<BlockHeader, BlockError> {
     let start = &bytes[..bytes.len().min(4)];
     let Some(version) = MAGIC.iter().position(|magic| magic.starts_with(start)) else { return Err(BlockError::Magic) };
-    let mut rest = Fields(bytes.get(4..HEAD).ok_or(BlockError::Short)?);
+    let mut rest = FieldReader(bytes.get(4..HEAD).ok_or(BlockError::Short)?);
     let crc = u32::from_le_bytes(rest.take());
     let payload = u32::from_le_bytes(rest.take()) as usize;
     if payload > PAYLOAD_BYTES_MAX {
@@ -358,25 +358,25 @@ pub fn parse(bytes: &[u8], tag: u64) -> Result<Head, BlockError> {
     }
     let (events, last) = (u64::from(count), if scattered { group_last } else { last });
     let (part, group) = ((part, parts), (group, group_last));
-    Ok(Head { first, last, events, scattered, part, group, accepted_ms, payload, opened, form })
+    Ok(BlockHeader { first, last, events, scattered, part, group, accepted_ms, payload, opened, form })
 }
 
 /// Decrypts and decompresses the payload of a block that [`parse`] has accepted.
-pub fn open(block: &Bytes, head: &Head, codec: &Codec) -> Result<Bytes, Unopened> {
+pub fn open(block: &Bytes, head: &BlockHeader, codec: &Codec) -> Result<Bytes, UnsealError> {
     let stored = block.slice(HEAD..head.total());
     if head.form == 0 {
         return Ok(stored);
     }
-    codec.open(head.form, head.opened, &block[PLACE..HEAD], &stored).map(Bytes::from)
+    codec.open(head.form, head.opened, &block[IDENTITY_OFFSET..HEAD], &stored).map(Bytes::from)
 }
 
 /// Splits a decoded payload into events without copying. Returns `None` if the payload does not match the header.
-pub fn events(head: &Head, payload: &Bytes) -> Option<Vec<Stored>> {
+pub fn events(head: &BlockHeader, payload: &Bytes) -> Option<Vec<StoredEvent>> {
     let (mut out, mut at) = (Vec::new(), 0);
     let mut next = (head.first, head.accepted_ms);
     while at < payload.len() {
         if head.scattered {
-            let mut before = Fields(payload.get(at..at + SCATTERED_HEAD)?);
+            let mut before = FieldReader(payload.get(at..at + SCATTERED_HEAD)?);
             next = (u64::from_le_bytes(before.take()), i64::from_le_bytes(before.take()));
             at += SCATTERED_HEAD;
         }
@@ -384,7 +384,7 @@ pub fn events(head: &Head, payload: &Bytes) -> Option<Vec<Stored>> {
         if end > payload.len() {
             return None;
         }
-        out.push(Stored { seq: next.0, accepted_ms: next.1, record: payload.slice(at..end) });
+        out.push(StoredEvent { seq: next.0, accepted_ms: next.1, record: payload.slice(at..end) });
         (at, next.0) = (end, next.0.saturating_add(1));
     }
     let ends = out.first().zip(out.last()).map(|(first, last)| (first.seq, last.seq));
@@ -392,9 +392,9 @@ pub fn events(head: &Head, payload: &Bytes) -> Option<Vec<Stored>> {
 }
 
 /// Reads fixed-size fields from a block header whose length was already checked.
-struct Fields<'a>(&'a [u8]);
+struct FieldReader<'a>(&'a [u8]);
 
-impl Fields<'_> {
+impl FieldReader<'_> {
     fn take<const N: usize>(&mut self) -> [u8; N] {
         let (head, tail) = self.0.split_at(N.min(self.0.len()));
         self.0 = tail;
@@ -404,25 +404,25 @@ impl Fields<'_> {
 
 /// The result of searching for a block with [`find`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum BlockSearch {
     /// A valid block of this stream starts at the given offset.
-    Block(usize, Head),
+    Block(usize, BlockHeader),
     /// A block may start at the given offset, but more bytes are needed to tell.
     More(usize),
 }
 
 /// Finds the next valid block in `bytes` at or after `from`, skipping any other data.
-pub fn find(bytes: &[u8], from: usize, tag: u64) -> Found {
+pub fn find(bytes: &[u8], from: usize, tag: u64) -> BlockSearch {
     let mut at = from.min(bytes.len());
     while let Some(skip) = bytes[at..].iter().position(|&b| b == MAGIC[0][0]) {
         at += skip;
         match parse(&bytes[at..], tag) {
-            Ok(head) => return Found::Block(at, head),
-            Err(BlockError::Short) => return Found::More(at),
+            Ok(head) => return BlockSearch::Block(at, head),
+            Err(BlockError::Short) => return BlockSearch::More(at),
             Err(_) => at += 1,
         }
     }
-    Found::More(bytes.len())
+    BlockSearch::More(bytes.len())
 }
 
 #[cfg(test)]
@@ -447,7 +447,7 @@ mod tests {
     }
 
     /// Reassembles packed blocks as a reader does.
-    fn unpack(blocks: &[Packed], codec: &Codec) -> Vec<(Seq, Vec<u8>)> {
+    fn unpack(blocks: &[EncodedBlock], codec: &Codec) -> Vec<(Seq, Vec<u8>)> {
         let mut out: Vec<(Seq, Vec<u8>)> = Vec::new();
         for block in blocks {
             let head = parse(&block.bytes, TAG).unwrap();
@@ -469,7 +469,7 @@ mod tests {
         out
     }
 
-    fn plain<'a>(group: &Group, records: impl Iterator<Item = &'a [u8]>) -> Vec<Packed> {
+    fn plain<'a>(group: &Group, records: impl Iterator<Item = &'a [u8]>) -> Vec<EncodedBlock> {
         pack(group, Codec::default().sealer(), records)
     }
 
@@ -515,13 +515,13 @@ mod tests {
     fn an_encrypted_block_opens_in_its_place_alone() {
         let codec = &codecs()[2];
         let block = pack(&group(7, 1), codec.sealer(), std::iter::once(&record(20, 1)[..])).remove(0).bytes;
-        for at in PLACE + 2..HEAD {
+        for at in IDENTITY_OFFSET + 2..HEAD {
             let mut moved = block.to_vec();
             moved[at] ^= 1;
             let crc = crc32fast::hash(&moved[8..]);
             moved[4..8].copy_from_slice(&crc.to_le_bytes());
             if let Ok(head) = parse(&moved, TAG) {
-                assert_eq!(open(&moved.into(), &head, codec), Err(Unopened::Changed), "byte {at}");
+                assert_eq!(open(&moved.into(), &head, codec), Err(UnsealError::Changed), "byte {at}");
             }
         }
     }
@@ -542,9 +542,9 @@ mod tests {
         ) {
             let codec = &codecs()[way];
             let mut seq = 0;
-            let events: Vec<Stored> = steps.iter().map(|(gap, accepted_ms, len)| {
+            let events: Vec<StoredEvent> = steps.iter().map(|(gap, accepted_ms, len)| {
                 seq += gap;
-                Stored { seq, accepted_ms: *accepted_ms, record: record(*len, *gap as u8).into() }
+                StoredEvent { seq, accepted_ms: *accepted_ms, record: record(*len, *gap as u8).into() }
             }).collect();
             let blocks = scatter(TAG, codec.sealer(), &events);
             let expected: Vec<_> = events.iter().map(|event| (event.seq, event.record.to_vec())).collect();
@@ -593,11 +593,11 @@ mod tests {
             let mut at = 0;
             while at < bytes.len() {
                 match find(&bytes, at, TAG) {
-                    Found::Block(place, head) => {
+                    BlockSearch::Block(place, head) => {
                         found.push((place, head.first));
                         at = place + head.total();
                     }
-                    Found::More(place) => at = place + 1,
+                    BlockSearch::More(place) => at = place + 1,
                 }
             }
             prop_assert_eq!(found, places);

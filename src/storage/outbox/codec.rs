@@ -27,7 +27,7 @@ const COMPRESSED: u8 = 1;
 const ENCRYPTED: u8 = 2;
 
 /// Bytes that encryption adds to a payload: key ID, salt, block number and tag.
-const LOCK_BYTES: usize = 4 + SALT_BYTES + 4 + TAG_BYTES;
+const ENCRYPTION_BYTES: usize = 4 + SALT_BYTES + 4 + TAG_BYTES;
 const SALT_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
 
@@ -59,20 +59,22 @@ impl fmt::Debug for Codec {
 
 /// The reason why a stored payload cannot be decrypted or decompressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unopened {
-    #[error("the data is encrypted with the key {0}, which is missing from outbox.key_file; put that key back into the \
-         file")]
+pub enum UnsealError {
+    #[error(
+        "the data is encrypted with the key {0}, which is missing from outbox.key_file; put that key back into the \
+         file"
+    )]
     Key(KeyId),
     /// The payload was modified, or was written for another location.
     #[error("the stored data is corrupt or was modified")]
     Changed,
 }
 
-impl From<Unopened> for io::Error {
-    fn from(why: Unopened) -> Self {
+impl From<UnsealError> for io::Error {
+    fn from(why: UnsealError) -> Self {
         match why {
-            Unopened::Key(_) => Self::other(why),
-            Unopened::Changed => Self::new(io::ErrorKind::InvalidData, why),
+            UnsealError::Key(_) => Self::other(why),
+            UnsealError::Changed => Self::new(io::ErrorKind::InvalidData, why),
         }
     }
 }
@@ -105,32 +107,32 @@ impl Codec {
 
     /// Returns a sealer for one commit, with a newly derived key if encryption is on.
     pub fn sealer(&self) -> Sealer<'_> {
-        let lock = self.keys.as_ref().map(|keys| Lock::new(keys.writing(), random::bytes()));
-        Sealer { codec: self, lock, number: 0 }
+        let key = self.keys.as_ref().map(|keys| CommitKey::new(keys.current(), random::bytes()));
+        Sealer { codec: self, key, number: 0 }
     }
 
     /// Decrypts and decompresses `stored`, which must yield `plain` bytes. `place` is the associated data that was
     /// authenticated with it.
-    pub fn open(&self, form: u8, plain: usize, place: &[u8], stored: &[u8]) -> Result<Vec<u8>, Unopened> {
+    pub fn open(&self, form: u8, plain: usize, place: &[u8], stored: &[u8]) -> Result<Vec<u8>, UnsealError> {
         let opened = if form & ENCRYPTED == 0 { stored.to_vec() } else { self.decrypt(place, stored)? };
         let opened = if form & COMPRESSED == 0 {
             opened
         } else {
-            lock(&self.decompressor).decompress(&opened, plain).map_err(|_| Unopened::Changed)?
+            lock(&self.decompressor).decompress(&opened, plain).map_err(|_| UnsealError::Changed)?
         };
-        if opened.len() == plain { Ok(opened) } else { Err(Unopened::Changed) }
+        if opened.len() == plain { Ok(opened) } else { Err(UnsealError::Changed) }
     }
 
-    fn decrypt(&self, place: &[u8], stored: &[u8]) -> Result<Vec<u8>, Unopened> {
-        let (id, rest) = stored.split_first_chunk().ok_or(Unopened::Changed)?;
-        let (salt, rest) = rest.split_first_chunk().ok_or(Unopened::Changed)?;
-        let (number, rest) = rest.split_first_chunk().ok_or(Unopened::Changed)?;
+    fn decrypt(&self, place: &[u8], stored: &[u8]) -> Result<Vec<u8>, UnsealError> {
+        let (id, rest) = stored.split_first_chunk().ok_or(UnsealError::Changed)?;
+        let (salt, rest) = rest.split_first_chunk().ok_or(UnsealError::Changed)?;
+        let (number, rest) = rest.split_first_chunk().ok_or(UnsealError::Changed)?;
         let id = KeyId(u32::from_le_bytes(*id));
-        let key = self.keys.as_ref().and_then(|keys| keys.find(id)).ok_or(Unopened::Key(id))?;
+        let key = self.keys.as_ref().and_then(|keys| keys.find(id)).ok_or(UnsealError::Key(id))?;
         let mut opened = rest.to_vec();
-        let lock = Lock::new(key, *salt);
+        let lock = CommitKey::new(key, *salt);
         let nonce = nonce(u32::from_le_bytes(*number));
-        let len = lock.key.open_in_place(nonce, Aad::from(place), &mut opened).map_err(|_| Unopened::Changed)?.len();
+        let len = lock.key.open_in_place(nonce, Aad::from(place), &mut opened).map_err(|_| UnsealError::Changed)?.len();
         opened.truncate(len);
         Ok(opened)
     }
@@ -143,13 +145,13 @@ pub fn key_of(form: u8, stored: &[u8]) -> Option<KeyId> {
 }
 
 /// An encryption key derived for a single commit.
-struct Lock {
+struct CommitKey {
     id: KeyId,
     salt: [u8; SALT_BYTES],
     key: LessSafeKey,
 }
 
-impl Lock {
+impl CommitKey {
     fn new(key: &Key, salt: [u8; SALT_BYTES]) -> Self {
         let info = [b"commit".as_slice(), &salt];
         let derived = key.root.expand(&info, &CHACHA20_POLY1305).map(UnboundKey::from);
@@ -166,7 +168,7 @@ fn nonce(number: u32) -> Nonce {
 /// Compresses and encrypts the payloads of one commit.
 pub struct Sealer<'a> {
     codec: &'a Codec,
-    lock: Option<Lock>,
+    key: Option<CommitKey>,
     number: u32,
 }
 
@@ -177,7 +179,7 @@ impl Sealer<'_> {
 
     /// Returns the number of bytes that encryption adds to each payload.
     pub fn added_bytes(&self) -> usize {
-        if self.lock.is_some() { LOCK_BYTES } else { 0 }
+        if self.key.is_some() { ENCRYPTION_BYTES } else { 0 }
     }
 
     pub fn compresses(&self) -> bool {
@@ -192,13 +194,13 @@ impl Sealer<'_> {
 
     /// Returns the `form` flags to store with a payload.
     pub fn form(&self, compressed: bool) -> u8 {
-        u8::from(compressed) * COMPRESSED + u8::from(self.lock.is_some()) * ENCRYPTED
+        u8::from(compressed) * COMPRESSED + u8::from(self.key.is_some()) * ENCRYPTED
     }
 
     /// Appends `body` to `out`, encrypted if there is a key. The bytes of `out` from offset `place` on are
     /// authenticated with it.
     pub fn put(&mut self, body: &[u8], out: &mut Vec<u8>, place: usize) {
-        let Some(lock) = &self.lock else { return out.extend_from_slice(body) };
+        let Some(lock) = &self.key else { return out.extend_from_slice(body) };
         let said = out.len();
         out.extend_from_slice(&lock.id.0.to_le_bytes());
         out.extend_from_slice(&lock.salt);
@@ -208,7 +210,9 @@ impl Sealer<'_> {
         let (before, text) = out.split_at_mut(start);
         let place = Aad::from(&before[place..said]);
         let tag = lock.key.seal_in_place_separate_tag(nonce(self.number), place, text);
-        out.extend_from_slice(tag.expect("an event has at most 4 MiB, far below the cipher's limit of 256 GB").as_ref());
+        out.extend_from_slice(
+            tag.expect("an event has at most 4 MiB, far below the cipher's limit of 256 GB").as_ref(),
+        );
         self.number = self.number.checked_add(1).expect("a commit has only a few thousand blocks");
     }
 }
@@ -245,20 +249,24 @@ pub(super) mod tests {
             out.split_off(6)
         };
         let (first, second) = (seal(b"secret"), seal(b"secret"));
-        assert_eq!(first.len(), 6 + LOCK_BYTES);
-        assert_ne!(first[LOCK_BYTES - TAG_BYTES..], second[LOCK_BYTES - TAG_BYTES..], "never the same nonce");
+        assert_eq!(first.len(), 6 + ENCRYPTION_BYTES);
+        assert_ne!(
+            first[ENCRYPTION_BYTES - TAG_BYTES..],
+            second[ENCRYPTION_BYTES - TAG_BYTES..],
+            "never the same nonce"
+        );
         let open = |codec: &Codec, place: &[u8], stored: &[u8]| codec.open(ENCRYPTED, 6, place, stored);
         assert_eq!(open(&codec, b"here", &first).unwrap(), b"secret");
-        assert_eq!(open(&codec, b"there", &first), Err(Unopened::Changed));
+        assert_eq!(open(&codec, b"there", &first), Err(UnsealError::Changed));
         for at in 4..first.len() {
             let mut changed = first.clone();
             changed[at] ^= 1;
-            assert_eq!(open(&codec, b"here", &changed), Err(Unopened::Changed), "byte {at}");
+            assert_eq!(open(&codec, b"here", &changed), Err(UnsealError::Changed), "byte {at}");
             assert!(open(&codec, b"here", &first[..at]).is_err());
         }
         let id = key_of(ENCRYPTED, &first).unwrap();
         let other = self::codec(true, Some(&new));
-        assert_eq!(open(&other, b"here", &first), Err(Unopened::Key(id)));
+        assert_eq!(open(&other, b"here", &first), Err(UnsealError::Key(id)));
         // After a key rotation, both keys can decrypt.
         add_key(&old).unwrap();
         let rotated = self::codec(true, Some(&old));
@@ -274,7 +282,7 @@ pub(super) mod tests {
         let ciphertext = |codec: &Codec| {
             let mut out = Vec::new();
             codec.sealer().put(b"secret", &mut out, 0);
-            out.split_off(LOCK_BYTES - TAG_BYTES)
+            out.split_off(ENCRYPTION_BYTES - TAG_BYTES)
         };
         let codec = codec(false, Some(&key));
         // Two commits of one lane, one of another lane, and one after a restart.

@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use super::block::{self, Group};
-use super::holders::Sampler;
-use super::lane::Lane;
-use super::store::{CommitError, Stores};
-use super::window::{Fingerprint, Window};
-use super::{AppendError, Durable, Seq};
+use super::dedup_window::{DedupWindow, Fingerprint};
+use super::lane::OutboxLane;
+use super::segment_writer::{CommitError, SegmentWriter};
+use super::usage::Sampler;
+use super::{AppendError, AppendReceipt, Seq};
 use crate::gather::Gather;
 use tidegate_common::event::record;
-use tidegate_common::sys::pulse::Work;
+use tidegate_common::sys::watchdog::WatchedWork;
 
 /// Maximum number of queued appends per lane. HTTP allows 10,240 connections with one append each.
 const QUEUE_APPENDS_MAX: usize = 16_384;
@@ -35,53 +35,53 @@ const IDLE_MAX: Duration = Duration::from_secs(1);
 
 /// A batch of encoded events that waits for the committer.
 #[derive(Debug)]
-pub struct Append {
+pub struct AppendRequest {
     /// The encoded event records, concatenated.
     pub records: Vec<u8>,
     /// End offset of each record in `records`.
     pub ends: Vec<usize>,
     /// The fingerprint of each event that has an ID from its sender, for deduplication.
-    pub names: Vec<Option<Fingerprint>>,
+    pub fingerprints: Vec<Option<Fingerprint>>,
     /// The sender of the events, or `None` for the gateway itself.
     pub sender: Option<Arc<str>>,
     /// Position in the sender's pipeline, if it sends appends without waiting for each reply.
-    pub place: Option<Place>,
-    pub answer: oneshot::Sender<Result<Durable, AppendError>>,
+    pub position: Option<PipelinePosition>,
+    pub reply: oneshot::Sender<Result<AppendReceipt, AppendError>>,
 }
 
 /// An append's position among the pipelined appends of one sender. Once one is rejected, all later ones are too.
 /// Otherwise they would be stored before the sender's retry.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct PipelinePosition {
     number: u64,
     /// Number of the first rejected append in the pipeline.
-    refused: Arc<AtomicU64>,
+    first_rejected: Arc<AtomicU64>,
 }
 
-impl Default for Place {
+impl Default for PipelinePosition {
     fn default() -> Self {
-        Self { number: 0, refused: Arc::new(AtomicU64::new(u64::MAX)) }
+        Self { number: 0, first_rejected: Arc::new(AtomicU64::new(u64::MAX)) }
     }
 }
 
-impl Place {
+impl PipelinePosition {
     /// Returns the position that follows this one.
-    pub fn behind(&self) -> Self {
-        Self { number: self.number + 1, refused: self.refused.clone() }
+    pub fn next(&self) -> Self {
+        Self { number: self.number + 1, first_rejected: self.first_rejected.clone() }
     }
 
     /// Marks this append as rejected, which also rejects all later ones.
     pub fn refuse(&self) {
-        self.refused.fetch_min(self.number, Ordering::Relaxed);
+        self.first_rejected.fetch_min(self.number, Ordering::Relaxed);
     }
 
     /// Returns whether this append or an earlier one was rejected.
     pub fn is_refused(&self) -> bool {
-        self.refused.load(Ordering::Relaxed) <= self.number
+        self.first_rejected.load(Ordering::Relaxed) <= self.number
     }
 }
 
-impl Append {
+impl AppendRequest {
     fn record(&self, i: usize) -> &[u8] {
         let start = if i == 0 { 0 } else { self.ends[i - 1] };
         &self.records[start..self.ends[i]]
@@ -93,25 +93,25 @@ impl Append {
 pub struct Queue {
     /// How long the first append of a commit waits for more to arrive.
     wait: Duration,
-    state: Mutex<State>,
+    state: Mutex<QueueState>,
     /// Wakes the committer when enough appends are queued or the queue is closed.
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    waiting: VecDeque<Append>,
+struct QueueState {
+    waiting: VecDeque<AppendRequest>,
     bytes: usize,
     closed: bool,
     /// Number of queued appends that wakes the committer. A wake-up costs more than an append.
-    wanted: usize,
+    wake_at: usize,
     /// Whether the queued appends should be committed without waiting for more.
-    hurried: bool,
+    flush_requested: bool,
 }
 
 /// The reason why an append was not queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotQueued {
+pub enum QueueError {
     Busy,
     Closed,
 }
@@ -123,20 +123,20 @@ impl Queue {
     }
 
     /// Queues an append, or returns it with the error. An empty queue accepts an append of any size.
-    pub fn push(&self, append: Append) -> Result<(), (NotQueued, Append)> {
+    pub fn push(&self, append: AppendRequest) -> Result<(), (QueueError, AppendRequest)> {
         let mut state = self.lock();
         if state.closed {
-            return Err((NotQueued::Closed, append));
+            return Err((QueueError::Closed, append));
         }
         let bytes = append.records.len();
         let full = state.waiting.len() >= QUEUE_APPENDS_MAX || state.bytes.saturating_add(bytes) > QUEUE_BYTES_MAX;
         if full && !state.waiting.is_empty() {
-            return Err((NotQueued::Busy, append));
+            return Err((QueueError::Busy, append));
         }
         let had = state.bytes;
         state.bytes += bytes;
         state.waiting.push_back(append);
-        let enough = state.waiting.len() == state.wanted || (had < GROUP_BYTES_MAX && state.bytes >= GROUP_BYTES_MAX);
+        let enough = state.waiting.len() == state.wake_at || (had < GROUP_BYTES_MAX && state.bytes >= GROUP_BYTES_MAX);
         drop(state);
         if enough {
             self.changed.notify_one();
@@ -145,10 +145,10 @@ impl Queue {
     }
 
     /// Commits the queued appends without waiting for more.
-    pub fn hurry(&self) {
+    pub fn flush(&self) {
         if !self.wait.is_zero() {
             let mut state = self.lock();
-            state.hurried = !state.waiting.is_empty();
+            state.flush_requested = !state.waiting.is_empty();
             drop(state);
             self.changed.notify_one();
         }
@@ -170,11 +170,11 @@ impl Queue {
 
     /// Waits for the appends of the next commit. Returns an empty list after [`IDLE_MAX`] without any, and `None` once
     /// the queue is closed and empty.
-    pub(super) fn take(&self, gather: Option<Gather>) -> Option<Vec<Append>> {
+    pub(super) fn take(&self, gather: Option<Gather>) -> Option<Vec<AppendRequest>> {
         let mut state = self.wait(self.lock(), 1, IDLE_MAX);
         if !self.wait.is_zero() && !state.waiting.is_empty() {
             state = self.wait(state, QUEUE_APPENDS_MAX, self.wait);
-        } else if let Some(Gather { appends, at_most }) = gather {
+        } else if let Some(Gather { appends, timeout: at_most }) = gather {
             state = self.wait(state, appends, at_most);
         }
         if state.waiting.is_empty() && state.closed {
@@ -189,25 +189,32 @@ impl Queue {
             group.push(append);
         }
         state.bytes -= bytes;
-        state.hurried &= !state.waiting.is_empty();
+        state.flush_requested &= !state.waiting.is_empty();
         Some(group)
     }
 
-    fn wait<'a>(&self, mut state: MutexGuard<'a, State>, appends: usize, at_most: Duration) -> MutexGuard<'a, State> {
-        state.wanted = appends;
-        let few = |s: &mut State| s.waiting.len() < appends && s.bytes < GROUP_BYTES_MAX && !s.closed && !s.hurried;
+    fn wait<'a>(
+        &self,
+        mut state: MutexGuard<'a, QueueState>,
+        appends: usize,
+        at_most: Duration,
+    ) -> MutexGuard<'a, QueueState> {
+        state.wake_at = appends;
+        let few = |s: &mut QueueState| {
+            s.waiting.len() < appends && s.bytes < GROUP_BYTES_MAX && !s.closed && !s.flush_requested
+        };
         self.changed.wait_timeout_while(state, at_most, few).unwrap_or_else(PoisonError::into_inner).0
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Releases all waiting senders when the committer exits, even after a panic.
-struct Last<'a>(&'a Queue);
+struct ExitGuard<'a>(&'a Queue);
 
-impl Drop for Last<'_> {
+impl Drop for ExitGuard<'_> {
     fn drop(&mut self) {
         self.0.abandon();
     }
@@ -215,14 +222,14 @@ impl Drop for Last<'_> {
 
 /// Runs a lane's committer until its queue is closed and empty. A panic counts as a failed commit. The thread is joined
 /// only at shutdown, so if it died, the gateway would accept requests and never reply.
-pub fn run(lane: &Arc<Lane>, window: Window) {
-    let _last = Last(&lane.queue);
-    let sampler = Sampler::new(lane.settings.store_bytes_max);
-    let stores = Stores::new(lane.clone());
-    let mut committer = Committer { lane: lane.clone(), stores, window, sampler, born: Instant::now() };
-    let (work, mut gather) = (Work::new(format!("commit of lane {}", lane.name)), None);
+pub fn run(lane: &Arc<OutboxLane>, window: DedupWindow) {
+    let _last = ExitGuard(&lane.queue);
+    let sampler = Sampler::new(lane.settings.segment_bytes_max);
+    let stores = SegmentWriter::new(lane.clone());
+    let mut committer = Committer { lane: lane.clone(), stores, window, sampler, started: Instant::now() };
+    let (work, mut gather) = (WatchedWork::new(format!("commit of lane {}", lane.name)), None);
     while let Some(group) = lane.queue.take(gather) {
-        let _piece = work.begin();
+        let _piece = work.start();
         let appends = group.len();
         let start = Instant::now();
         let turn = catch_unwind(AssertUnwindSafe(|| match group.is_empty() {
@@ -230,7 +237,7 @@ pub fn run(lane: &Arc<Lane>, window: Window) {
             false => committer.commit(group),
         }));
         if let Err(panic) = turn {
-            committer.stores.give_up(panic.as_ref());
+            committer.stores.abandon_commit(panic.as_ref());
         }
         gather = Gather::after(appends, start.elapsed());
     }
@@ -238,41 +245,41 @@ pub fn run(lane: &Arc<Lane>, window: Window) {
 }
 
 struct Committer {
-    lane: Arc<Lane>,
-    stores: Stores,
-    window: Window,
+    lane: Arc<OutboxLane>,
+    stores: SegmentWriter,
+    window: DedupWindow,
     sampler: Sampler,
-    born: Instant,
+    started: Instant,
 }
 
 /// An append and the reply that it gets once its commit is on disk.
-struct Planned {
-    append: Append,
-    answer: Durable,
+struct PlannedReply {
+    append: AppendRequest,
+    receipt: AppendReceipt,
 }
 
 impl Committer {
-    fn commit(&mut self, group: Vec<Append>) {
+    fn commit(&mut self, group: Vec<AppendRequest>) {
         let start = Instant::now();
-        let now_ms = i64::try_from(self.born.elapsed().as_millis()).unwrap_or(i64::MAX);
+        let now_ms = i64::try_from(self.started.elapsed().as_millis()).unwrap_or(i64::MAX);
         self.window.expire(now_ms);
-        let first = self.lane.book().last + 1;
+        let first = self.lane.state().last + 1;
         let mut next = first;
         let mut fresh: HashMap<Fingerprint, Seq> = HashMap::new();
         let mut new: Vec<(usize, usize)> = Vec::new(); // (index of the append, index of its event)
-        let mut planned: Vec<Planned> = Vec::with_capacity(group.len());
+        let mut planned: Vec<PlannedReply> = Vec::with_capacity(group.len());
         for append in group {
-            if append.place.as_ref().is_some_and(Place::is_refused) {
+            if append.position.as_ref().is_some_and(PipelinePosition::is_refused) {
                 // Report `Busy` rather than `Full`: we have not checked whether its events are already stored.
                 let lane = self.lane.name.clone();
                 self.answer_refusal(append, AppendError::Busy { lane });
                 continue;
             }
             let taken = new.len();
-            let answer = self.plan(&append, planned.len(), &mut next, &mut fresh, &mut new);
+            let receipt = self.plan(&append, planned.len(), &mut next, &mut fresh, &mut new);
             let bytes = new[taken..].iter().map(|(_, i)| append.record(*i).len() as u64).sum();
             match self.stores.admit(bytes, append.sender.as_deref()) {
-                Ok(()) => planned.push(Planned { append, answer }),
+                Ok(()) => planned.push(PlannedReply { append, receipt }),
                 Err(error) => {
                     // Roll back the sequence numbers and fingerprints of the rejected append.
                     next -= (new.len() - taken) as u64;
@@ -294,13 +301,13 @@ impl Committer {
                     self.window.insert(event, seq, now_ms);
                 }
                 self.charge(first, &planned, &new);
-                self.lane.meter.committed_events.inc_by(new.len() as u64);
-                self.lane.meter.committed_bytes.inc_by(blocks.iter().map(|b| b.payload.len() as u64).sum());
-                self.lane.meter.commit_seconds.observe(start.elapsed().as_secs_f64());
-                self.lane.meter.group_size.observe(planned.len() as f64);
-                for Planned { append, answer } in planned {
-                    self.lane.meter.repeated.inc_by(answer.repeated);
-                    let _ = append.answer.send(Ok(answer)); // the caller may have dropped its future
+                self.lane.metrics.committed_events.inc_by(new.len() as u64);
+                self.lane.metrics.committed_bytes.inc_by(blocks.iter().map(|b| b.payload.len() as u64).sum());
+                self.lane.metrics.commit_seconds.observe(start.elapsed().as_secs_f64());
+                self.lane.metrics.group_size.observe(planned.len() as f64);
+                for PlannedReply { append, receipt: answer } in planned {
+                    self.lane.metrics.repeated.inc_by(answer.repeated);
+                    let _ = append.reply.send(Ok(answer)); // the caller may have dropped its future
                 }
             }
             Err(error) => planned.into_iter().for_each(|p| self.refuse(p.append, error.clone())),
@@ -309,11 +316,11 @@ impl Committer {
 
     /// Charges the disk space of the `new` events, stored from sequence number `first` on, to their senders and
     /// devices.
-    fn charge(&mut self, first: Seq, planned: &[Planned], new: &[(usize, usize)]) {
+    fn charge(&mut self, first: Seq, planned: &[PlannedReply], new: &[(usize, usize)]) {
         for (seq, (append, i)) in (first..).zip(new) {
             let append = &planned[*append].append;
             let record = append.record(*i);
-            let bytes = self.sampler.pass(record.len() as u64);
+            let bytes = self.sampler.advance(record.len() as u64);
             if bytes > 0
                 && let Ok((event, _)) = record::decode(record)
             {
@@ -326,15 +333,15 @@ impl Committer {
     /// with.
     fn plan(
         &self,
-        append: &Append,
+        append: &AppendRequest,
         index: usize,
         next: &mut Seq,
         fresh: &mut HashMap<Fingerprint, Seq>,
         new: &mut Vec<(usize, usize)>,
-    ) -> Durable {
+    ) -> AppendReceipt {
         let start = *next;
         let (mut repeated, mut earliest, mut latest) = (0, Seq::MAX, 0);
-        for (i, name) in append.names.iter().enumerate() {
+        for (i, name) in append.fingerprints.iter().enumerate() {
             let known = name.and_then(|n| self.window.get(n).or_else(|| fresh.get(&n).copied()));
             if let Some(seq) = known {
                 repeated += 1;
@@ -347,12 +354,12 @@ impl Committer {
             new.push((index, i));
             *next += 1;
         }
-        let accepted = append.names.len() as u64;
+        let accepted = append.fingerprints.len() as u64;
         let (first, last) = if *next > start { (start, *next - 1) } else { (earliest, latest) };
-        Durable { accepted, repeated, first, last }
+        AppendReceipt { accepted, repeated, first, last }
     }
 
-    fn refuse(&self, append: Append, error: CommitError) {
+    fn refuse(&self, append: AppendRequest, error: CommitError) {
         let lane = self.lane.name.clone();
         let error = match error {
             CommitError::Full(reason) => AppendError::Full { lane, reason },
@@ -362,12 +369,12 @@ impl Committer {
         self.answer_refusal(append, error);
     }
 
-    fn answer_refusal(&self, append: Append, error: AppendError) {
-        self.lane.meter.refused.inc_by(append.names.len() as u64);
-        if let Some(place) = &append.place {
+    fn answer_refusal(&self, append: AppendRequest, error: AppendError) {
+        self.lane.metrics.refused.inc_by(append.fingerprints.len() as u64);
+        if let Some(place) = &append.position {
             place.refuse();
         }
-        let _ = append.answer.send(Err(error));
+        let _ = append.reply.send(Err(error));
     }
 }
 
@@ -375,18 +382,18 @@ impl Committer {
 mod tests {
     use super::*;
 
-    fn push(queue: &Queue, bytes: usize) -> Result<(), NotQueued> {
+    fn push(queue: &Queue, bytes: usize) -> Result<(), QueueError> {
         queue.push(append(bytes)).map_err(|(why, _)| why)
     }
 
-    fn append(bytes: usize) -> Append {
-        Append {
+    fn append(bytes: usize) -> AppendRequest {
+        AppendRequest {
             records: vec![0; bytes],
             ends: vec![bytes],
-            names: vec![None],
+            fingerprints: vec![None],
             sender: None,
-            place: None,
-            answer: oneshot::channel().0,
+            position: None,
+            reply: oneshot::channel().0,
         }
     }
 
@@ -394,14 +401,14 @@ mod tests {
     fn the_queue_is_bounded_by_number_and_bytes_and_ends_when_closed() {
         let queue = Queue::default();
         assert_eq!(push(&queue, QUEUE_BYTES_MAX + 1), Ok(()), "one alone may be larger");
-        assert_eq!(push(&queue, 1), Err(NotQueued::Busy));
+        assert_eq!(push(&queue, 1), Err(QueueError::Busy));
         assert_eq!(queue.take(None).map(|g| g.len()), Some(1));
         for _ in 0..QUEUE_APPENDS_MAX {
             assert_eq!(push(&queue, 1), Ok(()));
         }
-        assert_eq!(push(&queue, 1), Err(NotQueued::Busy));
+        assert_eq!(push(&queue, 1), Err(QueueError::Busy));
         queue.close();
-        assert_eq!(push(&queue, 1), Err(NotQueued::Closed));
+        assert_eq!(push(&queue, 1), Err(QueueError::Closed));
         assert_eq!(queue.take(None).map(|g| g.len()), Some(QUEUE_APPENDS_MAX), "what waits is still committed");
         assert!(queue.take(None).is_none());
     }
@@ -429,11 +436,11 @@ mod tests {
         let begun = Instant::now();
         let queue = Queue::new(Duration::from_secs(20));
         (0..2).for_each(|_| push(&queue, 1).unwrap());
-        queue.hurry();
+        queue.flush();
         assert_eq!(queue.take(None).map(|group| group.len()), Some(2));
         assert!(begun.elapsed() < Duration::from_secs(20));
         let (begun, queue) = (Instant::now(), Queue::new(Duration::from_millis(50)));
-        queue.hurry();
+        queue.flush();
         push(&queue, 1).unwrap();
         assert_eq!(queue.take(None).map(|group| group.len()), Some(1));
         assert!(begun.elapsed() >= Duration::from_millis(50));

@@ -3,14 +3,14 @@
 use super::Seq;
 
 /// An inclusive range of sequence numbers whose events no longer exist.
-pub type Gap = (Seq, Seq);
+pub type SeqRange = (Seq, Seq);
 
 /// The confirmed position of a lane. It never moves backward or past the last sequence number on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
     confirmed: Seq,
     synced: Seq,
-    gaps: Vec<Gap>,
+    gaps: Vec<SeqRange>,
 }
 
 impl Cursor {
@@ -31,7 +31,7 @@ impl Cursor {
     }
 
     /// Marks the events in `gap` as lost. The range must not extend beyond the lane's last event.
-    pub fn lose(&mut self, gap: Gap) {
+    pub fn lose(&mut self, gap: SeqRange) {
         if gap.0 > gap.1 || gap.1 <= self.confirmed {
             return;
         }
@@ -43,7 +43,7 @@ impl Cursor {
     }
 
     /// Returns the parts of `gap` that are neither confirmed nor already marked as lost.
-    pub fn unknown(&self, gap: Gap) -> Vec<Gap> {
+    pub fn unknown(&self, gap: SeqRange) -> Vec<SeqRange> {
         let (from, mut unknown) = (gap.0.max(self.confirmed + 1), Vec::new());
         let mut next = from;
         for known in self.gaps.iter().skip_while(|g| g.1 < from).take_while(|g| g.0 <= gap.1) {
@@ -59,7 +59,7 @@ impl Cursor {
     }
 
     /// Returns whether every event in `gap` is confirmed or marked as lost.
-    pub fn knows(&self, gap: Gap) -> bool {
+    pub fn covers(&self, gap: SeqRange) -> bool {
         self.unknown(gap).is_empty()
     }
 

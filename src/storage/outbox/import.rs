@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::stopped::{Stopped, Which};
+use super::offline::{EventSelection, OfflineOutbox};
 use super::{AppendError, Codec, DIR, OpenError, Outbox};
 use tidegate_common::event::content::Content;
 use tidegate_common::event::{Event, record};
@@ -22,29 +22,29 @@ const FILE: &str = "imported_events";
 
 /// Hash files of earlier releases, used only to resume an import that they left unfinished. Their hashes cover only
 /// key, source and ID, or source and ID, so different events can collide.
-const FILES_BEFORE: [&str; 2] = ["imported_names", "imported"];
+const LEGACY_FILES: [&str; 2] = ["imported_names", "imported"];
 
 /// Maximum age of a legacy hash file. An older interrupted import is not resumed.
-const BEFORE_MAX: Duration = Duration::from_secs(7 * 86_400);
+const LEGACY_AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 
-const NAME_BYTES: usize = 16;
+const HASH_BYTES: usize = 16;
 
 /// Maximum number of hashes kept (16 MiB). The oldest are dropped first.
-const NAMES_MAX: usize = 1 << 20;
+const HASHES_MAX: usize = 1 << 20;
 
 /// A 128-bit hash of the same event content that the deduplication window compares.
-type Name = [u8; NAME_BYTES];
+type EventHash = [u8; HASH_BYTES];
 
-fn name(content: &Content<'_>) -> Name {
+fn event_hash(content: &Content<'_>) -> EventHash {
     let mut hasher = blake3::Hasher::new();
     content.feed(|part| {
         hasher.update(part);
     });
-    name_of(&hasher)
+    finalize_hash(&hasher)
 }
 
 /// Returns the event's hash in the format of each of the [`LEGACY_FILES`].
-fn names_before(event: &Event) -> [Name; 2] {
+fn legacy_hashes(event: &Event) -> [EventHash; 2] {
     let (key, source) = (event.key(), event.source.as_str());
     [&[key, source][..], &[source]].map(|parts| {
         let mut hasher = blake3::Hasher::new();
@@ -53,12 +53,12 @@ fn names_before(event: &Event) -> [Name; 2] {
             hasher.update(part.as_bytes());
         }
         hasher.update(event.id.as_bytes());
-        name_of(&hasher)
+        finalize_hash(&hasher)
     })
 }
 
-fn name_of(hasher: &blake3::Hasher) -> Name {
-    let mut name = [0; NAME_BYTES];
+fn finalize_hash(hasher: &blake3::Hasher) -> EventHash {
+    let mut name = [0; HASH_BYTES];
     hasher.finalize_xof().fill(&mut name);
     name
 }
@@ -67,69 +67,69 @@ fn name_of(hasher: &blake3::Hasher) -> Name {
 pub struct Import {
     pub outbox: Outbox,
     /// Number of events skipped only because of a legacy hash, which covers at most subject, source and ID.
-    pub unsure: u64,
-    known: HashSet<Name>,
-    known_before: HashSet<Name>,
-    names: File,
-    paths_before: [PathBuf; 2],
+    pub legacy_matches: u64,
+    seen: HashSet<EventHash>,
+    legacy_seen: HashSet<EventHash>,
+    hash_file: File,
+    legacy_paths: [PathBuf; 2],
 }
 
 impl Import {
     /// Opens or creates the outbox of `config` exclusively. Eviction is disabled during the import.
-    pub fn begin(config: &EdgeConfig) -> Result<Self, OpenError> {
+    pub fn start(config: &EdgeConfig) -> Result<Self, OpenError> {
         let data = &config.node.data_dir;
-        let mut known = HashSet::new();
-        if let Some(stopped) = Stopped::open(data, Codec::new(&config.outbox)?)? {
+        let mut seen = HashSet::new();
+        if let Some(stopped) = OfflineOutbox::open(data, Codec::new(&config.outbox)?)? {
             for lane in stopped.lanes() {
-                let note = |stored: &super::Stored| {
+                let note = |stored: &super::StoredEvent| {
                     if let Ok((event, _)) = record::decode(&stored.record) {
-                        known.extend(Content::of_stored(&event).each_ref().map(name));
+                        seen.extend(Content::of_stored(&event).each_ref().map(event_hash));
                     }
                     ControlFlow::Continue(())
                 };
-                stopped.read(&lane, 1, Which::All, note).map_err(|e| OpenError(e.to_string()))?;
+                stopped.read(&lane, 1, EventSelection::All, note).map_err(|e| OpenError(e.to_string()))?;
             }
         }
         let clock = Clock::system();
         let outbox = Outbox::open(config, &clock, &Metrics::default())?;
         outbox.set_policies(&[]);
         let dir = data.join(DIR);
-        let (path, paths_before) = (dir.join(FILE), FILES_BEFORE.map(|file| dir.join(file)));
+        let (path, legacy_paths) = (dir.join(FILE), LEGACY_FILES.map(|file| dir.join(file)));
         let failed = |path: &Path, e: io::Error| OpenError(format!("cannot open {}: {e}", path.display()));
-        let names = open(&path, &mut known).map_err(|e| failed(&path, e))?;
-        let mut known_before = HashSet::new();
-        for path in &paths_before {
-            known_before.extend(read_before(path, clock.unix_ms()).map_err(|e| failed(path, e))?);
+        let hash_file = open(&path, &mut seen).map_err(|e| failed(&path, e))?;
+        let mut legacy_seen = HashSet::new();
+        for path in &legacy_paths {
+            legacy_seen.extend(read_legacy(path, clock.unix_ms()).map_err(|e| failed(path, e))?);
         }
-        Ok(Self { outbox, unsure: 0, known, known_before, names, paths_before })
+        Ok(Self { outbox, legacy_matches: 0, seen, legacy_seen, hash_file, legacy_paths })
     }
 
     /// Returns whether `event` has not been seen before, and records it as seen.
     pub fn is_new(&mut self, event: &Event) -> bool {
-        let is_new = self.known.insert(name(&Content::of(event)));
-        let was_before = is_new && names_before(event).iter().any(|name| self.known_before.contains(name));
-        self.unsure += u64::from(was_before);
+        let is_new = self.seen.insert(event_hash(&Content::of(event)));
+        let was_before = is_new && legacy_hashes(event).iter().any(|name| self.legacy_seen.contains(name));
+        self.legacy_matches += u64::from(was_before);
         is_new && !was_before
     }
 
     /// Appends `events` to `lane` atomically and durably.
     pub async fn append(&mut self, lane: &str, events: Vec<Event>) -> Result<(), AppendError> {
         let disk = |reason: String| AppendError::Disk { lane: lane.to_owned(), reason };
-        let names: Vec<u8> = events.iter().flat_map(|event| name(&Content::of(event))).collect();
+        let names: Vec<u8> = events.iter().flat_map(|event| event_hash(&Content::of(event))).collect();
         let writer = self.outbox.writer(lane).ok_or_else(|| disk("the lane does not exist".into()))?;
         writer.append(events).await?;
         // The hashes can be written second: the outbox itself identifies these events until the gateway runs and
         // delivers them.
-        let noted = self.names.write_all(&names).and_then(|()| self.names.sync_data());
+        let noted = self.hash_file.write_all(&names).and_then(|()| self.hash_file.sync_data());
         noted.map_err(|e| disk(format!("{FILE}: {e}")))
     }
 
     /// Removes the legacy hash files after all events were imported.
     pub fn complete(&self) -> io::Result<()> {
-        self.paths_before.iter().try_for_each(|path| remove(path))
+        self.legacy_paths.iter().try_for_each(|path| remove(path))
     }
 
-    pub async fn end(self) {
+    pub async fn close(self) {
         self.outbox.close().await;
     }
 }
@@ -150,18 +150,18 @@ fn remove(path: &Path) -> io::Result<()> {
 }
 
 /// Reads the hashes in one of the [`LEGACY_FILES`]. Deletes the file instead if it is too old.
-fn read_before(path: &Path, now_ms: i64) -> io::Result<HashSet<Name>> {
+fn read_legacy(path: &Path, now_ms: i64) -> io::Result<HashSet<EventHash>> {
     let Some(bytes) = read(path)? else { return Ok(HashSet::new()) };
     let written = fs::metadata(path)?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = Duration::from_millis(u64::try_from(now_ms).unwrap_or_default());
-    if now.saturating_sub(written) > BEFORE_MAX {
+    if now.saturating_sub(written) > LEGACY_AGE_MAX {
         remove(path)?;
         return Ok(HashSet::new());
     }
-    Ok(bytes.as_chunks::<NAME_BYTES>().0.iter().copied().collect())
+    Ok(bytes.as_chunks::<HASH_BYTES>().0.iter().copied().collect())
 }
 
-fn open(path: &Path, known: &mut HashSet<Name>) -> io::Result<File> {
+fn open(path: &Path, known: &mut HashSet<EventHash>) -> io::Result<File> {
     let bytes = match read(path)? {
         Some(bytes) => bytes,
         None => {
@@ -169,8 +169,8 @@ fn open(path: &Path, known: &mut HashSet<Name>) -> io::Result<File> {
             Vec::new()
         }
     };
-    let (names, torn) = bytes.as_chunks::<NAME_BYTES>();
-    let kept = &names[names.len().saturating_sub(NAMES_MAX)..];
+    let (names, torn) = bytes.as_chunks::<HASH_BYTES>();
+    let kept = &names[names.len().saturating_sub(HASHES_MAX)..];
     known.extend(kept);
     if kept.len() < names.len() || !torn.is_empty() {
         files::replace(path, kept.as_flattened())?;
@@ -191,13 +191,13 @@ mod tests {
     #[tokio::test]
     async fn the_names_of_each_group_are_on_the_disk_before_the_next() {
         let (_dir, config) = config(&["a"]);
-        let mut import = Import::begin(&config).unwrap();
-        faults::watch(import.names.metadata().unwrap().ino());
+        let mut import = Import::start(&config).unwrap();
+        faults::watch(import.hash_file.metadata().unwrap().ino());
         for group in 1..=3_u64 {
             import.append("a", vec![sample(&group.to_string())]).await.unwrap();
             assert!(faults::syncs() >= group, "group {group}");
         }
-        import.end().await;
+        import.close().await;
     }
 
     /// The outbox acknowledged both events in each case: from two devices, and from one device that restarts its IDs at
@@ -210,15 +210,15 @@ mod tests {
 
     async fn different_events(of: impl Fn(&str) -> Event) {
         let (_dir, config) = config(&["a"]);
-        let mut import = Import::begin(&config).unwrap();
+        let mut import = Import::start(&config).unwrap();
         assert_eq!(["x", "y", "x"].map(|event| import.is_new(&of(event))), [true, true, false]);
         import.append("a", vec![of("x"), of("y")]).await.unwrap();
-        import.end().await;
+        import.close().await;
         // The next run recognizes the events from the lane, and after delivery from the hash file.
         for _ in 0..2 {
-            let mut import = Import::begin(&config).unwrap();
+            let mut import = Import::start(&config).unwrap();
             assert_eq!(["x", "y", "z"].map(|event| import.is_new(&of(event))), [false, false, true]);
-            import.end().await;
+            import.close().await;
             let _ = fs::remove_dir_all(config.node.data_dir.join(DIR).join("a"));
         }
     }
@@ -226,31 +226,31 @@ mod tests {
     #[tokio::test]
     async fn what_an_earlier_version_imported_is_known() {
         let (_dir, config) = config(&["a"]);
-        Import::begin(&config).unwrap().end().await;
+        Import::start(&config).unwrap().close().await;
         let of_sample_1 = 0xd1ff_45bd_1056_0747_3ec7_37ea_1c55_34f1_u128;
         fs::write(config.node.data_dir.join(DIR).join("imported"), of_sample_1.to_be_bytes()).unwrap();
-        let mut import = Import::begin(&config).unwrap();
+        let mut import = Import::start(&config).unwrap();
         assert_eq!(["1", "2"].map(|id| import.is_new(&sample(id))), [false, true]);
-        import.end().await;
+        import.close().await;
     }
 
     /// The hashes of the earlier release are ambiguous: different events can have the same one.
     #[tokio::test]
     async fn what_an_earlier_version_imported_counts_for_a_week_and_until_an_import_is_complete() {
         let (_dir, config) = config(&["a"]);
-        Import::begin(&config).unwrap().end().await;
+        Import::start(&config).unwrap().close().await;
         let is_new = async |complete: bool| {
-            let mut import = Import::begin(&config).unwrap();
+            let mut import = Import::start(&config).unwrap();
             let is_new = import.is_new(&sample("1"));
-            assert_eq!(import.unsure, u64::from(!is_new));
+            assert_eq!(import.legacy_matches, u64::from(!is_new));
             if complete {
                 import.complete().unwrap();
             }
-            import.end().await;
+            import.close().await;
             is_new
         };
         for ((file, name), days) in
-            FILES_BEFORE.into_iter().zip(names_before(&sample("1"))).flat_map(|before| [(before, 6), (before, 8)])
+            LEGACY_FILES.into_iter().zip(legacy_hashes(&sample("1"))).flat_map(|before| [(before, 6), (before, 8)])
         {
             let path = config.node.data_dir.join(DIR).join(file);
             fs::write(&path, name).unwrap();

@@ -4,18 +4,18 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use super::block_index::BlockIndex;
 use super::codec::Codec;
-use super::dead::Letters;
-use super::holders::{Held, Holders};
+use super::dead_letters::DeadLetterDir;
 use super::keys::KeyId;
 use super::lane::TOP_DEVICES;
-use super::ledger::{Loss, Reason};
-use super::notes::{FORMAT, Identity};
-use super::scan::Index;
-use super::store::SPARE;
-use super::survey::{Survey, survey};
+use super::lane_scan::{LaneScan, scan_lane};
+use super::loss_log::{Loss, LossReason};
+use super::metadata::{FORMAT, Identity};
+use super::segment_writer::SPARE;
+use super::usage::{LaneUsage, SegmentUsage};
 use super::{DIR, LaneStatus, OpenError, Wear, segment};
-use tidegate_common::sys::files::{DirLock, Holder};
+use tidegate_common::sys::files::{DirLock, LockHolder};
 
 /// A summary of an outbox on disk.
 #[derive(Clone, Debug)]
@@ -39,7 +39,7 @@ pub struct InspectedLane {
 }
 
 /// Returns whether `data_dir` contains an outbox. Fails if this user cannot read the directory.
-pub(super) fn is_there(data_dir: &Path) -> Result<bool, OpenError> {
+pub(super) fn exists(data_dir: &Path) -> Result<bool, OpenError> {
     match fs::metadata(data_dir.join(DIR)) {
         Ok(found) => Ok(found.is_dir()),
         Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(false),
@@ -54,7 +54,7 @@ pub(super) fn is_there(data_dir: &Path) -> Result<bool, OpenError> {
 pub fn inspect(data_dir: &Path) -> Result<Inspection, OpenError> {
     let dir = data_dir.join(DIR);
     let none = Inspection { incarnation: None, lanes: Vec::new(), wear: None };
-    if !is_there(data_dir)? {
+    if !exists(data_dir)? {
         return Ok(none);
     }
     // Reading needs no lock, but concurrent changes by a running process would make the result wrong.
@@ -62,10 +62,10 @@ pub fn inspect(data_dir: &Path) -> Result<Inspection, OpenError> {
     let Some(identity) = Identity::read(&dir)? else {
         return Ok(none);
     };
-    let letters = Letters::of(data_dir, Codec::default()).list().unwrap_or_default();
+    let letters = DeadLetterDir::of(data_dir, Codec::default()).list().unwrap_or_default();
     let mut lanes = Vec::new();
     for name in lane_names(&dir) {
-        let mut found = lane(&name, &look(&dir, &name, &identity)?);
+        let mut found = lane(&name, &scan_named_lane(&dir, &name, &identity)?);
         found.status.dead_letters = letters.iter().filter(|l| l.lane == name).count() as u64;
         lanes.push(found);
     }
@@ -79,7 +79,7 @@ fn claim(data_dir: &Path) -> Result<Option<DirLock>, OpenError> {
     let is_taken = match &lock {
         Ok(lock) => lock.is_none(),
         // A user who cannot take the lock can still see which process holds it.
-        Err(_) => matches!(Holder::of(data_dir), Ok(Holder::Process(_))),
+        Err(_) => matches!(LockHolder::of(data_dir), Ok(LockHolder::Process(_))),
     };
     if is_taken {
         let way_out = "to query that process, pass its configuration file with --config and omit --data-dir";
@@ -88,22 +88,22 @@ fn claim(data_dir: &Path) -> Result<Option<DirLock>, OpenError> {
     Ok(lock.ok().flatten())
 }
 
-fn look(dir: &Path, name: &str, identity: &Identity) -> Result<Survey, OpenError> {
+fn scan_named_lane(dir: &Path, name: &str, identity: &Identity) -> Result<LaneScan, OpenError> {
     let place = dir.join(name);
-    survey(&place, identity.tag(name))
+    scan_lane(&place, identity.tag(name))
         .map_err(|e| OpenError(format!("cannot read lane {name} in {}: {e}", place.display())))
 }
 
-fn lane(name: &str, found: &Survey) -> InspectedLane {
-    let (mut cursor, mut ledger) = (found.cursor(), found.ledger.0.clone());
+fn lane(name: &str, found: &LaneScan) -> InspectedLane {
+    let (mut cursor, mut ledger) = (found.cursor(), found.loss_log.0.clone());
     for (gap, _) in &found.lost {
         cursor.lose(*gap);
-        ledger.add(Loss::all(*gap, Reason::Damaged, 0));
+        ledger.add(Loss::all(*gap, LossReason::Damaged, 0));
     }
-    let holders = Holders::default();
-    let seals = found.stores.iter().filter_map(|store| store.seal.as_ref());
-    let _held: Vec<Held> = seals.map(|seal| Held::restore(&holders, seal.holdings.clone())).collect();
-    let waiting = found.stores.iter().filter_map(|s| s.seal.as_ref().map(|seal| (s.first, seal)));
+    let holders = LaneUsage::default();
+    let seals = found.segments.iter().filter_map(|store| store.summary.as_ref());
+    let _held: Vec<SegmentUsage> = seals.map(|seal| SegmentUsage::restore(&holders, seal.holdings.clone())).collect();
+    let waiting = found.segments.iter().filter_map(|s| s.summary.as_ref().map(|seal| (s.first, seal)));
     let waiting: Vec<_> = waiting.filter(|(_, seal)| seal.last > cursor.confirmed()).collect();
     let absent: u64 = waiting.iter().map(|(first, seal)| seal.absent_after(*first, cursor.confirmed())).sum();
     let status = LaneStatus {
@@ -113,19 +113,24 @@ fn lane(name: &str, found: &Survey) -> InspectedLane {
         backlog_events: cursor.waiting(found.last).saturating_sub(absent),
         backlog_bytes: waiting.iter().map(|(first, seal)| seal.payload_after(*first, cursor.confirmed())).sum(),
         oldest_ms: waiting.first().map(|(_, seal)| seal.oldest_ms),
-        disk_bytes: found.stores.iter().map(|s| s.disk).sum(),
+        disk_bytes: found.segments.iter().map(|s| s.disk).sum(),
         dead_letters: 0,
         largest_devices: holders.top_devices(TOP_DEVICES),
         refusing: None,
         lost: ledger.sums(),
     };
     let lost = found.last.saturating_sub(cursor.confirmed()) - status.backlog_events;
-    InspectedLane { status, stores: found.stores.len(), lost }
+    InspectedLane { status, stores: found.segments.len(), lost }
 }
 
 /// Updates the outbox at `dir` to the format that `codec` writes. Fails if `codec` cannot decrypt the backlog or the
 /// dead `letters`.
-pub fn settle_format(dir: &Path, identity: &mut Identity, codec: &Codec, letters: &Letters) -> Result<(), OpenError> {
+pub fn prepare_format(
+    dir: &Path,
+    identity: &mut Identity,
+    codec: &Codec,
+    letters: &DeadLetterDir,
+) -> Result<(), OpenError> {
     if codec.is_plain() && identity.keys.is_empty() {
         return Ok(());
     }
@@ -141,7 +146,10 @@ pub fn settle_format(dir: &Path, identity: &mut Identity, codec: &Codec, letters
         // useful again.
         for store in &delivered {
             if !segment::remove(store) {
-                return Err(OpenError(format!("cannot remove {}, a delivered segment whose key is no longer in outbox.key_file", store.display())));
+                return Err(OpenError(format!(
+                    "cannot remove {}, a delivered segment whose key is no longer in outbox.key_file",
+                    store.display()
+                )));
             }
         }
         identity.keys.retain(|key| known.contains(key));
@@ -149,7 +157,7 @@ pub fn settle_format(dir: &Path, identity: &mut Identity, codec: &Codec, letters
     let new = known.first().copied().filter(|key| !identity.keys.contains(key));
     identity.keys.extend(new);
     identity.format = FORMAT;
-    identity.keep(dir)
+    identity.save(dir)
 }
 
 /// Checks that the backlog of the lane at `dir` is unencrypted or uses a `known` key.
@@ -158,12 +166,12 @@ pub fn settle_format(dir: &Path, identity: &mut Identity, codec: &Codec, letters
 /// failover (see `redelivery`).
 fn check_keys(dir: &Path, tag: u64, known: &[KeyId]) -> Result<Vec<PathBuf>, OpenError> {
     let failed = |e| OpenError(format!("cannot read {}: {e}", dir.display()));
-    let found = survey(dir, tag).map_err(failed)?;
+    let found = scan_lane(dir, tag).map_err(failed)?;
     let mut delivered = Vec::new();
-    for store in &found.stores {
-        let Some(seal) = &store.seal else { continue };
+    for store in &found.segments {
+        let Some(seal) = &store.summary else { continue };
         let place = dir.join(segment::dir_name(store.first));
-        let (waits, key) = (seal.last > found.confirmed, Index::build(&place, tag).and_then(|index| index.key()));
+        let (waits, key) = (seal.last > found.confirmed, BlockIndex::build(&place, tag).and_then(|index| index.key()));
         match key {
             Err(e) if waits => return Err(failed(e)),
             Ok(Some(key)) if waits && !known.contains(&key) => {
@@ -181,7 +189,7 @@ fn check_keys(dir: &Path, tag: u64, known: &[KeyId]) -> Result<Vec<PathBuf>, Ope
 }
 
 /// Checks that no dead letter is encrypted with a key in `gone`.
-fn check_letters(letters: &Letters, gone: &[KeyId]) -> Result<(), OpenError> {
+fn check_letters(letters: &DeadLetterDir, gone: &[KeyId]) -> Result<(), OpenError> {
     let all = letters.list().map_err(|e| OpenError(format!("cannot read {}: {e}", letters.dir().display())))?;
     for letter in &all {
         // A damaged dead letter no longer needs its key.
@@ -214,7 +222,7 @@ pub fn lane_names(dir: &Path) -> Vec<String> {
 pub fn abandoned(dir: &Path, identity: &Identity, known: &[String]) -> Result<Vec<String>, OpenError> {
     let mut abandoned = Vec::new();
     for name in lane_names(dir).into_iter().filter(|name| !known.contains(name)) {
-        let found = look(dir, &name, identity)?;
+        let found = scan_named_lane(dir, &name, identity)?;
         let events = lane(&name, &found).status.backlog_events;
         if events > 0 {
             tracing::warn!(
@@ -224,7 +232,7 @@ pub fn abandoned(dir: &Path, identity: &Identity, known: &[String]) -> Result<Ve
             );
             abandoned.push(name);
         } else if found.confirmed >= found.last {
-            let stores = found.stores.iter().map(|store| segment::dir_name(store.first));
+            let stores = found.segments.iter().map(|store| segment::dir_name(store.first));
             for store in stores.chain([SPARE.to_owned()]) {
                 segment::remove(&dir.join(&name).join(store));
             }

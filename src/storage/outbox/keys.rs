@@ -82,18 +82,23 @@ impl Keys {
             let secret = line.split_whitespace().last().and_then(|word| STANDARD.decode(word).ok()).map(Zeroizing::new);
             let secret = secret.filter(|secret| secret.len() == KEY_BYTES);
             // Do not quote the line in the error, because it may contain a secret.
-            let secret = secret.ok_or(format!("line {number} is not a valid key; create keys with `tidegate keys outbox`"))?;
+            let secret =
+                secret.ok_or(format!("line {number} is not a valid key; create keys with `tidegate keys outbox`"))?;
             let key = Key::of(&secret);
             if keys.iter().any(|known| known.id == key.id) {
                 return Err(format!("line {number} repeats the key {}; remove that line", key.id));
             }
             keys.push(key);
         }
-        if keys.is_empty() { Err("the file contains no key; create one with `tidegate keys outbox`".to_owned()) } else { Ok(Self(keys)) }
+        if keys.is_empty() {
+            Err("the file contains no key; create one with `tidegate keys outbox`".to_owned())
+        } else {
+            Ok(Self(keys))
+        }
     }
 
     /// Returns the key that encrypts new data.
-    pub fn writing(&self) -> &Key {
+    pub fn current(&self) -> &Key {
         &self.0[0]
     }
 
@@ -144,14 +149,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("outbox.key");
         assert!(Keys::read(&path).unwrap_err().0.contains("tidegate keys outbox"));
-        let first = add_key(&path).unwrap().writing().id;
+        let first = add_key(&path).unwrap().current().id;
         let both: Vec<_> = add_key(&path).unwrap().ids().collect();
         assert_eq!((both.len(), both[1]), (2, first));
         let text = fs::read_to_string(&path).unwrap();
         assert_eq!((text.lines().count(), text.contains(&first.to_string())), (3, true));
         assert_eq!(Keys::read(&path).unwrap().ids().collect::<Vec<_>>(), both);
         // A file with a duplicate key or an invalid line is rejected and left unchanged.
-        for (more, why) in [(text.lines().nth(1).unwrap(), "repeats the key"), ("secret", "line 4 is not a valid key")] {
+        for (more, why) in [(text.lines().nth(1).unwrap(), "repeats the key"), ("secret", "line 4 is not a valid key")]
+        {
             let bad = format!("{text}{more}\n");
             fs::write(&path, &bad).unwrap();
             for error in [Keys::read(&path).unwrap_err(), add_key(&path).unwrap_err()] {

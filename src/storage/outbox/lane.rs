@@ -11,25 +11,25 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use super::again::Again;
-use super::block::Head;
-use super::budget::{Budget, Short};
+use super::block::BlockHeader;
+use super::checkpoint::{Checkpoint, CheckpointFile};
 use super::codec::Codec;
 use super::commit::Queue;
-use super::cursor::{Cursor, Gap};
-use super::dead::DeadLetters;
-use super::evict::{Offer, Policy};
-use super::holders::{self, Held, Holders};
-use super::keeper::Bell;
-use super::ledger::{self, Ledger, Loss, Reason};
-use super::mark::{Mark, MarkFile};
-use super::meter::Meter;
-use super::notes::{Seal, add_loss, write_ledger};
-use super::relief::Relief;
-use super::segment::{self, Active, Spare};
+use super::cursor::{Cursor, SeqRange};
+use super::dead_letters::DeadLetters;
+use super::disk_budget::{DiskBudget, OutOfSpace};
+use super::eviction::Evictor;
+use super::eviction_policy::{EvictionCandidate, EvictionPolicy};
+use super::loss_log::{self, Loss, LossLog, LossReason};
+use super::maintenance::MaintenanceSignal;
+use super::metadata::{SegmentSummary, add_loss, write_loss_log};
+use super::metrics::LaneMetrics;
+use super::redelivery::RedeliveryWindow;
+use super::segment::{self, ActiveSegment, PreparedSegment};
+use super::usage::{self, LaneUsage, SegmentUsage};
 use super::wear::PAGE_BYTES;
 use super::{LaneStatus, Seq};
-use tidegate_common::observe::news::News;
+use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge::OnFull;
 
@@ -38,10 +38,10 @@ pub const TAIL_BYTES_MAX: usize = 1 << 20;
 
 /// The loss log file is rewritten once it has this many lines more than twice its entries. With 64 entries it has at
 /// most 192 lines of about 120 bytes, which [`super::metadata::LANE_BYTES`] accounts for.
-const LEDGER_LINES_SPARE: usize = 64;
+const LOSS_LOG_SLACK_LINES: usize = 64;
 
 /// Minimum number of full segments that a lane may use, even if its `max_bytes` is smaller.
-const STORES_MIN: u64 = 3;
+const SEGMENTS_MIN: u64 = 3;
 
 /// Number of devices with the highest disk usage that a lane's status lists.
 pub const TOP_DEVICES: usize = 3;
@@ -56,25 +56,25 @@ pub struct Settings {
     /// Whether commits sync to disk before they are acknowledged.
     pub durable: bool,
     /// Whether the sync barrier has been verified. If not, the first segment verifies it.
-    pub proven: Arc<AtomicBool>,
+    pub barrier_verified: Arc<AtomicBool>,
     /// Maximum size of an event record, in bytes.
     pub record_bytes_max: u64,
     /// Size at which a segment is full, in bytes.
-    pub store_bytes_max: u64,
+    pub segment_bytes_max: u64,
     /// Duration of the deduplication window.
     pub window: Duration,
     /// How long a commit waits for more events before it is written.
     pub commit_wait: Duration,
     /// Wakes the maintenance thread.
-    pub keeper: Arc<Bell>,
-    pub dead: Arc<DeadLetters>,
+    pub maintenance: Arc<MaintenanceSignal>,
+    pub dead_letters: Arc<DeadLetters>,
     /// Evicts old events when the disk budget is exhausted.
-    pub relief: Arc<Relief>,
+    pub evictor: Arc<Evictor>,
 }
 
 /// One lane of the outbox, shared by its committer, its reader and the maintenance thread.
 #[derive(Debug)]
-pub struct Lane {
+pub struct OutboxLane {
     pub name: String,
     pub settings: Settings,
     /// Provides the acceptance time of events.
@@ -82,36 +82,36 @@ pub struct Lane {
     /// Appends waiting for the committer.
     pub queue: Queue,
     /// The disk budget shared with all other lanes.
-    pub budget: Arc<Budget>,
+    pub budget: Arc<DiskBudget>,
     /// Disk usage per sender and device.
-    pub holders: Holders,
-    pub meter: Meter,
+    pub usage: LaneUsage,
+    pub metrics: LaneMetrics,
     /// Suppresses repeated log lines about the same disk error.
-    pub news: News,
+    pub log_throttle: LogThrottle,
     /// Wakes waiting readers after every commit.
-    pub grew: Notify,
+    pub changed: Notify,
     /// The empty segment that was prepared to become the next active one.
-    pub spare: Mutex<Option<Spare>>,
+    pub spare: Mutex<Option<PreparedSegment>>,
     /// Highest sequence number that is reserved on disk.
     pub reserved: Mutex<Seq>,
     /// Ensures that only one thread at a time removes or replaces segments.
-    pub tidying: Mutex<()>,
-    policy: Mutex<Policy>,
+    pub removal_lock: Mutex<()>,
+    policy: Mutex<EvictionPolicy>,
     /// Full segments whose databases are still open. Closing one is too slow for the commit path.
-    retired: Mutex<Vec<Active>>,
-    mark: Mutex<MarkFile>,
+    retired: Mutex<Vec<ActiveSegment>>,
+    checkpoint: Mutex<CheckpointFile>,
     /// Whether the lane may have accepted events since it was opened.
     used: AtomicBool,
     /// Number of lines in the loss log file. The lock also serializes writes to that file.
-    ledger_lines: Mutex<usize>,
-    book: Mutex<Book>,
+    loss_log_lines: Mutex<usize>,
+    state: Mutex<LaneState>,
 }
 
 /// The part of a lane that changes with every commit and confirmation. Hold its lock only briefly.
 #[derive(Debug, Default)]
-pub struct Book {
+pub struct LaneState {
     /// The segments that contain events, oldest first.
-    pub stores: VecDeque<Store>,
+    pub segments: VecDeque<SegmentInfo>,
     /// Whether the last segment still receives commits.
     pub active: bool,
     /// Whether the active segment is more than half full.
@@ -120,28 +120,28 @@ pub struct Book {
     pub last: Seq,
     /// The position up to which Pulsar has confirmed events.
     pub cursor: Cursor,
-    pub ledger: Ledger,
+    pub loss_log: LossLog,
     /// The reason why the lane currently rejects events, if it does.
     pub refusing: Option<String>,
     /// Highest sequence number that the uplink has read and may have in flight; 0 if none. These events cannot be
     /// evicted.
     pub reading: Seq,
     /// The confirmed events that are retained for redelivery after a failover.
-    pub again: Again,
+    pub redelivery: RedeliveryWindow,
     /// Drained segments that could not be removed.
     pub stuck: BTreeSet<Seq>,
     /// The segment that is being evicted or thinned. Readers wait until that is done.
-    pub leaving: Option<Seq>,
-    tail: VecDeque<Recent>,
+    pub evicting: Option<Seq>,
+    tail: VecDeque<CachedBlock>,
     tail_bytes: usize,
 }
 
 /// A lane's record of one segment on disk.
 #[derive(Clone, Debug)]
-pub struct Store {
+pub struct SegmentInfo {
     /// The segment's first sequence number, which is also its directory name.
     pub first: Seq,
-    pub seal: Seal,
+    pub summary: SegmentSummary,
     /// Bytes that the segment is charged in the disk budget.
     pub disk: u64,
     /// Whether the summary has been written to disk.
@@ -149,37 +149,37 @@ pub struct Store {
     /// When the segment's last event was accepted, by the monotonic clock.
     pub newest: Instant,
     /// The segment's disk usage per sender and device.
-    pub held: Arc<Held>,
+    pub usage: Arc<SegmentUsage>,
 }
 
 /// A recently committed block, or a reassembled large event, kept in memory.
 #[derive(Clone, Debug)]
-pub struct Recent {
-    pub head: Head,
+pub struct CachedBlock {
+    pub head: BlockHeader,
     pub payload: Bytes,
 }
 
 /// The place from which a reader gets its next events.
 #[derive(Debug)]
-pub enum Place {
+pub enum ReadSource {
     /// The events are in these cached blocks, in order.
-    Memory(Vec<Recent>),
+    Memory(Vec<CachedBlock>),
     /// The events are in the segment with the given first and last sequence number.
-    Store(Seq, Seq),
+    Segment(Seq, Seq),
     /// The events are not available yet, so the reader must wait.
-    Future,
+    Pending,
 }
 
-impl Lane {
+impl OutboxLane {
     #[allow(clippy::too_many_arguments)] // the parts are created separately during recovery
     pub(super) fn new(
         name: String,
         settings: Settings,
         clock: Clock,
-        budget: Arc<Budget>,
-        meter: Meter,
-        mark: MarkFile,
-        book: Book,
+        budget: Arc<DiskBudget>,
+        metrics: LaneMetrics,
+        mark: CheckpointFile,
+        book: LaneState,
         ledger_lines: usize,
         reserved: Seq,
     ) -> Self {
@@ -188,37 +188,37 @@ impl Lane {
             clock,
             queue: Queue::new(settings.commit_wait),
             budget,
-            holders: Holders::default(),
-            meter,
-            news: News::default(),
-            grew: Notify::new(),
+            usage: LaneUsage::default(),
+            metrics,
+            log_throttle: LogThrottle::default(),
+            changed: Notify::new(),
             spare: Mutex::default(),
             reserved: Mutex::new(reserved),
-            tidying: Mutex::default(),
+            removal_lock: Mutex::default(),
             policy: Mutex::default(),
             retired: Mutex::default(),
-            mark: Mutex::new(mark),
+            checkpoint: Mutex::new(mark),
             used: AtomicBool::default(),
-            ledger_lines: Mutex::new(ledger_lines),
-            book: Mutex::new(book),
+            loss_log_lines: Mutex::new(ledger_lines),
+            state: Mutex::new(book),
             settings,
         }
     }
 
     /// Locks the lane's state. Poisoning is ignored, because every change is applied in one step.
-    pub fn book(&self) -> MutexGuard<'_, Book> {
-        self.book.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn state(&self) -> MutexGuard<'_, LaneState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the directory of the segment whose first sequence number is `first`.
-    pub fn store_dir(&self, first: Seq) -> PathBuf {
+    pub fn segment_dir(&self, first: Seq) -> PathBuf {
         self.settings.dir.join(segment::dir_name(first))
     }
 
     /// Hands a full, flushed segment to the maintenance thread, which closes it.
-    pub fn retire(&self, store: Active) {
+    pub fn retire(&self, store: ActiveSegment) {
         self.retired.lock().unwrap_or_else(PoisonError::into_inner).push(store);
-        self.settings.keeper.ring();
+        self.settings.maintenance.wake();
     }
 
     /// Removes the prepared segment, if there is one, and releases its disk space.
@@ -232,7 +232,7 @@ impl Lane {
     /// Closes the databases of full segments. Blocks removals meanwhile, because a deleted file uses space while it is
     /// still open.
     pub fn drop_retired(&self) {
-        let _alone = self.tidying.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.removal_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let stores = std::mem::take(&mut *self.retired.lock().unwrap_or_else(PoisonError::into_inner));
         drop(stores);
     }
@@ -247,81 +247,87 @@ impl Lane {
     }
 
     /// Writes the lane's checkpoint without syncing. `clean` declares that no more writes follow.
-    pub fn write_mark(&self, clean: bool) -> io::Result<()> {
-        let mut file = self.mark.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn write_checkpoint(&self, clean: bool) -> io::Result<()> {
+        let mut file = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
         // A non-durable lane that has stored nothing yet counts as clean, because a power cut cannot lose any events.
         let clean = clean || !self.settings.durable && !self.used.load(Ordering::Acquire);
         let mark = {
-            let book = self.book();
-            Mark { last: book.last, confirmed: book.cursor.confirmed(), clean, lax: !self.settings.durable }
+            let book = self.state();
+            Checkpoint { last: book.last, confirmed: book.cursor.confirmed(), clean, lax: !self.settings.durable }
         };
         file.write(&mark)
     }
 
     /// Writes the lane's checkpoint, and syncs it if the lane is durable.
-    pub fn sync_mark(&self, clean: bool) -> io::Result<()> {
-        self.put_mark(clean, self.settings.durable)
+    pub fn sync_checkpoint(&self, clean: bool) -> io::Result<()> {
+        self.store_checkpoint(clean, self.settings.durable)
     }
 
     /// Writes and syncs the checkpoint at startup, even in a non-durable lane. A power cut then cannot bring back an
     /// earlier run's checkpoint.
-    pub fn open_mark(&self) -> io::Result<()> {
-        self.put_mark(false, true)
+    pub fn sync_initial_checkpoint(&self) -> io::Result<()> {
+        self.store_checkpoint(false, true)
     }
 
     /// Records in a non-durable lane that a power cut may lose events from now on. Call it before a segment's first
     /// event.
-    pub fn begin_use(&self) -> io::Result<()> {
+    pub fn mark_used(&self) -> io::Result<()> {
         if self.settings.durable || self.used.swap(true, Ordering::AcqRel) {
             return Ok(());
         }
-        self.open_mark().inspect_err(|_| self.used.store(false, Ordering::Release))
+        self.sync_initial_checkpoint().inspect_err(|_| self.used.store(false, Ordering::Release))
     }
 
-    fn put_mark(&self, clean: bool, durable: bool) -> io::Result<()> {
-        let confirmed = self.book().cursor.confirmed();
-        self.write_mark(clean)?;
-        let file: Arc<File> = self.mark.lock().unwrap_or_else(PoisonError::into_inner).turn_over();
+    fn store_checkpoint(&self, clean: bool, durable: bool) -> io::Result<()> {
+        let confirmed = self.state().cursor.confirmed();
+        self.write_checkpoint(clean)?;
+        let file: Arc<File> = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner).switch_slot();
         if durable {
             file.sync_data()?;
-            self.meter.written_bytes.inc_by(PAGE_BYTES);
+            self.metrics.written_bytes.inc_by(PAGE_BYTES);
         }
-        self.book().cursor.mark_synced(confirmed);
+        self.state().cursor.mark_synced(confirmed);
         Ok(())
     }
 
     /// Records the events in `gap` as lost to damage, unless they are already confirmed or lost. Readers skip them.
-    pub fn lose(&self, gap: Gap, why: &str) {
-        let news = self.book().cursor.unknown(gap);
+    pub fn lose(&self, gap: SeqRange, why: &str) {
+        let news = self.state().cursor.unknown(gap);
         for gap in news {
-            tracing::error!(lane = self.name, first = gap.0, last = gap.1, reason = why, "stored events are lost and will not be delivered");
+            tracing::error!(
+                lane = self.name,
+                first = gap.0,
+                last = gap.1,
+                reason = why,
+                "stored events are lost and will not be delivered"
+            );
             // The events are gone even if the loss log cannot be written.
-            if let Err(e) = self.give_up(Loss::all(gap, Reason::Damaged, self.clock.unix_ms())) {
+            if let Err(e) = self.discard(Loss::all(gap, LossReason::Damaged, self.clock.unix_ms())) {
                 tracing::error!(lane = self.name, error = %e, "cannot write the loss log");
-                self.book().cursor.lose(gap);
+                self.state().cursor.lose(gap);
             }
         }
     }
 
     /// Durably records `loss` in the loss log, then makes readers skip its events. Changes nothing on error.
-    pub fn give_up(&self, loss: Loss) -> io::Result<()> {
-        self.enter(loss, || Ok(()))?;
-        self.book().cursor.lose(loss.gap());
-        self.grew.notify_waiters();
+    pub fn discard(&self, loss: Loss) -> io::Result<()> {
+        self.record_loss(loss, || Ok(()))?;
+        self.state().cursor.lose(loss.gap());
+        self.changed.notify_waiters();
         Ok(())
     }
 
     /// Durably records `loss` in the loss log, then runs `then` before any other loss can be recorded.
-    pub fn enter(&self, loss: Loss, then: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let mut lines = self.ledger_lines.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn record_loss(&self, loss: Loss, then: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let mut lines = self.loss_log_lines.lock().unwrap_or_else(PoisonError::into_inner);
         let mut ledger = {
-            let book = self.book();
-            let mut ledger = book.ledger.clone();
-            ledger.fold(book.cursor.synced(), ledger::ENTRIES_MAX);
+            let book = self.state();
+            let mut ledger = book.loss_log.clone();
+            ledger.fold(book.cursor.synced(), loss_log::ENTRIES_MAX);
             ledger
         };
-        if *lines > 2 * ledger.losses().len() + LEDGER_LINES_SPARE {
-            match write_ledger(&self.settings.dir, &ledger) {
+        if *lines > 2 * ledger.losses().len() + LOSS_LOG_SLACK_LINES {
+            match write_loss_log(&self.settings.dir, &ledger) {
                 Ok(()) => *lines = ledger.losses().len(),
                 Err(e) => tracing::warn!(lane = self.name, error = %e, "cannot compact the loss log"),
             }
@@ -329,81 +335,86 @@ impl Lane {
         add_loss(&self.settings.dir, &loss)?;
         *lines += 1;
         ledger.add(loss);
-        self.book().ledger = ledger;
-        self.meter.lose(loss.reason, loss.events);
+        self.state().loss_log = ledger;
+        self.metrics.lose(loss.reason, loss.events);
         then()
     }
 
-    pub fn policy(&self) -> Policy {
+    pub fn policy(&self) -> EvictionPolicy {
         *self.policy.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn set_policy(&self, policy: Policy) {
+    pub fn set_policy(&self, policy: EvictionPolicy) {
         *self.policy.lock().unwrap_or_else(PoisonError::into_inner) = policy;
     }
 
     /// Reserves `bytes` for a commit that has already `reserved` some. Fails if the lane's limit, the disk budget or
     /// the sender's share is exhausted.
-    pub fn reserve(&self, bytes: u64, reserved: u64, sender: Option<&str>) -> Result<(), Short> {
+    pub fn reserve(&self, bytes: u64, reserved: u64, sender: Option<&str>) -> Result<(), OutOfSpace> {
         let policy = self.policy();
         if let Some(max) = policy.bytes_max {
             // Allow a few segments, because the active one cannot be evicted.
-            let max = max.max(STORES_MIN * self.settings.store_bytes_max);
-            let used = self.book().stores.iter().map(|s| s.disk).sum::<u64>() + reserved;
+            let max = max.max(SEGMENTS_MIN * self.settings.segment_bytes_max);
+            let used = self.state().segments.iter().map(|s| s.disk).sum::<u64>() + reserved;
             if used.saturating_add(bytes) > max {
                 let reason = format!(
                     "{used} of this lane's max_bytes = {max} are used; raise it, or wait until the uplink has \
                      delivered more events"
                 );
-                return Err(Short { reason, missing: used.saturating_add(bytes) - max, own: true, ..Short::default() });
+                return Err(OutOfSpace {
+                    reason,
+                    missing: used.saturating_add(bytes) - max,
+                    lane_limit: true,
+                    ..OutOfSpace::default()
+                });
             }
             if let Some(sender) = sender.filter(|_| policy.on_full == OnFull::Refuse) {
-                leave_room(sender, self.holders.held_by(sender) + bytes, max - used - bytes)
-                    .map_err(|short| Short { own: true, ..short })?;
+                check_fair_share(sender, self.usage.used_by(sender) + bytes, max - used - bytes)
+                    .map_err(|short| OutOfSpace { lane_limit: true, ..short })?;
             }
         }
         self.budget.reserve(bytes)?;
-        let left = self.budget.left();
+        let left = self.budget.available();
         // If all senders together are within the fair share, then so is each of them.
-        let Some(sender) = sender.filter(|_| holders::missing(self.budget.used(), left) > 0) else { return Ok(()) };
-        let Some(held) = self.settings.relief.held_by(sender, &policy) else { return Ok(()) };
-        leave_room(sender, held + bytes, left).inspect_err(|_| self.budget.release(bytes))
+        let Some(sender) = sender.filter(|_| usage::missing(self.budget.used(), left) > 0) else { return Ok(()) };
+        let Some(held) = self.settings.evictor.used_by(sender, &policy) else { return Ok(()) };
+        check_fair_share(sender, held + bytes, left).inspect_err(|_| self.budget.release(bytes))
     }
 
     /// Charges `bytes` to the sender and the device of the event `seq`.
     pub fn charge(&self, seq: Seq, sender: Option<&str>, device: &str, bytes: u64) {
-        let book = self.book();
-        let at = book.stores.partition_point(|store| store.seal.last < seq);
-        if let Some(store) = book.stores.get(at) {
+        let book = self.state();
+        let at = book.segments.partition_point(|store| store.summary.last < seq);
+        if let Some(store) = book.segments.get(at) {
             // Scale by the segment's compression ratio.
-            let disk = u128::from(bytes) * u128::from(store.disk) / u128::from(store.seal.payload.max(1));
-            store.held.charge(&self.holders, sender, device, u64::try_from(disk).unwrap_or(bytes).min(bytes));
+            let disk = u128::from(bytes) * u128::from(store.disk) / u128::from(store.summary.payload.max(1));
+            store.usage.charge(&self.usage, sender, device, u64::try_from(disk).unwrap_or(bytes).min(bytes));
         }
     }
 
     pub fn status(&self) -> LaneStatus {
-        let dead_letters = self.settings.dead.count(&self.name);
-        let book = self.book();
+        let dead_letters = self.settings.dead_letters.count(&self.name);
+        let book = self.state();
         let confirmed = book.cursor.confirmed();
         LaneStatus {
             lane: self.name.clone(),
             last: book.last,
             confirmed,
             backlog_events: book.waiting(),
-            backlog_bytes: book.stores.iter().map(|s| s.seal.payload_after(s.first, confirmed)).sum(),
+            backlog_bytes: book.segments.iter().map(|s| s.summary.payload_after(s.first, confirmed)).sum(),
             oldest_ms: book.accepted_ms(confirmed + 1),
-            disk_bytes: book.stores.iter().map(|s| s.disk).sum(),
+            disk_bytes: book.segments.iter().map(|s| s.disk).sum(),
             dead_letters,
-            largest_devices: self.holders.top_devices(TOP_DEVICES),
+            largest_devices: self.usage.top_devices(TOP_DEVICES),
             refusing: book.refusing.clone(),
-            lost: book.ledger.sums(),
+            lost: book.loss_log.sums(),
         }
     }
 }
 
 /// Fails if `held` bytes exceed the fair share of `sender`, given that `left` bytes are free.
-fn leave_room(sender: &str, held: u64, left: u64) -> Result<(), Short> {
-    let missing = holders::missing(held, left);
+fn check_fair_share(sender: &str, held: u64, left: u64) -> Result<(), OutOfSpace> {
+    let missing = usage::missing(held, left);
     if missing == 0 {
         return Ok(());
     }
@@ -411,50 +422,54 @@ fn leave_room(sender: &str, held: u64, left: u64) -> Result<(), Short> {
         "{sender} has used up its share of the disk: it holds {held} bytes, and the last {left} are reserved for \
          other senders; wait until the uplink has delivered more events, or raise max_bytes"
     );
-    Err(Short { reason, missing, share: true, ..Short::default() })
+    Err(OutOfSpace { reason, missing, share: true, ..OutOfSpace::default() })
 }
 
-impl Book {
-    pub fn new(stores: VecDeque<Store>, last: Seq, cursor: Cursor, ledger: Ledger) -> Self {
-        Self { stores, last, cursor, ledger, ..Self::default() }
+impl LaneState {
+    pub fn new(segments: VecDeque<SegmentInfo>, last: Seq, cursor: Cursor, loss_log: LossLog) -> Self {
+        Self { segments, last, cursor, loss_log, ..Self::default() }
     }
 
     /// Returns the number of events that wait for delivery.
     fn waiting(&self) -> u64 {
         let confirmed = self.cursor.confirmed();
-        let absent: u64 = self.stores.iter().map(|s| s.seal.absent_after(s.first, confirmed)).sum();
+        let absent: u64 = self.segments.iter().map(|s| s.summary.absent_after(s.first, confirmed)).sum();
         self.cursor.waiting(self.last).saturating_sub(absent)
     }
 
     /// Returns when the first event at or after `seq` was accepted. Exact for cached events, otherwise interpolated
     /// within the segment.
     fn accepted_ms(&self, seq: Seq) -> Option<i64> {
-        let store = self.stores.iter().find(|s| s.seal.last >= seq)?;
+        let store = self.segments.iter().find(|s| s.summary.last >= seq)?;
         let recent = self.tail.get(self.tail.partition_point(|t| t.head.last < seq));
         match recent.filter(|recent| recent.head.first <= seq) {
             Some(recent) => Some(recent.head.accepted_ms),
-            None => Some(store.seal.accepted_ms(store.first, seq)),
+            None => Some(store.summary.accepted_ms(store.first, seq)),
         }
     }
 
     /// Returns the segments that can be evicted: full, not drained and not in flight. `largest` names the lane's
     /// largest devices.
-    pub fn offers(&self, largest: &HashSet<Box<str>>) -> Vec<Offer> {
-        let offer =
-            |s: &Store| Offer { first: s.first, disk: s.disk, halvings: s.seal.halvings, largest: s.held.of(largest) };
-        self.stores.iter().filter(|s| self.may_leave(s)).map(offer).collect()
+    pub fn eviction_candidates(&self, largest: &HashSet<Box<str>>) -> Vec<EvictionCandidate> {
+        let offer = |s: &SegmentInfo| EvictionCandidate {
+            first: s.first,
+            disk: s.disk,
+            thin_count: s.summary.halvings,
+            largest: s.usage.bytes_of(largest),
+        };
+        self.segments.iter().filter(|s| self.is_evictable(s)).map(offer).collect()
     }
 
-    fn may_leave(&self, store: &Store) -> bool {
-        let grows = self.active && self.stores.back().is_some_and(|newest| newest.first == store.first);
-        !grows && store.first > self.reading && store.seal.last > self.cursor.confirmed()
+    fn is_evictable(&self, store: &SegmentInfo) -> bool {
+        let grows = self.active && self.segments.back().is_some_and(|newest| newest.first == store.first);
+        !grows && store.first > self.reading && store.summary.last > self.cursor.confirmed()
     }
 
     /// Blocks readers from a segment that is about to be evicted. Returns `None` if the segment is no longer evictable.
-    pub fn lead_out(&mut self, first: Seq) -> Option<Store> {
-        let store = self.stores.iter().find(|s| s.first == first).filter(|s| self.may_leave(s))?.clone();
-        self.leaving = Some(first);
-        while self.tail.front().is_some_and(|recent| recent.head.first <= store.seal.last)
+    pub fn begin_eviction(&mut self, first: Seq) -> Option<SegmentInfo> {
+        let store = self.segments.iter().find(|s| s.first == first).filter(|s| self.is_evictable(s))?.clone();
+        self.evicting = Some(first);
+        while self.tail.front().is_some_and(|recent| recent.head.first <= store.summary.last)
             && let Some(recent) = self.tail.pop_front()
         {
             self.tail_bytes -= recent.payload.len();
@@ -462,13 +477,13 @@ impl Book {
         Some(store)
     }
 
-    pub fn remove(&mut self, first: Seq) -> Option<Store> {
-        let at = self.stores.iter().position(|s| s.first == first)?;
-        self.stores.remove(at)
+    pub fn remove(&mut self, first: Seq) -> Option<SegmentInfo> {
+        let at = self.segments.iter().position(|s| s.first == first)?;
+        self.segments.remove(at)
     }
 
     /// Caches a newly committed block, and drops the oldest ones beyond [`TAIL_BYTES_MAX`].
-    pub fn remember(&mut self, recent: Recent) {
+    pub fn cache_block(&mut self, recent: CachedBlock) {
         self.tail_bytes += recent.payload.len();
         self.tail.push_back(recent);
         while self.tail_bytes > TAIL_BYTES_MAX
@@ -480,20 +495,20 @@ impl Book {
 
     /// Locates the events at or after `from` and marks them as in flight. Returns about `max_bytes` of them if they are
     /// cached.
-    pub fn locate(&mut self, from: Seq, max_bytes: usize) -> Place {
+    pub fn locate(&mut self, from: Seq, max_bytes: usize) -> ReadSource {
         let place = self.find(from, max_bytes);
         let last = match &place {
-            Place::Memory(recent) => recent.last().map_or(0, |r| r.head.last),
-            Place::Store(_, last) => *last,
-            Place::Future => 0,
+            ReadSource::Memory(recent) => recent.last().map_or(0, |r| r.head.last),
+            ReadSource::Segment(_, last) => *last,
+            ReadSource::Pending => 0,
         };
         self.reading = self.reading.max(last);
         place
     }
 
-    fn find(&self, from: Seq, max_bytes: usize) -> Place {
+    fn find(&self, from: Seq, max_bytes: usize) -> ReadSource {
         if from > self.last {
-            return Place::Future;
+            return ReadSource::Pending;
         }
         if self.tail.front().is_some_and(|t| t.head.first <= from) {
             let start = self.tail.partition_point(|t| t.head.last < from);
@@ -504,10 +519,10 @@ impl Book {
                 wanted
             });
             let recent: Vec<_> = recent.cloned().collect();
-            return if recent.is_empty() { Place::Future } else { Place::Memory(recent) };
+            return if recent.is_empty() { ReadSource::Pending } else { ReadSource::Memory(recent) };
         }
-        let at = self.stores.partition_point(|s| s.seal.last < from);
-        let store = self.stores.get(at).filter(|s| self.leaving != Some(s.first));
-        store.map_or(Place::Future, |s| Place::Store(s.first, s.seal.last))
+        let at = self.segments.partition_point(|s| s.summary.last < from);
+        let store = self.segments.get(at).filter(|s| self.evicting != Some(s.first));
+        store.map_or(ReadSource::Pending, |s| ReadSource::Segment(s.first, s.summary.last))
     }
 }

@@ -20,41 +20,41 @@
 //! them. [`usage`] tracks disk usage per sender and device. [pure]: [`block`], [`cursor`], [`eviction_policy`],
 //! [`loss_log`], [`dedup_window`].
 
-mod again;
-mod aside;
 mod block;
-mod budget;
+mod block_index;
+mod checkpoint;
 mod codec;
 mod commit;
 mod cursor;
-pub mod dead;
-mod evict;
-mod holders;
+mod dead_letter_retry;
+mod dead_letter_writer;
+pub mod dead_letters;
+mod dedup_window;
+mod disk_budget;
+mod eviction;
+mod eviction_policy;
+mod free_space;
 mod import;
 mod inspect;
-mod keeper;
 mod keys;
 mod lane;
-mod ledger;
-mod mark;
-mod meter;
-mod notes;
+mod lane_scan;
+mod loss_log;
+mod maintenance;
+mod metadata;
+mod metrics;
+mod offline;
 mod reader;
 mod recovery;
-mod relief;
-mod resend;
-mod room;
-mod scan;
+mod redelivery;
 mod segment;
-mod stopped;
-mod store;
-mod survey;
+mod segment_writer;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod usage;
 mod wear;
-mod window;
 mod writer;
 
 use std::path::{Path, PathBuf};
@@ -66,36 +66,36 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::sync_barrier;
-use budget::Budget;
-use dead::{DeadLetters, Letters};
-use evict::Policy;
-use lane::{Lane, Settings};
-use meter::Meters;
-use notes::Identity;
-use recovery::Opened;
-use relief::Relief;
+use dead_letters::{DeadLetterDir, DeadLetters};
+use dedup_window::Fingerprints;
+use disk_budget::DiskBudget;
+use eviction::Evictor;
+use eviction_policy::EvictionPolicy;
+use lane::{OutboxLane, Settings};
+use metadata::Identity;
+use metrics::OutboxMetrics;
+use recovery::RecoveredLane;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::files::{self, DirLock};
 use tidegate_common::sys::tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{self, Durability, OnFull};
-use wear::Scale;
-use window::Fingerprints;
+use wear::WearTracker;
 
-pub use aside::{Aside, AsideError};
 pub use codec::Codec;
-pub use commit::Place;
+pub use commit::PipelinePosition;
+pub use dead_letter_retry::SCAN_INTERVAL;
+pub use dead_letter_writer::{DeadLetterError, DeadLetterWriter};
+pub use dedup_window::RecoveredIds;
 pub use import::Import;
 pub use inspect::{InspectedLane, Inspection, inspect};
 pub use keys::{KeyId, Keys, add_key};
-pub use ledger::{Loss, Reason};
-pub use reader::Reader;
-pub use resend::LOOK_EVERY;
-pub use stopped::{Damage, Stopped, Verified, Which};
+pub use loss_log::{Loss, LossReason};
+pub use offline::{Damage, EventSelection, OfflineOutbox, VerifyReport};
+pub use reader::OutboxReader;
 pub use wear::Wear;
-pub use window::Recalled;
-pub use writer::{Batch, Receipt, Writer};
+pub use writer::{Batch, OutboxWriter, PendingAppend};
 
 /// Sequence number of an event in its lane: 1, 2, 3 and so on, without gaps.
 pub type Seq = u64;
@@ -105,8 +105,8 @@ const DIR: &str = "outbox";
 
 /// Minimum and maximum segment size in bytes. 8 MB can be freed soon and read quickly; below 1 MB, creating segments
 /// would dominate. A small budget is split into eight segments per lane.
-const STORE_BYTES: (u64, u64) = (1 << 20, 8 << 20);
-const STORES_PER_LANE: u64 = 8;
+const SEGMENT_BYTES: (u64, u64) = (1 << 20, 8 << 20);
+const SEGMENTS_PER_LANE: u64 = 8;
 
 /// Maximum number of open lanes, each of which has a thread. The configuration's own limit may be lower.
 const OPEN_MAX: usize = 64;
@@ -116,7 +116,7 @@ const CLOSE_MAX: Duration = Duration::from_secs(10);
 
 /// Proof that a batch of events is on disk. Only the outbox creates it, and a device may be acknowledged only with one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Durable {
+pub struct AppendReceipt {
     /// Number of events in the append, including duplicates. All of them are on disk.
     pub accepted: u64,
     /// Number of duplicates: events already stored by an earlier append, or earlier in this one.
@@ -146,9 +146,7 @@ pub enum AppendError {
     },
     /// The commit queue is full. The sender should retry shortly.
     #[error("lane {lane} has too many events waiting for the disk")]
-    Busy {
-        lane: String,
-    },
+    Busy { lane: String },
     #[error("event {index} has {bytes} bytes when stored, the limit is {max}")]
     TooLarge {
         /// Zero-based index of the event in the batch.
@@ -158,10 +156,7 @@ pub enum AppendError {
     },
     /// A write or sync failed. The lane tries to recover automatically.
     #[error("lane {lane}: the disk failed: {reason}")]
-    Disk {
-        lane: String,
-        reason: String,
-    },
+    Disk { lane: String, reason: String },
     #[error("the gateway is shutting down")]
     Closed,
 }
@@ -180,7 +175,7 @@ pub struct ReadError {
 
 /// An event read back from the outbox, with its sequence number.
 #[derive(Clone, Debug)]
-pub struct Stored {
+pub struct StoredEvent {
     pub seq: Seq,
     /// When the event was accepted, in Unix milliseconds by this machine's clock.
     pub accepted_ms: i64,
@@ -211,7 +206,7 @@ pub struct LaneStatus {
     /// The reason why the lane currently rejects events, if it does.
     pub refusing: Option<String>,
     /// Number of acknowledged events that will never be delivered, by reason.
-    pub lost: Vec<(Reason, u64)>,
+    pub lost: Vec<(LossReason, u64)>,
 }
 
 /// A handle to the gateway's outbox and all its lanes. Cheap to clone. Dropping the last handle stops the threads and
@@ -220,34 +215,34 @@ pub struct LaneStatus {
 pub struct Outbox(Arc<Inner>);
 
 struct Inner {
-    ground: Ground,
+    context: OutboxContext,
     lanes: Lanes,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    recalled: Mutex<Recalled>,
-    barrier: sync_barrier::Say,
+    recovered_ids: Mutex<RecoveredIds>,
+    barrier: sync_barrier::SyncModeGuard,
     lock: DirLock,
 }
 
 /// The open lanes: configured ones in configuration order, then removed ones that still have a backlog.
-type Lanes = Arc<RwLock<Vec<Arc<Lane>>>>;
+type Lanes = Arc<RwLock<Vec<Arc<OutboxLane>>>>;
 
 /// The settings and services that all lanes of an outbox share.
-struct Ground {
+struct OutboxContext {
     dir: PathBuf,
     identity: Identity,
     durable: bool,
-    proven: Arc<AtomicBool>,
+    barrier_verified: Arc<AtomicBool>,
     record_bytes_max: u64,
     window: Duration,
     fingerprints: Fingerprints,
-    budget: Arc<Budget>,
-    keeper: Arc<keeper::Bell>,
-    relief: Arc<Relief>,
-    meters: Arc<Meters>,
-    dead: Arc<DeadLetters>,
+    budget: Arc<DiskBudget>,
+    maintenance: Arc<maintenance::MaintenanceSignal>,
+    evictor: Arc<Evictor>,
+    metrics: Arc<OutboxMetrics>,
+    dead_letters: Arc<DeadLetters>,
     codec: Codec,
     commit_wait: Duration,
-    scale: Arc<Scale>,
+    wear_tracker: Arc<WearTracker>,
     clock: Clock,
 }
 
@@ -258,55 +253,56 @@ impl Outbox {
         let dir = data.join(DIR);
         let durable = config.outbox.durability == Durability::Disk;
         let made = files::create_data_dir(data).and_then(|()| files::create_dir_durable(&dir));
-        made.map_err(|e| no_place("create", &dir, &e))?;
+        made.map_err(|e| dir_error("create", &dir, &e))?;
         let lock = lock(data)?;
-        let barrier = if durable { sync_barrier::Say::strict() } else { sync_barrier::Say::lax() };
-        let proven = Arc::new(AtomicBool::new(!durable || prove(&dir)?));
+        let barrier = if durable { sync_barrier::SyncModeGuard::strict() } else { sync_barrier::SyncModeGuard::lax() };
+        let barrier_verified = Arc::new(AtomicBool::new(!durable || verify_barrier(&dir)?));
         let codec = Codec::new(&config.outbox)?;
-        let letters = Letters::of(data, codec.clone());
+        let letters = DeadLetterDir::of(data, codec.clone());
         let mut identity = Identity::open(&dir)?;
-        inspect::settle_format(&dir, &mut identity, &codec, &letters)?;
-        let meters = Meters::new(metrics);
+        inspect::prepare_format(&dir, &mut identity, &codec, &letters)?;
+        let meters = OutboxMetrics::new(metrics);
         let dead = DeadLetters::new(letters, config.outbox.max_dead_letter_bytes, meters.dead_letters_dropped.clone());
         let lanes = Lanes::default();
-        let ground = Ground {
+        let context = OutboxContext {
             identity,
             durable,
-            proven,
+            barrier_verified,
             record_bytes_max: config.outbox.max_event.min(block::RECORD_BYTES_MAX as u64),
             window: config.outbox.dedup_window,
             fingerprints: Fingerprints::default(),
-            budget: Arc::new(Budget::new(dir.clone(), config.outbox.max_bytes)),
-            keeper: Arc::default(),
-            relief: Arc::new(Relief::among(&lanes)),
-            meters: Arc::new(meters),
-            dead: Arc::new(dead),
+            budget: Arc::new(DiskBudget::new(dir.clone(), config.outbox.max_bytes)),
+            maintenance: Arc::default(),
+            evictor: Arc::new(Evictor::new(&lanes)),
+            metrics: Arc::new(meters),
+            dead_letters: Arc::new(dead),
             codec,
             commit_wait: config.outbox.commit_wait,
-            scale: Arc::new(Scale::new(dir.clone())),
+            wear_tracker: Arc::new(WearTracker::new(dir.clone())),
             clock: clock.clone(),
             dir,
         };
         let mut names: Vec<_> = config.lanes.iter().map(|l| l.name.clone()).collect();
-        names.extend(inspect::abandoned(&ground.dir, &ground.identity, &names)?);
+        names.extend(inspect::abandoned(&context.dir, &context.identity, &names)?);
         // Drained lanes that are no longer configured keep their small files.
-        let closed = inspect::lane_names(&ground.dir).into_iter().filter(|name| !names.contains(name)).count();
-        ground.budget.add(notes::OUTBOX_BYTES + notes::LANE_BYTES * closed as u64);
-        let opened: Vec<_> = names.iter().map(|name| ground.open(name, names.len())).collect::<Result<_, _>>()?;
+        let closed = inspect::lane_names(&context.dir).into_iter().filter(|name| !names.contains(name)).count();
+        context.budget.add(metadata::OUTBOX_BYTES + metadata::LANE_BYTES * closed as u64);
+        let opened: Vec<_> = names.iter().map(|name| context.open(name, names.len())).collect::<Result<_, _>>()?;
         if durable {
             // A killed process may have created these directories without syncing their entries.
-            for place in [&ground.dir, data] {
-                files::sync_dir(place).map_err(|e| no_place("sync", place, &e))?;
+            for place in [&context.dir, data] {
+                files::sync_dir(place).map_err(|e| dir_error("sync", place, &e))?;
             }
         }
         let mut opened = opened;
         let last = opened.iter_mut().flat_map(|opened| std::mem::take(&mut opened.last));
-        let recalled = Mutex::new(Recalled::new(ground.fingerprints.clone(), last));
-        let outbox = Inner { ground, lanes, threads: Mutex::default(), recalled, barrier, lock };
+        let recovered_ids = Mutex::new(RecoveredIds::new(context.fingerprints.clone(), last));
+        let outbox = Inner { context, lanes, threads: Mutex::default(), recovered_ids, barrier, lock };
         // Set the retention before the first maintenance pass can remove confirmed segments.
-        opened.iter().for_each(|opened| opened.lane.book().again.keep(config.uplink.repeats()));
-        let started = opened.into_iter().try_for_each(|lane| outbox.start(lane)).and_then(|()| outbox.keep());
-        started.map_err(|e| no_threads(&e))?;
+        opened.iter().for_each(|opened| opened.lane.state().redelivery.set_retention(config.uplink.resend_window()));
+        let started =
+            opened.into_iter().try_for_each(|lane| outbox.start(lane)).and_then(|()| outbox.spawn_maintenance());
+        started.map_err(|e| thread_error(&e))?;
         let outbox = Self(Arc::new(outbox));
         outbox.set_policies(&config.lanes);
         Ok(outbox)
@@ -330,16 +326,16 @@ impl Outbox {
                  configuration; restart the gateway once the removed lanes are drained"
             )));
         }
-        let opened = inner.ground.open(name, open.len() + 1)?;
-        if inner.ground.durable {
-            files::sync_dir(&inner.ground.dir).map_err(|e| no_place("sync", &inner.ground.dir, &e))?;
+        let opened = inner.context.open(name, open.len() + 1)?;
+        if inner.context.durable {
+            files::sync_dir(&inner.context.dir).map_err(|e| dir_error("sync", &inner.context.dir, &e))?;
         }
-        inner.begin(opened, &mut threads).map_err(|e| no_threads(&e))
+        inner.spawn_committer(opened, &mut threads).map_err(|e| thread_error(&e))
     }
 
     /// Applies a new `outbox.max_bytes`. Open lanes keep their segment size until the next start.
     pub fn set_budget(&self, max_bytes: u64) {
-        self.0.ground.budget.set(max_bytes);
+        self.0.context.budget.set(max_bytes);
     }
 
     /// Sets the eviction policy of each open lane. Lanes that are not in `lanes` never evict.
@@ -350,8 +346,8 @@ impl Outbox {
         let next_stores = lanes_open.len() as u64 * 2 * segment::OVERHEAD_BYTES;
         let mut rest = 0;
         for lane in lanes_open {
-            let policy = lanes.iter().find(|l| l.name == lane.name).map(Policy::from).unwrap_or_default();
-            let store = lane.settings.store_bytes_max;
+            let policy = lanes.iter().find(|l| l.name == lane.name).map(EvictionPolicy::from).unwrap_or_default();
+            let store = lane.settings.segment_bytes_max;
             rest = rest.max(match policy.on_full {
                 OnFull::Refuse => 0,
                 // Headroom for the smaller segment that replaces an old one: see `OutboxLane::thin_segment`.
@@ -360,13 +356,13 @@ impl Outbox {
             });
             lane.set_policy(policy);
         }
-        self.0.ground.budget.leave(rest);
+        self.0.context.budget.set_headroom(rest);
     }
 
     /// Returns a lane's losses, merged into about `most` ranges. Only ranges with the same reason are merged, so there
     /// may be a few more.
     pub fn losses(&self, lane: &str, most: usize) -> Vec<Loss> {
-        let ledger = self.0.lane(lane).map(|lane| lane.book().ledger.clone());
+        let ledger = self.0.lane(lane).map(|lane| lane.state().loss_log.clone());
         let mut ledger = ledger.unwrap_or_default();
         ledger.fold(Seq::MAX, most);
         ledger.losses().to_vec()
@@ -374,30 +370,30 @@ impl Outbox {
 
     /// Returns the outbox's random ID, as 16 hexadecimal characters. A replaced disk gets a new one.
     pub fn incarnation(&self) -> &str {
-        &self.0.ground.identity.incarnation
+        &self.0.context.identity.incarnation
     }
 
     /// Takes the IDs of the events stored last before this start. Only the first call returns any.
     ///
     /// They cover ten minutes or `outbox.dedup_window`, within the window's size limits. They are available even after
     /// a downtime longer than the deduplication window.
-    pub fn recalled(&self) -> Recalled {
-        std::mem::take(&mut *self.0.recalled.lock().unwrap_or_else(PoisonError::into_inner))
+    pub fn take_recovered_ids(&self) -> RecoveredIds {
+        std::mem::take(&mut *self.0.recovered_ids.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Returns a writer for `lane`, or `None` if the lane is not open.
-    pub fn writer(&self, lane: &str) -> Option<Writer> {
-        Some(Writer::new(self.0.lane(lane)?, self.0.ground.fingerprints.clone()))
+    pub fn writer(&self, lane: &str) -> Option<OutboxWriter> {
+        Some(OutboxWriter::new(self.0.lane(lane)?, self.0.context.fingerprints.clone()))
     }
 
     /// Returns a reader for `lane`, or `None` if the lane is not open. Use only one reader per lane.
-    pub fn reader(&self, lane: &str) -> Option<Reader> {
-        self.0.lane(lane).map(Reader::new)
+    pub fn reader(&self, lane: &str) -> Option<OutboxReader> {
+        self.0.lane(lane).map(OutboxReader::new)
     }
 
     /// Returns a reader for every open lane, including unconfigured lanes that still have a backlog.
-    pub fn readers(&self) -> Vec<Reader> {
-        self.0.lanes().into_iter().map(Reader::new).collect()
+    pub fn readers(&self) -> Vec<OutboxReader> {
+        self.0.lanes().into_iter().map(OutboxReader::new).collect()
     }
 
     /// Returns the status of all open lanes, starting with those configured at startup, in their order.
@@ -407,7 +403,7 @@ impl Outbox {
 
     /// Returns how much was written to disk since the outbox was opened.
     pub fn wear(&self) -> Wear {
-        self.0.ground.scale.read(&self.0.lanes())
+        self.0.context.wear_tracker.read(&self.0.lanes())
     }
 
     /// Commits the queued appends and closes the files. Later appends fail with [`AppendError::Closed`].
@@ -420,34 +416,34 @@ impl Outbox {
     }
 }
 
-impl Ground {
+impl OutboxContext {
     /// Opens the lane `name`. `lanes` is the number of lanes that share the budget.
-    fn open(&self, name: &str, lanes: usize) -> Result<Opened, OpenError> {
-        let store_share = self.budget.max() / (STORES_PER_LANE * lanes.max(1) as u64);
+    fn open(&self, name: &str, lanes: usize) -> Result<RecoveredLane, OpenError> {
+        let store_share = self.budget.max() / (SEGMENTS_PER_LANE * lanes.max(1) as u64);
         let settings = Settings {
             dir: self.dir.join(name),
             tag: self.identity.tag(name),
             codec: Arc::new(self.codec.clone()),
             durable: self.durable,
-            proven: self.proven.clone(),
+            barrier_verified: self.barrier_verified.clone(),
             record_bytes_max: self.record_bytes_max,
-            store_bytes_max: store_share.clamp(STORE_BYTES.0, STORE_BYTES.1),
+            segment_bytes_max: store_share.clamp(SEGMENT_BYTES.0, SEGMENT_BYTES.1),
             window: self.window,
             commit_wait: self.commit_wait,
-            keeper: self.keeper.clone(),
-            dead: self.dead.clone(),
-            relief: self.relief.clone(),
+            maintenance: self.maintenance.clone(),
+            dead_letters: self.dead_letters.clone(),
+            evictor: self.evictor.clone(),
         };
-        recovery::open_lane(name, settings, &self.clock, &self.budget, self.meters.lane(name), &self.fingerprints)
+        recovery::open_lane(name, settings, &self.clock, &self.budget, self.metrics.lane(name), &self.fingerprints)
     }
 }
 
 impl Inner {
-    fn lanes(&self) -> Vec<Arc<Lane>> {
+    fn lanes(&self) -> Vec<Arc<OutboxLane>> {
         self.lanes.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn lane(&self, name: &str) -> Option<Arc<Lane>> {
+    fn lane(&self, name: &str) -> Option<Arc<OutboxLane>> {
         self.lanes().into_iter().find(|l| l.name == name)
     }
 
@@ -455,23 +451,24 @@ impl Inner {
         self.threads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn start(&self, opened: Opened) -> std::io::Result<()> {
-        self.begin(opened, &mut self.threads())
+    fn start(&self, opened: RecoveredLane) -> std::io::Result<()> {
+        self.spawn_committer(opened, &mut self.threads())
     }
 
     /// Starts the lane's committer thread and adds the lane to the open lanes.
-    fn begin(&self, opened: Opened, threads: &mut Vec<JoinHandle<()>>) -> std::io::Result<()> {
-        let Opened { lane, window, .. } = opened;
+    fn spawn_committer(&self, opened: RecoveredLane, threads: &mut Vec<JoinHandle<()>>) -> std::io::Result<()> {
+        let RecoveredLane { lane, window, .. } = opened;
         let committer = lane.clone();
         threads.push(tasks::thread(&format!("commit-{}", lane.name), move || commit::run(&committer, window))?);
         self.lanes.write().unwrap_or_else(PoisonError::into_inner).push(lane);
         Ok(())
     }
 
-    fn keep(&self) -> std::io::Result<()> {
-        let (lanes, meters, bell) = (self.lanes.clone(), self.ground.meters.clone(), self.ground.keeper.clone());
-        let scale = self.ground.scale.clone();
-        self.threads().push(tasks::thread("outbox-keeper", move || keeper::run(&lanes, &meters, &bell, &scale))?);
+    fn spawn_maintenance(&self) -> std::io::Result<()> {
+        let (lanes, meters, bell) =
+            (self.lanes.clone(), self.context.metrics.clone(), self.context.maintenance.clone());
+        let scale = self.context.wear_tracker.clone();
+        self.threads().push(tasks::thread("outbox-keeper", move || maintenance::run(&lanes, &meters, &bell, &scale))?);
         Ok(())
     }
 
@@ -479,7 +476,7 @@ impl Inner {
     fn stop(&self) {
         let mut threads = self.threads(); // locked first, so that no lane can be added
         self.lanes().iter().for_each(|l| l.queue.close());
-        self.ground.keeper.stop();
+        self.context.maintenance.stop();
         for thread in threads.drain(..) {
             if let Err(panic) = thread.join() {
                 tracing::error!(reason = tasks::panic_message(panic.as_ref()), "a thread of the outbox panicked");
@@ -489,12 +486,12 @@ impl Inner {
         for lane in self.lanes() {
             lane.discard_spare();
             lane.drop_retired();
-            if let Err(e) = lane.sync_mark(true) {
+            if let Err(e) = lane.sync_checkpoint(true) {
                 tracing::warn!(lane = lane.name, error = %e, "cannot write the lane's checkpoint");
             }
-            lane.meter.show(&lane.status(), lane.clock.unix_ms());
+            lane.metrics.export(&lane.status(), lane.clock.unix_ms());
         }
-        self.ground.scale.note(&self.lanes());
+        self.context.wear_tracker.save(&self.lanes());
     }
 }
 
@@ -508,13 +505,13 @@ impl Drop for Inner {
 /// Verifies that sled's flushes in `dir` go through the sync barrier and thus reach the disk. Removes its test files
 /// afterward.
 pub fn prove_barrier(dir: &Path) -> std::io::Result<()> {
-    let _strict = sync_barrier::Say::strict();
+    let _strict = sync_barrier::SyncModeGuard::strict();
     segment::prove_barrier(dir)
 }
 
 /// Verifies the sync barrier. Returns `false` if the disk is too full for the test; the outbox then opens anyway,
 /// because delivery frees space.
-fn prove(dir: &Path) -> Result<bool, OpenError> {
+fn verify_barrier(dir: &Path) -> Result<bool, OpenError> {
     match segment::prove_barrier(dir) {
         Ok(()) => Ok(true),
         Err(e) if is_full(&e) => {
@@ -530,18 +527,18 @@ fn is_full(error: &std::io::Error) -> bool {
     matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
 }
 
-fn no_threads(error: &std::io::Error) -> OpenError {
+fn thread_error(error: &std::io::Error) -> OpenError {
     OpenError(format!("cannot start the outbox's threads: {error}; check the system's thread and memory limits"))
 }
 
-fn no_place(what: &str, dir: &Path, error: &std::io::Error) -> OpenError {
+fn dir_error(what: &str, dir: &Path, error: &std::io::Error) -> OpenError {
     let way_out = "set node.data_dir to a directory on a writable disk that this user can write to";
     OpenError(format!("cannot {what} {}: {error}; {way_out}", dir.display()))
 }
 
 /// Locks the data directory against other processes.
 fn lock(data: &Path) -> Result<DirLock, OpenError> {
-    DirLock::claim(data).map_err(|e| no_place("lock", data, &e))?.ok_or_else(|| {
+    DirLock::claim(data).map_err(|e| dir_error("lock", data, &e))?.ok_or_else(|| {
         OpenError(format!(
             "{} is in use by another running process; stop that process, or use a different node.data_dir",
             data.display()

@@ -7,20 +7,20 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::budget::Budget;
-use super::holders::{Held, Sampler};
-use super::keeper::KEEP_BYTES_MAX;
-use super::lane::{Book, Lane, Settings, Store};
-use super::ledger::{Loss, Reason};
-use super::mark::MarkFile;
-use super::meter::Meter;
-use super::notes::{LANE_BYTES, Seal, write_ledger};
-use super::relief;
-use super::scan::Index;
+use super::block_index::BlockIndex;
+use super::checkpoint::CheckpointFile;
+use super::dedup_window::{self, DedupWindow, ENTRIES_MAX, Fingerprint, Fingerprints, age_ms};
+use super::disk_budget::DiskBudget;
+use super::eviction;
+use super::lane::{LaneState, OutboxLane, SegmentInfo, Settings};
+use super::lane_scan::{LaneScan, scan_lane};
+use super::loss_log::{Loss, LossReason};
+use super::maintenance::KEEP_BYTES_MAX;
+use super::metadata::{LANE_BYTES, SegmentSummary, write_loss_log};
+use super::metrics::LaneMetrics;
 use super::segment;
-use super::store::SPARE;
-use super::survey::{Survey, survey};
-use super::window::{self, ENTRIES_MAX, Fingerprint, Fingerprints, Window, age_ms};
+use super::segment_writer::SPARE;
+use super::usage::{Sampler, SegmentUsage};
 use super::{OpenError, Seq};
 use tidegate_common::event::content::Content;
 use tidegate_common::event::record;
@@ -35,9 +35,9 @@ const DAMAGED: &str = "damaged-";
 const RECALL_MIN: Duration = Duration::from_secs(600);
 
 /// A lane after startup recovery, with its deduplication state.
-pub struct Opened {
-    pub lane: Arc<Lane>,
-    pub window: Window,
+pub struct RecoveredLane {
+    pub lane: Arc<OutboxLane>,
+    pub window: DedupWindow,
     /// Fingerprints of the IDs of the events stored last, however long ago that was.
     pub last: Vec<Fingerprint>,
 }
@@ -47,41 +47,42 @@ pub fn open_lane(
     name: &str,
     settings: Settings,
     clock: &Clock,
-    budget: &Arc<Budget>,
-    meter: Meter,
+    budget: &Arc<DiskBudget>,
+    meter: LaneMetrics,
     fingerprints: &Fingerprints,
-) -> Result<Opened, OpenError> {
+) -> Result<RecoveredLane, OpenError> {
     let dir = settings.dir.clone();
     let failed = |what: &str, e: io::Error| OpenError(format!("lane {name}: cannot {what} {}: {e}", dir.display()));
     files::create_dir_durable(&dir).map_err(|e| failed("create", e))?;
-    sweep(&dir).and_then(|()| relief::finish(&dir)).map_err(|e| failed("clean up", e))?;
-    let mut found = survey(&dir, settings.tag).map_err(|e| failed("read", e))?;
-    remove_given_up(&dir, &mut found);
-    let (mark, _) = MarkFile::open(&dir).map_err(|e| failed("write the checkpoint in", e))?;
-    budget.add(set_aside(&dir, &found).map_err(|e| failed("move a damaged segment aside in", e))?);
+    remove_leftovers(&dir).and_then(|()| eviction::recover_thinning(&dir)).map_err(|e| failed("clean up", e))?;
+    let mut found = scan_lane(&dir, settings.tag).map_err(|e| failed("read", e))?;
+    remove_evicted(&dir, &mut found);
+    let (mark, _) = CheckpointFile::open(&dir).map_err(|e| failed("write the checkpoint in", e))?;
+    budget.add(quarantine_unreadable(&dir, &found).map_err(|e| failed("move a damaged segment aside in", e))?);
     // Checkpoints of earlier releases do not record the durability mode, so assume the current setting.
-    if found.cut && (found.lax || !settings.durable) {
-        found.doubt_end();
+    if found.after_power_cut && (found.lax || !settings.durable) {
+        found.skip_reserved();
     }
     let now_ms = clock.unix_ms();
-    meter.lose(Reason::Damaged, enter_losses(name, &dir, &mut found, now_ms));
-    let book = take_stock(&found, now_ms);
-    budget.add(LANE_BYTES + book.stores.iter().map(|s| s.disk).sum::<u64>());
-    let (window, last) = remember(&book, &settings, now_ms, fingerprints);
+    meter.lose(LossReason::Damaged, record_losses(name, &dir, &mut found, now_ms));
+    let book = build_state(&found, now_ms);
+    budget.add(LANE_BYTES + book.segments.iter().map(|s| s.disk).sum::<u64>());
+    let (window, last) = rebuild_window(&book, &settings, now_ms, fingerprints);
     let clock = clock.clone();
-    let (ledger_lines, reserved) = (found.ledger.0.losses().len(), found.reserved);
-    let lane = Lane::new(name.to_owned(), settings, clock, budget.clone(), meter, mark, book, ledger_lines, reserved);
-    restore_holders(&lane);
-    lane.pass_letters().map_err(|e| failed("write the loss log in", e))?;
-    lane.open_mark().map_err(|e| failed("write the checkpoint in", e))?;
+    let (ledger_lines, reserved) = (found.loss_log.0.losses().len(), found.reserved);
+    let lane =
+        OutboxLane::new(name.to_owned(), settings, clock, budget.clone(), meter, mark, book, ledger_lines, reserved);
+    restore_usage(&lane);
+    lane.reconcile_dead_letters().map_err(|e| failed("write the loss log in", e))?;
+    lane.sync_initial_checkpoint().map_err(|e| failed("write the checkpoint in", e))?;
     if lane.settings.durable {
         files::sync_dir(&dir).map_err(|e| failed("sync", e))?;
     }
-    Ok(Opened { lane: Arc::new(lane), window, last })
+    Ok(RecoveredLane { lane: Arc::new(lane), window, last })
 }
 
 /// Removes the leftovers of segment removals and preparations that a crash interrupted.
-fn sweep(dir: &Path) -> io::Result<()> {
+fn remove_leftovers(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
@@ -97,36 +98,36 @@ fn sweep(dir: &Path) -> io::Result<()> {
 }
 
 /// Removes segments whose eviction was recorded but not completed before the process stopped.
-fn remove_given_up(dir: &Path, found: &mut Survey) {
+fn remove_evicted(dir: &Path, found: &mut LaneScan) {
     let (cursor, confirmed) = (found.cursor(), found.confirmed);
-    found.stores.retain(|store| {
-        let given_up = |seal: &Seal| seal.last > confirmed && cursor.knows((store.first, seal.last));
-        !store.seal.as_ref().is_some_and(given_up) || !segment::remove(&dir.join(segment::dir_name(store.first)))
+    found.segments.retain(|store| {
+        let given_up = |seal: &SegmentSummary| seal.last > confirmed && cursor.covers((store.first, seal.last));
+        !store.summary.as_ref().is_some_and(given_up) || !segment::remove(&dir.join(segment::dir_name(store.first)))
     });
 }
 
 /// Adds the losses found by the scan to the loss log, and returns the number of lost events. Writes once, because there
 /// may be thousands of gaps.
-fn enter_losses(lane: &str, dir: &Path, found: &mut Survey, now_ms: i64) -> u64 {
-    let (ledger, damaged) = &mut found.ledger;
+fn record_losses(lane: &str, dir: &Path, found: &mut LaneScan, now_ms: i64) -> u64 {
+    let (ledger, damaged) = &mut found.loss_log;
     for line in damaged.iter() {
         tracing::error!(lane, entry = line.as_str(), "ignoring a damaged entry in the loss log");
     }
-    let before = ledger.lost(Reason::Damaged);
+    let before = ledger.lost(LossReason::Damaged);
     for (gap, reason) in &found.lost {
         tracing::error!(lane, first = gap.0, last = gap.1, reason, "stored events are lost and will not be delivered");
-        ledger.add(Loss::all(*gap, Reason::Damaged, now_ms));
+        ledger.add(Loss::all(*gap, LossReason::Damaged, now_ms));
     }
     // The events are gone even if the loss log cannot be written.
-    if let Err(e) = write_ledger(dir, ledger) {
+    if let Err(e) = write_loss_log(dir, ledger) {
         tracing::error!(lane, error = %e, "cannot write the loss log");
     }
-    ledger.lost(Reason::Damaged) - before
+    ledger.lost(LossReason::Damaged) - before
 }
 
 /// Removes unreadable segments, but keeps the newest for inspection. Returns the disk space that the kept segment uses.
-fn set_aside(dir: &Path, found: &Survey) -> io::Result<u64> {
-    let unreadable = || found.stores.iter().filter(|s| s.seal.is_none());
+fn quarantine_unreadable(dir: &Path, found: &LaneScan) -> io::Result<u64> {
+    let unreadable = || found.segments.iter().filter(|s| s.summary.is_none());
     // These segments are empty because the process stopped before their first commit.
     for unused in unreadable().filter(|s| s.first > found.last) {
         segment::remove(&dir.join(segment::dir_name(unused.first)));
@@ -157,27 +158,27 @@ fn set_aside(dir: &Path, found: &Survey) -> io::Result<u64> {
     Ok(kept)
 }
 
-fn take_stock(found: &Survey, now_ms: i64) -> Book {
-    let stores = found.stores.iter().filter_map(|s| s.seal.clone().map(|seal| (s, seal)));
-    let stores = stores.map(|(s, seal)| Store {
+fn build_state(found: &LaneScan, now_ms: i64) -> LaneState {
+    let stores = found.segments.iter().filter_map(|s| s.summary.clone().map(|seal| (s, seal)));
+    let stores = stores.map(|(s, summary)| SegmentInfo {
         first: s.first,
         disk: s.disk,
         sealed: s.sealed,
-        newest: long_ago(age_ms(seal.newest_ms, now_ms)),
-        seal,
-        held: Arc::default(),
+        newest: instant_ago(age_ms(summary.newest_ms, now_ms)),
+        summary,
+        usage: Arc::default(),
     });
-    Book::new(stores.collect(), found.last, found.cursor(), found.ledger.0.clone())
+    LaneState::new(stores.collect(), found.last, found.cursor(), found.loss_log.0.clone())
 }
 
 /// Restores the disk usage per sender and device from the segment summaries. Summaries of earlier releases have no such
 /// data.
-fn restore_holders(lane: &Lane) {
+fn restore_usage(lane: &OutboxLane) {
     let mut unsealed = Vec::new();
-    for store in &mut lane.book().stores {
-        store.held = Arc::new(Held::restore(&lane.holders, std::mem::take(&mut store.seal.holdings)));
+    for store in &mut lane.state().segments {
+        store.usage = Arc::new(SegmentUsage::restore(&lane.usage, std::mem::take(&mut store.summary.holdings)));
         if !store.sealed {
-            unsealed.push((store.first, store.seal.last));
+            unsealed.push((store.first, store.summary.last));
         }
     }
     for (first, last) in unsealed {
@@ -188,16 +189,16 @@ fn restore_holders(lane: &Lane) {
 }
 
 /// Computes the usage per device of segment `first`, whose summary was not written before the process stopped.
-fn charge_devices(lane: &Lane, first: Seq, last: Seq) -> io::Result<()> {
-    let mut index = Index::build(&lane.store_dir(first), lane.settings.tag)?;
+fn charge_devices(lane: &OutboxLane, first: Seq, last: Seq) -> io::Result<()> {
+    let mut index = BlockIndex::build(&lane.segment_dir(first), lane.settings.tag)?;
     index.restrict(first..=last);
-    let (mut sampler, mut next) = (Sampler::new(lane.settings.store_bytes_max), first);
+    let (mut sampler, mut next) = (Sampler::new(lane.settings.segment_bytes_max), first);
     loop {
-        let events = index.read(next, window::READ_BYTES, &lane.settings.codec)?;
+        let events = index.read(next, dedup_window::READ_BYTES, &lane.settings.codec)?;
         let Some(last) = events.last() else { return Ok(()) };
         next = last.seq + 1;
         for stored in &events {
-            let bytes = sampler.pass(stored.record.len() as u64);
+            let bytes = sampler.advance(stored.record.len() as u64);
             if bytes > 0
                 && let Ok((event, _)) = record::decode(&stored.record)
             {
@@ -209,39 +210,46 @@ fn charge_devices(lane: &Lane, first: Seq, last: Seq) -> io::Result<()> {
 }
 
 /// Returns the instant `ms` milliseconds ago, or the current one if that cannot be represented.
-fn long_ago(ms: i64) -> Instant {
+fn instant_ago(ms: i64) -> Instant {
     let now = Instant::now();
     now.checked_sub(Duration::from_millis(u64::try_from(ms).unwrap_or(0))).unwrap_or(now)
 }
 
 /// Rebuilds the deduplication window from the newest segments, within its limits. Also returns the IDs of the events
 /// stored last, even after a downtime longer than the window.
-fn remember(book: &Book, settings: &Settings, now_ms: i64, fingerprints: &Fingerprints) -> (Window, Vec<Fingerprint>) {
-    let mut window = Window::new(settings.window, ENTRIES_MAX);
+fn rebuild_window(
+    book: &LaneState,
+    settings: &Settings,
+    now_ms: i64,
+    fingerprints: &Fingerprints,
+) -> (DedupWindow, Vec<Fingerprint>) {
+    let mut window = DedupWindow::new(settings.window, ENTRIES_MAX);
     let span_ms = i64::try_from(settings.window.as_millis()).unwrap_or(i64::MAX);
     let recall_ms = span_ms.max(i64::try_from(RECALL_MIN.as_millis()).unwrap_or(i64::MAX));
-    let last_ms = book.stores.back().map_or(now_ms, |store| store.seal.newest_ms);
-    let mut seen: Vec<Vec<Named>> = Vec::new();
+    let last_ms = book.segments.back().map_or(now_ms, |store| store.summary.newest_ms);
+    let mut seen: Vec<Vec<IdentifiedEvent>> = Vec::new();
     let (mut bytes, mut events) = (0, 0);
-    for store in book.stores.iter().rev() {
-        let old = |now_ms| age_ms(store.seal.newest_ms, now_ms);
+    for store in book.segments.iter().rev() {
+        let old = |now_ms| age_ms(store.summary.newest_ms, now_ms);
         let wanted = old(now_ms) < span_ms || old(last_ms) < recall_ms;
         if bytes >= KEEP_BYTES_MAX || events >= ENTRIES_MAX || !wanted {
             break;
         }
-        if store.seal.named {
-            match names_in(settings, store, now_ms, fingerprints) {
+        if store.summary.named {
+            match identified_events(settings, store, now_ms, fingerprints) {
                 Ok(names) => {
                     events += names.len();
                     seen.push(names);
                 }
-                Err(e) => tracing::warn!(store = store.first, error = %e, "cannot read the IDs of stored events; repeats of them will not be deduplicated"),
+                Err(e) => {
+                    tracing::warn!(store = store.first, error = %e, "cannot read the IDs of stored events; repeats of them will not be deduplicated")
+                }
             }
             bytes += store.disk;
         }
     }
     let mut last = Vec::new();
-    for Named { ago_ms, seq, events, name } in seen.into_iter().rev().flatten() {
+    for IdentifiedEvent { ago_ms, seq, events, id: name } in seen.into_iter().rev().flatten() {
         if ago_ms < span_ms {
             events.into_iter().for_each(|event| window.insert(event, seq, -ago_ms));
         }
@@ -251,23 +259,28 @@ fn remember(book: &Book, settings: &Settings, now_ms: i64, fingerprints: &Finger
 }
 
 /// A stored event whose sender gave it an ID.
-struct Named {
+struct IdentifiedEvent {
     ago_ms: i64,
     seq: Seq,
     /// Fingerprints for the deduplication window, one for each form in which the sender may repeat the event.
     events: [Fingerprint; 2],
     /// Fingerprint of the event's source and ID.
-    name: Fingerprint,
+    id: Fingerprint,
 }
 
 /// Reads the events in the segment `store` that have sender-assigned IDs.
-fn names_in(settings: &Settings, store: &Store, now_ms: i64, fingerprints: &Fingerprints) -> io::Result<Vec<Named>> {
-    let mut index = Index::build(&settings.dir.join(segment::dir_name(store.first)), settings.tag)?;
-    index.restrict(store.first..=store.seal.last);
+fn identified_events(
+    settings: &Settings,
+    store: &SegmentInfo,
+    now_ms: i64,
+    fingerprints: &Fingerprints,
+) -> io::Result<Vec<IdentifiedEvent>> {
+    let mut index = BlockIndex::build(&settings.dir.join(segment::dir_name(store.first)), settings.tag)?;
+    index.restrict(store.first..=store.summary.last);
     let mut names = Vec::new();
     let mut from = store.first;
     loop {
-        let events = index.read(from, window::READ_BYTES, &settings.codec)?;
+        let events = index.read(from, dedup_window::READ_BYTES, &settings.codec)?;
         let Some(last) = events.last() else { return Ok(names) };
         from = last.seq + 1;
         for stored in &events {
@@ -276,11 +289,11 @@ fn names_in(settings: &Settings, store: &Store, now_ms: i64, fingerprints: &Fing
             {
                 // The sender is not stored, so assume that each device sends its own events.
                 let sender = fingerprints.sender(event.key());
-                names.push(Named {
+                names.push(IdentifiedEvent {
                     ago_ms: age_ms(stored.accepted_ms, now_ms),
                     seq: stored.seq,
                     events: Content::of_stored(&event).map(|content| fingerprints.of_event(&content).by(sender)),
-                    name: fingerprints.of(event.source, event.id),
+                    id: fingerprints.of(event.source, event.id),
                 });
             }
         }

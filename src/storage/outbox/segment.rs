@@ -13,8 +13,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 use super::Seq;
-use super::block::Packed;
-use super::scan;
+use super::block::EncodedBlock;
+use super::block_index;
 use super::wear::PAGE_BYTES;
 use crate::sync_barrier;
 use tidegate_common::sys::files;
@@ -44,7 +44,7 @@ struct Db(Option<sled::Db>);
 
 impl Db {
     fn make(config: &sled::Config) -> io::Result<Self> {
-        contained(|| {
+        catch_panic(|| {
             let db = Self(Some(config.open().map_err(io_error)?));
             db.flush()?;
             Ok(db)
@@ -63,7 +63,7 @@ impl Db {
 impl Drop for Db {
     fn drop(&mut self) {
         let db = self.0.take();
-        let closed = contained(|| {
+        let closed = catch_panic(|| {
             drop(db);
             Ok(())
         });
@@ -75,14 +75,14 @@ impl Drop for Db {
 
 /// An empty, open segment that was created in advance under a temporary name.
 #[derive(Debug)]
-pub struct Spare {
+pub struct PreparedSegment {
     db: Db,
     dir: PathBuf,
 }
 
 /// The segment that currently receives a lane's commits.
 #[derive(Debug)]
-pub struct Active {
+pub struct ActiveSegment {
     // Declared before `db`, so that it is dropped first. The last handle to be dropped may panic.
     tree: Option<sled::Tree>,
     db: Db,
@@ -103,7 +103,7 @@ pub fn parse_dir_name(name: &str) -> Option<Seq> {
     (name.len() == 20 && name.bytes().all(|b| b.is_ascii_digit())).then(|| name.parse().ok()).flatten()
 }
 
-impl Spare {
+impl PreparedSegment {
     /// Creates an empty segment at `dir`. If `durable`, also syncs its files and directory.
     pub fn create(dir: &Path, durable: bool) -> io::Result<Self> {
         if dir.exists() {
@@ -113,7 +113,7 @@ impl Spare {
         let db = Db::make(&config)?;
         if durable {
             // sled does not sync these files or their directory.
-            for file in ["conf", scan::FILE] {
+            for file in ["conf", block_index::FILE] {
                 File::open(dir.join(file))?.sync_all()?;
             }
             files::sync_dir(dir)?;
@@ -123,14 +123,14 @@ impl Spare {
 
     /// Renames the segment after its `first` sequence number and makes it active. This is safe while sled has it open:
     /// sled uses the path only when opening and for blob files, which we never create.
-    pub fn adopt(self, lane_dir: &Path, first: Seq, durable: bool) -> io::Result<Active> {
+    pub fn activate(self, lane_dir: &Path, first: Seq, durable: bool) -> io::Result<ActiveSegment> {
         let dir = lane_dir.join(dir_name(first));
         fs::rename(&self.dir, &dir)?;
         if durable {
             files::sync_dir(lane_dir)?;
         }
-        let file = File::open(dir.join(scan::FILE))?;
-        Ok(Active { tree: None, db: self.db, in_tree: 0, trees: 0, bytes: 0, first, file })
+        let file = File::open(dir.join(block_index::FILE))?;
+        Ok(ActiveSegment { tree: None, db: self.db, in_tree: 0, trees: 0, bytes: 0, first, file })
     }
 
     pub fn disk_bytes(&self) -> u64 {
@@ -143,14 +143,14 @@ impl Spare {
     }
 }
 
-impl Active {
+impl ActiveSegment {
     /// Returns the sequence number of the segment's first event.
     pub fn first(&self) -> Seq {
         self.first
     }
 
     /// Returns whether `block` must go into a new segment.
-    pub fn is_full_for(&self, block: &Packed, bytes_max: u64) -> bool {
+    pub fn is_full_for(&self, block: &EncodedBlock, bytes_max: u64) -> bool {
         let tree_full = self.tree.is_none() || self.in_tree >= TREE_VALUES_MAX;
         // Never split an event's parts across segments.
         let starts = block.part.0 == 0;
@@ -165,7 +165,7 @@ impl Active {
     }
 
     /// Inserts a block into sled. It is durable only after [`ActiveSegment::flush`].
-    pub fn insert(&mut self, block: &Packed) -> io::Result<()> {
+    pub fn insert(&mut self, block: &EncodedBlock) -> io::Result<()> {
         if self.tree.is_none() || self.in_tree >= TREE_VALUES_MAX {
             self.tree = Some(self.db.get()?.open_tree(block.key()).map_err(io_error)?);
             self.in_tree = 0;
@@ -191,7 +191,7 @@ impl Active {
 
 /// Returns the disk space of the segment at `dir` in bytes, including its overhead.
 pub fn disk_bytes(dir: &Path) -> u64 {
-    fs::metadata(dir.join(scan::FILE)).map_or(0, |m| m.len()) + OVERHEAD_BYTES
+    fs::metadata(dir.join(block_index::FILE)).map_or(0, |m| m.len()) + OVERHEAD_BYTES
 }
 
 /// Name prefix of a directory that is being removed. The next startup deletes any that a crash leaves behind.
@@ -229,8 +229,8 @@ pub fn clear(dir: &Path) -> bool {
 pub fn prove_barrier(dir: &Path) -> io::Result<()> {
     let place = dir.join("self-test");
     let before = sync_barrier::counts();
-    let flushed = Spare::create(&place, false).and_then(|spare| {
-        contained(move || {
+    let flushed = PreparedSegment::create(&place, false).and_then(|spare| {
+        catch_panic(move || {
             spare.db.get()?.insert("barrier", "reached").map_err(io_error)?;
             spare.db.flush()?;
             Ok(spare)
@@ -256,7 +256,7 @@ pub fn prove_barrier(dir: &Path) -> io::Result<()> {
 }
 
 /// Runs `work` and converts a panic into an error, because sled panics on failed assertions.
-pub fn contained<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+pub fn catch_panic<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     catch_unwind(AssertUnwindSafe(work))
         .unwrap_or_else(|panic| Err(io::Error::other(format!("sled: {}", panic_message(panic.as_ref())))))
 }

@@ -8,13 +8,13 @@ use std::sync::atomic::AtomicBool;
 use prometheus_client::metrics::counter::Counter;
 use tempfile::TempDir;
 
-use super::budget::Budget;
 use super::codec::Codec;
-use super::dead::{DeadLetters, Letters};
+use super::dead_letters::{DeadLetterDir, DeadLetters};
+use super::dedup_window::Fingerprints;
+use super::disk_budget::DiskBudget;
 use super::lane::{self, Settings};
-use super::meter::Meters;
-use super::window::Fingerprints;
-use super::{Durable, Outbox, Writer, recovery};
+use super::metrics::OutboxMetrics;
+use super::{AppendReceipt, Outbox, OutboxWriter, recovery};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::EdgeConfig;
@@ -35,13 +35,13 @@ pub fn open(config: &EdgeConfig) -> Outbox {
 }
 
 /// A lane that simulates a hung disk. Appends complete only when the test calls [`HungLane::complete_appends`].
-pub struct Hung {
-    lane: Arc<lane::Lane>,
+pub struct HungLane {
+    lane: Arc<lane::OutboxLane>,
     fingerprints: Fingerprints,
     _dir: TempDir,
 }
 
-impl Hung {
+impl HungLane {
     pub fn new(name: &str) -> Self {
         let (dir, config) = config(&[name]);
         let settings = Settings {
@@ -49,34 +49,38 @@ impl Hung {
             tag: 1,
             codec: Arc::default(),
             durable: false,
-            proven: Arc::new(AtomicBool::new(true)),
+            barrier_verified: Arc::new(AtomicBool::new(true)),
             record_bytes_max: config.outbox.max_event,
-            store_bytes_max: 1 << 20,
+            segment_bytes_max: 1 << 20,
             window: config.outbox.dedup_window,
             commit_wait: config.outbox.commit_wait,
-            keeper: Arc::default(),
-            dead: Arc::new(DeadLetters::new(Letters::of(dir.path(), Codec::default()), 1 << 20, Counter::default())),
-            relief: Arc::default(),
+            maintenance: Arc::default(),
+            dead_letters: Arc::new(DeadLetters::new(
+                DeadLetterDir::of(dir.path(), Codec::default()),
+                1 << 20,
+                Counter::default(),
+            )),
+            evictor: Arc::default(),
         };
-        let budget = Arc::new(Budget::new(dir.path().into(), config.outbox.max_bytes));
-        let meter = Meters::new(&Metrics::default()).lane(name);
+        let budget = Arc::new(DiskBudget::new(dir.path().into(), config.outbox.max_bytes));
+        let meter = OutboxMetrics::new(&Metrics::default()).lane(name);
         let fingerprints = Fingerprints::default();
         let opened = recovery::open_lane(name, settings, &Clock::system(), &budget, meter, &fingerprints);
         let lane = opened.map_err(|e| e.to_string()).unwrap().lane;
         Self { lane, fingerprints, _dir: dir }
     }
 
-    pub fn writer(&self) -> Writer {
-        Writer::new(self.lane.clone(), self.fingerprints.clone())
+    pub fn writer(&self) -> OutboxWriter {
+        OutboxWriter::new(self.lane.clone(), self.fingerprints.clone())
     }
 
     /// Completes the queued appends and returns the event count of each. Waits up to a second if none is queued.
-    pub fn answer(&self) -> Vec<usize> {
+    pub fn complete_appends(&self) -> Vec<usize> {
         let group = self.lane.queue.take(None).unwrap_or_default();
-        let answer = |append: super::commit::Append| {
+        let answer = |append: super::commit::AppendRequest| {
             let events = append.ends.len();
-            let durable = Durable { accepted: events as u64, repeated: 0, first: 1, last: 1 };
-            let _ = append.answer.send(Ok(durable)); // the receiver may be gone
+            let durable = AppendReceipt { accepted: events as u64, repeated: 0, first: 1, last: 1 };
+            let _ = append.reply.send(Ok(durable)); // the receiver may be gone
             events
         };
         group.into_iter().map(answer).collect()

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::lane::Lane;
-use super::meter::Meters;
-use super::{DIR, notes};
+use super::lane::OutboxLane;
+use super::metrics::OutboxMetrics;
+use super::{DIR, metadata};
 use tidegate_common::sys::machine;
 
 /// Size in bytes of a file system page, the smallest unit that is written.
@@ -19,8 +19,8 @@ pub const PAGE_BYTES: u64 = 4096;
 const FILE: &str = "wear";
 
 /// Interval between reads of the disk's write counter.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
-const NOTE_EVERY: Duration = Duration::from_secs(3600);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+const SAVE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Bytes after which the disk's write counter wraps around. A 32-bit kernel counts 512-byte sectors in 32 bits (`struct
 /// disk_stats`).
@@ -69,59 +69,60 @@ impl Wear {
 
     /// Reads the statistics that the gateway's last run saved in `data_dir`.
     pub fn of_last_run(data_dir: &Path) -> Option<Self> {
-        notes::unframe(&fs::read(data_dir.join(DIR).join(FILE)).ok()?)
+        metadata::unframe(&fs::read(data_dir.join(DIR).join(FILE)).ok()?)
     }
 }
 
 /// Measures the disk writes of the outbox during one run of the gateway.
 #[derive(Debug)]
-pub struct Scale {
+pub struct WearTracker {
     dir: PathBuf,
-    begun: Instant,
-    disk: Option<Mutex<Disk>>,
+    started: Instant,
+    disk: Option<Mutex<DiskWriteCounter>>,
 }
 
 /// Accumulates the bytes written to the disk from the kernel's wrapping counter.
 #[derive(Debug)]
-struct Disk {
+struct DiskWriteCounter {
     /// The kernel counter's last value, in bytes.
-    told: u64,
+    last_value: u64,
     written: u64,
 }
 
-impl Disk {
+impl DiskWriteCounter {
     /// Adds the increase of the kernel counter, whose value is now `told`, and returns the total.
     fn count(&mut self, told: u64) -> u64 {
-        let anew = (told + COUNTED_BYTES_MAX).checked_sub(self.told);
+        let anew = (told + COUNTED_BYTES_MAX).checked_sub(self.last_value);
         // The counter is read often, so a jump of over half its range means another disk rather than a wraparound.
         let anew = anew.filter(|more| *more < COUNTED_BYTES_MAX / 2);
-        self.written += told.checked_sub(self.told).or(anew).unwrap_or(0);
-        self.told = told;
+        self.written += told.checked_sub(self.last_value).or(anew).unwrap_or(0);
+        self.last_value = told;
         self.written
     }
 }
 
 /// The times at which maintenance last sampled and saved the wear statistics.
 #[derive(Debug)]
-pub struct Turns {
-    looked: Instant,
-    noted: Instant,
+pub struct WearSchedule {
+    sampled: Instant,
+    saved: Instant,
     seen: u64,
 }
 
-impl Scale {
+impl WearTracker {
     /// Starts measuring the outbox in `dir`.
     pub fn new(dir: PathBuf) -> Self {
-        let disk = machine::disk_written_bytes(&dir).map(|told| Mutex::new(Disk { told, written: 0 }));
-        Self { dir, begun: Instant::now(), disk }
+        let disk =
+            machine::disk_written_bytes(&dir).map(|last_value| Mutex::new(DiskWriteCounter { last_value, written: 0 }));
+        Self { dir, started: Instant::now(), disk }
     }
 
     /// Returns the write statistics since the start.
-    pub fn read(&self, lanes: &[Arc<Lane>]) -> Wear {
-        let sum = |of: fn(&Lane) -> u64| lanes.iter().map(|lane| of(lane)).sum();
-        let events = sum(|lane| lane.meter.committed_bytes.get());
-        let written = sum(|lane| lane.meter.written_bytes.get());
-        Wear::new(self.begun.elapsed().as_secs(), events, written, self.disk_written())
+    pub fn read(&self, lanes: &[Arc<OutboxLane>]) -> Wear {
+        let sum = |of: fn(&OutboxLane) -> u64| lanes.iter().map(|lane| of(lane)).sum();
+        let events = sum(|lane| lane.metrics.committed_bytes.get());
+        let written = sum(|lane| lane.metrics.written_bytes.get());
+        Wear::new(self.started.elapsed().as_secs(), events, written, self.disk_written())
     }
 
     fn disk_written(&self) -> Option<u64> {
@@ -130,29 +131,29 @@ impl Scale {
     }
 
     /// Saves the current statistics to the wear file.
-    pub fn note(&self, lanes: &[Arc<Lane>]) {
+    pub fn save(&self, lanes: &[Arc<OutboxLane>]) {
         // Not synced, because the statistics are not worth the extra wear.
-        if let Err(e) = fs::write(self.dir.join(FILE), notes::frame(&self.read(lanes))) {
+        if let Err(e) = fs::write(self.dir.join(FILE), metadata::frame(&self.read(lanes))) {
             tracing::debug!(error = %e, "cannot save the disk wear statistics");
         }
     }
 
-    pub fn turns(&self) -> Turns {
-        Turns { looked: self.begun, noted: self.begun, seen: 0 }
+    pub fn schedule(&self) -> WearSchedule {
+        WearSchedule { sampled: self.started, saved: self.started, seen: 0 }
     }
 
     /// Updates the disk write metric and saves the statistics, each when it is due.
-    pub fn turn(&self, turns: &mut Turns, lanes: &[Arc<Lane>], meters: &Meters) {
-        if turns.looked.elapsed() < LOOK_EVERY {
+    pub fn tick(&self, turns: &mut WearSchedule, lanes: &[Arc<OutboxLane>], meters: &OutboxMetrics) {
+        if turns.sampled.elapsed() < SAMPLE_INTERVAL {
             return;
         }
-        turns.looked = Instant::now();
+        turns.sampled = Instant::now();
         let written = self.disk_written().unwrap_or(0);
         meters.disk_written_bytes.inc_by(written.saturating_sub(turns.seen));
         turns.seen = turns.seen.max(written);
-        if turns.noted.elapsed() >= NOTE_EVERY {
-            turns.noted = turns.looked;
-            self.note(lanes);
+        if turns.saved.elapsed() >= SAVE_INTERVAL {
+            turns.saved = turns.sampled;
+            self.save(lanes);
         }
     }
 }
@@ -175,9 +176,9 @@ mod tests {
 
     #[test]
     fn what_the_disk_wrote_is_counted_on_when_a_32_bit_kernel_begins_again() {
-        let mut disk = Disk { told: COUNTED_BYTES_MAX - 4096, written: 0 };
+        let mut disk = DiskWriteCounter { last_value: COUNTED_BYTES_MAX - 4096, written: 0 };
         assert_eq!([disk.count(COUNTED_BYTES_MAX - 512), disk.count(512), disk.count(1024)], [3584, 4608, 5120]);
-        let mut disk = Disk { told: 1 << 30, written: 7 };
+        let mut disk = DiskWriteCounter { last_value: 1 << 30, written: 7 };
         assert_eq!([disk.count(0), disk.count(512)], [7, 519], "another disk's");
     }
 }

@@ -9,26 +9,26 @@ use std::time::Instant;
 
 use tokio::sync::oneshot;
 
-use super::commit::{Append, NotQueued, Place};
-use super::lane::Lane;
-use super::window::{Fingerprint, Fingerprints, Sender};
-use super::{AppendError, Durable};
+use super::commit::{AppendRequest, PipelinePosition, QueueError};
+use super::dedup_window::{Fingerprint, Fingerprints, Sender};
+use super::lane::OutboxLane;
+use super::{AppendError, AppendReceipt};
 use tidegate_common::event::content::Content;
 use tidegate_common::event::{Event, record};
 use tidegate_common::observe::spans::{self, Span};
 
 /// Appends events to one lane of the outbox. Cheap to clone.
 #[derive(Clone)]
-pub struct Writer {
-    pub(super) lane: Arc<Lane>,
+pub struct OutboxWriter {
+    pub(super) lane: Arc<OutboxLane>,
     fingerprints: Fingerprints,
     sender: Sender,
     /// The sender's name, or `None` for the gateway itself, to which no fair share applies.
     sender_name: Option<Arc<str>>,
 }
 
-impl Writer {
-    pub(super) fn new(lane: Arc<Lane>, fingerprints: Fingerprints) -> Self {
+impl OutboxWriter {
+    pub(super) fn new(lane: Arc<OutboxLane>, fingerprints: Fingerprints) -> Self {
         Self { lane, fingerprints, sender: Sender::default(), sender_name: None }
     }
 
@@ -46,21 +46,21 @@ impl Writer {
     /// Stores all of `events` or none. They must have passed [`Event::check`].
     ///
     /// Dropping the future does not cancel the append, so the events may still be stored.
-    pub async fn append(&self, events: Vec<Event>) -> Result<Durable, AppendError> {
+    pub async fn append(&self, events: Vec<Event>) -> Result<AppendReceipt, AppendError> {
         self.put(None, events).await
     }
 
     /// Appends events like [`OutboxWriter::append`], with trace spans that start at `begun`.
-    pub async fn append_since(&self, begun: Instant, events: Vec<Event>) -> Result<Durable, AppendError> {
+    pub async fn append_since(&self, begun: Instant, events: Vec<Event>) -> Result<AppendReceipt, AppendError> {
         self.put(Some(begun), events).await
     }
 
-    async fn put(&self, begun: Option<Instant>, events: Vec<Event>) -> Result<Durable, AppendError> {
+    async fn put(&self, begun: Option<Instant>, events: Vec<Event>) -> Result<AppendReceipt, AppendError> {
         if events.is_empty() {
-            return Ok(Durable { accepted: 0, repeated: 0, first: 0, last: 0 });
+            return Ok(AppendReceipt { accepted: 0, repeated: 0, first: 0, last: 0 });
         }
         let mut batch = self.batch();
-        batch.begun = begun;
+        batch.started = begun;
         batch.records.reserve_exact(events.iter().map(record::encoded_len).sum());
         events.iter().try_for_each(|event| batch.push(event))?;
         drop(events);
@@ -73,15 +73,15 @@ impl Writer {
             writer: self.clone(),
             records: Vec::new(),
             ends: Vec::new(),
-            names: Vec::new(),
+            fingerprints: Vec::new(),
             spans: Vec::new(),
-            begun: None,
+            started: None,
         }
     }
 
     /// Commits the queued appends now, without waiting out `outbox.commit_wait`.
-    pub fn hurry(&self) {
-        self.lane.queue.hurry();
+    pub fn flush(&self) {
+        self.lane.queue.flush();
     }
 
     /// Returns the maximum size of an encoded event, in bytes.
@@ -92,14 +92,14 @@ impl Writer {
 
 /// Encoded events that will be appended to a lane atomically.
 pub struct Batch {
-    writer: Writer,
+    writer: OutboxWriter,
     records: Vec<u8>,
     ends: Vec<usize>,
-    names: Vec<Option<Fingerprint>>,
+    fingerprints: Vec<Option<Fingerprint>>,
     /// Spans of the traced events. They end when the commit completes.
     spans: Vec<Span>,
     /// Start time of the spans, or `None` to start each one when its event is added.
-    begun: Option<Instant>,
+    started: Option<Instant>,
 }
 
 impl std::fmt::Debug for Batch {
@@ -122,10 +122,10 @@ impl Batch {
         }
         record::encode(event, &mut self.records);
         self.ends.push(self.records.len());
-        let Writer { fingerprints, sender, .. } = &self.writer;
+        let OutboxWriter { fingerprints, sender, .. } = &self.writer;
         let name = || fingerprints.of_event(&Content::of(event)).by(*sender);
-        self.names.push((!event.id_is_ours).then(name));
-        self.spans.extend(spans::ingest(event).map(|span| match self.begun {
+        self.fingerprints.push((!event.id_is_ours).then(name));
+        self.spans.extend(spans::ingest(event).map(|span| match self.started {
             Some(begun) => span.since(begun),
             None => span,
         }));
@@ -133,14 +133,14 @@ impl Batch {
     }
 
     /// Adds a previously stored record. It gets a new sequence number and bypasses deduplication.
-    pub(super) fn push_again(&mut self, record: &[u8]) -> Result<(), AppendError> {
+    pub(super) fn push_record(&mut self, record: &[u8]) -> Result<(), AppendError> {
         let (bytes, max) = (record.len(), self.writer.lane.settings.record_bytes_max);
         if bytes as u64 > max {
             return Err(AppendError::TooLarge { index: self.len(), bytes, max });
         }
         self.records.extend_from_slice(record);
         self.ends.push(self.records.len());
-        self.names.push(None);
+        self.fingerprints.push(None);
         Ok(())
     }
 
@@ -182,31 +182,32 @@ impl Batch {
 
     /// Queues the events for commit and empties the batch, which must not be empty. If the queue is full or closed, the
     /// events stay in the batch for a retry.
-    pub fn submit(&mut self) -> Result<Receipt, AppendError> {
-        self.hand_over(None)
+    pub fn submit(&mut self) -> Result<PendingAppend, AppendError> {
+        self.enqueue(None)
     }
 
     /// Submits the batch as one of several pipelined appends, which fail together after the first rejection.
-    pub fn submit_in(&mut self, place: &Place) -> Result<Receipt, AppendError> {
-        self.hand_over(Some(place.clone()))
+    pub fn submit_in(&mut self, place: &PipelinePosition) -> Result<PendingAppend, AppendError> {
+        self.enqueue(Some(place.clone()))
     }
 
-    pub fn hurry(&self) {
-        self.writer.hurry();
+    pub fn flush(&self) {
+        self.writer.flush();
     }
 
-    fn hand_over(&mut self, place: Option<Place>) -> Result<Receipt, AppendError> {
-        let (answer, answered) = oneshot::channel();
-        let (records, ends, names) = (take(&mut self.records), take(&mut self.ends), take(&mut self.names));
-        let Writer { lane, sender_name: sender, .. } = &self.writer;
-        match lane.queue.push(Append { records, ends, names, sender: sender.clone(), place, answer }) {
-            Ok(()) => Ok(Receipt { answered, lane: lane.clone(), spans: take(&mut self.spans) }),
+    fn enqueue(&mut self, position: Option<PipelinePosition>) -> Result<PendingAppend, AppendError> {
+        let (reply, answered) = oneshot::channel();
+        let (records, ends, fingerprints) =
+            (take(&mut self.records), take(&mut self.ends), take(&mut self.fingerprints));
+        let OutboxWriter { lane, sender_name: sender, .. } = &self.writer;
+        match lane.queue.push(AppendRequest { records, ends, fingerprints, sender: sender.clone(), position, reply }) {
+            Ok(()) => Ok(PendingAppend { reply: answered, lane: lane.clone(), spans: take(&mut self.spans) }),
             Err((why, append)) => {
                 let error = match why {
-                    NotQueued::Busy => AppendError::Busy { lane: lane.name.clone() },
-                    NotQueued::Closed => AppendError::Closed,
+                    QueueError::Busy => AppendError::Busy { lane: lane.name.clone() },
+                    QueueError::Closed => AppendError::Closed,
                 };
-                (self.records, self.ends, self.names) = (append.records, append.ends, append.names);
+                (self.records, self.ends, self.fingerprints) = (append.records, append.ends, append.fingerprints);
                 Err(error)
             }
         }
@@ -214,17 +215,17 @@ impl Batch {
 }
 
 /// A future that resolves once the append is committed or rejected. Dropping it does not cancel the append.
-pub struct Receipt {
-    answered: oneshot::Receiver<Result<Durable, AppendError>>,
-    lane: Arc<Lane>,
+pub struct PendingAppend {
+    reply: oneshot::Receiver<Result<AppendReceipt, AppendError>>,
+    lane: Arc<OutboxLane>,
     spans: Vec<Span>,
 }
 
-impl Future for Receipt {
-    type Output = Result<Durable, AppendError>;
+impl Future for PendingAppend {
+    type Output = Result<AppendReceipt, AppendError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let answer = ready!(Pin::new(&mut self.answered).poll(cx));
+        let answer = ready!(Pin::new(&mut self.reply).poll(cx));
         // The committer replies to every append, so a dropped channel means that it panicked.
         let answer = answer.unwrap_or_else(|_| {
             let reason = "the commit ended unexpectedly (see the log); the events may still have been stored".into();
@@ -242,7 +243,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::outbox::testing::Hung;
+    use crate::outbox::testing::HungLane;
     use tidegate_common::event::testing::sample;
 
     fn records(batch: &Batch) -> Vec<Event> {
@@ -257,7 +258,7 @@ mod tests {
         /// Replacing any subset of events leaves the others unchanged and preserves the order.
         #[test]
         fn replaced_events_stand_where_the_others_stood(replaced in prop::collection::vec(any::<bool>(), 1..20), bytes in 0_usize..50) {
-            let hung = Hung::new("a");
+            let hung = HungLane::new("a");
             let mut batch = hung.writer().batch();
             let of = |i: usize| sample(&i.to_string());
             let other = |i: usize| Event { data: vec![b'x'; bytes].into(), ..of(i) };
@@ -271,7 +272,7 @@ mod tests {
 
     #[test]
     fn what_is_too_large_or_has_no_place_replaces_nothing() {
-        let mut batch = Hung::new("a").writer().batch();
+        let mut batch = HungLane::new("a").writer().batch();
         (0..3).for_each(|i| batch.push(&sample(&i.to_string())).unwrap());
         let huge = Event { data: vec![0; 5 << 20].into(), ..sample("0") };
         let changed = Event { ty: "other".to_owned(), ..sample("1") };

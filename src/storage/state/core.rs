@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::record::{Change, Record, Set, changes_len};
+use super::record::{Change, Set, StateRecord, changes_len};
 use crate::journal::RECORD_BYTES_MAX;
-use crate::journal::line::Millis;
-use crate::journal::time_line::Reading;
-use crate::persisted::Recorded;
+use crate::journal::running_timeline::Millis;
+use crate::journal::timeline::TimeSample;
+use crate::persisted::JournaledState;
 use tidegate_common::sys::fair_share::FairShare;
 
 /// Bytes charged per key in addition to its names and value. Approximates the overhead in memory and in the journal.
@@ -84,7 +84,7 @@ pub struct Limits {
 
 /// The reason why a transaction was rejected. None of its writes were applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum WriteError {
     #[error("key {name:?} has changed since it was read; read it again, and write with its new ETag")]
     Changed { name: Arc<str> },
     #[error("key {name:?} already exists, and \"first-write\" without an ETag only creates new keys")]
@@ -114,7 +114,7 @@ pub struct Counts {
 
 /// The in-memory keys and values of all programs.
 #[derive(Debug)]
-pub struct Core {
+pub struct StateTable {
     limits: Limits,
     /// The name shared by programs without a credential, to which no fair share applies.
     anonymous: Arc<str>,
@@ -127,7 +127,7 @@ pub struct Core {
     revision: u64,
 }
 
-impl Core {
+impl StateTable {
     pub fn new(limits: Limits) -> Self {
         let (values, apps, deadlines) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
         Self { limits, anonymous: "".into(), values, apps, deadlines, bytes: 0, revision: 0 }
@@ -155,13 +155,13 @@ impl Core {
 
     /// Applies `writes` atomically and in order. All must belong to one program. Returns the record to persist, or
     /// `None` if nothing changed.
-    pub fn write(&mut self, now: Millis, writes: Vec<Write>) -> Result<Option<Record>, Refused> {
+    pub fn write(&mut self, now: Millis, writes: Vec<Write>) -> Result<Option<StateRecord>, WriteError> {
         while self.sweep(now) {}
         let mut staged: BTreeMap<Key, Option<Value>> = BTreeMap::new();
         let mut revision = self.revision;
         for Write { key, condition, action } in writes {
             let current = staged.get(&key).map_or_else(|| self.values.get(&key), Option::as_ref);
-            judge(&key, condition, current)?;
+            check_condition(&key, condition, current)?;
             let value = match action {
                 Action::Delete => None,
                 Action::Set(bytes, ttl) => {
@@ -173,22 +173,22 @@ impl Core {
             staged.insert(key, value);
         }
         staged.retain(|key, value| value.is_some() || self.values.contains_key(key));
-        self.check_room(&staged)?;
+        self.check_capacity(&staged)?;
         let changes: Vec<Change> = staged.into_iter().map(|(key, value)| change(key, value)).collect();
         changes.iter().cloned().for_each(|change| self.apply(change));
         // Values that were overwritten within the transaction have also consumed revisions.
         self.revision = revision;
-        Ok((!changes.is_empty()).then_some(Record::Changes(changes)))
+        Ok((!changes.is_empty()).then_some(StateRecord::Changes(changes)))
     }
 
-    fn check_value(&self, key: &Key, value: &Bytes) -> Result<(), Refused> {
+    fn check_value(&self, key: &Key, value: &Bytes) -> Result<(), WriteError> {
         let (bytes, max) = (value.len() as u64, self.limits.value_bytes_max);
-        if bytes <= max { Ok(()) } else { Err(Refused::ValueTooLarge { name: key.name.clone(), bytes, max }) }
+        if bytes <= max { Ok(()) } else { Err(WriteError::ValueTooLarge { name: key.name.clone(), bytes, max }) }
     }
 
     /// Checks the staged changes against the limits. Changes that reduce usage always pass, because the limits may have
     /// been lowered.
-    fn check_room(&self, staged: &BTreeMap<Key, Option<Value>>) -> Result<(), Refused> {
+    fn check_capacity(&self, staged: &BTreeMap<Key, Option<Value>>) -> Result<(), WriteError> {
         let weight = |(key, value): (&Key, &Option<Value>)| value.as_ref().map_or(0, |value| weight(key, value));
         let old = |key: &Key| self.values.get(key).map_or(0, |value| self::weight(key, value));
         let (more, less): (u64, u64) = (staged.iter().map(weight).sum(), staged.keys().map(old).sum());
@@ -196,26 +196,26 @@ impl Core {
         let value_len = |value: &Option<Value>| value.as_ref().map(|value| value.bytes.len());
         let record = changes_len(staged.iter().map(|(key, value)| (key, value_len(value))));
         if record > RECORD_BYTES_MAX {
-            return Err(Refused::TooLarge { bytes: record as u64, max: RECORD_BYTES_MAX as u64 });
+            return Err(WriteError::TooLarge { bytes: record as u64, max: RECORD_BYTES_MAX as u64 });
         }
         let Limits { keys_max, bytes_max, .. } = self.limits;
         if more > less && self.bytes - less + more > bytes_max {
-            return Err(Refused::Full { max: bytes_max });
+            return Err(WriteError::Full { max: bytes_max });
         }
         let made = staged.iter().filter(|(key, value)| value.is_some() && !self.values.contains_key(*key)).count();
         let gone = staged.values().filter(|value| value.is_none()).count();
         if made > gone && self.values.len() + made - gone > keys_max {
-            return Err(Refused::TooManyKeys { max: keys_max });
+            return Err(WriteError::TooManyKeys { max: keys_max });
         }
         let app = staged.keys().next().map(|key| &key.app);
         let Some(app) = app.filter(|app| **app != self.anonymous) else { return Ok(()) };
         let own = self.apps.get(app).copied().unwrap_or_default();
         if more > less && !SHARE.allows(own.bytes + more - less, bytes_max + less - self.bytes - more) {
-            return Err(Refused::ShareUsed { limit: "state.max_bytes" });
+            return Err(WriteError::ShareUsed { limit: "state.max_bytes" });
         }
         let keys_left = (keys_max + gone).saturating_sub(self.values.len() + made);
         if made > gone && !SHARE.allows((own.keys + made - gone) as u64, keys_left as u64) {
-            return Err(Refused::ShareUsed { limit: "state.max_keys" });
+            return Err(WriteError::ShareUsed { limit: "state.max_keys" });
         }
         Ok(())
     }
@@ -263,55 +263,55 @@ impl Core {
     }
 
     /// Applies a record from the journal. Records must be passed in order.
-    pub fn restore(&mut self, record: Record) {
+    pub fn restore(&mut self, record: StateRecord) {
         match record {
-            Record::Changes(changes) => changes.into_iter().for_each(|change| self.apply(change)),
-            Record::Revision(given) => self.revision = self.revision.max(given),
-            Record::Time(_) => {}
+            StateRecord::Changes(changes) => changes.into_iter().for_each(|change| self.apply(change)),
+            StateRecord::Revision(given) => self.revision = self.revision.max(given),
+            StateRecord::Time(_) => {}
         }
     }
 }
 
-impl Recorded for Core {
-    type Record = Record;
+impl JournaledState for StateTable {
+    type JournalRecord = StateRecord;
     type Cursor = Key;
 
-    fn encode(record: &Record) -> Vec<u8> {
+    fn encode(record: &StateRecord) -> Vec<u8> {
         record.encode()
     }
 
-    fn of_time(reading: Reading) -> Record {
-        Record::Time(reading)
+    fn time_record(reading: TimeSample) -> StateRecord {
+        StateRecord::Time(reading)
     }
 
-    fn alive_bytes(&self) -> u64 {
+    fn live_bytes(&self) -> u64 {
         self.bytes
     }
 
-    fn alive(&self, from: Option<&Key>, bytes_max: usize) -> (Vec<Record>, Option<Key>) {
+    fn live_records(&self, from: Option<&Key>, bytes_max: usize) -> (Vec<StateRecord>, Option<Key>) {
         let from = from.map_or(Bound::Unbounded, Bound::Excluded);
         let (mut changes, mut size) = (Vec::new(), 0);
         for (key, value) in self.values.range((from, Bound::Unbounded)) {
             if size >= bytes_max as u64 {
                 let last = changes.last().map(|change: &Change| change.key.clone());
-                return (vec![Record::Changes(changes)], last);
+                return (vec![StateRecord::Changes(changes)], last);
             }
             size += weight(key, value);
             changes.push(change(key.clone(), Some(value.clone())));
         }
         // Revisions of deleted keys are never used again.
-        (vec![Record::Changes(changes), Record::Revision(self.revision)], None)
+        (vec![StateRecord::Changes(changes), StateRecord::Revision(self.revision)], None)
     }
 }
 
-fn judge(key: &Key, condition: Condition, current: Option<&Value>) -> Result<(), Refused> {
+fn check_condition(key: &Key, condition: Condition, current: Option<&Value>) -> Result<(), WriteError> {
     let name = || key.name.clone();
     match condition {
         Condition::Always => Ok(()),
         Condition::Absent if current.is_none() => Ok(()),
-        Condition::Absent => Err(Refused::Exists { name: name() }),
+        Condition::Absent => Err(WriteError::Exists { name: name() }),
         Condition::Revision(wanted) if current.is_some_and(|value| value.revision == wanted) => Ok(()),
-        Condition::Revision(_) => Err(Refused::Changed { name: name() }),
+        Condition::Revision(_) => Err(WriteError::Changed { name: name() }),
     }
 }
 

@@ -8,21 +8,21 @@
 //! A program therefore never sees an ETag that a power cut could undo (see [`persisted`](crate::persisted)).
 
 pub mod core;
+mod maintenance;
 mod metrics;
 pub mod record;
-mod upkeep;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::journal::line::Line;
-use crate::journal::time_line::Restored;
-use crate::journal::{AppendError, Journal, JournalError, Meter, OpenError as JournalOpenError};
-use crate::persisted::{self, Persisted};
+use crate::journal::running_timeline::RunningTimeline;
+use crate::journal::timeline::TimelineState;
+use crate::journal::{AppendError, Journal, JournalError, JournalMetrics, OpenError as JournalOpenError};
+use crate::persisted::{self, PersistentState};
 use bytes::Bytes;
-use core::{Core, Limits, Refused};
-use record::{Record, RecordError};
+use core::{Limits, StateTable, WriteError};
+use record::{RecordError, StateRecord};
 use tidegate_common::event::Timestamp;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
@@ -42,13 +42,13 @@ pub const NAME_BYTES_MAX: usize = 1024;
 const DIR: &str = "state";
 
 /// Maximum time that a write waits for journal capacity. A compaction takes less on a good SD card.
-const ROOM_WAIT_MAX: Duration = Duration::from_secs(5);
+const CAPACITY_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// A failed read or write of the state store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {
     #[error(transparent)]
-    Refused(#[from] Refused),
+    Refused(#[from] WriteError),
     #[error("{0}; the write may still have been applied, so read the key before writing again")]
     Unwritten(#[from] AppendError),
     #[error("{0}; the write may still have been applied, so read the key before writing again")]
@@ -69,7 +69,7 @@ pub enum OpenError {
 
 /// A value with its ETag and expiry time, as returned to programs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct StoredValue {
     pub bytes: Bytes,
     /// The value's ETag, which changes with every write.
     pub revision: u64,
@@ -79,25 +79,30 @@ pub struct Held {
 
 /// A handle to the key-value store of all programs on this gateway. Cheap to clone.
 #[derive(Clone)]
-pub struct State(Arc<Inner>);
+pub struct StateStore(Arc<Inner>);
 
 struct Inner {
-    keys: Persisted<Core>,
-    meters: metrics::Meters,
+    keys: PersistentState<StateTable>,
+    metrics: metrics::StateMetrics,
     stores: Vec<String>,
 }
 
-impl State {
+impl StateStore {
     /// Opens or creates the store under `config.node.data_dir`. Performs blocking I/O.
-    pub fn open(config: &EdgeConfig, clock: &Clock, metrics: &Metrics, journal: Meter) -> Result<Self, OpenError> {
+    pub fn open(
+        config: &EdgeConfig,
+        clock: &Clock,
+        metrics: &Metrics,
+        journal: JournalMetrics,
+    ) -> Result<Self, OpenError> {
         let state = &config.state;
         let limits = Limits { keys_max: state.max_keys, value_bytes_max: state.max_value, bytes_max: state.max_bytes };
         let settings = persisted::settings(config.outbox.durability == Durability::Disk, state.max_bytes);
         let dir = config.node.data_dir.join(DIR);
         let (mut core, mut time, mut newer) =
-            (Core::new(limits).with_anonymous(&config.node.id), Restored::default(), None);
-        let journal = Journal::open(&dir, settings, journal, |bytes| match Record::decode(bytes) {
-            Ok(Record::Time(reading)) => time.reading(reading),
+            (StateTable::new(limits).with_anonymous(&config.node.id), TimelineState::default(), None);
+        let journal = Journal::open(&dir, settings, journal, |bytes| match StateRecord::decode(bytes) {
+            Ok(StateRecord::Time(reading)) => time.add_sample(reading),
             Ok(record) => core.restore(record),
             Err(reason @ RecordError::Version(_)) => newer = Some(reason),
             // The checksum was valid, so the writer had a bug. Skip the record rather than lose the whole store.
@@ -106,19 +111,19 @@ impl State {
         if let Some(reason) = newer {
             return Err(OpenError::Version { dir, reason });
         }
-        let line = Line::after(&time, clock);
+        let line = RunningTimeline::resume(&time, clock);
         while core.sweep(line.now()) {}
-        let meters = metrics::Meters::new(metrics);
-        meters.show(core.counts());
-        let keys = Persisted::new(core, journal, line);
-        Ok(Self(Arc::new(Inner { keys, meters, stores: state.stores.clone() })))
+        let meters = metrics::StateMetrics::new(metrics);
+        meters.export(core.counts());
+        let keys = PersistentState::new(core, journal, line);
+        Ok(Self(Arc::new(Inner { keys, metrics: meters, stores: state.stores.clone() })))
     }
 
     /// Spawns the task that removes expired keys and compacts the journal until `tasks` stops.
     pub fn start(&self, tasks: &Tasks) {
         let (state, stopping) = (self.clone(), tasks.stopping().clone());
         tasks.spawn("state", async move {
-            upkeep::run(&state.0, &stopping).await;
+            maintenance::run(&state.0, &stopping).await;
             Ok::<(), std::convert::Infallible>(())
         });
     }
@@ -126,13 +131,13 @@ impl State {
     /// Applies `writes` atomically and in order, and returns once they are on disk. Dropping the future does not undo
     /// them.
     pub async fn write(&self, writes: Vec<Write>) -> Result<(), StateError> {
-        let Inner { keys, meters, .. } = &*self.0;
-        if !keys.journal().has_room() {
-            let _ = tokio::time::timeout(ROOM_WAIT_MAX, keys.journal().room()).await;
+        let Inner { keys, metrics: meters, .. } = &*self.0;
+        if !keys.journal().has_capacity() {
+            let _ = tokio::time::timeout(CAPACITY_WAIT_MAX, keys.journal().wait_for_capacity()).await;
         }
         let changed = keys.change(|core, now| {
             let written = core.write(now, writes);
-            meters.show(core.counts());
+            meters.export(core.counts());
             match written {
                 Ok(record) => (Ok(()), record.into_iter().collect()),
                 Err(refused) => (Err(refused), Vec::new()),
@@ -143,13 +148,13 @@ impl State {
     }
 
     /// Returns the values of `keys` from a single consistent snapshot.
-    pub async fn read(&self, keys: &[Key]) -> Result<Vec<Option<Held>>, StateError> {
-        let held = |value: &core::Value| Held {
+    pub async fn read(&self, keys: &[Key]) -> Result<Vec<Option<StoredValue>>, StateError> {
+        let held = |value: &core::Value| StoredValue {
             bytes: value.bytes.clone(),
             revision: value.revision,
-            expires: value.expires.map(|at| self.0.keys.line().show(at)),
+            expires: value.expires.map(|at| self.0.keys.timeline().to_timestamp(at)),
         };
-        self.0.keys.look(|core, now| keys.iter().map(|key| core.get(now, key).map(held)).collect()).await
+        self.0.keys.read_durable(|core, now| keys.iter().map(|key| core.get(now, key).map(held)).collect()).await
     }
 
     /// Returns the configured store names (`state.stores`).
@@ -158,8 +163,8 @@ impl State {
     }
 
     /// Returns the reason why the store's journal is currently failing, if it is.
-    pub fn trouble(&self) -> Option<Arc<str>> {
-        self.0.keys.journal().trouble()
+    pub fn failure(&self) -> Option<Arc<str>> {
+        self.0.keys.journal().failure()
     }
 
     pub fn counts(&self) -> Counts {

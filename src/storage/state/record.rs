@@ -12,8 +12,8 @@
 use bytes::Bytes;
 
 use super::core::Key;
-use crate::journal::line::Millis;
-use crate::journal::time_line::{READING_LEN, Reading};
+use crate::journal::running_timeline::Millis;
+use crate::journal::timeline::{SAMPLE_LEN, TimeSample};
 use tidegate_common::sys::fields::{FieldReader, FieldWriter};
 
 /// The record format version. Decoding rejects all other versions.
@@ -25,13 +25,13 @@ const TIME: u8 = 3;
 
 /// A record in the state store's journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Record {
+pub enum StateRecord {
     /// Changes to several keys that are applied atomically.
     Changes(Vec<Change>),
     /// The highest revision assigned so far.
     Revision(u64),
     /// A periodic sample of the timeline and the wall clock.
-    Time(Reading),
+    Time(TimeSample),
 }
 
 /// A new value for one key, or its deletion.
@@ -62,7 +62,7 @@ pub enum RecordError {
     Malformed,
 }
 
-impl Record {
+impl StateRecord {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = FieldWriter(vec![VERSION]);
         match self {
@@ -110,17 +110,17 @@ fn put(out: &mut FieldWriter, Change { key, set }: &Change) {
     out.bytes(bytes);
 }
 
-fn read(from: &mut FieldReader<'_>) -> Option<Record> {
+fn read(from: &mut FieldReader<'_>) -> Option<StateRecord> {
     match from.u8()? {
         CHANGES => {
             let mut changes = Vec::new();
             while !from.0.is_empty() {
                 changes.push(change(from)?);
             }
-            Some(Record::Changes(changes))
+            Some(StateRecord::Changes(changes))
         }
-        REVISION => from.u64().map(Record::Revision),
-        TIME => Reading::decode(from.take(READING_LEN)?).map(Record::Time),
+        REVISION => from.u64().map(StateRecord::Revision),
+        TIME => TimeSample::decode(from.take(SAMPLE_LEN)?).map(StateRecord::Time),
         _ => None,
     }
 }
@@ -141,17 +141,17 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn every() -> Vec<Record> {
+    fn every() -> Vec<StateRecord> {
         let key = |name: &str| Key { app: "press-7".into(), store: "s".into(), name: name.into() };
         let set = |expires| Some(Set { revision: 7, expires, bytes: Bytes::from_static(b"{}") });
         vec![
-            Record::Changes(vec![
+            StateRecord::Changes(vec![
                 Change { key: key("a"), set: set(None) },
                 Change { key: key("ä"), set: set(Some(9)) },
                 Change { key: key("b"), set: None },
             ]),
-            Record::Revision(7),
-            Record::Time(Reading { line_ms: 9, wall_ms: -1 }),
+            StateRecord::Revision(7),
+            StateRecord::Time(TimeSample { line_ms: 9, wall_ms: -1 }),
         ]
     }
 
@@ -171,21 +171,21 @@ mod tests {
             let hex: Vec<char> = text.chars().filter(|c| !c.is_whitespace()).collect();
             let byte = |pair: &[char]| u8::from_str_radix(&pair.iter().collect::<String>(), 16).unwrap();
             let bytes: Vec<u8> = hex.chunks(2).map(byte).collect();
-            assert_eq!(Record::decode(&bytes), Ok(record.clone()));
+            assert_eq!(StateRecord::decode(&bytes), Ok(record.clone()));
             assert_eq!(record.encode(), bytes, "{record:?}");
-            if let Record::Changes(changes) = &record {
+            if let StateRecord::Changes(changes) = &record {
                 let len = |change: &Change| change.set.as_ref().map(|set| set.bytes.len());
                 assert_eq!(changes_len(changes.iter().map(|change| (&change.key, len(change)))), bytes.len());
             }
         }
-        assert_eq!(Record::decode(&[2, CHANGES]), Err(RecordError::Version(2)));
+        assert_eq!(StateRecord::decode(&[2, CHANGES]), Err(RecordError::Version(2)));
     }
 
     proptest! {
         #[test]
         fn noise_never_panics(noise in proptest::collection::vec(any::<u8>(), 0..80), kind in 0..5_u8) {
-            let _ = Record::decode(&noise);
-            let _ = Record::decode(&[&[VERSION, kind], &noise[..]].concat());
+            let _ = StateRecord::decode(&noise);
+            let _ = StateRecord::decode(&[&[VERSION, kind], &noise[..]].concat());
         }
     }
 }

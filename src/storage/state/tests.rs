@@ -6,12 +6,12 @@ use std::ops::Range;
 
 use proptest::prelude::*;
 
-use super::core::{Core, KEY_BYTES, Limits, Refused};
-use super::record::Record;
+use super::core::{KEY_BYTES, Limits, StateTable, WriteError};
+use super::record::StateRecord;
 use super::*;
-use crate::journal::line::Millis;
-use crate::journal::{Meters, RECORD_BYTES_MAX, faults};
-use crate::persisted::Recorded as _;
+use crate::journal::running_timeline::Millis;
+use crate::journal::{JournalMetricsFamily, RECORD_BYTES_MAX, faults};
+use crate::persisted::JournaledState as _;
 
 const LIMITS: Limits = Limits { keys_max: 5, value_bytes_max: 6, bytes_max: 5 * KEY_BYTES + 25 };
 
@@ -67,7 +67,7 @@ const NEW: u64 = u64::MAX;
 type Model = BTreeMap<u8, (usize, u64, Option<Millis>)>;
 
 struct World {
-    core: Core,
+    core: StateTable,
     model: Model,
     now: Millis,
     /// The simulated journal.
@@ -79,11 +79,11 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let (core, model, given) = (Core::new(LIMITS), Model::new(), HashSet::new());
+        let (core, model, given) = (StateTable::new(LIMITS), Model::new(), HashSet::new());
         Self { core, model, now: 1000, log: Vec::new(), tidying: None, given }
     }
 
-    fn append(&mut self, record: &Record) {
+    fn append(&mut self, record: &StateRecord) {
         self.log.push(record.encode());
         if let Some((log, _)) = &mut self.tidying {
             log.push(record.encode());
@@ -94,8 +94,8 @@ impl World {
         match step {
             Step::Wait(ms) => self.now += ms,
             Step::Restart => {
-                self.core = Core::new(LIMITS);
-                self.log.iter().for_each(|record| self.core.restore(Record::decode(record).unwrap()));
+                self.core = StateTable::new(LIMITS);
+                self.log.iter().for_each(|record| self.core.restore(StateRecord::decode(record).unwrap()));
                 self.tidying = None;
             }
             Step::Tidy => self.tidy(),
@@ -108,8 +108,8 @@ impl World {
 
     fn tidy(&mut self) {
         let (mut log, cursor) = self.tidying.take().unwrap_or_default();
-        let (records, next) = self.core.alive(cursor.as_ref(), 1);
-        log.extend(records.iter().map(Record::encode));
+        let (records, next) = self.core.live_records(cursor.as_ref(), 1);
+        log.extend(records.iter().map(StateRecord::encode));
         if next.is_some() {
             self.tidying = Some((log, next));
         } else {
@@ -200,16 +200,16 @@ proptest! {
 
 #[test]
 fn whoever_makes_it_less_may_although_it_is_too_much() {
-    let mut core = Core::new(Limits { keys_max: 9, bytes_max: 1 << 20, ..LIMITS });
+    let mut core = StateTable::new(Limits { keys_max: 9, bytes_max: 1 << 20, ..LIMITS });
     let set = |name, len: usize| Write {
         key: key(name),
         condition: Condition::Always,
         action: Action::Set(vec![0; len].into(), None),
     };
     let record = core.write(0, (0..9).map(|name| set(name, 6)).collect()).unwrap().unwrap();
-    let mut core = Core::new(LIMITS);
+    let mut core = StateTable::new(LIMITS);
     core.restore(record);
-    assert_eq!(core.write(0, vec![set(9, 0)]), Err(Refused::Full { max: LIMITS.bytes_max }));
+    assert_eq!(core.write(0, vec![set(9, 0)]), Err(WriteError::Full { max: LIMITS.bytes_max }));
     assert!(core.write(0, vec![set(1, 5)]).is_ok());
     assert!(core.write(0, vec![Write { action: Action::Delete, ..set(1, 0) }]).is_ok());
     assert_eq!(core.counts().keys, 8);
@@ -225,14 +225,14 @@ fn one_credential_leaves_room_for_what_others_keep() {
     let few_keys = Limits { keys_max: 100, value_bytes_max: 700, bytes_max: 1 << 20 };
     let few_bytes = Limits { keys_max: 1000, value_bytes_max: 700, bytes_max: 100_000 };
     for limits in [few_keys, few_bytes] {
-        let mut core = Core::new(limits);
+        let mut core = StateTable::new(limits);
         let at_once = core.write(0, (0..90).map(|n| write("greedy", n)).collect());
-        assert!(matches!(at_once, Err(Refused::ShareUsed { .. })), "{at_once:?}");
+        assert!(matches!(at_once, Err(WriteError::ShareUsed { .. })), "{at_once:?}");
         let kept = (0..100).filter(|n| core.write(0, vec![write("greedy", *n)]).is_ok()).count();
         assert!((75..=78).contains(&kept), "{kept}");
         // The usage still counts after a restart.
-        let (records, _) = core.alive(None, usize::MAX);
-        let mut core = Core::new(limits);
+        let (records, _) = core.live_records(None, usize::MAX);
+        let mut core = StateTable::new(limits);
         records.into_iter().for_each(|record| core.restore(record));
         assert!(core.write(0, vec![write("greedy", 99)]).is_err());
         for n in 0..10 {
@@ -254,12 +254,12 @@ fn deletions_that_do_not_fit_into_one_record_are_refused_and_delete_nothing() {
         action,
     };
     let delete = |range: Range<usize>| range.map(|n| write(n, Action::Delete)).collect::<Vec<_>>();
-    let mut core = Core::new(Limits { keys_max: 2 * keys, value_bytes_max: 0, bytes_max: 1 << 30 });
+    let mut core = StateTable::new(Limits { keys_max: 2 * keys, value_bytes_max: 0, bytes_max: 1 << 30 });
     for half in [0..keys / 2, keys / 2..keys] {
         core.write(0, half.map(|n| write(n, Action::Set(Bytes::new(), None))).collect()).unwrap();
     }
     let refused = core.write(0, delete(0..keys));
-    assert!(matches!(refused, Err(Refused::TooLarge { .. })), "{:?}", refused.map(|_| "done"));
+    assert!(matches!(refused, Err(WriteError::TooLarge { .. })), "{:?}", refused.map(|_| "done"));
     assert_eq!(core.counts().keys, keys);
     for half in [0..keys / 2, keys / 2..keys] {
         let record = core.write(0, delete(half)).unwrap().unwrap();
@@ -268,12 +268,12 @@ fn deletions_that_do_not_fit_into_one_record_are_refused_and_delete_nothing() {
     assert_eq!(core.counts().keys, 0);
 }
 
-fn open(dir: &std::path::Path, max_bytes: u64) -> State {
+fn open(dir: &std::path::Path, max_bytes: u64) -> StateStore {
     let mut config = EdgeConfig::default();
     config.node.data_dir = dir.into();
     config.state.max_bytes = max_bytes;
     let metrics = Metrics::default();
-    State::open(&config, &Clock::system(), &metrics, Meters::new(&metrics).of("state")).unwrap()
+    StateStore::open(&config, &Clock::system(), &metrics, JournalMetricsFamily::new(&metrics).of("state")).unwrap()
 }
 
 fn set(name: u8, value: Vec<u8>, ttl: Option<Millis>) -> Write {

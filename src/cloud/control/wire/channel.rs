@@ -12,14 +12,14 @@ use bytes::BytesMut;
 use pulsar::message::proto::BaseCommand;
 use tokio::sync::{mpsc, oneshot};
 
-use tidegate_pulsar::wire::connection::answered;
+use tidegate_pulsar::wire::connection::response_id;
 use tidegate_pulsar::wire::{Connection, Frame, frame};
 
 /// Time limit for a broker's response. A broker that must load the topic first needs several seconds.
-pub const ANSWER_MAX: Duration = Duration::from_secs(30);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Capacity of the queue of frames to write. Callers wait when it is full.
-const ORDERS_MAX: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 
 /// Size of the write buffer above which no new requests are accepted, in bytes.
 const GATHER_BYTES: usize = 256 << 10;
@@ -35,24 +35,24 @@ enum Key {
     Message(u64),
 }
 
-struct Order {
+struct PendingRequest {
     key: Key,
     frames: BytesMut,
-    told: oneshot::Sender<BaseCommand>,
+    reply: oneshot::Sender<BaseCommand>,
 }
 
 /// The reason why a request got no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NoAnswer {
+pub enum ExchangeError {
     /// The response did not arrive in time, but the connection is still open.
-    Slow,
-    Lost,
+    Timeout,
+    ConnectionLost,
 }
 
 /// A broker connection for concurrent requests. Clones share it, and it closes when the last clone is dropped.
 #[derive(Clone, Debug)]
-pub struct Channel {
-    orders: mpsc::Sender<Order>,
+pub struct MultiplexedConnection {
+    requests: mpsc::Sender<PendingRequest>,
     numbers: Arc<AtomicU64>,
     /// The broker's host and port, for error messages.
     pub broker: Arc<str>,
@@ -60,63 +60,66 @@ pub struct Channel {
     pub message_max: usize,
 }
 
-impl Channel {
+impl MultiplexedConnection {
     /// Wraps an unused connection. The returned future drives it until it is lost or all handles are dropped.
     pub fn new(connection: Connection) -> (Self, impl Future<Output = ()> + Send + use<>) {
-        let (orders, waiting) = mpsc::channel(ORDERS_MAX);
+        let (requests, waiting) = mpsc::channel(QUEUE_CAPACITY);
         let (broker, message_max) = (connection.broker.as_str().into(), connection.message_max);
-        (Self { orders, numbers: Arc::default(), broker, message_max }, run(connection, waiting))
+        (Self { requests, numbers: Arc::default(), broker, message_max }, run(connection, waiting))
     }
 
     /// Returns whether the connection is still open, as far as is known.
-    pub fn lives(&self) -> bool {
-        !self.orders.is_closed()
+    pub fn is_open(&self) -> bool {
+        !self.requests.is_closed()
     }
 
     /// Returns a new producer or request ID, unique on this connection.
-    pub fn number(&self) -> u64 {
+    pub fn next_id(&self) -> u64 {
         self.numbers.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// Sends the request that `make` builds from a new request ID, and waits for the response.
-    pub async fn ask(&self, make: impl FnOnce(u64) -> BaseCommand) -> Result<BaseCommand, NoAnswer> {
-        let number = self.number();
+    pub async fn request(&self, make: impl FnOnce(u64) -> BaseCommand) -> Result<BaseCommand, ExchangeError> {
+        let number = self.next_id();
         let mut frames = BytesMut::new();
         frame::command(&mut frames, &make(number));
         self.exchange(Key::Request(number), frames).await
     }
 
     /// Sends a message frame and waits for a receipt, a send error, or the closing of its producer.
-    pub async fn message(&self, producer: u64, frames: BytesMut) -> Result<BaseCommand, NoAnswer> {
+    pub async fn message(&self, producer: u64, frames: BytesMut) -> Result<BaseCommand, ExchangeError> {
         self.exchange(Key::Message(producer), frames).await
     }
 
-    async fn exchange(&self, key: Key, frames: BytesMut) -> Result<BaseCommand, NoAnswer> {
-        let (told, tells) = oneshot::channel();
+    async fn exchange(&self, key: Key, frames: BytesMut) -> Result<BaseCommand, ExchangeError> {
+        let (reply, tells) = oneshot::channel();
         let answer = async {
-            self.orders.send(Order { key, frames, told }).await.map_err(|_| NoAnswer::Lost)?;
-            tells.await.map_err(|_| NoAnswer::Lost)
+            self.requests
+                .send(PendingRequest { key, frames, reply })
+                .await
+                .map_err(|_| ExchangeError::ConnectionLost)?;
+            tells.await.map_err(|_| ExchangeError::ConnectionLost)
         };
-        tokio::time::timeout(ANSWER_MAX, answer).await.unwrap_or(Err(NoAnswer::Slow))
+        tokio::time::timeout(RESPONSE_TIMEOUT, answer).await.unwrap_or(Err(ExchangeError::Timeout))
     }
 }
 
-async fn run(mut connection: Connection, mut orders: mpsc::Receiver<Order>) {
+async fn run(mut connection: Connection, mut orders: mpsc::Receiver<PendingRequest>) {
     let mut waiting = HashMap::<Key, oneshot::Sender<BaseCommand>>::new();
     let ended = loop {
         let has_room = connection.output().len() < GATHER_BYTES;
         tokio::select! {
             biased;
             order = orders.recv(), if has_room => {
-                let Some(Order { key, frames, told }) = order else { return };
+                let Some(PendingRequest { key, frames, reply }) = order else { return };
                 connection.output().extend_from_slice(&frames);
-                waiting.insert(key, told);
+                waiting.insert(key, reply);
                 if waiting.len() > WAITING_MAX {
                     waiting.retain(|_, told| !told.is_closed());
                 }
             }
             frame = connection.next() => match frame {
-                Ok(Some(Frame::Command(command))) => tell(&mut waiting, *command),
+                Ok(Some(Frame::Command(command))) => dispatch(&mut waiting, *command),
                 Ok(_) => {}
                 Err(e) => break e,
             },
@@ -127,14 +130,14 @@ async fn run(mut connection: Connection, mut orders: mpsc::Receiver<Order>) {
     tracing::debug!(reason = %ended, "a broker connection for inbox writes was closed");
 }
 
-fn tell(waiting: &mut HashMap<Key, oneshot::Sender<BaseCommand>>, command: BaseCommand) {
+fn dispatch(waiting: &mut HashMap<Key, oneshot::Sender<BaseCommand>>, command: BaseCommand) {
     let key = if let Some(receipt) = &command.send_receipt {
         Key::Message(receipt.producer_id)
     } else if let Some(error) = &command.send_error {
         Key::Message(error.producer_id)
     } else if let Some(closed) = &command.close_producer {
         Key::Message(closed.producer_id)
-    } else if let Some(request) = answered(&command) {
+    } else if let Some(request) = response_id(&command) {
         Key::Request(request)
     } else {
         return;
@@ -153,24 +156,24 @@ mod tests {
     use super::*;
 
     /// Records whether the connection still counted as open when its waiter was woken with a failure.
-    struct Told(Channel, AtomicBool);
+    struct OpenOnWakeProbe(MultiplexedConnection, AtomicBool);
 
-    impl Wake for Told {
+    impl Wake for OpenOnWakeProbe {
         fn wake(self: Arc<Self>) {
-            self.1.store(self.0.lives(), Ordering::Relaxed);
+            self.1.store(self.0.is_open(), Ordering::Relaxed);
         }
     }
 
     #[tokio::test]
     async fn who_is_told_that_the_connection_is_lost_finds_it_so() {
         let (ours, theirs) = tokio::io::duplex(1 << 10);
-        let (channel, work) = Channel::new(Connection::over(ours));
-        let told = Arc::new(Told(channel.clone(), AtomicBool::new(true)));
-        let mut asking = pin!(channel.ask(|_| BaseCommand::default()));
+        let (channel, work) = MultiplexedConnection::new(Connection::from_io(ours));
+        let told = Arc::new(OpenOnWakeProbe(channel.clone(), AtomicBool::new(true)));
+        let mut asking = pin!(channel.request(|_| BaseCommand::default()));
         assert!(asking.as_mut().poll(&mut Context::from_waker(&told.clone().into())).is_pending());
         drop(theirs);
         work.await;
         assert!(!told.1.load(Ordering::Relaxed));
-        assert_eq!(asking.await, Err(NoAnswer::Lost));
+        assert_eq!(asking.await, Err(ExchangeError::ConnectionLost));
     }
 }

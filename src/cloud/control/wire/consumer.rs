@@ -7,8 +7,8 @@ use pulsar::message::proto::{BaseCommand, CommandSubscribe, MessageIdData};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::permits::Permits;
-use super::reader::{CONSUMER, Position, acknowledgement, begin};
-use super::topic::{self, Came, Cluster, TopicError};
+use super::reader::{CONSUMER, EntryId, acknowledgment, start_subscription};
+use super::topic::{self, Cluster, RawEntry, TopicError};
 use tidegate_pulsar::wire::connection::PING_AFTER;
 use tidegate_pulsar::wire::{Connection, Frame, LinkError, Payload, requests};
 
@@ -25,32 +25,32 @@ const REPEATED_BYTES: usize = 96;
 const READ_BYTES: usize = 64 << 10;
 
 /// Capacity of the queue of outgoing commands, such as acknowledgments.
-const ORDERS_MAX: usize = 64;
+const COMMAND_QUEUE_CAPACITY: usize = 64;
 
-struct Waiting {
-    came: Came,
+struct BufferedEntry {
+    entry: RawEntry,
     /// Number of permits that the broker counts for this entry.
     counted: i32,
     /// Memory reservation, released when the consumer takes the entry.
-    _room: Option<OwnedSemaphorePermit>,
+    _reservation: Option<OwnedSemaphorePermit>,
 }
 
 /// Receives the raw entries of one topic. Its [`ConsumerDriver`] must be running.
 pub struct Consumer {
-    waiting: mpsc::UnboundedReceiver<Waiting>,
-    orders: mpsc::Sender<BaseCommand>,
+    waiting: mpsc::UnboundedReceiver<BufferedEntry>,
+    commands: mpsc::Sender<BaseCommand>,
     permits: Permits,
     /// Request ID reserved for closing the consumer.
     closing: u64,
 }
 
 /// Performs the I/O of a [`Consumer`], and keeps the connection alive while the consumer is busy.
-pub struct Pump {
+pub struct ConsumerDriver {
     connection: Connection,
     topic: String,
-    waits: mpsc::UnboundedSender<Waiting>,
-    room: Arc<Semaphore>,
-    ordered: mpsc::Receiver<BaseCommand>,
+    entries: mpsc::UnboundedSender<BufferedEntry>,
+    memory: Arc<Semaphore>,
+    commands: mpsc::Receiver<BaseCommand>,
 }
 
 impl Consumer {
@@ -60,77 +60,77 @@ impl Consumer {
         topic: &str,
         subscribe: CommandSubscribe,
         permits: u32,
-    ) -> Result<(Self, Pump), TopicError> {
+    ) -> Result<(Self, ConsumerDriver), TopicError> {
         let mut connection = Box::pin(cluster.connect_to(topic)).await?;
-        begin(&mut connection, topic, subscribe).await?;
-        Ok(Self::over(connection, topic, permits))
+        start_subscription(&mut connection, topic, subscribe).await?;
+        Ok(Self::from_connection(connection, topic, permits))
     }
 
     /// Builds a consumer on a connection that has already subscribed.
-    fn over(mut connection: Connection, topic: &str, permits: u32) -> (Self, Pump) {
-        connection.read_at_once(READ_BYTES);
-        let closing = connection.number();
-        let (waits, waiting) = mpsc::unbounded_channel();
-        let (orders, ordered) = mpsc::channel(ORDERS_MAX);
-        let room = Arc::new(Semaphore::new(WAITING_KIB_MAX));
-        let pump = Pump { connection, topic: topic.to_owned(), waits, room, ordered };
-        (Self { waiting, orders, permits: Permits::new(permits), closing }, pump)
+    fn from_connection(mut connection: Connection, topic: &str, permits: u32) -> (Self, ConsumerDriver) {
+        connection.set_read_size(READ_BYTES);
+        let closing = connection.next_id();
+        let (entries, waiting) = mpsc::unbounded_channel();
+        let (commands, ordered) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
+        let memory = Arc::new(Semaphore::new(WAITING_KIB_MAX));
+        let pump = ConsumerDriver { connection, topic: topic.to_owned(), entries, memory, commands: ordered };
+        (Self { waiting, commands, permits: Permits::new(permits), closing }, pump)
     }
 
     /// Returns the next entry, or `None` if the connection has closed. Cancel safe.
-    pub async fn next(&mut self) -> Option<Came> {
-        self.allow();
+    pub async fn next(&mut self) -> Option<RawEntry> {
+        self.grant_permits();
         let waiting = self.waiting.recv().await?;
         self.permits.used(waiting.counted);
-        Some(waiting.came)
+        Some(waiting.entry)
     }
 
     /// Returns the next entry if one is already buffered.
-    pub fn try_next(&mut self) -> Option<Came> {
-        self.allow();
+    pub fn try_next(&mut self) -> Option<RawEntry> {
+        self.grant_permits();
         let waiting = self.waiting.try_recv().ok()?;
         self.permits.used(waiting.counted);
-        Some(waiting.came)
+        Some(waiting.entry)
     }
 
     /// Grants the broker more permits. If the command queue is full, the next call makes up for it.
-    fn allow(&mut self) {
-        while let Ok(room) = self.orders.try_reserve() {
+    fn grant_permits(&mut self) {
+        while let Ok(room) = self.commands.try_reserve() {
             let Some(more) = self.permits.more() else { return };
             room.send(more);
         }
     }
 
     /// Acknowledges `place` and all earlier entries.
-    pub async fn acknowledge(&mut self, place: Position) {
-        self.order(acknowledgement(place)).await;
+    pub async fn acknowledge(&mut self, place: EntryId) {
+        self.send_command(acknowledgment(place)).await;
     }
 
     /// Requests redelivery of all unacknowledged entries. Ignored while an entry is being received.
     ///
     /// Any message ID will do, because a Failover subscription cannot redeliver single messages.
-    pub async fn deliver_again(&mut self) {
-        self.order(requests::redeliver(CONSUMER, vec![MessageIdData::default()])).await;
+    pub async fn redeliver(&mut self) {
+        self.send_command(requests::redeliver(CONSUMER, vec![MessageIdData::default()])).await;
     }
 
     /// Closes the consumer after all queued commands have reached the broker. This also ends the [`ConsumerDriver`].
     pub async fn close(&mut self) {
-        self.order(requests::close_consumer(CONSUMER, self.closing)).await;
+        self.send_command(requests::close_consumer(CONSUMER, self.closing)).await;
         while self.waiting.recv().await.is_some() {}
     }
 
-    async fn order(&mut self, command: BaseCommand) {
+    async fn send_command(&mut self, command: BaseCommand) {
         // If the connection has closed, the driver returns the error.
-        let _ = self.orders.send(command).await;
+        let _ = self.commands.send(command).await;
     }
 }
 
-impl Pump {
+impl ConsumerDriver {
     /// Drives the connection until it ends. Returns `Ok` if the consumer was closed or dropped.
     pub async fn run(mut self) -> Result<(), TopicError> {
         loop {
             let frame = tokio::select! {
-                order = self.ordered.recv() => {
+                order = self.commands.recv() => {
                     let Some(order) = order else { return Ok(()) };
                     // Skip redelivery requests during a slow entry, or the broker would send that entry again for each
                     // request.
@@ -148,10 +148,10 @@ impl Pump {
                 // The only request on this connection is the one that closes the consumer.
                 Some(Frame::Command(command)) if command.success.is_some() => return Ok(()),
                 Some(Frame::Entry(entry)) => {
-                    let (came, counted) = topic::take(&self.connection.broker, *entry)?;
-                    let room = self.room_for(came.1.as_ref().map_or(0, bytes)).await?;
+                    let (came, counted) = topic::unpack_entry(&self.connection.broker, *entry)?;
+                    let room = self.reserve_memory(came.1.as_ref().map_or(0, bytes)).await?;
                     // The send fails only if the consumer was dropped, which also ends this loop.
-                    let _ = self.waits.send(Waiting { came, counted, _room: room });
+                    let _ = self.entries.send(BufferedEntry { entry: came, counted, _reservation: room });
                 }
                 _ => {}
             }
@@ -162,13 +162,13 @@ impl Pump {
     ///
     /// The broker's pings are stuck behind unread entries, so this sends its own. Otherwise the broker would close the
     /// connection within a minute (Pulsar 4.0.7, `PulsarHandler.handleKeepAliveTimeout`).
-    async fn room_for(&mut self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, LinkError> {
+    async fn reserve_memory(&mut self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, LinkError> {
         let kib = (1 + bytes / 1024).min(WAITING_KIB_MAX) as u32;
-        let mut room = std::pin::pin!(self.room.clone().acquire_many_owned(kib));
+        let mut room = std::pin::pin!(self.memory.clone().acquire_many_owned(kib));
         loop {
             tokio::select! {
                 room = &mut room => return Ok(room.ok()),
-                Some(order) = self.ordered.recv() => self.connection.send(&order).await?,
+                Some(order) = self.commands.recv() => self.connection.send(&order).await?,
                 () = tokio::time::sleep(PING_AFTER) => self.connection.send(&requests::ping()).await?,
             }
         }
@@ -197,18 +197,18 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
     use tokio::time::{sleep, timeout};
 
-    use super::super::part::Part;
     use super::super::reader::{Start, fetch};
+    use super::super::topic_range::TopicRange;
     use super::*;
     use tidegate_config::CloudConfig;
     use tidegate_pulsar::wire::frame;
 
     /// A consumer, and the broker's end of its connection.
-    fn subscribed() -> (Consumer, Pump, DuplexStream) {
+    fn subscribed() -> (Consumer, ConsumerDriver, DuplexStream) {
         let (ours, theirs) = duplex(64 << 10);
-        let mut connection = Connection::over(ours);
-        connection.take_entries(5 << 20);
-        let (consumer, pump) = Consumer::over(connection, "topic", 2000);
+        let mut connection = Connection::from_io(ours);
+        connection.accept_entries(5 << 20);
+        let (consumer, pump) = Consumer::from_connection(connection, "topic", 2000);
         (consumer, pump, theirs)
     }
 
@@ -270,7 +270,7 @@ mod tests {
     async fn a_message_is_not_waited_for_when_its_topic_moves() {
         let close = CommandCloseConsumer { consumer_id: CONSUMER, request_id: u64::MAX };
         let (cluster, speaks) = broker(vec![BaseCommand { close_consumer: Some(close), ..Default::default() }]).await;
-        let (fetched, _stream) = tokio::join!(fetch(&cluster, "topic", Position { ledger: 1, entry: 1 }), speaks);
+        let (fetched, _stream) = tokio::join!(fetch(&cluster, "topic", EntryId { ledger: 1, entry: 1 }), speaks);
         assert!(matches!(fetched, Err(TopicError::Closed { .. })), "{fetched:?}");
     }
 
@@ -281,8 +281,8 @@ mod tests {
         let found = CommandGetLastMessageIdResponse { last_message_id: last, request_id: 5, ..Default::default() };
         let found = BaseCommand { get_last_message_id_response: Some(found), ..Default::default() };
         let (cluster, speaks) = broker(vec![found]).await;
-        let (part, _stream) = tokio::join!(Part::open(&cluster, "topic", Start::First), speaks);
-        assert_eq!(part.unwrap().end, Some(Position { ledger: 1, entry: 7 }));
+        let (part, _stream) = tokio::join!(TopicRange::open(&cluster, "topic", Start::First), speaks);
+        assert_eq!(part.unwrap().end, Some(EntryId { ledger: 1, entry: 7 }));
     }
 
     /// Small entries fill the buffer, and then a large one replaces each entry that is consumed.
@@ -323,7 +323,7 @@ mod tests {
             for (part, is_whole) in [(beginning, false), (rest, true)] {
                 broker.write_all(part).await.unwrap();
                 sleep(Duration::from_secs(1)).await;
-                consumer.deliver_again().await;
+                consumer.redeliver().await;
                 let asked = timeout(Duration::from_secs(1), broker.read(&mut [0; 100])).await;
                 assert_eq!(asked.is_ok(), is_whole);
             }

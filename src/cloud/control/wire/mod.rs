@@ -2,22 +2,22 @@
 //! inboxes at once. Lanes, model updates and replays use the same readers for any topic. The connections are those of
 //! `tidegate_pulsar::wire`.
 
-mod bulk;
 mod channel;
 mod consumer;
-mod inbox;
-mod lead;
-mod part;
+mod fanout_writer;
+mod leader_election;
 mod permits;
+mod pipelined_writer;
 mod reader;
 mod topic;
+mod topic_range;
 mod writer;
 
-pub use bulk::Bulk;
-pub use consumer::{Consumer, Pump};
-pub use inbox::{Inboxes, NotSent, Outgoing};
-pub use lead::{Held, Lead};
-pub use part::{Part, newest};
-pub use reader::{Entry, Heard, Position, Start, UNNAMED, fetch, follow, read_all, unacknowledged};
-pub use topic::{Came, Cluster, TopicError};
-pub use writer::{NotWritten, Writer};
+pub use consumer::{Consumer, ConsumerDriver};
+pub use fanout_writer::{FanoutWriter, OutgoingMessage, SendError};
+pub use leader_election::{LeaderElection, LeaderLease};
+pub use pipelined_writer::PipelinedWriter;
+pub use reader::{Entry, EntryId, Start, TopicEvent, UNNAMED, fetch, read_all, tail, unacknowledged};
+pub use topic::{Cluster, RawEntry, TopicError};
+pub use topic_range::{TopicRange, newest};
+pub use writer::{WriteError, Writer};

@@ -20,12 +20,12 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::permits::Permits;
-use super::topic::{self, Came, Cluster, TopicError};
+use super::topic::{self, Cluster, RawEntry, TopicError};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
 use tidegate_pulsar::wire::{Connection, Frame, LinkError, Payload, requests};
 
-pub use super::super::documents::Position;
+pub use super::super::documents::EntryId;
 
 /// Number of messages that the broker may prefetch. They wait in the socket, not in memory, because each is handled
 /// before the next is read.
@@ -33,18 +33,18 @@ const PERMITS: u32 = 1000;
 
 /// Silence before the end of a topic after which it is reported as slow. Also the timeout after which a message fetched
 /// by position counts as gone.
-const QUIET: Duration = Duration::from_secs(5);
+const SLOW_AFTER: Duration = Duration::from_secs(5);
 
 /// Silence before the end of a topic after which the reader reconnects and resumes from its last message.
 pub(super) const SILENT_MAX: Duration = Duration::from_secs(60);
 
 /// Stands in for a last message whose ID the broker cannot report. Sorts after every real position.
-pub const UNNAMED: Position = Position { ledger: u64::MAX, entry: u64::MAX };
+pub const UNNAMED: EntryId = EntryId { ledger: u64::MAX, entry: u64::MAX };
 
 /// A broker that cannot name the last message is asked again this often, at this interval. It can answer once another message has
 /// arrived. All attempts together take as long as `PING_AFTER`; if no message arrives in that time, the topic has ended.
-const QUESTIONS: u32 = 6;
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const LAST_MESSAGE_ATTEMPTS: u32 = 6;
+const LAST_MESSAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Consumer ID of the single consumer on each connection.
 pub(super) const CONSUMER: u64 = 1;
@@ -52,7 +52,7 @@ pub(super) const CONSUMER: u64 = 1;
 /// A message read from a control topic.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    pub place: Position,
+    pub place: EntryId,
     pub key: Option<String>,
     pub properties: Vec<(String, String)>,
     /// Publish time according to the sender, in Unix milliseconds.
@@ -73,62 +73,62 @@ impl Entry {
 pub enum Start {
     /// The oldest message that the topic still holds.
     First,
-    At(Position),
+    At(EntryId),
     /// The messages published this many seconds ago, according to the clocks of the broker and the senders.
     Ago(u64),
 }
 
-impl From<Option<Position>> for Start {
-    fn from(place: Option<Position>) -> Self {
+impl From<Option<EntryId>> for Start {
+    fn from(place: Option<EntryId>) -> Self {
         place.map_or(Self::First, Self::At)
     }
 }
 
-impl From<&MessageIdData> for Position {
+impl From<&MessageIdData> for EntryId {
     fn from(id: &MessageIdData) -> Self {
         Self { ledger: id.ledger_id, entry: id.entry_id }
     }
 }
 
 /// Reads a topic entry by entry through a non-durable subscription.
-pub(super) struct Entries {
+pub(super) struct EntryReader {
     connection: Connection,
     topic: String,
     permits: Permits,
     /// Position of the last entry received.
-    last: Option<Position>,
+    last: Option<EntryId>,
     /// Whether the broker reports that no entries remain.
-    pub is_over: bool,
+    pub is_at_end: bool,
 }
 
-impl Entries {
+impl EntryReader {
     /// Subscribes at `start`, with a prefetch of about `permits` messages.
     pub async fn open(cluster: &Cluster, topic: &str, start: Start, permits: u32) -> Result<Self, TopicError> {
         let mut connection = Box::pin(cluster.connect_to(topic)).await?;
         subscribe(&mut connection, topic, start).await?;
-        Ok(Self { connection, topic: topic.to_owned(), permits: Permits::new(permits), last: None, is_over: false })
+        Ok(Self { connection, topic: topic.to_owned(), permits: Permits::new(permits), last: None, is_at_end: false })
     }
 
     /// Returns the position of the last entry or [`UNNAMED`], or `None` if there is nothing to read. Must be called
     /// before the first [`Self::next`].
-    pub async fn end(&mut self) -> Result<Option<Position>, TopicError> {
+    pub async fn end(&mut self) -> Result<Option<EntryId>, TopicError> {
         let Some(found) = last_message(&mut self.connection, &self.topic).await? else { return Ok(Some(UNNAMED)) };
         let (last, before) = (found.last_message_id, found.consumer_mark_delete_position);
         // -1 in either field means none. The protobuf fields are unsigned, but the broker's Java values are signed.
         let signed = |id: &MessageIdData| (id.ledger_id.cast_signed(), id.entry_id.cast_signed());
         let is_there = last.ledger_id.cast_signed() >= 0 && last.entry_id.cast_signed() >= 0;
         let is_to_come = before.as_ref().is_none_or(|before| signed(before) < signed(&last));
-        Ok((is_there && is_to_come).then_some(Position::from(&last)))
+        Ok((is_there && is_to_come).then_some(EntryId::from(&last)))
     }
 
     /// Returns the next entry, or `None` if none has arrived for some time. Call it again to go on reading.
-    pub async fn next(&mut self) -> Result<Option<Came>, TopicError> {
+    pub async fn next(&mut self) -> Result<Option<RawEntry>, TopicError> {
         while let Some(more) = self.permits.more() {
             self.connection.queue(&more);
         }
         let mut frame = self.connection.next().await?;
-        if frame.is_none() && !self.is_over {
-            self.ask_what_is_left();
+        if frame.is_none() && !self.is_at_end {
+            self.request_backlog();
             frame = self.connection.next().await?;
         }
         match frame {
@@ -138,14 +138,14 @@ impl Entries {
             }
             Some(Frame::Command(command)) => {
                 if let Some(left) = command.consumer_stats_response {
-                    self.is_over = left.msg_backlog == Some(0);
+                    self.is_at_end = left.msg_backlog == Some(0);
                 }
                 Ok(None)
             }
             Some(Frame::Entry(entry)) => {
-                let (came, counted) = topic::take(&self.connection.broker, *entry)?;
+                let (came, counted) = topic::unpack_entry(&self.connection.broker, *entry)?;
                 self.permits.used(counted);
-                (self.last, self.is_over) = (Some(came.0), false);
+                (self.last, self.is_at_end) = (Some(came.0), false);
                 Ok(Some(came))
             }
         }
@@ -153,12 +153,12 @@ impl Entries {
 
     /// Requests the remaining backlog. Acknowledges first, because the broker counts unacknowledged entries, excluding
     /// those it skipped.
-    fn ask_what_is_left(&mut self) {
+    fn request_backlog(&mut self) {
         if let Some(last) = self.last {
-            self.connection.queue(&acknowledgement(last));
+            self.connection.queue(&acknowledgment(last));
         }
-        let request_id = self.connection.number();
-        self.connection.queue(&requests::what_is_left(CONSUMER, request_id));
+        let request_id = self.connection.next_id();
+        self.connection.queue(&requests::consumer_stats(CONSUMER, request_id));
     }
 
     /// Returns the error for a topic that has sent nothing for `time` although entries remain.
@@ -169,7 +169,7 @@ impl Entries {
 
 /// A message or status change from a topic that is being tailed.
 #[derive(Debug)]
-pub enum Heard {
+pub enum TopicEvent {
     Message(Entry),
     /// All messages that existed at connection time have been delivered. Never inferred from silence.
     CaughtUp,
@@ -178,13 +178,13 @@ pub enum Heard {
 }
 
 /// Reads `topic` from its start until `stop` is canceled, passing every event to `take` in order.
-pub async fn follow(cluster: Cluster, topic: String, stop: CancellationToken, mut take: impl FnMut(Heard) + Send) {
+pub async fn tail(cluster: Cluster, topic: String, stop: CancellationToken, mut take: impl FnMut(TopicEvent) + Send) {
     let (mut last, mut backoff) = (None, Backoff::default());
     while !stop.is_cancelled() {
         let session = read(&cluster, &topic, &mut last, &mut backoff, &mut take);
         let Some(ended) = stop.run_until_cancelled(session).await else { return };
         if let Err(e) = ended {
-            take(Heard::Problem(e.to_string()));
+            take(TopicEvent::Problem(e.to_string()));
         }
         stop.run_until_cancelled(backoff.wait()).await;
     }
@@ -193,16 +193,16 @@ pub async fn follow(cluster: Cluster, topic: String, stop: CancellationToken, mu
 async fn read(
     cluster: &Cluster,
     topic: &str,
-    last: &mut Option<Position>,
+    last: &mut Option<EntryId>,
     backoff: &mut Backoff,
-    take: &mut (dyn FnMut(Heard) + Send),
+    take: &mut (dyn FnMut(TopicEvent) + Send),
 ) -> Result<(), TopicError> {
-    let mut entries = Entries::open(cluster, topic, (*last).into(), PERMITS).await?;
+    let mut entries = EntryReader::open(cluster, topic, (*last).into(), PERMITS).await?;
     let end = entries.end().await?;
-    let reached = |last: Option<Position>| end.is_none() || last >= end;
+    let reached = |last: Option<EntryId>| end.is_none() || last >= end;
     let mut is_caught_up = reached(*last);
     if is_caught_up {
-        take(Heard::CaughtUp);
+        take(TopicEvent::CaughtUp);
     }
     let (mut news, mut is_told) = (Instant::now(), false);
     loop {
@@ -211,7 +211,7 @@ async fn read(
                 *last = Some(place);
                 // An unreadable entry cannot come from Tidegate, so skip it.
                 if let Ok(payload) = payload {
-                    take(Heard::Message(entry(place, payload)));
+                    take(TopicEvent::Message(entry(place, payload)));
                 }
             }
             backoff.reset();
@@ -220,23 +220,23 @@ async fn read(
         if is_caught_up {
             continue;
         }
-        if reached(*last) || entries.is_over {
+        if reached(*last) || entries.is_at_end {
             is_caught_up = true;
-            take(Heard::CaughtUp);
+            take(TopicEvent::CaughtUp);
         } else if news.elapsed() > SILENT_MAX {
             return Err(entries.silent(SILENT_MAX));
-        } else if news.elapsed() > QUIET && !is_told {
+        } else if news.elapsed() > SLOW_AFTER && !is_told {
             is_told = true;
-            take(Heard::Problem(entries.silent(QUIET).to_string()));
+            take(TopicEvent::Problem(entries.silent(SLOW_AFTER).to_string()));
         }
     }
 }
 
 /// Fetches the single message at `place`. Returns `None` if it is gone or unreadable.
-pub async fn fetch(cluster: &Cluster, topic: &str, place: Position) -> Result<Option<Entry>, TopicError> {
-    let mut entries = Entries::open(cluster, topic, Start::At(place), 1).await?;
+pub async fn fetch(cluster: &Cluster, topic: &str, place: EntryId) -> Result<Option<Entry>, TopicError> {
+    let mut entries = EntryReader::open(cluster, topic, Start::At(place), 1).await?;
     let begun = Instant::now();
-    while begun.elapsed() < QUIET {
+    while begun.elapsed() < SLOW_AFTER {
         if let Some((came, payload)) = entries.next().await? {
             return Ok(payload.ok().filter(|_| came == place).map(|payload| entry(place, payload)));
         }
@@ -252,7 +252,7 @@ pub async fn read_all(
     permits: u32,
     mut take: impl FnMut(Entry) -> ControlFlow<()>,
 ) -> Result<(), TopicError> {
-    let mut entries = Entries::open(cluster, topic, Start::First, permits).await?;
+    let mut entries = EntryReader::open(cluster, topic, Start::First, permits).await?;
     let Some(end) = entries.end().await? else { return Ok(()) };
     let mut news = Instant::now();
     loop {
@@ -262,7 +262,7 @@ pub async fn read_all(
             }
             news = Instant::now();
         }
-        if entries.is_over {
+        if entries.is_at_end {
             return Ok(());
         }
         if news.elapsed() > SILENT_MAX {
@@ -271,7 +271,7 @@ pub async fn read_all(
     }
 }
 
-fn entry(place: Position, payload: Payload) -> Entry {
+fn entry(place: EntryId, payload: Payload) -> Entry {
     // A batch of one is still a batch: its payload starts with per-message metadata.
     let is_batch = payload.metadata.num_messages_in_batch.is_some();
     let is_plain = !is_batch && payload.metadata.compression.unwrap_or(0) == 0 && !payload.is_opaque();
@@ -287,7 +287,7 @@ fn entry(place: Position, payload: Payload) -> Entry {
 
 /// Creates a non-durable subscription at `start`, which ends with the connection.
 async fn subscribe(connection: &mut Connection, topic: &str, start: Start) -> Result<(), LinkError> {
-    connection.take_entries(connection.message_max);
+    connection.accept_entries(connection.message_max);
     let start = match start {
         Start::First => requests::Start::First,
         Start::At(place) => requests::Start::At(id(place)),
@@ -304,7 +304,7 @@ async fn subscribe(connection: &mut Connection, topic: &str, start: Start) -> Re
 ///
 /// Joins as a consumer with the lowest priority and no permits, so the active consumer keeps the subscription (Pulsar
 /// 4.0.7, `AbstractDispatcherSingleActiveConsumer.pickAndScheduleActiveConsumer`).
-pub async fn unacknowledged(cluster: &Cluster, topic: &str, name: &str) -> Result<Option<Position>, TopicError> {
+pub async fn unacknowledged(cluster: &Cluster, topic: &str, name: &str) -> Result<Option<EntryId>, TopicError> {
     let mut connection = Box::pin(cluster.connect_to(topic)).await?;
     let onlooker = CommandSubscribe {
         subscription: name.to_owned(),
@@ -315,23 +315,23 @@ pub async fn unacknowledged(cluster: &Cluster, topic: &str, name: &str) -> Resul
         initial_position: Some(InitialPosition::Earliest as i32),
         ..CommandSubscribe::default()
     };
-    begin(&mut connection, topic, onlooker).await?;
+    start_subscription(&mut connection, topic, onlooker).await?;
     let acknowledged =
         last_message(&mut connection, topic).await?.and_then(|found| found.consumer_mark_delete_position);
     // Entry -1 (in an unsigned field) means that nothing in the ledger is acknowledged. Ledger -1 means nothing at all.
     Ok(acknowledged.map(|at| match at.ledger_id.cast_signed() {
-        ..0 => Position { ledger: 0, entry: 0 },
-        _ => Position { ledger: at.ledger_id, entry: at.entry_id.wrapping_add(1) },
+        ..0 => EntryId { ledger: 0, entry: 0 },
+        _ => EntryId { ledger: at.ledger_id, entry: at.entry_id.wrapping_add(1) },
     }))
 }
 
 /// Sends `subscribe` for `topic` and waits for the broker to confirm it.
-pub(super) async fn begin(
+pub(super) async fn start_subscription(
     connection: &mut Connection,
     topic: &str,
     subscribe: CommandSubscribe,
 ) -> Result<(), LinkError> {
-    connection.take_entries(connection.message_max);
+    connection.accept_entries(connection.message_max);
     let subscribe = |request_id| {
         let (topic, consumer_id) = (topic.to_owned(), CONSUMER);
         requests::subscribe(CommandSubscribe { topic, consumer_id, request_id, ..subscribe })
@@ -348,23 +348,23 @@ async fn last_message(
     connection: &mut Connection,
     topic: &str,
 ) -> Result<Option<CommandGetLastMessageIdResponse>, LinkError> {
-    let mut more = 1..QUESTIONS;
+    let mut more = 1..LAST_MESSAGE_ATTEMPTS;
     loop {
         let question = |id| requests::last_message(CONSUMER, id);
         let answer = connection.request("asking for the last message", question).await?;
-        let found = requests::last_message_found(&connection.broker, topic, answer)?;
+        let found = requests::parse_last_message(&connection.broker, topic, answer)?;
         if found.is_some() || more.next().is_none() {
             return Ok(found);
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(LAST_MESSAGE_RETRY_DELAY).await;
     }
 }
 
 /// Builds a cumulative acknowledgment up to and including `place`.
-pub(super) fn acknowledgement(place: Position) -> BaseCommand {
+pub(super) fn acknowledgment(place: EntryId) -> BaseCommand {
     requests::ack(CONSUMER, AckType::Cumulative, id(place))
 }
 
-fn id(place: Position) -> MessageIdData {
+fn id(place: EntryId) -> MessageIdData {
     MessageIdData { ledger_id: place.ledger, entry_id: place.entry, ..MessageIdData::default() }
 }

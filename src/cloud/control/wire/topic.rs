@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use pulsar::message::proto::MessageIdData;
 
-use super::reader::Position;
+use super::reader::EntryId;
 use tidegate_config::cloud;
 use tidegate_pulsar::credentials::Credentials;
-use tidegate_pulsar::wire::{self, Address, Connection, Connector, Entry, LinkError, Payload, Pool, Unreadable};
+use tidegate_pulsar::wire::{self, Address, Connection, Connector, Entry, EntryError, LinkError, Payload, Pool};
 
 /// Time limit for connecting to one broker address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,25 +21,21 @@ pub struct Cluster(wire::Cluster);
 pub enum TopicError {
     /// A connection error or a rejection by the broker. Configuration keys in its text are rewritten from `[uplink]` to
     /// `[pulsar]`.
-    #[error("{}", words(.0))]
+    #[error("{}", error_text(.0))]
     Link(#[from] LinkError),
     /// Control topics must not be partitioned, because their messages need a total order.
-    #[error("topic {topic} has {partitions} partitions but must not be partitioned; delete it and run `tidegate \
-         provision`")]
-    Partitioned {
-        topic: String,
-        partitions: u32,
-    },
-    #[error("topic {topic} has delivered nothing for {seconds} s although messages remain; check whether the broker or \
-         its disk is slow")]
-    Silent {
-        topic: String,
-        seconds: u64,
-    },
+    #[error(
+        "topic {topic} has {partitions} partitions but must not be partitioned; delete it and run `tidegate \
+         provision`"
+    )]
+    Partitioned { topic: String, partitions: u32 },
+    #[error(
+        "topic {topic} has delivered nothing for {seconds} s although messages remain; check whether the broker or \
+         its disk is slow"
+    )]
+    Silent { topic: String, seconds: u64 },
     #[error("the broker closed topic {topic}, which was moved to another broker, unloaded or deleted")]
-    Closed {
-        topic: String,
-    },
+    Closed { topic: String },
 }
 
 impl TopicError {
@@ -56,7 +52,7 @@ impl TopicError {
     }
 }
 
-fn words(error: &LinkError) -> String {
+fn error_text(error: &LinkError) -> String {
     error.to_string().replace("uplink.pulsar", "pulsar.service").replace("uplink.", "pulsar.")
 }
 
@@ -94,18 +90,18 @@ impl Cluster {
 }
 
 /// A received entry: its position in the topic, and its content or the reason why it cannot be read.
-pub type Came = (Position, Result<Payload, Unreadable>);
+pub type RawEntry = (EntryId, Result<Payload, EntryError>);
 
 /// Returns an entry and the number of permits that the broker counts for it. Fails if the entry was damaged in transit; the
 /// broker sends it again on a new connection.
-pub(super) fn take(broker: &str, Entry { to, counted, payload }: Entry) -> Result<(Came, i32), LinkError> {
-    if payload == Err(Unreadable::Checksum)
-        && !DAMAGED.lock().unwrap_or_else(PoisonError::into_inner).lies_there(&to.message_id)
+pub(super) fn unpack_entry(broker: &str, Entry { to, counted, payload }: Entry) -> Result<(RawEntry, i32), LinkError> {
+    if payload == Err(EntryError::Checksum)
+        && !CHECKSUM_HISTORY.lock().unwrap_or_else(PoisonError::into_inner).is_persistent(&to.message_id)
     {
         let reason = "a message was corrupted in transit".to_owned();
         return Err(LinkError::Lost { broker: broker.to_owned(), reason });
     }
-    Ok(((Position::from(&to.message_id), payload), counted.unwrap_or(1)))
+    Ok(((EntryId::from(&to.message_id), payload), counted.unwrap_or(1)))
 }
 
 /// Distinguishes messages corrupted in transit from messages stored with a wrong checksum.
@@ -114,21 +110,21 @@ pub(super) fn take(broker: &str, Entry { to, counted, payload }: Entry) -> Resul
 /// follows broker-style metadata (Pulsar 4.0.7, `Commands.hasChecksum`). Once a stored one has been seen, no further
 /// message is requested again.
 #[derive(Debug)]
-struct Damaged {
+struct ChecksumHistory {
     last: Option<(u64, u64)>,
-    lie_there: bool,
+    found_in_topic: bool,
 }
 
 /// Shared by all topics, because each redelivery of a corrupt message costs a reconnect.
-static DAMAGED: Mutex<Damaged> = Mutex::new(Damaged { last: None, lie_there: false });
+static CHECKSUM_HISTORY: Mutex<ChecksumHistory> = Mutex::new(ChecksumHistory { last: None, found_in_topic: false });
 
-impl Damaged {
+impl ChecksumHistory {
     /// Records a checksum failure, and returns whether a redelivery would presumably fail too.
-    fn lies_there(&mut self, id: &MessageIdData) -> bool {
+    fn is_persistent(&mut self, id: &MessageIdData) -> bool {
         let place = Some((id.ledger_id, id.entry_id));
-        self.lie_there |= self.last == place;
+        self.found_in_topic |= self.last == place;
         self.last = place;
-        self.lie_there
+        self.found_in_topic
     }
 }
 

@@ -27,28 +27,22 @@ pub(super) const PRODUCER: u64 = 1;
 
 /// The reason why a message got no send receipt.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotWritten {
+pub enum WriteError {
     /// The message was definitely not stored.
     #[error("cannot write to {topic}: {why}")]
-    No {
-        topic: String,
-        why: String,
-    },
+    NotStored { topic: String, why: String },
     /// The message may or may not have been stored.
     #[error("it is unknown whether {topic} stored the message: {why}")]
-    Unknown {
-        topic: String,
-        why: String,
-    },
+    Unknown { topic: String, why: String },
 }
 
-struct Order {
-    message: Outgoing,
-    done: oneshot::Sender<Result<(), NotWritten>>,
+struct WriteRequest {
+    message: OutgoingMessage,
+    done: oneshot::Sender<Result<(), WriteError>>,
 }
 
 #[derive(Clone, Debug)]
-pub struct Outgoing {
+pub struct OutgoingMessage {
     pub key: String,
     pub properties: Vec<(&'static str, String)>,
     pub payload: Bytes,
@@ -58,7 +52,7 @@ pub struct Outgoing {
 #[derive(Clone, Debug)]
 pub struct Writer {
     topic: String,
-    orders: mpsc::Sender<Order>,
+    requests: mpsc::Sender<WriteRequest>,
 }
 
 impl Writer {
@@ -69,63 +63,64 @@ impl Writer {
         clock: Clock,
         stop: CancellationToken,
     ) -> (Self, impl Future<Output = ()> + Send) {
-        let (orders, waiting) = mpsc::channel(WAITING_MAX);
-        let work = Work { cluster, topic: topic.clone(), clock, open: None };
-        (Self { topic, orders }, work.run(waiting, stop))
+        let (requests, waiting) = mpsc::channel(WAITING_MAX);
+        let work = WriterTask { cluster, topic: topic.clone(), clock, open: None };
+        (Self { topic, requests }, work.run(waiting, stop))
     }
 
     /// Writes one message and waits for its receipt, which times out after about 30 seconds.
-    pub async fn write(&self, message: Outgoing) -> Result<(), NotWritten> {
-        let stopped = || NotWritten::No { topic: self.topic.clone(), why: "the process is shutting down".to_owned() };
+    pub async fn write(&self, message: OutgoingMessage) -> Result<(), WriteError> {
+        let stopped =
+            || WriteError::NotStored { topic: self.topic.clone(), why: "the process is shutting down".to_owned() };
         let (done, answer) = oneshot::channel();
-        self.orders.send(Order { message, done }).await.map_err(|_| stopped())?;
+        self.requests.send(WriteRequest { message, done }).await.map_err(|_| stopped())?;
         answer.await.unwrap_or_else(|_| Err(stopped()))
     }
 }
 
-struct Work {
+struct WriterTask {
     cluster: Cluster,
     topic: String,
     clock: Clock,
-    open: Option<Open>,
+    open: Option<OpenTopicWriter>,
 }
 
-struct Open {
+struct OpenTopicWriter {
     connection: Connection,
     name: String,
     next: u64,
 }
 
-impl Work {
-    async fn run(mut self, mut waiting: mpsc::Receiver<Order>, stop: CancellationToken) {
+impl WriterTask {
+    async fn run(mut self, mut waiting: mpsc::Receiver<WriteRequest>, stop: CancellationToken) {
         loop {
             let order = tokio::select! {
                 () = stop.cancelled() => return,
                 order = waiting.recv() => order,
                 () = idle(&mut self.open) => continue,
             };
-            let Some(Order { message, done }) = order else { return };
+            let Some(WriteRequest { message, done }) = order else { return };
             let Some(outcome) = stop.run_until_cancelled(self.write(&message)).await else { return };
             let _ = done.send(outcome);
         }
     }
 
-    async fn write(&mut self, message: &Outgoing) -> Result<(), NotWritten> {
+    async fn write(&mut self, message: &OutgoingMessage) -> Result<(), WriteError> {
         let topic = self.topic.clone();
         let mut open = match self.open.take() {
             Some(open) => open,
             None => {
                 let opened = open_producer(&self.cluster, &topic, ProducerAccessMode::Shared).await;
                 let (connection, name) =
-                    opened.map_err(|e| NotWritten::No { topic: topic.clone(), why: e.to_string() })?;
-                Open { connection, name, next: 0 }
+                    opened.map_err(|e| WriteError::NotStored { topic: topic.clone(), why: e.to_string() })?;
+                OpenTopicWriter { connection, name, next: 0 }
             }
         };
         let now = u64::try_from(self.clock.unix_ms()).unwrap_or(0);
         let sequence = open.next;
         open.next += 1;
         append(open.connection.output(), (PRODUCER, &open.name, sequence), now, message);
-        let unknown = |e: TopicError| NotWritten::Unknown { topic: topic.clone(), why: e.to_string() };
+        let unknown = |e: TopicError| WriteError::Unknown { topic: topic.clone(), why: e.to_string() };
         let outcome = receipt(&mut open.connection, &topic, sequence, RECEIPT_MAX).await.map_err(unknown);
         if outcome.is_ok() {
             self.open = Some(open);
@@ -171,13 +166,13 @@ pub(super) async fn receipt(
             }
         }
     };
-    let slow = || LinkError::Slow { broker, step: "storing a message", limit }.into();
+    let slow = || LinkError::Timeout { broker, step: "storing a message", limit }.into();
     tokio::time::timeout(limit, stored).await.unwrap_or_else(|_| Err(slow()))
 }
 
 /// Keeps an idle connection alive, and drops it if it is lost.
-async fn idle(open: &mut Option<Open>) {
-    let Some(Open { connection, .. }) = open else { return std::future::pending().await };
+async fn idle(open: &mut Option<OpenTopicWriter>) {
+    let Some(OpenTopicWriter { connection, .. }) = open else { return std::future::pending().await };
     let is_closed = match connection.next().await {
         Ok(Some(Frame::Command(command))) => command.close_producer.is_some(),
         Ok(_) => false,
@@ -189,7 +184,7 @@ async fn idle(open: &mut Option<Open>) {
 }
 
 /// Appends the send frame for `message`. `sender` is the producer ID, producer name and sequence ID.
-pub fn append(out: &mut BytesMut, sender: (u64, &str, u64), publish_time_ms: u64, message: &Outgoing) {
+pub fn append(out: &mut BytesMut, sender: (u64, &str, u64), publish_time_ms: u64, message: &OutgoingMessage) {
     let properties = message.properties.iter();
     let like = MessageMetadata {
         partition_key: Some(message.key.clone()),

@@ -10,7 +10,7 @@ use ureq::Agent;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use super::super::PublishError;
-use super::super::upload::nameless;
+use super::super::upload::anonymous_file;
 use tidegate_common::security::tls;
 use tidegate_config::cloud;
 
@@ -18,7 +18,7 @@ use tidegate_config::cloud;
 const FETCH_MAX: Duration = Duration::from_secs(3600);
 
 /// Time limit for the server to start its response.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
@@ -26,16 +26,10 @@ pub enum SourceError {
     NotAllowed(String),
     /// A permanent failure, such as a missing file.
     #[error("cannot read {url}: {why}; check that the file exists and that this process may read it")]
-    Unreadable {
-        url: String,
-        why: String,
-    },
+    Unreadable { url: String, why: String },
     /// A transient failure that is worth retrying.
     #[error("cannot reach {url}: {why}")]
-    Unreachable {
-        url: String,
-        why: String,
-    },
+    Unreachable { url: String, why: String },
     #[error(transparent)]
     Publish(#[from] PublishError),
 }
@@ -52,7 +46,7 @@ pub fn fetch(url: &str, config: &cloud::Models, size: u64) -> Result<File, Sourc
         None if url.split('/').any(|part| part == ".." || part == ".") => return Err(not_allowed()),
         None => https(url, config.ca_file.as_deref())?,
     };
-    let mut to = nameless(&config.dir).map_err(PublishError::from)?;
+    let mut to = anonymous_file(&config.dir).map_err(PublishError::from)?;
     let failed = |e: io::Error| SourceError::Unreachable { url: url.to_owned(), why: e.to_string() };
     let found = io::copy(&mut from.take(size.saturating_add(1)), &mut to).map_err(failed)?;
     if found == size { Ok(to) } else { Err(PublishError::Size { found, size }.into()) }
@@ -77,7 +71,8 @@ fn https(url: &str, ca_file: Option<&Path>) -> Result<Box<dyn Read>, SourceError
     let roots = match ca_file {
         None => RootCerts::WebPki,
         Some(path) => {
-            let authorities = tls::authorities(path).map_err(|e| unreachable(format!("{e}; check models.ca_file")))?;
+            let authorities =
+                tls::ca_certificates(path).map_err(|e| unreachable(format!("{e}; check models.ca_file")))?;
             RootCerts::from(authorities.iter().map(|der| Certificate::from_der(der).to_owned()).collect::<Vec<_>>())
         }
     };
@@ -92,14 +87,17 @@ fn https(url: &str, ca_file: Option<&Path>) -> Result<Box<dyn Read>, SourceError
         .max_redirects(0)
         .http_status_as_error(false)
         .timeout_global(Some(FETCH_MAX))
-        .timeout_recv_response(Some(ANSWER_MAX))
+        .timeout_recv_response(Some(RESPONSE_TIMEOUT))
         .build()
         .into();
     let answer = agent.get(url).call().map_err(|e| unreachable(e.to_string()))?;
     match answer.status().as_u16() {
         200 => Ok(Box::new(answer.into_body().into_reader())),
         status @ (408 | 429 | 500..) => Err(unreachable(format!("the server responded with status {status}"))),
-        status => Err(SourceError::Unreadable { url: url.to_owned(), why: format!("the server responded with status {status}") }),
+        status => Err(SourceError::Unreadable {
+            url: url.to_owned(),
+            why: format!("the server responded with status {status}"),
+        }),
     }
 }
 

@@ -3,18 +3,18 @@
 use proptest::prelude::*;
 
 use super::world::{World, model, model_works, node, rollout, target, works};
-use crate::rollout::{ALL_PPM, Gates, OnFailure, Plan, Rollouts, Stage, Wave, What};
-use tidegate_common::sys::histories::{cases, count, played};
-use tidegate_fleet::artefact::Mode;
+use crate::rollout::{ALL_PPM, EventKind, Gates, OnFailure, RolloutPlan, Rollouts, Stage, Wave};
+use tidegate_common::sys::proptest_runs::{cases, count, count_case};
+use tidegate_fleet::artifact::Mode;
 
 const ROLLOUTS: u8 = 3;
 const NODES: u8 = 14;
 
 #[derive(Clone, Debug)]
 enum Step {
-    Create(u8, u8, Plan),
+    Create(u8, u8, RolloutPlan),
     /// Creates a rollout of a model version in a given mode.
-    CreateModel(u8, (u8, u8, u8), Plan),
+    CreateModel(u8, (u8, u8, u8), RolloutPlan),
     /// A node's measurements violate a gate.
     Gate(usize, u8),
     Enrol(u8, u8, u8),
@@ -43,7 +43,7 @@ enum Step {
     Skew(usize, i64),
 }
 
-fn plan() -> impl Strategy<Value = Plan> {
+fn plan() -> impl Strategy<Value = RolloutPlan> {
     let wave = |(share_ppm, soak_ms, approval)| Wave { share_ppm, soak_ms, approval };
     let waves = prop::collection::btree_map(1..ALL_PPM, (0..100_000u64, prop::bool::weighted(0.2)), 0..4);
     let fails = prop_oneof![Just(OnFailure::Abort), Just(OnFailure::Pause)];
@@ -59,7 +59,7 @@ fn plan() -> impl Strategy<Value = Plan> {
             let mut waves: Vec<Wave> = waves.into_iter().map(|(s, (t, a))| wave((s, t, a))).collect();
             waves.push(wave((ALL_PPM, soak, false)));
             let gates = Gates::default();
-            Plan {
+            RolloutPlan {
                 waves,
                 failures_max,
                 failures_share_max_ppm,
@@ -124,25 +124,25 @@ fn play(world: &mut World, step: &Step) {
             world.create(*r, (*t > 0).then(|| target([0, 0, 0, 3, 8][usize::from(*t)], *t)), plan.clone())
         }
         Step::Enrol(r, first, count) => world.enrol(*r, (*first..first.saturating_add(*count)).filter(|n| *n < NODES)),
-        Step::Start(r) => world.operator(What::Started { rollout: id(r) }),
-        Step::Approve(r, wave) => world.operator(What::Approved { rollout: id(r), wave: *wave }),
-        Step::Pass(r, wave) => world.operator(What::Passed { rollout: id(r), wave: *wave }),
-        Step::Pause(r) => world.operator(What::Paused { rollout: id(r), reason: reason() }),
-        Step::Resume(r) => world.operator(What::Resumed { rollout: id(r) }),
-        Step::Abort(r) => world.operator(What::Aborted { rollout: id(r), reason: reason() }),
-        Step::Depart(n) => world.operator(What::Departed { nodes: vec![node(*n)] }),
+        Step::Start(r) => world.operator(EventKind::Started { rollout: id(r) }),
+        Step::Approve(r, wave) => world.operator(EventKind::Approved { rollout: id(r), wave: *wave }),
+        Step::Pass(r, wave) => world.operator(EventKind::Passed { rollout: id(r), wave: *wave }),
+        Step::Pause(r) => world.operator(EventKind::Paused { rollout: id(r), reason: reason() }),
+        Step::Resume(r) => world.operator(EventKind::Resumed { rollout: id(r) }),
+        Step::Abort(r) => world.operator(EventKind::Aborted { rollout: id(r), reason: reason() }),
+        Step::Depart(n) => world.operator(EventKind::Departed { nodes: vec![node(*n)] }),
         Step::Assign(n, t) => {
             let nodes = world.install(std::iter::once(*n));
-            world.operator(What::Assigned { nodes, target: (*t > 0).then(|| target(0, 100 + t)) });
+            world.operator(EventKind::Assigned { nodes, target: (*t > 0).then(|| target(0, 100 + t)) });
         }
         Step::CreateModel(r, (m, v, mode), plan) => world.create_of(*r, None, Some(model(*m, *v, *mode)), plan.clone()),
         Step::Gate(c, n) => world.gate(*c, &node(*n)),
         Step::Model(n, (m, v, mode)) => {
             let nodes = world.install(std::iter::once(*n));
-            world.operator(What::ModelAssigned { nodes, model: model(*m, *v, *mode), reason: reason() });
+            world.operator(EventKind::ModelAssigned { nodes, model: model(*m, *v, *mode), reason: reason() });
         }
         Step::Raise(by) => {
-            world.operator(What::Raised { index: (world.truth.index() + u64::from(*by)).saturating_sub(5) })
+            world.operator(EventKind::Raised { index: (world.truth.index() + u64::from(*by)).saturating_sub(5) })
         }
         Step::Read(c, most) => world.read(*c, *most),
         Step::Claim(c) => world.claim(*c),
@@ -172,16 +172,16 @@ fn play(world: &mut World, step: &Step) {
 /// Acts as the operators: approves waiting waves and aborts paused rollouts.
 fn ends(world: &mut World) {
     for r in 0..ROLLOUTS {
-        (0..5).for_each(|wave| world.operator(What::Approved { rollout: rollout(r), wave }));
+        (0..5).for_each(|wave| world.operator(EventKind::Approved { rollout: rollout(r), wave }));
         if world.truth.progress(&rollout(r)).is_some_and(|p| p.paused.is_some()) {
-            world.operator(What::Aborted { rollout: rollout(r), reason: "paused".into() });
+            world.operator(EventKind::Aborted { rollout: rollout(r), reason: "paused".into() });
         }
     }
     world.ends_well();
     for r in 0..ROLLOUTS {
         let Some(progress) = world.truth.progress(&rollout(r)) else { continue };
         if progress.paused.is_some() {
-            world.operator(What::Aborted { rollout: rollout(r), reason: "paused".into() });
+            world.operator(EventKind::Aborted { rollout: rollout(r), reason: "paused".into() });
         }
     }
     world.ends_well();
@@ -238,7 +238,7 @@ proptest! {
 
     /// The reference model checks every event; see `Model::check`.
     fn whatever_happens(steps in prop::collection::vec(step(), 1..120)) {
-        played();
+        count_case();
         let mut world = World::default();
         steps.iter().for_each(|step| play(&mut world, step));
         ends(&mut world);
@@ -260,7 +260,7 @@ proptest! {
             }
             let mut again = reader.clone();
             let changed = again.apply(event).unwrap_or_default();
-            if !matches!(event.what, What::Assigned { .. } | What::ModelAssigned { .. }) {
+            if !matches!(event.what, EventKind::Assigned { .. } | EventKind::ModelAssigned { .. }) {
                 prop_assert!(changed.iter().all(|n| again.assignment(n) == reader.assignment(n)), "{:?}", event);
                 prop_assert_eq!(counts(&again), counts(&reader), "{:?}", event);
             }
@@ -272,12 +272,12 @@ proptest! {
     fn controllers_die(
         plan in plan(), nodes in 1..25u8, failing in 0..3u8, offline in prop::collection::btree_set(0..25u8, 0..5),
     ) {
-        played();
+        count_case();
         let mut world = World::default();
         world.create(0, Some(target(failing, 1)), plan.clone());
         world.enrol(0, 0..nodes);
-        world.operator(What::Started { rollout: rollout(0) });
-        (0..5).for_each(|wave| world.operator(What::Approved { rollout: rollout(0), wave }));
+        world.operator(EventKind::Started { rollout: rollout(0) });
+        (0..5).for_each(|wave| world.operator(EventKind::Approved { rollout: rollout(0), wave }));
         for n in offline {
             world.gateways.entry(node(n)).and_modify(|g| g.online = false);
         }
@@ -315,12 +315,12 @@ proptest! {
         skews in prop::array::uniform3(skew()), soak_ms in 0..100_000u64, part in 0..=100u64, resumed in any::<bool>(),
     ) {
         let wave = |share_ppm| Wave { share_ppm, soak_ms, approval: false };
-        played();
+        count_case();
         let mut world = World::default();
         world.skews = skews;
-        world.create(0, Some(target(0, 1)), Plan { waves: vec![wave(500_000), wave(ALL_PPM)], ..Plan::default() });
+        world.create(0, Some(target(0, 1)), RolloutPlan { waves: vec![wave(500_000), wave(ALL_PPM)], ..RolloutPlan::default() });
         world.enrol(0, 0..4);
-        world.operator(What::Started { rollout: rollout(0) });
+        world.operator(EventKind::Started { rollout: rollout(0) });
         world.claim(0);
         world.read(0, usize::MAX);
         world.resend(0);
@@ -330,7 +330,7 @@ proptest! {
         world.take_report(0, 0, true);
         match resumed {
             true => (0..4).map(node).filter(|n| world.truth.is_outstanding(n)).collect::<Vec<_>>().into_iter()
-                .for_each(|n| world.operator(What::Departed { nodes: vec![n] })),
+                .for_each(|n| world.operator(EventKind::Departed { nodes: vec![n] })),
             false => world.take_report(0, 0, true),
         }
         let tick = |world: &mut World, c| { world.read(c, usize::MAX); world.decide(c, false); world.read(c, usize::MAX); };
@@ -354,7 +354,7 @@ proptest! {
     fn a_bad_push(
         plan in plan(), nodes in 1..40u8, steps in prop::collection::vec(step(), 0..60), mode in prop::option::of(0..2u8),
     ) {
-        played();
+        count_case();
         let mut world = World::default();
         let share = plan.waves[0].share_ppm;
         match mode {
@@ -362,7 +362,7 @@ proptest! {
             Some(mode) => world.create_of(0, None, Some(model(0, 2, mode)), plan),
         }
         world.enrol(0, 0..nodes);
-        world.operator(What::Started { rollout: rollout(0) });
+        world.operator(EventKind::Started { rollout: rollout(0) });
         let most = (usize::from(nodes) * share as usize).div_ceil(ALL_PPM as usize).max(1);
         for step in &steps {
             // Skips steps that pass the wave manually or change the set of nodes.

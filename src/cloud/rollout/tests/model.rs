@@ -4,18 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::models::ModelsHad;
 use crate::rollout::{
-    ALL_PPM, Assignment, Author, Digest, Event, NodeId, NodeReport, RolloutId, Rollouts, Stage, Verdict, Void, What,
+    ALL_PPM, Assignment, Author, Event, EventKind, EventRejection, NodeId, NodeVerdict, RolloutId, Rollouts, Stage,
+    TargetDigest, Verdict,
 };
-use tidegate_fleet::artefact::ModelAssigned;
+use tidegate_fleet::artifact::ModelAssignment;
 
 struct Had {
     number: u64,
-    target: Option<Digest>,
+    target: Option<TargetDigest>,
     said: Option<Verdict>,
 }
 
 /// The document and models that an assignment number stands for.
-type Meaning = (Option<Digest>, Vec<ModelAssigned>);
+type Meaning = (Option<TargetDigest>, Vec<ModelAssignment>);
 
 #[derive(Default)]
 pub struct Model {
@@ -39,19 +40,22 @@ impl Model {
     }
 
     /// Checks the `result` and `state` that `event` produced. The state's index is the event's position in the log.
-    pub fn check(&mut self, event: &Event, result: &Result<Vec<NodeId>, Void>, state: &Rollouts) {
+    pub fn check(&mut self, event: &Event, result: &Result<Vec<NodeId>, EventRejection>, state: &Rollouts) {
         let needs_lead = matches!(
             event.what,
-            What::Advanced { .. }
-                | What::Completed { .. }
-                | What::Absent { .. }
-                | What::Aborted { .. }
-                | What::Paused { .. }
+            EventKind::Advanced { .. }
+                | EventKind::Completed { .. }
+                | EventKind::Absent { .. }
+                | EventKind::Aborted { .. }
+                | EventKind::Paused { .. }
         );
         if let Author::Controller { epoch, name } = &event.by {
             let is_lead = self.lead == (*epoch, name.clone());
-            assert!(is_lead || !needs_lead || matches!(result, Err(Void::Fenced { .. })), "{event:?} {result:?}");
-            if matches!(event.what, What::Claimed) {
+            assert!(
+                is_lead || !needs_lead || matches!(result, Err(EventRejection::Fenced { .. })),
+                "{event:?} {result:?}"
+            );
+            if matches!(event.what, EventKind::Claimed) {
                 assert_eq!(result.is_ok(), *epoch > self.lead.0);
                 if result.is_ok() {
                     self.lead = (*epoch, name.clone());
@@ -60,33 +64,33 @@ impl Model {
         }
         let Ok(changed) = result else { return };
         match &event.what {
-            What::Enrolled { rollout, nodes } => self.enrolled(rollout, nodes, changed, state),
-            What::Started { rollout } => self.exposes(rollout, 0, changed, state),
-            What::Advanced { rollout, wave } => {
+            EventKind::Enrolled { rollout, nodes } => self.enrolled(rollout, nodes, changed, state),
+            EventKind::Started { rollout } => self.exposes(rollout, 0, changed, state),
+            EventKind::Advanced { rollout, wave } => {
                 assert_eq!(self.waves.get(rollout).map(|w| w + 1), Some(*wave), "waves come one after the other");
                 self.exposes(rollout, *wave, changed, state);
             }
-            What::Resumed { rollout } => {
+            EventKind::Resumed { rollout } => {
                 let wave = self.waves.get(rollout).copied().unwrap_or(0);
                 self.exposes(rollout, wave, changed, state);
             }
-            What::Aborted { rollout, .. } => self.aborted(rollout, changed, state),
-            What::Completed { rollout } => {
+            EventKind::Aborted { rollout, .. } => self.aborted(rollout, changed, state),
+            EventKind::Completed { rollout } => {
                 assert!(changed.is_empty());
                 self.exposed.remove(rollout);
                 self.members.remove(rollout);
             }
-            What::Assigned { nodes, target } => {
+            EventKind::Assigned { nodes, target } => {
                 let free: Vec<_> = nodes.iter().filter(|n| !self.members.values().any(|m| m.contains(n))).collect();
                 assert!(changed.iter().eq(free));
                 changed.iter().for_each(|node| self.gets(node, *target, state));
             }
-            What::ModelAssigned { nodes, model, .. } => {
+            EventKind::ModelAssigned { nodes, model, .. } => {
                 let free: Vec<_> = nodes.iter().filter(|n| !self.members.values().any(|m| m.contains(n))).collect();
                 assert!(changed.iter().eq(free));
                 changed.iter().for_each(|node| self.given(node, Some(model), None, state));
             }
-            What::Departed { nodes } => {
+            EventKind::Departed { nodes } => {
                 nodes.iter().for_each(|node| self.models.forget(node));
                 for node in nodes {
                     self.has.remove(node);
@@ -95,11 +99,11 @@ impl Model {
                 }
             }
             // The same assignment under a higher number.
-            What::Raised { .. } => {
+            EventKind::Raised { .. } => {
                 changed.iter().for_each(|node| self.renumbered(node, state));
             }
             // A resent assignment keeps its content.
-            What::Reported { reports } => reports.iter().for_each(|report| self.said(report)),
+            EventKind::Reported { reports } => reports.iter().for_each(|report| self.said(report)),
             _ => assert!(changed.is_empty(), "{event:?} changes {changed:?}"),
         }
         self.models_stay(state);
@@ -107,7 +111,13 @@ impl Model {
 
     /// Assigns `model` to a node, or the document if there is no model. The current document stays unless it has
     /// failed.
-    fn given(&mut self, node: &NodeId, model: Option<&ModelAssigned>, target: Option<Digest>, state: &Rollouts) {
+    fn given(
+        &mut self,
+        node: &NodeId,
+        model: Option<&ModelAssignment>,
+        target: Option<TargetDigest>,
+        state: &Rollouts,
+    ) {
         let from = self.has.get(node).and_then(|had| had.last()).map_or(0, |had| had.number);
         let target = match model {
             Some(model) => {
@@ -119,7 +129,7 @@ impl Model {
         self.gets(node, target, state);
     }
 
-    fn document_stays(&self, node: &NodeId) -> Option<Digest> {
+    fn document_stays(&self, node: &NodeId) -> Option<TargetDigest> {
         match self.has.get(node).and_then(|had| had.last()) {
             Some(had) if had.said == Some(Verdict::Failure) => self.base(node),
             last => last.and_then(|had| had.target),
@@ -136,7 +146,7 @@ impl Model {
         }
     }
 
-    fn gets(&mut self, node: &NodeId, target: Option<Digest>, state: &Rollouts) {
+    fn gets(&mut self, node: &NodeId, target: Option<TargetDigest>, state: &Rollouts) {
         let assignment = state.assignment(node).unwrap();
         assert_eq!((assignment.number, assignment.target), (state.index(), target), "{node}");
         let from = self.has.get(node).and_then(|had| had.last()).map_or(0, |had| had.number);
@@ -163,7 +173,7 @@ impl Model {
     }
 
     /// Records a report. For the newest assignment a failure overrides a success; for older ones the first report wins.
-    fn said(&mut self, report: &NodeReport) {
+    fn said(&mut self, report: &NodeVerdict) {
         if let Some(said) = &report.model {
             let now = self.has.get(&report.node).and_then(|had| had.last()).map_or(0, |had| had.number);
             self.models.said(&report.node, now, report, said);
@@ -178,7 +188,7 @@ impl Model {
     }
 
     /// Returns a node's revert target: the newest earlier assignment that has not failed.
-    fn base(&self, node: &NodeId) -> Option<Digest> {
+    fn base(&self, node: &NodeId) -> Option<TargetDigest> {
         let before = self.has.get(node).into_iter().flat_map(|had| had.iter().rev().skip(1));
         before.filter(|had| had.said != Some(Verdict::Failure)).map(|had| had.target).next().flatten()
     }

@@ -2,26 +2,26 @@
 
 use std::collections::BTreeMap;
 
-use crate::rollout::{ModelSaid, NodeId, NodeReport, Verdict};
-use tidegate_fleet::artefact::model::Name;
-use tidegate_fleet::artefact::{Mode, ModelAssigned};
+use crate::rollout::{NodeId, NodeVerdict, Verdict, VerdictModel};
+use tidegate_fleet::artifact::model::ModelName;
+use tidegate_fleet::artifact::{Mode, ModelAssignment};
 
 #[derive(Clone)]
 struct Had {
     /// First assignment number for which this entry applies. It applies until `to`, or until now.
     from: u64,
     to: u64,
-    uses: BTreeMap<Mode, ModelAssigned>,
+    uses: BTreeMap<Mode, ModelAssignment>,
     /// The model version that this entry assigned.
-    about: Option<ModelAssigned>,
+    about: Option<ModelAssignment>,
     said: Option<Verdict>,
 }
 
 #[derive(Default)]
-pub struct ModelsHad(BTreeMap<NodeId, BTreeMap<Name, Vec<Had>>>);
+pub struct ModelsHad(BTreeMap<NodeId, BTreeMap<ModelName, Vec<Had>>>);
 
 /// Returns the newest entry before the last that has not failed.
-fn base(had: &[Had]) -> (BTreeMap<Mode, ModelAssigned>, Option<ModelAssigned>) {
+fn base(had: &[Had]) -> (BTreeMap<Mode, ModelAssignment>, Option<ModelAssignment>) {
     let found = had.iter().rev().skip(1).find(|had| had.said != Some(Verdict::Failure));
     found.map_or_else(Default::default, |had| (had.uses.clone(), had.about.clone()))
 }
@@ -29,7 +29,7 @@ fn base(had: &[Had]) -> (BTreeMap<Mode, ModelAssigned>, Option<ModelAssigned>) {
 fn push(
     had: &mut Vec<Had>,
     (until, number): (u64, u64),
-    (uses, about): (BTreeMap<Mode, ModelAssigned>, Option<ModelAssigned>),
+    (uses, about): (BTreeMap<Mode, ModelAssignment>, Option<ModelAssignment>),
 ) {
     if let Some(last) = had.last_mut() {
         last.to = until;
@@ -49,7 +49,7 @@ impl ModelsHad {
     }
 
     /// Records a model assignment. `at` holds the node's previous and new assignment numbers.
-    pub fn given(&mut self, node: &NodeId, model: &ModelAssigned, at: (u64, u64)) {
+    pub fn given(&mut self, node: &NodeId, model: &ModelAssignment, at: (u64, u64)) {
         let had = self.0.entry(node.clone()).or_default().entry(model.name.clone()).or_default();
         let mut uses = match had.last() {
             Some(last) if last.said == Some(Verdict::Failure) => base(had).0,
@@ -64,7 +64,7 @@ impl ModelsHad {
     }
 
     /// Reverts the model after its rollout is aborted.
-    pub fn taken_back(&mut self, node: &NodeId, name: &Name, at: (u64, u64)) {
+    pub fn taken_back(&mut self, node: &NodeId, name: &ModelName, at: (u64, u64)) {
         let had = self.0.get_mut(node).and_then(|models| models.get_mut(name)).expect("it was exposed");
         let last = had.last_mut().unwrap();
         last.said = Some(Verdict::Failure);
@@ -74,7 +74,7 @@ impl ModelsHad {
         if (!is_used && (was_used || uses.is_empty()))
             && let Some(gone) = gone
         {
-            let off = ModelAssigned { mode: Mode::Off, ..gone };
+            let off = ModelAssignment { mode: Mode::Off, ..gone };
             uses.insert(Mode::Off, off.clone());
             about = Some(off);
         }
@@ -91,7 +91,7 @@ impl ModelsHad {
         }
     }
 
-    pub fn said(&mut self, node: &NodeId, now: u64, report: &NodeReport, said: &ModelSaid) {
+    pub fn said(&mut self, node: &NodeId, now: u64, report: &NodeVerdict, said: &VerdictModel) {
         let Some(had) = self.0.get_mut(node).and_then(|models| models.get_mut(&said.name)) else { return };
         let newest = had.len().saturating_sub(1);
         let is_of = |had: &Had| (had.from..=had.to.min(now)).contains(&report.number);
@@ -106,7 +106,7 @@ impl ModelsHad {
     }
 
     /// Returns the models in each node's assignment.
-    pub fn all(&self) -> impl Iterator<Item = (&NodeId, Vec<&ModelAssigned>)> {
+    pub fn all(&self) -> impl Iterator<Item = (&NodeId, Vec<&ModelAssignment>)> {
         self.0.iter().map(|(node, models)| {
             let last = models.values().filter_map(|had| had.last());
             (node, last.flat_map(|had| had.uses.values()).collect())

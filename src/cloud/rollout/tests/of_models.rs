@@ -2,61 +2,67 @@
 
 use super::world::{model, node, rollout, target};
 use crate::rollout::{
-    Audience, Author, Event, Gates, ModelSaid, NodeId, NodeReport, Plan, Rollouts, Stage, Verdict, Void, Wave, What,
+    Audience, Author, Event, EventKind, EventRejection, Gates, NodeId, NodeVerdict, RolloutPlan, Rollouts, Stage,
+    Verdict, VerdictModel, Wave,
 };
-use tidegate_fleet::artefact::model::{MODELS_MAX, Name};
-use tidegate_fleet::artefact::{Mode, ModelAssigned};
+use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
+use tidegate_fleet::artifact::{Mode, ModelAssignment};
 
 const ACTIVE: u8 = 0;
 const SHADOW: u8 = 1;
 
-fn operator(state: &mut Rollouts, what: What) -> Result<Vec<NodeId>, Void> {
+fn operator(state: &mut Rollouts, what: EventKind) -> Result<Vec<NodeId>, EventRejection> {
     state.apply(&Event { at_ms: 0, by: Author::Operator { name: "ada".into() }, what })
 }
 
-fn lead(state: &mut Rollouts, what: What) -> Result<Vec<NodeId>, Void> {
+fn lead(state: &mut Rollouts, what: EventKind) -> Result<Vec<NodeId>, EventRejection> {
     state.apply(&Event { at_ms: 0, by: Author::Controller { epoch: 1, name: "cloud-a".into() }, what })
 }
 
 fn begun() -> Rollouts {
     let mut state = Rollouts::default();
-    lead(&mut state, What::Claimed).unwrap();
+    lead(&mut state, EventKind::Claimed).unwrap();
     state
 }
 
-fn at_once() -> Plan {
-    Plan { waves: vec![Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false }], ..Plan::default() }
+fn at_once() -> RolloutPlan {
+    RolloutPlan { waves: vec![Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false }], ..RolloutPlan::default() }
 }
 
 /// Starts a rollout for all current and future gateways, and exposes `nodes`.
-fn run(state: &mut Rollouts, n: u8, model: Option<ModelAssigned>, nodes: &[NodeId]) -> Result<Vec<NodeId>, Void> {
+fn run(
+    state: &mut Rollouts,
+    n: u8,
+    model: Option<ModelAssignment>,
+    nodes: &[NodeId],
+) -> Result<Vec<NodeId>, EventRejection> {
     let (reason, audience) = (String::new(), Audience { all: true, groups: Vec::new() });
     let target = model.is_none().then(|| target(0, n));
     let (rollout, plan, rollback) = (rollout(n), at_once(), false);
-    operator(state, What::Created { rollout: rollout.clone(), target, model, plan, reason, audience, rollback })?;
-    operator(state, What::Enrolled { rollout: rollout.clone(), nodes: nodes.to_vec() })?;
-    operator(state, What::Started { rollout })
+    operator(state, EventKind::Created { rollout: rollout.clone(), target, model, plan, reason, audience, rollback })?;
+    operator(state, EventKind::Enrolled { rollout: rollout.clone(), nodes: nodes.to_vec() })?;
+    operator(state, EventKind::Started { rollout })
 }
 
 fn complete(state: &mut Rollouts, n: u8) {
-    operator(state, What::Passed { rollout: rollout(n), wave: 0 }).unwrap();
-    lead(state, What::Completed { rollout: rollout(n) }).unwrap();
+    operator(state, EventKind::Passed { rollout: rollout(n), wave: 0 }).unwrap();
+    lead(state, EventKind::Completed { rollout: rollout(n) }).unwrap();
 }
 
-fn give(state: &mut Rollouts, node: &NodeId, model: ModelAssigned) {
-    operator(state, What::ModelAssigned { nodes: vec![node.clone()], model, reason: String::new() }).unwrap();
+fn give(state: &mut Rollouts, node: &NodeId, model: ModelAssignment) {
+    operator(state, EventKind::ModelAssigned { nodes: vec![node.clone()], model, reason: String::new() }).unwrap();
 }
 
 /// Reports `verdict` for `model` in the node's current assignment, or for its document if `model` is `None`.
-fn says(state: &mut Rollouts, node: &NodeId, model: Option<&ModelAssigned>, verdict: Verdict) {
+fn says(state: &mut Rollouts, node: &NodeId, model: Option<&ModelAssignment>, verdict: Verdict) {
     let number = state.assignment(node).unwrap().number;
-    let mode = |model: &ModelAssigned| (verdict == Verdict::Success).then_some(model.mode);
+    let mode = |model: &ModelAssignment| (verdict == Verdict::Success).then_some(model.mode);
     let said =
-        |model: &ModelAssigned| ModelSaid { name: model.name.clone(), version: model.version, mode: mode(model) };
-    let report = NodeReport { node: node.clone(), number, model: model.map(said), verdict, reason: String::new() };
-    assert!(state.is_news(&report), "{report:?}");
-    lead(state, What::Reported { reports: vec![report.clone()] }).unwrap();
-    assert!(!state.is_news(&report));
+        |model: &ModelAssignment| VerdictModel { name: model.name.clone(), version: model.version, mode: mode(model) };
+    let report = NodeVerdict { node: node.clone(), number, model: model.map(said), verdict, reason: String::new() };
+    assert!(state.is_changed_by(&report), "{report:?}");
+    lead(state, EventKind::Reported { reports: vec![report.clone()] }).unwrap();
+    assert!(!state.is_changed_by(&report));
 }
 
 /// Returns the name, version and mode of each model assigned to `node`.
@@ -79,25 +85,25 @@ fn what_a_node_says_of_its_document_is_no_success_of_the_model() {
     assert!(exposed.iter().eq([&one]));
     let succeeded = |state: &Rollouts| state.progress(&rollout(0)).unwrap().succeeded;
     says(&mut state, &one, None, Verdict::Success);
-    assert_eq!((succeeded(&state), state.outstanding().count(), state.silent(&rollout(0)).count()), (0, 0, 1));
+    assert_eq!((succeeded(&state), state.outstanding().count(), state.pending_nodes(&rollout(0)).count()), (0, 0, 1));
     // Reports about the already active version, or about the shadow version in another mode, do not count either.
     let number = state.assignment(&one).unwrap().number;
     for (version, mode) in [(1, Some(Mode::Active)), (2, Some(Mode::Active)), (3, Some(Mode::Shadow)), (1, None)] {
-        let said = Some(ModelSaid { name: shadow.name.clone(), version, mode });
+        let said = Some(VerdictModel { name: shadow.name.clone(), version, mode });
         let verdict = if mode.is_some() { Verdict::Success } else { Verdict::Failure };
-        let report = NodeReport { node: one.clone(), number, model: said, verdict, reason: String::new() };
-        assert!(!state.is_news(&report), "{report:?}");
-        lead(&mut state, What::Reported { reports: vec![report] }).unwrap();
+        let report = NodeVerdict { node: one.clone(), number, model: said, verdict, reason: String::new() };
+        assert!(!state.is_changed_by(&report), "{report:?}");
+        lead(&mut state, EventKind::Reported { reports: vec![report] }).unwrap();
     }
     assert_eq!((succeeded(&state), state.progress(&rollout(0)).unwrap().failed), (0, 0));
     says(&mut state, &one, Some(&shadow), Verdict::Success);
-    assert_eq!((succeeded(&state), state.silent(&rollout(0)).count()), (1, 0));
+    assert_eq!((succeeded(&state), state.pending_nodes(&rollout(0)).count()), (1, 0));
 }
 
 #[test]
 fn an_abort_takes_the_model_back_and_leaves_the_rest() {
     let (mut state, one, two) = (begun(), node(1), node(2));
-    operator(&mut state, What::Assigned { nodes: vec![one.clone()], target: Some(target(0, 9)) }).unwrap();
+    operator(&mut state, EventKind::Assigned { nodes: vec![one.clone()], target: Some(target(0, 9)) }).unwrap();
     give(&mut state, &one, model(0, 0, ACTIVE));
     give(&mut state, &one, model(1, 0, ACTIVE));
     says(&mut state, &one, Some(&model(0, 0, ACTIVE)), Verdict::Success);
@@ -106,7 +112,7 @@ fn an_abort_takes_the_model_back_and_leaves_the_rest() {
     for (n, mode) in [(0, SHADOW), (1, ACTIVE)] {
         assert_eq!(run(&mut state, n, Some(model(0, 1, mode)), &both).unwrap().len(), 2);
         says(&mut state, &one, Some(&model(0, 1, mode)), Verdict::Success);
-        let aborted = What::Aborted { rollout: rollout(n), reason: String::new() };
+        let aborted = EventKind::Aborted { rollout: rollout(n), reason: String::new() };
         assert_eq!(operator(&mut state, aborted).unwrap().len(), 2);
         assert_eq!(state.progress(&rollout(n)).unwrap().stage, Stage::Aborted { reason: String::new() });
         let mut back = has(&state, &one);
@@ -127,7 +133,7 @@ fn one_that_is_put_back_has_the_shadow_again_that_it_had() {
     says(&mut state, &one, Some(&model(0, 1, SHADOW)), Verdict::Success);
     run(&mut state, 0, Some(model(0, 1, ACTIVE)), std::slice::from_ref(&one)).unwrap();
     assert_eq!(has(&state, &one), [press(2, Mode::Active)]);
-    operator(&mut state, What::Aborted { rollout: rollout(0), reason: String::new() }).unwrap();
+    operator(&mut state, EventKind::Aborted { rollout: rollout(0), reason: String::new() }).unwrap();
     assert_eq!(has(&state, &one), [press(1, Mode::Active), press(2, Mode::Shadow)]);
 }
 
@@ -139,7 +145,7 @@ fn what_has_failed_is_not_tried_again_because_of_something_else() {
     give(&mut state, &one, model(0, 1, ACTIVE));
     says(&mut state, &one, Some(&model(0, 1, ACTIVE)), Verdict::Failure);
     assert_eq!(has(&state, &one), [press(2, Mode::Active)], "until something is assigned");
-    operator(&mut state, What::Assigned { nodes: vec![one.clone()], target: None }).unwrap();
+    operator(&mut state, EventKind::Assigned { nodes: vec![one.clone()], target: None }).unwrap();
     assert_eq!(has(&state, &one), [press(1, Mode::Active)]);
     // A model that never succeeded leaves the assignment, so the node keeps its local version.
     give(&mut state, &one, model(1, 0, ACTIVE));
@@ -166,7 +172,7 @@ fn late_joiners_get_what_stands_of_every_kind() {
     let mut joined = Vec::new();
     while let Some(id) = state.to_join(&two, &[]).cloned() {
         assert_eq!(
-            lead(&mut state, What::Enrolled { rollout: id.clone(), nodes: vec![two.clone()] }).unwrap().len(),
+            lead(&mut state, EventKind::Enrolled { rollout: id.clone(), nodes: vec![two.clone()] }).unwrap().len(),
             1
         );
         assert!(!joined.contains(&id), "{id} twice");
@@ -184,7 +190,7 @@ fn late_joiners_get_what_stands_of_every_kind() {
     let three = node(3);
     give(&mut state, &three, model(0, 1, ACTIVE));
     assert_eq!(state.to_join(&three, &[]), Some(&rollout(0)));
-    let standing = |n: u8| What::Enrolled { rollout: rollout(n), nodes: vec![node(3)] };
+    let standing = |n: u8| EventKind::Enrolled { rollout: rollout(n), nodes: vec![node(3)] };
     assert_eq!((lead(&mut state, standing(1)).unwrap().len(), lead(&mut state, standing(0)).unwrap().len()), (0, 1));
     assert_eq!(state.to_join(&three, &[]), Some(&rollout(4)));
 }
@@ -200,10 +206,10 @@ fn who_came_with_a_roll_out_that_is_aborted_gets_what_stands_of_its_kind() {
         run(&mut state, 1, brings(1), std::slice::from_ref(&one)).unwrap();
         let join = |state: &mut Rollouts, n: u8| {
             assert_eq!(state.to_join(&two, &[]), Some(&rollout(n)), "{mode:?}");
-            lead(state, What::Enrolled { rollout: rollout(n), nodes: vec![two.clone()] }).unwrap().len()
+            lead(state, EventKind::Enrolled { rollout: rollout(n), nodes: vec![two.clone()] }).unwrap().len()
         };
         assert_eq!(join(&mut state, 1), 1);
-        operator(&mut state, What::Aborted { rollout: rollout(1), reason: String::new() }).unwrap();
+        operator(&mut state, EventKind::Aborted { rollout: rollout(1), reason: String::new() }).unwrap();
         assert_eq!(state.to_join(&one, &[]), None, "it has that: {mode:?}");
         assert_eq!(join(&mut state, 0), 1);
         assert_eq!(state.to_join(&two, &[]), None, "{mode:?}");
@@ -215,12 +221,12 @@ fn who_came_with_a_roll_out_that_is_aborted_gets_what_stands_of_its_kind() {
 #[test]
 fn a_node_with_as_many_models_as_there_may_be_is_passed_over() {
     let (mut state, one) = (begun(), node(1));
-    let named = |n: usize| ModelAssigned { name: Name::parse(&format!("m{n}")).unwrap(), ..model(0, 0, ACTIVE) };
+    let named = |n: usize| ModelAssignment { name: ModelName::parse(&format!("m{n}")).unwrap(), ..model(0, 0, ACTIVE) };
     (0..MODELS_MAX).for_each(|n| give(&mut state, &one, named(n)));
     let void = run(&mut state, 0, Some(model(0, 0, ACTIVE)), std::slice::from_ref(&one));
-    assert_eq!((void, state.progress(&rollout(0)).unwrap().held), (Err(Void::Empty(rollout(0))), 1));
+    assert_eq!((void, state.progress(&rollout(0)).unwrap().held), (Err(EventRejection::Empty(rollout(0))), 1));
     // Replacing a version needs no extra slot, but adding a shadow does.
-    let next = |mode| ModelAssigned { version: 2, mode, ..named(3) };
+    let next = |mode| ModelAssignment { version: 2, mode, ..named(3) };
     assert!(run(&mut state, 1, Some(next(Mode::Shadow)), std::slice::from_ref(&one)).is_err());
     assert_eq!(run(&mut state, 2, Some(next(Mode::Active)), std::slice::from_ref(&one)).unwrap().len(), 1);
     assert_eq!(has(&state, &one).len(), MODELS_MAX);
@@ -234,16 +240,16 @@ fn one_that_is_put_back_has_no_more_models_than_there_may_be() {
     give(&mut state, &one, model(0, 1, SHADOW));
     says(&mut state, &one, Some(&model(0, 1, SHADOW)), Verdict::Success);
     give(&mut state, &one, model(0, 2, ACTIVE));
-    let named = |n: usize| ModelAssigned { name: Name::parse(&format!("m{n}")).unwrap(), ..model(0, 0, ACTIVE) };
+    let named = |n: usize| ModelAssignment { name: ModelName::parse(&format!("m{n}")).unwrap(), ..model(0, 0, ACTIVE) };
     (1..MODELS_MAX).for_each(|n| give(&mut state, &one, named(n)));
     says(&mut state, &one, Some(&model(0, 2, ACTIVE)), Verdict::Failure);
     for by_abort in [false, true] {
         let mut state = state.clone();
         if by_abort {
             run(&mut state, 0, Some(model(0, 1, ACTIVE)), std::slice::from_ref(&one)).unwrap();
-            operator(&mut state, What::Aborted { rollout: rollout(0), reason: String::new() }).unwrap();
+            operator(&mut state, EventKind::Aborted { rollout: rollout(0), reason: String::new() }).unwrap();
         } else {
-            operator(&mut state, What::Assigned { nodes: vec![one.clone()], target: None }).unwrap();
+            operator(&mut state, EventKind::Assigned { nodes: vec![one.clone()], target: None }).unwrap();
         }
         let has = has(&state, &one);
         assert!(has.len() == MODELS_MAX && has.contains(&press(1, Mode::Active)), "{has:?}");
@@ -255,8 +261,8 @@ fn a_roll_out_brings_one_thing_and_has_gates_where_something_is_measured() {
     let mut state = begun();
     let mut create = |target, model, gates| {
         let (rollout, reason, audience, plan) =
-            (rollout(0), String::new(), Audience::default(), Plan { gates, ..at_once() });
-        operator(&mut state, What::Created { rollout, target, model, plan, reason, audience, rollback: false })
+            (rollout(0), String::new(), Audience::default(), RolloutPlan { gates, ..at_once() });
+        operator(&mut state, EventKind::Created { rollout, target, model, plan, reason, audience, rollback: false })
     };
     let alarms = Gates { alarms_share_max_ppm: Some(1), ..Gates::default() };
     let disagreed = Gates { disagreed_share_max_ppm: Some(1), ..Gates::default() };
@@ -267,13 +273,13 @@ fn a_roll_out_brings_one_thing_and_has_gates_where_something_is_measured() {
         create(Some(target(0, 1)), None, alarms),
         create(None, some(), disagreed),
         create(None, some(), beyond),
-        create(None, Some(ModelAssigned { version: 0, ..model(0, 0, ACTIVE) }), alarms),
+        create(None, Some(ModelAssignment { version: 0, ..model(0, 0, ACTIVE) }), alarms),
     ] {
-        assert!(matches!(wrong, Err(Void::Malformed(_))), "{wrong:?}");
+        assert!(matches!(wrong, Err(EventRejection::Malformed(_))), "{wrong:?}");
     }
     assert_eq!(create(None, some(), alarms), Ok(Vec::new()));
-    assert_eq!(create(None, some(), alarms), Err(Void::Stage(rollout(0))), "the same again");
-    assert_eq!(create(None, Some(model(0, 1, ACTIVE)), alarms), Err(Void::Exists(rollout(0))));
+    assert_eq!(create(None, some(), alarms), Err(EventRejection::Stage(rollout(0))), "the same again");
+    assert_eq!(create(None, Some(model(0, 1, ACTIVE)), alarms), Err(EventRejection::Exists(rollout(0))));
 }
 
 /// These events were written by the first release with models, and every later release must read them.

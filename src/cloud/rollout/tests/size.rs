@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use crate::rollout::{
-    Audience, Author, BATCH_MAX, Event, MEMBERS_MAX, NodeId, NodeReport, Plan, RolloutId, Rollouts, Stage, Verdict,
-    What,
+    Audience, Author, BATCH_MAX, Event, EventKind, MEMBERS_MAX, NodeId, NodeVerdict, RolloutId, RolloutPlan, Rollouts,
+    Stage, Verdict,
 };
 
-fn apply(state: &mut Rollouts, now: u64, what: What) -> (Vec<NodeId>, Duration) {
+fn apply(state: &mut Rollouts, now: u64, what: EventKind) -> (Vec<NodeId>, Duration) {
     let by = match what {
-        What::Advanced { .. } | What::Completed { .. } | What::Claimed | What::Reported { .. } => {
+        EventKind::Advanced { .. } | EventKind::Completed { .. } | EventKind::Claimed | EventKind::Reported { .. } => {
             Author::Controller { epoch: 1, name: "cloud-a".into() }
         }
         _ => Author::Operator { name: "ada".into() },
@@ -29,15 +29,15 @@ fn resident() -> u64 {
 fn a_hundred_thousand_nodes_are_rolled_out_report_by_report() {
     let before = resident();
     let (mut state, id) = (Rollouts::default(), RolloutId::from("autumn"));
-    apply(&mut state, 0, What::Claimed);
+    apply(&mut state, 0, EventKind::Claimed);
     apply(
         &mut state,
         0,
-        What::Created {
+        EventKind::Created {
             rollout: id.clone(),
             target: None,
             model: None,
-            plan: Plan::default(),
+            plan: RolloutPlan::default(),
             reason: String::new(),
             audience: Audience::default(),
             rollback: false,
@@ -46,24 +46,24 @@ fn a_hundred_thousand_nodes_are_rolled_out_report_by_report() {
     let names: Vec<NodeId> = (0..=MEMBERS_MAX).map(|n| NodeId::from(format!("gateway-{n:06}"))).collect();
     let mut enrolling = Duration::ZERO;
     for nodes in names.chunks(BATCH_MAX) {
-        enrolling += apply(&mut state, 0, What::Enrolled { rollout: id.clone(), nodes: nodes.to_vec() }).1;
+        enrolling += apply(&mut state, 0, EventKind::Enrolled { rollout: id.clone(), nodes: nodes.to_vec() }).1;
     }
     let progress = state.progress(&id).unwrap();
     assert_eq!((progress.members, progress.held), (MEMBERS_MAX, 1), "one more than fits");
     let mut now = 0;
     let (mut exposing, mut reporting, mut slowest, mut reports) = (Vec::new(), Duration::ZERO, Duration::ZERO, 0_u32);
-    let (mut exposed, took) = apply(&mut state, now, What::Started { rollout: id.clone() });
+    let (mut exposed, took) = apply(&mut state, now, EventKind::Started { rollout: id.clone() });
     exposing.push((exposed.len(), took));
     loop {
         for node in exposed {
             let number = state.assignment(&node).unwrap().number;
-            let report = NodeReport { node, number, model: None, verdict: Verdict::Success, reason: String::new() };
-            let took = apply(&mut state, now, What::Reported { reports: vec![report] }).1;
+            let report = NodeVerdict { node, number, model: None, verdict: Verdict::Success, reason: String::new() };
+            let took = apply(&mut state, now, EventKind::Reported { reports: vec![report] }).1;
             (reporting, slowest, reports) = (reporting + took, slowest.max(took), reports + 1);
         }
         now += 600_000;
         let what = state.decide(now).remove(0);
-        let is_last = matches!(what, What::Completed { .. });
+        let is_last = matches!(what, EventKind::Completed { .. });
         let memory = resident().saturating_sub(before);
         let (next, took) = apply(&mut state, now, what);
         if is_last {

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use super::model::Model;
 use crate::rollout::{
-    Assignment, Audience, Author, Digest, Event, ModelSaid, NodeId, NodeReport, Plan, RolloutId, Rollouts, Stage,
-    Verdict, What,
+    Assignment, Audience, Author, Event, EventKind, NodeId, NodeVerdict, RolloutId, RolloutPlan, Rollouts, Stage,
+    TargetDigest, Verdict, VerdictModel,
 };
-use tidegate_fleet::artefact::model::Name;
-use tidegate_fleet::artefact::{self, Mode, ModelAssigned};
+use tidegate_fleet::artifact::model::ModelName;
+use tidegate_fleet::artifact::{self, Mode, ModelAssignment};
 
 #[derive(Default)]
 pub struct Controller {
@@ -21,14 +21,14 @@ pub struct Controller {
 }
 
 #[derive(Clone, Default)]
-pub struct Gateway {
+pub struct SimulatedGateway {
     pub online: bool,
     /// Number of the newest assignment that the gateway has decided on.
     pub number: u64,
-    pub running: Option<Digest>,
+    pub running: Option<TargetDigest>,
     /// Active and shadow model versions.
-    pub models: BTreeMap<(Name, Mode), u64>,
-    last: Vec<NodeReport>,
+    pub models: BTreeMap<(ModelName, Mode), u64>,
+    last: Vec<NodeVerdict>,
 }
 
 #[derive(Default)]
@@ -37,10 +37,10 @@ pub struct World {
     pub truth: Rollouts,
     pub model: Model,
     pub controllers: [Controller; 2],
-    pub gateways: BTreeMap<NodeId, Gateway>,
+    pub gateways: BTreeMap<NodeId, SimulatedGateway>,
     /// The last message written wins, even if its assignment is outdated.
     inbox: BTreeMap<NodeId, Assignment>,
-    reports: Vec<NodeReport>,
+    reports: Vec<NodeVerdict>,
     /// The true time, without clock skew.
     pub now: u64,
     /// Clock errors of the operators and the two controllers.
@@ -62,36 +62,36 @@ pub fn rollout(n: u8) -> RolloutId {
 }
 
 /// Returns whether `target` works on `node`. Byte 0 is the share of nodes, in eighths, on which it fails.
-pub fn works(target: Option<Digest>, node: &NodeId) -> bool {
-    target.is_none_or(|Digest(bytes)| {
+pub fn works(target: Option<TargetDigest>, node: &NodeId) -> bool {
+    target.is_none_or(|TargetDigest(bytes)| {
         let dice = node.as_str().bytes().fold(bytes[1], |sum, b| sum.wrapping_mul(31).wrapping_add(b));
         dice % 8 >= bytes[0]
     })
 }
 
-pub fn target(failing: u8, variant: u8) -> Digest {
+pub fn target(failing: u8, variant: u8) -> TargetDigest {
     let mut bytes = [0; 32];
     (bytes[0], bytes[1]) = (failing, variant);
-    Digest(bytes)
+    TargetDigest(bytes)
 }
 
 /// One of three versions: the first works, the second fails on some nodes, the third on all.
-pub fn model(name: u8, version: u8, mode: u8) -> ModelAssigned {
+pub fn model(name: u8, version: u8, mode: u8) -> ModelAssignment {
     let failing = [0, 3, 8][usize::from(version % 3)];
-    ModelAssigned {
-        name: Name::parse(&format!("model-{name}")).unwrap(),
+    ModelAssignment {
+        name: ModelName::parse(&format!("model-{name}")).unwrap(),
         version: 1 + u64::from(version % 3),
-        digest: artefact::Digest::from_bytes(target(failing, version).0),
+        digest: artifact::Sha256Digest::from_bytes(target(failing, version).0),
         mode: [Mode::Active, Mode::Shadow, Mode::Off][usize::from(mode % 3)],
     }
 }
 
-pub fn model_works(model: &ModelAssigned, node: &NodeId) -> bool {
-    model.mode == Mode::Off || works(Some(Digest(model.digest.bytes())), node)
+pub fn model_works(model: &ModelAssignment, node: &NodeId) -> bool {
+    model.mode == Mode::Off || works(Some(TargetDigest(model.digest.bytes())), node)
 }
 
 impl World {
-    pub fn append(&mut self, by: Author, what: What) {
+    pub fn append(&mut self, by: Author, what: EventKind) {
         let clock = match &by {
             Author::Operator { .. } => 0,
             Author::Controller { name, .. } => 1 + usize::from(name.starts_with("cloud-1")),
@@ -113,20 +113,20 @@ impl World {
     }
 
     /// Returns the wave that the event ends, and its soak time.
-    fn ends(&self, what: &What) -> Option<(RolloutId, usize, u64)> {
-        let (What::Advanced { rollout, .. } | What::Completed { rollout }) = what else { return None };
+    fn ends(&self, what: &EventKind) -> Option<(RolloutId, usize, u64)> {
+        let (EventKind::Advanced { rollout, .. } | EventKind::Completed { rollout }) = what else { return None };
         let wave = self.truth.progress(rollout)?.wave;
         Some((rollout.clone(), wave, self.truth.plan_of(rollout).waves[wave].soak_ms))
     }
 
     /// Asserts that no wave ends before its soak has elapsed in true time, regardless of clock skew.
-    fn check_soak(&mut self, what: &What, ends: Option<(RolloutId, usize, u64)>) {
+    fn check_soak(&mut self, what: &EventKind, ends: Option<(RolloutId, usize, u64)>) {
         if let Some((rollout, wave, soak_ms)) = ends {
             let is_passed = self.passed.get(&rollout) == Some(&wave);
             let soaked = self.enough.remove(&rollout).map(|since| self.now - since);
             assert!(is_passed || soaked >= Some(soak_ms), "{rollout}: {soaked:?} of {soak_ms} ms");
         }
-        if let What::Passed { rollout, wave } = what {
+        if let EventKind::Passed { rollout, wave } = what {
             self.passed.insert(rollout.clone(), *wave);
         }
         for id in self.truth.ids() {
@@ -139,16 +139,22 @@ impl World {
         }
     }
 
-    pub fn operator(&mut self, what: What) {
+    pub fn operator(&mut self, what: EventKind) {
         self.append(Author::Operator { name: "ada".into() }, what);
     }
 
-    pub fn create(&mut self, n: u8, target: Option<Digest>, plan: Plan) {
+    pub fn create(&mut self, n: u8, target: Option<TargetDigest>, plan: RolloutPlan) {
         self.create_of(n, target, None, plan);
     }
 
-    pub fn create_of(&mut self, n: u8, target: Option<Digest>, model: Option<ModelAssigned>, plan: Plan) {
-        self.operator(What::Created {
+    pub fn create_of(
+        &mut self,
+        n: u8,
+        target: Option<TargetDigest>,
+        model: Option<ModelAssignment>,
+        plan: RolloutPlan,
+    ) {
+        self.operator(EventKind::Created {
             rollout: rollout(n),
             target,
             model,
@@ -161,14 +167,16 @@ impl World {
 
     pub fn enrol(&mut self, n: u8, nodes: impl Iterator<Item = u8>) {
         let nodes = self.install(nodes);
-        self.operator(What::Enrolled { rollout: rollout(n), nodes });
+        self.operator(EventKind::Enrolled { rollout: rollout(n), nodes });
     }
 
     /// Adds missing gateways as online and leaves existing ones unchanged.
     pub fn install(&mut self, nodes: impl Iterator<Item = u8>) -> Vec<NodeId> {
         let nodes: Vec<NodeId> = nodes.map(node).collect();
         for name in &nodes {
-            self.gateways.entry(name.clone()).or_insert_with(|| Gateway { online: true, ..Gateway::default() });
+            self.gateways
+                .entry(name.clone())
+                .or_insert_with(|| SimulatedGateway { online: true, ..SimulatedGateway::default() });
         }
         nodes
     }
@@ -203,15 +211,15 @@ impl World {
 
     pub fn believes_to_lead(&self, c: usize) -> bool {
         let Controller { state, claimed, .. } = &self.controllers[c];
-        claimed.as_ref().is_some_and(|(epoch, name)| state.lead() == (*epoch, name))
+        claimed.as_ref().is_some_and(|(epoch, name)| state.leader() == (*epoch, name))
     }
 
     pub fn claim(&mut self, c: usize) {
         let controller = &mut self.controllers[c];
         let name = format!("cloud-{c}-{}", controller.lives);
-        let epoch = controller.state.lead().0 + 1;
+        let epoch = controller.state.leader().0 + 1;
         controller.claimed = Some((epoch, name.clone()));
-        self.append(Author::Controller { epoch, name }, What::Claimed);
+        self.append(Author::Controller { epoch, name }, EventKind::Claimed);
     }
 
     /// Runs one decision step. A `rogue` controller does not check that it is the leader.
@@ -231,9 +239,9 @@ impl World {
         let Some((epoch, name)) = claimed.clone() else { return };
         let gone = |n: &&NodeId| self.gateways.get(*n).is_none_or(|g| !g.online);
         let silent: Vec<_> =
-            state.ids().map(|id| (id.clone(), state.silent(id).filter(gone).cloned().collect())).collect();
+            state.ids().map(|id| (id.clone(), state.pending_nodes(id).filter(gone).cloned().collect())).collect();
         for (rollout, nodes) in silent {
-            self.append(Author::Controller { epoch, name: name.clone() }, What::Absent { rollout, nodes });
+            self.append(Author::Controller { epoch, name: name.clone() }, EventKind::Absent { rollout, nodes });
         }
     }
 
@@ -251,7 +259,7 @@ impl World {
         let which = which % self.reports.len();
         let report = if acknowledged { self.reports.swap_remove(which) } else { self.reports[which].clone() };
         let (epoch, name) = self.controllers[c].claimed.clone().unwrap_or_default();
-        self.append(Author::Controller { epoch, name }, What::Reported { reports: vec![report] });
+        self.append(Author::Controller { epoch, name }, EventKind::Reported { reports: vec![report] });
     }
 
     pub fn lose_report(&mut self, which: usize) {
@@ -274,7 +282,7 @@ impl World {
             }
             let verdict = |works| if works { Verdict::Success } else { Verdict::Failure };
             let (number, reason) = (assignment.number, "not-connected".to_owned());
-            let report = NodeReport { node: name.clone(), number, model: None, verdict: verdict(works), reason };
+            let report = NodeVerdict { node: name.clone(), number, model: None, verdict: verdict(works), reason };
             gateway.last = vec![report.clone()];
             for model in &assignment.models {
                 let works = model_works(model, name);
@@ -282,8 +290,8 @@ impl World {
                     gateway.puts_to_use(model, &assignment.models);
                 }
                 let mode = works.then_some(model.mode);
-                let said = ModelSaid { name: model.name.clone(), version: model.version, mode };
-                gateway.last.push(NodeReport { model: Some(said), verdict: verdict(works), ..report.clone() });
+                let said = VerdictModel { name: model.name.clone(), version: model.version, mode };
+                gateway.last.push(NodeVerdict { model: Some(said), verdict: verdict(works), ..report.clone() });
             }
         }
         self.reports.extend(gateway.last.iter().cloned());
@@ -294,10 +302,10 @@ impl World {
         let Controller { state, claimed, .. } = &self.controllers[c];
         let Some((epoch, author)) = claimed.clone() else { return };
         let (Some(model), Some(assigned)) = (state.model_of(name), state.assignment(name)) else { return };
-        let model = Some(ModelSaid { name: model.name.clone(), version: model.version, mode: None });
+        let model = Some(VerdictModel { name: model.name.clone(), version: model.version, mode: None });
         let (number, reason) = (assigned.number, "alarms".to_owned());
-        let report = NodeReport { node: name.clone(), number, model, verdict: Verdict::Failure, reason };
-        self.append(Author::Controller { epoch, name: author }, What::Reported { reports: vec![report] });
+        let report = NodeVerdict { node: name.clone(), number, model, verdict: Verdict::Failure, reason };
+        self.append(Author::Controller { epoch, name: author }, EventKind::Reported { reports: vec![report] });
     }
 
     /// Brings all gateways online and runs until nothing changes and all soaks have elapsed.
@@ -311,7 +319,7 @@ impl World {
             self.resend(0);
             let names: Vec<NodeId> = self.gateways.keys().cloned().collect();
             let state = &self.controllers[0].state;
-            let silent = state.ids().flat_map(|id| state.silent(id));
+            let silent = state.ids().flat_map(|id| state.pending_nodes(id));
             let waiting: Vec<NodeId> = state.outstanding().chain(silent).cloned().collect();
             names.iter().filter(|n| waiting.contains(n)).for_each(|n| self.deliver(n));
             while !self.reports.is_empty() {
@@ -328,8 +336,8 @@ impl World {
     }
 }
 
-impl Gateway {
-    fn puts_to_use(&mut self, model: &ModelAssigned, all: &[ModelAssigned]) {
+impl SimulatedGateway {
+    fn puts_to_use(&mut self, model: &ModelAssignment, all: &[ModelAssignment]) {
         let key = |mode| (model.name.clone(), mode);
         let is_beside = all.iter().any(|other| other.name == model.name && other.mode == Mode::Shadow);
         if model.mode != Mode::Shadow {

@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use super::*;
 
-struct Lane {
+struct LaneFixture {
     dir: tempfile::TempDir,
     config: FilesSink,
     clock: Clock,
     hand: Arc<AtomicI64>,
 }
 
-impl Lane {
+impl LaneFixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = FilesSink { dir: dir.path().to_owned(), ..FilesSink::default() };
@@ -46,7 +46,7 @@ impl Lane {
 }
 
 /// Commits one line and then simulates a crash.
-fn stored(lane: &Lane, line: &str) {
+fn stored(lane: &LaneFixture, line: &str) {
     let (mut files, _) = lane.open();
     files.write(line.as_bytes()).unwrap();
     files.commit(line.as_bytes()).unwrap();
@@ -54,7 +54,7 @@ fn stored(lane: &Lane, line: &str) {
 
 #[test]
 fn what_is_committed_is_read_back_with_its_snapshot() {
-    let lane = Lane::new();
+    let lane = LaneFixture::new();
     assert_eq!(lane.open().1, None);
     stored(&lane, "one\n");
     stored(&lane, "two\n");
@@ -65,7 +65,7 @@ fn what_is_committed_is_read_back_with_its_snapshot() {
 
 #[test]
 fn a_file_cut_anywhere_beyond_its_commit_comes_back_to_it() {
-    let lane = Lane::new();
+    let lane = LaneFixture::new();
     stored(&lane, "one\n");
     let path = lane.path(&lane.names()[0]);
     let committed = fs::read(&path).unwrap();
@@ -87,7 +87,7 @@ fn a_file_cut_anywhere_beyond_its_commit_comes_back_to_it() {
 
 #[test]
 fn a_state_from_before_a_commit_takes_the_file_back_with_it() {
-    let lane = Lane::new();
+    let lane = LaneFixture::new();
     stored(&lane, "one\n");
     let before = fs::read(lane.path(state::FILE)).unwrap();
     stored(&lane, "two\n");
@@ -98,7 +98,7 @@ fn a_state_from_before_a_commit_takes_the_file_back_with_it() {
 
 #[test]
 fn a_file_without_a_commit_is_removed() {
-    let lane = Lane::new();
+    let lane = LaneFixture::new();
     let (mut files, _) = lane.open();
     files.write(b"never acknowledged\n").unwrap();
     drop(files);
@@ -109,7 +109,7 @@ fn a_file_without_a_commit_is_removed() {
 
 #[test]
 fn a_full_file_gets_its_name_and_the_next_one_its_number() {
-    let mut lane = Lane::new();
+    let mut lane = LaneFixture::new();
     lane.config.rotate_bytes = 1;
     stored(&lane, "one\n");
     assert_eq!(lane.names(), ["2026-11-23T06-00-00Z-000001.ndjson.zst"]);
@@ -121,7 +121,7 @@ fn a_full_file_gets_its_name_and_the_next_one_its_number() {
 
 #[test]
 fn an_old_file_is_completed_also_when_the_process_was_away() {
-    let mut lane = Lane::new();
+    let mut lane = LaneFixture::new();
     lane.config.rotate_after = Duration::from_secs(60);
     stored(&lane, "one\n");
     assert!(lane.names()[0].ends_with(PARTIAL));
@@ -134,7 +134,7 @@ fn an_old_file_is_completed_also_when_the_process_was_away() {
 
 #[test]
 fn an_end_between_renaming_and_noting_it_is_repaired() {
-    let mut lane = Lane::new();
+    let mut lane = LaneFixture::new();
     lane.config.rotate_bytes = u64::MAX;
     stored(&lane, "one\n");
     let noted = fs::read(lane.path(state::FILE)).unwrap();
@@ -150,7 +150,7 @@ fn an_end_between_renaming_and_noting_it_is_repaired() {
 
 #[test]
 fn numbers_go_on_when_the_state_is_gone() {
-    let mut lane = Lane::new();
+    let mut lane = LaneFixture::new();
     lane.config.rotate_bytes = 1;
     stored(&lane, "one\n");
     fs::remove_file(lane.path(state::FILE)).unwrap();
@@ -160,7 +160,7 @@ fn numbers_go_on_when_the_state_is_gone() {
 
 #[test]
 fn a_damaged_state_stops_the_lane_and_names_the_way_out() {
-    let lane = Lane::new();
+    let lane = LaneFixture::new();
     stored(&lane, "one\n");
     fs::write(lane.path(state::FILE), b"nonsense").unwrap();
     let error = LaneFiles::open(&lane.config, "lane", &lane.clock).err().unwrap().to_string();
@@ -169,7 +169,7 @@ fn a_damaged_state_stops_the_lane_and_names_the_way_out() {
 
 #[test]
 fn a_file_shorter_than_its_commit_is_set_aside() {
-    let lane = Lane::new();
+    let lane = LaneFixture::new();
     stored(&lane, "one\n");
     OpenOptions::new().write(true).open(lane.path(&lane.names()[0])).unwrap().set_len(3).unwrap();
     stored(&lane, "two\n");
@@ -180,7 +180,7 @@ fn a_file_shorter_than_its_commit_is_set_aside() {
 
 #[test]
 fn a_refusing_disk_is_an_error_and_the_commit_before_stands() {
-    let lane = Lane::new();
+    let lane = LaneFixture::new();
     stored(&lane, "one\n");
     let (mut files, _) = lane.open();
     // A file opened for reading refuses writes, as a full disk does.
@@ -194,7 +194,7 @@ fn a_refusing_disk_is_an_error_and_the_commit_before_stands() {
 
 #[test]
 fn what_was_written_counts_for_nothing_until_it_is_synced() {
-    let lane = Lane::new();
+    let lane = LaneFixture::new();
     stored(&lane, "one\n");
     let (mut files, _) = lane.open();
     // `/dev/null` accepts all writes but cannot be synced.
@@ -209,7 +209,7 @@ fn what_was_written_counts_for_nothing_until_it_is_synced() {
 
 #[test]
 fn without_its_state_nothing_that_was_stored_is_removed() {
-    let lane = Lane::new();
+    let lane = LaneFixture::new();
     stored(&lane, "one\n");
     // Follows the advice in the error message for a damaged state file.
     fs::remove_file(lane.path(state::FILE)).unwrap();

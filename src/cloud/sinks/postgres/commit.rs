@@ -11,36 +11,36 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, CopyInSink, Error, Statement};
 
 use super::rows::Batch;
-use super::schema::{FORGET, Statements};
-use super::session::words;
-use crate::account::Account;
-use crate::sinks::{Committed, Refused};
+use super::schema::{CLEAR_STAGING, Statements};
+use super::session::error_text;
+use crate::checkpoint::Checkpoint;
+use crate::sinks::{CommitStats, RejectedEvents};
 
 /// Starts a transaction with immediate constraints, because a deferred violation could not be traced to a row.
 const BEGIN: &str = "begin; set constraints all immediate";
 
 /// Prepared statements and names shared by all commits of one lane.
-pub struct Commit {
+pub struct Committer {
     pub statements: Statements,
     pub table: String,
     pub subscription: String,
     pub lane: String,
 }
 
-impl Commit {
+impl Committer {
     /// Stores `batch` and the checkpoint in one transaction.
-    pub async fn run(&self, client: &Client, batch: &Batch, account: &Kept) -> Result<Committed, Error> {
-        let mut done = Committed { bytes: batch.bytes(), ..Committed::default() };
+    pub async fn run(&self, client: &Client, batch: &Batch, account: &CheckpointRows) -> Result<CommitStats, Error> {
+        let mut done = CommitStats { bytes: batch.bytes(), ..CommitStats::default() };
         if batch.len() > 0 {
-            match self.at_once(client, batch.part(0..batch.len()), account).await? {
+            match self.commit_pipelined(client, batch.part(0..batch.len()), account).await? {
                 Ok(()) => return Ok(done),
-                Err(e) if is_about_a_row(&e) => client.batch_execute("rollback").await?,
+                Err(e) if is_row_error(&e) => client.batch_execute("rollback").await?,
                 Err(e) => return Err(e),
             }
         }
         client.batch_execute(BEGIN).await?;
         self.store(client, batch, &mut done).await?;
-        self.keep(client, account).await?;
+        self.store_checkpoint(client, account).await?;
         client.batch_execute("commit").await?;
         Ok(done)
     }
@@ -50,29 +50,36 @@ impl Commit {
     /// This relies on pipelining: the client sends requests in the order in which they are first polled, and after a
     /// failed statement the server executes and commits nothing. The outer error is a failure before any row was sent,
     /// so no row can have caused it.
-    async fn at_once(&self, client: &Client, rows: Bytes, account: &Kept) -> Result<Result<(), Error>, Error> {
+    async fn commit_pipelined(
+        &self,
+        client: &Client,
+        rows: Bytes,
+        account: &CheckpointRows,
+    ) -> Result<Result<(), Error>, Error> {
         let ((), copy) = try_join(client.batch_execute(BEGIN), client.copy_in(&self.statements.store)).await?;
         let mut copy: Pin<&mut CopyInSink<Bytes>> = pin!(copy);
         copy.send(rows).await?;
-        Ok(try_join3(copy.finish(), self.keep(client, account), client.batch_execute("commit")).await.map(|_| ()))
+        Ok(try_join3(copy.finish(), self.store_checkpoint(client, account), client.batch_execute("commit"))
+            .await
+            .map(|_| ()))
     }
 
     /// Inserts all rows of `batch`. If PostgreSQL rejects a row, bisects the batch to isolate that row.
     ///
     /// Every savepoint is released, because an open savepoint holds a lock, and the server has a limited number of
     /// locks for all its clients.
-    async fn store(&self, client: &Client, batch: &Batch, done: &mut Committed) -> Result<(), Error> {
+    async fn store(&self, client: &Client, batch: &Batch, done: &mut CommitStats) -> Result<(), Error> {
         let mut left: Vec<Range<usize>> = std::iter::once(0..batch.len()).collect();
         while let Some(part) = left.pop().filter(|part| !part.is_empty()) {
             client.batch_execute("savepoint part").await?;
-            match self.take(client, batch.part(part.clone())).await {
+            match self.insert_new(client, batch.part(part.clone())).await {
                 Ok(new) => {
-                    done.repeated += part.len() as u64 - new;
+                    done.duplicates += part.len() as u64 - new;
                     if !left.is_empty() {
-                        client.batch_execute(&format!("release part; {FORGET}")).await?;
+                        client.batch_execute(&format!("release part; {CLEAR_STAGING}")).await?;
                     }
                 }
-                Err(e) if is_about_a_row(&e) => {
+                Err(e) if is_row_error(&e) => {
                     client.batch_execute("rollback to part; release part").await?;
                     match part.len() {
                         1 => self.reject(client, batch, part.start, &e, done).await?,
@@ -90,14 +97,14 @@ impl Commit {
 
     /// Inserts `rows` and returns how many were new. Nearly always all are, so a direct `COPY` is tried before the
     /// staging table.
-    async fn take(&self, client: &Client, rows: Bytes) -> Result<u64, Error> {
+    async fn insert_new(&self, client: &Client, rows: Bytes) -> Result<u64, Error> {
         match copy(client, &self.statements.store, rows.clone()).await {
             Err(e) if e.code() == Some(&SqlState::UNIQUE_VIOLATION) => {}
             done => return done,
         }
         client.batch_execute("rollback to part").await?;
         copy(client, &self.statements.copy, rows).await?;
-        client.execute(&self.statements.take_over, &[]).await
+        client.execute(&self.statements.merge, &[]).await
     }
 
     async fn reject(
@@ -106,9 +113,9 @@ impl Commit {
         batch: &Batch,
         row: usize,
         error: &Error,
-        done: &mut Committed,
+        done: &mut CommitStats,
     ) -> Result<(), Error> {
-        let reason = words(error);
+        let reason = error_text(error);
         let columns = batch.columns(row);
         // PostgreSQL text values cannot contain NUL bytes.
         let text = |at: usize| {
@@ -121,30 +128,31 @@ impl Commit {
         let row: [&(dyn ToSql + Sync); 13] =
             [node, incarnation, lane, seq, device, ty, time, id, source, &data, &bytes, &attributes, &reason];
         client.execute(&self.statements.reject, &row).await?;
-        let place = format!("table {}_rejected", self.table);
-        done.refused.get_or_insert(Refused { events: 0, place, reason }).events += 1;
+        let location = format!("table {}_rejected", self.table);
+        done.rejected.get_or_insert(RejectedEvents { events: 0, location, reason }).events += 1;
         Ok(())
     }
 
-    async fn keep(&self, client: &Client, account: &Kept) -> Result<(), Error> {
-        let Kept { names, numbers: [delivered, missing, first, last, twice, late, last_ms], states } = account;
+    async fn store_checkpoint(&self, client: &Client, account: &CheckpointRows) -> Result<(), Error> {
+        let CheckpointRows { names, numbers: [delivered, missing, first, last, twice, late, last_ms], states } =
+            account;
         let (subscription, lane) = (&self.subscription, &self.lane);
         let row: [&(dyn ToSql + Sync); 11] =
             [subscription, lane, names, delivered, missing, first, last, twice, late, last_ms, states];
-        client.execute(&self.statements.account, &row).await.map(|_| ())
+        client.execute(&self.statements.checkpoint, &row).await.map(|_| ())
     }
 }
 
 /// A checkpoint in column form, ready to be written to the `_streams` table.
-pub struct Kept {
+pub struct CheckpointRows {
     names: Vec<String>,
     numbers: [Vec<i64>; 7],
     states: Vec<Vec<u8>>,
 }
 
-impl Kept {
+impl CheckpointRows {
     /// Collects the checkpoint header and the streams that changed since the last commit.
-    pub fn of(account: &Account) -> Self {
+    pub fn of(account: &Checkpoint) -> Self {
         let mut head = Vec::new();
         account.save_head(&mut head);
         let whole = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
@@ -182,7 +190,7 @@ async fn copy(client: &Client, into: &Statement, rows: Bytes) -> Result<u64, Err
 /// The SQLSTATEs are: invalid value (class 22), constraint violation (23, 44), exceeded limit (54), exception in a
 /// trigger (P0), and a JSON escape outside the database's encoding (0A000). All other errors affect every row. So does
 /// a NOT NULL violation (23502): Tidegate fills all of its own required columns, so someone must have added one.
-fn is_about_a_row(error: &Error) -> bool {
+fn is_row_error(error: &Error) -> bool {
     let Some(code) = error.code().map(|code| code.code()) else { return false };
     ["0A000", "22", "23", "44", "54", "P0"].iter().any(|class| code.starts_with(class)) && code != "23502"
 }

@@ -22,13 +22,13 @@ use futures_util::future::LocalBoxFuture;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use self::commit::{Commit, Kept};
+use self::commit::{CheckpointRows, Committer};
 use self::rows::Rows;
-use self::schema::{Newer, Statements};
-use self::session::{Session, SessionError, Underway};
-use super::{Committed, Event, LaneSink, Opened, SinkError};
-use crate::account::Account;
+use self::schema::{NewerSchemaError, Statements};
+use self::session::{DbSession, RunningQuery, SessionError};
+use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError};
 use crate::audit::SnapshotError;
+use crate::checkpoint::Checkpoint;
 use tidegate_config::cloud::PostgresSink;
 
 /// SQLSTATE for a lock timeout.
@@ -38,39 +38,24 @@ const LOCK_NOT_AVAILABLE: &str = "55P03";
 #[derive(Debug, thiserror::Error)]
 pub enum PostgresError {
     /// The database is unreachable or returned an error.
-    #[error("PostgreSQL at {url}: {action}: {source}; {} (nothing is lost, Pulsar keeps the events until a retry succeeds)", way_out(.source))]
-    Failed {
-        url: String,
-        action: &'static str,
-        source: Box<SessionError>,
-    },
+    #[error("PostgreSQL at {url}: {action}: {source}; {} (nothing is lost, Pulsar keeps the events until a retry succeeds)", remedy(.source))]
+    Failed { url: String, action: &'static str, source: Box<SessionError> },
     #[error(
         "the database {url} has the encoding {encoding}, which cannot represent every event; create one with `create \
          database … encoding 'UTF8' template template0` and set url to it"
     )]
-    Encoding {
-        url: String,
-        encoding: String,
-    },
+    Encoding { url: String, encoding: String },
     #[error("table {table} in {url} has schema version {version}, which a newer Tidegate created; upgrade Tidegate")]
-    Newer {
-        url: String,
-        table: String,
-        version: i32,
-    },
+    NewerSchema { url: String, table: String, version: i32 },
     #[error(
         "PostgreSQL at {url}: invalid checkpoint in {table}_streams: {source}; run the Tidegate version that wrote \
          it, or delete this lane's rows to restart the audit"
     )]
-    Account {
-        url: String,
-        table: String,
-        source: SnapshotError,
-    },
+    Checkpoint { url: String, table: String, source: SnapshotError },
 }
 
 /// Returns the remedy to show with a database error, chosen by its SQLSTATE.
-fn way_out(error: &SessionError) -> &'static str {
+fn remedy(error: &SessionError) -> &'static str {
     const GENERAL: &str = "check the database server and the url of the [[sink]]";
     let SessionError::Database(error) = error else { return GENERAL };
     match error.code().map(tokio_postgres::error::SqlState::code) {
@@ -78,7 +63,9 @@ fn way_out(error: &SessionError) -> &'static str {
         Some("3D000") => "create the database, or correct url",
         Some("42501") => "make the user the owner of the database, or grant the missing privileges",
         Some("42P07") => "this table was not created by Tidegate, so set `table` to another name",
-        Some("42P01" | "42703" | "42P10" | "23502") => "the table differs from the one that Tidegate created, so undo the schema change",
+        Some("42P01" | "42703" | "42P10" | "23502") => {
+            "the table differs from the one that Tidegate created, so undo the schema change"
+        }
         _ => GENERAL,
     }
 }
@@ -90,21 +77,21 @@ fn failed(config: &PostgresSink, action: &'static str) -> impl FnOnce(SessionErr
 
 struct Table {
     /// `None` while a background commit uses the session, and after a failure.
-    session: Option<Session>,
-    committing: Option<Underway<Committed>>,
-    commit: Arc<Commit>,
+    session: Option<DbSession>,
+    committing: Option<RunningQuery<CommitStats>>,
+    commit: Arc<Committer>,
     config: PostgresSink,
     rows: Rows,
 }
 
 impl Table {
-    fn session(&mut self) -> Result<Session, PostgresError> {
+    fn session(&mut self) -> Result<DbSession, PostgresError> {
         self.session.take().ok_or(SessionError::Closed).map_err(failed(&self.config, "cannot use the connection"))
     }
 }
 
 /// Checks that the database is reachable and accepts the credentials.
-pub async fn look(config: &PostgresSink) -> Result<(), PostgresError> {
+pub async fn check(config: &PostgresSink) -> Result<(), PostgresError> {
     session::connect(config).await.map(|_| ()).map_err(failed(config, "cannot connect"))
 }
 
@@ -115,10 +102,10 @@ pub fn open(
     lane: &str,
     runtime: &Handle,
     stopping: &CancellationToken,
-) -> Result<Opened, SinkError> {
+) -> Result<OpenOutcome, SinkError> {
     let (url, table) = (config.url.clone(), config.table.clone());
     let failed = |action| failed(config, action);
-    let mut session = Session::open(config, runtime, stopping).map_err(failed("cannot connect"))?;
+    let mut session = DbSession::open(config, runtime, stopping).map_err(failed("cannot connect"))?;
     let look =
         session.wait(async |client| Ok((schema::encoding(client).await?, schema::version(client, &table).await?)));
     let (encoding, version) = look.map_err(failed("cannot query the encoding"))?;
@@ -134,36 +121,36 @@ pub fn open(
         );
     }
     let prepared = session.wait(async |client| schema::prepare(client, &table).await);
-    if let Err(Newer(version)) = prepared.map_err(failed("cannot create the tables"))? {
-        return Err(PostgresError::Newer { url, table, version }.into());
+    if let Err(NewerSchemaError(version)) = prepared.map_err(failed("cannot create the tables"))? {
+        return Err(PostgresError::NewerSchema { url, table, version }.into());
     }
-    let claimed =
-        session.wait_until(Duration::ZERO, async |client| schema::claim(client, &table, subscription, lane).await);
+    let claimed = session
+        .wait_with_grace(Duration::ZERO, async |client| schema::lock_lane(client, &table, subscription, lane).await);
     let is_ours = match claimed {
         Err(SessionError::Database(e)) if e.code().is_some_and(|code| code.code() == LOCK_NOT_AVAILABLE) => false,
         claimed => claimed.map(|()| true).map_err(failed("cannot lock the lane"))?,
     };
-    let read = session.wait(async |client| schema::kept(client, &table, subscription, lane).await);
+    let read = session.wait(async |client| schema::load_checkpoint(client, &table, subscription, lane).await);
     let kept = read.map_err(failed("cannot read the checkpoint"))?;
-    let account = kept.map_or(Ok(Account::default()), |(head, streams)| Account::from_parts(head, &streams));
-    let account = account.map_err(|source| PostgresError::Account { url, table: table.clone(), source })?;
+    let account = kept.map_or(Ok(Checkpoint::default()), |(head, streams)| Checkpoint::from_parts(head, &streams));
+    let account = account.map_err(|source| PostgresError::Checkpoint { url, table: table.clone(), source })?;
     if !is_ours {
-        return Ok(Opened::Elsewhere(account));
+        return Ok(OpenOutcome::OwnedByOther(account));
     }
     let statements = session.wait(async |client| Statements::prepare(client, &table).await);
     let statements = statements.map_err(failed("cannot prepare the statements"))?;
-    let commit = Commit { statements, table, subscription: subscription.to_owned(), lane: lane.to_owned() };
+    let commit = Committer { statements, table, subscription: subscription.to_owned(), lane: lane.to_owned() };
     let (commit, config) = (Arc::new(commit), config.clone());
     let sink = Table { session: Some(session), committing: None, commit, config, rows: Rows::default() };
-    Ok(Opened::Here(Box::new(sink), account))
+    Ok(OpenOutcome::Owned(Box::new(sink), account))
 }
 
 impl LaneSink for Table {
-    fn takes_lines(&self) -> bool {
+    fn needs_lines(&self) -> bool {
         false
     }
 
-    fn is_here(&self) -> bool {
+    fn is_local(&self) -> bool {
         false
     }
 
@@ -180,7 +167,7 @@ impl LaneSink for Table {
     }
 
     /// Pings the database. The lane's lock ends with the session, so a lost session lets another process take over.
-    fn look(&mut self) -> Result<Option<Account>, SinkError> {
+    fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
         let mut session = self.session()?;
         let asked = session.wait(async |client| client.batch_execute("").await);
         asked.map_err(failed(&self.config, "cannot ping the server"))?;
@@ -188,10 +175,10 @@ impl LaneSink for Table {
         Ok(None)
     }
 
-    fn commit(&mut self, account: &Account) -> Result<Option<Committed>, SinkError> {
+    fn commit(&mut self, account: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
         let (session, commit) = (self.session()?, self.commit.clone());
-        let (batch, account) = (self.rows.take(), Kept::of(account));
-        let committing = session.begin(move |client| async move { commit.run(client, &batch, &account).await }.boxed());
+        let (batch, account) = (self.rows.take(), CheckpointRows::of(account));
+        let committing = session.spawn(move |client| async move { commit.run(client, &batch, &account).await }.boxed());
         self.committing = Some(committing);
         Ok(None)
     }
@@ -200,16 +187,16 @@ impl LaneSink for Table {
         self.committing.as_ref().is_some_and(|committing| !committing.is_finished())
     }
 
-    fn ended(&mut self) -> LocalBoxFuture<'_, ()> {
+    fn wait_for_commit(&mut self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
             if let Some(committing) = &mut self.committing {
-                committing.ended().await;
+                committing.finished().await;
             }
         })
     }
 
-    fn committed(&mut self) -> Result<Committed, SinkError> {
-        let Some(committing) = self.committing.take() else { return Ok(Committed::default()) };
+    fn finish_commit(&mut self) -> Result<CommitStats, SinkError> {
+        let Some(committing) = self.committing.take() else { return Ok(CommitStats::default()) };
         let (session, done) = committing.wait().map_err(failed(&self.config, "cannot store events"))?;
         self.session = Some(session);
         Ok(done)

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 
 use crate::audit::STREAM_BYTES_MAX;
-use crate::line::{self, Content};
+use crate::ndjson::{self, Content};
 use crate::sinks::Event;
 
 /// Column names, in the order in which each row lists its values.
@@ -51,10 +51,10 @@ impl Rows {
         let mut scratch = std::mem::take(&mut self.scratch);
         scratch.clear();
         match attributes.content(event.payload) {
-            Content::Nothing => {}
+            Content::Empty => {}
             Content::Json(json) => data = Some(json),
             Content::Text(text) => {
-                line::string(&mut scratch, text);
+                ndjson::string(&mut scratch, text);
                 data = Some(&scratch);
             }
             Content::Bytes(raw) => bytes = Some(raw),
@@ -62,7 +62,7 @@ impl Rows {
         self.field(data);
         self.hex(bytes);
         scratch.clear();
-        attributes.more(&mut scratch, event.payload);
+        attributes.write_extra(&mut scratch, event.payload);
         self.field(Some(&*scratch).filter(|more| !more.is_empty()));
         self.scratch = scratch;
         if let Some(last) = self.text.last_mut() {
@@ -141,11 +141,11 @@ impl Batch {
     pub fn columns(&self, row: usize) -> Vec<Option<Vec<u8>>> {
         let text = self.part(row..row + 1);
         let text = text.strip_suffix(b"\n").unwrap_or(&text);
-        text.split(|b| *b == b'\t').map(|field| (field != b"\\N").then(|| plain(field))).collect()
+        text.split(|b| *b == b'\t').map(|field| (field != b"\\N").then(|| unescape(field))).collect()
     }
 }
 
-fn plain(field: &[u8]) -> Vec<u8> {
+fn unescape(field: &[u8]) -> Vec<u8> {
     let (mut out, mut bytes) = (Vec::with_capacity(field.len()), field.iter());
     while let Some(&byte) = bytes.next() {
         let escaped = if byte == b'\\' { bytes.next() } else { None };
@@ -167,8 +167,8 @@ mod tests {
     use tidegate_pulsar::wire::Payload;
 
     use super::*;
-    use crate::line::{Attributes, Place};
-    use crate::store::{Entry, Position};
+    use crate::lane_writer::{Entry, Position};
+    use crate::ndjson::{Attributes, EventOrigin};
 
     fn row(properties: &[(&str, &str)], data: &[u8]) -> Vec<Option<String>> {
         let properties = properties.iter().map(|(k, v)| KeyValue { key: (*k).into(), value: (*v).into() }).collect();
@@ -176,7 +176,7 @@ mod tests {
         let payload = Payload { metadata, data: data.to_vec().into() };
         let attributes = Attributes::of(&payload);
         let (stream, seq) = attributes.position().unzip();
-        let place = Place { lane: "telemetry", stream, seq: seq.unwrap_or(0) };
+        let place = EventOrigin { lane: "telemetry", stream, seq: seq.unwrap_or(0) };
         let at = (3, Position { entry: Entry { ledger: 7, entry: 8 }, index: 9 });
         let mut rows = Rows::default();
         let event = Event { at, place, attributes: &attributes, payload: &payload, line: b"" };

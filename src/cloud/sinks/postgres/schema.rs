@@ -9,15 +9,15 @@ const VERSIONS: &str = "tidegate_schema";
 
 /// Name of the staging table for batches that contain already stored rows. It is private to each session and emptied by
 /// every commit.
-const ARRIVED: &str = "tidegate_arrived";
+const STAGING: &str = "tidegate_arrived";
 
 /// Advisory lock key that serializes schema migrations. The value is arbitrary but must not be used by other
 /// applications.
-const MAKING: i64 = 0x7469_6465_6761_7465;
+const MIGRATION_LOCK: i64 = 0x7469_6465_6761_7465;
 
 /// Schema migrations, one per version, with `{}` for the name of the events table. A released migration must never
 /// change.
-const STEPS: [&str; 1] = [r#"
+const MIGRATIONS: [&str; 1] = [r#"
 create table "{}" (
   node text not null, incarnation text not null, lane text not null, seq bigint not null,
   device text, type text, time timestamptz not null, received_at timestamptz not null default now(),
@@ -39,7 +39,7 @@ create table "{}_streams" (
 
 /// Error for tables whose schema version is newer than this build supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Newer(pub i32);
+pub struct NewerSchemaError(pub i32);
 
 /// Returns the character encoding of the database.
 pub async fn encoding(client: &Client) -> Result<String, Error> {
@@ -47,18 +47,18 @@ pub async fn encoding(client: &Client) -> Result<String, Error> {
 }
 
 /// Creates `table` and its companion tables, or migrates them to the latest schema version.
-pub async fn prepare(client: &Client, table: &str) -> Result<Result<(), Newer>, Error> {
-    let latest = STEPS.len() as i32;
+pub async fn prepare(client: &Client, table: &str) -> Result<Result<(), NewerSchemaError>, Error> {
+    let latest = MIGRATIONS.len() as i32;
     match version(client, table).await? {
         version if version == latest => return Ok(Ok(())),
-        version if version > latest => return Ok(Err(Newer(version))),
+        version if version > latest => return Ok(Err(NewerSchemaError(version))),
         _ => {}
     }
-    client.batch_execute(&format!("begin; select pg_advisory_xact_lock({MAKING})")).await?;
+    client.batch_execute(&format!("begin; select pg_advisory_xact_lock({MIGRATION_LOCK})")).await?;
     // Another lane may have migrated the tables while this one waited for the lock.
     let there = usize::try_from(version(client, table).await?).unwrap_or_default();
     let mut steps = format!("create table if not exists {VERSIONS} (name text primary key, version int not null);");
-    STEPS.iter().skip(there).for_each(|step| steps += &step.replace("{}", table));
+    MIGRATIONS.iter().skip(there).for_each(|step| steps += &step.replace("{}", table));
     steps += &format!(
         "insert into {VERSIONS} values ('{table}', {latest}) on conflict (name) do update set version = excluded.version"
     );
@@ -86,15 +86,15 @@ pub struct Statements {
     /// Copies rows into the staging table.
     pub copy: Statement,
     /// Inserts the staged rows that the events table does not contain yet.
-    pub take_over: Statement,
+    pub merge: Statement,
     /// Inserts a row into the `_rejected` table.
     pub reject: Statement,
     /// Upserts the checkpoint rows in the `_streams` table.
-    pub account: Statement,
+    pub checkpoint: Statement,
 }
 
 /// Statement that empties the staging table.
-pub const FORGET: &str = "delete from tidegate_arrived";
+pub const CLEAR_STAGING: &str = "delete from tidegate_arrived";
 
 impl Statements {
     /// Creates the session's staging table and prepares the statements.
@@ -102,13 +102,13 @@ impl Statements {
         let columns = COLUMNS.join(", ");
         client
             .batch_execute(&format!(
-                "create temp table {ARRIVED} on commit delete rows as select {columns} from \"{table}\" with no data"
+                "create temp table {STAGING} on commit delete rows as select {columns} from \"{table}\" with no data"
             ))
             .await?;
         let store = format!("copy \"{table}\" ({columns}) from stdin");
-        let copy = format!("copy {ARRIVED} ({columns}) from stdin");
+        let copy = format!("copy {STAGING} ({columns}) from stdin");
         let take_over = format!(
-            "insert into \"{table}\" ({columns}) select {columns} from {ARRIVED} \
+            "insert into \"{table}\" ({columns}) select {columns} from {STAGING} \
              on conflict (node, incarnation, lane, seq) do nothing"
         );
         // The caller sanitizes the text columns, so no event content can make this insert fail.
@@ -131,21 +131,21 @@ impl Statements {
         Ok(Self {
             store: client.prepare(&store).await?,
             copy: client.prepare(&copy).await?,
-            take_over: client.prepare(&take_over).await?,
+            merge: client.prepare(&take_over).await?,
             reject: client.prepare(&reject).await?,
-            account: client.prepare(&account).await?,
+            checkpoint: client.prepare(&account).await?,
         })
     }
 }
 
 /// Acquires the advisory lock that makes this session the only writer of the lane. Waits for up to `lock_timeout`.
-pub async fn claim(client: &Client, table: &str, subscription: &str, lane: &str) -> Result<(), Error> {
+pub async fn lock_lane(client: &Client, table: &str, subscription: &str, lane: &str) -> Result<(), Error> {
     let name = format!("{table} {subscription} {lane}");
     client.execute("select pg_advisory_lock(hashtextextended($1, 0))", &[&name]).await.map(|_| ())
 }
 
 /// Loads the last checkpoint of `lane` as its serialized header and streams.
-pub async fn kept(
+pub async fn load_checkpoint(
     client: &Client,
     table: &str,
     subscription: &str,

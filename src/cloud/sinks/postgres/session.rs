@@ -21,14 +21,14 @@ use tidegate_common::sys::tasks;
 use tidegate_config::cloud::PostgresSink;
 
 /// Timeout for connecting to one address.
-const CONNECT_MAX: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Overall timeout for opening a connection, including all addresses, TLS and authentication.
-const OPEN_MAX: Duration = Duration::from_secs(30);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Time after which the server counts as dead if it acknowledges no data, or misses three TCP keepalive probes sent 10
 /// s apart.
-const PEER_MAX: Duration = Duration::from_secs(30);
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Settings applied at the start of every session.
 ///
@@ -44,11 +44,11 @@ const SETTINGS: &str = "set lock_timeout = '10s'; set statement_timeout = '5min'
 
 /// Client-side timeout for a response. It exceeds `statement_timeout`, so it only fires if the server is connected but
 /// hung.
-const ANSWER_MAX: Duration = Duration::from_secs(330);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(330);
 
 /// Time allowed for remaining database work after shutdown starts. It is shorter than the time that consumers wait for
 /// the last commit.
-const LAST_MAX: Duration = Duration::from_secs(8);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(8);
 
 /// Maximum length in bytes of a password read from a file.
 const PASSWORD_BYTES_MAX: usize = 4096;
@@ -57,46 +57,43 @@ const PASSWORD_BYTES_MAX: usize = 4096;
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
     #[error("cannot read [[sink]] password_file {}: {reason}", path.display())]
-    Password {
-        path: PathBuf,
-        reason: String,
-    },
+    Password { path: PathBuf, reason: String },
     #[error("{0}; check ca_file of the [[sink]]")]
     Trust(#[from] TlsError),
     /// An error from the server or from `tokio-postgres`.
-    #[error("{}", words(.0))]
+    #[error("{}", error_text(.0))]
     Database(#[from] Error),
     #[error("the PostgreSQL server closed the connection")]
     Closed,
     #[error("the process is shutting down and PostgreSQL has not responded yet")]
-    Ending,
+    ShuttingDown,
     #[error("the PostgreSQL server did not respond within {} s", .0.as_secs())]
-    Silent(Duration),
+    Timeout(Duration),
 }
 
 /// Future that performs the I/O of a connection until the connection closes.
 type Driver = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 
 /// A PostgreSQL connection with a blocking API. It must be discarded after any error.
-pub struct Session {
+pub struct DbSession {
     client: Client,
     // Polled only while a request is pending, because the server sends nothing important unprompted.
     driver: Driver,
     runtime: Handle,
-    ending: Ending,
+    shutdown: ShutdownTimer,
 }
 
 /// Tracks the grace period that database work gets during shutdown.
-struct Ending {
-    asked: CancellationToken,
+struct ShutdownTimer {
+    requested: CancellationToken,
     /// Time at which the shutdown request was first observed.
     since: OnceLock<Instant>,
 }
 
-impl Ending {
+impl ShutdownTimer {
     /// Completes when the grace period `last` has passed since shutdown was requested.
     async fn after(&self, last: Duration) {
-        self.asked.cancelled().await;
+        self.requested.cancelled().await;
         sleep_until(*self.since.get_or_init(Instant::now) + last).await;
     }
 }
@@ -104,99 +101,99 @@ impl Ending {
 /// Connects to the database. Reads the password and CA files on every call, so that rotated files take effect.
 pub async fn connect(sink: &PostgresSink) -> Result<(Client, Driver), SessionError> {
     let mut config: Config = sink.url.parse()?;
-    config.application_name("tidegate").connect_timeout(CONNECT_MAX).tcp_user_timeout(PEER_MAX);
-    config.keepalives_idle(PEER_MAX / 3).keepalives_interval(PEER_MAX / 3).keepalives_retries(3);
+    config.application_name("tidegate").connect_timeout(CONNECT_TIMEOUT).tcp_user_timeout(DEAD_PEER_TIMEOUT);
+    config.keepalives_idle(DEAD_PEER_TIMEOUT / 3).keepalives_interval(DEAD_PEER_TIMEOUT / 3).keepalives_retries(3);
     if let Some(password) = password(sink)? {
         config.password(password);
     }
     let tls = Tls(tls::client(sink.ca_file.as_deref())?);
-    let connected = tokio::time::timeout(OPEN_MAX, config.connect(tls)).await;
-    let (client, connection) = connected.map_err(|_| SessionError::Silent(OPEN_MAX))??;
+    let connected = tokio::time::timeout(OPEN_TIMEOUT, config.connect(tls)).await;
+    let (client, connection) = connected.map_err(|_| SessionError::Timeout(OPEN_TIMEOUT))??;
     Ok((client, Box::pin(connection)))
 }
 
-impl Session {
+impl DbSession {
     /// Connects and applies [`SETTINGS`], blocking the calling thread.
     pub fn open(sink: &PostgresSink, runtime: &Handle, stopping: &CancellationToken) -> Result<Self, SessionError> {
         let (client, driver) = runtime.block_on(async {
             tokio::select! {
                 connected = connect(sink) => connected,
-                () = stopping.cancelled() => Err(SessionError::Ending),
+                () = stopping.cancelled() => Err(SessionError::ShuttingDown),
             }
         })?;
-        let ending = Ending { asked: stopping.clone(), since: OnceLock::new() };
-        let mut session = Self { client, driver, runtime: runtime.clone(), ending };
+        let shutdown = ShutdownTimer { requested: stopping.clone(), since: OnceLock::new() };
+        let mut session = Self { client, driver, runtime: runtime.clone(), shutdown };
         session.wait(async |client| client.batch_execute(SETTINGS).await)?;
         Ok(session)
     }
 
     /// Runs `work` on the connection and blocks until it completes.
     pub fn wait<T>(&mut self, work: impl AsyncFnOnce(&Client) -> Result<T, Error>) -> Result<T, SessionError> {
-        self.wait_until(LAST_MAX, work)
+        self.wait_with_grace(SHUTDOWN_GRACE, work)
     }
 
     /// Like [`DbSession::wait`], but with `last` as the grace period during shutdown.
-    pub fn wait_until<T>(
+    pub fn wait_with_grace<T>(
         &mut self,
         last: Duration,
         work: impl AsyncFnOnce(&Client) -> Result<T, Error>,
     ) -> Result<T, SessionError> {
-        let Self { client, driver, runtime, ending } = self;
-        runtime.block_on(until((driver, ending), last, work(client)))
+        let Self { client, driver, runtime, shutdown: ending } = self;
+        runtime.block_on(drive((driver, ending), last, work(client)))
     }
 
     /// Runs `work` in the background. [`RunningQuery::wait`] returns the session.
-    pub fn begin<T: Send + 'static>(
+    pub fn spawn<T: Send + 'static>(
         mut self,
         work: impl for<'c> FnOnce(&'c Client) -> BoxFuture<'c, Result<T, Error>> + Send + 'static,
-    ) -> Underway<T> {
+    ) -> RunningQuery<T> {
         let runtime = self.runtime.clone();
-        let task = tasks::answer(&runtime, async move {
-            let Self { client, driver, ending, .. } = &mut self;
-            let done = until((driver, ending), LAST_MAX, work(client)).await?;
+        let task = tasks::spawn_for_result(&runtime, async move {
+            let Self { client, driver, shutdown: ending, .. } = &mut self;
+            let done = drive((driver, ending), SHUTDOWN_GRACE, work(client)).await?;
             Ok((self, done))
         });
-        Underway { task, ended: None, runtime }
+        RunningQuery { task, result: None, runtime }
     }
 }
 
 /// The session and the output of a background query.
-type Done<T> = Result<(Session, T), SessionError>;
+type QueryResult<T> = Result<(DbSession, T), SessionError>;
 
 /// Background work that owns the session. Dropping it aborts the work and closes the connection.
-pub struct Underway<T> {
-    task: AbortOnDropHandle<Done<T>>,
+pub struct RunningQuery<T> {
+    task: AbortOnDropHandle<QueryResult<T>>,
     /// Result saved by [`RunningQuery::finished`], because the task yields it only once.
-    ended: Option<Result<Done<T>, JoinError>>,
+    result: Option<Result<QueryResult<T>, JoinError>>,
     runtime: Handle,
 }
 
-impl<T> Underway<T> {
+impl<T> RunningQuery<T> {
     pub fn is_finished(&self) -> bool {
         self.task.is_finished()
     }
 
     /// Waits until the work has finished. Cancel safe.
-    pub async fn ended(&mut self) {
-        if self.ended.is_none() {
-            self.ended = Some((&mut self.task).await);
+    pub async fn finished(&mut self) {
+        if self.result.is_none() {
+            self.result = Some((&mut self.task).await);
         }
     }
 
     /// Blocks until the work has finished, and returns the session with the result.
-    pub fn wait(self) -> Done<T> {
-        let Self { task, ended, runtime } = self;
+    pub fn wait(self) -> QueryResult<T> {
+        let Self { task, result: ended, runtime } = self;
         match ended.unwrap_or_else(|| runtime.block_on(task)) {
             Ok(done) => done,
             Err(e) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),
-            Err(_) => Err(SessionError::Ending),
+            Err(_) => Err(SessionError::ShuttingDown),
         }
     }
 }
 
 /// Awaits `work` while driving the connection. `last` is the grace period during shutdown.
-async fn until<T>(
-    (driver, ending): (&mut Driver, &Ending),
+async fn drive<T>(
+    (driver, ending): (&mut Driver, &ShutdownTimer),
     last: Duration,
     work: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, SessionError> {
@@ -205,8 +202,8 @@ async fn until<T>(
         done = work => Ok(done?),
         // `work` would only report a closed connection, whereas the driver knows the cause.
         ended = driver => Err(ended.err().map_or(SessionError::Closed, SessionError::Database)),
-        () = tokio::time::sleep(ANSWER_MAX) => Err(SessionError::Silent(ANSWER_MAX)),
-        () = ending.after(last) => Err(SessionError::Ending),
+        () = tokio::time::sleep(RESPONSE_TIMEOUT) => Err(SessionError::Timeout(RESPONSE_TIMEOUT)),
+        () = ending.after(last) => Err(SessionError::ShuttingDown),
     }
 }
 
@@ -217,14 +214,16 @@ fn password(sink: &PostgresSink) -> Result<Option<String>, SessionError> {
     let text = std::fs::read_to_string(path).map_err(|e| failed(e.to_string()))?;
     match text.trim_end_matches(['\r', '\n']) {
         password if password.is_empty() || password.len() > PASSWORD_BYTES_MAX || password.contains('\n') => {
-            Err(failed(format!("the file must contain only the password, on one line of at most {PASSWORD_BYTES_MAX} bytes")))
+            Err(failed(format!(
+                "the file must contain only the password, on one line of at most {PASSWORD_BYTES_MAX} bytes"
+            )))
         }
         password => Ok(Some(password.to_owned())),
     }
 }
 
 /// Formats a PostgreSQL error on one line, with its detail, hint and SQLSTATE.
-pub fn words(error: &Error) -> String {
+pub fn error_text(error: &Error) -> String {
     let Some(told) = error.as_db_error() else {
         // `tokio-postgres` leaves the cause out of its own message.
         return error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"));

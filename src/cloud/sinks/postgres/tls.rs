@@ -18,45 +18,45 @@ use tokio_rustls::TlsConnector;
 pub struct Tls(pub Arc<ClientConfig>);
 
 /// TLS connector for one server name.
-pub struct Named(TlsConnector, ServerName<'static>);
+pub struct HostConnector(TlsConnector, ServerName<'static>);
 
-pub struct Encrypted(tokio_rustls::client::TlsStream<Socket>);
+pub struct PostgresTlsStream(tokio_rustls::client::TlsStream<Socket>);
 
 impl MakeTlsConnect<Socket> for Tls {
-    type Stream = Encrypted;
-    type TlsConnect = Named;
+    type Stream = PostgresTlsStream;
+    type TlsConnect = HostConnector;
     type Error = InvalidDnsNameError;
 
-    fn make_tls_connect(&mut self, name: &str) -> Result<Named, InvalidDnsNameError> {
+    fn make_tls_connect(&mut self, name: &str) -> Result<HostConnector, InvalidDnsNameError> {
         // Unix sockets have no host name and never use TLS, so this placeholder is not used.
         let name = if name.is_empty() { "localhost" } else { name };
-        Ok(Named(self.0.clone().into(), ServerName::try_from(name.to_owned())?))
+        Ok(HostConnector(self.0.clone().into(), ServerName::try_from(name.to_owned())?))
     }
 }
 
-impl TlsConnect<Socket> for Named {
-    type Stream = Encrypted;
+impl TlsConnect<Socket> for HostConnector {
+    type Stream = PostgresTlsStream;
     type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<Encrypted>>;
+    type Future = BoxFuture<'static, io::Result<PostgresTlsStream>>;
 
     fn connect(self, stream: Socket) -> Self::Future {
-        Box::pin(async move { self.0.connect(self.1, stream).await.map(Encrypted) })
+        Box::pin(async move { self.0.connect(self.1, stream).await.map(PostgresTlsStream) })
     }
 }
 
-impl TlsStream for Encrypted {
+impl TlsStream for PostgresTlsStream {
     fn channel_binding(&self) -> ChannelBinding {
         ChannelBinding::none()
     }
 }
 
-impl AsyncRead for Encrypted {
+impl AsyncRead for PostgresTlsStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_read(cx, buf)
     }
 }
 
-impl AsyncWrite for Encrypted {
+impl AsyncWrite for PostgresTlsStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, buf)
     }

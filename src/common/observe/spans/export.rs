@@ -17,8 +17,8 @@ use ureq::Agent;
 use ureq::http::HeaderMap;
 use ureq::http::header::RETRY_AFTER;
 
-use super::otlp::{self, Sender};
-use super::{Collector, Ended, Outlet, Trust};
+use super::otlp::{self, ServiceIdentity};
+use super::{Collector, FinishedSpan, SpanQueue, TlsConfigLoader};
 use crate::observe::metrics::Metrics;
 use crate::sys::clock::Clock;
 use crate::sys::files;
@@ -32,22 +32,22 @@ const QUEUE_MAX: usize = 8192;
 const REQUEST_MAX: usize = 512;
 
 /// How long to wait for more spans before a partial batch is sent.
-const GATHER: Duration = Duration::from_secs(1);
+const BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// Timeout for one export request to the collector.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Delay before a failed export request is retried.
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Upper limit for the collector's `Retry-After`. Spans are dropped if the queue fills up during the wait.
-const AGAIN_MAX: Duration = Duration::from_secs(300);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 
 /// Maximum number of bytes read from a response body, which only holds a count and a short message.
-const ANSWER_BYTES_MAX: u64 = 4096;
+const RESPONSE_BYTES_MAX: u64 = 4096;
 
 /// The process-wide span queue, set once by [`start`].
-pub static OUTLET: OnceLock<Outlet> = OnceLock::new();
+pub static SPAN_QUEUE: OnceLock<SpanQueue> = OnceLock::new();
 
 /// Spawns the export task, unless no collector is configured or the task is already running.
 pub fn start(tasks: &Tasks, collector: Collector, clock: &Clock, metrics: &Metrics) {
@@ -56,53 +56,58 @@ pub fn start(tasks: &Tasks, collector: Collector, clock: &Clock, metrics: &Metri
     let (sent, dropped) = (Counter::default(), Counter::default());
     // The float-to-integer cast saturates, so a sample rate of 1.0 is safe.
     let sampled_below = (collector.sample * u64::MAX as f64) as u64;
-    let outlet = Outlet { queue, dropped: dropped.clone(), clock: clock.clone(), sampled_below };
-    if OUTLET.set(outlet).is_err() {
+    let outlet = SpanQueue { queue, dropped: dropped.clone(), clock: clock.clone(), sampled_below };
+    if SPAN_QUEUE.set(outlet).is_err() {
         return;
     }
     metrics.register(|r| {
         r.register("spans_sent", "Spans accepted by the OpenTelemetry collector (trace.otlp)", sent.clone());
-        r.register("spans_dropped", "Spans dropped because the collector was too slow or rejected them", dropped.clone());
+        r.register(
+            "spans_dropped",
+            "Spans dropped because the collector was too slow or rejected them",
+            dropped.clone(),
+        );
     });
-    tasks.spawn("spans", Export::new(&url, collector, sent, dropped).run(spans, tasks.stopping().clone()));
+    tasks.spawn("spans", Exporter::new(&url, collector, sent, dropped).run(spans, tasks.stopping().clone()));
 }
 
-struct Export {
+struct Exporter {
     /// The HTTP client, reused while requests succeed. It is rebuilt after a failure, which rereads the CA file.
     agent: Option<Agent>,
     collector: Arc<Collector>,
     url: String,
-    sender: Sender,
+    sender: ServiceIdentity,
     sent: Counter,
     dropped: Counter,
     /// Whether the collector is unreachable and this has already been logged.
-    silent: bool,
+    unreachable: bool,
     /// Whether the collector has permanently rejected spans and this has already been logged.
-    refusing: bool,
+    rejecting: bool,
 }
 
 /// The reason an export request failed.
-enum Failure {
+enum ExportError {
     /// A temporary failure: retry the request after the given delay.
-    ForNow(String, Duration),
+    Transient(String, Duration),
     /// The given number of spans was rejected permanently, and the rest was accepted.
-    ForGood(String, usize),
+    Permanent(String, usize),
 }
 
-impl Export {
+impl Exporter {
     fn new(url: &str, collector: Collector, sent: Counter, dropped: Counter) -> Self {
         let url = format!("{url}{}", otlp::PATH);
-        let sender = Sender { service: format!("tidegate-{}", collector.mode), instance: collector.instance.clone() };
+        let sender =
+            ServiceIdentity { service: format!("tidegate-{}", collector.mode), instance: collector.instance.clone() };
         let collector = Arc::new(collector);
-        Self { agent: None, collector, url, sender, sent, dropped, silent: false, refusing: false }
+        Self { agent: None, collector, url, sender, sent, dropped, unreachable: false, rejecting: false }
     }
 
-    async fn run(mut self, mut queue: mpsc::Receiver<Ended>, stop: CancellationToken) -> Result<(), Infallible> {
+    async fn run(mut self, mut queue: mpsc::Receiver<FinishedSpan>, stop: CancellationToken) -> Result<(), Infallible> {
         let mut spans = Vec::with_capacity(REQUEST_MAX);
         while !stop.is_cancelled() {
             tokio::select! {
                 () = stop.cancelled() => break,
-                () = gather(&mut queue, &mut spans) => {}
+                () = collect_batch(&mut queue, &mut spans) => {}
             }
             while let Some(wait) = self.send(&mut spans).await {
                 tokio::select! {
@@ -126,30 +131,34 @@ impl Export {
 
     /// Sends one batch of spans. Returns the retry delay after a temporary failure, or `None` once the batch is
     /// accepted or dropped.
-    async fn send(&mut self, spans: &mut Vec<Ended>) -> Option<Duration> {
+    async fn send(&mut self, spans: &mut Vec<FinishedSpan>) -> Option<Duration> {
         let (agent, collector, url) = (self.agent.take(), self.collector.clone(), self.url.clone());
         let (body, count) = (otlp::request(&self.sender, spans), spans.len());
         let posted = tokio::task::spawn_blocking(move || {
-            let agent = agent.map_or_else(|| client(&collector.trust), Ok)?;
+            let agent = agent.map_or_else(|| client(&collector.load_tls), Ok)?;
             post(&agent, &url, collector.token_file.as_deref(), &body, count).map(|()| agent)
         });
-        let refused = match posted.await.unwrap_or_else(|e| Err(Failure::ForGood(e.to_string(), count))) {
+        let refused = match posted.await.unwrap_or_else(|e| Err(ExportError::Permanent(e.to_string(), count))) {
             Ok(agent) => {
                 self.agent = Some(agent);
-                let (silent, refusing) = (take(&mut self.silent), take(&mut self.refusing));
+                let (silent, refusing) = (take(&mut self.unreachable), take(&mut self.rejecting));
                 if silent || refusing {
                     tracing::info!(url = self.url, "the trace collector is accepting spans again");
                 }
                 0
             }
-            Err(Failure::ForNow(reason, wait)) => {
-                if !replace(&mut self.silent, true) {
-                    tracing::warn!(url = self.url, reason, "cannot send spans to the trace collector; events are not affected");
+            Err(ExportError::Transient(reason, wait)) => {
+                if !replace(&mut self.unreachable, true) {
+                    tracing::warn!(
+                        url = self.url,
+                        reason,
+                        "cannot send spans to the trace collector; events are not affected"
+                    );
                 }
                 return Some(wait);
             }
-            Err(Failure::ForGood(reason, refused)) => {
-                if !replace(&mut self.refusing, true) {
+            Err(ExportError::Permanent(reason, refused)) => {
+                if !replace(&mut self.rejecting, true) {
                     tracing::warn!(
                         url = self.url,
                         reason,
@@ -169,53 +178,55 @@ impl Export {
 }
 
 /// Waits for the first span, then collects more until the batch is full or [`BATCH_DELAY`] has passed.
-async fn gather(queue: &mut mpsc::Receiver<Ended>, spans: &mut Vec<Ended>) {
+async fn collect_batch(queue: &mut mpsc::Receiver<FinishedSpan>, spans: &mut Vec<FinishedSpan>) {
     if spans.is_empty() && queue.recv_many(spans, REQUEST_MAX).await == 0 {
         // The sender lives in a static, so the channel is never closed.
         return std::future::pending().await;
     }
     let more =
         async { while spans.len() < REQUEST_MAX && queue.recv_many(spans, REQUEST_MAX - spans.len()).await > 0 {} };
-    let _ = timeout(GATHER, more).await;
+    let _ = timeout(BATCH_DELAY, more).await;
 }
 
-fn client(trust: &Trust) -> Result<Agent, Failure> {
+fn client(trust: &TlsConfigLoader) -> Result<Agent, ExportError> {
     let agent = Agent::config_builder()
-        .tls_config(trust().map_err(for_now)?)
+        .tls_config(trust().map_err(transient)?)
         .http_status_as_error(false)
         // A redirect would turn the POST into a GET without the spans, and its response would be mistaken for success.
         .max_redirects(0)
-        .timeout_global(Some(ANSWER_MAX))
+        .timeout_global(Some(REQUEST_TIMEOUT))
         .build();
     Ok(agent.into())
 }
 
-fn for_now(reason: String) -> Failure {
-    Failure::ForNow(reason, AGAIN)
+fn transient(reason: String) -> ExportError {
+    ExportError::Transient(reason, RETRY_DELAY)
 }
 
-fn post(agent: &Agent, url: &str, token_file: Option<&Path>, body: &[u8], spans: usize) -> Result<(), Failure> {
+fn post(agent: &Agent, url: &str, token_file: Option<&Path>, body: &[u8], spans: usize) -> Result<(), ExportError> {
     // OTLP requires every collector to accept gzip ("Protocol Details").
     let mut packed = Vec::new();
-    io::copy(&mut GzEncoder::new(body, Compression::fast()), &mut packed).map_err(|e| for_now(e.to_string()))?;
+    io::copy(&mut GzEncoder::new(body, Compression::fast()), &mut packed).map_err(|e| transient(e.to_string()))?;
     let mut request = agent.post(url).header("content-type", "application/x-protobuf");
     if let Some(path) = token_file {
-        request = request.header("authorization", authorization(path).map_err(for_now)?);
+        request = request.header("authorization", authorization(path).map_err(transient)?);
     }
     let answer = request.header("content-encoding", "gzip").send(&packed[..]);
-    let mut answer = answer.map_err(|e| for_now(e.to_string()))?;
+    let mut answer = answer.map_err(|e| transient(e.to_string()))?;
     // The status code decides the outcome even if the body cannot be read.
-    let said = answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_vec().unwrap_or_default();
+    let said = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().unwrap_or_default();
     match answer.status().as_u16() {
-        200..=299 => match otlp::left_out(&said) {
-            Some((refused, reason)) => Err(Failure::ForGood(reason, refused.min(spans))),
+        200..=299 => match otlp::rejected_spans(&said) {
+            Some((refused, reason)) => Err(ExportError::Permanent(reason, refused.min(spans))),
             None => Ok(()),
         },
         // The status codes that OTLP defines as retryable ("Retryable Response Codes").
-        status @ (429 | 502..=504) => Err(Failure::ForNow(format!("the collector returned HTTP {status}"), wait(answer.headers()))),
+        status @ (429 | 502..=504) => {
+            Err(ExportError::Transient(format!("the collector returned HTTP {status}"), retry_after(answer.headers())))
+        }
         status => {
-            let reason = otlp::refusal(&said).map_or_else(String::new, |reason| format!(": {reason}"));
-            Err(Failure::ForGood(format!("the collector returned HTTP {status}{reason}"), spans))
+            let reason = otlp::error_message(&said).map_or_else(String::new, |reason| format!(": {reason}"));
+            Err(ExportError::Permanent(format!("the collector returned HTTP {status}{reason}"), spans))
         }
     }
 }
@@ -231,9 +242,9 @@ fn authorization(token_file: &Path) -> Result<String, String> {
 
 /// Returns the retry delay from the collector's `Retry-After` header, clamped to the allowed range (OTLP, "OTLP/HTTP
 /// Throttling").
-fn wait(headers: &HeaderMap) -> Duration {
+fn retry_after(headers: &HeaderMap) -> Duration {
     let seconds = headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.trim().parse::<u64>().ok());
-    seconds.map_or(AGAIN, Duration::from_secs).clamp(AGAIN, AGAIN_MAX)
+    seconds.map_or(RETRY_DELAY, Duration::from_secs).clamp(RETRY_DELAY, RETRY_DELAY_MAX)
 }
 
 #[cfg(test)]
@@ -247,7 +258,7 @@ mod tests {
     use rustls::{ServerConfig, ServerConnection, StreamOwned};
     use rustls_pki_types::PrivateKeyDer;
 
-    use super::super::{Facts, Step, Subject};
+    use super::super::{SpanStart, Step, TracedEvent};
     use super::*;
     use crate::security::tls;
     use crate::sys::tasks::thread;
@@ -266,29 +277,36 @@ mod tests {
     }
 
     fn collector(ca_file: Option<PathBuf>, token_file: Option<PathBuf>) -> Collector {
-        let trust = Box::new(move || tls::web(ca_file.as_deref()).map_err(|e| e.to_string()));
-        Collector { url: None, token_file, trust, sample: 0.0, mode: "edge", instance: "press-7".to_owned() }
+        let load_tls = Box::new(move || tls::web(ca_file.as_deref()).map_err(|e| e.to_string()));
+        Collector { url: None, token_file, load_tls, sample: 0.0, mode: "edge", instance: "press-7".to_owned() }
     }
 
     /// Returns an exporter whose fake collector sends each of `answers` on its own connection.
-    fn export(answers: Vec<String>) -> Export {
+    fn export(answers: Vec<String>) -> Exporter {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let answer = move |text: String| drop(take_one(listener.accept().unwrap().0, &text));
         thread("collector", move || answers.into_iter().for_each(answer)).unwrap();
-        Export::new(&url, collector(None, None), Counter::default(), Counter::default())
+        Exporter::new(&url, collector(None, None), Counter::default(), Counter::default())
     }
 
     fn answer(head: &str, body: &str) -> String {
         format!("HTTP/1.1 {head}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len())
     }
 
-    fn two_spans() -> Vec<Ended> {
+    fn two_spans() -> Vec<FinishedSpan> {
         let traceparent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
         let span = |id| {
-            let subject = Subject { traceparent, tracestate: None, id, source: "urn:test", ty: "reading" };
-            let facts = Facts::new(Step::Ingest, subject).unwrap();
-            Ended { facts, lane: "telemetry".to_owned(), seq: None, error: None, at_ns: 1, took: Duration::ZERO }
+            let subject = TracedEvent { traceparent, tracestate: None, id, source: "urn:test", ty: "reading" };
+            let start = SpanStart::new(Step::Ingest, subject).unwrap();
+            FinishedSpan {
+                start,
+                lane: "telemetry".to_owned(),
+                seq: None,
+                error: None,
+                end_ns: 1,
+                duration: Duration::ZERO,
+            }
         };
         vec![span("1"), span("2")]
     }
@@ -297,9 +315,9 @@ mod tests {
     async fn a_busy_collector_is_asked_again_when_it_says() {
         for (head, wait) in [
             ("429 Too Many Requests\r\nretry-after: 15", Duration::from_secs(15)),
-            ("503 Service Unavailable\r\nretry-after: 0", AGAIN),
-            ("503 Service Unavailable\r\nretry-after: 86400", AGAIN_MAX),
-            ("503 Service Unavailable", AGAIN),
+            ("503 Service Unavailable\r\nretry-after: 0", RETRY_DELAY),
+            ("503 Service Unavailable\r\nretry-after: 86400", RETRY_DELAY_MAX),
+            ("503 Service Unavailable", RETRY_DELAY),
         ] {
             let (mut export, mut spans) = (export(vec![answer(head, "")]), two_spans());
             assert_eq!(export.send(&mut spans).await, Some(wait), "{head}");
@@ -330,10 +348,10 @@ mod tests {
         let [ca_file, token_file] = ["ca.pem", "token"].map(|name| dir.path().join(name));
         let collector = collector(Some(ca_file.clone()), Some(token_file.clone()));
         let (mut export, mut spans) =
-            (Export::new(&url, collector, Counter::default(), Counter::default()), two_spans());
-        assert_eq!(export.send(&mut spans).await, Some(AGAIN), "the authority is not there yet");
+            (Exporter::new(&url, collector, Counter::default(), Counter::default()), two_spans());
+        assert_eq!(export.send(&mut spans).await, Some(RETRY_DELAY), "the authority is not there yet");
         std::fs::write(&ca_file, made.cert.pem()).unwrap();
-        assert_eq!((export.send(&mut spans).await, spans.len()), (Some(AGAIN), 2), "nor is the token");
+        assert_eq!((export.send(&mut spans).await, spans.len()), (Some(RETRY_DELAY), 2), "nor is the token");
         for (content, shown) in [("abc.def\n", "Bearer abc.def"), ("Basic bWU6cHc=\n", "Basic bWU6cHc=")] {
             std::fs::write(&token_file, content).unwrap();
             let (mut spans, mut body) = (two_spans(), Vec::new());

@@ -48,7 +48,7 @@ pub struct Collector {
     /// File with the credentials for the collector (`trace.token_file`).
     pub token_file: Option<PathBuf>,
     /// Builds the TLS configuration used to verify the collector's certificate.
-    pub trust: Trust,
+    pub load_tls: TlsConfigLoader,
     /// Fraction of untraced events for which a new trace is started (`trace.sample`).
     pub sample: f64,
     /// The kind of process, `edge` or `cloud`, used in `service.name`.
@@ -58,12 +58,12 @@ pub struct Collector {
 }
 
 /// Callback that reads `trace.ca_file` and returns a TLS configuration or an error message.
-pub type Trust = Box<dyn Fn() -> Result<TlsConfig, String> + Send + Sync>;
+pub type TlsConfigLoader = Box<dyn Fn() -> Result<TlsConfig, String> + Send + Sync>;
 
 /// Queue to the export task. It never blocks: a new span either reserves a slot or is dropped.
 #[derive(Debug)]
-pub struct Outlet {
-    queue: mpsc::Sender<Ended>,
+pub struct SpanQueue {
+    queue: mpsc::Sender<FinishedSpan>,
     dropped: Counter,
     clock: Clock,
     /// Sampling threshold: an untraced event starts a trace if a random `u64` is below this value.
@@ -73,17 +73,17 @@ pub struct Outlet {
 /// An open span. It is discarded if it is dropped without a call to [`Span::end`].
 #[derive(Debug)]
 pub struct Span {
-    facts: Facts,
-    begun: Instant,
+    start: SpanStart,
+    started: Instant,
     clock: Clock,
-    place: mpsc::OwnedPermit<Ended>,
+    slot: mpsc::OwnedPermit<FinishedSpan>,
 }
 
 /// The IDs and attributes of a span that are known when it starts.
 #[derive(Clone, Debug, PartialEq)]
-struct Facts {
+struct SpanStart {
     step: Step,
-    place: TraceParent,
+    context: TraceParent,
     parent: Option<[u8; 8]>,
     tracestate: String,
     id: String,
@@ -94,18 +94,18 @@ struct Facts {
 /// A finished span that is waiting for export.
 #[derive(Debug)]
 #[cfg_attr(not(feature = "otlp"), allow(dead_code))] // only the exporter reads the fields
-pub struct Ended {
-    facts: Facts,
+pub struct FinishedSpan {
+    start: SpanStart,
     lane: String,
     seq: Option<u64>,
     error: Option<String>,
-    at_ns: u64,
-    took: Duration,
+    end_ns: u64,
+    duration: Duration,
 }
 
 /// The trace context and identifying attributes of the event that a span describes.
 #[derive(Clone, Copy, Debug)]
-pub struct Subject<'a> {
+pub struct TracedEvent<'a> {
     /// The `traceparent` passed on by the previous step.
     pub traceparent: &'a str,
     pub tracestate: Option<&'a str>,
@@ -123,18 +123,18 @@ pub fn start(tasks: &Tasks, collector: Collector, clock: &Clock, metrics: &Metri
 }
 
 #[cfg(feature = "otlp")]
-fn outlet() -> Option<&'static Outlet> {
-    export::OUTLET.get()
+fn span_queue() -> Option<&'static SpanQueue> {
+    export::SPAN_QUEUE.get()
 }
 
 #[cfg(not(feature = "otlp"))]
-const fn outlet() -> Option<&'static Outlet> {
+const fn span_queue() -> Option<&'static SpanQueue> {
     None
 }
 
 /// Starts a new trace for an untraced event, with the probability set by `trace.sample`.
 pub fn sample(event: &Event) -> Option<TraceContext> {
-    let outlet = outlet().filter(|outlet| outlet.sampled_below > 0)?;
+    let outlet = span_queue().filter(|outlet| outlet.sampled_below > 0)?;
     (random::bits() < outlet.sampled_below).then(|| {
         let mut trace = [0; 16];
         trace[..8].copy_from_slice(&random::bits().to_be_bytes());
@@ -146,34 +146,34 @@ pub fn sample(event: &Event) -> Option<TraceContext> {
 
 /// Starts the ingest span of an event, if its trace is sampled.
 pub fn ingest(event: &Event) -> Option<Span> {
-    outlet()?;
-    let subject = Subject::of(event.extensions.iter().map(|(name, value)| (name.as_str(), value.as_str())))?;
-    begin(Step::Ingest, Subject { id: &event.id, source: &event.source, ty: &event.ty, ..subject })
+    span_queue()?;
+    let subject = TracedEvent::of(event.extensions.iter().map(|(name, value)| (name.as_str(), value.as_str())))?;
+    start_span(Step::Ingest, TracedEvent { id: &event.id, source: &event.source, ty: &event.ty, ..subject })
 }
 
 /// Starts the uplink span of an event, if its trace is sampled.
 pub fn uplink(event: &EventRef<'_>) -> Option<Span> {
-    outlet()?;
-    let subject = Subject::of(event.extensions())?;
-    begin(Step::Uplink, Subject { id: event.id, source: event.source, ty: event.ty, ..subject })
+    span_queue()?;
+    let subject = TracedEvent::of(event.extensions())?;
+    start_span(Step::Uplink, TracedEvent { id: event.id, source: event.source, ty: event.ty, ..subject })
 }
 
 /// Starts the cloud span of an event consumed from Pulsar, if its trace is sampled.
-pub fn cloud(subject: Subject<'_>) -> Option<Span> {
-    begin(Step::Cloud, subject)
+pub fn cloud(subject: TracedEvent<'_>) -> Option<Span> {
+    start_span(Step::Cloud, subject)
 }
 
-fn begin(step: Step, subject: Subject<'_>) -> Option<Span> {
-    let outlet = outlet()?;
-    let facts = Facts::new(step, subject)?;
-    let Ok(place) = outlet.queue.clone().try_reserve_owned() else {
+fn start_span(step: Step, subject: TracedEvent<'_>) -> Option<Span> {
+    let outlet = span_queue()?;
+    let start = SpanStart::new(step, subject)?;
+    let Ok(slot) = outlet.queue.clone().try_reserve_owned() else {
         outlet.dropped.inc();
         return None;
     };
-    Some(Span { facts, begun: Instant::now(), clock: outlet.clock.clone(), place })
+    Some(Span { start, started: Instant::now(), clock: outlet.clock.clone(), slot })
 }
 
-impl<'a> Subject<'a> {
+impl<'a> TracedEvent<'a> {
     /// Extracts the trace context from extension attributes. The caller fills in the ID, source and type.
     fn of(attributes: impl Iterator<Item = (&'a str, &'a str)>) -> Option<Self> {
         let (mut traceparent, mut tracestate) = (None, None);
@@ -188,9 +188,9 @@ impl<'a> Subject<'a> {
     }
 }
 
-impl Facts {
+impl SpanStart {
     /// Derives the span and parent IDs for `step`. Returns `None` if the trace context is invalid or not sampled.
-    fn new(step: Step, subject: Subject<'_>) -> Option<Self> {
+    fn new(step: Step, subject: TracedEvent<'_>) -> Option<Self> {
         let before = TraceParent::parse(subject.traceparent).filter(TraceParent::is_sampled)?;
         let id_below = |parent| span_id(before.trace, parent, subject.source, subject.id);
         let ingest = || match id_below(NO_PARENT) {
@@ -204,7 +204,7 @@ impl Facts {
         };
         Some(Self {
             step,
-            place: before.at(span),
+            context: before.with_span(span),
             parent,
             tracestate: subject.tracestate.unwrap_or_default().to_owned(),
             id: subject.id.to_owned(),
@@ -217,19 +217,19 @@ impl Facts {
 impl Span {
     /// Backdates the start of the span, for work that began before the event was parsed.
     #[must_use]
-    pub fn since(self, begun: Instant) -> Self {
-        Self { begun, ..self }
+    pub fn since(self, started: Instant) -> Self {
+        Self { started, ..self }
     }
 
     /// Returns the `traceparent` to pass to the next step.
     pub fn traceparent(&self) -> String {
-        self.facts.place.to_string()
+        self.start.context.to_string()
     }
 
     /// Ends the span and queues it for export. `error` marks the step as failed.
     pub fn end(self, lane: &str, seq: Option<u64>, error: Option<String>) {
-        let (at_ns, took) = (self.clock.unix_ns(), self.begun.elapsed());
-        self.place.send(Ended { facts: self.facts, lane: lane.to_owned(), seq, error, at_ns, took });
+        let (end_ns, duration) = (self.clock.unix_ns(), self.started.elapsed());
+        self.slot.send(FinishedSpan { start: self.start, lane: lane.to_owned(), seq, error, end_ns, duration });
     }
 }
 
@@ -255,40 +255,40 @@ mod tests {
 
     const DEVICE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
-    fn subject<'a>(traceparent: &'a str, id: &'a str) -> Subject<'a> {
-        Subject { traceparent, tracestate: None, id, source: "urn:test", ty: "reading" }
+    fn subject<'a>(traceparent: &'a str, id: &'a str) -> TracedEvent<'a> {
+        TracedEvent { traceparent, tracestate: None, id, source: "urn:test", ty: "reading" }
     }
 
     #[test]
     fn each_step_is_the_child_of_the_one_before_whoever_asks_and_whenever() {
-        let begin = |step, traceparent: &str, id| Facts::new(step, subject(traceparent, id)).unwrap();
+        let begin = |step, traceparent: &str, id| SpanStart::new(step, subject(traceparent, id)).unwrap();
         let ingest = begin(Step::Ingest, DEVICE, "1");
         assert_eq!(ingest.parent, TraceParent::parse(DEVICE).map(|device| device.span));
         // Once the event is on disk, later spans are derived from the event alone.
         let uplink = begin(Step::Uplink, DEVICE, "1");
-        assert_eq!(uplink.parent, Some(ingest.place.span));
-        let cloud = begin(Step::Cloud, &uplink.place.to_string(), "1");
-        assert_eq!(cloud.parent, Some(uplink.place.span));
-        assert_eq!(cloud.place.trace, ingest.place.trace);
-        assert_eq!(uplink.place, begin(Step::Uplink, DEVICE, "1").place);
-        assert_ne!(uplink.place, begin(Step::Uplink, DEVICE, "2").place, "two events of one request");
+        assert_eq!(uplink.parent, Some(ingest.context.span));
+        let cloud = begin(Step::Cloud, &uplink.context.to_string(), "1");
+        assert_eq!(cloud.parent, Some(uplink.context.span));
+        assert_eq!(cloud.context.trace, ingest.context.trace);
+        assert_eq!(uplink.context, begin(Step::Uplink, DEVICE, "1").context);
+        assert_ne!(uplink.context, begin(Step::Uplink, DEVICE, "2").context, "two events of one request");
     }
 
     #[test]
     fn a_trace_that_begins_here_begins_with_the_ingest() {
         let trace = [7; 16];
         let begun = TraceParent::new(trace, span_id(trace, NO_PARENT, "urn:test", "1")).to_string();
-        let ingest = Facts::new(Step::Ingest, subject(&begun, "1")).unwrap();
-        assert_eq!((ingest.parent, ingest.place.to_string()), (None, begun.clone()));
-        assert_eq!(Facts::new(Step::Uplink, subject(&begun, "1")).unwrap().parent, Some(ingest.place.span));
+        let ingest = SpanStart::new(Step::Ingest, subject(&begun, "1")).unwrap();
+        assert_eq!((ingest.parent, ingest.context.to_string()), (None, begun.clone()));
+        assert_eq!(SpanStart::new(Step::Uplink, subject(&begun, "1")).unwrap().parent, Some(ingest.context.span));
         // An alarm about the event is a separate event in the same trace.
-        assert_eq!(Facts::new(Step::Ingest, subject(&begun, "2")).unwrap().parent, Some(ingest.place.span));
+        assert_eq!(SpanStart::new(Step::Ingest, subject(&begun, "2")).unwrap().parent, Some(ingest.context.span));
     }
 
     #[test]
     fn only_recorded_traces_have_spans() {
         for traceparent in [&DEVICE.replace("-01", "-00"), "", "nonsense"] {
-            assert!(Facts::new(Step::Ingest, subject(traceparent, "1")).is_none());
+            assert!(SpanStart::new(Step::Ingest, subject(traceparent, "1")).is_none());
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use prost::{Message, Oneof};
 
-use super::{Ended, Step};
+use super::{FinishedSpan, Step};
 
 /// URL path of the collector's trace endpoint (OTLP 1.0, "OTLP/HTTP Request").
 pub const PATH: &str = "/v1/traces";
@@ -126,20 +126,20 @@ struct PartialSuccess {
 /// Body of an error response (`google.rpc.Status`). Only the message is decoded, because the HTTP status provides the
 /// code.
 #[derive(Clone, PartialEq, Message)]
-struct Refusal {
+struct RpcStatus {
     #[prost(string, tag = "2")]
     message: String,
 }
 
 /// The resource attributes that identify this process in every export request.
 #[derive(Clone, Debug)]
-pub struct Sender {
+pub struct ServiceIdentity {
     pub service: String,
     pub instance: String,
 }
 
 /// Encodes `spans` as the body of an OTLP export request.
-pub fn request(sender: &Sender, spans: &[Ended]) -> Vec<u8> {
+pub fn request(sender: &ServiceIdentity, spans: &[FinishedSpan]) -> Vec<u8> {
     let version = env!("CARGO_PKG_VERSION");
     let attributes = vec![
         text("service.name", &sender.service),
@@ -154,20 +154,20 @@ pub fn request(sender: &Sender, spans: &[Ended]) -> Vec<u8> {
 
 /// Returns the number of rejected spans and the reason from a partial success response. These spans must not be
 /// retried.
-pub fn left_out(answer: &[u8]) -> Option<(usize, String)> {
+pub fn rejected_spans(answer: &[u8]) -> Option<(usize, String)> {
     let PartialSuccess { rejected_spans, error_message } = Response::decode(answer).ok()?.partial_success?;
     let rejected = usize::try_from(rejected_spans).ok().filter(|rejected| *rejected > 0)?;
     Some((rejected, error_message))
 }
 
 /// Extracts the message from an OTLP error response, if it has one.
-pub fn refusal(answer: &[u8]) -> Option<String> {
-    Refusal::decode(answer).ok().map(|refusal| refusal.message).filter(|message| !message.is_empty())
+pub fn error_message(answer: &[u8]) -> Option<String> {
+    RpcStatus::decode(answer).ok().map(|refusal| refusal.message).filter(|message| !message.is_empty())
 }
 
-impl From<&Ended> for Span {
-    fn from(ended: &Ended) -> Self {
-        let Ended { facts, lane, seq, error, at_ns, took } = ended;
+impl From<&FinishedSpan> for Span {
+    fn from(ended: &FinishedSpan) -> Self {
+        let FinishedSpan { start: facts, lane, seq, error, end_ns: at_ns, duration: took } = ended;
         let (name, kind) = match facts.step {
             Step::Ingest => ("ingest", SERVER),
             Step::Uplink => ("uplink", PRODUCER),
@@ -183,8 +183,8 @@ impl From<&Ended> for Span {
         let seq = seq.and_then(|seq| i64::try_from(seq).ok());
         attributes.extend(seq.map(|seq| key_value("tidegate.seq", Value::Number(seq))));
         Self {
-            trace_id: facts.place.trace.to_vec(),
-            span_id: facts.place.span.to_vec(),
+            trace_id: facts.context.trace.to_vec(),
+            span_id: facts.context.span.to_vec(),
             trace_state: facts.tracestate.clone(),
             parent_span_id: facts.parent.map_or_else(Vec::new, |parent| parent.to_vec()),
             name: name.to_owned(),

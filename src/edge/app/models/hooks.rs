@@ -7,18 +7,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::downlink::agent::health;
 use crate::downlink::commands::{Publisher, Retained};
-use crate::downlink::keeper::health;
 use tidegate_config::edge::Model;
 
 /// Interval for retrying a failed health check. A program needs some time to load a model.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Name of the timeout's configuration key, for error messages.
-const KEY: &str = "model.health_timeout";
+const TIMEOUT_KEY: &str = "model.health_timeout";
 
 /// A change of a model's active version, as passed to hooks.
-pub struct Switched {
+pub struct VersionChange {
     pub name: String,
     /// The active version and the path of its file. `None` if no version is active.
     pub version: Option<(u64, PathBuf)>,
@@ -26,7 +26,7 @@ pub struct Switched {
     pub previous: Option<u64>,
 }
 
-impl Switched {
+impl VersionChange {
     fn variables(&self) -> [(&'static str, String); 3] {
         let version = self.version.as_ref().map_or_else(String::new, |(version, _)| version.to_string());
         let path = self.version.as_ref().map_or_else(String::new, |(_, path)| path.display().to_string());
@@ -44,7 +44,7 @@ impl Switched {
 }
 
 /// Builds the retained MQTT message that announces the active version.
-pub fn retained(topic: &str, switched: &Switched) -> Retained {
+pub fn retained(topic: &str, switched: &VersionChange) -> Retained {
     Retained {
         topic: topic.to_owned(),
         payload: Bytes::from(switched.json().to_string()),
@@ -55,9 +55,9 @@ pub fn retained(topic: &str, switched: &Switched) -> Retained {
 }
 
 /// Runs the model's hook command, posts to its URL and publishes to its topic, in that order.
-pub async fn tell(model: &Model, switched: &Switched, publisher: &dyn Publisher) -> Result<(), String> {
+pub async fn notify(model: &Model, switched: &VersionChange, publisher: &dyn Publisher) -> Result<(), String> {
     let until = Instant::now() + model.health_timeout;
-    health::run_with(&model.hook, &switched.variables(), model.health_timeout, KEY).await?;
+    health::run_with(&model.hook, &switched.variables(), model.health_timeout, TIMEOUT_KEY).await?;
     if let Some(url) = model.http.clone() {
         let (body, left) = (switched.json().to_string(), until.saturating_duration_since(Instant::now()));
         let sent = tokio::task::spawn_blocking(move || post(&url, &body, left)).await;
@@ -65,20 +65,22 @@ pub async fn tell(model: &Model, switched: &Switched, publisher: &dyn Publisher)
     }
     let Some(topic) = &model.topic else { return Ok(()) };
     let published = timeout_at(until, publisher.publish(retained(topic, switched))).await;
-    let published = published.unwrap_or_else(|_| Err(format!("the message was not stored within {KEY}")));
+    let published = published.unwrap_or_else(|_| Err(format!("the message was not stored within {TIMEOUT_KEY}")));
     published.map_err(|why| format!("cannot publish to {topic}: {why}"))
 }
 
 /// Repeats the health command until it succeeds or `model.health_timeout` has passed since `begun`.
-pub async fn check(model: &Model, switched: &Switched, begun: Instant) -> Result<(), String> {
+pub async fn check(model: &Model, switched: &VersionChange, begun: Instant) -> Result<(), String> {
     let until = begun + model.health_timeout;
     loop {
         let left = until.saturating_duration_since(Instant::now());
-        let Err(why) = health::run_with(&model.health, &switched.variables(), left, KEY).await else { return Ok(()) };
-        if until.saturating_duration_since(Instant::now()) <= CHECK_EVERY {
+        let Err(why) = health::run_with(&model.health, &switched.variables(), left, TIMEOUT_KEY).await else {
+            return Ok(());
+        };
+        if until.saturating_duration_since(Instant::now()) <= CHECK_INTERVAL {
             return Err(why);
         }
-        sleep(CHECK_EVERY).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -111,8 +113,8 @@ mod tests {
     use super::*;
     use tidegate_common::sys::tasks::thread;
 
-    fn switched() -> Switched {
-        Switched { name: "anomaly".to_owned(), version: Some((7, PathBuf::from("/m/7/model"))), previous: Some(6) }
+    fn switched() -> VersionChange {
+        VersionChange { name: "anomaly".to_owned(), version: Some((7, PathBuf::from("/m/7/model"))), previous: Some(6) }
     }
 
     /// A broker that rejects every publish.
@@ -141,7 +143,7 @@ mod tests {
     #[tokio::test]
     async fn what_cannot_be_published_is_a_failure() {
         let model = Model { topic: Some("models/anomaly".to_owned()), ..Model::default() };
-        let failed = tell(&model, &switched(), &Nobody).await;
+        let failed = notify(&model, &switched(), &Nobody).await;
         assert_eq!(failed, Err("cannot publish to models/anomaly: the journal is full".to_owned()));
     }
 
@@ -168,7 +170,7 @@ mod tests {
         for (status, well) in [("204 No Content", true), ("503 Service Unavailable", false), ("302 Found", false)] {
             let (url, served) = server(status);
             let model = Model { http: Some(url), ..Model::default() };
-            let told = tell(&model, &switched(), &Nobody).await;
+            let told = notify(&model, &switched(), &Nobody).await;
             assert_eq!(told.is_ok(), well, "{status}: {told:?}");
             let got = served.join().unwrap();
             assert!(got.starts_with("POST /model HTTP/1.1\r\n"), "{got}");

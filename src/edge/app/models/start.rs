@@ -5,36 +5,36 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::{Models, hooks, work};
+use super::{Models, hooks, steps};
 use crate::downlink::commands::Publisher;
 use crate::inference::{self, Inference};
-use crate::models::desired::{Desired, RECORD_BYTES_MAX};
-use crate::models::store::{self, Files, Store, StoreError, disk};
+use crate::models::desired::{DesiredModels, RECORD_BYTES_MAX};
+use crate::models::store::{self, Files, ModelStore, StoreError, disk};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Model;
-use tidegate_fleet::artefact::Trust;
-use tidegate_fleet::manifest::Name;
+use tidegate_fleet::artifact::TrustStore;
+use tidegate_fleet::manifest::ModelName;
 
 /// Lets inference check whether the model store has verified a version.
-pub(super) struct Known(pub(super) store::Proofs);
+pub(super) struct StoreVerifier(pub(super) store::VerifiedVersions);
 
-impl inference::Proofs for Known {
-    fn is_proven(&self, model: &str, version: u64) -> bool {
-        Name::parse(model).is_some_and(|name| self.0.has(&(name, version)))
+impl inference::ModelVerifier for StoreVerifier {
+    fn is_verified(&self, model: &str, version: u64) -> bool {
+        ModelName::parse(model).is_some_and(|name| self.0.has(&(name, version)))
     }
 
     fn check(&self, model: &str, version: u64, bytes: &[u8]) -> Result<(), String> {
-        let name = Name::parse(model).ok_or("invalid model name")?;
+        let name = ModelName::parse(model).ok_or("invalid model name")?;
         self.0.check(&(name, version), bytes).map_err(|e| e.to_string())
     }
 }
 
 /// Calls `start`, and keeps retrying in the background if it fails, because nobody is on site to restart the gateway.
 /// Blocks on disk I/O.
-pub fn when_possible(
+pub fn start_with_retry(
     tasks: &Tasks,
     start: impl Fn() -> Result<Option<Models>, StoreError> + Send + Sync + 'static,
 ) -> oneshot::Receiver<Option<Models>> {
@@ -46,7 +46,7 @@ pub fn when_possible(
                  succeeds");
             let stopping = tasks.stopping().clone();
             tasks.spawn_contained("model store retry", async move {
-                if let Some(models) = stopping.run_until_cancelled(again(Arc::new(start))).await {
+                if let Some(models) = stopping.run_until_cancelled(retry_start(Arc::new(start))).await {
                     tracing::info!("opened the model store after retrying");
                     drop(started.send(models));
                 }
@@ -57,7 +57,9 @@ pub fn when_possible(
 }
 
 /// Retries `start` with backoff until it succeeds.
-async fn again(start: Arc<impl Fn() -> Result<Option<Models>, StoreError> + Send + Sync + 'static>) -> Option<Models> {
+async fn retry_start(
+    start: Arc<impl Fn() -> Result<Option<Models>, StoreError> + Send + Sync + 'static>,
+) -> Option<Models> {
     let mut backoff = Backoff::default();
     loop {
         backoff.wait().await;
@@ -72,18 +74,18 @@ async fn again(start: Arc<impl Fn() -> Result<Option<Models>, StoreError> + Send
 
 /// Verifies the models in use so that they can score events, without changing anything. Used with `--ignore-pushed`.
 /// Blocks on disk I/O.
-pub fn only_prove(
+pub fn verify_only(
     tasks: &Tasks,
     config: &EdgeConfig,
-    trust: Arc<Trust>,
+    trust: Arc<TrustStore>,
     inference: &Inference,
 ) -> Result<(), StoreError> {
-    let (mut store, found) = Store::open(&config.node.data_dir, config.models.max_bytes)?;
+    let (mut store, found) = ModelStore::open(&config.node.data_dir, config.models.max_bytes)?;
     found.iter().for_each(|found| tracing::error!("{found}"));
-    inference.believe(Arc::new(Known(store.proofs())));
+    inference.set_verifier(Arc::new(StoreVerifier(store.verified_versions())));
     let proven = tokio::task::spawn_blocking(move || {
         for name in store.names()? {
-            let shelf = store.shelf(&name)?;
+            let shelf = store.model_dir(&name)?;
             for version in shelf.active().current.into_iter().chain(shelf.shadow) {
                 if let Err(e) = store.verify(&name, version, &trust) {
                     tracing::error!("{e}");
@@ -101,23 +103,28 @@ pub fn only_prove(
 }
 
 /// Retains each model's active version on its MQTT topic, before any client can subscribe.
-pub(super) fn retain(store: &Store<Files>, models: &[Model], publisher: &dyn Publisher) {
+pub(super) fn retain(store: &ModelStore<Files>, models: &[Model], publisher: &dyn Publisher) {
     for model in models {
-        let (Some(topic), Some(name)) = (&model.topic, Name::parse(&model.name)) else { continue };
-        let current = store.shelf(&name).ok().and_then(|shelf| shelf.active().current);
-        let retained = hooks::retained(topic, &work::switched(store, &name, current));
+        let (Some(topic), Some(name)) = (&model.topic, ModelName::parse(&model.name)) else { continue };
+        let current = store.model_dir(&name).ok().and_then(|shelf| shelf.active().current);
+        let retained = hooks::retained(topic, &steps::version_change(store, &name, current));
         if let Err(reason) = publisher.retain(retained) {
-            tracing::error!(model = model.name, topic, reason, "cannot publish the active model version as a retained message");
+            tracing::error!(
+                model = model.name,
+                topic,
+                reason,
+                "cannot publish the active model version as a retained message"
+            );
         }
     }
 }
 
 /// Loads the stored assignments and counts this start on disk. This happens before any model runs, because a model may
 /// have crashed the process.
-pub(super) fn take_up(record: &Path, store: &Store<Files>) -> Desired {
+pub(super) fn load_assignments(record: &Path, store: &ModelStore<Files>) -> DesiredModels {
     let before = read(record);
     let mut desired = before.clone();
-    desired.started(|(name, version)| store.shelf(name).is_ok_and(|shelf| shelf.shadow == Some(*version)));
+    desired.record_startup(|(name, version)| store.model_dir(name).is_ok_and(|shelf| shelf.shadow == Some(*version)));
     if desired != before
         && let Err(reason) = files::replace(record, &desired.encode())
     {
@@ -127,17 +134,17 @@ pub(super) fn take_up(record: &Path, store: &Store<Files>) -> Desired {
 }
 
 /// Reads the assignments file. Returns an empty state if the file is missing or unreadable.
-fn read(record: &Path) -> Desired {
-    let found = disk::if_there(disk::read(&Files, record, RECORD_BYTES_MAX));
+fn read(record: &Path) -> DesiredModels {
+    let found = disk::if_exists(disk::read(&Files, record, RECORD_BYTES_MAX));
     let damaged = |reason: String| {
         let path = record.display();
         tracing::error!(%path, reason, "cannot read the stored model assignments, so active models stay unchanged; assign the models again");
-        Desired::default()
+        DesiredModels::default()
     };
     match found {
-        Ok(None) => Desired::default(),
+        Ok(None) => DesiredModels::default(),
         Ok(Some(bytes)) => {
-            let read = bytes.as_deref().and_then(Desired::decode);
+            let read = bytes.as_deref().and_then(DesiredModels::decode);
             read.unwrap_or_else(|| damaged("the file is damaged".to_owned()))
         }
         Err(e) => damaged(e.to_string()),

@@ -10,20 +10,20 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::work::{Ended, Hands};
+use super::steps::{StepContext, StepOutcome};
 use super::*;
 use crate::downlink::commands::{Publisher, Retained};
 use crate::downlink::trial::STARTS_MAX;
-use crate::inference::engine::{Engine, Shape};
+use crate::inference::engine::{Engine, ModelShape};
 use crate::models::store::Files;
 use tidegate_common::event::Event;
 use tidegate_common::event::testing::sample;
 use tidegate_config::edge::Inference as Scoring;
-use tidegate_fleet::artefact::{Digest, SecretKey};
-use tidegate_fleet::chunks::{self, Sizes};
-use tidegate_fleet::delta::Layout;
+use tidegate_fleet::artifact::{SecretKey, Sha256Digest};
+use tidegate_fleet::chunks::{self, ChunkSizes};
+use tidegate_fleet::delta::PackLayout;
 use tidegate_fleet::hash::Hash;
-use tidegate_fleet::manifest::{Format, Manifest, Signed};
+use tidegate_fleet::manifest::{Format, Manifest, SignedManifest};
 use tidegate_fleet::pack::{self, Body, PIECE_BYTES_MAX};
 
 /// Delay of the slow model version, well above `LATENCY_MAX`.
@@ -48,7 +48,7 @@ impl Engine for Says {
     }
 }
 
-fn open(bytes: &[u8], _: &Shape) -> Result<Box<dyn Engine>, String> {
+fn open(bytes: &[u8], _: &ModelShape) -> Result<Box<dyn Engine>, String> {
     if bytes == b"broken" { Err("it is no model".to_owned()) } else { Ok(Box::new(Says(bytes.to_vec()))) }
 }
 
@@ -69,8 +69,8 @@ impl Publisher for Nobody {
     }
 }
 
-fn name() -> Name {
-    Name::parse("anomaly").unwrap()
+fn name() -> ModelName {
+    ModelName::parse("anomaly").unwrap()
 }
 
 fn key() -> SecretKey {
@@ -93,16 +93,16 @@ pub(in crate::app) fn config(dir: &Path) -> EdgeConfig {
 }
 
 /// Stores a model version on disk, as a download does.
-fn put(store: &mut Store<Files>, trust: &Trust, version: u64, file: &[u8]) {
+fn put(store: &mut ModelStore<Files>, trust: &TrustStore, version: u64, file: &[u8]) {
     let (size, blake3) = (file.len() as u64, Hash::of(file));
     let format = Format::Onnx;
     let manifest = Manifest { name: name(), version, format, size, blake3, parent: None, metadata: BTreeMap::new() };
-    let signed = Signed::verify(manifest.sign(&key()).unwrap().encode().as_bytes(), trust).unwrap();
-    let cut = chunks::cut(file, Sizes::STANDARD).unwrap();
-    let layout = Layout::of(&signed, &cut, &[], PIECE_BYTES_MAX).unwrap();
+    let signed = SignedManifest::verify(manifest.sign(&key()).unwrap().encode().as_bytes(), trust).unwrap();
+    let cut = chunks::split(file, ChunkSizes::STANDARD).unwrap();
+    let layout = PackLayout::of(&signed, &cut, &[], PIECE_BYTES_MAX).unwrap();
     let keep = [(name(), version)].into_iter().collect();
-    let mut assembling = store.begin(&signed, &Arc::new(layout.index.clone()), &keep).unwrap().unwrap();
-    let piece = pack::encode_piece(layout.heads, layout.places(), &[file]).unwrap();
+    let mut assembling = store.prepare(&signed, &Arc::new(layout.index.clone()), &keep).unwrap().unwrap();
+    let piece = pack::encode_piece(layout.heads, layout.message_count(), &[file]).unwrap();
     let Body::Piece(piece) = pack::decode(&piece).unwrap().body else { panic!("it is a piece") };
     assembling.write(&piece).unwrap();
     assembling.commit().unwrap();
@@ -114,20 +114,20 @@ fn put(store: &mut Store<Files>, trust: &Trust, version: u64, file: &[u8]) {
 async fn tried(file: &[u8]) -> (Result<(), (String, String)>, Option<u64>) {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
-    let trust = Arc::new(Trust::new(&config.downlink).unwrap());
-    let (mut store, _) = Store::open(dir.path(), 1 << 30).unwrap();
+    let trust = Arc::new(TrustStore::new(&config.downlink).unwrap());
+    let (mut store, _) = ModelStore::open(dir.path(), 1 << 30).unwrap();
     put(&mut store, &trust, 1, b"well");
     put(&mut store, &trust, 2, file);
-    store.activate(&store.known(&name(), 1).unwrap()).unwrap();
+    store.activate(&store.verified(&name(), 1).unwrap()).unwrap();
     let inference = Inference::with(open, &config, &Metrics::default());
-    inference.believe(Arc::new(start::Known(store.proofs())));
-    inference.set(&config).await;
-    let hands = Hands {
-        store: Shared::new(store),
+    inference.set_verifier(Arc::new(start::StoreVerifier(store.verified_versions())));
+    inference.configure(&config).await;
+    let hands = StepContext {
+        store: SharedStore::new(store),
         hooks: Vec::new(),
-        allowance: Allowance::new(NO_LIMIT),
-        progress: watch::channel(Progress::default()).0,
-        others: watch::channel(false).0,
+        fetch_budget: SharedFetchBudget::new(NO_LIMIT),
+        progress: watch::channel(DownloadProgress::default()).0,
+        others_waiting: watch::channel(false).0,
         trust: watch::channel(trust).1,
         inference: inference.clone(),
         publisher: Arc::new(Nobody),
@@ -135,25 +135,25 @@ async fn tried(file: &[u8]) -> (Result<(), (String, String)>, Option<u64>) {
     let events = async {
         for n in 0.. {
             let event = Event { data: "{\"a\":1}".into(), ..sample(&n.to_string()) };
-            inference.begin(vec![event]).finish().await;
+            inference.submit(vec![event]).finish().await;
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
     let steps = async {
-        let assigned = ModelAssigned { name: name(), version: 2, digest: Digest::of(b""), mode: Mode::Active };
-        let at = |step| Wanted { assigned: assigned.clone(), number: 1.into(), step, starts: 0 };
+        let assigned = ModelAssignment { name: name(), version: 2, digest: Sha256Digest::of(b""), mode: Mode::Active };
+        let at = |step| DesiredVersion { assigned: assigned.clone(), number: 1.into(), step, starts: 0 };
         let ended = hands.clone().perform(at(Step::Trial), None, Default::default(), false).await;
-        let Ended::Failing { reason, detail } = ended else { return Ok(()) };
+        let StepOutcome::Failing { reason, detail } = ended else { return Ok(()) };
         let step = Step::Reverting { reason: reason.to_owned(), detail: detail.clone() };
         let back = hands.clone().perform(at(step), None, Default::default(), false).await;
-        assert!(matches!(back, Ended::Reverted));
+        assert!(matches!(back, StepOutcome::Reverted));
         Err((reason.to_owned(), detail))
     };
     let result = tokio::select! {
         result = steps => result,
         () = events => unreachable!("events come for ever"),
     };
-    let current = hands.store.with(|store| Ok(store.shelf(&name())?.active().current)).await.unwrap();
+    let current = hands.store.with(|store| Ok(store.model_dir(&name())?.active().current)).await.unwrap();
     (result, current)
 }
 
@@ -181,7 +181,7 @@ static ENDED: AtomicU32 = AtomicU32::new(0);
 static LOADED_AGAIN: AtomicBool = AtomicBool::new(false);
 
 /// Simulates a crash during loading by never returning.
-fn open_and_end(bytes: &[u8], shape: &Shape) -> Result<Box<dyn Engine>, String> {
+fn open_and_end(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, String> {
     if bytes == b"ends it" {
         ENDED.fetch_add(1, Ordering::SeqCst);
         loop {
@@ -191,23 +191,23 @@ fn open_and_end(bytes: &[u8], shape: &Shape) -> Result<Box<dyn Engine>, String> 
     open(bytes, shape)
 }
 
-fn open_and_tell(bytes: &[u8], shape: &Shape) -> Result<Box<dyn Engine>, String> {
+fn open_and_tell(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, String> {
     LOADED_AGAIN.fetch_or(bytes == b"ends it", Ordering::SeqCst);
     open(bytes, shape)
 }
 
 /// Simulates one process run, which ends when version 2 crashes it or is reverted.
-async fn process(config: &EdgeConfig, trust: &Arc<Trust>, is_last: bool) {
+async fn process(config: &EdgeConfig, trust: &Arc<TrustStore>, is_last: bool) {
     let (tasks, ended) = (Tasks::new(), ENDED.load(Ordering::SeqCst));
     let inference = Inference::with(if is_last { open_and_tell } else { open_and_end }, config, &Metrics::default());
-    inference.set(config).await;
+    inference.configure(config).await;
     inference.start(&tasks);
     let trusted = watch::channel(trust.clone()).1;
     let models = Models::start(&tasks, config, trusted, (inference, Arc::new(Nobody)), &Metrics::default()).unwrap();
     let comes_to_an_end = async {
         if is_last {
-            let taken_back = |shown: &Shown| shown.reports.iter().any(|told| told.reason == "too-many-starts");
-            models.shown().wait_for(taken_back).await.unwrap();
+            let taken_back = |shown: &ModelSnapshot| shown.reports.iter().any(|told| told.reason == "too-many-starts");
+            models.subscribe().wait_for(taken_back).await.unwrap();
             return;
         }
         while ENDED.load(Ordering::SeqCst) == ended {
@@ -223,18 +223,18 @@ async fn a_version_with_which_the_process_ends_is_run_by_some_starts_and_then_ta
     for mode in [Mode::Active, Mode::Shadow] {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());
-        let trust = Arc::new(Trust::new(&config.downlink).unwrap());
-        let (mut store, _) = Store::open(dir.path(), 1 << 30).unwrap();
+        let trust = Arc::new(TrustStore::new(&config.downlink).unwrap());
+        let (mut store, _) = ModelStore::open(dir.path(), 1 << 30).unwrap();
         put(&mut store, &trust, 1, b"well");
         put(&mut store, &trust, 2, b"ends it");
-        let [one, two] = [1, 2].map(|version| store.known(&name(), version).unwrap());
+        let [one, two] = [1, 2].map(|version| store.verified(&name(), version).unwrap());
         store.activate(&one).unwrap();
-        let assigned = ModelAssigned { name: name(), version: 2, digest: Digest::of(b""), mode };
-        let mut desired = Desired::default();
+        let assigned = ModelAssignment { name: name(), version: 2, digest: Sha256Digest::of(b""), mode };
+        let mut desired = DesiredModels::default();
         desired.assign(1.into(), &[assigned], |_| false);
         if mode == Mode::Active {
             store.activate(&two).unwrap();
-            desired.fetched(&desired.wanted()[0].clone());
+            desired.fetched(&desired.versions()[0].clone());
         } else {
             store.set_shadow(&name(), Some(&two)).unwrap();
         }

@@ -45,8 +45,12 @@ impl Command {
     }
 
     /// Returns a hash of the content, which distinguishes two commands with the same ID.
-    pub fn digest(&self) -> Digest {
-        Digest::of(&[self.name.as_bytes(), self.content_type.as_deref().unwrap_or_default().as_bytes(), &self.payload])
+    pub fn digest(&self) -> CommandHash {
+        CommandHash::of(&[
+            self.name.as_bytes(),
+            self.content_type.as_deref().unwrap_or_default().as_bytes(),
+            &self.payload,
+        ])
     }
 }
 
@@ -79,7 +83,7 @@ impl Status {
     }
 
     /// Parses a status that a device may report: `done`, `failed` or `rejected`.
-    pub fn of_device(text: &str) -> Option<Self> {
+    pub fn from_device(text: &str) -> Option<Self> {
         [Self::Done, Self::Failed, Self::Rejected].into_iter().find(|s| s.text() == text)
     }
 
@@ -104,7 +108,7 @@ impl Outcome {
 
     /// Returns a copy for the journal, without the detail if it exceeds [`DETAIL_KEPT_BYTES_MAX`].
     #[must_use]
-    pub fn kept(&self) -> Self {
+    pub fn for_storage(&self) -> Self {
         let small = self.detail.len() <= DETAIL_KEPT_BYTES_MAX;
         Self { status: self.status, detail: if small { self.detail.clone() } else { Bytes::new() } }
     }
@@ -112,13 +116,13 @@ impl Outcome {
 
 /// A finished command, remembered for a while to detect duplicates and answer status queries.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Closed {
+pub struct FinishedCommand {
     pub device: Arc<str>,
     pub id: Arc<str>,
     pub seq: u64,
     pub name: String,
     /// Hash of the original command's content.
-    pub digest: Digest,
+    pub digest: CommandHash,
     pub created: Millis,
     pub expires: Millis,
     /// The result, without the detail if that was too large to keep.
@@ -128,7 +132,7 @@ pub struct Closed {
     pub reported: bool,
 }
 
-impl Closed {
+impl FinishedCommand {
     /// Returns the bytes charged to `commands.max_bytes`.
     pub fn cost(&self) -> u64 {
         cost(&[self.device.len(), self.id.len(), self.name.len(), self.outcome.detail.len()])
@@ -155,7 +159,7 @@ impl Config {
     /// Returns the entity tag (RFC 9110 §8.8.3) without quotes. It changes whenever the content changes.
     pub fn tag(&self) -> String {
         let content_type = self.content_type.as_deref().unwrap_or_default().as_bytes();
-        format!("{}-{:016x}", self.version, Digest::of(&[content_type, &self.payload]).0 as u64)
+        format!("{}-{:016x}", self.version, CommandHash::of(&[content_type, &self.payload]).0 as u64)
     }
 }
 
@@ -168,9 +172,9 @@ fn cost(parts: &[usize]) -> u64 {
 /// The hash is stored on disk, so the algorithm must not change. It only guards against accidents: anyone who may send
 /// commands gains nothing from a collision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Digest(pub u128);
+pub struct CommandHash(pub u128);
 
-impl Digest {
+impl CommandHash {
     /// Hashes `parts` in order.
     pub fn of(parts: &[&[u8]]) -> Self {
         const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
@@ -194,7 +198,7 @@ mod tests {
         // FNV-1a of an empty part's length (eight zero bytes), computed independently.
         let by_hand = (0..8)
             .fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128, |h, _| h.wrapping_mul((1 << 88) + (1 << 8) + 0x3b));
-        assert_eq!(Digest::of(&[b""]), Digest(by_hand));
-        assert_ne!(Digest::of(&[b"ab", b"c"]), Digest::of(&[b"a", b"bc"]));
+        assert_eq!(CommandHash::of(&[b""]), CommandHash(by_hand));
+        assert_ne!(CommandHash::of(&[b"ab", b"c"]), CommandHash::of(&[b"a", b"bc"]));
     }
 }

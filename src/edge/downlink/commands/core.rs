@@ -13,18 +13,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::command::{Closed, Command, Config, Millis, Outcome, Status};
-use super::record::Record;
-use tidegate_storage::journal::time_line::Restored;
+use super::command::{Command, Config, FinishedCommand, Millis, Outcome, Status};
+use super::record::CommandRecord;
+use tidegate_storage::journal::timeline::TimelineState;
 
+mod compact;
 mod published;
 mod senders;
 #[cfg(test)]
 #[path = "core_tests.rs"]
 mod tests;
-mod tidy;
 
-pub use tidy::TidyCursor;
+pub use compact::CompactionCursor;
 
 /// How long a finished command is remembered, or until its expiry if that is later. Senders retry within hours if at
 /// all, but a new subscription (for example on another cluster) redelivers all commands.
@@ -49,7 +49,7 @@ pub struct Limits {
 
 /// A command to add, with its device, ID and name already validated.
 #[derive(Clone, Debug)]
-pub struct New {
+pub struct NewCommand {
     pub device: Arc<str>,
     /// Command ID, unique per device.
     pub id: Arc<str>,
@@ -61,22 +61,22 @@ pub struct New {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum State {
+pub enum CommandState {
     Waiting(Arc<Command>),
-    Closed(Arc<Closed>),
+    Closed(Arc<FinishedCommand>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Added {
+pub enum AddResult {
     /// The command was added and now waits for the device.
     New(Arc<Command>),
     /// The same command was added earlier. Contains its current state.
-    Repeated(State),
+    Repeated(CommandState),
 }
 
 /// The reason why a command or device configuration was not accepted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum CommandRejection {
     #[error("device {device:?} already has a different command with ID {id:?}; use another ID, or omit it")]
     Conflict { device: Arc<str>, id: Arc<str> },
     #[error(
@@ -95,21 +95,21 @@ pub enum Refused {
 
 /// The action that the caller must take for a device's answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Claim {
+pub enum AnswerDecision {
     /// Store the result event for this outcome, then call [`CommandQueue::end`]. Always call [`CommandQueue::release`].
     ///
     /// The outcome is that of the first answer. Answers that arrive while it is being stored, or after a store with an
     /// uncertain result, do not change it.
-    Report(Subject, Outcome),
+    Report(CommandRef, Outcome),
     /// The device has already answered this command.
-    Closed(Arc<Closed>),
+    Closed(Arc<FinishedCommand>),
     /// The command does not exist or has been forgotten.
     Unknown,
 }
 
 /// Identifies the command that a result belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Subject {
+pub struct CommandRef {
     pub device: Arc<str>,
     pub id: Arc<str>,
     pub name: String,
@@ -117,12 +117,12 @@ pub struct Subject {
 
 /// A device's answer whose result event is being stored.
 #[derive(Debug)]
-struct Claimed {
+struct PendingResult {
     outcome: Outcome,
     /// Number of callers that are currently storing this result.
     active: u32,
     /// Whether an earlier attempt may have stored the event despite failing.
-    doubtful: bool,
+    maybe_stored: bool,
 }
 
 type Key = (Arc<str>, Arc<str>);
@@ -130,7 +130,7 @@ type Key = (Arc<str>, Arc<str>);
 #[derive(Debug, Default)]
 struct Device {
     waiting: BTreeMap<u64, Arc<Command>>,
-    closed: BTreeMap<u64, Arc<Closed>>,
+    closed: BTreeMap<u64, Arc<FinishedCommand>>,
     ids: BTreeMap<Arc<str>, u64>,
     config: Option<Arc<Config>>,
     /// Sequence numbers of the waiting commands that have been published over MQTT.
@@ -164,7 +164,7 @@ pub struct Counts {
 
 /// In-memory state of all device commands and configurations.
 #[derive(Debug)]
-pub struct Core {
+pub struct CommandQueue {
     limits: Limits,
     devices: BTreeMap<Arc<str>, Device>,
     /// Waiting commands, ordered by expiry time.
@@ -173,15 +173,15 @@ pub struct Core {
     remembered: BTreeMap<(Millis, u64), (Millis, Key)>,
     /// Finished commands whose result event is not stored yet.
     unreported: BTreeMap<u64, Key>,
-    claims: BTreeMap<Key, Claimed>,
+    claims: BTreeMap<Key, PendingResult>,
     next_seq: u64,
     configs: usize,
     bytes: u64,
     /// Timeline state recovered from the journal records.
-    time: Restored,
+    time: TimelineState,
 }
 
-impl Core {
+impl CommandQueue {
     pub fn new(limits: Limits) -> Self {
         Self {
             limits,
@@ -193,17 +193,21 @@ impl Core {
             next_seq: 1,
             configs: 0,
             bytes: 0,
-            time: Restored::default(),
+            time: TimelineState::default(),
         }
     }
 
     /// Adds a command. A command with the same ID and content as an earlier one is a duplicate, even if its expiry
     /// differs.
-    pub fn add(&mut self, now: Millis, new: New) -> Result<(Added, Option<Record>), Refused> {
-        self.forget(now);
+    pub fn add(
+        &mut self,
+        now: Millis,
+        new: NewCommand,
+    ) -> Result<(AddResult, Option<CommandRecord>), CommandRejection> {
+        self.prune(now);
         let bytes = new.payload.len() as u64;
         if bytes > self.limits.payload_bytes_max {
-            return Err(Refused::TooLarge { bytes, max: self.limits.payload_bytes_max });
+            return Err(CommandRejection::TooLarge { bytes, max: self.limits.payload_bytes_max });
         }
         let command = Arc::new(Command {
             device: new.device,
@@ -217,23 +221,23 @@ impl Core {
         });
         if let Some(state) = self.state(&command.device, &command.id) {
             let digest = match &state {
-                State::Waiting(earlier) => earlier.digest(),
-                State::Closed(earlier) => earlier.digest,
+                CommandState::Waiting(earlier) => earlier.digest(),
+                CommandState::Closed(earlier) => earlier.digest,
             };
             return if digest == command.digest() {
-                Ok((Added::Repeated(state), None))
+                Ok((AddResult::Repeated(state), None))
             } else {
-                Err(Refused::Conflict { device: command.device.clone(), id: command.id.clone() })
+                Err(CommandRejection::Conflict { device: command.device.clone(), id: command.id.clone() })
             };
         }
         let waiting = self.devices.get(&command.device).map_or(0, |d| d.waiting.len());
         if waiting >= self.limits.waiting_max {
             let max = self.limits.waiting_max;
-            return Err(Refused::DeviceFull { device: command.device.clone(), waiting, max });
+            return Err(CommandRejection::DeviceFull { device: command.device.clone(), waiting, max });
         }
-        self.make_room(now, command.cost())?;
+        self.ensure_capacity(now, command.cost())?;
         self.insert(command.clone());
-        Ok((Added::New(command.clone()), Some(Record::Added(command))))
+        Ok((AddResult::New(command.clone()), Some(CommandRecord::Added(command))))
     }
 
     /// Returns the unexpired waiting commands of `device` with a sequence number above `after`, in order.
@@ -246,16 +250,16 @@ impl Core {
 
     /// Returns a command's sequence number, for use with [`CommandQueue::waiting`]. Returns 0 (the start) if the
     /// command is unknown.
-    pub fn place(&self, device: &str, id: &str) -> u64 {
+    pub fn position(&self, device: &str, id: &str) -> u64 {
         self.devices.get(device).and_then(|d| d.ids.get(id)).copied().unwrap_or(0)
     }
 
     /// Returns the state of a command, or `None` if it is unknown.
-    pub fn state(&self, device: &str, id: &str) -> Option<State> {
+    pub fn state(&self, device: &str, id: &str) -> Option<CommandState> {
         let device = self.devices.get(device)?;
         let seq = device.ids.get(id)?;
-        let waiting = device.waiting.get(seq).cloned().map(State::Waiting);
-        waiting.or_else(|| device.closed.get(seq).cloned().map(State::Closed))
+        let waiting = device.waiting.get(seq).cloned().map(CommandState::Waiting);
+        waiting.or_else(|| device.closed.get(seq).cloned().map(CommandState::Closed))
     }
 
     /// Returns the waiting commands of all devices, for republishing over MQTT.
@@ -269,56 +273,62 @@ impl Core {
 
     /// Registers a device's answer. An answer to an expired or canceled command still counts, because the device did
     /// execute it.
-    pub fn claim(&mut self, device: &str, id: &str, outcome: &Outcome) -> Claim {
+    pub fn claim(&mut self, device: &str, id: &str, outcome: &Outcome) -> AnswerDecision {
         let subject = match self.state(device, id) {
-            None => return Claim::Unknown,
-            Some(State::Closed(closed)) if closed.outcome.status.is_answer() => return Claim::Closed(closed),
-            Some(State::Closed(c)) => Subject { device: c.device.clone(), id: c.id.clone(), name: c.name.clone() },
-            Some(State::Waiting(c)) => Subject { device: c.device.clone(), id: c.id.clone(), name: c.name.clone() },
+            None => return AnswerDecision::Unknown,
+            Some(CommandState::Closed(closed)) if closed.outcome.status.is_answer() => {
+                return AnswerDecision::Closed(closed);
+            }
+            Some(CommandState::Closed(c)) => {
+                CommandRef { device: c.device.clone(), id: c.id.clone(), name: c.name.clone() }
+            }
+            Some(CommandState::Waiting(c)) => {
+                CommandRef { device: c.device.clone(), id: c.id.clone(), name: c.name.clone() }
+            }
         };
         let key = (subject.device.clone(), subject.id.clone());
-        let new = || Claimed { outcome: outcome.clone(), active: 0, doubtful: false };
+        let new = || PendingResult { outcome: outcome.clone(), active: 0, maybe_stored: false };
         let claimed = self.claims.entry(key).or_insert_with(new);
         claimed.active += 1;
-        Claim::Report(subject, claimed.outcome.clone())
+        AnswerDecision::Report(subject, claimed.outcome.clone())
     }
 
     /// Releases a claim obtained through [`AnswerDecision::Report`]. Set `doubtful` if the event may have been stored
     /// despite a failure.
-    pub fn release(&mut self, subject: &Subject, doubtful: bool) {
+    pub fn release(&mut self, subject: &CommandRef, doubtful: bool) {
         let key = (subject.device.clone(), subject.id.clone());
         if let Some(claimed) = self.claims.get_mut(&key) {
             claimed.active = claimed.active.saturating_sub(1);
-            claimed.doubtful |= doubtful;
-            if claimed.active == 0 && !claimed.doubtful {
+            claimed.maybe_stored |= doubtful;
+            if claimed.active == 0 && !claimed.maybe_stored {
                 self.claims.remove(&key);
             }
         }
     }
 
     /// Finishes a claimed command after its result event has been stored.
-    pub fn end(&mut self, now: Millis, subject: &Subject, outcome: &Outcome) -> Option<Record> {
+    pub fn end(&mut self, now: Millis, subject: &CommandRef, outcome: &Outcome) -> Option<CommandRecord> {
         self.claims.remove(&(subject.device.clone(), subject.id.clone()));
         match self.state(&subject.device, &subject.id)? {
-            State::Closed(closed) if closed.outcome.status.is_answer() => None,
+            CommandState::Closed(closed) if closed.outcome.status.is_answer() => None,
             _ => Some(self.close(now, (subject.device.clone(), subject.id.clone()), outcome, true)),
         }
     }
 
     /// Cancels a waiting command. Returns `None` if no such command is waiting.
-    pub fn cancel(&mut self, now: Millis, device: &str, id: &str) -> Option<Record> {
+    pub fn cancel(&mut self, now: Millis, device: &str, id: &str) -> Option<CommandRecord> {
         match self.state(device, id)? {
-            State::Waiting(c) => {
+            CommandState::Waiting(c) => {
                 let key = (c.device.clone(), c.id.clone());
                 Some(self.close(now, key, &Outcome::plain(Status::Cancelled), false))
             }
-            State::Closed(_) => None,
+            CommandState::Closed(_) => None,
         }
     }
 
     /// Expires up to [`TICK_MAX`] commands and forgets old finished ones. Skips commands whose answer is being stored.
-    pub fn tick(&mut self, now: Millis) -> Vec<Record> {
-        self.forget(now);
+    pub fn tick(&mut self, now: Millis) -> Vec<CommandRecord> {
+        self.prune(now);
         let due = self.deadlines.range(..=(now, u64::MAX)).map(|(_, key)| key);
         let due: Vec<Key> =
             due.filter(|key| self.claims.get(key).is_none_or(|c| c.active == 0)).take(TICK_MAX).cloned().collect();
@@ -333,18 +343,18 @@ impl Core {
     }
 
     /// Returns up to `most` expired or canceled commands whose result event is not stored yet.
-    pub fn unreported(&self, most: usize) -> Vec<Arc<Closed>> {
+    pub fn unreported(&self, most: usize) -> Vec<Arc<FinishedCommand>> {
         let closed = |(seq, (device, _)): (&u64, &Key)| self.devices.get(device)?.closed.get(seq).cloned();
         self.unreported.iter().take(most).filter_map(closed).collect()
     }
 
     /// Records that the result event of an expired or canceled command has been stored.
-    pub fn reported(&mut self, closed: &Closed) -> Option<Record> {
+    pub fn mark_reported(&mut self, closed: &FinishedCommand) -> Option<CommandRecord> {
         let (device, id) = self.unreported.remove(&closed.seq)?;
         let entry = self.devices.get_mut(&device)?.closed.get_mut(&closed.seq)?;
         Arc::make_mut(entry).reported = true;
         self.remembered.insert((entry.closed, entry.seq), (entry.expires, (device.clone(), id.clone())));
-        Some(Record::Reported { device, id })
+        Some(CommandRecord::Reported { device, id })
     }
 
     pub fn config(&self, device: &str) -> Option<Arc<Config>> {
@@ -358,10 +368,10 @@ impl Core {
         device: Arc<str>,
         content_type: Option<String>,
         payload: Bytes,
-    ) -> Result<(Arc<Config>, Option<Record>), Refused> {
+    ) -> Result<(Arc<Config>, Option<CommandRecord>), CommandRejection> {
         let bytes = payload.len() as u64;
         if bytes > self.limits.payload_bytes_max {
-            return Err(Refused::TooLarge { bytes, max: self.limits.payload_bytes_max });
+            return Err(CommandRejection::TooLarge { bytes, max: self.limits.payload_bytes_max });
         }
         let earlier = self.config(&device);
         if let Some(same) = earlier.as_ref().filter(|c| c.payload == payload && c.content_type == content_type) {
@@ -369,57 +379,57 @@ impl Core {
         }
         let version = earlier.as_ref().map_or(1, |c| c.version + 1);
         let config = Arc::new(Config { device, version, content_type, payload, updated: now });
-        self.make_room(now, config.cost().saturating_sub(earlier.map_or(0, |c| c.cost())))?;
+        self.ensure_capacity(now, config.cost().saturating_sub(earlier.map_or(0, |c| c.cost())))?;
         self.set_config(config.clone());
-        Ok((config.clone(), Some(Record::Config(config))))
+        Ok((config.clone(), Some(CommandRecord::Config(config))))
     }
 
     /// Removes a device's configuration. Returns `None` if the device had none.
-    pub fn unconfigure(&mut self, device: &str) -> Option<Record> {
+    pub fn remove_config(&mut self, device: &str) -> Option<CommandRecord> {
         let config = self.take_config(device)?;
-        Some(Record::NoConfig { device: config.device.clone() })
+        Some(CommandRecord::NoConfig { device: config.device.clone() })
     }
 
     /// Replays one journal record at startup. Records must be passed in the order in which they were written.
-    pub fn restore(&mut self, record: Record) {
+    pub fn restore(&mut self, record: CommandRecord) {
         match record {
-            Record::Added(command) => {
+            CommandRecord::Added(command) => {
                 self.drop_command(&command.device, &command.id);
                 self.insert(command);
             }
-            Record::Ended { device, id, outcome, closed, reported } => {
+            CommandRecord::Ended { device, id, outcome, closed, reported } => {
                 if self.state(&device, &id).is_some() {
                     self.close(closed, (device, id), &outcome, reported);
                 }
             }
-            Record::Reported { device, id } => {
-                if let Some(State::Closed(closed)) = self.state(&device, &id) {
-                    self.reported(&closed);
+            CommandRecord::Reported { device, id } => {
+                if let Some(CommandState::Closed(closed)) = self.state(&device, &id) {
+                    self.mark_reported(&closed);
                 }
             }
-            Record::Closed(closed) => {
+            CommandRecord::Closed(closed) => {
                 self.drop_command(&closed.device, &closed.id);
                 self.next_seq = self.next_seq.max(closed.seq.saturating_add(1));
                 self.remember(closed);
             }
-            Record::Config(config) => self.set_config(config),
-            Record::NoConfig { device } => drop(self.take_config(&device)),
-            Record::Time(reading) => self.time.reading(reading),
-            Record::Published { device, id } => drop(self.published(&device, &id)),
-            Record::ConfigPublished { device, version } => drop(self.config_published(&device, version)),
-            Record::Sender { device, id, sender } => drop(self.sent_by(&device, &id, &sender)),
+            CommandRecord::Config(config) => self.set_config(config),
+            CommandRecord::NoConfig { device } => drop(self.take_config(&device)),
+            CommandRecord::Time(reading) => self.time.add_sample(reading),
+            CommandRecord::Published { device, id } => drop(self.mark_published(&device, &id)),
+            CommandRecord::ConfigPublished { device, version } => drop(self.mark_config_published(&device, version)),
+            CommandRecord::Sender { device, id, sender } => drop(self.set_sender(&device, &id, &sender)),
         }
     }
 
     /// Drops old finished commands after the last journal record has been replayed.
-    pub fn restored(&mut self, now: Millis) {
-        self.forget(now);
+    pub fn finish_restore(&mut self, now: Millis) {
+        self.prune(now);
         // The limits may have been lowered, but waiting commands are never dropped.
-        let _ = self.make_room(now, 0);
+        let _ = self.ensure_capacity(now, 0);
     }
 
     /// Returns the timeline state recovered from the journal, from which the timeline resumes.
-    pub fn time(&self) -> &Restored {
+    pub fn time(&self) -> &TimelineState {
         &self.time
     }
 
@@ -446,21 +456,22 @@ impl Core {
     }
 
     /// Finishes a waiting command, or replaces the outcome of a finished one.
-    fn close(&mut self, now: Millis, key: Key, outcome: &Outcome, reported: bool) -> Record {
+    fn close(&mut self, now: Millis, key: Key, outcome: &Outcome, reported: bool) -> CommandRecord {
         let (device, id) = key;
         if let Some(state) = self.drop_command(&device, &id) {
             let (seq, name, digest, created, expires) = match &state {
-                State::Waiting(c) => (c.seq, c.name.clone(), c.digest(), c.created, c.expires),
-                State::Closed(c) => (c.seq, c.name.clone(), c.digest, c.created, c.expires),
+                CommandState::Waiting(c) => (c.seq, c.name.clone(), c.digest(), c.created, c.expires),
+                CommandState::Closed(c) => (c.seq, c.name.clone(), c.digest, c.created, c.expires),
             };
-            let (device, id, outcome) = (device.clone(), id.clone(), outcome.kept());
-            let closed = Closed { device, id, seq, name, digest, created, expires, outcome, closed: now, reported };
+            let (device, id, outcome) = (device.clone(), id.clone(), outcome.for_storage());
+            let closed =
+                FinishedCommand { device, id, seq, name, digest, created, expires, outcome, closed: now, reported };
             self.remember(Arc::new(closed));
         }
-        Record::Ended { device, id, outcome: outcome.kept(), closed: now, reported }
+        CommandRecord::Ended { device, id, outcome: outcome.for_storage(), closed: now, reported }
     }
 
-    fn remember(&mut self, closed: Arc<Closed>) {
+    fn remember(&mut self, closed: Arc<FinishedCommand>) {
         self.bytes += closed.cost();
         self.time.at_least(closed.closed);
         let key = (closed.device.clone(), closed.id.clone());
@@ -475,7 +486,7 @@ impl Core {
     }
 
     /// Removes a command from all indexes and returns its last state.
-    fn drop_command(&mut self, device: &str, id: &str) -> Option<State> {
+    fn drop_command(&mut self, device: &str, id: &str) -> Option<CommandState> {
         let entry = self.devices.get_mut(device)?;
         let seq = entry.ids.remove(id)?;
         entry.published.remove(&seq);
@@ -484,13 +495,13 @@ impl Core {
             (Some(command), _) => {
                 self.bytes -= command.cost();
                 self.deadlines.remove(&(command.expires, seq));
-                Some(State::Waiting(command))
+                Some(CommandState::Waiting(command))
             }
             (None, Some(closed)) => {
                 self.bytes -= closed.cost();
                 self.remembered.remove(&(closed.closed, seq));
                 self.unreported.remove(&seq);
-                Some(State::Closed(closed))
+                Some(CommandState::Closed(closed))
             }
             (None, None) => None,
         };
@@ -523,13 +534,13 @@ impl Core {
 
     /// Returns finished and reported commands in eviction order, oldest first. Expired commands come before all others,
     /// because they would not be accepted again anyway.
-    fn expendable(&self, now: Millis) -> impl Iterator<Item = (u64, &Key)> {
+    fn eviction_order(&self, now: Millis) -> impl Iterator<Item = (u64, &Key)> {
         let (expired, others): (Vec<_>, Vec<_>) = self.remembered.iter().partition(|(_, (expires, _))| *expires <= now);
         expired.into_iter().chain(others).map(|((_, seq), (_, key))| (*seq, key))
     }
 
     /// Frees capacity for `cost` bytes by evicting finished and reported commands.
-    fn make_room(&mut self, now: Millis, cost: u64) -> Result<(), Refused> {
+    fn ensure_capacity(&mut self, now: Millis, cost: u64) -> Result<(), CommandRejection> {
         let max = self.limits.bytes_max;
         let needed = self.bytes.saturating_add(cost).saturating_sub(max);
         if needed == 0 {
@@ -537,7 +548,7 @@ impl Core {
         }
         let mut freed = 0;
         let mut go = Vec::new();
-        for (seq, (device, id)) in self.expendable(now) {
+        for (seq, (device, id)) in self.eviction_order(now) {
             if freed >= needed {
                 break;
             }
@@ -545,26 +556,26 @@ impl Core {
             go.push((device.clone(), id.clone()));
         }
         if freed < needed {
-            return Err(Refused::Full { bytes: self.bytes, max });
+            return Err(CommandRejection::Full { bytes: self.bytes, max });
         }
-        go.iter().for_each(|key| self.forget_one(key));
+        go.iter().for_each(|key| self.evict(key));
         Ok(())
     }
 
     /// Drops finished and reported commands that are too old or exceed [`REMEMBERED_MAX`].
-    fn forget(&mut self, now: Millis) {
+    fn prune(&mut self, now: Millis) {
         let old = self.remembered.iter().take_while(|((closed, _), _)| closed.saturating_add(REMEMBERED_MS) <= now);
         let old = old.filter(|(_, (expires, _))| *expires <= now);
         let old: Vec<Key> = old.map(|(_, (_, key))| key.clone()).collect();
-        old.iter().for_each(|key| self.forget_one(key));
+        old.iter().for_each(|key| self.evict(key));
         let over = self.remembered.len().saturating_sub(REMEMBERED_MAX);
         if over > 0 {
-            let first: Vec<Key> = self.expendable(now).take(over).map(|(_, key)| key.clone()).collect();
-            first.iter().for_each(|key| self.forget_one(key));
+            let first: Vec<Key> = self.eviction_order(now).take(over).map(|(_, key)| key.clone()).collect();
+            first.iter().for_each(|key| self.evict(key));
         }
     }
 
-    fn forget_one(&mut self, key: &Key) {
+    fn evict(&mut self, key: &Key) {
         self.claims.remove(key);
         self.drop_command(&key.0, &key.1);
     }

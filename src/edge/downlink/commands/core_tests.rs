@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::*;
-use tidegate_storage::journal::time_line::Reading;
-use tidegate_storage::persisted::Recorded as _;
+use tidegate_storage::journal::timeline::TimeSample;
+use tidegate_storage::persisted::JournaledState as _;
 
 const LIMITS: Limits = Limits { waiting_max: 3, bytes_max: 8000, payload_bytes_max: 1000 };
 
-fn new(device: &str, id: &str, name: &str, bytes: usize) -> New {
-    New {
+fn new(device: &str, id: &str, name: &str, bytes: usize) -> NewCommand {
+    NewCommand {
         device: device.into(),
         id: id.into(),
         name: name.into(),
@@ -21,13 +21,13 @@ fn new(device: &str, id: &str, name: &str, bytes: usize) -> New {
     }
 }
 
-fn ids(core: &Core, now: Millis, device: &str, after: u64) -> Vec<String> {
+fn ids(core: &CommandQueue, now: Millis, device: &str, after: u64) -> Vec<String> {
     core.waiting(now, device, after).map(|c| c.id.to_string()).collect()
 }
 
-fn answer(core: &mut Core, now: Millis, device: &str, id: &str, status: Status) -> Claim {
+fn answer(core: &mut CommandQueue, now: Millis, device: &str, id: &str, status: Status) -> AnswerDecision {
     let claim = core.claim(device, id, &Outcome::plain(status));
-    if let Claim::Report(subject, outcome) = &claim {
+    if let AnswerDecision::Report(subject, outcome) = &claim {
         core.end(now, subject, outcome);
         core.release(subject, false);
     }
@@ -36,33 +36,36 @@ fn answer(core: &mut Core, now: Millis, device: &str, id: &str, status: Status) 
 
 #[test]
 fn a_repetition_is_the_first_and_another_content_is_a_conflict() {
-    let mut core = Core::new(LIMITS);
+    let mut core = CommandQueue::new(LIMITS);
     let (added, record) = core.add(5, new("d", "a", "open", 1)).unwrap();
-    let Added::New(first) = added else { panic!("{added:?}") };
-    assert_eq!(record, Some(Record::Added(first.clone())));
-    let later = New { expires_in: 7, ..new("d", "a", "open", 1) };
-    assert_eq!(core.add(6, later).unwrap(), (Added::Repeated(State::Waiting(first)), None));
-    assert!(matches!(core.add(6, new("d", "a", "open", 2)), Err(Refused::Conflict { .. })));
-    assert!(matches!(core.add(6, new("e", "a", "open", 2)), Ok((Added::New(_), _))), "ids belong to a device");
+    let AddResult::New(first) = added else { panic!("{added:?}") };
+    assert_eq!(record, Some(CommandRecord::Added(first.clone())));
+    let later = NewCommand { expires_in: 7, ..new("d", "a", "open", 1) };
+    assert_eq!(core.add(6, later).unwrap(), (AddResult::Repeated(CommandState::Waiting(first)), None));
+    assert!(matches!(core.add(6, new("d", "a", "open", 2)), Err(CommandRejection::Conflict { .. })));
+    assert!(matches!(core.add(6, new("e", "a", "open", 2)), Ok((AddResult::New(_), _))), "ids belong to a device");
     answer(&mut core, 7, "d", "a", Status::Failed);
     let (repeated, _) = core.add(8, new("d", "a", "open", 1)).unwrap();
-    assert!(matches!(repeated, Added::Repeated(State::Closed(c)) if c.outcome.status == Status::Failed));
-    assert!(matches!(core.add(8, new("d", "a", "shut", 1)), Err(Refused::Conflict { .. })));
+    assert!(matches!(repeated, AddResult::Repeated(CommandState::Closed(c)) if c.outcome.status == Status::Failed));
+    assert!(matches!(core.add(8, new("d", "a", "shut", 1)), Err(CommandRejection::Conflict { .. })));
 }
 
 #[test]
 fn every_limit_refuses_and_what_is_over_makes_room() {
-    let mut core = Core::new(LIMITS);
-    assert!(matches!(core.add(0, new("d", "a", "n", 1001)), Err(Refused::TooLarge { bytes: 1001, max: 1000 })));
+    let mut core = CommandQueue::new(LIMITS);
+    assert!(matches!(
+        core.add(0, new("d", "a", "n", 1001)),
+        Err(CommandRejection::TooLarge { bytes: 1001, max: 1000 })
+    ));
     for id in ["a", "b", "c"] {
         core.add(0, new("d", id, "n", 1000)).unwrap();
     }
-    assert!(matches!(core.add(0, new("d", "e", "n", 1)), Err(Refused::DeviceFull { waiting: 3, max: 3, .. })));
+    assert!(matches!(core.add(0, new("d", "e", "n", 1)), Err(CommandRejection::DeviceFull { waiting: 3, max: 3, .. })));
     for device in ["e", "f", "g"] {
         core.add(0, new(device, "a", "n", 1000)).unwrap();
     }
-    assert!(matches!(core.add(0, new("h", "a", "n", 1000)), Err(Refused::Full { max: 8000, .. })));
-    assert!(matches!(core.configure(0, "h".into(), None, vec![0; 1000].into()), Err(Refused::Full { .. })));
+    assert!(matches!(core.add(0, new("h", "a", "n", 1000)), Err(CommandRejection::Full { max: 8000, .. })));
+    assert!(matches!(core.configure(0, "h".into(), None, vec![0; 1000].into()), Err(CommandRejection::Full { .. })));
     answer(&mut core, 1, "d", "a", Status::Done);
     core.add(2, new("h", "a", "n", 260)).unwrap();
     // The configuration fits only if command "a" of device "d" is evicted.
@@ -74,42 +77,44 @@ fn every_limit_refuses_and_what_is_over_makes_room() {
 
 #[test]
 fn an_order_per_device_and_a_place_to_go_on_from() {
-    let mut core = Core::new(LIMITS);
+    let mut core = CommandQueue::new(LIMITS);
     for (device, id) in [("d", "z"), ("e", "m"), ("d", "a"), ("d", "k")] {
         core.add(0, new(device, id, "n", 1)).unwrap();
     }
     assert_eq!(ids(&core, 1, "d", 0), ["z", "a", "k"]);
-    assert_eq!(ids(&core, 1, "d", core.place("d", "z")), ["a", "k"]);
+    assert_eq!(ids(&core, 1, "d", core.position("d", "z")), ["a", "k"]);
     answer(&mut core, 1, "d", "a", Status::Done);
-    assert_eq!(ids(&core, 1, "d", core.place("d", "a")), ["k"], "an answered one is still a place");
-    assert_eq!(ids(&core, 1, "d", core.place("d", "other")), ["z", "k"], "an unknown one is the beginning");
+    assert_eq!(ids(&core, 1, "d", core.position("d", "a")), ["k"], "an answered one is still a place");
+    assert_eq!(ids(&core, 1, "d", core.position("d", "other")), ["z", "k"], "an unknown one is the beginning");
     assert_eq!(ids(&core, 1000, "d", 0), [""; 0], "expired, though not ended yet");
 }
 
 #[test]
 fn the_first_answer_counts_however_many_come_at_once() {
-    let mut core = Core::new(LIMITS);
+    let mut core = CommandQueue::new(LIMITS);
     core.add(0, new("d", "a", "n", 1)).unwrap();
-    let Claim::Report(subject, first) = core.claim("d", "a", &Outcome::plain(Status::Done)) else { panic!() };
-    let Claim::Report(_, second) = core.claim("d", "a", &Outcome::plain(Status::Failed)) else { panic!() };
+    let AnswerDecision::Report(subject, first) = core.claim("d", "a", &Outcome::plain(Status::Done)) else { panic!() };
+    let AnswerDecision::Report(_, second) = core.claim("d", "a", &Outcome::plain(Status::Failed)) else { panic!() };
     assert_eq!((first.status, second.status), (Status::Done, Status::Done));
     assert!(core.tick(5000).is_empty(), "its answer is on the way");
     assert!(core.end(5001, &subject, &first).is_some());
     core.release(&subject, false);
     assert!(core.end(5002, &subject, &second).is_none());
     core.release(&subject, false);
-    let Claim::Closed(closed) = core.claim("d", "a", &Outcome::plain(Status::Failed)) else { panic!() };
+    let AnswerDecision::Closed(closed) = core.claim("d", "a", &Outcome::plain(Status::Failed)) else { panic!() };
     assert_eq!((closed.outcome.status, closed.reported), (Status::Done, true));
 }
 
 #[test]
 fn an_answer_that_was_not_stored_is_forgotten_unless_there_is_doubt() {
-    let mut core = Core::new(LIMITS);
+    let mut core = CommandQueue::new(LIMITS);
     core.add(0, new("d", "a", "n", 1)).unwrap();
     for (doubtful, expected) in [(false, Status::Failed), (true, Status::Done)] {
-        let Claim::Report(subject, _) = core.claim("d", "a", &Outcome::plain(Status::Done)) else { panic!() };
+        let AnswerDecision::Report(subject, _) = core.claim("d", "a", &Outcome::plain(Status::Done)) else { panic!() };
         core.release(&subject, doubtful);
-        let Claim::Report(subject, outcome) = core.claim("d", "a", &Outcome::plain(Status::Failed)) else { panic!() };
+        let AnswerDecision::Report(subject, outcome) = core.claim("d", "a", &Outcome::plain(Status::Failed)) else {
+            panic!()
+        };
         assert_eq!(outcome.status, expected);
         core.release(&subject, false);
     }
@@ -117,7 +122,7 @@ fn an_answer_that_was_not_stored_is_forgotten_unless_there_is_doubt() {
 
 #[test]
 fn an_answer_after_the_end_counts_when_the_gateway_had_ended_it() {
-    let mut core = Core::new(LIMITS);
+    let mut core = CommandQueue::new(LIMITS);
     for id in ["a", "b"] {
         core.add(0, new("d", id, "n", 1)).unwrap();
     }
@@ -125,18 +130,18 @@ fn an_answer_after_the_end_counts_when_the_gateway_had_ended_it() {
     assert_eq!(core.cancel(1, "d", "a"), None);
     assert_eq!(core.tick(1000).len(), 1);
     assert_eq!(core.unreported(9).len(), 2);
-    assert!(matches!(answer(&mut core, 2000, "d", "a", Status::Done), Claim::Report(..)));
+    assert!(matches!(answer(&mut core, 2000, "d", "a", Status::Done), AnswerDecision::Report(..)));
     assert_eq!(core.unreported(9).iter().map(|c| &*c.id).collect::<Vec<_>>(), ["b"]);
     let b = core.unreported(1).remove(0);
-    assert!(core.reported(&b).is_some());
-    assert!(core.reported(&b).is_none());
-    assert_eq!(answer(&mut core, 2000, "d", "nothing", Status::Done), Claim::Unknown);
+    assert!(core.mark_reported(&b).is_some());
+    assert!(core.mark_reported(&b).is_none());
+    assert_eq!(answer(&mut core, 2000, "d", "nothing", Status::Done), AnswerDecision::Unknown);
 }
 
 #[test]
 fn what_is_over_is_forgotten_by_age_and_number() {
     let limits = Limits { bytes_max: u64::MAX, ..LIMITS };
-    let mut core = Core::new(limits);
+    let mut core = CommandQueue::new(limits);
     for n in 0..REMEMBERED_MAX + 5 {
         core.add(1, new("d", &n.to_string(), "n", 0)).unwrap();
         answer(&mut core, 1, "d", &n.to_string(), Status::Done);
@@ -153,8 +158,8 @@ fn what_is_over_is_forgotten_by_age_and_number() {
 #[test]
 fn an_answered_command_is_not_carried_out_again_before_it_expires() {
     const YEAR: Millis = 365 * REMEMBERED_MS;
-    let mut core = Core::new(Limits { bytes_max: u64::MAX, ..LIMITS });
-    let order = |id: &str, expires_in| New { expires_in, ..new("d", id, "open", 0) };
+    let mut core = CommandQueue::new(Limits { bytes_max: u64::MAX, ..LIMITS });
+    let order = |id: &str, expires_in| NewCommand { expires_in, ..new("d", id, "open", 0) };
     core.add(0, order("long", YEAR)).unwrap();
     answer(&mut core, 1, "d", "long", Status::Done);
     // Many more commands follow; expired ones are evicted first.
@@ -166,7 +171,7 @@ fn an_answered_command_is_not_carried_out_again_before_it_expires() {
     core.tick(from + many);
     assert_eq!(core.counts().closed, REMEMBERED_MAX);
     let (again, _) = core.add(YEAR - 1, order("long", 1)).unwrap();
-    assert!(matches!(again, Added::Repeated(State::Closed(_))), "{again:?}");
+    assert!(matches!(again, AddResult::Repeated(CommandState::Closed(_))), "{again:?}");
     assert_eq!((core.counts().closed, core.next_deadline()), (1, Some(YEAR)));
     core.tick(YEAR);
     assert_eq!(core.counts(), Counts::default());
@@ -174,16 +179,16 @@ fn an_answered_command_is_not_carried_out_again_before_it_expires() {
 
 #[test]
 fn commands_of_a_sender_who_may_send_none_any_more_are_cancelled_also_after_a_restart() {
-    let mut core = Core::new(LIMITS);
+    let mut core = CommandQueue::new(LIMITS);
     let (device, mut records): (Arc<str>, _) = ("d".into(), Vec::new());
     for (id, sender) in [("cloud", None), ("thief", Some("thief")), ("boss", Some("boss"))] {
         records.extend(core.add(1, new("d", id, "open", 1)).unwrap().1);
-        records.extend(sender.and_then(|sender| core.sent_by(&device, &id.into(), &sender.into())));
+        records.extend(sender.and_then(|sender| core.set_sender(&device, &id.into(), &sender.into())));
     }
-    let (tidied, _) = core.alive(None, usize::MAX);
+    let (tidied, _) = core.live_records(None, usize::MAX);
     for records in [records, tidied] {
-        let mut again = Core::new(LIMITS);
-        records.into_iter().for_each(|record| again.restore(Record::decode(&record.encode()).unwrap()));
+        let mut again = CommandQueue::new(LIMITS);
+        records.into_iter().for_each(|record| again.restore(CommandRecord::decode(&record.encode()).unwrap()));
         assert_eq!(again.withdraw(2, |sender| sender != "thief").len(), 1);
         assert_eq!(ids(&again, 2, "d", 0), ["cloud", "boss"]);
         assert!(again.withdraw(2, |sender| sender != "thief").is_empty(), "once");
@@ -192,23 +197,23 @@ fn commands_of_a_sender_who_may_send_none_any_more_are_cancelled_also_after_a_re
 
 #[test]
 fn what_was_published_is_known_after_a_restart_and_a_tidying() {
-    let mut core = Core::new(LIMITS);
+    let mut core = CommandQueue::new(LIMITS);
     let mut records = Vec::new();
     for id in ["a", "b", "c"] {
         records.extend(core.add(1, new("d", id, "open", 1)).unwrap().1);
     }
     let device: Arc<str> = "d".into();
     for id in ["a", "b"] {
-        records.extend(core.published(&device, &id.into()));
+        records.extend(core.mark_published(&device, &id.into()));
     }
-    assert_eq!(core.published(&device, &"a".into()), None, "once");
+    assert_eq!(core.mark_published(&device, &"a".into()), None, "once");
     records.extend(core.configure(1, device.clone(), None, Bytes::from_static(b"1")).unwrap().1);
-    assert_eq!(core.config_published(&device, 2), None, "another version");
-    records.extend(core.config_published(&device, 1));
+    assert_eq!(core.mark_config_published(&device, 2), None, "another version");
+    records.extend(core.mark_config_published(&device, 1));
     records.extend(core.cancel(2, "d", "b"));
-    let (tidied, _) = core.alive(None, usize::MAX);
+    let (tidied, _) = core.live_records(None, usize::MAX);
     for records in [records.clone(), [records, tidied.clone()].concat(), tidied] {
-        let mut again = Core::new(LIMITS);
+        let mut again = CommandQueue::new(LIMITS);
         records.into_iter().for_each(|record| again.restore(record));
         assert_eq!(["a", "b", "c"].map(|id| again.is_published("d", id)), [true, false, false]);
         assert!(again.is_config_published("d"));
@@ -219,8 +224,8 @@ fn what_was_published_is_known_after_a_restart_and_a_tidying() {
 
 #[test]
 fn the_newest_configuration_wins_and_its_tag_changes_with_it() {
-    let mut core = Core::new(LIMITS);
-    let set = |core: &mut Core, text: &'static str| {
+    let mut core = CommandQueue::new(LIMITS);
+    let set = |core: &mut CommandQueue, text: &'static str| {
         core.configure(1, "d".into(), Some("text/plain".into()), Bytes::from_static(text.as_bytes())).unwrap()
     };
     let (first, record) = set(&mut core, "a");
@@ -230,8 +235,8 @@ fn the_newest_configuration_wins_and_its_tag_changes_with_it() {
     assert_eq!((first.version, second.version), (1, 2));
     assert_ne!(first.tag(), second.tag());
     assert_eq!(core.config("d"), Some(second));
-    assert!(core.unconfigure("d").is_some());
-    assert!(core.unconfigure("d").is_none());
+    assert!(core.remove_config("d").is_some());
+    assert!(core.remove_config("d").is_none());
     assert_eq!(core.counts(), Counts::default());
     // The version number restarts, but the tag still distinguishes different content.
     assert_ne!(set(&mut core, "c").0.tag(), first.tag());
@@ -327,40 +332,47 @@ impl Model {
 }
 
 /// The state machine, the model, and the model's history since the last durable record.
-struct Run {
-    core: Core,
+struct ModelRun {
+    core: CommandQueue,
     model: Model,
     /// Records written, each with the model after it.
-    written: Vec<(Record, Model)>,
+    written: Vec<(CommandRecord, Model)>,
     now: u64,
     order: usize,
     /// Number of leading records that survive any crash.
     durable: usize,
 }
 
-impl Run {
+impl ModelRun {
     fn new() -> Self {
-        Self { core: Core::new(LIMITS), model: Model::default(), written: Vec::new(), now: 100, order: 0, durable: 0 }
+        Self {
+            core: CommandQueue::new(LIMITS),
+            model: Model::default(),
+            written: Vec::new(),
+            now: 100,
+            order: 0,
+            durable: 0,
+        }
     }
 
-    fn wrote(&mut self, record: Record) {
+    fn wrote(&mut self, record: CommandRecord) {
         // Round-trip through the journal encoding.
-        let record = Record::decode(&record.encode()).unwrap();
+        let record = CommandRecord::decode(&record.encode()).unwrap();
         self.written.push((record, self.model.clone()));
     }
 
     fn add(&mut self, device: &str, id: &str, name: &str, bytes: usize, expires_in: u64) {
         let key = (device.to_owned(), id.to_owned());
-        let result = self.core.add(self.now, New { expires_in, ..new(device, id, name, bytes) });
+        let result = self.core.add(self.now, NewCommand { expires_in, ..new(device, id, name, bytes) });
         if let Some((known_name, known_bytes, ..)) = self.model.waiting.get(&key) {
             let same = known_name == name && *known_bytes == bytes;
-            assert_eq!(matches!(result, Ok((Added::Repeated(State::Waiting(_)), None))), same, "{result:?}");
-            assert_eq!(matches!(result, Err(Refused::Conflict { .. })), !same, "{result:?}");
+            assert_eq!(matches!(result, Ok((AddResult::Repeated(CommandState::Waiting(_)), None))), same, "{result:?}");
+            assert_eq!(matches!(result, Err(CommandRejection::Conflict { .. })), !same, "{result:?}");
             return;
         }
         let waiting = self.model.waiting.keys().filter(|(d, _)| d == device).count();
         match result {
-            Ok((Added::New(command), Some(record))) => {
+            Ok((AddResult::New(command), Some(record))) => {
                 assert!(waiting < LIMITS.waiting_max);
                 assert_eq!(command.expires, self.now + expires_in);
                 self.order += 1;
@@ -368,12 +380,12 @@ impl Run {
                 self.model.waiting.insert(key, (name.into(), bytes, command.expires, self.order));
                 self.wrote(record);
             }
-            Ok((Added::Repeated(State::Closed(closed)), None)) => {
+            Ok((AddResult::Repeated(CommandState::Closed(closed)), None)) => {
                 assert_eq!(self.model.closed[&key].0, closed.outcome.status);
             }
-            Err(Refused::Conflict { .. }) => assert!(self.model.closed.contains_key(&key)),
-            Err(Refused::DeviceFull { .. }) => assert_eq!(waiting, LIMITS.waiting_max),
-            Err(Refused::Full { bytes: held, .. }) => assert!(held + bytes as u64 + 300 > LIMITS.bytes_max),
+            Err(CommandRejection::Conflict { .. }) => assert!(self.model.closed.contains_key(&key)),
+            Err(CommandRejection::DeviceFull { .. }) => assert_eq!(waiting, LIMITS.waiting_max),
+            Err(CommandRejection::Full { bytes: held, .. }) => assert!(held + bytes as u64 + 300 > LIMITS.bytes_max),
             other => panic!("{other:?}"),
         }
     }
@@ -381,9 +393,9 @@ impl Run {
     fn answer(&mut self, device: &str, id: &str, status: Status, lost: bool) {
         let key = (device.to_owned(), id.to_owned());
         match self.core.claim(device, id, &Outcome::plain(status)) {
-            Claim::Unknown => assert!(!self.model.waiting.contains_key(&key)),
-            Claim::Closed(closed) => assert_eq!(self.model.closed[&key].0, closed.outcome.status),
-            Claim::Report(subject, outcome) => {
+            AnswerDecision::Unknown => assert!(!self.model.waiting.contains_key(&key)),
+            AnswerDecision::Closed(closed) => assert_eq!(self.model.closed[&key].0, closed.outcome.status),
+            AnswerDecision::Report(subject, outcome) => {
                 if lost {
                     self.core.release(&subject, true);
                     return;
@@ -397,8 +409,8 @@ impl Run {
         }
     }
 
-    fn ended(&mut self, record: Record) {
-        let Record::Ended { device, id, outcome, reported, .. } = &record else { panic!("{record:?}") };
+    fn ended(&mut self, record: CommandRecord) {
+        let CommandRecord::Ended { device, id, outcome, reported, .. } = &record else { panic!("{record:?}") };
         let key = (device.to_string(), id.to_string());
         let (_, _, expires, _) = self.model.waiting.remove(&key).unwrap();
         assert!(outcome.status == Status::Cancelled || expires <= self.now);
@@ -415,14 +427,14 @@ impl Run {
                 self.model.configs.insert(device.to_owned(), (config.version, bytes));
                 self.wrote(record);
             }
-            Err(Refused::Full { .. }) => {}
+            Err(CommandRejection::Full { .. }) => {}
             Err(other) => panic!("{other:?}"),
         }
     }
 
     fn report(&mut self) {
         for closed in self.core.unreported(2) {
-            let record = self.core.reported(&closed).unwrap();
+            let record = self.core.mark_reported(&closed).unwrap();
             self.model.closed.get_mut(&(closed.device.to_string(), closed.id.to_string())).unwrap().1 = true;
             self.wrote(record);
         }
@@ -431,11 +443,11 @@ impl Run {
     /// Simulates a crash, which keeps all durable records and a prefix of the rest.
     fn crash(&mut self, lost: usize) {
         self.written.truncate(self.written.len().saturating_sub(lost).max(self.durable));
-        self.core = Core::new(LIMITS);
+        self.core = CommandQueue::new(LIMITS);
         for (record, _) in &self.written {
             self.core.restore(record.clone());
         }
-        self.core.restored(self.now);
+        self.core.finish_restore(self.now);
         self.model = self.written.last().map(|(_, model)| model.clone()).unwrap_or_default();
     }
 
@@ -444,7 +456,7 @@ impl Run {
         let mut between = between.iter();
         let mut cursor = None;
         loop {
-            let (records, next) = self.core.alive(cursor.as_ref(), bytes_max);
+            let (records, next) = self.core.live_records(cursor.as_ref(), bytes_max);
             assert!(next.is_none() || !records.is_empty());
             records.into_iter().for_each(|record| self.wrote(record));
             cursor = next;
@@ -455,12 +467,12 @@ impl Run {
         }
         if finish {
             // If no entry is live, recovery must find an empty state, not the one from before compaction.
-            self.wrote(Record::Time(Reading { line_ms: self.now, wall_ms: 0 }));
+            self.wrote(CommandRecord::Time(TimeSample { line_ms: self.now, wall_ms: 0 }));
             self.written.drain(..begin);
             self.durable = self.written.len();
-            let mut again = Core::new(LIMITS);
+            let mut again = CommandQueue::new(LIMITS);
             self.written.iter().for_each(|(record, _)| again.restore(record.clone()));
-            again.restored(self.now);
+            again.finish_restore(self.now);
             // Closed commands may reappear. They were evicted only for space, and nothing depends on them.
             let alive = |c: Counts| (c.waiting, c.unreported, c.configs);
             assert_eq!(alive(again.counts()), alive(self.core.counts()));
@@ -481,7 +493,7 @@ impl Run {
             self.model.closed.iter().filter(|(_, (_, reported))| !reported).map(|(key, _)| key.clone()).collect();
         assert_eq!(counts.unreported, unreported.len());
         for (device, id) in unreported {
-            assert!(matches!(self.core.state(&device, &id), Some(State::Closed(c)) if !c.reported));
+            assert!(matches!(self.core.state(&device, &id), Some(CommandState::Closed(c)) if !c.reported));
         }
         let costs = |d: &Device| {
             d.waiting.values().map(|c| c.cost()).sum::<u64>()
@@ -508,7 +520,7 @@ impl Run {
             }
             Step::Configure { device, bytes } => self.configure(&name(device), bytes),
             Step::Unconfigure { device } => {
-                if let Some(record) = self.core.unconfigure(&name(device)) {
+                if let Some(record) = self.core.remove_config(&name(device)) {
                     self.model.configs.remove(&name(device)).unwrap();
                     self.wrote(record);
                 }
@@ -531,7 +543,7 @@ proptest! {
 
     #[test]
     fn the_core_does_what_the_model_does_across_crashes(steps in proptest::collection::vec(step(), 1..60)) {
-        let mut run = Run::new();
+        let mut run = ModelRun::new();
         for step in &steps {
             run.step(step);
             run.check();

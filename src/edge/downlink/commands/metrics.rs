@@ -10,53 +10,53 @@ use super::core::Counts;
 use tidegate_common::observe::metrics::family;
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-pub struct Ended {
+pub struct StatusLabels {
     status: &'static str,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-pub struct Way {
+pub struct TransportLabels {
     via: &'static str,
 }
 
 /// The transport over which a command or configuration was delivered to a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Via {
+pub enum Transport {
     Stream,
     Poll,
     Mqtt,
 }
 
-impl Via {
+impl Transport {
     const ALL: [Self; 3] = [Self::Stream, Self::Poll, Self::Mqtt];
 
-    fn label(self) -> Way {
+    fn label(self) -> TransportLabels {
         let via = match self {
             Self::Stream => "stream",
             Self::Poll => "poll",
             Self::Mqtt => "mqtt",
         };
-        Way { via }
+        TransportLabels { via }
     }
 }
 
 tidegate_common::metrics! {
     /// Metrics for device commands. Clones share their values.
-    pub struct Meters {
+    pub struct CommandMetrics {
         waiting: Gauge = "commands_waiting", "Commands waiting for the device's answer";
         unreported: Gauge = "commands_unreported", "Finished commands whose result event is not in the outbox yet";
         configs: Gauge = "commands_configs", "Devices with a configuration";
         bytes: Gauge = "commands_used_bytes", "Bytes currently counted against commands.max_bytes";
         added: Counter = "commands_added", "Commands accepted, excluding duplicates";
-        delivered: Family<Way, Counter> = "commands_delivered", "Command deliveries to devices, including redeliveries",
-            family(Via::ALL.map(Via::label));
-        ended: Family<Ended, Counter> = "commands_ended", "Finished commands, by status",
-            family(Status::ALL.map(|status| Ended { status: status.text() }));
+        delivered: Family<TransportLabels, Counter> = "commands_delivered", "Command deliveries to devices, including redeliveries",
+            family(Transport::ALL.map(Transport::label));
+        ended: Family<StatusLabels, Counter> = "commands_ended", "Finished commands, by status",
+            family(Status::ALL.map(|status| StatusLabels { status: status.text() }));
     }
 }
 
-impl Meters {
-    pub(super) fn show(&self, counts: &Counts) {
+impl CommandMetrics {
+    pub(super) fn export(&self, counts: &Counts) {
         let number = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
         self.waiting.set(number(counts.waiting));
         self.unreported.set(number(counts.unreported));
@@ -69,10 +69,10 @@ impl Meters {
     }
 
     pub(super) fn ended(&self, status: Status) {
-        self.ended.get_or_create(&Ended { status: status.text() }).inc();
+        self.ended.get_or_create(&StatusLabels { status: status.text() }).inc();
     }
 
-    pub fn delivered(&self, via: Via) {
+    pub fn delivered(&self, via: Transport) {
         self.delivered.get_or_create(&via.label()).inc();
     }
 }

@@ -10,14 +10,14 @@
 //! Delivery is at least once: a command is redelivered until it is answered. Devices detect duplicates by the command
 //! ID.
 
-pub mod answer;
 pub mod command;
 pub mod core;
+mod maintenance;
 pub mod metrics;
-mod mirror;
+mod mqtt_mirror;
 pub mod record;
+pub mod result;
 mod topics;
-mod upkeep;
 mod watch;
 
 use std::path::PathBuf;
@@ -27,10 +27,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use answer::event;
-use command::{Closed, Command, Config, Millis, Outcome};
-use core::{Claim, Core, Limits, New, Subject};
-use record::{Record, RecordError};
+use command::{Command, Config, FinishedCommand, Millis, Outcome};
+use core::{AnswerDecision, CommandQueue, CommandRef, Limits, NewCommand};
+use record::{CommandRecord, RecordError};
+use result::event;
 use tidegate_common::event::{Event, Timestamp};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
@@ -38,15 +38,17 @@ use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Durability;
-use tidegate_storage::journal::line::Line;
-use tidegate_storage::journal::{AppendError, Journal, JournalError, Meter, OpenError as JournalOpenError, Position};
-use tidegate_storage::persisted::{self, Changed, Persisted};
+use tidegate_storage::journal::running_timeline::RunningTimeline;
+use tidegate_storage::journal::{
+    AppendError, Journal, JournalError, JournalMetrics, OpenError as JournalOpenError, Position,
+};
+use tidegate_storage::persisted::{self, ChangeOutcome, PersistentState};
 
-pub use core::{Added, Counts, Refused, State};
-pub use metrics::Via;
-pub use mirror::{Publisher, Retained};
-pub use topics::{Speaker, Topics};
-pub use watch::Watch;
+pub use core::{AddResult, CommandRejection, CommandState, Counts};
+pub use metrics::Transport;
+pub use mqtt_mirror::{Publisher, Retained};
+pub use topics::{TopicOwner, Topics};
+pub use watch::DeviceWatcher;
 
 #[cfg(test)]
 mod tests;
@@ -55,14 +57,14 @@ mod tests;
 const DIR: &str = "commands";
 
 /// Stores command result events in the outbox for delivery to Pulsar.
-pub trait Upstream: Send + Sync + 'static {
+pub trait EventStore: Send + Sync + 'static {
     /// Stores `event` and completes once it is on disk. Dropping the future does not cancel the write.
-    fn store(&self, event: Event) -> BoxFuture<'_, Result<(), NotStored>>;
+    fn store(&self, event: Event) -> BoxFuture<'_, Result<(), EventStoreError>>;
 }
 
 /// Error from storing a command's result event.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotStored {
+pub enum EventStoreError {
     #[error("cannot store the command result: {0}; send it again later")]
     Full(String),
     #[error("cannot store the command result: {0}; send it again in a moment")]
@@ -75,9 +77,9 @@ pub enum NotStored {
     Closed(String),
 }
 
-impl NotStored {
+impl EventStoreError {
     /// Returns whether the event may have been stored despite the error.
-    fn is_doubtful(&self) -> bool {
+    fn may_be_stored(&self) -> bool {
         matches!(self, Self::Disk(_))
     }
 }
@@ -85,17 +87,19 @@ impl NotStored {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CommandError {
     #[error(transparent)]
-    Refused(#[from] Refused),
+    Rejected(#[from] CommandRejection),
     #[error("{0}; the request may have taken effect anyway, so repeat it with the same ID")]
     Unwritten(#[from] AppendError),
     #[error("{0}; the request may have taken effect anyway, so repeat it with the same ID")]
     NotDurable(#[from] JournalError),
     #[error(transparent)]
-    NotStored(#[from] NotStored),
+    NotStored(#[from] EventStoreError),
     #[error("device {device:?} has no command {id:?}, or the command finished too long ago")]
     Unknown { device: String, id: String },
-    #[error("the configuration of device {device:?} does not match the request's precondition; read it again before \
-         retrying")]
+    #[error(
+        "the configuration of device {device:?} does not match the request's precondition; read it again before \
+         retrying"
+    )]
     Changed { device: String },
 }
 
@@ -126,12 +130,12 @@ pub struct Request {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answered {
+pub enum AnswerResult {
     /// The result event is stored and the command is finished. If several answers arrived concurrently, the first one's
     /// outcome applies.
-    Now(Outcome),
+    Accepted(Outcome),
     /// The device had already answered this command.
-    Before(Arc<Closed>),
+    Duplicate(Arc<FinishedCommand>),
 }
 
 /// Handle to the gateway's device commands and configurations. Cheap to clone.
@@ -139,17 +143,17 @@ pub enum Answered {
 pub struct Commands(Arc<Inner>);
 
 struct Inner {
-    kept: Persisted<Core>,
+    queue: PersistentState<CommandQueue>,
     clock: Clock,
     node: String,
     expiry: Duration,
     wait_max: Duration,
     payload_bytes_max: u64,
-    upstream: Arc<dyn Upstream>,
+    event_store: Arc<dyn EventStore>,
     topics: Topics,
     watchers: watch::Watchers,
-    mirror: mirror::Changes,
-    meters: metrics::Meters,
+    mirror: mqtt_mirror::Changes,
+    metrics: metrics::CommandMetrics,
 }
 
 impl Commands {
@@ -158,8 +162,8 @@ impl Commands {
         config: &EdgeConfig,
         clock: &Clock,
         metrics: &Metrics,
-        journal: Meter,
-        upstream: Arc<dyn Upstream>,
+        journal: JournalMetrics,
+        event_store: Arc<dyn EventStore>,
     ) -> Result<Self, OpenError> {
         let commands = &config.commands;
         let limits = Limits {
@@ -169,9 +173,9 @@ impl Commands {
         };
         let settings = persisted::settings(config.outbox.durability == Durability::Disk, commands.max_bytes);
         let dir = config.node.data_dir.join(DIR);
-        let mut core = Core::new(limits);
+        let mut core = CommandQueue::new(limits);
         let mut newer = None;
-        let journal = Journal::open(&dir, settings, journal, |bytes| match Record::decode(bytes) {
+        let journal = Journal::open(&dir, settings, journal, |bytes| match CommandRecord::decode(bytes) {
             Ok(record) => core.restore(record),
             Err(reason @ RecordError::Version(_)) => newer = Some(reason),
             // The checksum was valid, so the writer had a bug. Skip this record to save the others.
@@ -180,22 +184,22 @@ impl Commands {
         if let Some(reason) = newer {
             return Err(OpenError::Version { dir, reason });
         }
-        let line = Line::after(core.time(), clock);
-        core.restored(line.now());
-        let meters = metrics::Meters::new(metrics);
-        meters.show(&core.counts());
+        let line = RunningTimeline::resume(core.time(), clock);
+        core.finish_restore(line.now());
+        let meters = metrics::CommandMetrics::new(metrics);
+        meters.export(&core.counts());
         Ok(Self(Arc::new(Inner {
-            kept: Persisted::new(core, journal, line),
+            queue: PersistentState::new(core, journal, line),
             clock: clock.clone(),
             node: config.node.id.clone(),
             expiry: commands.expiry,
             wait_max: commands.max_wait,
             payload_bytes_max: commands.max_command,
-            upstream,
+            event_store,
             topics: Topics::new(config),
             watchers: watch::Watchers::default(),
-            mirror: mirror::Changes::default(),
-            meters,
+            mirror: mqtt_mirror::Changes::default(),
+            metrics: meters,
         })))
     }
 
@@ -203,7 +207,7 @@ impl Commands {
     pub fn start(&self, tasks: &Tasks) {
         let (commands, stopping) = (self.clone(), tasks.stopping().clone());
         tasks.spawn("commands", async move {
-            upkeep::run(&commands, &stopping).await;
+            maintenance::run(&commands, &stopping).await;
             Ok::<(), std::convert::Infallible>(())
         });
     }
@@ -211,17 +215,17 @@ impl Commands {
     /// Mirrors waiting commands and configurations as retained MQTT messages until `tasks` stops. Call this before
     /// clients can subscribe.
     pub fn publish_to(&self, tasks: &Tasks, publisher: Arc<dyn Publisher>) {
-        mirror::begin(self, publisher.as_ref());
+        mqtt_mirror::start(self, publisher.as_ref());
         let (commands, stopping) = (self.clone(), tasks.stopping().clone());
         tasks.spawn("commands to MQTT", async move {
-            mirror::run(&commands, publisher.as_ref(), &stopping).await;
+            mqtt_mirror::run(&commands, publisher.as_ref(), &stopping).await;
             Ok::<(), std::convert::Infallible>(())
         });
     }
 
     /// Adds a command and returns once it is on disk. Dropping the future does not undo the change.
-    pub async fn add(&self, request: Request) -> Result<Added, CommandError> {
-        let new = New {
+    pub async fn add(&self, request: Request) -> Result<AddResult, CommandError> {
+        let new = NewCommand {
             device: request.device.into(),
             id: request.id.unwrap_or_else(random::uuid_v7).into(),
             name: request.name,
@@ -233,7 +237,7 @@ impl Commands {
         let (added, position) = self.0.change(|core, now| match core.add(now, new) {
             Ok((added, record)) => {
                 let sender = match (&added, &sender) {
-                    (Added::New(command), Some(sender)) => core.sent_by(&command.device, &command.id, sender),
+                    (AddResult::New(command), Some(sender)) => core.set_sender(&command.device, &command.id, sender),
                     _ => None,
                 };
                 (Ok(added), record.into_iter().chain(sender).collect())
@@ -241,20 +245,20 @@ impl Commands {
             Err(refused) => (Err(refused), Vec::new()),
         });
         let added = added?;
-        self.0.kept.journal().durable(position?).await?;
+        self.0.queue.journal().durable(position?).await?;
         Ok(added)
     }
 
     /// Returns the reason why the journal is currently unavailable, if it is.
-    pub fn journal_trouble(&self) -> Option<Arc<str>> {
-        self.0.kept.journal().trouble()
+    pub fn journal_failure(&self) -> Option<Arc<str>> {
+        self.0.queue.journal().failure()
     }
 
     /// Returns the waiting commands of `device` after position `after` (0 for all), in order. Payloads total at most
     /// `bytes_max`, except that the first command is always included.
     pub async fn waiting(&self, device: &str, after: u64, bytes_max: usize) -> Result<Vec<Arc<Command>>, CommandError> {
         self.0
-            .look(|core, now| {
+            .read(|core, now| {
                 let (mut bytes, mut count) = (0, 0);
                 let fits = |c: &&Arc<Command>| {
                     (bytes, count) = (bytes + c.payload.len(), count + 1);
@@ -266,53 +270,55 @@ impl Commands {
     }
 
     /// Returns the position of command `id`, after which [`Commands::waiting`] resumes for a device that has seen it.
-    pub fn place(&self, device: &str, id: &str) -> u64 {
-        self.0.lock().place(device, id)
+    pub fn position(&self, device: &str, id: &str) -> u64 {
+        self.0.lock().position(device, id)
     }
 
     /// Returns the state of a command, or `None` if it is unknown.
-    pub async fn state(&self, device: &str, id: &str) -> Result<Option<State>, CommandError> {
-        self.0.look(|core, _| core.state(device, id)).await
+    pub async fn state(&self, device: &str, id: &str) -> Result<Option<CommandState>, CommandError> {
+        self.0.read(|core, _| core.state(device, id)).await
     }
 
     /// Returns a watcher that wakes when the commands or the configuration of `device` change.
-    pub fn subscribe(&self, device: &str) -> Watch {
-        watch::Watch::new(self.0.clone(), device)
+    pub fn subscribe(&self, device: &str) -> DeviceWatcher {
+        watch::DeviceWatcher::new(self.0.clone(), device)
     }
 
     /// Handles a device's answer, and returns once both the result event and the finished command are on disk.
     ///
     /// The future may be dropped at any time. The answer may then have been recorded or not, and it is safe to repeat.
-    pub async fn answer(&self, device: &str, id: &str, outcome: &Outcome) -> Result<Answered, CommandError> {
+    pub async fn answer(&self, device: &str, id: &str, outcome: &Outcome) -> Result<AnswerResult, CommandError> {
         let claim = self.0.lock().claim(device, id, outcome);
         let (subject, outcome) = match claim {
-            Claim::Report(subject, outcome) => (subject, outcome),
-            Claim::Closed(closed) => {
+            AnswerDecision::Report(subject, outcome) => (subject, outcome),
+            AnswerDecision::Closed(closed) => {
                 // Respond only after the record that finished the command is on disk.
-                self.0.look(|_, _| ()).await?;
-                return Ok(Answered::Before(closed));
+                self.0.read(|_, _| ()).await?;
+                return Ok(AnswerResult::Duplicate(closed));
             }
-            Claim::Unknown => return Err(CommandError::Unknown { device: device.to_owned(), id: id.to_owned() }),
+            AnswerDecision::Unknown => {
+                return Err(CommandError::Unknown { device: device.to_owned(), id: id.to_owned() });
+            }
         };
-        let mut claimed = Claimed { inner: &self.0, subject, doubtful: true };
+        let mut claimed = ClaimGuard { inner: &self.0, subject, maybe_stored: true };
         if let Err(e) = self.0.report(&claimed.subject, &outcome).await {
-            claimed.doubtful = e.is_doubtful();
+            claimed.maybe_stored = e.may_be_stored();
             return Err(e.into());
         }
         let ((), position) =
             self.0.change(|core, now| ((), core.end(now, &claimed.subject, &outcome).into_iter().collect()));
-        self.0.kept.journal().durable(position?).await?;
-        Ok(Answered::Now(outcome))
+        self.0.queue.journal().durable(position?).await?;
+        Ok(AnswerResult::Accepted(outcome))
     }
 
     /// Cancels a command if it is still waiting, and returns its state, or `None` if it is unknown. The device may
     /// already have started executing it.
-    pub async fn cancel(&self, device: &str, id: &str) -> Result<Option<State>, CommandError> {
+    pub async fn cancel(&self, device: &str, id: &str) -> Result<Option<CommandState>, CommandError> {
         let (state, position) = self.0.change(|core, now| {
             let records = core.cancel(now, device, id).into_iter().collect();
             (core.state(device, id), records)
         });
-        self.0.kept.journal().durable(position?).await?;
+        self.0.queue.journal().durable(position?).await?;
         Ok(state)
     }
 
@@ -325,10 +331,7 @@ impl Commands {
             (records.len(), records)
         });
         if count > 0 {
-            tracing::warn!(
-                count,
-                "canceled waiting device commands because their senders are no longer operators"
-            );
+            tracing::warn!(count, "canceled waiting device commands because their senders are no longer operators");
         }
     }
 
@@ -351,26 +354,30 @@ impl Commands {
             }
         });
         let set = set?;
-        self.0.kept.journal().durable(position?).await?;
+        self.0.queue.journal().durable(position?).await?;
         Ok(set)
     }
 
     pub async fn config(&self, device: &str) -> Result<Option<Arc<Config>>, CommandError> {
-        self.0.look(|core, _| core.config(device)).await
+        self.0.read(|core, _| core.config(device)).await
     }
 
     /// Removes a device's configuration if the precondition `expects` accepts it. Returns `false` if the device had
     /// none.
-    pub async fn unconfigure(&self, device: &str, expects: impl FnOnce(&Config) -> bool) -> Result<bool, CommandError> {
+    pub async fn remove_config(
+        &self,
+        device: &str,
+        expects: impl FnOnce(&Config) -> bool,
+    ) -> Result<bool, CommandError> {
         let (had, position) = self.0.change(|core, _| {
             if core.config(device).is_some_and(|config| !expects(&config)) {
                 return (Err(CommandError::Changed { device: device.to_owned() }), Vec::new());
             }
-            let record = core.unconfigure(device);
+            let record = core.remove_config(device);
             (Ok(record.is_some()), record.into_iter().collect())
         });
         let had = had?;
-        self.0.kept.journal().durable(position?).await?;
+        self.0.queue.journal().durable(position?).await?;
         Ok(had)
     }
 
@@ -384,8 +391,8 @@ impl Commands {
     }
 
     /// Converts a time on the commands' timeline to wall-clock time.
-    pub fn show(&self, at: Millis) -> Timestamp {
-        self.0.kept.line().show(at)
+    pub fn to_timestamp(&self, at: Millis) -> Timestamp {
+        self.0.queue.timeline().to_timestamp(at)
     }
 
     /// Returns the maximum duration of a long poll (`commands.max_wait`).
@@ -398,88 +405,88 @@ impl Commands {
         self.0.payload_bytes_max
     }
 
-    pub fn delivered(&self, via: Via) {
-        self.0.meters.delivered(via);
+    pub fn delivered(&self, via: Transport) {
+        self.0.metrics.delivered(via);
     }
 
     /// Flushes and closes the journal.
     pub async fn close(&self) {
-        self.0.kept.close("commands").await;
+        self.0.queue.close("commands").await;
     }
 }
 
 impl Inner {
-    fn lock(&self) -> MutexGuard<'_, Core> {
-        self.kept.lock()
+    fn lock(&self) -> MutexGuard<'_, CommandQueue> {
+        self.queue.lock()
     }
 
     /// Changes the state, appends the resulting records to the journal, and notifies watchers. The returned position
     /// covers all changes so far, even if this one produced no record.
     fn change<T>(
         &self,
-        work: impl FnOnce(&mut Core, Millis) -> (T, Vec<Record>),
+        work: impl FnOnce(&mut CommandQueue, Millis) -> (T, Vec<CommandRecord>),
     ) -> (T, Result<Position, AppendError>) {
-        let Changed { result, records, position } = self.kept.change(|core, now| {
+        let ChangeOutcome { result, records, position } = self.queue.change(|core, now| {
             let changed = work(core, now);
-            self.meters.show(&core.counts());
+            self.metrics.export(&core.counts());
             changed
         });
-        records.iter().for_each(|record| self.tell(record));
+        records.iter().for_each(|record| self.notify(record));
         (result, position)
     }
 
-    fn tell(&self, record: &Record) {
+    fn notify(&self, record: &CommandRecord) {
         match record {
-            Record::Added(command) => {
-                self.meters.added();
+            CommandRecord::Added(command) => {
+                self.metrics.added();
                 self.mirror.command(&command.device, &command.id);
-                self.watchers.tell(&command.device);
+                self.watchers.notify(&command.device);
             }
-            Record::Ended { device, id, outcome, .. } => {
-                self.meters.ended(outcome.status);
+            CommandRecord::Ended { device, id, outcome, .. } => {
+                self.metrics.ended(outcome.status);
                 self.mirror.command(device, id);
-                self.watchers.tell(device);
+                self.watchers.notify(device);
             }
-            Record::Config(config) => {
+            CommandRecord::Config(config) => {
                 self.mirror.config(&config.device);
-                self.watchers.tell(&config.device);
+                self.watchers.notify(&config.device);
             }
-            Record::NoConfig { device } => {
+            CommandRecord::NoConfig { device } => {
                 self.mirror.config(device);
-                self.watchers.tell(device);
+                self.watchers.notify(device);
             }
-            Record::Reported { .. }
-            | Record::Closed(_)
-            | Record::Time(_)
-            | Record::Published { .. }
-            | Record::Sender { .. }
-            | Record::ConfigPublished { .. } => {}
+            CommandRecord::Reported { .. }
+            | CommandRecord::Closed(_)
+            | CommandRecord::Time(_)
+            | CommandRecord::Published { .. }
+            | CommandRecord::Sender { .. }
+            | CommandRecord::ConfigPublished { .. } => {}
         }
     }
 
     /// Reads the state, and returns once everything that was read is on disk.
-    async fn look<T>(&self, work: impl FnOnce(&Core, Millis) -> T) -> Result<T, CommandError> {
-        self.kept.look(work).await
+    async fn read<T>(&self, work: impl FnOnce(&CommandQueue, Millis) -> T) -> Result<T, CommandError> {
+        self.queue.read_durable(work).await
     }
 
     /// Stores the result event of a command in the outbox.
-    async fn report(&self, subject: &Subject, outcome: &Outcome) -> Result<(), NotStored> {
+    async fn report(&self, subject: &CommandRef, outcome: &Outcome) -> Result<(), EventStoreError> {
         let now = Timestamp::from_unix_ms(self.clock.unix_ms());
-        self.upstream.store(event(&self.node, subject, outcome, now)).await
+        self.event_store.store(event(&self.node, subject, outcome, now)).await
     }
 }
 
 /// Releases the claim on a command's result when dropped. If dropped while storing, the result is marked as possibly
 /// stored.
-struct Claimed<'a> {
+struct ClaimGuard<'a> {
     inner: &'a Inner,
-    subject: Subject,
-    doubtful: bool,
+    subject: CommandRef,
+    maybe_stored: bool,
 }
 
-impl Drop for Claimed<'_> {
+impl Drop for ClaimGuard<'_> {
     fn drop(&mut self) {
-        self.inner.lock().release(&self.subject, self.doubtful);
+        self.inner.lock().release(&self.subject, self.maybe_stored);
     }
 }
 

@@ -11,16 +11,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::command::{Closed, Command, Config, Digest, Millis, Outcome, Status};
+use super::command::{Command, CommandHash, Config, FinishedCommand, Millis, Outcome, Status};
 use tidegate_common::sys::fields::{FieldReader, FieldWriter};
-use tidegate_storage::journal::time_line::{READING_LEN, Reading};
+use tidegate_storage::journal::timeline::{SAMPLE_LEN, TimeSample};
 
 /// Format version of the records. Readers reject any other version.
 pub const VERSION: u8 = 1;
 
 /// One change to the commands or device configurations, as stored in the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Record {
+pub enum CommandRecord {
     /// A command was added. Compaction writes this record again for each waiting command.
     Added(Arc<Command>),
     /// A command finished with the given outcome.
@@ -34,30 +34,19 @@ pub enum Record {
         reported: bool,
     },
     /// The result event of an expired or canceled command was stored in the outbox.
-    Reported {
-        device: Arc<str>,
-        id: Arc<str>,
-    },
+    Reported { device: Arc<str>, id: Arc<str> },
     /// The full state of a finished command. Written only by compaction.
-    Closed(Arc<Closed>),
+    Closed(Arc<FinishedCommand>),
     /// A device's configuration was set.
     Config(Arc<Config>),
     /// A device's configuration was removed.
-    NoConfig {
-        device: Arc<str>,
-    },
+    NoConfig { device: Arc<str> },
     /// A periodic sample of the timeline and the wall clock.
-    Time(Reading),
+    Time(TimeSample),
     /// A waiting command was published over MQTT, so subscribed sessions already have it.
-    Published {
-        device: Arc<str>,
-        id: Arc<str>,
-    },
+    Published { device: Arc<str>, id: Arc<str> },
     /// A version of a device's configuration was published over MQTT.
-    ConfigPublished {
-        device: Arc<str>,
-        version: u64,
-    },
+    ConfigPublished { device: Arc<str>, version: u64 },
     /// The sender of a waiting command, written after its `Added` record. Absent for commands from the cloud or from
     /// older Tidegate versions.
     Sender {
@@ -87,7 +76,7 @@ const PUBLISHED: u8 = 8;
 const CONFIG_PUBLISHED: u8 = 9;
 const SENDER: u8 = 10;
 
-impl Record {
+impl CommandRecord {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = FieldWriter(vec![VERSION]);
         match self {
@@ -175,9 +164,9 @@ fn put_outcome(out: &mut FieldWriter, outcome: &Outcome, reported: bool) {
     out.bytes(&outcome.detail);
 }
 
-fn read(from: &mut FieldReader<'_>) -> Option<Record> {
+fn read(from: &mut FieldReader<'_>) -> Option<CommandRecord> {
     Some(match from.u8()? {
-        ADDED => Record::Added(Arc::new(Command {
+        ADDED => CommandRecord::Added(Arc::new(Command {
             device: from.text()?.into(),
             id: from.text()?.into(),
             name: from.text()?.to_owned(),
@@ -190,22 +179,24 @@ fn read(from: &mut FieldReader<'_>) -> Option<Record> {
         ENDED => {
             let (device, id) = (from.text()?.into(), from.text()?.into());
             let (outcome, reported) = outcome(from)?;
-            Record::Ended { device, id, outcome, reported, closed: from.u64()? }
+            CommandRecord::Ended { device, id, outcome, reported, closed: from.u64()? }
         }
-        REPORTED => Record::Reported { device: from.text()?.into(), id: from.text()?.into() },
-        CLOSED => Record::Closed(Arc::new(closed(from)?)),
-        CONFIG => Record::Config(Arc::new(Config {
+        REPORTED => CommandRecord::Reported { device: from.text()?.into(), id: from.text()?.into() },
+        CLOSED => CommandRecord::Closed(Arc::new(closed(from)?)),
+        CONFIG => CommandRecord::Config(Arc::new(Config {
             device: from.text()?.into(),
             content_type: optional(from)?,
             version: from.u64()?,
             updated: from.u64()?,
             payload: bytes(from)?,
         })),
-        NO_CONFIG => Record::NoConfig { device: from.text()?.into() },
-        TIME => Record::Time(Reading::decode(from.take(READING_LEN)?)?),
-        PUBLISHED => Record::Published { device: from.text()?.into(), id: from.text()?.into() },
-        SENDER => Record::Sender { device: from.text()?.into(), id: from.text()?.into(), sender: from.text()?.into() },
-        CONFIG_PUBLISHED => Record::ConfigPublished { device: from.text()?.into(), version: from.u64()? },
+        NO_CONFIG => CommandRecord::NoConfig { device: from.text()?.into() },
+        TIME => CommandRecord::Time(TimeSample::decode(from.take(SAMPLE_LEN)?)?),
+        PUBLISHED => CommandRecord::Published { device: from.text()?.into(), id: from.text()?.into() },
+        SENDER => {
+            CommandRecord::Sender { device: from.text()?.into(), id: from.text()?.into(), sender: from.text()?.into() }
+        }
+        CONFIG_PUBLISHED => CommandRecord::ConfigPublished { device: from.text()?.into(), version: from.u64()? },
         _ => return None,
     })
 }
@@ -224,10 +215,10 @@ fn outcome(from: &mut FieldReader<'_>) -> Option<(Outcome, bool)> {
     Some((Outcome { status, detail: bytes(from)? }, reported))
 }
 
-fn closed(from: &mut FieldReader<'_>) -> Option<Closed> {
+fn closed(from: &mut FieldReader<'_>) -> Option<FinishedCommand> {
     let (device, id, name) = (from.text()?.into(), from.text()?.into(), from.text()?.to_owned());
     let (outcome, reported) = outcome(from)?;
-    Some(Closed {
+    Some(FinishedCommand {
         device,
         id,
         name,
@@ -237,7 +228,7 @@ fn closed(from: &mut FieldReader<'_>) -> Option<Closed> {
         created: from.u64()?,
         expires: from.u64()?,
         closed: from.u64()?,
-        digest: Digest(u128::from_le_bytes(from.array()?)),
+        digest: CommandHash(u128::from_le_bytes(from.array()?)),
     })
 }
 
@@ -259,15 +250,15 @@ mod tests {
         })
     }
 
-    fn every() -> Vec<Record> {
+    fn every() -> Vec<CommandRecord> {
         let (device, id): (Arc<str>, Arc<str>) = ("dev-1".into(), "c1".into());
         let outcome = Outcome { status: Status::Failed, detail: Bytes::from_static(b"\"stuck\"") };
-        let closed = Closed {
+        let closed = FinishedCommand {
             device: device.clone(),
             id: id.clone(),
             seq: 7,
             name: "open".into(),
-            digest: Digest(0x0102_0304),
+            digest: CommandHash(0x0102_0304),
             created: 1,
             expires: 2,
             outcome: outcome.clone(),
@@ -282,16 +273,16 @@ mod tests {
             updated: 5,
         };
         vec![
-            Record::Added(command()),
-            Record::Ended { device: device.clone(), id: id.clone(), outcome, closed: 3, reported: false },
-            Record::Reported { device: device.clone(), id: id.clone() },
-            Record::Closed(Arc::new(closed)),
-            Record::Config(Arc::new(config)),
-            Record::NoConfig { device: device.clone() },
-            Record::Time(Reading { line_ms: 9, wall_ms: -1 }),
-            Record::Published { device: device.clone(), id: id.clone() },
-            Record::ConfigPublished { device: device.clone(), version: 4 },
-            Record::Sender { device, id, sender: "boss".into() },
+            CommandRecord::Added(command()),
+            CommandRecord::Ended { device: device.clone(), id: id.clone(), outcome, closed: 3, reported: false },
+            CommandRecord::Reported { device: device.clone(), id: id.clone() },
+            CommandRecord::Closed(Arc::new(closed)),
+            CommandRecord::Config(Arc::new(config)),
+            CommandRecord::NoConfig { device: device.clone() },
+            CommandRecord::Time(TimeSample { line_ms: 9, wall_ms: -1 }),
+            CommandRecord::Published { device: device.clone(), id: id.clone() },
+            CommandRecord::ConfigPublished { device: device.clone(), version: 4 },
+            CommandRecord::Sender { device, id, sender: "boss".into() },
         ]
     }
 
@@ -299,13 +290,13 @@ mod tests {
     fn every_record_survives_and_no_cut_or_longer_one_passes() {
         for record in every() {
             let bytes = record.encode();
-            assert_eq!(Record::decode(&bytes), Ok(record.clone()));
+            assert_eq!(CommandRecord::decode(&bytes), Ok(record.clone()));
             for end in 0..bytes.len() {
-                assert!(Record::decode(&bytes[..end]).is_err(), "{record:?} cut at {end}");
+                assert!(CommandRecord::decode(&bytes[..end]).is_err(), "{record:?} cut at {end}");
             }
-            assert!(Record::decode(&[&bytes[..], &[0]].concat()).is_err());
+            assert!(CommandRecord::decode(&[&bytes[..], &[0]].concat()).is_err());
         }
-        assert_eq!(Record::decode(&[2, ADDED]), Err(RecordError::Version(2)));
+        assert_eq!(CommandRecord::decode(&[2, ADDED]), Err(RecordError::Version(2)));
     }
 
     /// Written by version 1; every later version must read it.
@@ -327,7 +318,7 @@ mod tests {
             let hex: Vec<u8> = text.bytes().filter(|b| *b != b' ').collect();
             let bytes: Vec<u8> =
                 hex.chunks(2).map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap()).collect();
-            assert_eq!(Record::decode(&bytes), Ok(record.clone()));
+            assert_eq!(CommandRecord::decode(&bytes), Ok(record.clone()));
             assert_eq!(record.encode(), bytes, "{record:?}");
         }
     }
@@ -335,8 +326,8 @@ mod tests {
     proptest! {
         #[test]
         fn noise_never_panics(noise in proptest::collection::vec(any::<u8>(), 0..80), kind in 0..12_u8) {
-            let _ = Record::decode(&noise);
-            let _ = Record::decode(&[&[VERSION, kind], &noise[..]].concat());
+            let _ = CommandRecord::decode(&noise);
+            let _ = CommandRecord::decode(&[&[VERSION, kind], &noise[..]].concat());
         }
     }
 }

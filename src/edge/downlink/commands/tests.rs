@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::command::Status;
 use super::*;
-use tidegate_storage::journal::Meters;
+use tidegate_storage::journal::JournalMetricsFamily;
 
 /// Fake upstream that stores or rejects events.
 #[derive(Default)]
@@ -17,12 +17,12 @@ struct Sink {
     asked: AtomicUsize,
 }
 
-impl Upstream for Sink {
-    fn store(&self, event: Event) -> BoxFuture<'_, Result<(), NotStored>> {
+impl EventStore for Sink {
+    fn store(&self, event: Event) -> BoxFuture<'_, Result<(), EventStoreError>> {
         Box::pin(async move {
             self.asked.fetch_add(1, Ordering::SeqCst);
             if self.refuse.load(Ordering::SeqCst) {
-                return Err(NotStored::Full("no room".into()));
+                return Err(EventStoreError::Full("no room".into()));
             }
             {
                 let mut events = self.events.lock().unwrap();
@@ -65,7 +65,7 @@ impl Site {
 
     fn open(&mut self) {
         let metrics = Metrics::default();
-        let meter = Meters::new(&metrics).of("commands");
+        let meter = JournalMetricsFamily::new(&metrics).of("commands");
         let open = Commands::open(&self.config, &Clock::system(), &metrics, meter, self.sink.clone());
         self.commands = Some(open.unwrap());
     }
@@ -80,7 +80,7 @@ impl Site {
         for _ in 0..200 {
             // The journal thread releases the directory lock a moment later.
             let metrics = Metrics::default();
-            let meter = Meters::new(&metrics).of("commands");
+            let meter = JournalMetricsFamily::new(&metrics).of("commands");
             match Commands::open(&self.config, &Clock::system(), &metrics, meter, self.sink.clone()) {
                 Ok(commands) => return self.commands = Some(commands),
                 Err(OpenError::Journal(JournalOpenError::InUse { .. })) => {
@@ -113,16 +113,16 @@ async fn waiting(commands: &Commands, device: &str) -> Vec<String> {
 async fn what_was_answered_is_there_after_a_restart() {
     let mut site = Site::new(|_| {});
     for id in ["b", "a"] {
-        assert!(matches!(site.now().add(request("d", id)).await.unwrap(), Added::New(_)));
+        assert!(matches!(site.now().add(request("d", id)).await.unwrap(), AddResult::New(_)));
     }
     site.now().configure("d", None, Bytes::from_static(b"x"), |_| true).await.unwrap();
     let answered = site.now().answer("d", "b", &Outcome::plain(Status::Failed)).await.unwrap();
-    assert_eq!(answered, Answered::Now(Outcome::plain(Status::Failed)));
+    assert_eq!(answered, AnswerResult::Accepted(Outcome::plain(Status::Failed)));
     site.again().await;
     assert_eq!(waiting(site.now(), "d").await, ["a"]);
-    assert!(matches!(site.now().add(request("d", "a")).await.unwrap(), Added::Repeated(State::Waiting(_))));
+    assert!(matches!(site.now().add(request("d", "a")).await.unwrap(), AddResult::Repeated(CommandState::Waiting(_))));
     let before = site.now().answer("d", "b", &Outcome::plain(Status::Done)).await.unwrap();
-    assert!(matches!(before, Answered::Before(c) if c.outcome.status == Status::Failed));
+    assert!(matches!(before, AnswerResult::Duplicate(c) if c.outcome.status == Status::Failed));
     assert_eq!(site.now().config("d").await.unwrap().unwrap().payload, "x");
     assert_eq!(site.sink.ids(), ["b:failed"]);
     let event = site.sink.events.lock().unwrap().remove(0);
@@ -136,7 +136,7 @@ async fn a_command_is_not_over_before_its_result_is_stored() {
     site.now().add(request("d", "a")).await.unwrap();
     site.sink.refuse.store(true, Ordering::SeqCst);
     let e = site.now().answer("d", "a", &Outcome::plain(Status::Done)).await.unwrap_err();
-    assert!(matches!(e, CommandError::NotStored(NotStored::Full(_))), "{e}");
+    assert!(matches!(e, CommandError::NotStored(EventStoreError::Full(_))), "{e}");
     assert_eq!(waiting(site.now(), "d").await, ["a"]);
     // The device cancels its request while the result is being stored. A retry closes the command with exactly one
     // event.
@@ -149,7 +149,7 @@ async fn a_command_is_not_over_before_its_result_is_stored() {
     assert_eq!(waiting(site.now(), "d").await, ["a"]);
     site.sink.hang.store(false, Ordering::SeqCst);
     let answered = site.now().answer("d", "a", &Outcome::plain(Status::Done)).await.unwrap();
-    assert_eq!(answered, Answered::Now(failed), "what may be stored already is what counts");
+    assert_eq!(answered, AnswerResult::Accepted(failed), "what may be stored already is what counts");
     assert_eq!(site.sink.ids(), ["a:failed"]);
     assert!(matches!(
         site.now().answer("d", "x", &Outcome::plain(Status::Done)).await,
@@ -184,7 +184,7 @@ async fn what_expires_or_is_cancelled_is_reported_however_long_that_takes() {
     let tasks = Tasks::new();
     site.now().start(&tasks);
     let cancelled = site.now().cancel("d", "long").await.unwrap();
-    assert!(matches!(cancelled, Some(State::Closed(c)) if c.outcome.status == Status::Cancelled));
+    assert!(matches!(cancelled, Some(CommandState::Closed(c)) if c.outcome.status == Status::Cancelled));
     for _ in 0..200 {
         if site.now().counts().unreported == 2 {
             break;
@@ -273,12 +273,12 @@ async fn the_journal_stays_within_its_bounds_however_much_passes_through() {
 
 /// Fake publisher that records retained messages.
 #[derive(Default)]
-struct Shelf {
+struct FakePublisher {
     retained: Mutex<std::collections::BTreeMap<String, Retained>>,
     fail: AtomicBool,
 }
 
-impl Publisher for Shelf {
+impl Publisher for FakePublisher {
     fn publish(&self, message: Retained) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             if self.fail.swap(false, Ordering::SeqCst) {
@@ -303,7 +303,7 @@ impl Publisher for Shelf {
     }
 }
 
-impl Shelf {
+impl FakePublisher {
     async fn becomes(&self, topics: &[&str]) {
         for _ in 0..300 {
             if self.retained.lock().unwrap().keys().eq(topics.iter()) {
@@ -319,7 +319,7 @@ impl Shelf {
 async fn what_waits_is_retained_and_cleared_when_it_is_over() {
     let site = Site::new(|_| {});
     site.now().add(request("d", "early")).await.unwrap();
-    let (shelf, tasks) = (Arc::new(Shelf::default()), Tasks::new());
+    let (shelf, tasks) = (Arc::new(FakePublisher::default()), Tasks::new());
     shelf.fail.store(true, Ordering::SeqCst);
     site.now().publish_to(&tasks, shelf.clone());
     shelf.becomes(&["devices/d/commands/early"]).await;
@@ -338,7 +338,7 @@ async fn what_waits_is_retained_and_cleared_when_it_is_over() {
     }
     site.now().answer("d", "early", &Outcome::plain(Status::Done)).await.unwrap();
     site.now().cancel("d", "late").await.unwrap();
-    assert!(site.now().unconfigure("d", |_| true).await.unwrap());
+    assert!(site.now().remove_config("d", |_| true).await.unwrap());
     shelf.becomes(&[]).await;
     assert!(tasks.stop(Duration::from_secs(5)).await);
     assert!(tasks.failure().is_none());

@@ -12,13 +12,13 @@ const RESULT: &str = "result";
 
 /// The party that is allowed to publish on a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Speaker<'a> {
+pub enum TopicOwner<'a> {
     /// The topic is unrelated to commands, so no extra restriction applies.
     Anybody,
     /// The gateway, on behalf of operators. Devices take commands or configuration from this topic.
     Gateway,
     /// Only the gateway itself, which announces model versions on this topic.
-    GatewayAlone,
+    GatewayOnly,
     /// The named device, which answers a command on this topic.
     Device(&'a str),
 }
@@ -50,28 +50,28 @@ impl Topics {
 
     /// Returns the device and command ID if `topic` is a command result topic.
     pub fn result(&self, topic: &str) -> Option<(String, String)> {
-        let (device, rest) = below(&self.commands, topic)?;
+        let (device, rest) = match_template(&self.commands, topic)?;
         let (id, _) = rest?.split_once('/').filter(|(_, last)| *last == RESULT)?;
         (check_device(device).is_ok() && check_id(id).is_ok()).then(|| (device.to_owned(), id.to_owned()))
     }
 
     /// Returns the party that is allowed to publish on `topic`.
-    pub fn speaker<'a>(&self, topic: &'a str) -> Speaker<'a> {
+    pub fn owner<'a>(&self, topic: &'a str) -> TopicOwner<'a> {
         if self.models.iter().any(|model| model == topic) {
-            return Speaker::GatewayAlone;
+            return TopicOwner::GatewayOnly;
         }
-        match (below(&self.commands, topic), below(&self.config, topic)) {
+        match (match_template(&self.commands, topic), match_template(&self.config, topic)) {
             (Some((device, Some(rest))), _) if rest.split_once('/').is_some_and(|(_, last)| last == RESULT) => {
-                Speaker::Device(device)
+                TopicOwner::Device(device)
             }
-            (Some(_), _) | (None, Some((_, None))) => Speaker::Gateway,
-            _ => Speaker::Anybody,
+            (Some(_), _) | (None, Some((_, None))) => TopicOwner::Gateway,
+            _ => TopicOwner::Anybody,
         }
     }
 }
 
 /// Matches the start of `topic` against `template`, and returns the device name and the remaining levels.
-fn below<'a>(template: &str, topic: &'a str) -> Option<(&'a str, Option<&'a str>)> {
+fn match_template<'a>(template: &str, topic: &'a str) -> Option<(&'a str, Option<&'a str>)> {
     let (mut device, mut rest) = (None, Some(topic));
     for wanted in template.split('/') {
         let (level, more) = rest?.split_once('/').map_or((rest?, None), |(level, more)| (level, Some(more)));
@@ -125,23 +125,23 @@ mod tests {
     fn commands_are_the_gateways_word_and_answers_the_devices() {
         let topics = topics("devices/{device}/commands");
         for (topic, speaker) in [
-            ("devices/d/commands/1/result", Speaker::Device("d")),
-            ("devices/d/commands//result", Speaker::Device("d")),
-            ("devices/d/commands/1", Speaker::Gateway),
-            ("devices/d/commands", Speaker::Gateway),
-            ("devices/d/commands/1/x", Speaker::Gateway),
-            ("devices/d/commands/1/result/x", Speaker::Gateway),
-            ("devices//commands/1", Speaker::Gateway),
-            ("c/d", Speaker::Gateway),
-            ("c/d/reported", Speaker::Anybody),
-            ("devices/d/commandsx/1", Speaker::Anybody),
-            ("devices/d/x/commands/1", Speaker::Anybody),
-            ("devices/d", Speaker::Anybody),
-            ("models/m", Speaker::GatewayAlone),
-            ("models/m/x", Speaker::Anybody),
-            ("", Speaker::Anybody),
+            ("devices/d/commands/1/result", TopicOwner::Device("d")),
+            ("devices/d/commands//result", TopicOwner::Device("d")),
+            ("devices/d/commands/1", TopicOwner::Gateway),
+            ("devices/d/commands", TopicOwner::Gateway),
+            ("devices/d/commands/1/x", TopicOwner::Gateway),
+            ("devices/d/commands/1/result/x", TopicOwner::Gateway),
+            ("devices//commands/1", TopicOwner::Gateway),
+            ("c/d", TopicOwner::Gateway),
+            ("c/d/reported", TopicOwner::Anybody),
+            ("devices/d/commandsx/1", TopicOwner::Anybody),
+            ("devices/d/x/commands/1", TopicOwner::Anybody),
+            ("devices/d", TopicOwner::Anybody),
+            ("models/m", TopicOwner::GatewayOnly),
+            ("models/m/x", TopicOwner::Anybody),
+            ("", TopicOwner::Anybody),
         ] {
-            assert_eq!(topics.speaker(topic), speaker, "{topic}");
+            assert_eq!(topics.owner(topic), speaker, "{topic}");
         }
     }
 

@@ -13,7 +13,7 @@ pub struct Watchers(Mutex<HashMap<Arc<str>, watch::Sender<()>>>);
 
 impl Watchers {
     /// Wakes all watchers of `device`.
-    pub fn tell(&self, device: &str) {
+    pub fn notify(&self, device: &str) {
         if let Some(sender) = self.lock().get(device) {
             sender.send_replace(());
         }
@@ -31,13 +31,13 @@ impl Watchers {
 
 /// Signals changes to one device's commands or configuration. To avoid missing a change, subscribe before reading the
 /// state.
-pub struct Watch {
+pub struct DeviceWatcher {
     inner: Arc<Inner>,
     device: Arc<str>,
     changes: watch::Receiver<()>,
 }
 
-impl Watch {
+impl DeviceWatcher {
     pub(super) fn new(inner: Arc<Inner>, device: &str) -> Self {
         let mut watchers = inner.watchers.lock();
         let device: Arc<str> = match watchers.get_key_value(device) {
@@ -62,7 +62,7 @@ impl Watch {
     }
 }
 
-impl Drop for Watch {
+impl Drop for DeviceWatcher {
     fn drop(&mut self) {
         let mut watchers = self.inner.watchers.lock();
         if watchers.get(&self.device).is_some_and(|sender| sender.receiver_count() <= 1) {

@@ -25,7 +25,7 @@ pub struct Connections(Vec<ControlConnection>);
 
 impl Connections {
     pub fn add(&mut self, id: u64, mut connection: Connection) {
-        connection.take_entries(MESSAGE_BYTES_MAX);
+        connection.accept_entries(MESSAGE_BYTES_MAX);
         self.0.push(ControlConnection { id, connection, finishing: None });
     }
 

@@ -3,10 +3,10 @@
 //! The link has three channels: inbox, commands and reports. Each is looked up and opened independently, and channels
 //! on the same broker share a connection.
 
-mod hand;
+mod last_message;
 mod opening;
-mod search;
 mod traffic;
+mod unacked;
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -14,19 +14,19 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use pulsar::message::proto::BaseCommand;
 
-use super::content::Incoming;
-use super::{NotSent, RECEIPT_MAX, Settings};
-use hand::Hand;
+use super::unpack::Incoming;
+use super::{RECEIPT_MAX, ReportError, Settings};
+use last_message::LastMessageSearch;
 use opening::Step;
-use search::Search;
 use tidegate_common::sys::backoff::{Backoff, Jitter};
 use tidegate_pulsar::names;
-use tidegate_pulsar::wire::connection::{REQUEST_TIMEOUT, answered};
+use tidegate_pulsar::wire::connection::{REQUEST_TIMEOUT, response_id};
 use tidegate_pulsar::wire::keep_alive::{Check, KeepAlive};
-use tidegate_pulsar::wire::lookup::Place;
-use tidegate_pulsar::wire::{Address, LinkError, Unreadable, requests};
+use tidegate_pulsar::wire::lookup::BrokerAddress;
+use tidegate_pulsar::wire::{Address, EntryError, LinkError, requests};
+use unacked::UnackedCommands;
 
-pub use hand::Key;
+pub use unacked::Key;
 
 /// Idle time before a ping is sent. The uplink pings after 3 s because events depend on it; here, pings are the only
 /// traffic on an idle link.
@@ -40,7 +40,7 @@ const STEADY_AFTER: Duration = Duration::from_secs(10);
 
 /// One of the control link's three Pulsar clients, each with its own topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum LinkChannel {
     /// A reader of the gateway's desired state, starting at the newest message.
     Inbox,
     /// A durable subscription to commands for devices.
@@ -49,11 +49,11 @@ pub enum Part {
     Reports,
 }
 
-impl Part {
+impl LinkChannel {
     pub const ALL: [Self; 3] = [Self::Inbox, Self::Commands, Self::Reports];
 
     /// Returns the Pulsar term for this channel's client, for error messages.
-    fn what(self) -> &'static str {
+    fn client_kind(self) -> &'static str {
         if self == Self::Reports { "producer" } else { "consumer" }
     }
 }
@@ -68,7 +68,7 @@ pub enum Input {
     /// A connection failed to open or was lost.
     Lost(u64, LinkError),
     /// Bytes arrived on a connection, which shows that it is alive.
-    Heard(u64),
+    Received(u64),
     /// A Pulsar protocol command arrived from the broker.
     Command(u64, Box<BaseCommand>),
     /// A topic entry arrived for a consumer.
@@ -78,7 +78,7 @@ pub enum Input {
     /// The receiver has finished with a device command: `true` to acknowledge it, `false` to have it redelivered.
     Settled(Key, bool),
     /// The inbox at the current address has no assignment for this gateway, so try the next address.
-    Elsewhere,
+    TryNextAddress,
 }
 
 /// An action that the link's task performs for the state machine.
@@ -97,13 +97,13 @@ pub enum Effect {
     /// Publish a message. The fields are connection, producer ID, sequence ID and payload.
     Publish(u64, u64, u64, Vec<u8>),
     /// Return the result of a report to its sender.
-    Answer(u64, Result<(), NotSent>),
+    Answer(u64, Result<(), ReportError>),
     /// The inbox and reports channels are both open now.
     Connected,
     /// One channel has been opened.
-    Opened(Part),
+    Opened(LinkChannel),
     /// A channel failed and will be retried. `None` means all channels of one connection.
-    Failed(Option<Part>, LinkError),
+    Failed(Option<LinkChannel>, LinkError),
     /// The newest inbox message, and the configured address at which it was found.
     Inbox(Address, Bytes),
     /// The inbox at this address is empty.
@@ -111,19 +111,19 @@ pub enum Effect {
     /// Pass a device command to the receiver.
     Command(Bytes, Key),
     /// A message was skipped because it cannot be unpacked.
-    Unfit(Part, Unreadable),
+    Unreadable(LinkChannel, EntryError),
 }
 
 #[derive(Debug)]
-struct Wire {
+struct BrokerConnection {
     id: u64,
-    place: Place,
+    address: BrokerAddress,
     up: bool,
     keep_alive: KeepAlive,
 }
 
 #[derive(Debug)]
-enum State {
+enum ChannelState {
     /// Closed until the given time, when the next attempt starts.
     Waiting(Instant),
     /// The topic lookup or the request to open the channel is in progress.
@@ -133,16 +133,16 @@ enum State {
 }
 
 #[derive(Debug)]
-struct Slot {
+struct ChannelSlot {
     topic: String,
     /// The service address used for the most recent lookup.
     service: Option<Address>,
-    state: State,
+    state: ChannelState,
     backoff: Backoff,
 }
 
 #[derive(Debug)]
-struct Sent {
+struct SentReport {
     number: u64,
     seq: u64,
     at: Instant,
@@ -150,33 +150,38 @@ struct Sent {
 
 /// State of the control link for one set of [`Settings`].
 #[derive(Debug)]
-pub struct Core {
+pub struct LinkCore {
     settings: Settings,
     /// Attempt counter, which selects the next address to try.
-    turn: usize,
-    wires: Vec<Wire>,
-    slots: [Slot; 3],
+    attempt: usize,
+    connections: Vec<BrokerConnection>,
+    slots: [ChannelSlot; 3],
     /// The last ID given to a connection, consumer, producer or request.
     last_number: u64,
     jitter: Jitter,
     connected: bool,
     last_error: Option<String>,
-    hand: Hand,
+    unacked: UnackedCommands,
     /// An unreadable inbox message that is not fetched again.
-    passed: Option<Key>,
-    search: Search,
-    sent: VecDeque<Sent>,
+    skipped: Option<Key>,
+    search: LastMessageSearch,
+    sent: VecDeque<SentReport>,
     /// The last sequence ID sent by the report producer.
     last_seq: u64,
     /// Random value that makes reader names unique across process restarts.
     seed: u64,
 }
 
-impl Core {
+impl LinkCore {
     /// Creates a link whose channels are all due to open immediately. `seed` must be random.
     pub fn new(settings: Settings, seed: u64, now: Instant) -> Self {
         let (tenant, node) = (&settings.tenant, &settings.node);
-        let slot = |topic| Slot { topic, service: None, state: State::Waiting(now), backoff: Backoff::default() };
+        let slot = |topic| ChannelSlot {
+            topic,
+            service: None,
+            state: ChannelState::Waiting(now),
+            backoff: Backoff::default(),
+        };
         let slots = [
             slot(names::inbox_topic(tenant, node)),
             slot(names::commands_topic(tenant, node)),
@@ -184,16 +189,16 @@ impl Core {
         ];
         Self {
             settings,
-            turn: 0,
-            wires: Vec::new(),
+            attempt: 0,
+            connections: Vec::new(),
             slots,
             last_number: 0,
             jitter: Jitter::new(seed),
             connected: false,
             last_error: None,
-            hand: Hand::default(),
-            passed: None,
-            search: Search::default(),
+            unacked: UnackedCommands::default(),
+            skipped: None,
+            search: LastMessageSearch::default(),
             sent: VecDeque::new(),
             last_seq: 0,
             seed,
@@ -218,83 +223,83 @@ impl Core {
     pub fn handle(&mut self, input: Input, now: Instant, out: &mut Vec<Effect>) {
         match input {
             Input::Time => {}
-            Input::Up(wire) => self.up(wire, now, out),
-            Input::Lost(wire, error) => self.lost(wire, error, now, out),
-            Input::Heard(wire) => {
-                if let Some(wire) = self.wires.iter_mut().find(|w| w.id == wire) {
+            Input::Up(wire) => self.handle_connected(wire, now, out),
+            Input::Lost(wire, error) => self.handle_lost(wire, error, now, out),
+            Input::Received(wire) => {
+                if let Some(wire) = self.connections.iter_mut().find(|w| w.id == wire) {
                     wire.keep_alive.received(now);
                 }
             }
             Input::Command(wire, command) => self.command(wire, *command, now, out),
             Input::Message(wire, incoming) => self.message(wire, *incoming, now, out),
             Input::Report(number, bytes) => self.report(number, bytes, now, out),
-            Input::Settled(key, taken) => self.settled(key, taken, now, out),
-            Input::Elsewhere => self.elsewhere(now, out),
+            Input::Settled(key, taken) => self.finish_command(key, taken, now, out),
+            Input::TryNextAddress => self.try_next_address(now, out),
         }
-        self.pass_time(now, out);
-        self.tidy(out);
+        self.handle_timers(now, out);
+        self.close_unused(out);
     }
 
     /// Returns the time at which [`Input::Time`] must be passed next.
     pub fn deadline(&self) -> Option<Instant> {
-        let wires = self.wires.iter().filter(|w| w.up);
+        let wires = self.connections.iter().filter(|w| w.up);
         let wires = wires.map(|w| w.keep_alive.deadline(PING_AFTER, SILENCE_MAX));
         let slots = self.slots.iter().filter_map(|slot| match &slot.state {
-            State::Waiting(until) => Some(*until),
-            State::Opening(step) => step.deadline(),
-            State::Open { .. } => None,
+            ChannelState::Waiting(until) => Some(*until),
+            ChannelState::Opening(step) => step.deadline(),
+            ChannelState::Open { .. } => None,
         });
         let receipt = self.sent.front().map(|s| s.at + RECEIPT_MAX);
-        wires.chain(slots).chain(receipt).chain(self.hand.deadline()).chain(self.search.deadline()).min()
+        wires.chain(slots).chain(receipt).chain(self.unacked.deadline()).chain(self.search.deadline()).min()
     }
 
     /// Closes all channels and connections, so that the broker releases their consumer and producer names immediately.
     pub fn close(&mut self, out: &mut Vec<Effect>) {
-        for part in Part::ALL {
-            self.give_back(part, out);
+        for part in LinkChannel::ALL {
+            self.close_channel(part, out);
         }
-        out.extend(self.wires.drain(..).map(|w| if w.up { Effect::Finish(w.id) } else { Effect::Drop(w.id) }));
-        self.unsent(&NotSent::Down("the link settings changed, or the process is stopping".to_owned()), out);
+        out.extend(self.connections.drain(..).map(|w| if w.up { Effect::Finish(w.id) } else { Effect::Drop(w.id) }));
+        self.fail_reports(&ReportError::Down("the link settings changed, or the process is stopping".to_owned()), out);
     }
 
-    fn pass_time(&mut self, now: Instant, out: &mut Vec<Effect>) {
+    fn handle_timers(&mut self, now: Instant, out: &mut Vec<Effect>) {
         let mut dead = Vec::new();
-        for wire in self.wires.iter_mut().filter(|w| w.up) {
+        for wire in self.connections.iter_mut().filter(|w| w.up) {
             match wire.keep_alive.check(now, PING_AFTER, SILENCE_MAX) {
                 Check::Alive => {}
                 Check::Ping => out.push(send(wire.id, requests::ping())),
                 Check::Dead(silence) => {
-                    dead.push((wire.id, LinkError::Silent { broker: wire.place.0.authority(), silence }));
+                    dead.push((wire.id, LinkError::Silent { broker: wire.address.0.authority(), silence }));
                 }
             }
         }
         for (id, error) in dead {
             out.push(Effect::Drop(id));
-            self.lost(id, error, now, out);
+            self.handle_lost(id, error, now, out);
         }
         if self.sent.front().is_some_and(|s| now.saturating_duration_since(s.at) >= RECEIPT_MAX) {
-            let broker = self.broker_of(Part::Reports);
+            let broker = self.broker_of(LinkChannel::Reports);
             self.fail(
-                Part::Reports,
-                LinkError::Slow { broker, step: "confirming a report", limit: RECEIPT_MAX },
+                LinkChannel::Reports,
+                LinkError::Timeout { broker, step: "confirming a report", limit: RECEIPT_MAX },
                 now,
                 out,
             );
         }
-        if let Some(permits) = self.hand.due(now)
-            && let State::Open { wire, id, .. } = self.slot(Part::Commands).state
+        if let Some(permits) = self.unacked.due(now)
+            && let ChannelState::Open { wire, id, .. } = self.slot(LinkChannel::Commands).state
         {
             out.push(send(wire, requests::redeliver(id, Vec::new())));
-            out.extend(requests::give_back(id, permits).map(|flow| send(wire, flow)));
+            out.extend(requests::restore_permits(id, permits).map(|flow| send(wire, flow)));
         }
-        self.ask_what_is_left(now, out);
-        for part in Part::ALL {
+        self.request_backlog(now, out);
+        for part in LinkChannel::ALL {
             match &self.slot(part).state {
-                State::Waiting(until) if *until <= now => self.begin(part, now, out),
-                State::Opening(step) if step.deadline().is_some_and(|at| at <= now) => {
-                    let step = step.what();
+                ChannelState::Waiting(until) if *until <= now => self.start_opening(part, now, out),
+                ChannelState::Opening(step) if step.deadline().is_some_and(|at| at <= now) => {
+                    let step = step.description();
                     let broker = self.broker_of(part);
-                    self.fail(part, LinkError::Slow { broker, step, limit: REQUEST_TIMEOUT }, now, out);
+                    self.fail(part, LinkError::Timeout { broker, step, limit: REQUEST_TIMEOUT }, now, out);
                 }
                 _ => {}
             }
@@ -302,51 +307,52 @@ impl Core {
     }
 
     /// Closes connections that no channel uses, and emits [`Effect::Connected`] when the link has come up.
-    fn tidy(&mut self, out: &mut Vec<Effect>) {
+    fn close_unused(&mut self, out: &mut Vec<Effect>) {
         let used: Vec<u64> = self.slots.iter().filter_map(|s| s.state.wire()).collect();
-        self.wires.retain(|wire| {
+        self.connections.retain(|wire| {
             let keep = used.contains(&wire.id);
             if !keep {
                 out.push(if wire.up { Effect::Finish(wire.id) } else { Effect::Drop(wire.id) });
             }
             keep
         });
-        let open = |part| matches!(self.slot(part).state, State::Open { .. });
-        let connected = open(Part::Inbox) && open(Part::Reports);
+        let open = |part| matches!(self.slot(part).state, ChannelState::Open { .. });
+        let connected = open(LinkChannel::Inbox) && open(LinkChannel::Reports);
         if connected && !self.connected {
             out.push(Effect::Connected);
         }
         self.connected = connected;
     }
 
-    fn up(&mut self, wire: u64, now: Instant, out: &mut Vec<Effect>) {
-        let Some(found) = self.wires.iter_mut().find(|w| w.id == wire) else { return };
+    fn handle_connected(&mut self, wire: u64, now: Instant, out: &mut Vec<Effect>) {
+        let Some(found) = self.connections.iter_mut().find(|w| w.id == wire) else { return };
         (found.up, found.keep_alive) = (true, KeepAlive::new(now));
-        for part in Part::ALL {
+        for part in LinkChannel::ALL {
             if self.slot(part).state.wire() == Some(wire) {
                 self.proceed(part, now, out);
             }
         }
     }
 
-    fn lost(&mut self, wire: u64, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
-        let Some(at) = self.wires.iter().position(|w| w.id == wire) else { return };
-        let place = self.wires.swap_remove(at).place;
-        let error = if self.settings.addresses.contains(&place.0) { error } else { error.of_owner() };
-        self.turn = self.turn.wrapping_add(1);
+    fn handle_lost(&mut self, wire: u64, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
+        let Some(at) = self.connections.iter().position(|w| w.id == wire) else { return };
+        let place = self.connections.swap_remove(at).address;
+        let error = if self.settings.addresses.contains(&place.0) { error } else { error.for_owner() };
+        self.attempt = self.attempt.wrapping_add(1);
         let (soon, random) = (now + self.jitter.up_to(self.settings.retry_max), self.jitter.bits());
         let text = error.to_string();
-        for part in Part::ALL {
+        for part in LinkChannel::ALL {
             let slot = self.slot_mut(part);
             if slot.state.wire() != Some(wire) {
                 continue;
             }
             // Back off if a lookup led to the failed broker. Each attempt starts with a lookup, and thousands of
             // gateways would overload the remaining brokers.
-            let was_sent_there = matches!(&slot.state, State::Opening(step) if step.was_sent_to(&place));
-            slot.rest(now);
-            slot.state = State::Waiting(if was_sent_there { now + slot.backoff.after_failure(random) } else { soon });
-            self.gone(part, &text, out);
+            let was_sent_there = matches!(&slot.state, ChannelState::Opening(step) if step.was_sent_to(&place));
+            slot.reset_backoff_if_steady(now);
+            slot.state =
+                ChannelState::Waiting(if was_sent_there { now + slot.backoff.after_failure(random) } else { soon });
+            self.reset_channel(part, &text, out);
         }
         self.last_error = Some(text);
         out.push(Effect::Failed(None, error));
@@ -354,66 +360,66 @@ impl Core {
 
     /// Switches to the next configured address after a random delay. With only one address the link stays connected,
     /// because the assignment may still arrive.
-    fn elsewhere(&mut self, now: Instant, out: &mut Vec<Effect>) {
-        let Some(service) = self.slot(Part::Inbox).service.clone() else { return };
+    fn try_next_address(&mut self, now: Instant, out: &mut Vec<Effect>) {
+        let Some(service) = self.slot(LinkChannel::Inbox).service.clone() else { return };
         let at = self.settings.addresses.iter().position(|address| *address == service);
         let Some(at) = at.filter(|_| self.settings.addresses.len() > 1) else { return };
-        self.turn = at + 1;
+        self.attempt = at + 1;
         let until = now + self.jitter.up_to(self.settings.retry_max);
-        let error = LinkError::NotOurs { broker: service.authority() };
+        let error = LinkError::NoAssignment { broker: service.authority() };
         let text = error.to_string();
-        for part in Part::ALL {
-            self.give_back(part, out);
-            self.slot_mut(part).state = State::Waiting(until);
-            self.gone(part, &text, out);
+        for part in LinkChannel::ALL {
+            self.close_channel(part, out);
+            self.slot_mut(part).state = ChannelState::Waiting(until);
+            self.reset_channel(part, &text, out);
         }
         self.last_error = Some(text);
         out.push(Effect::Failed(None, error));
     }
 
     /// Closes `part` at the broker and schedules a retry, leaving the other channels open.
-    fn fail(&mut self, part: Part, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
-        self.give_back(part, out);
-        self.fall(part, error, now, out);
+    fn fail(&mut self, part: LinkChannel, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
+        self.close_channel(part, out);
+        self.schedule_retry(part, error, now, out);
     }
 
     /// Schedules a retry of `part`, which must already be closed at the broker.
-    fn fall(&mut self, part: Part, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
+    fn schedule_retry(&mut self, part: LinkChannel, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
         let random = self.jitter.bits();
         let slot = self.slot_mut(part);
-        slot.rest(now);
-        slot.state = State::Waiting(now + slot.backoff.after_failure(random));
+        slot.reset_backoff_if_steady(now);
+        slot.state = ChannelState::Waiting(now + slot.backoff.after_failure(random));
         let text = error.to_string();
-        self.gone(part, &text, out);
+        self.reset_channel(part, &text, out);
         self.last_error = Some(text);
         out.push(Effect::Failed(Some(part), error));
     }
 
     /// Asks the broker to close the consumer or producer of `part`, if it may exist.
-    fn give_back(&mut self, part: Part, out: &mut Vec<Effect>) {
+    fn close_channel(&mut self, part: LinkChannel, out: &mut Vec<Effect>) {
         let at_broker = match &self.slot(part).state {
-            State::Open { wire, id, .. } => Some((*wire, *id)),
-            State::Opening(step) => step.at_broker(),
-            State::Waiting(_) => None,
+            ChannelState::Open { wire, id, .. } => Some((*wire, *id)),
+            ChannelState::Opening(step) => step.at_broker(),
+            ChannelState::Waiting(_) => None,
         };
         let Some((wire, id)) = at_broker else { return };
-        let request = self.number();
+        let request = self.next_id();
         let close = match part {
-            Part::Reports => requests::close_producer(id, request),
-            Part::Inbox | Part::Commands => requests::close_consumer(id, request),
+            LinkChannel::Reports => requests::close_producer(id, request),
+            LinkChannel::Inbox | LinkChannel::Commands => requests::close_consumer(id, request),
         };
         out.push(send(wire, close));
     }
 
-    fn gone(&mut self, part: Part, why: &str, out: &mut Vec<Effect>) {
+    fn reset_channel(&mut self, part: LinkChannel, why: &str, out: &mut Vec<Effect>) {
         match part {
-            Part::Inbox => self.search = Search::default(),
-            Part::Commands => self.hand.disconnected(),
-            Part::Reports => self.unsent(&NotSent::Down(why.to_owned()), out),
+            LinkChannel::Inbox => self.search = LastMessageSearch::default(),
+            LinkChannel::Commands => self.unacked.disconnected(),
+            LinkChannel::Reports => self.fail_reports(&ReportError::Down(why.to_owned()), out),
         }
     }
 
-    fn unsent(&mut self, why: &NotSent, out: &mut Vec<Effect>) {
+    fn fail_reports(&mut self, why: &ReportError, out: &mut Vec<Effect>) {
         out.extend(self.sent.drain(..).map(|s| Effect::Answer(s.number, Err(why.clone()))));
     }
 
@@ -421,68 +427,68 @@ impl Core {
         if command.ping.is_some() {
             out.push(send(wire, requests::pong()));
         } else if command.pong.is_some() {
-            if let Some(wire) = self.wires.iter_mut().find(|w| w.id == wire) {
+            if let Some(wire) = self.connections.iter_mut().find(|w| w.id == wire) {
                 wire.keep_alive.pong(now);
             }
         } else if command.auth_challenge.is_some() {
             out.push(Effect::Token(wire));
         } else if let Some(closed) = command.close_producer {
-            self.closed(wire, closed.producer_id, now, out);
+            self.handle_closed(wire, closed.producer_id, now, out);
         } else if let Some(closed) = command.close_consumer {
-            self.closed(wire, closed.consumer_id, now, out);
+            self.handle_closed(wire, closed.consumer_id, now, out);
         } else if let Some(receipt) = command.send_receipt {
             self.receipt(wire, &receipt, now, out);
         } else if let Some(error) = command.send_error {
             self.send_error(wire, error, now, out);
         } else if let Some(left) = command.consumer_stats_response {
-            self.left(&left, now, out);
-        } else if let Some(request) = answered(&command) {
-            let of = |slot: &Slot| matches!(&slot.state, State::Opening(step) if step.is_answered_by(wire, request));
-            if let Some(part) = Part::ALL.into_iter().find(|part| of(self.slot(*part))) {
-                self.answer(part, command, now, out);
+            self.handle_backlog(&left, now, out);
+        } else if let Some(request) = response_id(&command) {
+            let of = |slot: &ChannelSlot| matches!(&slot.state, ChannelState::Opening(step) if step.is_answered_by(wire, request));
+            if let Some(part) = LinkChannel::ALL.into_iter().find(|part| of(self.slot(*part))) {
+                self.handle_response(part, command, now, out);
             }
         }
     }
 
     /// Handles the broker closing a consumer or producer. IDs are unique across both kinds.
-    fn closed(&mut self, wire: u64, id: u64, now: Instant, out: &mut Vec<Effect>) {
-        for part in Part::ALL {
+    fn handle_closed(&mut self, wire: u64, id: u64, now: Instant, out: &mut Vec<Effect>) {
+        for part in LinkChannel::ALL {
             let open = match &self.slot(part).state {
-                State::Open { wire, id, .. } => Some((*wire, *id)),
-                State::Opening(step) => step.at_broker(),
-                State::Waiting(_) => None,
+                ChannelState::Open { wire, id, .. } => Some((*wire, *id)),
+                ChannelState::Opening(step) => step.at_broker(),
+                ChannelState::Waiting(_) => None,
             };
             if open == Some((wire, id)) {
                 let topic = self.slot(part).topic.clone();
-                let error = LinkError::Closed { broker: self.broker_of(part), what: part.what(), topic };
-                self.fall(part, error, now, out);
+                let error = LinkError::Closed { broker: self.broker_of(part), what: part.client_kind(), topic };
+                self.schedule_retry(part, error, now, out);
             }
         }
     }
 
-    fn slot(&self, part: Part) -> &Slot {
+    fn slot(&self, part: LinkChannel) -> &ChannelSlot {
         &self.slots[part as usize]
     }
 
-    fn slot_mut(&mut self, part: Part) -> &mut Slot {
+    fn slot_mut(&mut self, part: LinkChannel) -> &mut ChannelSlot {
         &mut self.slots[part as usize]
     }
 
-    fn broker_of(&self, part: Part) -> String {
+    fn broker_of(&self, part: LinkChannel) -> String {
         let wire = self.slot(part).state.wire();
-        self.wires.iter().find(|w| Some(w.id) == wire).map_or_else(String::new, |w| w.place.0.authority())
+        self.connections.iter().find(|w| Some(w.id) == wire).map_or_else(String::new, |w| w.address.0.authority())
     }
 
-    fn number(&mut self) -> u64 {
+    fn next_id(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
     }
 }
 
-impl Slot {
+impl ChannelSlot {
     /// Resets the backoff if the channel has been open for at least [`STEADY_AFTER`].
-    fn rest(&mut self, now: Instant) {
-        if let State::Open { since, .. } = self.state
+    fn reset_backoff_if_steady(&mut self, now: Instant) {
+        if let ChannelState::Open { since, .. } = self.state
             && now.saturating_duration_since(since) >= STEADY_AFTER
         {
             self.backoff.reset();
@@ -490,7 +496,7 @@ impl Slot {
     }
 }
 
-impl State {
+impl ChannelState {
     fn wire(&self) -> Option<u64> {
         match self {
             Self::Waiting(_) => None,

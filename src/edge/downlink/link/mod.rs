@@ -5,11 +5,11 @@
 //! until it is acknowledged, and callers repeat a report until they get its receipt.
 
 mod connections;
-mod content;
 mod core;
-mod meters;
+mod metrics;
 mod pending;
 mod run;
+mod unpack;
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -21,15 +21,15 @@ use tidegate_common::observe::status::LinkStatus;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
-use tidegate_fleet::artefact::SecretKey;
-use tidegate_fleet::report::{NodeReport, REPORT_BYTES_MAX};
+use tidegate_fleet::artifact::SecretKey;
+use tidegate_fleet::report::{GatewayReport, REPORT_BYTES_MAX};
 use tidegate_pulsar::wire::{Address, Connector, LinkError};
 
-pub use meters::Meters;
+pub use metrics::ControlLinkMetrics;
 
 /// Maximum size of a received message, both before and after decompression. Larger messages are rejected without being
 /// buffered.
-pub const MESSAGE_BYTES_MAX: usize = tidegate_fleet::artefact::MESSAGE_BYTES_MAX;
+pub const MESSAGE_BYTES_MAX: usize = tidegate_fleet::artifact::MESSAGE_BYTES_MAX;
 
 /// Maximum number of unacknowledged command messages. Flow control keeps the broker from sending more.
 pub const COMMANDS_MAX: usize = 16;
@@ -96,11 +96,9 @@ impl Settings {
 ///
 /// `generation` is the value most recently passed to [`Link::set`].
 #[derive(Debug)]
-pub enum Heard {
+pub enum LinkEvent {
     /// The inbox is subscribed and reports can be sent.
-    Connected {
-        generation: u64,
-    },
+    Connected { generation: u64 },
     /// The connection was lost, or an attempt failed. Consecutive failures with the same reason are reported once.
     Disconnected {
         generation: u64,
@@ -116,19 +114,16 @@ pub enum Heard {
         bytes: Bytes,
     },
     /// The inbox at this address contains no message.
-    Empty {
-        generation: u64,
-        at: Address,
-    },
+    Empty { generation: u64, at: Address },
     /// A device command. It is redelivered on every connection until it is acknowledged.
     Command {
         /// The raw message, not yet verified.
         bytes: Bytes,
         /// Handle for acknowledging the command.
-        taken: Taken,
+        ack: CommandAck,
     },
     /// A message was skipped because it is too large, corrupt or in an unsupported format.
-    Unfit {
+    Unreadable {
         generation: u64,
         /// Machine-readable reason code.
         reason: &'static str,
@@ -139,9 +134,9 @@ pub enum Heard {
 
 /// Handle for acknowledging a command. If it is dropped without calling [`CommandAck::done`], the command is
 /// redelivered later.
-pub struct Taken(Option<Box<dyn FnOnce(bool) + Send>>);
+pub struct CommandAck(Option<Box<dyn FnOnce(bool) + Send>>);
 
-impl Taken {
+impl CommandAck {
     /// Creates a handle that calls `tell` exactly once: with `true` if acknowledged, with `false` if dropped.
     pub fn new(tell: impl FnOnce(bool) + Send + 'static) -> Self {
         Self(Some(Box::new(tell)))
@@ -149,23 +144,23 @@ impl Taken {
 
     /// Acknowledges the command to Pulsar. Call this once the command is in the journal.
     pub fn done(mut self) {
-        self.tell(true);
+        self.finish(true);
     }
 
-    fn tell(&mut self, done: bool) {
+    fn finish(&mut self, done: bool) {
         if let Some(tell) = self.0.take() {
             tell(done);
         }
     }
 }
 
-impl Drop for Taken {
+impl Drop for CommandAck {
     fn drop(&mut self) {
-        self.tell(false);
+        self.finish(false);
     }
 }
 
-impl std::fmt::Debug for Taken {
+impl std::fmt::Debug for CommandAck {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("CommandAck")
     }
@@ -173,14 +168,14 @@ impl std::fmt::Debug for Taken {
 
 /// Error from sending a report, which may or may not have been stored. Callers retry, and the cloud ignores duplicates.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotSent {
+pub enum ReportError {
     #[error("no uplink is configured (uplink.pulsar)")]
     Off,
     #[error("the control link is down: {0}")]
     Down(String),
     /// The broker rejected the report.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     #[error("Pulsar did not confirm the report within {} s", RECEIPT_MAX.as_secs())]
     NoReceipt,
     #[error("{REPORTS_MAX} reports are already waiting for a receipt from Pulsar")]
@@ -194,18 +189,18 @@ pub enum NotSent {
 }
 
 /// A report passed to the link's task, with the channel for its result.
-struct Order {
+struct ReportRequest {
     bytes: Vec<u8>,
-    answer: oneshot::Sender<Result<(), NotSent>>,
+    answer: oneshot::Sender<Result<(), ReportError>>,
 }
 
 /// The settings that the link should use, as last passed to [`Link::set`].
 #[derive(Clone, Debug, Default)]
-struct Wanted {
+struct LinkTarget {
     settings: Option<Settings>,
     generation: u64,
     /// Incremented by each call to [`Link::try_next_address`].
-    moves: u64,
+    address_changes: u64,
 }
 
 /// Handle to the control link. Cheap to clone.
@@ -213,23 +208,26 @@ struct Wanted {
 /// The link's task ends when all handles or the event receiver are dropped, or when its task group stops.
 #[derive(Clone)]
 pub struct Link {
-    wanted: Arc<watch::Sender<Wanted>>,
-    reports: mpsc::Sender<Order>,
+    target: Arc<watch::Sender<LinkTarget>>,
+    reports: mpsc::Sender<ReportRequest>,
     status: Status,
     key: Arc<OnceLock<SecretKey>>,
 }
 
 impl Link {
     /// Spawns the link's task. It does not connect until [`Link::set`] is called.
-    pub fn start(tasks: &Tasks, clock: Clock, meters: Meters) -> (Self, mpsc::Receiver<Heard>) {
-        let (wanted, wants) = watch::channel(Wanted::default());
+    pub fn start(tasks: &Tasks, clock: Clock, meters: ControlLinkMetrics) -> (Self, mpsc::Receiver<LinkEvent>) {
+        let (wanted, target) = watch::channel(LinkTarget::default());
         let (reports, orders) = mpsc::channel(REPORTS_MAX);
         // Capacity 1 keeps the next event ready. Later events wait in `Pending`, where newer ones replace older ones.
-        let (heard, hears) = mpsc::channel(1);
+        let (events, hears) = mpsc::channel(1);
         let status = Status::default();
         let stop = tasks.stopping().clone();
-        tasks.spawn("control link", run::run(run::Ends { wants, orders, heard }, status.clone(), clock, meters, stop));
-        (Self { wanted: Arc::new(wanted), reports, status, key: Arc::default() }, hears)
+        tasks.spawn(
+            "control link",
+            run::run(run::TaskChannels { target, reports: orders, events }, status.clone(), clock, meters, stop),
+        );
+        (Self { target: Arc::new(wanted), reports, status, key: Arc::default() }, hears)
     }
 
     /// Switches the link to `settings`, or turns it off for `None`. Later events carry `generation`.
@@ -237,16 +235,16 @@ impl Link {
     /// If the settings changed, the old connection is closed first. Otherwise it is kept, and reported as connected
     /// under the new generation.
     pub fn set(&self, settings: Option<Settings>, generation: u64) {
-        self.wanted.send_modify(|wanted| (wanted.settings, wanted.generation) = (settings, generation));
+        self.target.send_modify(|wanted| (wanted.settings, wanted.generation) = (settings, generation));
     }
 
     /// Tries the next configured address, if there is one. Call this when the current inbox has no assignment for this
     /// gateway.
-    pub fn elsewhere(&self) {
-        self.wanted.send_modify(|wanted| wanted.moves = wanted.moves.wrapping_add(1));
+    pub fn try_next_address(&self) {
+        self.target.send_modify(|wanted| wanted.address_changes = wanted.address_changes.wrapping_add(1));
     }
 
-    pub fn signs(&self) -> bool {
+    pub fn has_signing_key(&self) -> bool {
         self.key.get().is_some()
     }
 
@@ -257,17 +255,17 @@ impl Link {
 
     /// Sends `report` and waits up to [`RECEIPT_MAX`] for Pulsar's receipt. Fails immediately while the link is down.
     /// If the future is dropped, the report may still be sent.
-    pub async fn report(&self, report: &NodeReport) -> Result<(), NotSent> {
+    pub async fn report(&self, report: &GatewayReport) -> Result<(), ReportError> {
         let bytes = report.message(self.key.get());
         if bytes.len() > REPORT_BYTES_MAX {
-            return Err(NotSent::TooLarge(bytes.len()));
+            return Err(ReportError::TooLarge(bytes.len()));
         }
         let (answer, answered) = oneshot::channel();
-        self.reports.try_send(Order { bytes, answer }).map_err(|e| match e {
-            mpsc::error::TrySendError::Full(_) => NotSent::Busy,
-            mpsc::error::TrySendError::Closed(_) => NotSent::Stopped,
+        self.reports.try_send(ReportRequest { bytes, answer }).map_err(|e| match e {
+            mpsc::error::TrySendError::Full(_) => ReportError::Busy,
+            mpsc::error::TrySendError::Closed(_) => ReportError::Stopped,
         })?;
-        answered.await.unwrap_or(Err(NotSent::Stopped))
+        answered.await.unwrap_or(Err(ReportError::Stopped))
     }
 
     pub fn status(&self) -> LinkStatus {

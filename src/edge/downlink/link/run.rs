@@ -14,10 +14,10 @@ use tokio::time::{sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::connections::{Connections, FINISH_MAX};
-use super::content::Incoming;
-use super::core::{Core, Effect, Input, Key, Part};
+use super::core::{Effect, Input, Key, LinkChannel, LinkCore};
 use super::pending::Pending;
-use super::{Heard, Meters, NotSent, Order, Settings, Status, Taken, Wanted};
+use super::unpack::Incoming;
+use super::{CommandAck, ControlLinkMetrics, LinkEvent, LinkTarget, ReportError, ReportRequest, Settings, Status};
 use tidegate_common::observe::status::LinkState;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
@@ -26,75 +26,75 @@ use tidegate_pulsar::wire::frame::{self, Sender};
 use tidegate_pulsar::wire::{Connection, Frame, LinkError};
 
 /// The task's ends of the channels to [`Link`](super::Link) and its event receiver.
-pub(super) struct Ends {
-    pub wants: watch::Receiver<Wanted>,
-    pub orders: mpsc::Receiver<Order>,
-    pub heard: mpsc::Sender<Heard>,
+pub(super) struct TaskChannels {
+    pub target: watch::Receiver<LinkTarget>,
+    pub reports: mpsc::Receiver<ReportRequest>,
+    pub events: mpsc::Sender<LinkEvent>,
 }
 
 /// Result of a slow operation for a connection: connecting, or loading a token.
-enum Done {
+enum AsyncResult {
     Connected(Result<Connection, LinkError>),
     Token(Result<Box<BaseCommand>, LinkError>),
 }
 
-type Chore = BoxFuture<'static, (u64, Done)>;
+type AsyncTask = BoxFuture<'static, (u64, AsyncResult)>;
 
 /// A finished command: the epoch of the state machine that delivered it, its position, and whether to acknowledge it.
-type Settled = (u64, Key, bool);
+type CommandSettled = (u64, Key, bool);
 
 /// Number of recent errors remembered to suppress repeated log lines: one per channel for a few brokers.
-const SAID_MAX: usize = 16;
+const LOGGED_MAX: usize = 16;
 
 struct Task {
-    core: Option<Core>,
+    core: Option<LinkCore>,
     /// Incremented whenever `core` is replaced, so that acknowledgments for an earlier one are ignored.
     epoch: u64,
     generation: u64,
     /// The last seen value of [`LinkTarget::address_changes`].
-    moves: u64,
-    wires: Connections,
-    chores: FuturesUnordered<Chore>,
+    address_changes: u64,
+    connections: Connections,
+    async_tasks: FuturesUnordered<AsyncTask>,
     pending: Pending,
     /// The last failure that was reported as an event.
-    told: Option<String>,
+    reported: Option<String>,
     /// Errors logged since their channel was last open, at most [`LOGGED_MAX`].
-    said: VecDeque<(Option<Part>, String)>,
-    answers: BTreeMap<u64, oneshot::Sender<Result<(), NotSent>>>,
+    logged: VecDeque<(Option<LinkChannel>, String)>,
+    answers: BTreeMap<u64, oneshot::Sender<Result<(), ReportError>>>,
     last_report: u64,
     /// Unbounded, but each unacknowledged command sends only once, and their number is limited.
-    settle: mpsc::UnboundedSender<Settled>,
+    settle: mpsc::UnboundedSender<CommandSettled>,
     effects: Vec<Effect>,
     status: Status,
     clock: Clock,
-    meters: Meters,
+    metrics: ControlLinkMetrics,
 }
 
 /// Runs the link until `stop` is canceled or the other ends of its channels are dropped.
 pub(super) async fn run(
-    mut ends: Ends,
+    mut ends: TaskChannels,
     status: Status,
     clock: Clock,
-    meters: Meters,
+    meters: ControlLinkMetrics,
     stop: CancellationToken,
 ) -> Result<(), Infallible> {
     let (settle, mut settled) = mpsc::unbounded_channel();
     let mut task = Task::new(settle, status, clock, meters);
     loop {
-        let Task { wires, chores, core, pending, generation, .. } = &mut task;
-        let deadlines = core.as_ref().and_then(Core::deadline).into_iter().chain(wires.deadline());
+        let Task { connections: wires, async_tasks: chores, core, pending, generation, .. } = &mut task;
+        let deadlines = core.as_ref().and_then(LinkCore::deadline).into_iter().chain(wires.deadline());
         let deadline = deadlines.min();
         let (wire, event) = tokio::select! {
             biased;
             () = stop.cancelled() => break,
-            () = ends.heard.closed() => break,
-            changed = ends.wants.changed() => {
+            () = ends.events.closed() => break,
+            changed = ends.target.changed() => {
                 let Ok(()) = changed else { break };
-                let wanted = ends.wants.borrow_and_update().clone();
+                let wanted = ends.target.borrow_and_update().clone();
                 task.set(wanted).await;
                 continue;
             }
-            permit = ends.heard.reserve(), if !pending.is_empty() => {
+            permit = ends.events.reserve(), if !pending.is_empty() => {
                 if let (Ok(permit), Some(heard)) = (permit, pending.next(*generation)) {
                     permit.send(heard);
                 }
@@ -106,13 +106,13 @@ pub(super) async fn run(
                 }
                 continue;
             }
-            order = ends.orders.recv() => {
+            order = ends.reports.recv() => {
                 let Some(order) = order else { break };
                 task.report(order);
                 continue;
             }
             Some((wire, done)) = chores.next(), if !chores.is_empty() => {
-                task.done(wire, done);
+                task.handle_async_result(wire, done);
                 continue;
             }
             event = std::future::poll_fn(|cx| wires.poll(cx)) => event,
@@ -123,7 +123,7 @@ pub(super) async fn run(
             }
         };
         task.handle(match event {
-            Event::Received => Input::Heard(wire),
+            Event::Received => Input::Received(wire),
             Event::Frame(Frame::Command(command)) => Input::Command(wire, command),
             Event::Frame(Frame::Entry(entry)) => Input::Message(wire, Box::new(Incoming::from(*entry))),
             Event::Lost(error) => Input::Lost(wire, error),
@@ -134,24 +134,29 @@ pub(super) async fn run(
 }
 
 impl Task {
-    fn new(settle: mpsc::UnboundedSender<Settled>, status: Status, clock: Clock, meters: Meters) -> Self {
+    fn new(
+        settle: mpsc::UnboundedSender<CommandSettled>,
+        status: Status,
+        clock: Clock,
+        metrics: ControlLinkMetrics,
+    ) -> Self {
         Self {
             core: None,
             epoch: 0,
             generation: 0,
-            moves: 0,
-            wires: Connections::default(),
-            chores: FuturesUnordered::new(),
+            address_changes: 0,
+            connections: Connections::default(),
+            async_tasks: FuturesUnordered::new(),
             pending: Pending::default(),
-            told: None,
-            said: VecDeque::new(),
+            reported: None,
+            logged: VecDeque::new(),
             answers: BTreeMap::new(),
             last_report: 0,
             settle,
             effects: Vec::new(),
             status,
             clock,
-            meters,
+            metrics,
         }
     }
 
@@ -163,7 +168,7 @@ impl Task {
         // Effects produce no immediate inputs, so one pass is enough.
         for effect in std::mem::take(&mut self.effects) {
             if let Effect::Failed(part, error) = effect {
-                let text = self.failed(part, &error);
+                let text = self.record_failure(part, &error);
                 failed = Some(text);
             } else {
                 self.apply(effect);
@@ -173,13 +178,13 @@ impl Task {
         let (after, in_flight) = (core.is_connected(), core.in_flight() as u64);
         self.status.update(|s| s.in_flight = in_flight);
         if before && !after {
-            self.meters.connected.dec();
+            self.metrics.connected.dec();
         }
         if let Some(text) = failed.filter(|_| !after) {
-            self.state(LinkState::Down);
-            if before || self.told.as_ref() != Some(&text) {
-                self.pending.state(Err(text.clone()));
-                self.told = Some(text);
+            self.set_state(LinkState::Down);
+            if before || self.reported.as_ref() != Some(&text) {
+                self.pending.set_state(Err(text.clone()));
+                self.reported = Some(text);
             }
         }
     }
@@ -188,76 +193,76 @@ impl Task {
         match effect {
             Effect::Connect(wire, address, proxied) => {
                 let Some(connector) = self.core.as_ref().map(|c| c.settings().connector.clone()) else { return };
-                self.chores.push(Box::pin(async move {
-                    (wire, Done::Connected(connector.connect(&address, proxied.as_deref()).await))
+                self.async_tasks.push(Box::pin(async move {
+                    (wire, AsyncResult::Connected(connector.connect(&address, proxied.as_deref()).await))
                 }));
             }
-            Effect::Drop(wire) => self.wires.remove(wire),
-            Effect::Finish(wire) => self.wires.finish(wire, Instant::now()),
-            Effect::Send(wire, command) => self.wires.send(wire, &command),
+            Effect::Drop(wire) => self.connections.remove(wire),
+            Effect::Finish(wire) => self.connections.finish(wire, Instant::now()),
+            Effect::Send(wire, command) => self.connections.send(wire, &command),
             Effect::Token(wire) => {
                 let Some(connector) = self.core.as_ref().map(|c| c.settings().connector.clone()) else { return };
-                self.chores.push(Box::pin(async move {
-                    (wire, Done::Token(auth_response(&connector.credentials).await.map(Box::new)))
+                self.async_tasks.push(Box::pin(async move {
+                    (wire, AsyncResult::Token(auth_response(&connector.credentials).await.map(Box::new)))
                 }));
             }
             Effect::Publish(wire, producer, seq, bytes) => self.publish(wire, producer, seq, &bytes),
             Effect::Answer(number, outcome) => self.answer(number, outcome),
             Effect::Connected => {
-                self.meters.connected.inc();
-                self.state(LinkState::Up);
-                self.told = None;
-                self.said.retain(|(part, _)| part.is_some());
-                self.pending.state(Ok(()));
+                self.metrics.connected.inc();
+                self.set_state(LinkState::Up);
+                self.reported = None;
+                self.logged.retain(|(part, _)| part.is_some());
+                self.pending.set_state(Ok(()));
                 tracing::info!(generation = self.generation, "control link is up");
             }
             Effect::Opened(part) => {
-                self.said.retain(|(of, _)| *of != Some(part));
-                if part == Part::Commands {
+                self.logged.retain(|(of, _)| *of != Some(part));
+                if part == LinkChannel::Commands {
                     self.status.update(|s| s.warning = None);
                 }
             }
             Effect::Inbox(at, bytes) => {
-                self.meters.message("inbox");
-                self.pending.inbox(at, Some(bytes));
+                self.metrics.message("inbox");
+                self.pending.set_inbox(at, Some(bytes));
             }
-            Effect::Empty(at) => self.pending.inbox(at, None),
+            Effect::Empty(at) => self.pending.set_inbox(at, None),
             Effect::Command(bytes, key) => {
-                self.meters.message("command");
+                self.metrics.message("command");
                 let (settle, epoch) = (self.settle.clone(), self.epoch);
-                let taken = Taken::new(move |taken| {
+                let taken = CommandAck::new(move |taken| {
                     // If the task has ended, the command is redelivered after the next start.
                     let _ = settle.send((epoch, key, taken));
                 });
-                self.pending.command(bytes, taken);
+                self.pending.push_command(bytes, taken);
             }
-            Effect::Unfit(part, unfit) => {
-                self.meters.message("unfit");
+            Effect::Unreadable(part, unfit) => {
+                self.metrics.message("unfit");
                 let reason = unfit.reason();
                 tracing::warn!(?part, reason, "skipping an unreadable message from the cloud: {unfit}");
-                self.pending.unfit(unfit);
+                self.pending.set_unreadable(unfit);
             }
             // Already handled in `handle`.
             Effect::Failed(..) => {}
         }
     }
 
-    fn done(&mut self, wire: u64, done: Done) {
+    fn handle_async_result(&mut self, wire: u64, done: AsyncResult) {
         match done {
-            Done::Connected(Ok(connection)) => {
-                self.wires.add(wire, connection);
+            AsyncResult::Connected(Ok(connection)) => {
+                self.connections.add(wire, connection);
                 self.handle(Input::Up(wire));
             }
-            Done::Token(Ok(command)) => self.wires.send(wire, &command),
-            Done::Connected(Err(error)) | Done::Token(Err(error)) => {
-                self.wires.remove(wire);
+            AsyncResult::Token(Ok(command)) => self.connections.send(wire, &command),
+            AsyncResult::Connected(Err(error)) | AsyncResult::Token(Err(error)) => {
+                self.connections.remove(wire);
                 self.handle(Input::Lost(wire, error));
             }
         }
     }
 
     fn publish(&mut self, wire: u64, producer: u64, seq: u64, bytes: &[u8]) {
-        let Some(settings) = self.core.as_ref().map(Core::settings) else { return };
+        let Some(settings) = self.core.as_ref().map(LinkCore::settings) else { return };
         let name = settings.producer();
         let publish_time_ms = u64::try_from(self.clock.unix_ms()).unwrap_or(0);
         let metadata = MessageMetadata {
@@ -266,7 +271,7 @@ impl Task {
         };
         let send =
             CommandSend { producer_id: producer, sequence_id: seq, num_messages: Some(1), ..CommandSend::default() };
-        self.wires.write(wire, |out| {
+        self.connections.write(wire, |out| {
             frame::message(out, send, |out| {
                 // Encoding cannot fail, because `BytesMut` grows as needed.
                 let _ = metadata.encode(out);
@@ -275,20 +280,20 @@ impl Task {
         });
     }
 
-    fn report(&mut self, order: Order) {
+    fn report(&mut self, order: ReportRequest) {
         self.last_report += 1;
         self.answers.insert(self.last_report, order.answer);
         if self.core.is_some() {
             self.handle(Input::Report(self.last_report, order.bytes));
         } else {
-            self.answer(self.last_report, Err(NotSent::Off));
+            self.answer(self.last_report, Err(ReportError::Off));
         }
     }
 
-    fn answer(&mut self, number: u64, outcome: Result<(), NotSent>) {
+    fn answer(&mut self, number: u64, outcome: Result<(), ReportError>) {
         match outcome {
-            Ok(()) => self.meters.report("sent"),
-            Err(_) => self.meters.report("failed"),
+            Ok(()) => self.metrics.report("sent"),
+            Err(_) => self.metrics.report("failed"),
         };
         if let Some(answer) = self.answers.remove(&number) {
             // The caller may have stopped waiting.
@@ -296,56 +301,56 @@ impl Task {
         }
     }
 
-    async fn set(&mut self, wanted: Wanted) {
-        let moves = std::mem::replace(&mut self.moves, wanted.moves) != wanted.moves;
+    async fn set(&mut self, wanted: LinkTarget) {
+        let moves = std::mem::replace(&mut self.address_changes, wanted.address_changes) != wanted.address_changes;
         self.generation = wanted.generation;
-        if wanted.settings.as_ref() == self.core.as_ref().map(Core::settings) {
+        if wanted.settings.as_ref() == self.core.as_ref().map(LinkCore::settings) {
             match &self.core {
-                Some(core) if core.is_connected() => self.pending.state(Ok(())),
+                Some(core) if core.is_connected() => self.pending.set_state(Ok(())),
                 // Report the next failure again for the new generation.
-                Some(_) => self.told = None,
-                None => self.pending.state(Err(NotSent::Off.to_string())),
+                Some(_) => self.reported = None,
+                None => self.pending.set_state(Err(ReportError::Off.to_string())),
             }
             if moves {
-                self.handle(Input::Elsewhere);
+                self.handle(Input::TryNextAddress);
             }
             return;
         }
         self.close().await;
         let Some(settings) = wanted.settings else {
-            self.state(LinkState::Off);
-            self.pending.state(Err(NotSent::Off.to_string()));
+            self.set_state(LinkState::Off);
+            self.pending.set_state(Err(ReportError::Off.to_string()));
             return;
         };
         self.start(settings);
     }
 
     fn start(&mut self, settings: Settings) {
-        self.state(LinkState::Connecting);
-        self.core = Some(Core::new(settings, random::bits(), Instant::now()));
+        self.set_state(LinkState::Connecting);
+        self.core = Some(LinkCore::new(settings, random::bits(), Instant::now()));
         self.handle(Input::Time);
     }
 
     /// Closes all channels and connections gracefully, taking at most [`FINISH_MAX`].
     async fn close(&mut self) {
         self.epoch += 1;
-        (self.pending, self.told) = (Pending::default(), None);
-        self.said.clear();
+        (self.pending, self.reported) = (Pending::default(), None);
+        self.logged.clear();
         let Some(mut core) = self.core.take() else { return };
         if core.is_connected() {
-            self.meters.connected.dec();
+            self.metrics.connected.dec();
         }
         let mut effects = Vec::new();
         core.close(&mut effects);
         effects.into_iter().for_each(|effect| self.apply(effect));
         // An unresponsive broker detects the closed connection on its own.
-        let _ = timeout(FINISH_MAX, self.wires.finished()).await;
-        (self.wires, self.chores) = (Connections::default(), FuturesUnordered::new());
+        let _ = timeout(FINISH_MAX, self.connections.finished()).await;
+        (self.connections, self.async_tasks) = (Connections::default(), FuturesUnordered::new());
         self.status.update(|s| (s.in_flight, s.warning) = (0, None));
-        self.state(LinkState::Down);
+        self.set_state(LinkState::Down);
     }
 
-    fn state(&self, state: LinkState) {
+    fn set_state(&self, state: LinkState) {
         let now = self.clock.unix_ms();
         self.status.update(|s| {
             // Consecutive failed attempts count as one outage.
@@ -361,19 +366,19 @@ impl Task {
     ///
     /// Several errors are remembered, because a broker without Tidegate's namespaces keeps failing each channel in turn
     /// with a different message.
-    fn failed(&mut self, part: Option<Part>, error: &LinkError) -> String {
+    fn record_failure(&mut self, part: Option<LinkChannel>, error: &LinkError) -> String {
         let (text, now, class) = (error.to_string(), self.clock.unix_ms(), error.class());
-        self.meters.error(class);
+        self.metrics.error(class);
         let said = (part, text.clone());
-        let repeated = self.said.contains(&said);
+        let repeated = self.logged.contains(&said);
         if !repeated {
-            self.said.truncate(SAID_MAX - 1);
-            self.said.push_front(said);
+            self.logged.truncate(LOGGED_MAX - 1);
+            self.logged.push_front(said);
         }
         self.status.update(|s| {
             s.last_error = Some(text.clone());
             s.last_error_ms = Some(now);
-            if part == Some(Part::Commands) {
+            if part == Some(LinkChannel::Commands) {
                 s.warning = Some(format!("cannot receive device commands: {text}"));
             }
         });

@@ -1,30 +1,30 @@
 //! The trial state machine. The documentation of the parent module explains its rules. [pure]
 
-use super::away::Away;
-use super::proof::{Ask, Proof};
-use super::record::{Candidate, Failure, Outcome, Place, Reason, Record, Slot, Stage};
+use super::link_loss::LinkLoss;
+use super::proof::{Evidence, TrialCheck};
+use super::record::{Candidate, ConfigFailureReason, ConfigSource, Failure, Outcome, Slot, Stage, TrialRecord};
 use super::{
-    Action, Assigned, Input, Millis, Number, Policy, REPORT_AGAIN_MS, RETRY_MS_FIRST, RETRY_MS_MAX, STEP_MS_MAX,
-    TURN_MS_FIRST, TURN_MS_MAX,
+    Action, AssignmentNumber, Input, Millis, OfferedConfig, REPORT_RETRY_MS, RETRY_MS_FIRST, RETRY_MS_MAX, STEP_MS_MAX,
+    TURN_MS_FIRST, TURN_MS_MAX, TrialPolicy,
 };
 
 /// State machine that decides which configuration runs, and when a candidate is committed or reverted.
 #[derive(Debug)]
 pub struct Machine {
-    pub(super) policy: Policy,
-    pub(super) record: Record,
+    pub(super) policy: TrialPolicy,
+    pub(super) record: TrialRecord,
     pub(super) phase: Phase,
     pub(super) disk: Disk,
     pub(super) running: Running,
-    pub(super) away: Away,
-    pub(super) pending: Option<Assigned>,
+    pub(super) link_loss: LinkLoss,
+    pub(super) pending: Option<OfferedConfig>,
     pub(super) actions: Vec<Action>,
     /// Next ID for a probe, health check or generation. Each ID is used only once.
     pub(super) next_number: u64,
     reports_sent: u64,
     reports_due: Millis,
     /// Whether the cloud has requested the last decision again, by repeating its assignment.
-    is_asked_again: bool,
+    resend_last: bool,
 }
 
 /// The in-memory phase of the trial. It does not survive a restart.
@@ -33,7 +33,7 @@ pub(super) enum Phase {
     /// There is no candidate, and the committed configuration is running or about to run.
     Idle,
     /// A document is being written to a slot.
-    Writing(Assigned, Slot),
+    Writing(OfferedConfig, Slot),
     /// Waiting until the record revision that starts a trial is durable.
     Beginning(u64),
     /// Waiting until the record revision that counts this process start is durable. Nothing runs yet.
@@ -79,10 +79,10 @@ pub(super) struct Disk {
 #[derive(Debug)]
 pub(super) struct Running {
     pub generation: u64,
-    pub place: Place,
+    pub place: ConfigSource,
     /// Whether the running configuration is the candidate.
     pub candidate: bool,
-    pub proof: Proof,
+    pub proof: Evidence,
     /// Number of failed attempts to apply the committed configuration, for the retry backoff.
     failures: u32,
     retry: Option<Millis>,
@@ -100,7 +100,7 @@ pub enum Status {
 }
 
 impl Machine {
-    pub(super) fn new(policy: Policy, record: Record, stored: bool) -> Self {
+    pub(super) fn new(policy: TrialPolicy, record: TrialRecord, stored: bool) -> Self {
         let reports = record.next_report;
         Self {
             policy,
@@ -108,25 +108,25 @@ impl Machine {
             disk: Disk { durable_reports: if stored { reports } else { 0 }, ..Disk::default() },
             running: Running {
                 generation: 0,
-                place: Place::Local,
+                place: ConfigSource::Local,
                 candidate: false,
-                proof: Proof::new(1),
+                proof: Evidence::new(1),
                 failures: 0,
                 retry: None,
             },
-            away: Away::new(&record),
+            link_loss: LinkLoss::new(&record),
             pending: None,
             actions: Vec::new(),
             next_number: 1,
             reports_sent: 0,
             reports_due: 0,
-            is_asked_again: false,
+            resend_last: false,
             record,
         }
     }
 
     /// Returns the current record, which may not be on disk yet.
-    pub fn record(&self) -> &Record {
+    pub fn record(&self) -> &TrialRecord {
         &self.record
     }
 
@@ -142,31 +142,31 @@ impl Machine {
     pub fn left_ms(&self, now: Millis) -> Option<Millis> {
         let Phase::Trial { stepped, .. } = self.phase else { return None };
         let used = self.used_ms().saturating_add(now.saturating_sub(stepped).min(STEP_MS_MAX));
-        Some(self.policy.confirm_ms.saturating_sub(used))
+        Some(self.policy.timeout_ms.saturating_sub(used))
     }
 
     /// Replaces the policy. A trial in progress continues under the new limits.
-    pub fn set_policy(&mut self, policy: Policy) {
+    pub fn set_policy(&mut self, policy: TrialPolicy) {
         self.policy = policy;
     }
 
     /// Returns the source of the configuration in the most recent [`Action::Apply`].
-    pub fn running(&self) -> Place {
+    pub fn running(&self) -> ConfigSource {
         self.running.place
     }
 
     /// Returns whether `generation` is still running and is not on trial. After a trial, this requires a durable
     /// commit.
-    pub fn keeps(&self, generation: u64) -> bool {
+    pub fn is_committed(&self, generation: u64) -> bool {
         self.running.generation == generation && !self.running.candidate
     }
 
     /// Handles one input and returns the actions that the caller must perform, in order.
     pub fn handle(&mut self, now: Millis, input: Input) -> Vec<Action> {
         self.count_time(now);
-        self.count_away(now);
-        self.take(now, input);
-        self.go_on(now);
+        self.count_offline_time(now);
+        self.handle_input(now, input);
+        self.advance(now);
         self.consider_pending();
         self.persist_if_changed(now);
         self.send_reports(now);
@@ -178,23 +178,26 @@ impl Machine {
         let phase = match self.phase {
             Phase::Trial { stepped, .. } => {
                 let used = self.record.candidate.as_ref().map_or(0, |c| c.used_ms);
-                Some(stepped.saturating_add(self.policy.confirm_ms.saturating_sub(used).clamp(1, STEP_MS_MAX)))
+                Some(stepped.saturating_add(self.policy.timeout_ms.saturating_sub(used).clamp(1, STEP_MS_MAX)))
             }
             Phase::Watching { until } => Some(until),
             Phase::Waiting { turn } => Some(turn),
             _ => None,
         };
         let health = self.policy.health && self.running.candidate;
-        let asks = self.is_asked().then(|| self.running.proof.deadline(health)).flatten();
+        let asks = self.needs_proof().then(|| self.running.proof.deadline(health)).flatten();
         let reports = (self.running.proof.connected && !self.record.reports.is_empty()).then_some(self.reports_due);
-        [phase, asks, reports, self.disk.retry, self.running.retry, self.away_deadline()].into_iter().flatten().min()
+        [phase, asks, reports, self.disk.retry, self.running.retry, self.fallback_deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
-    fn take(&mut self, now: Millis, input: Input) {
+    fn handle_input(&mut self, now: Millis, input: Input) {
         match input {
             Input::Offered(assigned) => {
                 self.note_repetition(assigned.number);
-                let newest = self.pending.map_or(Number::default(), |p| p.number).max(self.record.settled);
+                let newest = self.pending.map_or(AssignmentNumber::default(), |p| p.number).max(self.record.settled);
                 if assigned.number > newest {
                     self.pending = Some(assigned);
                 }
@@ -209,8 +212,8 @@ impl Machine {
             Input::NotPersisted { write } => self.not_persisted(now, write),
             Input::Applied { generation } if generation == self.running.generation => {
                 self.running.proof.applied = true;
-                if !self.running.candidate && self.running.place == self.record.committed.place {
-                    self.is_applied_again();
+                if !self.running.candidate && self.running.place == self.record.committed.source {
+                    self.report_recovery();
                 }
             }
             Input::NotApplied { generation, detail } if generation == self.running.generation => {
@@ -219,10 +222,10 @@ impl Machine {
             Input::Connected { generation } if generation == self.running.generation => {
                 self.running.proof.connected();
                 self.reports_sent = 0;
-                self.is_back();
+                self.reset_offline_time();
             }
-            Input::Connected { generation } => self.reached(generation),
-            Input::NotApplied { generation, .. } => self.not_there(now, generation),
+            Input::Connected { generation } => self.commit_fallback(generation),
+            Input::NotApplied { generation, .. } => self.skip_fallback(now, generation),
             Input::Disconnected { generation, detail } if generation == self.running.generation => {
                 self.running.proof.disconnected(detail);
             }
@@ -234,7 +237,7 @@ impl Machine {
                 let before = self.record.reports.len();
                 self.record.reports.retain(|r| r.seq != seq);
                 if self.record.reports.len() != before {
-                    self.changed();
+                    self.mark_changed();
                 }
             }
             // Results for an earlier generation say nothing about the current one.
@@ -244,22 +247,22 @@ impl Machine {
 
     /// Treats a repeat of an already decided assignment as a request for its outcome, because the cloud may have lost
     /// the report.
-    fn note_repetition(&mut self, number: Number) {
+    fn note_repetition(&mut self, number: AssignmentNumber) {
         let decided = self.record.last.as_ref().filter(|last| last.number == number);
-        self.is_asked_again |= decided.is_some_and(|last| !self.record.reports.contains(last));
+        self.resend_last |= decided.is_some_and(|last| !self.record.reports.contains(last));
     }
 
     /// Starts due checks and makes the transitions that follow from the time and the collected evidence.
-    fn go_on(&mut self, now: Millis) {
-        if self.is_asked() {
+    fn advance(&mut self, now: Millis) {
+        if self.needs_proof() {
             let health = self.policy.health && self.running.candidate;
-            match self.running.proof.ask(now, health, self.next_number) {
-                Some(Ask::Probe) => {
-                    let probe = self.number();
+            match self.running.proof.next_check(now, health, self.next_number) {
+                Some(TrialCheck::Probe) => {
+                    let probe = self.next_id();
                     self.actions.push(Action::Probe { probe });
                 }
-                Some(Ask::CheckHealth) => {
-                    let check = self.number();
+                Some(TrialCheck::CheckHealth) => {
+                    let check = self.next_id();
                     self.actions.push(Action::CheckHealth { check });
                 }
                 None => {}
@@ -268,21 +271,21 @@ impl Machine {
         let proof = &self.running.proof;
         match self.phase {
             Phase::Trial { .. } if proof.acknowledged && (proof.healthy || !self.policy.health) => self.commit(),
-            Phase::Trial { .. } if self.used_ms() >= self.policy.confirm_ms => self.time_is_over(now),
-            Phase::Watching { .. } | Phase::Waiting { .. } if proof.acknowledged => self.link_is_there(),
-            Phase::Watching { until } if until <= now => self.link_was_down(now),
-            Phase::Waiting { turn } if turn <= now => self.begin_again(false),
+            Phase::Trial { .. } if self.used_ms() >= self.policy.timeout_ms => self.handle_timeout(now),
+            Phase::Watching { .. } | Phase::Waiting { .. } if proof.acknowledged => self.handle_link_proven(),
+            Phase::Watching { until } if until <= now => self.schedule_next_trial(now),
+            Phase::Waiting { turn } if turn <= now => self.start_trial(false),
             _ => {}
         }
         if self.running.retry.is_some_and(|at| at <= now) && !self.running.candidate {
             self.running.retry = None;
             self.apply_committed();
         }
-        self.look_elsewhere(now);
+        self.advance_fallback(now);
     }
 
     /// Returns whether the running configuration must currently prove itself.
-    fn is_asked(&self) -> bool {
+    fn needs_proof(&self) -> bool {
         matches!(self.phase, Phase::Trial { .. } | Phase::Watching { .. } | Phase::Waiting { .. })
     }
 
@@ -293,14 +296,14 @@ impl Machine {
     /// Adds up the trial's elapsed time and saves it four times per trial timeout. Repeated crashes therefore extend a
     /// trial by less than the time that it has already had.
     fn count_time(&mut self, now: Millis) {
-        let every = self.policy.confirm_ms / 4;
+        let every = self.policy.timeout_ms / 4;
         let Phase::Trial { stepped, saved_ms } = &mut self.phase else { return };
         let Some(candidate) = &mut self.record.candidate else { return };
         candidate.used_ms = candidate.used_ms.saturating_add(now.saturating_sub(*stepped).min(STEP_MS_MAX));
         *stepped = now.max(*stepped);
         if candidate.used_ms.saturating_sub(*saved_ms) >= every {
             *saved_ms = candidate.used_ms;
-            self.changed();
+            self.mark_changed();
         }
     }
 
@@ -317,61 +320,65 @@ impl Machine {
         if self.record.candidate.is_some() {
             // End the current candidate first. Its slot must not be overwritten before the record says so.
             self.pending = Some(assigned);
-            self.settle(Outcome::Superseded, None);
+            self.finish(Outcome::Superseded, None);
             return;
         }
         let committed = &mut self.record.committed;
-        if committed.place.digest() == assigned.digest {
+        if committed.source.digest() == assigned.digest {
             committed.number = assigned.number;
             self.record.settled = assigned.number;
             self.record.report(assigned.number, Outcome::Committed, None);
-            self.changed();
-            if self.running.place != self.record.committed.place {
+            self.mark_changed();
+            if self.running.place != self.record.committed.source {
                 self.running.failures = 0;
                 self.apply_committed();
             }
             return;
         }
         let Some(digest) = assigned.digest else {
-            self.begin(assigned, Place::Local);
+            self.start_candidate(assigned, ConfigSource::Local);
             return;
         };
-        let slot = match self.record.committed.place {
-            Place::Slot { slot, .. } => slot.other(),
-            Place::Local => Slot::A,
+        let slot = match self.record.committed.source {
+            ConfigSource::Slot { slot, .. } => slot.other(),
+            ConfigSource::Local => Slot::A,
         };
         self.phase = Phase::Writing(assigned, slot);
-        if self.record.previous.is_some_and(|p| matches!(p.place, Place::Slot { slot: held, .. } if held == slot)) {
+        if self
+            .record
+            .previous
+            .is_some_and(|p| matches!(p.source, ConfigSource::Slot { slot: held, .. } if held == slot))
+        {
             self.record.previous = None;
-            self.changed();
+            self.mark_changed();
         }
         self.actions.push(Action::WriteSlot { slot, number: assigned.number, digest });
     }
 
-    pub(super) fn begin(&mut self, assigned: Assigned, place: Place) {
+    pub(super) fn start_candidate(&mut self, assigned: OfferedConfig, source: ConfigSource) {
         self.record.settled = self.record.settled.max(assigned.number);
         self.record.candidate = Some(Candidate {
-            config: super::Config { number: assigned.number, place },
+            config: super::Config { number: assigned.number, source },
             stage: Stage::OnTrial,
             starts: 0,
             attempts: 0,
-            turns: 0,
+            offline_attempts: 0,
             grounded: false,
             used_ms: 0,
             failure: None,
         });
-        self.begin_again(self.running.proof.connected);
+        self.start_trial(self.running.proof.connected);
     }
 
     /// Starts a trial of the candidate. `grounded` tells whether Pulsar is connected at this moment.
-    pub(super) fn begin_again(&mut self, grounded: bool) {
+    pub(super) fn start_trial(&mut self, grounded: bool) {
         let Some(candidate) = &mut self.record.candidate else { return };
         candidate.stage = Stage::OnTrial;
         candidate.used_ms = 0;
         candidate.grounded = grounded;
-        let count = if grounded { &mut candidate.attempts } else { &mut candidate.turns };
+        let count = if grounded { &mut candidate.attempts } else { &mut candidate.offline_attempts };
         *count = count.saturating_add(1);
-        self.changed();
+        self.mark_changed();
         self.phase = Phase::Beginning(self.disk.revision);
     }
 
@@ -386,7 +393,7 @@ impl Machine {
             Phase::Beginning(needed) | Phase::Counting(needed) if write >= needed => {
                 let Some(candidate) = &self.record.candidate else { return };
                 self.phase = Phase::Trial { stepped: now, saved_ms: candidate.used_ms };
-                let place = candidate.config.place;
+                let place = candidate.config.source;
                 self.apply(place, true);
             }
             Phase::Committing(needed) if write >= needed => {
@@ -405,8 +412,8 @@ impl Machine {
         self.disk.retry = Some(now.saturating_add(doubled(RETRY_MS_FIRST, self.disk.failures, RETRY_MS_MAX)));
         self.disk.failures = self.disk.failures.saturating_add(1);
         if matches!(self.phase, Phase::Beginning(_) | Phase::Counting(_)) {
-            let failure = Failure::new(Reason::NotStored, "cannot write the trial record");
-            self.settle(Outcome::Reverted, Some(failure));
+            let failure = Failure::new(ConfigFailureReason::NotStored, "cannot write the trial record");
+            self.finish(Outcome::Reverted, Some(failure));
         }
     }
 
@@ -431,7 +438,7 @@ impl Machine {
             return;
         }
         let last = self.record.last.as_ref().filter(|last| last.seq < self.disk.durable_reports);
-        if let Some(last) = last.filter(|_| std::mem::take(&mut self.is_asked_again)) {
+        if let Some(last) = last.filter(|_| std::mem::take(&mut self.resend_last)) {
             self.actions.push(Action::Report(last.clone()));
         }
         if self.reports_due <= now {
@@ -442,15 +449,15 @@ impl Machine {
             self.record.reports.iter().filter(|r| r.seq > self.reports_sent && r.seq < durable).cloned().collect();
         if let Some(last) = due.last() {
             self.reports_sent = last.seq;
-            self.reports_due = now.saturating_add(REPORT_AGAIN_MS);
+            self.reports_due = now.saturating_add(REPORT_RETRY_MS);
             self.actions.extend(due.into_iter().map(Action::Report));
         } else if self.reports_due <= now {
-            self.reports_due = now.saturating_add(REPORT_AGAIN_MS);
+            self.reports_due = now.saturating_add(REPORT_RETRY_MS);
         }
     }
 
     /// Marks the record as changed, so that it is written to disk.
-    pub(super) fn changed(&mut self) {
+    pub(super) fn mark_changed(&mut self) {
         self.disk.revision = self.disk.revision.saturating_add(1);
     }
 
@@ -459,15 +466,15 @@ impl Machine {
     }
 
     pub(super) fn apply_committed(&mut self) {
-        self.apply(self.record.committed.place, false);
+        self.apply(self.record.committed.source, false);
     }
 
-    pub(super) fn apply(&mut self, place: Place, candidate: bool) {
-        let generation = self.number();
+    pub(super) fn apply(&mut self, place: ConfigSource, candidate: bool) {
+        let generation = self.next_id();
         let failures = if candidate { 0 } else { self.running.failures };
-        let proof = Proof::new(self.next_number);
+        let proof = Evidence::new(self.next_number);
         self.running = Running { generation, place, candidate, proof, failures, retry: None };
-        self.away.look = None;
+        self.link_loss.fallback = None;
         self.actions.push(Action::Apply { generation, place });
     }
 
@@ -477,28 +484,28 @@ impl Machine {
         let committed = self.record.committed;
         let retry = now.saturating_add(doubled(RETRY_MS_FIRST, self.running.failures, RETRY_MS_MAX));
         let failures = self.running.failures.saturating_add(1);
-        if self.running.place == committed.place && committed.place != Place::Local {
+        if self.running.place == committed.source && committed.source != ConfigSource::Local {
             if self.running.failures == 0 {
-                let failure = Failure::new(Reason::NotApplied, detail);
+                let failure = Failure::new(ConfigFailureReason::NotApplied, detail);
                 self.record.report(committed.number, Outcome::Fallback, Some(failure));
-                self.changed();
+                self.mark_changed();
             }
-            self.apply(Place::Local, false);
+            self.apply(ConfigSource::Local, false);
         }
         (self.running.failures, self.running.retry) = (failures, Some(retry));
     }
 
     /// Reports the committed configuration as running again, if an earlier report said that it could not be applied.
-    fn is_applied_again(&mut self) {
+    fn report_recovery(&mut self) {
         let failures = std::mem::take(&mut self.running.failures);
         let committed = self.record.committed;
-        if failures > 0 && committed.place != Place::Local {
+        if failures > 0 && committed.source != ConfigSource::Local {
             self.record.report(committed.number, Outcome::Committed, None);
-            self.changed();
+            self.mark_changed();
         }
     }
 
-    pub(super) fn number(&mut self) -> u64 {
+    pub(super) fn next_id(&mut self) -> u64 {
         self.next_number += 1;
         self.next_number - 1
     }
@@ -516,6 +523,6 @@ pub(super) fn doubled(first: Millis, times: u32, most: Millis) -> Millis {
 }
 
 /// Returns how long the committed configuration runs before the candidate's next trial.
-pub(super) fn turn_after(turns: u8) -> Millis {
+pub(super) fn next_trial_delay(turns: u8) -> Millis {
     doubled(TURN_MS_FIRST, u32::from(turns), TURN_MS_MAX)
 }

@@ -54,22 +54,25 @@
 //! last report is kept even after that, and is sent again when the same assignment arrives again. That happens after a
 //! restart, or when the cloud resends the assignment to a gateway that it has no report from.
 
-mod away;
+mod link_loss;
 mod machine;
+mod outcome;
 mod proof;
 pub mod record;
-mod settle;
+mod report_body;
 pub mod slots;
 mod start;
-mod told;
 
 #[cfg(test)]
 mod tests;
 
 pub use machine::{Machine, Status};
-pub use record::{Candidate, Config, Digest, Failure, Outcome, Place, Reason, Record, Report, Slot, Stage};
-pub use start::{Found, Stored};
-pub use tidegate_fleet::number::Number;
+pub use record::{
+    Candidate, Config, ConfigFailureReason, ConfigSource, DocumentDigest, Failure, Outcome, Report, Slot, Stage,
+    TrialRecord,
+};
+pub use start::{SlotContents, StoredDocument};
+pub use tidegate_fleet::number::AssignmentNumber;
 
 /// Milliseconds on a clock that is monotonic within one process.
 pub type Millis = u64;
@@ -85,13 +88,13 @@ pub const ATTEMPTS_MAX: u8 = 3;
 pub const STEP_MS_MAX: Millis = 5_000;
 
 /// Delay before an unacknowledged probe is followed by another one.
-pub const PROBE_AGAIN_MS: Millis = 10_000;
+pub const PROBE_RETRY_MS: Millis = 10_000;
 
 /// Delay before a failed health command is run again. Services need time to start.
-pub const HEALTH_AGAIN_MS: Millis = 5_000;
+pub const HEALTH_RETRY_MS: Millis = 5_000;
 
 /// Delay before an unacknowledged report is sent again.
-pub const REPORT_AGAIN_MS: Millis = 30_000;
+pub const REPORT_RETRY_MS: Millis = 30_000;
 
 /// Initial delay before retrying a record write or applying a configuration again. It doubles up to [`RETRY_MS_MAX`].
 pub const RETRY_MS_FIRST: Millis = 1_000;
@@ -108,34 +111,34 @@ pub const TURN_MS_MAX: Millis = 60 * 60_000;
 
 /// Timeouts and required checks of a trial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Policy {
+pub struct TrialPolicy {
     /// Time limit for a candidate to prove itself (`downlink.trial_timeout`).
-    pub confirm_ms: Millis,
+    pub timeout_ms: Millis,
     /// Time limit for the committed configuration to reach Pulsar after a failed trial, which shows that the link was
     /// not at fault.
     pub control_ms: Millis,
     /// Whether a health command must succeed.
     pub health: bool,
     /// How long a committed document may be without a link before the first attempt with fallback settings.
-    pub away_ms: Millis,
+    pub lost_after_ms: Millis,
 }
 
-impl Default for Policy {
+impl Default for TrialPolicy {
     /// The defaults make a gateway reachable again within 120 s of any push: 85 s for the trial and 35 s for the
     /// revert. A working link reconnects in 6 s (DESIGN §6), and the uplink's backoff is at most 10 s.
     fn default() -> Self {
-        Self { confirm_ms: 85_000, control_ms: 35_000, health: false, away_ms: 3_600_000 }
+        Self { timeout_ms: 85_000, control_ms: 35_000, health: false, lost_after_ms: 3_600_000 }
     }
 }
 
 /// A configuration assigned by the cloud. The caller has verified that it is authentic, addressed to this gateway and
 /// not expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Assigned {
+pub struct OfferedConfig {
     /// Assignment number, which increases with every assignment to this gateway.
-    pub number: Number,
+    pub number: AssignmentNumber,
     /// Digest of the document, or `None` for the local configuration.
-    pub digest: Option<Digest>,
+    pub digest: Option<DocumentDigest>,
 }
 
 /// An event that the trial state machine handles.
@@ -143,70 +146,36 @@ pub struct Assigned {
 pub enum Input {
     /// An assignment whose document is valid on top of the local configuration. The caller keeps the newest document in
     /// memory until its slot is written.
-    Offered(Assigned),
+    Offered(OfferedConfig),
     /// An authentic assignment whose document is invalid on this gateway. Forged assignments must not be passed here,
     /// or they would use up their number.
-    Rejected {
-        number: Number,
-        detail: String,
-    },
+    Rejected { number: AssignmentNumber, detail: String },
     /// [`Action::WriteSlot`] succeeded, and the document is durable.
-    SlotWritten {
-        number: Number,
-    },
+    SlotWritten { number: AssignmentNumber },
     /// [`Action::WriteSlot`] failed.
-    SlotNotWritten {
-        number: Number,
-        detail: String,
-    },
+    SlotNotWritten { number: AssignmentNumber, detail: String },
     /// [`Action::Persist`] succeeded, and the record is durable.
-    Persisted {
-        write: u64,
-    },
+    Persisted { write: u64 },
     /// [`Action::Persist`] failed, so either the new or the previous record may be on disk.
-    NotPersisted {
-        write: u64,
-    },
+    NotPersisted { write: u64 },
     /// [`Action::Apply`] succeeded. Connections may still be opening.
-    Applied {
-        generation: u64,
-    },
+    Applied { generation: u64 },
     /// [`Action::Apply`] failed, and the configuration may be partly in effect.
-    NotApplied {
-        generation: u64,
-        detail: String,
-    },
+    NotApplied { generation: u64, detail: String },
     /// The control link is connected with this generation's settings. Also sent if an existing connection was kept.
-    Connected {
-        generation: u64,
-    },
+    Connected { generation: u64 },
     /// The connection to Pulsar was lost, or an attempt to connect failed.
-    Disconnected {
-        generation: u64,
-        detail: String,
-    },
+    Disconnected { generation: u64, detail: String },
     /// Pulsar acknowledged a probe event.
-    ProbeAcknowledged {
-        probe: u64,
-    },
+    ProbeAcknowledged { probe: u64 },
     /// A probe has no receipt yet, for the reason in `detail`.
-    ProbeRefused {
-        probe: u64,
-        detail: String,
-    },
+    ProbeRefused { probe: u64, detail: String },
     /// The health command succeeded.
-    Healthy {
-        check: u64,
-    },
+    Healthy { check: u64 },
     /// The health check failed or timed out.
-    Unhealthy {
-        check: u64,
-        detail: String,
-    },
+    Unhealthy { check: u64, detail: String },
     /// Pulsar acknowledged a report.
-    ReportAcknowledged {
-        seq: u64,
-    },
+    ReportAcknowledged { seq: u64 },
     /// Time has passed; see [`Machine::deadline`].
     Tick,
 }
@@ -215,40 +184,29 @@ pub enum Input {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Durably write the document to the slot. At most one slot write is in flight.
-    WriteSlot {
-        slot: Slot,
-        number: Number,
-        digest: Digest,
-    },
+    WriteSlot { slot: Slot, number: AssignmentNumber, digest: DocumentDigest },
     /// Durably replace the record on disk. At most one record write is in flight.
-    Persist {
-        write: u64,
-        record: Box<Record>,
-    },
+    Persist { write: u64, record: Box<TrialRecord> },
     /// Replace the running configuration. The previous one counts as stopped even if this fails.
     Apply {
         /// Increases with every applied configuration. Results for earlier generations are ignored.
         generation: u64,
-        place: Place,
+        place: ConfigSource,
     },
     /// Switch only the control link to the Pulsar settings of `place`.
     ///
     /// Respond with [`Input::Connected`] once the link reaches the cluster that holds the assignment, or with
     /// [`Input::NotApplied`] if the settings are unavailable or already in use. If `place` is the running
     /// configuration, the link returns to its normal settings under this generation.
-    Look {
+    TryFallbackLink {
         generation: u64,
         /// The configuration whose Pulsar settings to use.
-        place: Place,
+        place: ConfigSource,
     },
     /// Send a probe event to test that Pulsar stores events with this configuration.
-    Probe {
-        probe: u64,
-    },
+    Probe { probe: u64 },
     /// Run the device access check and the operator's health command.
-    CheckHealth {
-        check: u64,
-    },
+    CheckHealth { check: u64 },
     /// Send the outcome of an assignment to the cloud.
     Report(Report),
 }

@@ -1,11 +1,11 @@
 //! Collects the evidence that a running configuration works, and schedules the checks that are still missing. [pure]
 
-use super::record::{Failure, Reason};
-use super::{HEALTH_AGAIN_MS, Millis, PROBE_AGAIN_MS};
+use super::record::{ConfigFailureReason, Failure};
+use super::{HEALTH_RETRY_MS, Millis, PROBE_RETRY_MS};
 
 /// The checks that one generation of the configuration has passed so far.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Proof {
+pub(super) struct Evidence {
     pub applied: bool,
     pub connected: bool,
     /// Pulsar acknowledged a probe.
@@ -22,12 +22,12 @@ pub(super) struct Proof {
 
 /// The next check to run on the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ask {
+pub(super) enum TrialCheck {
     Probe,
     CheckHealth,
 }
 
-impl Proof {
+impl Evidence {
     /// Creates empty evidence. `next_probe` is the ID that the next probe will get.
     pub fn new(next_probe: u64) -> Self {
         Self { first_probe: next_probe, ..Self::default() }
@@ -40,7 +40,7 @@ impl Proof {
 
     pub fn disconnected(&mut self, detail: String) {
         self.connected = false;
-        self.last = Some(Failure::new(Reason::NotConnected, detail));
+        self.last = Some(Failure::new(ConfigFailureReason::NotConnected, detail));
     }
 
     pub fn probe_acknowledged(&mut self, probe: u64) {
@@ -49,7 +49,7 @@ impl Proof {
 
     pub fn probe_refused(&mut self, probe: u64, detail: String) {
         if probe >= self.first_probe {
-            self.last = Some(Failure::new(Reason::NotAcknowledged, detail));
+            self.last = Some(Failure::new(ConfigFailureReason::NotAcknowledged, detail));
         }
     }
 
@@ -58,10 +58,10 @@ impl Proof {
             return;
         }
         self.check = None;
-        self.check_due = now.saturating_add(HEALTH_AGAIN_MS);
+        self.check_due = now.saturating_add(HEALTH_RETRY_MS);
         match result {
             Ok(()) => self.healthy = true,
-            Err(detail) => self.last = Some(Failure::new(Reason::Unhealthy, detail)),
+            Err(detail) => self.last = Some(Failure::new(ConfigFailureReason::Unhealthy, detail)),
         }
     }
 
@@ -71,14 +71,14 @@ impl Proof {
     }
 
     /// Returns the next missing check if it is due, and records it as started with ID `number`.
-    pub fn ask(&mut self, now: Millis, health: bool, number: u64) -> Option<Ask> {
+    pub fn next_check(&mut self, now: Millis, health: bool, number: u64) -> Option<TrialCheck> {
         if self.applied && self.connected && !self.acknowledged && self.probe_due.is_none_or(|due| due <= now) {
-            self.probe_due = Some(now.saturating_add(PROBE_AGAIN_MS));
-            return Some(Ask::Probe);
+            self.probe_due = Some(now.saturating_add(PROBE_RETRY_MS));
+            return Some(TrialCheck::Probe);
         }
         if self.acknowledged && health && !self.healthy && self.check.is_none() && self.check_due <= now {
             self.check = Some(number);
-            return Some(Ask::CheckHealth);
+            return Some(TrialCheck::CheckHealth);
         }
         None
     }
@@ -97,13 +97,13 @@ impl Proof {
     /// that the link worked.
     pub fn verdict(&self, confirm_ms: Millis) -> (Failure, bool) {
         let reason = match self {
-            Self { applied: false, .. } => Reason::NotApplied,
-            Self { acknowledged: true, .. } => Reason::Unhealthy,
-            Self { connected: true, .. } => Reason::NotAcknowledged,
-            _ => Reason::NotConnected,
+            Self { applied: false, .. } => ConfigFailureReason::NotApplied,
+            Self { acknowledged: true, .. } => ConfigFailureReason::Unhealthy,
+            Self { connected: true, .. } => ConfigFailureReason::NotAcknowledged,
+            _ => ConfigFailureReason::NotConnected,
         };
         let known = self.last.as_ref().filter(|f| f.reason == reason).map_or("no further details", |f| &f.detail);
         let failure = Failure::new(reason, format!("within {} s: {known}", confirm_ms / 1000));
-        (failure, matches!(reason, Reason::NotApplied | Reason::Unhealthy))
+        (failure, matches!(reason, ConfigFailureReason::NotApplied | ConfigFailureReason::Unhealthy))
     }
 }

@@ -17,11 +17,11 @@ use std::collections::VecDeque;
 use std::fmt;
 
 use tidegate_common::sys::fields::{FieldReader, FieldWriter};
-use tidegate_fleet::number::Number;
-pub use tidegate_fleet::reason::Reason;
+use tidegate_fleet::number::AssignmentNumber;
+pub use tidegate_fleet::reason::ConfigFailureReason;
 
 /// SHA-256 of a document.
-pub type Digest = [u8; 32];
+pub type DocumentDigest = [u8; 32];
 
 /// The newest format version. Readers reject later versions.
 pub const VERSION: u8 = 3;
@@ -64,20 +64,20 @@ impl Slot {
 
 /// The source of a configuration: the local file, or a document in a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum ConfigSource {
     /// The local configuration without any pushed document.
     Local,
     /// A pushed document applied on top of the local configuration.
     Slot {
         slot: Slot,
         /// The digest that the document in the slot must have.
-        digest: Digest,
+        digest: DocumentDigest,
     },
 }
 
-impl Place {
+impl ConfigSource {
     /// Returns the document's digest, or `None` for the local configuration.
-    pub fn digest(&self) -> Option<Digest> {
+    pub fn digest(&self) -> Option<DocumentDigest> {
         match self {
             Self::Local => None,
             Self::Slot { digest, .. } => Some(*digest),
@@ -89,8 +89,8 @@ impl Place {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
     /// The assignment's number, or 0 for the initial local configuration.
-    pub number: Number,
-    pub place: Place,
+    pub number: AssignmentNumber,
+    pub source: ConfigSource,
 }
 
 /// Whether a candidate is on trial or between two trials.
@@ -112,7 +112,7 @@ pub struct Candidate {
     /// Number of trials that started while Pulsar was connected.
     pub attempts: u8,
     /// Number of trials that started without a connection.
-    pub turns: u8,
+    pub offline_attempts: u8,
     /// Whether the current trial started with a connection and the process has not restarted since.
     pub grounded: bool,
     /// Time elapsed in the current trial.
@@ -124,16 +124,16 @@ pub struct Candidate {
 /// The reason why a configuration failed, with a human-readable detail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    pub reason: Reason,
+    pub reason: ConfigFailureReason,
     /// Human-readable explanation of at most [`DETAIL_BYTES_MAX`] bytes.
     pub detail: String,
 }
 
 impl Failure {
     /// Creates a failure, truncating `detail` to its limit at a character boundary.
-    pub fn new(reason: Reason, detail: impl Into<String>) -> Self {
+    pub fn new(reason: ConfigFailureReason, detail: impl Into<String>) -> Self {
         let mut detail = detail.into();
-        detail.truncate(cut(&detail, DETAIL_BYTES_MAX).len());
+        detail.truncate(truncate(&detail, DETAIL_BYTES_MAX).len());
         Self { reason, detail }
     }
 }
@@ -145,7 +145,7 @@ impl fmt::Display for Failure {
 }
 
 /// Truncates `text` to at most `most` bytes at a character boundary.
-fn cut(text: &str, most: usize) -> &str {
+fn truncate(text: &str, most: usize) -> &str {
     (0..=most.min(text.len())).rev().find_map(|at| text.get(..at)).unwrap_or_default()
 }
 
@@ -175,7 +175,7 @@ impl Outcome {
 pub struct Report {
     /// Sequence number, which increases with every report added to the record.
     pub seq: u64,
-    pub number: Number,
+    pub number: AssignmentNumber,
     pub outcome: Outcome,
     /// The reason for the outcome. `None` if the assignment was committed.
     pub failure: Option<Failure>,
@@ -183,11 +183,11 @@ pub struct Report {
 
 /// The durable state of the trial, which determines the configuration to run after a restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct TrialRecord {
     /// The configuration that runs unless a candidate is on trial.
     pub committed: Config,
     /// The highest assignment number that was decided or is on trial. Only higher numbers are accepted.
-    pub settled: Number,
+    pub settled: AssignmentNumber,
     /// The configuration that is on trial or waiting for its next trial.
     pub candidate: Option<Candidate>,
     /// Sequence number for the next report.
@@ -199,26 +199,26 @@ pub struct Record {
     /// The previously committed configuration, if it is still available.
     pub previous: Option<Config>,
     /// How long the committed configuration has been offline since its last connection or the last fallback attempt.
-    pub away_ms: u64,
+    pub offline_ms: u64,
     /// Number of fallback attempts since the last connection.
-    pub looks: u8,
+    pub fallback_attempts: u8,
     /// The most recent decision. It is sent again when the cloud repeats the same assignment.
     pub last: Option<Report>,
 }
 
-impl Default for Record {
+impl Default for TrialRecord {
     /// Returns the record of a gateway that has only its local configuration.
     fn default() -> Self {
         Self {
-            committed: Config { number: Number::default(), place: Place::Local },
-            settled: Number::default(),
+            committed: Config { number: AssignmentNumber::default(), source: ConfigSource::Local },
+            settled: AssignmentNumber::default(),
             candidate: None,
             next_report: 1,
             reports_dropped: 0,
             reports: VecDeque::new(),
             previous: None,
-            away_ms: 0,
-            looks: 0,
+            offline_ms: 0,
+            fallback_attempts: 0,
             last: None,
         }
     }
@@ -232,9 +232,9 @@ pub enum RecordError {
     Damaged,
 }
 
-impl Record {
+impl TrialRecord {
     /// Queues a report, dropping an older one if [`REPORTS_MAX`] are already waiting.
-    pub fn report(&mut self, number: Number, outcome: Outcome, failure: Option<Failure>) {
+    pub fn report(&mut self, number: AssignmentNumber, outcome: Outcome, failure: Option<Failure>) {
         if self.reports.len() >= REPORTS_MAX {
             let success = self.reports.iter().position(|r| r.outcome == Outcome::Committed);
             self.reports.remove(success.unwrap_or(0));
@@ -247,12 +247,12 @@ impl Record {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let version = match (self.has_away(), self.has_epochs()) {
+        let version = match (self.has_link_loss(), self.has_epochs()) {
             (true, _) => VERSION,
             (false, true) => VERSION_2,
             (false, false) => VERSION_1,
         };
-        let mut out = Writer { fields: FieldWriter(MAGIC.to_vec()), version };
+        let mut out = RecordWriter { fields: FieldWriter(MAGIC.to_vec()), version };
         out.fields.u8(version);
         out.config(&self.committed);
         out.number(self.settled);
@@ -260,7 +260,7 @@ impl Record {
         if let Some(c) = &self.candidate {
             out.config(&c.config);
             out.fields.u8(u8::from(c.stage == Stage::Waiting));
-            [c.starts, c.attempts, c.turns, u8::from(c.grounded)].into_iter().for_each(|n| out.fields.u8(n));
+            [c.starts, c.attempts, c.offline_attempts, u8::from(c.grounded)].into_iter().for_each(|n| out.fields.u8(n));
             out.fields.u64(c.used_ms);
             out.failure(c.failure.as_ref());
         }
@@ -273,8 +273,8 @@ impl Record {
         if version > VERSION_2 {
             out.fields.u8(u8::from(self.previous.is_some()));
             self.previous.iter().for_each(|config| out.config(config));
-            out.fields.u64(self.away_ms);
-            out.fields.u8(self.looks);
+            out.fields.u64(self.offline_ms);
+            out.fields.u8(self.fallback_attempts);
         }
         let mut bytes = out.fields.0;
         let crc = crc32fast::hash(&bytes);
@@ -289,8 +289,8 @@ impl Record {
         [self.committed.number, self.settled].into_iter().chain(candidate).chain(reports).any(|n| n.epoch != 0)
     }
 
-    fn has_away(&self) -> bool {
-        self.previous.is_some() || self.away_ms > 0 || self.looks > 0
+    fn has_link_loss(&self) -> bool {
+        self.previous.is_some() || self.offline_ms > 0 || self.fallback_attempts > 0
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
@@ -303,7 +303,7 @@ impl Record {
             return Err(RecordError::Version(*version));
         }
         let fields = FieldReader(body.get(MAGIC.len() + 1..).unwrap_or_default());
-        let mut from = Reader { fields, version: *version };
+        let mut from = RecordReader { fields, version: *version };
         from.record().filter(|_| from.fields.0.is_empty()).ok_or(RecordError::Damaged)
     }
 }
@@ -312,13 +312,13 @@ fn index<T: PartialEq>(all: &[T], one: &T) -> u8 {
     all.iter().position(|o| o == one).and_then(|i| u8::try_from(i).ok()).unwrap_or(u8::MAX)
 }
 
-struct Writer {
+struct RecordWriter {
     fields: FieldWriter,
     version: u8,
 }
 
-impl Writer {
-    fn number(&mut self, number: Number) {
+impl RecordWriter {
+    fn number(&mut self, number: AssignmentNumber) {
         if self.version > VERSION_1 {
             self.fields.u64(number.epoch);
         }
@@ -327,9 +327,9 @@ impl Writer {
 
     fn config(&mut self, config: &Config) {
         self.number(config.number);
-        match config.place {
-            Place::Local => self.fields.u8(0),
-            Place::Slot { slot, digest } => {
+        match config.source {
+            ConfigSource::Local => self.fields.u8(0),
+            ConfigSource::Slot { slot, digest } => {
                 self.fields.u8(1 + index(&Slot::ALL, &slot));
                 self.fields.0.extend_from_slice(&digest);
             }
@@ -346,22 +346,22 @@ impl Writer {
     fn failure(&mut self, failure: Option<&Failure>) {
         self.fields.u8(u8::from(failure.is_some()));
         if let Some(failure) = failure {
-            self.fields.u8(index(&Reason::ALL, &failure.reason));
-            let detail = cut(&failure.detail, DETAIL_BYTES_MAX);
+            self.fields.u8(index(&ConfigFailureReason::ALL, &failure.reason));
+            let detail = truncate(&failure.detail, DETAIL_BYTES_MAX);
             self.fields.text(detail);
         }
     }
 }
 
-struct Reader<'a> {
+struct RecordReader<'a> {
     fields: FieldReader<'a>,
     version: u8,
 }
 
-impl Reader<'_> {
-    fn number(&mut self) -> Option<Number> {
+impl RecordReader<'_> {
+    fn number(&mut self) -> Option<AssignmentNumber> {
         let epoch = if self.version > VERSION_1 { self.fields.u64()? } else { 0 };
-        Some(Number::new(epoch, self.fields.u64()?))
+        Some(AssignmentNumber::new(epoch, self.fields.u64()?))
     }
 
     fn one<T: Copy>(&mut self, all: &[T]) -> Option<T> {
@@ -370,18 +370,18 @@ impl Reader<'_> {
 
     fn config(&mut self) -> Option<Config> {
         let number = self.number()?;
-        let place = match self.fields.u8()? {
-            0 => Place::Local,
-            n => Place::Slot { slot: *Slot::ALL.get(usize::from(n - 1))?, digest: self.fields.array()? },
+        let source = match self.fields.u8()? {
+            0 => ConfigSource::Local,
+            n => ConfigSource::Slot { slot: *Slot::ALL.get(usize::from(n - 1))?, digest: self.fields.array()? },
         };
-        Some(Config { number, place })
+        Some(Config { number, source })
     }
 
     fn failure(&mut self) -> Option<Option<Failure>> {
         if !self.fields.bool()? {
             return Some(None);
         }
-        let reason = self.one(&Reason::ALL)?;
+        let reason = self.one(&ConfigFailureReason::ALL)?;
         let detail = self.fields.text().filter(|text| text.len() <= DETAIL_BYTES_MAX)?.to_owned();
         Some(Some(Failure { reason, detail }))
     }
@@ -395,14 +395,14 @@ impl Reader<'_> {
             stage: if self.fields.bool()? { Stage::Waiting } else { Stage::OnTrial },
             starts: self.fields.u8()?,
             attempts: self.fields.u8()?,
-            turns: self.fields.u8()?,
+            offline_attempts: self.fields.u8()?,
             grounded: self.fields.bool()?,
             used_ms: self.fields.u64()?,
             failure: self.failure()?,
         }))
     }
 
-    fn record(&mut self) -> Option<Record> {
+    fn record(&mut self) -> Option<TrialRecord> {
         let committed = self.config()?;
         let settled = self.number()?;
         let candidate = self.candidate()?;
@@ -410,11 +410,12 @@ impl Reader<'_> {
         let count = self.fields.u8()?;
         let reports: VecDeque<Report> = (0..count).map(|_| self.report()).collect::<Option<_>>()?;
         let last = if self.fields.bool()? { Some(self.report()?) } else { None };
-        let (previous, away_ms, looks) = if self.version > VERSION_2 { self.away()? } else { (None, 0, 0) };
-        (reports.len() <= REPORTS_MAX).then_some(Record {
+        let (previous, offline_ms, fallback_attempts) =
+            if self.version > VERSION_2 { self.link_loss()? } else { (None, 0, 0) };
+        (reports.len() <= REPORTS_MAX).then_some(TrialRecord {
             previous,
-            away_ms,
-            looks,
+            offline_ms,
+            fallback_attempts,
             committed,
             settled,
             candidate,
@@ -425,7 +426,7 @@ impl Reader<'_> {
         })
     }
 
-    fn away(&mut self) -> Option<(Option<Config>, u64, u8)> {
+    fn link_loss(&mut self) -> Option<(Option<Config>, u64, u8)> {
         let previous = if self.fields.bool()? { Some(self.config()?) } else { None };
         Some((previous, self.fields.u64()?, self.fields.u8()?))
     }

@@ -14,9 +14,9 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use super::Number;
-use super::record::{Digest, RECORD_BYTES_MAX, Record, RecordError, Slot};
-use super::start::{Found, Stored};
+use super::AssignmentNumber;
+use super::record::{DocumentDigest, RECORD_BYTES_MAX, RecordError, Slot, TrialRecord};
+use super::start::{SlotContents, StoredDocument};
 use tidegate_common::sys::files;
 
 /// Maximum size of a document, which is the most that an inbox message can carry.
@@ -29,14 +29,11 @@ const HEADER_BYTES_MAX: usize = 192;
 #[derive(Debug, thiserror::Error)]
 pub enum SlotError {
     #[error("cannot read {}: {source}", path.display())]
-    Io {
-        path: PathBuf,
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     #[error("{} is damaged; assign the configuration again, and check the disk", _0.display())]
     Damaged(PathBuf),
     #[error("{} contains a different document than the trial record expects", _0.display())]
-    Other(PathBuf),
+    WrongDocument(PathBuf),
 }
 
 /// The directory with the slots and the trial record. Only the process that holds the data directory's lock may write
@@ -55,9 +52,9 @@ impl Slots {
 
     /// Reads the record and both slots. Damaged files are part of the result. An error means that the disk is
     /// unreadable, and nothing may be decided.
-    pub fn find(&self) -> io::Result<Found> {
+    pub fn scan(&self) -> io::Result<SlotContents> {
         let record = match read_at_most(&self.record_path(), RECORD_BYTES_MAX) {
-            Ok(Some(bytes)) => Record::decode(&bytes).map(Some),
+            Ok(Some(bytes)) => TrialRecord::decode(&bytes).map(Some),
             Ok(None) => Err(RecordError::Damaged),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(e) if e.raw_os_error() == Some(libc::EIO) => Err(RecordError::Damaged),
@@ -65,18 +62,24 @@ impl Slots {
         };
         // An unreadable sector damages only its own slot; the other slot may be intact.
         let stored = |slot| self.load(slot).ok().map(|(stored, _)| stored);
-        Ok(Found { record, slots: [stored(Slot::A), stored(Slot::B)] })
+        Ok(SlotContents { record, slots: [stored(Slot::A), stored(Slot::B)] })
     }
 
     /// Durably writes a document to a slot. Creates the record first if it is missing, so that a filled slot without a
     /// record always indicates data loss.
-    pub fn write(&self, slot: Slot, number: Number, digest: Digest, document: &[u8]) -> io::Result<()> {
+    pub fn write(
+        &self,
+        slot: Slot,
+        number: AssignmentNumber,
+        digest: DocumentDigest,
+        document: &[u8],
+    ) -> io::Result<()> {
         if document.len() > DOCUMENT_BYTES_MAX {
             let message = format!("the document has {} bytes, the limit is {DOCUMENT_BYTES_MAX}", document.len());
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
         if !self.record_path().try_exists()? {
-            self.persist(&Record::default())?;
+            self.persist(&TrialRecord::default())?;
         }
         let mut bytes = header(number, &digest, document).into_bytes();
         bytes.extend_from_slice(document);
@@ -84,17 +87,17 @@ impl Slots {
     }
 
     /// Reads the document in `slot`, and fails unless it has the expected `digest`.
-    pub fn read(&self, slot: Slot, digest: &Digest) -> Result<Vec<u8>, SlotError> {
+    pub fn read(&self, slot: Slot, digest: &DocumentDigest) -> Result<Vec<u8>, SlotError> {
         let (stored, document) = self.load(slot)?;
-        if stored.digest == *digest { Ok(document) } else { Err(SlotError::Other(self.slot_path(slot))) }
+        if stored.digest == *digest { Ok(document) } else { Err(SlotError::WrongDocument(self.slot_path(slot))) }
     }
 
     /// Durably replaces the trial record.
-    pub fn persist(&self, record: &Record) -> io::Result<()> {
+    pub fn persist(&self, record: &TrialRecord) -> io::Result<()> {
         files::replace(&self.record_path(), &record.encode())
     }
 
-    fn load(&self, slot: Slot) -> Result<(Stored, Vec<u8>), SlotError> {
+    fn load(&self, slot: Slot) -> Result<(StoredDocument, Vec<u8>), SlotError> {
         let path = self.slot_path(slot);
         let bytes = match read_at_most(&path, HEADER_BYTES_MAX + DOCUMENT_BYTES_MAX) {
             Ok(Some(bytes)) => bytes,
@@ -125,7 +128,7 @@ fn read_at_most(path: &Path, most: usize) -> io::Result<Option<Vec<u8>>> {
 }
 
 /// Builds a slot's header line. The format is canonical, so parsing can verify a header by rebuilding it.
-fn header(number: Number, digest: &Digest, document: &[u8]) -> String {
+fn header(number: AssignmentNumber, digest: &DocumentDigest, document: &[u8]) -> String {
     let mut crc = crc32fast::Hasher::new();
     [&number.n.to_le_bytes(), &digest[..], document].into_iter().for_each(|part| crc.update(part));
     let epoch = match number.epoch {
@@ -140,18 +143,18 @@ fn header(number: Number, digest: &Digest, document: &[u8]) -> String {
     format!("tidegate-slot 1{epoch} number={n} length={length} crc={crc:08x} digest={digest}\n")
 }
 
-fn parse(mut bytes: Vec<u8>) -> Option<(Stored, Vec<u8>)> {
+fn parse(mut bytes: Vec<u8>) -> Option<(StoredDocument, Vec<u8>)> {
     let end = bytes.iter().take(HEADER_BYTES_MAX).position(|b| *b == b'\n')?;
     let document = bytes.split_off(end + 1);
     let line = std::str::from_utf8(&bytes).ok()?;
     let field = |name: &str| line.trim_end().split(' ').skip(2).find_map(|f| f.strip_prefix(name));
     let epoch = field("epoch=").map_or(Some(0), |epoch| epoch.parse().ok())?;
-    let number = Number::new(epoch, field("number=")?.parse().ok()?);
+    let number = AssignmentNumber::new(epoch, field("number=")?.parse().ok()?);
     let digest = unhex(field("digest=")?)?;
-    (line == header(number, &digest, &document)).then_some((Stored { number, digest }, document))
+    (line == header(number, &digest, &document)).then_some((StoredDocument { number, digest }, document))
 }
 
-fn unhex(text: &str) -> Option<Digest> {
+fn unhex(text: &str) -> Option<DocumentDigest> {
     let mut digest = [0; 32];
     if text.len() != 2 * digest.len() {
         return None;

@@ -12,9 +12,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::engine::{Engine, Open, Shape};
-use super::verdict::{MODEL, SCORE, SHADOW_MODEL, SHADOW_SCORE};
-use super::{Inference, Proofs, Scored};
+use super::annotate::{MODEL, SCORE, SHADOW_MODEL, SHADOW_SCORE};
+use super::engine::{Engine, EngineFactory, ModelShape};
+use super::{Inference, ModelVerifier, ScoredEvents};
 use tidegate_common::event::Event;
 use tidegate_common::event::testing::sample;
 use tidegate_common::observe::metrics::Metrics;
@@ -32,8 +32,8 @@ pub(crate) struct Site {
 /// Treats versions below `UNPROVEN` as verified, and detects forged files when they are read.
 struct AllButLies;
 
-impl Proofs for AllButLies {
-    fn is_proven(&self, _: &str, version: u64) -> bool {
+impl ModelVerifier for AllButLies {
+    fn is_verified(&self, _: &str, version: u64) -> bool {
         version < UNPROVEN
     }
 
@@ -54,7 +54,7 @@ pub(super) struct Words {
     text: String,
 }
 
-fn words(bytes: &[u8], shape: &Shape) -> Result<Box<dyn Engine>, String> {
+fn words(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, String> {
     let text = String::from_utf8(bytes.to_vec()).map_err(|e| e.to_string())?;
     match text.as_str() {
         "broken" => Err("it is broken".to_owned()),
@@ -101,14 +101,14 @@ impl Site {
         Self::with(words, inferences)
     }
 
-    pub fn with(open: Open, inferences: Vec<Config>) -> Self {
+    pub fn with(open: EngineFactory, inferences: Vec<Config>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut config = EdgeConfig { inferences, ..EdgeConfig::default() };
         config.node.data_dir = dir.path().to_owned();
         config.node.id = "press-7".to_owned();
         let metrics = Metrics::default();
         let inference = Inference::with(open, &config, &metrics);
-        inference.believe(Arc::new(AllButLies));
+        inference.set_verifier(Arc::new(AllButLies));
         Self { config, metrics, inference, dir }
     }
 
@@ -132,11 +132,11 @@ impl Site {
 
     /// Applies the configuration and rereads the model links.
     pub async fn set(&self) {
-        self.inference.set(&self.config).await;
+        self.inference.configure(&self.config).await;
     }
 
-    pub async fn score(&self, events: Vec<Event>) -> Scored {
-        self.inference.begin(events).finish().await
+    pub async fn score(&self, events: Vec<Event>) -> ScoredEvents {
+        self.inference.submit(events).finish().await
     }
 
     pub async fn score_one(&self, a: f32, b: f32) -> Event {

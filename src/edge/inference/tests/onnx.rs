@@ -10,15 +10,15 @@ fn file(name: &str) -> Vec<u8> {
     fs::read(Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/models")).join(name)).unwrap()
 }
 
-fn shape(columns: usize) -> Shape {
-    Shape { columns, output: None, column: None }
+fn shape(columns: usize) -> ModelShape {
+    ModelShape { columns, output: None, column: None }
 }
 
-fn open(name: &str, shape: &Shape) -> Result<Box<dyn Engine>, String> {
+fn open(name: &str, shape: &ModelShape) -> Result<Box<dyn Engine>, String> {
     BUILT_IN(&file(name), shape)
 }
 
-fn refused(name: &str, shape: &Shape) -> String {
+fn refused(name: &str, shape: &ModelShape) -> String {
     match open(name, shape).and_then(|mut engine| engine.run(&vec![0.0; shape.columns], 1)) {
         Ok(scores) => panic!("{name} gives {scores:?}"),
         Err(reason) => reason,
@@ -45,7 +45,7 @@ fn scores_are_those_of_scikit_learn() {
     };
     let rows: Vec<f32> = expected["rows"].as_array().unwrap().iter().flat_map(numbers).collect();
     for name in ["forest", "network"] {
-        let shape = Shape { columns: 2, output: Some("probabilities".to_owned()), column: Some(1) };
+        let shape = ModelShape { columns: 2, output: Some("probabilities".to_owned()), column: Some(1) };
         let mut model = open(&format!("{name}.onnx"), &shape).unwrap();
         let scores = engine::run(model.as_mut(), &rows, rows.len() / 2).unwrap();
         for (score, expected) in scores.iter().zip(numbers(&expected[name])) {
@@ -57,9 +57,9 @@ fn scores_are_those_of_scikit_learn() {
 #[test]
 fn what_does_not_fit_the_configuration_is_refused_with_its_reason() {
     assert!(refused("sum.onnx", &shape(3)).contains("2 columns"), "{}", refused("sum.onnx", &shape(3)));
-    let output = |name: &str| Shape { output: Some(name.to_owned()), ..shape(2) };
+    let output = |name: &str| ModelShape { output: Some(name.to_owned()), ..shape(2) };
     assert!(!refused("sum.onnx", &output("nothing")).is_empty());
-    let column = Shape { column: Some(1), ..shape(2) };
+    let column = ModelShape { column: Some(1), ..shape(2) };
     assert!(refused("sum.onnx", &column).contains("column"), "{}", refused("sum.onnx", &column));
 }
 

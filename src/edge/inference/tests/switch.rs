@@ -11,7 +11,7 @@ use tidegate_common::sys::tasks::Tasks;
 async fn nothing_configured_changes_nothing() {
     let site = Site::new(Vec::new());
     site.set().await;
-    assert!(!site.inference.wants("press.telemetry"));
+    assert!(!site.inference.scores_type("press.telemetry"));
     let mut marked = event("1", 1.0, 2.0);
     marked.extensions.push((SCORE.to_owned(), "5".to_owned()));
     assert_eq!(site.score(vec![marked.clone()]).await.events, [marked]);
@@ -52,7 +52,7 @@ async fn the_first_that_takes_a_type_scores_and_others_are_left_alone() {
     let scored = site.score(vec![event("1", 1.0, 1.0), other, event("3", 2.0, 2.0)]).await;
     let scores: Vec<_> = scored.events.iter().map(|event| attribute(event, SCORE)).collect();
     assert_eq!(scores, [Some("2"), None, Some("4")], "in the order in which they came");
-    assert!(site.inference.wants("press.alarm"), "its model may come any time");
+    assert!(site.inference.scores_type("press.alarm"), "its model may come any time");
 }
 
 #[tokio::test]

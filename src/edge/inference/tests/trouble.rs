@@ -98,7 +98,7 @@ async fn what_cannot_be_loaded_leaves_the_one_before_at_work() {
 #[tokio::test]
 async fn only_what_is_proven_is_run_and_only_the_bytes_that_were() {
     let site = with(b"times 1", anomaly()).await;
-    site.inference.settle().await;
+    site.inference.wait_until_loaded().await;
     site.switch("current", UNPROVEN, b"times 2");
     site.switch("shadow", UNPROVEN + 1, b"times 3");
     site.set().await;
@@ -113,8 +113,8 @@ async fn only_what_is_proven_is_run_and_only_the_bytes_that_were() {
     assert_eq!(site.inference.check("anomaly", 2, Duration::ZERO).await, Err("it is forged".to_owned()));
     // No version counts as verified until a verifier is set.
     let silent = Inference::with(words, &site.config, &Metrics::default());
-    silent.set(&site.config).await;
-    assert_eq!(said(&silent.begin(vec![event("1", 1.0, 2.0)]).finish().await.events[0]), [None; 4]);
+    silent.configure(&site.config).await;
+    assert_eq!(said(&silent.submit(vec![event("1", 1.0, 2.0)]).finish().await.events[0]), [None; 4]);
 }
 
 #[tokio::test]

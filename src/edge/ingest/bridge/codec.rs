@@ -17,9 +17,9 @@ use bytes::{Bytes, BytesMut};
 use rumqttc::v5::mqttbytes::{self as v5_bytes, v5};
 use rumqttc::{Packet as V4Packet, mqttbytes as v4_bytes, mqttbytes::v4};
 
-use super::window::Handle;
+use super::window::AckHandle;
 use tidegate_config::edge::BridgeVersion;
-use tidegate_mqtt::broker::record::Message;
+use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::packet::{Oversized, Properties, Publish, QoS, Version};
 
 /// Maximum size of an incoming packet in bytes.
@@ -30,7 +30,7 @@ pub const PACKET_BYTES_MAX: u32 = 16 << 20;
 
 /// Parameters of the CONNECT packet.
 #[derive(Clone)]
-pub struct Login {
+pub struct ConnectOptions {
     pub client_id: String,
     pub keep_alive_s: u16,
     pub credentials: Option<(String, String)>,
@@ -49,44 +49,45 @@ pub enum Incoming {
         keep_alive_s: Option<u16>,
     },
     /// A CONNACK that rejects the connection, with the reason and a suggested remedy.
-    Refused(String, &'static str),
-    Message(Box<Delivery>),
+    Rejected(String, &'static str),
+    Message(Box<IncomingPublish>),
     /// A PUBLISH larger than [`PACKET_BYTES_MAX`], without its payload, and the packet size in bytes.
-    Oversized(Box<Delivery>, usize),
+    Oversized(Box<IncomingPublish>, usize),
     /// A SUBACK with the granted QoS or the failure reason for each filter, in request order.
     Subscribed(Vec<Result<u8, String>>),
     /// A PUBREL with its packet ID, to be answered with PUBCOMP.
     Released(u16),
     /// A DISCONNECT from the broker (MQTT 5.0), with its reason.
     Closed(String),
-    Answered,
-    Other,
+    PingResponse,
+    Unsubscribed,
 }
 
 /// A PUBLISH received from the remote broker.
 #[derive(Debug)]
-pub struct Delivery {
+pub struct IncomingPublish {
     /// Identifies the message in its acknowledgment. `None` for QoS 0.
-    pub handle: Option<Handle>,
+    pub handle: Option<AckHandle>,
     /// The DUP flag: the broker may have sent this message before.
     pub dup: bool,
     /// The message, copied out of the read buffer so that holding it does not keep the whole buffer alive.
-    pub message: Message,
+    pub message: AppMessage,
 }
 
 /// Error from encoding or decoding an MQTT packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Bad {
+pub enum CodecError {
     TooLarge(usize),
     /// The packet violates the protocol, as described by the string.
-    Broken(String),
+    Malformed(String),
 }
 
 /// Remedy shown when the remote broker rejects the login.
-pub const CREDENTIALS: &str = "check bridge.user_name, bridge.password_file and the user's permissions on the remote broker";
-const CLIENT_ID: &str = "set a different bridge.client_id";
-const VERSION: &str = "set bridge.version to an MQTT version that the remote broker supports";
-const LATER: &str = "no action is needed if this is temporary";
+pub const REMEDY_CREDENTIALS: &str =
+    "check bridge.user_name, bridge.password_file and the user's permissions on the remote broker";
+const REMEDY_CLIENT_ID: &str = "set a different bridge.client_id";
+const REMEDY_VERSION: &str = "set bridge.version to an MQTT version that the remote broker supports";
+const REMEDY_WAIT: &str = "no action is needed if this is temporary";
 
 /// Fixed packet IDs are enough: at most one SUBSCRIBE is outstanding, and UNSUBACK is ignored.
 const SUBSCRIBE_ID: u16 = 1;
@@ -98,8 +99,8 @@ pub struct Codec(pub BridgeVersion);
 
 impl Codec {
     /// Encodes a CONNECT that requests a persistent session.
-    pub fn connect(self, login: Login, out: &mut BytesMut) -> Result<(), Bad> {
-        let Login { client_id, keep_alive_s: keep_alive, credentials, receive_max } = login;
+    pub fn connect(self, login: ConnectOptions, out: &mut BytesMut) -> Result<(), CodecError> {
+        let ConnectOptions { client_id, keep_alive_s: keep_alive, credentials, receive_max } = login;
         match self.0 {
             BridgeVersion::V311 => {
                 let mut connect = v4::Connect::new(client_id);
@@ -124,7 +125,7 @@ impl Codec {
     }
 
     /// Encodes a PUBACK for QoS 1 or a PUBREC for QoS 2.
-    pub fn ack(self, handle: Handle, out: &mut BytesMut) -> Result<(), Bad> {
+    pub fn ack(self, handle: AckHandle, out: &mut BytesMut) -> Result<(), CodecError> {
         let id = handle.packet_id;
         match (self.0, handle.exactly_once) {
             (BridgeVersion::V311, false) => write_v4(&V4Packet::PubAck(v4::PubAck::new(id)), out),
@@ -134,7 +135,7 @@ impl Codec {
         }
     }
 
-    pub fn complete(self, packet_id: u16, out: &mut BytesMut) -> Result<(), Bad> {
+    pub fn complete(self, packet_id: u16, out: &mut BytesMut) -> Result<(), CodecError> {
         match self.0 {
             BridgeVersion::V311 => write_v4(&V4Packet::PubComp(v4::PubComp::new(packet_id)), out),
             BridgeVersion::V5 => write_v5(&v5::Packet::PubComp(v5::PubComp::new(packet_id, None)), out),
@@ -142,7 +143,7 @@ impl Codec {
     }
 
     /// Encodes one SUBSCRIBE for all `filters`. In MQTT 5.0, it requests retained messages only for new subscriptions.
-    pub fn subscribe(self, filters: &[String], exactly_once: bool, out: &mut BytesMut) -> Result<(), Bad> {
+    pub fn subscribe(self, filters: &[String], exactly_once: bool, out: &mut BytesMut) -> Result<(), CodecError> {
         match self.0 {
             BridgeVersion::V311 => {
                 let qos = if exactly_once { v4_bytes::QoS::ExactlyOnce } else { v4_bytes::QoS::AtLeastOnce };
@@ -161,7 +162,7 @@ impl Codec {
         }
     }
 
-    pub fn unsubscribe(self, filters: Vec<String>, out: &mut BytesMut) -> Result<(), Bad> {
+    pub fn unsubscribe(self, filters: Vec<String>, out: &mut BytesMut) -> Result<(), CodecError> {
         let pkid = UNSUBSCRIBE_ID;
         match self.0 {
             BridgeVersion::V311 => write_v4(&V4Packet::Unsubscribe(v4::Unsubscribe { pkid, topics: filters }), out),
@@ -171,7 +172,7 @@ impl Codec {
         }
     }
 
-    pub fn ping(self, out: &mut BytesMut) -> Result<(), Bad> {
+    pub fn ping(self, out: &mut BytesMut) -> Result<(), CodecError> {
         match self.0 {
             BridgeVersion::V311 => write_v4(&V4Packet::PingReq, out),
             BridgeVersion::V5 => write_v5(&v5::Packet::PingReq(v5::PingReq), out),
@@ -179,7 +180,7 @@ impl Codec {
     }
 
     /// Encodes a normal DISCONNECT, which leaves the session on the broker.
-    pub fn disconnect(self, out: &mut BytesMut) -> Result<(), Bad> {
+    pub fn disconnect(self, out: &mut BytesMut) -> Result<(), CodecError> {
         match self.0 {
             BridgeVersion::V311 => write_v4(&V4Packet::Disconnect, out),
             BridgeVersion::V5 => {
@@ -196,55 +197,57 @@ impl Codec {
         self,
         input: &mut BytesMut,
         oversized: &mut Option<Oversized>,
-    ) -> Result<Option<Incoming>, Bad> {
+    ) -> Result<Option<Incoming>, CodecError> {
         if oversized.is_none() {
             let version = if self.0 == BridgeVersion::V5 { Version::V5 } else { Version::V311 };
             match self.read(input) {
-                Err(bad @ Bad::TooLarge(_)) => *oversized = Some(Oversized::at_front(input, version).ok_or(bad)?),
+                Err(bad @ CodecError::TooLarge(_)) => {
+                    *oversized = Some(Oversized::at_front(input, version).ok_or(bad)?)
+                }
                 read => return read,
             }
         }
-        let message = Oversized::take(oversized, input).map_err(|e| Bad::Broken(e.to_string()))?;
+        let message = Oversized::take(oversized, input).map_err(|e| CodecError::Malformed(e.to_string()))?;
         Ok(message.map(|(message, bytes)| Incoming::Oversized(Box::new(without_payload(message)), bytes)))
     }
 
     /// Decodes and removes the next packet from `input`. Returns `None` if the packet is incomplete.
-    pub fn read(self, input: &mut BytesMut) -> Result<Option<Incoming>, Bad> {
+    pub fn read(self, input: &mut BytesMut) -> Result<Option<Incoming>, CodecError> {
         match self.0 {
             BridgeVersion::V311 => match V4Packet::read(input, PACKET_BYTES_MAX as usize) {
-                Ok(packet) => of_v4(packet).map(Some),
+                Ok(packet) => from_v4(packet).map(Some),
                 Err(v4_bytes::Error::InsufficientBytes(_)) => Ok(None),
-                Err(v4_bytes::Error::PayloadSizeLimitExceeded(bytes)) => Err(Bad::TooLarge(bytes)),
-                Err(e) => Err(Bad::Broken(e.to_string())),
+                Err(v4_bytes::Error::PayloadSizeLimitExceeded(bytes)) => Err(CodecError::TooLarge(bytes)),
+                Err(e) => Err(CodecError::Malformed(e.to_string())),
             },
             BridgeVersion::V5 => match v5::Packet::read(input, Some(PACKET_BYTES_MAX)) {
-                Ok(packet) => of_v5(packet).map(Some),
+                Ok(packet) => from_v5(packet).map(Some),
                 Err(v5_bytes::Error::InsufficientBytes(_)) => Ok(None),
-                Err(v5_bytes::Error::PayloadSizeLimitExceeded { pkt_size, .. }) => Err(Bad::TooLarge(pkt_size)),
-                Err(e) => Err(Bad::Broken(e.to_string())),
+                Err(v5_bytes::Error::PayloadSizeLimitExceeded { pkt_size, .. }) => Err(CodecError::TooLarge(pkt_size)),
+                Err(e) => Err(CodecError::Malformed(e.to_string())),
             },
         }
     }
 }
 
-fn write_v4(packet: &V4Packet, out: &mut BytesMut) -> Result<(), Bad> {
-    packet.write(out, usize::MAX).map(|_| ()).map_err(|e| Bad::Broken(e.to_string()))
+fn write_v4(packet: &V4Packet, out: &mut BytesMut) -> Result<(), CodecError> {
+    packet.write(out, usize::MAX).map(|_| ()).map_err(|e| CodecError::Malformed(e.to_string()))
 }
 
-fn write_v5(packet: &v5::Packet, out: &mut BytesMut) -> Result<(), Bad> {
-    packet.write(out, None).map(|_| ()).map_err(|e| Bad::Broken(e.to_string()))
+fn write_v5(packet: &v5::Packet, out: &mut BytesMut) -> Result<(), CodecError> {
+    packet.write(out, None).map(|_| ()).map_err(|e| CodecError::Malformed(e.to_string()))
 }
 
-fn handle(packet_id: u16, qos: u8) -> Option<Handle> {
-    (qos > 0).then_some(Handle { packet_id, exactly_once: qos == 2 })
+fn handle(packet_id: u16, qos: u8) -> Option<AckHandle> {
+    (qos > 0).then_some(AckHandle { packet_id, exactly_once: qos == 2 })
 }
 
-fn without_payload(publish: Publish) -> Delivery {
+fn without_payload(publish: Publish) -> IncomingPublish {
     let Publish { dup, qos, retain, topic, packet_id, .. } = publish;
-    Delivery {
-        handle: packet_id.map(|id| Handle { packet_id: id.get(), exactly_once: qos == QoS::ExactlyOnce }),
+    IncomingPublish {
+        handle: packet_id.map(|id| AckHandle { packet_id: id.get(), exactly_once: qos == QoS::ExactlyOnce }),
         dup,
-        message: Message {
+        message: AppMessage {
             topic,
             qos,
             retain,
@@ -264,25 +267,25 @@ fn qos(number: u8) -> QoS {
     }
 }
 
-fn of_v4(packet: V4Packet) -> Result<Incoming, Bad> {
+fn from_v4(packet: V4Packet) -> Result<Incoming, CodecError> {
     use v4::ConnectReturnCode as Code;
     Ok(match packet {
         V4Packet::ConnAck(connack) => match connack.code {
             Code::Success => Incoming::Connected { session_present: connack.session_present, keep_alive_s: None },
             code => {
                 let way_out = match code {
-                    Code::BadUserNamePassword | Code::NotAuthorized => CREDENTIALS,
-                    Code::BadClientId => CLIENT_ID,
-                    Code::RefusedProtocolVersion => VERSION,
-                    Code::ServiceUnavailable | Code::Success => LATER,
+                    Code::BadUserNamePassword | Code::NotAuthorized => REMEDY_CREDENTIALS,
+                    Code::BadClientId => REMEDY_CLIENT_ID,
+                    Code::RefusedProtocolVersion => REMEDY_VERSION,
+                    Code::ServiceUnavailable | Code::Success => REMEDY_WAIT,
                 };
-                Incoming::Refused(format!("{code:?}"), way_out)
+                Incoming::Rejected(format!("{code:?}"), way_out)
             }
         },
-        V4Packet::Publish(publish) => Incoming::Message(Box::new(Delivery {
+        V4Packet::Publish(publish) => Incoming::Message(Box::new(IncomingPublish {
             handle: handle(publish.pkid, publish.qos as u8),
             dup: publish.dup,
-            message: Message {
+            message: AppMessage {
                 topic: publish.topic.into(),
                 qos: qos(publish.qos as u8),
                 retain: publish.retain,
@@ -298,18 +301,20 @@ fn of_v4(packet: V4Packet) -> Result<Incoming, Bad> {
                 .iter()
                 .map(|code| match code {
                     v4::SubscribeReasonCode::Success(qos) => Ok(*qos as u8),
-                    v4::SubscribeReasonCode::Failure => Err("no reason given (MQTT 3.1.1 has no reason codes)".to_owned()),
+                    v4::SubscribeReasonCode::Failure => {
+                        Err("no reason given (MQTT 3.1.1 has no reason codes)".to_owned())
+                    }
                 })
                 .collect(),
         ),
         V4Packet::PubRel(pubrel) => Incoming::Released(pubrel.pkid),
-        V4Packet::PingResp => Incoming::Answered,
-        V4Packet::UnsubAck(_) => Incoming::Other,
-        other => return Err(Bad::Broken(format!("unexpected packet for a client: {other:?}"))),
+        V4Packet::PingResp => Incoming::PingResponse,
+        V4Packet::UnsubAck(_) => Incoming::Unsubscribed,
+        other => return Err(CodecError::Malformed(format!("unexpected packet for a client: {other:?}"))),
     })
 }
 
-fn of_v5(packet: v5::Packet) -> Result<Incoming, Bad> {
+fn from_v5(packet: v5::Packet) -> Result<Incoming, CodecError> {
     Ok(match packet {
         v5::Packet::ConnAck(connack) => connack_v5(connack),
         v5::Packet::Publish(publish) => Incoming::Message(Box::new(delivery_v5(publish)?)),
@@ -329,9 +334,9 @@ fn of_v5(packet: v5::Packet) -> Result<Incoming, Bad> {
             let words = words.map_or(String::new(), |words| format!(" ({words})"));
             Incoming::Closed(format!("the broker sent DISCONNECT with reason {:?}{words}", disconnect.reason_code))
         }
-        v5::Packet::PingResp(_) => Incoming::Answered,
-        v5::Packet::UnsubAck(_) => Incoming::Other,
-        other => return Err(Bad::Broken(format!("unexpected packet for a client: {other:?}"))),
+        v5::Packet::PingResp(_) => Incoming::PingResponse,
+        v5::Packet::UnsubAck(_) => Incoming::Unsubscribed,
+        other => return Err(CodecError::Malformed(format!("unexpected packet for a client: {other:?}"))),
     })
 }
 
@@ -342,25 +347,28 @@ fn connack_v5(connack: v5::ConnAck) -> Incoming {
         return Incoming::Connected { session_present: connack.session_present, keep_alive_s };
     }
     let way_out = match connack.code {
-        Code::BadUserNamePassword | Code::NotAuthorized | Code::Banned | Code::BadAuthenticationMethod => CREDENTIALS,
-        Code::BadClientId | Code::ClientIdentifierNotValid => CLIENT_ID,
-        Code::RefusedProtocolVersion | Code::UnsupportedProtocolVersion => VERSION,
-        _ => LATER,
+        Code::BadUserNamePassword | Code::NotAuthorized | Code::Banned | Code::BadAuthenticationMethod => {
+            REMEDY_CREDENTIALS
+        }
+        Code::BadClientId | Code::ClientIdentifierNotValid => REMEDY_CLIENT_ID,
+        Code::RefusedProtocolVersion | Code::UnsupportedProtocolVersion => REMEDY_VERSION,
+        _ => REMEDY_WAIT,
     };
     let words = connack.properties.and_then(|p| p.reason_string).map_or(String::new(), |words| format!(" ({words})"));
-    Incoming::Refused(format!("{:?}{words}", connack.code), way_out)
+    Incoming::Rejected(format!("{:?}{words}", connack.code), way_out)
 }
 
-fn delivery_v5(publish: v5::Publish) -> Result<Delivery, Bad> {
-    let topic = std::str::from_utf8(&publish.topic).map_err(|_| Bad::Broken("the topic is not valid UTF-8".to_owned()))?;
+fn delivery_v5(publish: v5::Publish) -> Result<IncomingPublish, CodecError> {
+    let topic = std::str::from_utf8(&publish.topic)
+        .map_err(|_| CodecError::Malformed("the topic is not valid UTF-8".to_owned()))?;
     if topic.is_empty() {
         // An empty topic requires a topic alias, and the bridge allows none (§3.1.2.11.5).
-        return Err(Bad::Broken("the PUBLISH has an empty topic".to_owned()));
+        return Err(CodecError::Malformed("the PUBLISH has an empty topic".to_owned()));
     }
-    Ok(Delivery {
+    Ok(IncomingPublish {
         handle: handle(publish.pkid, publish.qos as u8),
         dup: publish.dup,
-        message: Message {
+        message: AppMessage {
             topic: topic.into(),
             qos: qos(publish.qos as u8),
             retain: publish.retain,
@@ -400,7 +408,7 @@ mod tests {
             assert!(BOTH[0].read(&mut BytesMut::from(&bytes[..end])).unwrap().is_none(), "{end}");
         }
         let Some(Incoming::Message(got)) = BOTH[0].read(&mut BytesMut::from(bytes)).unwrap() else { panic!() };
-        assert_eq!((got.handle, got.dup), (Some(Handle { packet_id: 10, exactly_once: false }), true));
+        assert_eq!((got.handle, got.dup), (Some(AckHandle { packet_id: 10, exactly_once: false }), true));
         assert_eq!((&*got.message.topic, &got.message.payload[..]), ("a/b", &b"x"[..]));
     }
 
@@ -419,18 +427,18 @@ mod tests {
 
     #[test]
     fn a_refusal_says_what_helps() {
-        let Some(Incoming::Refused(why, way_out)) =
+        let Some(Incoming::Rejected(why, way_out)) =
             BOTH[0].read(&mut BytesMut::from(&b"\x20\x02\x00\x05"[..])).unwrap()
         else {
             panic!()
         };
-        assert_eq!((why.as_str(), way_out), ("NotAuthorized", CREDENTIALS));
-        let Some(Incoming::Refused(why, way_out)) =
+        assert_eq!((why.as_str(), way_out), ("NotAuthorized", REMEDY_CREDENTIALS));
+        let Some(Incoming::Rejected(why, way_out)) =
             BOTH[1].read(&mut BytesMut::from(&b"\x20\x03\x00\x86\x00"[..])).unwrap()
         else {
             panic!()
         };
-        assert_eq!((why.as_str(), way_out), ("BadUserNamePassword", CREDENTIALS));
+        assert_eq!((why.as_str(), way_out), ("BadUserNamePassword", REMEDY_CREDENTIALS));
     }
 
     #[test]
@@ -438,13 +446,14 @@ mod tests {
         // Remaining length 268,435,455.
         for codec in BOTH {
             let e = codec.read(&mut BytesMut::from(&b"\x30\xff\xff\xff\x7f"[..])).unwrap_err();
-            assert_eq!(e, Bad::TooLarge(268_435_455));
+            assert_eq!(e, CodecError::TooLarge(268_435_455));
         }
     }
 
     #[test]
     fn connect_is_as_the_standard_draws_it() {
-        let login = |credentials| Login { client_id: "c".into(), keep_alive_s: 30, credentials, receive_max: 7 };
+        let login =
+            |credentials| ConnectOptions { client_id: "c".into(), keep_alive_s: 30, credentials, receive_max: 7 };
         let mut out = BytesMut::new();
         BOTH[0].connect(login(Some(("u".into(), "p".into()))), &mut out).unwrap();
         assert_eq!(&out[..], b"\x10\x13\x00\x04MQTT\x04\xc0\x00\x1e\x00\x01c\x00\x01u\x00\x01p");

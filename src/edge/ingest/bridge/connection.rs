@@ -13,13 +13,13 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
 
-use super::codec::{Bad, Codec, Delivery, Incoming, Login};
+use super::codec::{Codec, CodecError, ConnectOptions, Incoming, IncomingPublish};
 use super::error::BridgeError;
-use super::window::Window;
+use super::window::AckWindow;
 use tidegate_mqtt::packet::Oversized;
 
 /// Timeout for DNS, the TCP and TLS handshakes, and the CONNACK together.
-const CONNECT_MAX: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Unsent bytes at which the bridge stops processing input, so that acknowledgments cannot pile up for a broker that
 /// does not read. One window of acknowledgments may be added on top.
@@ -30,7 +30,7 @@ const READ_BYTES: usize = 16 << 10;
 
 /// Bytes to read ahead while no messages can be accepted, so that a briefly slow disk does not fill the remote broker's
 /// queue. The buffer may reach twice this size.
-const AHEAD_BYTES_MAX: usize = 4 << 20;
+const READ_AHEAD_BYTES_MAX: usize = 4 << 20;
 
 /// Number of QoS 0 messages after which a ping is sent, unless one is outstanding. The response queues behind all
 /// pending messages, so it measures the remote backlog.
@@ -45,11 +45,11 @@ const BEHIND_MAX: u32 = 800;
 const BEHIND_TIME: Duration = Duration::from_secs(1);
 
 /// Time after which a ping response is assumed to have been dropped by the broker, if other packets keep arriving.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
+const PING_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `TCP_USER_TIMEOUT` of the socket. It detects a dead link even while reading is paused.
 #[cfg(target_os = "linux")]
-const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(30);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Address and options for connecting to the remote broker.
 pub struct Target {
@@ -61,7 +61,7 @@ pub struct Target {
     /// TLS configuration, or `None` for plain TCP.
     pub tls: Option<Arc<ClientConfig>>,
     pub codec: Codec,
-    pub login: Login,
+    pub login: ConnectOptions,
 }
 
 /// A TCP or TLS byte stream.
@@ -82,16 +82,16 @@ pub struct Connection {
     keep_alive: Option<Duration>,
     ping_due: Instant,
     /// Start of the silence timeout: the last time data arrived, a packet was processed, or reading was paused.
-    heard: Instant,
+    last_activity: Instant,
     /// Number of outstanding pings.
-    unanswered: u32,
+    pings_outstanding: u32,
     /// Time since which a ping has been outstanding without interruption.
-    asked: Instant,
+    ping_sent: Instant,
     /// Number of QoS 0 messages since the last ping or ping response.
-    unreliable: u32,
+    qos0_count: u32,
     /// Set when the broker may have dropped packets, because a ping response is missing or the read-ahead buffer filled
     /// up.
-    pub held_up: bool,
+    pub stalled: bool,
     /// Set when a slow network caused a backlog at the broker that is large enough for packets to be dropped.
     pub fell_behind: bool,
 }
@@ -115,18 +115,18 @@ impl Connection {
     /// Connects and completes the MQTT handshake within [`CONNECT_TIMEOUT`].
     pub async fn open(target: Target) -> Result<Self, BridgeError> {
         let url = target.url.clone();
-        let opened = timeout(CONNECT_MAX, Self::opened(target)).await;
-        let late = || unreachable(&url, format!("timed out after {} s", CONNECT_MAX.as_secs()));
+        let opened = timeout(CONNECT_TIMEOUT, Self::connect(target)).await;
+        let late = || unreachable(&url, format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()));
         opened.unwrap_or_else(|_| Err(late()))
     }
 
-    async fn opened(target: Target) -> Result<Self, BridgeError> {
+    async fn connect(target: Target) -> Result<Self, BridgeError> {
         let Target { url, host, port, tls, codec, login } = target;
         let tcp = TcpStream::connect((host.as_str(), port)).await.map_err(|e| unreachable(&url, e.to_string()))?;
         // Both socket options are only optimizations, so errors are ignored.
         let _ = tcp.set_nodelay(true);
         #[cfg(target_os = "linux")]
-        let _ = socket2::SockRef::from(&tcp).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
+        let _ = socket2::SockRef::from(&tcp).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
         let handshake = |reason: String| BridgeError::Handshake { url: url.clone(), reason };
         let stream: Box<dyn Stream> = match tls {
             None => Box::new(tcp),
@@ -138,17 +138,17 @@ impl Connection {
         };
         let asked = Duration::from_secs(u64::from(login.keep_alive_s));
         let mut connection = Self::new(url, codec, stream);
-        codec.connect(login, &mut connection.writer.output).map_err(|bad| connection.bad(bad))?;
-        match connection.first().await {
+        codec.connect(login, &mut connection.writer.output).map_err(|bad| connection.codec_error(bad))?;
+        match connection.read_connack().await {
             Ok(Incoming::Connected { session_present, keep_alive_s }) => {
                 let keep_alive = keep_alive_s.map_or(asked, |s| Duration::from_secs(u64::from(s)));
                 connection.session_present = session_present;
                 connection.keep_alive = Some(keep_alive).filter(|k| !k.is_zero());
-                connection.pinged();
+                connection.schedule_ping();
                 Ok(connection)
             }
-            Ok(Incoming::Refused(reason, way_out)) => {
-                Err(BridgeError::Refused { url: connection.url, reason, way_out })
+            Ok(Incoming::Rejected(reason, remedy)) => {
+                Err(BridgeError::Rejected { url: connection.url, reason, remedy })
             }
             Ok(other) => Err(connection.lost(format!("unexpected response to CONNECT: {other:?}"))),
             Err(e) => Err(e),
@@ -169,18 +169,18 @@ impl Connection {
             session_present: false,
             keep_alive: None,
             ping_due: now,
-            heard: now,
-            unanswered: 0,
-            asked: now,
-            unreliable: 0,
-            held_up: false,
+            last_activity: now,
+            pings_outstanding: 0,
+            ping_sent: now,
+            qos0_count: 0,
+            stalled: false,
             fell_behind: false,
         }
     }
 
     /// Sends the buffered CONNECT and reads the response. I/O errors are reported as a failure to connect, not as a
     /// lost connection.
-    async fn first(&mut self) -> Result<Incoming, BridgeError> {
+    async fn read_connack(&mut self) -> Result<Incoming, BridgeError> {
         let url = self.url.clone();
         let failed = |e: std::io::Error| match is_tls(&e) {
             // In TLS 1.3, a rejected client certificate is only reported after the handshake.
@@ -189,7 +189,7 @@ impl Connection {
         };
         self.writer.flush().await.map_err(failed)?;
         loop {
-            if let Some(packet) = self.codec.read(&mut self.input).map_err(|bad| self.bad(bad))? {
+            if let Some(packet) = self.codec.read(&mut self.input).map_err(|bad| self.codec_error(bad))? {
                 return Ok(packet);
             }
             self.input.reserve(READ_BYTES);
@@ -207,21 +207,21 @@ impl Connection {
             let take = take && self.writer.output.len() < OUTPUT_BYTES_MAX;
             if !take && !self.input.is_empty() {
                 // The ping response may be in the unprocessed input, so restart its timer.
-                self.asked = Instant::now();
+                self.ping_sent = Instant::now();
             }
             if take && let Some(packet) = self.read()? {
-                self.heard = Instant::now();
-                self.look_behind(&packet)?;
+                self.last_activity = Instant::now();
+                self.track_backlog(&packet)?;
                 if let Incoming::Released(packet_id) = packet {
-                    self.codec.complete(packet_id, &mut self.writer.output).map_err(|bad| self.bad(bad))?;
+                    self.codec.complete(packet_id, &mut self.writer.output).map_err(|bad| self.codec_error(bad))?;
                 }
                 return Ok(packet);
             }
-            let read = take || self.input.len() < AHEAD_BYTES_MAX;
+            let read = take || self.input.len() < READ_AHEAD_BYTES_MAX;
             if !read {
-                self.held_up = true;
+                self.stalled = true;
                 // While reading is paused, silence does not mean that the broker is dead.
-                self.heard = Instant::now();
+                self.last_activity = Instant::now();
             }
             if self.input.is_empty() && self.input.capacity() > 4 * READ_BYTES {
                 // Release a buffer that grew for a large message or during read-ahead.
@@ -232,7 +232,7 @@ impl Connection {
             tokio::select! {
                 got = self.reader.read_buf(&mut self.input), if read => match got {
                     Ok(0) => return Err(self.lost("closed by the broker".to_owned())),
-                    Ok(_) => self.heard = Instant::now(),
+                    Ok(_) => self.last_activity = Instant::now(),
                     Err(e) => return Err(self.lost(e.to_string())),
                 },
                 written = self.writer.flush(), if !self.writer.output.is_empty() => {
@@ -240,41 +240,41 @@ impl Connection {
                 }
                 () = sleep_until(self.ping_due), if self.keep_alive.is_some() => {
                     self.ping()?;
-                    self.pinged();
+                    self.schedule_ping();
                 }
                 () = until(silent) => {
-                    let seconds = self.heard.elapsed().as_secs();
-                    return Err(BridgeError::Silent { url: self.url.clone(), seconds });
+                    let seconds = self.last_activity.elapsed().as_secs();
+                    return Err(BridgeError::Timeout { url: self.url.clone(), seconds });
                 }
             }
         }
     }
 
     fn ping(&mut self) -> Result<(), BridgeError> {
-        if self.unanswered == 0 {
-            (self.asked, self.unreliable) = (Instant::now(), 0);
+        if self.pings_outstanding == 0 {
+            (self.ping_sent, self.qos0_count) = (Instant::now(), 0);
         }
-        self.unanswered += 1;
-        self.codec.ping(&mut self.writer.output).map_err(|bad| self.bad(bad))
+        self.pings_outstanding += 1;
+        self.codec.ping(&mut self.writer.output).map_err(|bad| self.codec_error(bad))
     }
 
     /// Uses pings to estimate the remote broker's backlog for this client. The `bridge` module documentation explains
     /// why.
-    fn look_behind(&mut self, packet: &Incoming) -> Result<(), BridgeError> {
+    fn track_backlog(&mut self, packet: &Incoming) -> Result<(), BridgeError> {
         match packet {
-            Incoming::Answered => {
-                self.fell_behind |= self.unreliable >= BEHIND_MAX && self.asked.elapsed() >= BEHIND_TIME;
-                (self.unanswered, self.unreliable) = (self.unanswered.saturating_sub(1), 0);
+            Incoming::PingResponse => {
+                self.fell_behind |= self.qos0_count >= BEHIND_MAX && self.ping_sent.elapsed() >= BEHIND_TIME;
+                (self.pings_outstanding, self.qos0_count) = (self.pings_outstanding.saturating_sub(1), 0);
             }
             Incoming::Message(delivery) if delivery.handle.is_none() => {
-                self.unreliable = self.unreliable.saturating_add(1);
+                self.qos0_count = self.qos0_count.saturating_add(1);
             }
             _ => {}
         }
-        if self.unanswered == 0 && self.unreliable >= PING_EVERY {
+        if self.pings_outstanding == 0 && self.qos0_count >= PING_EVERY {
             return self.ping();
         }
-        self.held_up |= self.unanswered > 0 && self.asked.elapsed() >= ANSWER_MAX;
+        self.stalled |= self.pings_outstanding > 0 && self.ping_sent.elapsed() >= PING_TIMEOUT;
         Ok(())
     }
 
@@ -283,14 +283,14 @@ impl Connection {
             // After a decoding error, the rest of the input cannot be trusted.
             self.input.clear();
             self.oversized = None;
-            self.bad(bad)
+            self.codec_error(bad)
         })
     }
 
     /// Returns the next buffered message after the connection has ended.
     ///
     /// Other packets are skipped. The broker resends a PUBREL that got no PUBCOMP.
-    pub fn read_ahead(&mut self) -> Option<Delivery> {
+    pub fn read_ahead(&mut self) -> Option<IncomingPublish> {
         while let Ok(Some(packet)) = self.read() {
             if let Incoming::Message(delivery) = packet {
                 return Some(*delivery);
@@ -301,13 +301,13 @@ impl Connection {
 
     /// Returns whether all input is processed and nothing has arrived for `span`.
     pub fn is_idle(&self, span: Duration) -> bool {
-        self.input.is_empty() && self.heard.elapsed() >= span
+        self.input.is_empty() && self.last_activity.elapsed() >= span
     }
 
     /// Queues all acknowledgments that are due in `window`, in order. [`Connection::next`] writes them.
-    pub fn acknowledge(&mut self, window: &mut Window) -> Result<(), BridgeError> {
+    pub fn acknowledge(&mut self, window: &mut AckWindow) -> Result<(), BridgeError> {
         while let Some(handle) = window.next_ack() {
-            self.codec.ack(handle, &mut self.writer.output).map_err(|bad| self.bad(bad))?;
+            self.codec.ack(handle, &mut self.writer.output).map_err(|bad| self.codec_error(bad))?;
             window.acked();
         }
         Ok(())
@@ -328,12 +328,12 @@ impl Connection {
         if done.is_ok() && !subscribe.is_empty() {
             done = self.codec.subscribe(subscribe, exactly_once, out);
         }
-        done.map_err(|bad| self.bad(bad))
+        done.map_err(|bad| self.codec_error(bad))
     }
 
     /// Flushes pending output, sends DISCONNECT and waits for the broker to close the connection. The session persists.
     pub async fn close(mut self) -> Result<(), BridgeError> {
-        self.codec.disconnect(&mut self.writer.output).map_err(|bad| self.bad(bad))?;
+        self.codec.disconnect(&mut self.writer.output).map_err(|bad| self.codec_error(bad))?;
         self.writer.flush().await.map_err(|e| self.lost(e.to_string()))?;
         self.writer.half.shutdown().await.map_err(|e| self.lost(e.to_string()))?;
         // Closing a socket with unread data sends a TCP reset, which could discard the last acknowledgments.
@@ -341,24 +341,26 @@ impl Connection {
         Ok(())
     }
 
-    fn pinged(&mut self) {
+    fn schedule_ping(&mut self) {
         self.ping_due = Instant::now() + self.keep_alive.unwrap_or_default();
     }
 
     /// Returns the time at which a silent broker counts as dead. A ping is sent every keep-alive interval, and its
     /// response is due within the next one.
     fn silent_at(&self) -> Option<Instant> {
-        self.keep_alive.map(|k| self.heard + k * 2 + Duration::from_secs(5))
+        self.keep_alive.map(|k| self.last_activity + k * 2 + Duration::from_secs(5))
     }
 
     pub fn lost(&self, reason: String) -> BridgeError {
         BridgeError::Lost { url: self.url.clone(), reason }
     }
 
-    fn bad(&self, bad: Bad) -> BridgeError {
+    fn codec_error(&self, bad: CodecError) -> BridgeError {
         match bad {
-            Bad::TooLarge(bytes) => self.lost(format!("the broker sent an oversized packet of {bytes} bytes that is not a PUBLISH")),
-            Bad::Broken(reason) => self.lost(format!("MQTT protocol violation: {reason}")),
+            CodecError::TooLarge(bytes) => {
+                self.lost(format!("the broker sent an oversized packet of {bytes} bytes that is not a PUBLISH"))
+            }
+            CodecError::Malformed(reason) => self.lost(format!("MQTT protocol violation: {reason}")),
         }
     }
 }
@@ -390,6 +392,6 @@ mod tests {
         let mut connection = Connection::new("mqtt://old".to_owned(), Codec(BridgeVersion::V311), Box::new(ours));
         connection.keep_alive = Some(Duration::from_secs(5));
         let ended = timeout(Duration::from_secs(60), connection.next(false)).await.unwrap();
-        assert!(matches!(ended, Err(BridgeError::Silent { .. })), "{ended:?}");
+        assert!(matches!(ended, Err(BridgeError::Timeout { .. })), "{ended:?}");
     }
 }

@@ -6,46 +6,27 @@ use std::path::PathBuf;
 #[derive(Debug, thiserror::Error)]
 pub enum BridgeError {
     #[error("cannot use bridge.password_file {}: {reason}", path.display())]
-    Password {
-        path: PathBuf,
-        reason: String,
-    },
+    Password { path: PathBuf, reason: String },
     /// A certificate or key file cannot be loaded.
     #[error("{0}")]
     Tls(#[from] tidegate_common::security::tls::TlsError),
     #[error("cannot connect to {url}: {reason}; check that the broker is running and that bridge.url is correct")]
-    Unreachable {
-        url: String,
-        reason: String,
-    },
+    Unreachable { url: String, reason: String },
     /// One side rejected the other's certificate, or the TLS handshake failed for another reason.
     #[error(
         "TLS handshake with {url} failed: {reason}; check bridge.ca_file and bridge.certificate_file, and that the \
          broker's certificate matches the host name"
     )]
-    Handshake {
-        url: String,
-        reason: String,
-    },
+    Handshake { url: String, reason: String },
     /// The broker sent a CONNACK with a failure code.
-    #[error("the MQTT broker {url} rejected the connection: {reason}; {way_out}")]
-    Refused {
-        url: String,
-        reason: String,
-        way_out: &'static str,
-    },
+    #[error("the MQTT broker {url} rejected the connection: {reason}; {remedy}")]
+    Rejected { url: String, reason: String, remedy: &'static str },
     /// An established connection was lost.
     #[error("the connection to {url} ended: {reason}")]
-    Lost {
-        url: String,
-        reason: String,
-    },
+    Lost { url: String, reason: String },
     /// The keep-alive timeout expired without any data from the broker.
     #[error("received nothing from the MQTT broker {url} for {seconds} s")]
-    Silent {
-        url: String,
-        seconds: u64,
-    },
+    Timeout { url: String, seconds: u64 },
 }
 
 impl BridgeError {
@@ -55,9 +36,9 @@ impl BridgeError {
             Self::Password { .. } | Self::Tls(_) => "files",
             Self::Unreachable { .. } => "unreachable",
             Self::Handshake { .. } => "tls",
-            Self::Refused { .. } => "refused",
+            Self::Rejected { .. } => "refused",
             Self::Lost { .. } => "lost",
-            Self::Silent { .. } => "silent",
+            Self::Timeout { .. } => "silent",
         }
     }
 }

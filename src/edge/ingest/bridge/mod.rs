@@ -29,10 +29,10 @@
 
 mod codec;
 mod connection;
-mod echo;
 mod error;
-mod ids;
+mod loop_detection;
 mod options;
+mod packet_id_gaps;
 mod run;
 mod status;
 mod store;
@@ -45,8 +45,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 
-use crate::ingest::mqtt::local::Local;
-use crate::ingest::mqtt::upstream::Upstream;
+use crate::ingest::mqtt::event_forwarder::EventForwarder;
+use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
@@ -55,57 +55,60 @@ use tidegate_config::edge::Bridge;
 
 pub use error::BridgeError;
 use status::AllBridgeMetrics;
-pub use status::{BridgeStatus, Bridges};
+pub use status::{BridgeStatus, BridgeStatuses};
 
 /// Subdirectory of the data directory that holds the bridges' subscription records.
 const DIR: &str = "bridges";
 
 /// Maximum time that a stopping bridge waits for its received messages to be stored.
-const STOP_MAX: Duration = Duration::from_secs(8);
+const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Starts and stops bridges to match the configuration.
 ///
 /// When the `tasks` passed to [`BridgeManager::configure`] stop, each bridge tries to store and acknowledge its
 /// received messages and then exits.
-pub struct Bridging {
-    upstream: Upstream,
-    local: Local,
+pub struct BridgeManager {
+    upstream: EventForwarder,
+    local: LocalPublisher,
     clock: Clock,
     metrics: AllBridgeMetrics,
-    reports: Bridges,
+    statuses: BridgeStatuses,
     running: Vec<(Bridge, Tasks)>,
 }
 
-impl Bridging {
+impl BridgeManager {
     /// Creates a manager without bridges. `local` publishes to local subscribers for bridges with `local = true`.
-    pub fn new(upstream: Upstream, local: Local, clock: Clock, metrics: &Metrics) -> Self {
+    pub fn new(upstream: EventForwarder, local: LocalPublisher, clock: Clock, metrics: &Metrics) -> Self {
         let metrics = AllBridgeMetrics::new(metrics);
-        Self { upstream, local, clock, metrics, reports: Bridges::default(), running: Vec::new() }
+        Self { upstream, local, clock, metrics, statuses: BridgeStatuses::default(), running: Vec::new() }
     }
 
     /// Returns a handle to the status of all bridges, for the status page.
-    pub fn reports(&self) -> Bridges {
-        self.reports.clone()
+    pub fn statuses(&self) -> BridgeStatuses {
+        self.statuses.clone()
     }
 
     /// Stops removed and changed bridges, then starts new ones. Unchanged bridges keep running.
     ///
     /// If the future is dropped before it completes, call this method again.
-    pub async fn set(&mut self, tasks: &Tasks, config: &EdgeConfig) {
+    pub async fn configure(&mut self, tasks: &Tasks, config: &EdgeConfig) {
         let (keep, stop): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.running).into_iter().partition(|(bridge, _)| config.bridges.contains(bridge));
         self.running = keep;
         stop.iter().for_each(|(bridge, _)| self.metrics.remove(&bridge.name));
-        let ended = join_all(stop.iter().map(|(_, tasks)| tasks.stop(STOP_MAX))).await;
+        let ended = join_all(stop.iter().map(|(_, tasks)| tasks.stop(STOP_TIMEOUT))).await;
         for ((bridge, _), ended) in stop.iter().zip(ended) {
             if !ended {
-                tracing::warn!(bridge = bridge.name, "the bridge did not stop within {STOP_MAX:?}; it will not acknowledge any more messages");
+                tracing::warn!(
+                    bridge = bridge.name,
+                    "the bridge did not stop within {STOP_TIMEOUT:?}; it will not acknowledge any more messages"
+                );
             }
-            self.reports.remove(&bridge.name);
+            self.statuses.remove(&bridge.name);
         }
         for bridge in &config.bridges {
             if !self.running.iter().any(|(running, _)| running == bridge) {
-                let part = tasks.part();
+                let part = tasks.child();
                 self.start(&part, bridge, config);
                 self.running.push((bridge.clone(), part));
             }
@@ -113,12 +116,13 @@ impl Bridging {
     }
 
     fn start(&self, tasks: &Tasks, bridge: &Bridge, config: &EdgeConfig) {
-        let report = status::Report::new(&bridge.name, self.reports.clone(), self.clock.clone(), &self.metrics);
+        let report =
+            status::BridgeReporter::new(&bridge.name, self.statuses.clone(), self.clock.clone(), &self.metrics);
         // Neither channel can overflow, because `run` limits unstored messages to `in_flight`.
         let room = usize::from(bridge.in_flight);
         let (jobs, queue) = mpsc::channel(room);
         let (done, stored) = mpsc::channel(room);
-        let store = store::Store {
+        let store = store::BridgeWriter {
             upstream: self.upstream.clone(),
             origin: self.upstream.origin("", &bridge.name).trusted(),
             local: bridge.local.then(|| self.local.clone()),
@@ -134,12 +138,18 @@ impl Bridging {
     }
 }
 
-fn setup(bridge: &Bridge, config: &EdgeConfig, report: status::Report, tasks: &Tasks) -> run::Setup {
+fn setup(bridge: &Bridge, config: &EdgeConfig, report: status::BridgeReporter, tasks: &Tasks) -> run::BridgeContext {
     let node = &config.node.id;
     let client_id = options::client_id(bridge, node);
     let dir = config.node.data_dir.join(DIR);
-    run::Setup {
-        note: Arc::new(subscriptions::Note::new(&dir, &bridge.name, &client_id, &bridge.url, bridge.qos)),
+    run::BridgeContext {
+        subscriptions: Arc::new(subscriptions::SubscriptionRecord::new(
+            &dir,
+            &bridge.name,
+            &client_id,
+            &bridge.url,
+            bridge.qos,
+        )),
         bridge: Arc::new(bridge.clone()),
         node: node.clone(),
         report,

@@ -5,7 +5,7 @@
 use std::io::Read;
 use std::path::Path;
 
-use super::codec::{Codec, Login};
+use super::codec::{Codec, ConnectOptions};
 use super::connection::Target;
 use super::error::BridgeError;
 use tidegate_common::security::tls;
@@ -25,11 +25,11 @@ pub fn read(bridge: &Bridge, node: &str) -> Result<Target, BridgeError> {
     let identity = bridge.certificate_file.as_deref().zip(bridge.key_file.as_deref());
     let tls = if secure { Some(tls::client_as(bridge.ca_file.as_deref(), identity)?) } else { None };
     let password = match (&bridge.password, &bridge.password_file) {
-        (_, Some(path)) => password_in(path)?,
+        (_, Some(path)) => read_password(path)?,
         (Some(password), None) => password.reveal().to_owned(),
         (None, None) => String::new(),
     };
-    let login = Login {
+    let login = ConnectOptions {
         client_id: client_id(bridge, node),
         // The configuration already limits `keep_alive` to MQTT's 16-bit range.
         keep_alive_s: u16::try_from(bridge.keep_alive.as_secs()).unwrap_or(u16::MAX),
@@ -50,7 +50,7 @@ fn address(url: &str) -> (bool, &str, u16) {
 }
 
 /// Reads a password file, without its trailing line break.
-fn password_in(path: &Path) -> Result<String, BridgeError> {
+fn read_password(path: &Path) -> Result<String, BridgeError> {
     let failed = |reason: String| BridgeError::Password { path: path.to_owned(), reason };
     let file = std::fs::File::open(path).map_err(|e| failed(e.to_string()))?;
     let mut text = String::new();
@@ -79,14 +79,14 @@ mod tests {
         let path = dir.path().join("password");
         let written = |text: &str| {
             std::fs::write(&path, text).unwrap();
-            password_in(&path).map_err(|e| e.to_string())
+            read_password(&path).map_err(|e| e.to_string())
         };
         assert_eq!(written("secret\n").unwrap(), "secret");
         assert_eq!(written(" s p \r\n").unwrap(), " s p ");
         assert!(written("\n").unwrap_err().contains("empty"));
         assert!(written(&"x".repeat(65_536)).unwrap_err().contains("65535"));
         std::fs::remove_file(&path).unwrap();
-        assert!(password_in(&path).unwrap_err().to_string().contains("password: No such file"));
+        assert!(read_password(&path).unwrap_err().to_string().contains("password: No such file"));
     }
 
     #[test]

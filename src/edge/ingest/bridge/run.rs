@@ -13,32 +13,32 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::codec::{Delivery, Incoming, PACKET_BYTES_MAX};
+use super::codec::{Incoming, IncomingPublish, PACKET_BYTES_MAX};
 use super::connection::{Connection, until};
-use super::echo::{self, Rounds};
 use super::error::BridgeError;
-use super::ids::Ids;
+use super::loop_detection::{self, LoopDetector};
 use super::options;
-use super::status::Report;
-use super::store::Job;
-use super::subscriptions::{Note, Plan};
-use super::window::{Arrival, Ticket, Window};
+use super::packet_id_gaps::PacketIdTracker;
+use super::status::BridgeReporter;
+use super::store::StoreJob;
+use super::subscriptions::{SubscriptionPlan, SubscriptionRecord};
+use super::window::{AckWindow, ArrivalKind, MessageTicket};
 use tidegate_common::event::topic;
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
 use tidegate_config::edge::Bridge;
-use tidegate_mqtt::broker::EventName;
-use tidegate_mqtt::broker::record::Message;
+use tidegate_mqtt::broker::EventId;
+use tidegate_mqtt::broker::record::AppMessage;
 
 /// Maximum bytes of messages that are received but not yet on disk. One message may exceed the limit.
 const UNSTORED_BYTES_MAX: usize = 8 << 20;
 
 /// Connection lifetime after which the reconnect backoff is reset. It keeps two clients with the same client ID from
 /// disconnecting each other in a tight loop.
-const LONG_LIFE: Duration = Duration::from_secs(10);
+const STABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// Time allowed for storing and acknowledging the remaining messages before a connection is closed.
-const FINISH_MAX: Duration = Duration::from_secs(3);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Idle time to wait for before reconnecting after a stall, because QoS 0 messages still in flight would be lost. Also
 /// limits the time for draining the read-ahead buffer.
@@ -49,63 +49,67 @@ const CATCH_UP: Duration = Duration::from_secs(2);
 const CATCH_UPS_MAX: u32 = 15;
 
 /// Configuration and shared handles of one bridge's task.
-pub struct Setup {
+pub struct BridgeContext {
     pub bridge: Arc<Bridge>,
     pub node: String,
-    pub note: Arc<Note>,
-    pub report: Report,
+    pub subscriptions: Arc<SubscriptionRecord>,
+    pub report: BridgeReporter,
     pub stopping: CancellationToken,
 }
 
-enum End {
+enum ConnectionEnd {
     Stopped,
     /// Reading stalled, so the remote broker may have dropped messages that it considers sent. See the `bridge` module.
-    HeldUp,
+    Stalled,
     Failed(BridgeError),
 }
 
 /// Runs the bridge, reconnecting as needed, until `setup.stopping` is canceled.
-pub async fn run(setup: Setup, jobs: mpsc::Sender<Job>, stored: mpsc::Receiver<Vec<Ticket>>) -> Result<(), Infallible> {
+pub async fn run(
+    setup: BridgeContext,
+    jobs: mpsc::Sender<StoreJob>,
+    stored: mpsc::Receiver<Vec<MessageTicket>>,
+) -> Result<(), Infallible> {
     let stopping = setup.stopping.clone();
-    let mut taking = Taking {
-        window: Window::default(),
-        ids: are_apart(&setup.bridge.topics).then(Ids::default),
+    let mut taking = BridgeSession {
+        window: AckWindow::default(),
+        ids: are_disjoint(&setup.bridge.topics).then(PacketIdTracker::default),
         jobs,
         stored,
         unstored: HashMap::new(),
         unstored_bytes: 0,
-        names: random::bits(),
+        id_seed: random::bits(),
         report: setup.report.clone(),
         in_flight: usize::from(setup.bridge.in_flight),
         node: setup.node.clone(),
-        rounds: Rounds::default(),
-        born: Instant::now(),
+        loop_detector: LoopDetector::default(),
+        started: Instant::now(),
     };
     let mut backoff = Backoff::default();
     loop {
         let begun = Instant::now();
-        let end = life(&setup, &mut taking).await;
+        let end = run_connection(&setup, &mut taking).await;
         setup.report.connected(false);
-        if begun.elapsed() >= LONG_LIFE {
+        if begun.elapsed() >= STABLE_AFTER {
             backoff.reset();
         }
         match end {
-            End::Stopped => return Ok(()),
-            End::HeldUp => {
+            ConnectionEnd::Stopped => return Ok(()),
+            ConnectionEnd::Stalled => {
                 tracing::info!(
                     bridge = setup.bridge.name,
                     "reconnecting to fetch messages that the remote broker may have dropped but considers sent"
                 );
                 continue;
             }
-            End::Failed(error) => setup.report.failed(&error),
+            ConnectionEnd::Failed(error) => setup.report.failed(&error),
         }
         let mut wait = pin!(backoff.wait());
         loop {
             tokio::select! {
                 biased;
                 () = stopping.cancelled() => return Ok(()),
-                Some(tickets) = taking.stored.recv() => taking.done(&tickets),
+                Some(tickets) = taking.stored.recv() => taking.mark_stored(&tickets),
                 () = &mut wait => break,
             }
         }
@@ -113,7 +117,7 @@ pub async fn run(setup: Setup, jobs: mpsc::Sender<Job>, stored: mpsc::Receiver<V
 }
 
 /// Opens one connection and runs it until it ends.
-async fn life(setup: &Setup, taking: &mut Taking) -> End {
+async fn run_connection(setup: &BridgeContext, taking: &mut BridgeSession) -> ConnectionEnd {
     let opening = async {
         let (bridge, node) = (setup.bridge.clone(), setup.node.clone());
         let read = tokio::task::spawn_blocking(move || options::read(&bridge, &node)).await;
@@ -125,66 +129,70 @@ async fn life(setup: &Setup, taking: &mut Taking) -> End {
     let mut connection = loop {
         tokio::select! {
             biased;
-            () = setup.stopping.cancelled() => return End::Stopped,
-            Some(tickets) = taking.stored.recv() => taking.done(&tickets),
+            () = setup.stopping.cancelled() => return ConnectionEnd::Stopped,
+            Some(tickets) = taking.stored.recv() => taking.mark_stored(&tickets),
             opened = &mut opening => match opened {
                 Ok(connection) => break connection,
-                Err(e) => return End::Failed(e),
+                Err(e) => return ConnectionEnd::Failed(e),
             },
         }
     };
-    let mut link = Link { setup, plan: Plan::default() };
-    if let Err(e) = link.begin(&mut connection, taking).await {
-        return End::Failed(e);
+    let mut link = SubscriptionSync { setup, plan: SubscriptionPlan::default() };
+    if let Err(e) = link.start(&mut connection, taking).await {
+        return ConnectionEnd::Failed(e);
     }
-    let end = talk(&mut link, taking, &mut connection).await.unwrap_or_else(End::Failed);
-    if !matches!(end, End::Stopped) {
-        let _ = tokio::time::timeout(CATCH_UP, take_rest(taking, &mut connection)).await;
+    let end = receive(&mut link, taking, &mut connection).await.unwrap_or_else(ConnectionEnd::Failed);
+    if !matches!(end, ConnectionEnd::Stopped) {
+        let _ = tokio::time::timeout(CATCH_UP, drain_read_ahead(taking, &mut connection)).await;
     }
-    if !matches!(end, End::Failed(_)) {
-        let _ = tokio::time::timeout(FINISH_MAX, finish(taking, connection)).await;
+    if !matches!(end, ConnectionEnd::Failed(_)) {
+        let _ = tokio::time::timeout(FINISH_TIMEOUT, finish(taking, connection)).await;
     }
     end
 }
 
 /// Receives messages and acknowledges stored ones, until shutdown or until a reconnect is needed.
-async fn talk(link: &mut Link<'_>, taking: &mut Taking, connection: &mut Connection) -> Result<End, BridgeError> {
-    let earliest = Instant::now() + LONG_LIFE;
+async fn receive(
+    link: &mut SubscriptionSync<'_>,
+    taking: &mut BridgeSession,
+    connection: &mut Connection,
+) -> Result<ConnectionEnd, BridgeError> {
+    let earliest = Instant::now() + STABLE_AFTER;
     // After a possible drop: the time of the next reconnect check, and the number of checks so far.
     let (mut look, mut looks) = (None, 0);
     loop {
-        let room = taking.has_room();
+        let room = taking.has_capacity();
         tokio::select! {
             biased;
-            () = link.setup.stopping.cancelled() => return Ok(End::Stopped),
-            Some(tickets) = taking.stored.recv() => taking.done(&tickets),
+            () = link.setup.stopping.cancelled() => return Ok(ConnectionEnd::Stopped),
+            Some(tickets) = taking.stored.recv() => taking.mark_stored(&tickets),
             // This branch precedes the input branch so that constant traffic cannot starve it.
             () = until(look) => {
                 if !taking.is_stuck() {
                     looks += 1;
                 }
-                let is_due = connection.held_up && looks >= CATCH_UPS_MAX;
+                let is_due = connection.stalled && looks >= CATCH_UPS_MAX;
                 if is_due || (taking.unstored.is_empty() && connection.is_idle(CATCH_UP)) {
-                    return Ok(End::HeldUp);
+                    return Ok(ConnectionEnd::Stalled);
                 }
                 look = Some(Instant::now() + CATCH_UP);
             }
             incoming = connection.next(room) => match incoming? {
                 Incoming::Message(delivery) => {
-                    connection.fell_behind |= taking.left_out(&delivery);
-                    taking.take(*delivery);
+                    connection.fell_behind |= taking.detect_gap(&delivery);
+                    taking.accept(*delivery);
                 }
                 Incoming::Oversized(delivery, bytes) => {
-                    connection.fell_behind |= taking.left_out(&delivery);
-                    taking.refuse(&delivery, bytes);
+                    connection.fell_behind |= taking.detect_gap(&delivery);
+                    taking.reject_oversized(&delivery, bytes);
                 }
-                Incoming::Subscribed(granted) => link.subscribed(&granted).await,
+                Incoming::Subscribed(granted) => link.handle_suback(&granted).await,
                 Incoming::Released(packet_id) => taking.window.released(packet_id),
                 Incoming::Closed(reason) => return Err(connection.lost(reason)),
-                Incoming::Answered | Incoming::Other | Incoming::Connected { .. } | Incoming::Refused(..) => {}
+                Incoming::PingResponse | Incoming::Unsubscribed | Incoming::Connected { .. } | Incoming::Rejected(..) => {}
             },
         }
-        if (connection.held_up || connection.fell_behind) && look.is_none() {
+        if (connection.stalled || connection.fell_behind) && look.is_none() {
             look = Some(earliest.max(Instant::now() + CATCH_UP));
         }
         connection.acknowledge(&mut taking.window)?;
@@ -194,26 +202,26 @@ async fn talk(link: &mut Link<'_>, taking: &mut Taking, connection: &mut Connect
 
 /// Passes the read-ahead messages to the writer after a connection ends, because QoS 0 messages are not redelivered.
 /// Sends no acknowledgments, as the connection may be gone.
-async fn take_rest(taking: &mut Taking, connection: &mut Connection) {
+async fn drain_read_ahead(taking: &mut BridgeSession, connection: &mut Connection) {
     loop {
         while !taking.can_store() {
             let Some(tickets) = taking.stored.recv().await else { return };
-            taking.done(&tickets);
+            taking.mark_stored(&tickets);
         }
         let Some(delivery) = connection.read_ahead() else { return };
-        taking.take(delivery);
+        taking.accept(delivery);
     }
 }
 
 /// Waits for the remaining messages to be stored, acknowledges them to prevent redelivery, and closes the connection.
-async fn finish(taking: &mut Taking, mut connection: Connection) {
+async fn finish(taking: &mut BridgeSession, mut connection: Connection) {
     while connection.acknowledge(&mut taking.window).is_ok() {
         if taking.unstored.is_empty() {
             let _ = connection.close().await;
             return;
         }
         tokio::select! {
-            Some(tickets) = taking.stored.recv() => taking.done(&tickets),
+            Some(tickets) = taking.stored.recv() => taking.mark_stored(&tickets),
             // With `false`, this only writes pending output and returns on an error.
             _ = connection.next(false) => return,
         }
@@ -221,22 +229,23 @@ async fn finish(taking: &mut Taking, mut connection: Connection) {
 }
 
 /// Synchronizes the subscriptions of one connection with the configuration.
-struct Link<'s> {
-    setup: &'s Setup,
-    plan: Plan,
+struct SubscriptionSync<'s> {
+    setup: &'s BridgeContext,
+    plan: SubscriptionPlan,
 }
 
-impl Link<'_> {
-    async fn begin(&mut self, connection: &mut Connection, taking: &mut Taking) -> Result<(), BridgeError> {
-        let Setup { bridge, note, report, .. } = self.setup;
+impl SubscriptionSync<'_> {
+    async fn start(&mut self, connection: &mut Connection, taking: &mut BridgeSession) -> Result<(), BridgeError> {
+        let BridgeContext { bridge, subscriptions: note, report, .. } = self.setup;
         let session_present = connection.session_present;
         taking.window.connected(session_present);
         if !session_present {
-            taking.ids = taking.ids.take().map(|_| Ids::default());
+            taking.ids = taking.ids.take().map(|_| PacketIdTracker::default());
         }
         let (planned, wanted) = (note.clone(), bridge.topics.clone());
         let planned = tokio::task::spawn_blocking(move || (planned.exists(), planned.plan(session_present, &wanted)));
-        let everything = |_| (false, Plan { subscribe: bridge.topics.clone(), ..Plan::default() });
+        let everything =
+            |_| (false, SubscriptionPlan { subscribe: bridge.topics.clone(), ..SubscriptionPlan::default() });
         let (subscribed_before, plan) = planned.await.unwrap_or_else(everything);
         self.plan = plan;
         report.metrics.connects.inc();
@@ -253,13 +262,13 @@ impl Link<'_> {
         }
         connection.subscribe(&self.plan.subscribe, bridge.qos == 2, &self.plan.unsubscribe)?;
         if self.plan.subscribe.is_empty() && !self.plan.unsubscribe.is_empty() {
-            self.note().await;
+            self.save().await;
         }
         Ok(())
     }
 
-    async fn subscribed(&mut self, granted: &[Result<u8, String>]) {
-        let Setup { bridge, report, .. } = self.setup;
+    async fn handle_suback(&mut self, granted: &[Result<u8, String>]) {
+        let BridgeContext { bridge, report, .. } = self.setup;
         let mut problems = Vec::new();
         for (topic, granted) in std::mem::take(&mut self.plan.subscribe).into_iter().zip(granted) {
             match granted {
@@ -272,50 +281,53 @@ impl Link<'_> {
                 Err(why) => problems.push(format!("the broker rejected the subscription to {topic:?}: {why}")),
             }
         }
-        report.warning(
-            (!problems.is_empty())
-                .then(|| format!("subscription problem at {}: {}; check this user's permissions on the remote broker", bridge.url, problems.join(", "))),
-        );
-        self.note().await;
+        report.warning((!problems.is_empty()).then(|| {
+            format!(
+                "subscription problem at {}: {}; check this user's permissions on the remote broker",
+                bridge.url,
+                problems.join(", ")
+            )
+        }));
+        self.save().await;
     }
 
     /// Saves the granted subscriptions. If that fails, the next connection subscribes again and may receive retained
     /// messages twice.
-    async fn note(&self) {
-        let (note, topics) = (self.setup.note.clone(), self.plan.kept.clone());
+    async fn save(&self) {
+        let (note, topics) = (self.setup.subscriptions.clone(), self.plan.kept.clone());
         if let Ok(Err(e)) = tokio::task::spawn_blocking(move || note.write(&topics)).await {
             tracing::warn!(
                 bridge = self.setup.bridge.name,
                 "cannot save the bridge's subscriptions to {}: {e}",
-                self.setup.note
+                self.setup.subscriptions
             );
         }
     }
 }
 
 /// State of a bridge's received messages, kept across connections.
-struct Taking {
-    window: Window,
+struct BridgeSession {
+    window: AckWindow,
     /// `None` if topic filters overlap, which makes gaps in packet IDs meaningless.
-    ids: Option<Ids>,
-    jobs: mpsc::Sender<Job>,
-    stored: mpsc::Receiver<Vec<Ticket>>,
+    ids: Option<PacketIdTracker>,
+    jobs: mpsc::Sender<StoreJob>,
+    stored: mpsc::Receiver<Vec<MessageTicket>>,
     /// Messages passed to the writer and not yet on disk, with their sizes in bytes.
-    unstored: HashMap<Ticket, usize>,
+    unstored: HashMap<MessageTicket, usize>,
     unstored_bytes: usize,
     /// Random value that forms a unique event ID together with a message's ticket.
-    names: u64,
-    report: Report,
+    id_seed: u64,
+    report: BridgeReporter,
     in_flight: usize,
     node: String,
-    rounds: Rounds,
-    born: Instant,
+    loop_detector: LoopDetector,
+    started: Instant,
 }
 
-impl Taking {
+impl BridgeSession {
     /// Returns whether another message can be accepted. The limit is enforced here because mosquitto ignores Receive
     /// Maximum.
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.window.open() < self.in_flight && self.can_store()
     }
 
@@ -330,71 +342,72 @@ impl Taking {
     }
 
     /// Checks for a gap in packet IDs before `delivery`, reports it, and returns whether there was one.
-    fn left_out(&mut self, delivery: &Delivery) -> bool {
+    fn detect_gap(&mut self, delivery: &IncomingPublish) -> bool {
         let came = self.ids.as_mut().zip(delivery.handle);
-        let messages = came.map_or(0, |(ids, handle)| ids.came(handle.packet_id, delivery.dup));
+        let messages = came.map_or(0, |(ids, handle)| ids.record(handle.packet_id, delivery.dup));
         if messages > 0 {
-            self.report.left_out(messages);
+            self.report.remote_dropped(messages);
         }
         messages > 0
     }
 
-    fn take(&mut self, delivery: Delivery) {
-        let Delivery { handle, dup, message } = delivery;
+    fn accept(&mut self, delivery: IncomingPublish) {
+        let IncomingPublish { handle, dup, message } = delivery;
         let ticket = match handle {
             None => self.window.ticket(),
             Some(handle) => match self.window.arrived(handle, dup, digest(0, &message)) {
-                Arrival::New(ticket) => ticket,
-                Arrival::Again => {
+                ArrivalKind::New(ticket) => ticket,
+                ArrivalKind::Duplicate => {
                     self.report.metrics.repeated.inc();
                     return;
                 }
             },
         };
-        if echo::is_ours(&message, &self.node) {
+        if loop_detection::is_ours(&message, &self.node) {
             // This gateway already stored the message when it first arrived over a bridge.
             self.report.metrics.looped.inc();
             self.window.stored(ticket);
             return;
         }
-        if self.rounds.came(digest(0, &message), self.born.elapsed()) {
-            self.report.goes_round(&message.topic);
+        if self.loop_detector.record(digest(0, &message), self.started.elapsed()) {
+            self.report.warn_loop(&message.topic);
         }
         let bytes = message.payload.len() + message.topic.len();
-        let name = self.name(ticket, &message);
+        let event_id = self.event_id(ticket, &message);
         // The channel has capacity: it holds `in_flight` jobs, and the caller checked `can_store()`.
-        if self.jobs.try_send(Job { ticket, message, name }).is_ok() {
+        if self.jobs.try_send(StoreJob { ticket, message, event_id }).is_ok() {
             self.unstored.insert(ticket, bytes);
             self.unstored_bytes += bytes;
         }
-        self.report.taken();
+        self.report.received();
         self.report.unacknowledged(self.window.len());
     }
 
     /// Drops an oversized message and schedules its acknowledgment in arrival order.
-    fn refuse(&mut self, delivery: &Delivery, bytes: usize) {
-        let Delivery { handle, dup, message } = delivery;
+    fn reject_oversized(&mut self, delivery: &IncomingPublish, bytes: usize) {
+        let IncomingPublish { handle, dup, message } = delivery;
         if let Some(handle) = *handle
-            && let Arrival::New(ticket) = self.window.arrived(handle, *dup, digest(0, message))
+            && let ArrivalKind::New(ticket) = self.window.arrived(handle, *dup, digest(0, message))
         {
             self.window.stored(ticket);
         }
-        let why = format!("the packet has {bytes} bytes, the limit for a bridge is {PACKET_BYTES_MAX}; split the message");
-        self.report.refused(&message.topic, &why);
+        let why =
+            format!("the packet has {bytes} bytes, the limit for a bridge is {PACKET_BYTES_MAX}; split the message");
+        self.report.rejected(&message.topic, &why);
     }
 
     /// Returns the event ID for a message.
     ///
     /// Retained messages are resent for every new subscription or session. Their ID depends only on topic and payload,
     /// so the outbox stores them once within its deduplication window.
-    fn name(&self, ticket: Ticket, message: &Message) -> EventName {
+    fn event_id(&self, ticket: MessageTicket, message: &AppMessage) -> EventId {
         if message.retain {
-            return EventName { session: digest(1, message), number: digest(2, message) };
+            return EventId { session: digest(1, message), number: digest(2, message) };
         }
-        EventName { session: self.names, number: ticket }
+        EventId { session: self.id_seed, number: ticket }
     }
 
-    fn done(&mut self, tickets: &[Ticket]) {
+    fn mark_stored(&mut self, tickets: &[MessageTicket]) {
         for ticket in tickets {
             self.unstored_bytes -= self.unstored.remove(ticket).unwrap_or(0);
             self.window.stored(*ticket);
@@ -404,13 +417,13 @@ impl Taking {
 
 /// Returns whether no message can match two of `topics`. In MQTT 3.1.1, mosquitto sends such a message once but uses
 /// two packet IDs.
-fn are_apart(topics: &[String]) -> bool {
+fn are_disjoint(topics: &[String]) -> bool {
     let mut pairs = topics.iter().enumerate().flat_map(|(i, one)| topics[..i].iter().map(move |other| (one, other)));
     !pairs.any(|(one, other)| topic::overlap(one, other))
 }
 
 /// Returns a 64-bit hash of the topic and payload.
-fn digest(seed: u8, message: &Message) -> u64 {
+fn digest(seed: u8, message: &AppMessage) -> u64 {
     let mut hasher = DefaultHasher::new();
     (seed, &message.topic, &message.payload).hash(&mut hasher);
     hasher.finish()

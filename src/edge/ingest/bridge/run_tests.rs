@@ -11,45 +11,46 @@ use tokio::time::{sleep, timeout};
 
 use super::*;
 use crate::ingest::bridge::codec::Codec;
-use crate::ingest::bridge::status::{AllBridgeMetrics, Bridges};
+use crate::ingest::bridge::status::{AllBridgeMetrics, BridgeStatuses};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge::BridgeVersion;
 
 /// Fixture for a bridge that handles one message at a time.
 struct Bench {
-    setup: Setup,
-    taking: Taking,
-    bridges: Bridges,
-    queue: mpsc::Receiver<Job>,
-    done: mpsc::Sender<Vec<Ticket>>,
+    setup: BridgeContext,
+    taking: BridgeSession,
+    bridges: BridgeStatuses,
+    queue: mpsc::Receiver<StoreJob>,
+    done: mpsc::Sender<Vec<MessageTicket>>,
 }
 
 fn bench(url: &str) -> Bench {
-    let bridges = Bridges::default();
-    let report = Report::new("old", bridges.clone(), Clock::system(), &AllBridgeMetrics::new(&Metrics::default()));
+    let bridges = BridgeStatuses::default();
+    let report =
+        BridgeReporter::new("old", bridges.clone(), Clock::system(), &AllBridgeMetrics::new(&Metrics::default()));
     let (jobs, queue) = mpsc::channel(1);
     let (done, stored) = mpsc::channel(1);
-    let taking = Taking {
-        window: Window::default(),
-        ids: Some(Ids::default()),
+    let taking = BridgeSession {
+        window: AckWindow::default(),
+        ids: Some(PacketIdTracker::default()),
         jobs,
         stored,
         unstored: HashMap::new(),
         unstored_bytes: 0,
-        names: 0,
+        id_seed: 0,
         report: report.clone(),
         in_flight: 1,
         node: "n".to_owned(),
-        rounds: Rounds::default(),
-        born: Instant::now(),
+        loop_detector: LoopDetector::default(),
+        started: Instant::now(),
     };
     let bridge =
         Bridge { name: "old".to_owned(), url: url.to_owned(), version: BridgeVersion::V311, ..Bridge::default() };
-    let setup = Setup {
+    let setup = BridgeContext {
         bridge: Arc::new(bridge),
         node: "n".to_owned(),
-        note: Arc::new(Note::new(Path::new("/dev/null"), "old", "c", url, 1)),
+        subscriptions: Arc::new(SubscriptionRecord::new(Path::new("/dev/null"), "old", "c", url, 1)),
         report,
         stopping: CancellationToken::new(),
     };
@@ -57,7 +58,7 @@ fn bench(url: &str) -> Bench {
 }
 
 /// Simulates a disk that needs `each` to store one message.
-async fn store(mut queue: mpsc::Receiver<Job>, done: mpsc::Sender<Vec<Ticket>>, each: Duration) {
+async fn store(mut queue: mpsc::Receiver<StoreJob>, done: mpsc::Sender<Vec<MessageTicket>>, each: Duration) {
     while let Some(job) = queue.recv().await {
         sleep(each).await;
         done.send(vec![job.ticket]).await.unwrap();
@@ -75,10 +76,10 @@ fn message(payload_bytes: usize) -> BytesMut {
 async fn taken_until_renewal(ours: DuplexStream, broker: impl Future<Output = ()>) -> u64 {
     let Bench { setup, mut taking, bridges, queue, done } = bench("mqtt://old");
     let mut connection = Connection::new("mqtt://old".to_owned(), Codec(BridgeVersion::V311), Box::new(ours));
-    let mut link = Link { setup: &setup, plan: Plan::default() };
+    let mut link = SubscriptionSync { setup: &setup, plan: SubscriptionPlan::default() };
     tokio::select! {
-        end = timeout(Duration::from_secs(120), talk(&mut link, &mut taking, &mut connection)) => {
-            assert!(matches!(end, Ok(Ok(End::HeldUp))));
+        end = timeout(Duration::from_secs(120), receive(&mut link, &mut taking, &mut connection)) => {
+            assert!(matches!(end, Ok(Ok(ConnectionEnd::Stalled))));
         }
         () = broker => panic!("the connection is gone"),
         () = store(queue, done, Duration::from_millis(200)) => panic!("the bridge is gone"),
@@ -143,7 +144,7 @@ async fn a_burst_over_a_fast_network_is_no_reason_to_connect_again() {
             }
             theirs.write_all(&[0xd0, 0]).await.unwrap(); // PINGRESP
         };
-        let bridge = async { while !matches!(connection.next(true).await.unwrap(), Incoming::Answered) {} };
+        let bridge = async { while !matches!(connection.next(true).await.unwrap(), Incoming::PingResponse) {} };
         tokio::join!(broker, bridge);
         assert_eq!(connection.fell_behind, is_slow);
     }
@@ -153,13 +154,14 @@ async fn a_burst_over_a_fast_network_is_no_reason_to_connect_again() {
 fn messages_that_the_other_broker_leaves_out_are_counted() {
     let metrics = Metrics::default();
     let mut taking = bench("mqtt://old").taking;
-    taking.report = Report::new("old", Bridges::default(), Clock::system(), &AllBridgeMetrics::new(&metrics));
+    taking.report =
+        BridgeReporter::new("old", BridgeStatuses::default(), Clock::system(), &AllBridgeMetrics::new(&metrics));
     let mut came = |packet_id| {
         let mut out = BytesMut::new();
         let publish = v4::Publish { pkid: packet_id, ..v4::Publish::new("a", QoS::AtLeastOnce, "x") };
         publish.write(&mut out).unwrap();
         let Ok(Some(Incoming::Message(delivery))) = Codec(BridgeVersion::V311).read(&mut out) else { panic!() };
-        taking.left_out(&delivery)
+        taking.detect_gap(&delivery)
     };
     assert!(!(1..=1000).any(&mut came) && came(1101));
     let text = metrics.text().unwrap();
@@ -182,7 +184,7 @@ async fn what_was_read_ahead_is_taken_although_the_other_broker_has_closed_the_c
         pending::<()>().await;
     };
     tokio::select! {
-        end = life(&setup, &mut taking) => assert!(matches!(end, End::Failed(BridgeError::Lost { .. }))),
+        end = run_connection(&setup, &mut taking) => assert!(matches!(end, ConnectionEnd::Failed(BridgeError::Lost { .. }))),
         () = broker => {}
         () = store(queue, done, Duration::from_millis(50)) => {}
     }
@@ -195,7 +197,7 @@ async fn a_message_that_is_too_large_is_acknowledged_and_does_not_hold_up_the_ot
     let (ours, mut theirs) = io::duplex(64 << 10);
     let Bench { setup, mut taking, bridges, queue, done } = bench("mqtt://old");
     let mut connection = Connection::new("mqtt://old".to_owned(), Codec(BridgeVersion::V311), Box::new(ours));
-    let mut link = Link { setup: &setup, plan: Plan::default() };
+    let mut link = SubscriptionSync { setup: &setup, plan: SubscriptionPlan::default() };
     let broker = async {
         for (packet_id, bytes) in [(1, 17 << 20), (2, 1)] {
             let mut out = BytesMut::new();
@@ -208,7 +210,7 @@ async fn a_message_that_is_too_large_is_acknowledged_and_does_not_hold_up_the_ot
         }
     };
     tokio::select! {
-        _ = talk(&mut link, &mut taking, &mut connection) => panic!("the connection is gone"),
+        _ = receive(&mut link, &mut taking, &mut connection) => panic!("the connection is gone"),
         () = store(queue, done, Duration::ZERO) => panic!("the bridge is gone"),
         acknowledged = timeout(Duration::from_secs(60), broker) => acknowledged.unwrap(),
     }

@@ -37,9 +37,9 @@ pub struct BridgeStatus {
 
 /// Shared map from bridge name to [`BridgeStatus`]. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Bridges(Arc<Mutex<BTreeMap<String, BridgeStatus>>>);
+pub struct BridgeStatuses(Arc<Mutex<BTreeMap<String, BridgeStatus>>>);
 
-impl Bridges {
+impl BridgeStatuses {
     /// Applies `change` to the status of `bridge`, creating the entry if necessary.
     pub fn update<T>(&self, bridge: &str, change: impl FnOnce(&mut BridgeStatus) -> T) -> T {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -57,11 +57,11 @@ impl Bridges {
 
 /// Label set that identifies a bridge.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct Name {
+pub struct BridgeLabels {
     bridge: String,
 }
 
-impl From<&str> for Name {
+impl From<&str> for BridgeLabels {
     fn from(bridge: &str) -> Self {
         Self { bridge: bridge.to_owned() }
     }
@@ -69,26 +69,26 @@ impl From<&str> for Name {
 
 /// Label set for the error counter: bridge name and error class.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct NameAndClass {
+pub struct BridgeErrorLabels {
     bridge: String,
     class: &'static str,
 }
 
 tidegate_common::metrics! {
-    pub struct BridgeMetrics of Name in AllBridgeMetrics {
+    pub struct BridgeMetrics of BridgeLabels in AllBridgeMetrics {
         messages: Counter = "bridge_messages", "Messages received from the remote broker";
         pub repeated: Counter = "bridge_repeated", "Redelivered messages that were recognized as duplicates";
         pub looped: Counter = "bridge_looped", "Messages dropped because they looped back to this gateway";
         refused: Counter = "bridge_refused", "Messages permanently rejected by the bridge";
-        pub given_up: Counter = "bridge_dropped", "QoS 0 messages dropped while the outbox could not store events";
-        left_out: Counter = "bridge_remote_dropped",
+        pub dropped: Counter = "bridge_dropped", "QoS 0 messages dropped while the outbox could not store events";
+        remote_dropped: Counter = "bridge_remote_dropped",
             "Messages that the remote broker dropped or deferred to the next connection";
         pub connects: Counter = "bridge_connects", "Successful connections to the remote broker";
         pub sessions_lost: Counter = "bridge_sessions_lost", "Reconnects at which the remote broker had lost the bridge's session";
         connected: Gauge = "bridge_connected", "Whether the bridge is connected";
         unacknowledged: Gauge = "bridge_unacknowledged", "Messages received and not yet acknowledged to the remote broker";
     } shared {
-        errors: Family<NameAndClass, Counter> = "bridge_errors", "Failed or lost connections to the remote broker, by error class";
+        errors: Family<BridgeErrorLabels, Counter> = "bridge_errors", "Failed or lost connections to the remote broker, by error class";
     }
 }
 
@@ -103,15 +103,15 @@ impl AllBridgeMetrics {
 
 /// Updates the status, metrics and log for one bridge.
 #[derive(Clone)]
-pub struct Report {
+pub struct BridgeReporter {
     name: String,
-    bridges: Bridges,
+    bridges: BridgeStatuses,
     clock: Clock,
     pub metrics: BridgeMetrics,
 }
 
-impl Report {
-    pub fn new(name: &str, bridges: Bridges, clock: Clock, metrics: &AllBridgeMetrics) -> Self {
+impl BridgeReporter {
+    pub fn new(name: &str, bridges: BridgeStatuses, clock: Clock, metrics: &AllBridgeMetrics) -> Self {
         let now = clock.unix_ms();
         bridges.update(name, |b| b.since_ms = now);
         Self { name: name.to_owned(), bridges, clock, metrics: metrics.of(name) }
@@ -129,7 +129,7 @@ impl Report {
 
     /// Records a connection error. Consecutive identical errors are logged as a warning only once.
     pub fn failed(&self, error: &BridgeError) {
-        self.metrics.errors.get_or_create(&NameAndClass { bridge: self.name.clone(), class: error.class() }).inc();
+        self.metrics.errors.get_or_create(&BridgeErrorLabels { bridge: self.name.clone(), class: error.class() }).inc();
         let text = error.to_string();
         if self.error(&text) {
             tracing::warn!(bridge = self.name, class = error.class(), "bridge connection failed, retrying: {text}");
@@ -152,13 +152,13 @@ impl Report {
     }
 
     /// Counts a received message.
-    pub fn taken(&self) {
+    pub fn received(&self) {
         self.metrics.messages.inc();
         self.bridges.update(&self.name, |b| b.messages += 1);
     }
 
     /// Warns that an identical message keeps arriving on `topic`.
-    pub fn goes_round(&self, topic: &str) {
+    pub fn warn_loop(&self, topic: &str) {
         tracing::warn!(
             bridge = self.name,
             topic,
@@ -173,7 +173,7 @@ impl Report {
     }
 
     /// Records that a message on `topic` was permanently rejected. The message is acknowledged and dropped.
-    pub fn refused(&self, topic: &str, why: &str) {
+    pub fn rejected(&self, topic: &str, why: &str) {
         self.metrics.refused.inc();
         self.bridges.update(&self.name, |b| b.refused += 1);
         if self.error(&format!("rejected a bridged message: {why}")) {
@@ -182,8 +182,8 @@ impl Report {
     }
 
     /// Records that the remote broker skipped `messages` messages.
-    pub fn left_out(&self, messages: u32) {
-        self.metrics.left_out.inc_by(u64::from(messages));
+    pub fn remote_dropped(&self, messages: u32) {
+        self.metrics.remote_dropped.inc_by(u64::from(messages));
         let text = "the remote broker dropped messages because a slow or interrupted network overflowed its queue \
              (mosquitto: max_queued_messages); see tidegate_bridge_remote_dropped_total";
         if self.error(text) {
@@ -200,7 +200,10 @@ impl Report {
         });
         match why {
             Some(why) if changed => {
-                tracing::warn!(bridge = self.name, "cannot store bridged messages, so the remote broker has to queue them: {why}");
+                tracing::warn!(
+                    bridge = self.name,
+                    "cannot store bridged messages, so the remote broker has to queue them: {why}"
+                );
             }
             None if changed => tracing::info!(bridge = self.name, "the bridge can store messages again"),
             _ => {}

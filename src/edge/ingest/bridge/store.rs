@@ -10,16 +10,16 @@ use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::echo;
-use super::status::Report;
-use super::window::Ticket;
-use crate::ingest::mqtt::local::Local;
-use crate::ingest::mqtt::upstream::{Origin, Refused, Upstream, Why};
+use super::loop_detection;
+use super::status::BridgeReporter;
+use super::window::MessageTicket;
+use crate::ingest::mqtt::event_forwarder::{EventForwarder, ForwardError, ForwardErrorKind, MessageOrigin};
+use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use tidegate_common::event::Event;
-use tidegate_mqtt::broker::EventName;
-use tidegate_mqtt::broker::record::Message;
+use tidegate_mqtt::broker::EventId;
+use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::packet::QoS;
-use tidegate_storage::outbox::{AppendError, Batch, Durable, Place, Receipt, Writer};
+use tidegate_storage::outbox::{AppendError, AppendReceipt, Batch, OutboxWriter, PendingAppend, PipelinePosition};
 
 /// Maximum number of messages in one round of appends. Larger rounds would only delay the first acknowledgment.
 const ROUND_MAX: usize = 1024;
@@ -37,39 +37,39 @@ const BUSY_RETRY: Duration = Duration::from_millis(5);
 const FULL_RETRY: Duration = Duration::from_millis(500);
 
 /// A received message, queued for the outbox.
-pub struct Job {
+pub struct StoreJob {
     /// Ticket that is returned on the `done` channel when the message has been handled.
-    pub ticket: Ticket,
-    pub message: Message,
+    pub ticket: MessageTicket,
+    pub message: AppMessage,
     /// ID of the resulting event. It makes retried appends idempotent.
-    pub name: EventName,
+    pub event_id: EventId,
 }
 
 /// Task that turns one bridge's messages into events and appends them to the outbox.
-pub struct Store {
-    pub upstream: Upstream,
-    pub origin: Origin,
+pub struct BridgeWriter {
+    pub upstream: EventForwarder,
+    pub origin: MessageOrigin,
     /// Publisher for local subscribers, if the bridge has `local = true`.
-    pub local: Option<Local>,
+    pub local: Option<LocalPublisher>,
     /// Node ID used to mark locally published messages for loop detection.
     pub node: String,
-    pub report: Report,
+    pub report: BridgeReporter,
     /// Queue of messages to store. The sender limits it to `in_flight` entries.
-    pub jobs: mpsc::Receiver<Job>,
+    pub jobs: mpsc::Receiver<StoreJob>,
     /// Maximum number of unstored messages (`bridge.in_flight`).
     pub in_flight: usize,
     /// Channel for the tickets of messages that were stored or permanently dropped.
-    pub done: mpsc::Sender<Vec<Ticket>>,
+    pub done: mpsc::Sender<Vec<MessageTicket>>,
     /// Shutdown signal. Once it is canceled, failed appends are not retried.
     pub stopping: CancellationToken,
 }
 
-impl Store {
+impl BridgeWriter {
     /// Runs until the job channel closes, or until an append fails during shutdown.
     pub async fn run(mut self) -> Result<(), Infallible> {
         let mut round = Vec::new();
         while self.jobs.recv_many(&mut round, ROUND_MAX).await > 0 {
-            self.tell(&round).await;
+            self.publish_locally(&round).await;
             // After a rejected append, new messages wait until all earlier ones are stored.
             let mut more = !self.report.is_waiting();
             loop {
@@ -98,19 +98,19 @@ impl Store {
                 {
                     round.push(job);
                 }
-                self.tell(round.get(had..).unwrap_or_default()).await;
+                self.publish_locally(round.get(had..).unwrap_or_default()).await;
             }
         }
         Ok(())
     }
 
     /// Publishes messages to local subscribers, without waiting for the disk.
-    async fn tell(&self, jobs: &[Job]) {
+    async fn publish_locally(&self, jobs: &[StoreJob]) {
         if let Some(local) = &self.local {
-            local.room().await;
-            let marked = |job: &Job| {
+            local.wait_for_capacity().await;
+            let marked = |job: &StoreJob| {
                 let mut message = job.message.clone();
-                echo::mark(&mut message, &self.node);
+                loop_detection::mark(&mut message, &self.node);
                 message
             };
             local.publish_bridged(jobs.iter().map(marked).collect());
@@ -120,31 +120,32 @@ impl Store {
     /// Appends `jobs` once and waits for the results. With `more`, also appends jobs that arrive meanwhile.
     ///
     /// Jobs that could not be stored remain in `jobs`, and the cause is returned.
-    async fn store(&mut self, jobs: &mut Vec<Job>, mut more: bool) -> Option<AppendError> {
-        let mut under_way = UnderWay::default();
-        self.hand_over(jobs, &mut under_way, more).await;
+    async fn store(&mut self, jobs: &mut Vec<StoreJob>, mut more: bool) -> Option<AppendError> {
+        let mut under_way = InFlightStores::default();
+        self.submit(jobs, &mut under_way, more).await;
         loop {
             tokio::select! {
-                Some((of_append, answer)) = under_way.answered() => match answer {
+                Some((of_append, answer)) = under_way.next_result() => match answer {
                     Ok(_) => self.finish(&of_append).await,
-                    Err(e) => under_way.refuse(of_append, e),
+                    Err(e) => under_way.reject(of_append, e),
                 },
                 came = self.jobs.recv_many(jobs, ROUND_MAX),
                     if more && under_way.failed.is_none() && !under_way.sent.is_empty() =>
                 {
                     more = came > 0;
-                    self.tell(jobs).await;
-                    self.hand_over(jobs, &mut under_way, more).await;
+                    self.publish_locally(jobs).await;
+                    self.submit(jobs, &mut under_way, more).await;
                 }
                 else => break,
             }
         }
-        let UnderWay { mut refused, failed, .. } = under_way;
+        let InFlightStores { rejected: mut refused, failed, .. } = under_way;
         if !matches!(failed, None | Some(AppendError::Busy { .. })) {
             // Drop QoS 0 messages: they carry no delivery guarantee, and holding them would block the others.
-            let (lost, kept): (Vec<Job>, _) = refused.into_iter().partition(|job| job.message.qos == QoS::AtMostOnce);
+            let (lost, kept): (Vec<StoreJob>, _) =
+                refused.into_iter().partition(|job| job.message.qos == QoS::AtMostOnce);
             refused = kept;
-            self.report.metrics.given_up.inc_by(lost.len() as u64);
+            self.report.metrics.dropped.inc_by(lost.len() as u64);
             self.finish(&lost).await;
         }
         refused.sort_by_key(|job| job.ticket);
@@ -154,16 +155,16 @@ impl Store {
 
     /// Reports `jobs` as stored or permanently dropped. A send error is ignored, because it means that the bridge task
     /// has exited.
-    async fn finish(&self, jobs: &[Job]) {
+    async fn finish(&self, jobs: &[StoreJob]) {
         if !jobs.is_empty() {
             let _ = self.done.send(jobs.iter().map(|job| job.ticket).collect()).await;
         }
     }
 
     /// Drains `jobs`, converts them to events and submits the appends. Unless `more` is set, commits immediately.
-    async fn hand_over(&self, jobs: &mut Vec<Job>, under_way: &mut UnderWay, more: bool) {
+    async fn submit(&self, jobs: &mut Vec<StoreJob>, under_way: &mut InFlightStores, more: bool) {
         let mut done = Vec::new();
-        let mut lanes: Vec<Lane> = Vec::new();
+        let mut lanes: Vec<LaneBatch> = Vec::new();
         // Count messages that are not forwarded too, because they are acknowledged in order behind the stored ones.
         under_way.waiting += jobs.len();
         for job in jobs.drain(..) {
@@ -171,17 +172,18 @@ impl Store {
                 Ok(Some(lane)) => lane.jobs.push(job),
                 Ok(None) => done.push(job),
                 Err(refused) => {
-                    self.report.refused(&job.message.topic, &refused.text);
+                    self.report.rejected(&job.message.topic, &refused.text);
                     done.push(job);
                 }
             }
         }
         self.finish(&done).await;
         let scoring = self.upstream.rules();
-        for lane in lanes.iter_mut().filter(|lane| !lane.asked.is_empty()) {
-            let (asked, empty) = (std::mem::take(&mut lane.asked), lane.batch.emptied());
+        for lane in lanes.iter_mut().filter(|lane| !lane.to_score.is_empty()) {
+            let (asked, empty) = (std::mem::take(&mut lane.to_score), lane.batch.emptied());
             // Submit the batches of all lanes for scoring before awaiting any of them.
-            lane.scored = Some(Box::pin(scoring.scoring().of_batch(std::mem::replace(&mut lane.batch, empty), asked)));
+            lane.scored =
+                Some(Box::pin(scoring.scoring().score_batch(std::mem::replace(&mut lane.batch, empty), asked)));
         }
         for lane in &mut lanes {
             if let Some(scored) = lane.scored.take() {
@@ -190,94 +192,98 @@ impl Store {
         }
         lanes.into_iter().filter(|lane| !lane.batch.is_empty()).for_each(|lane| under_way.submit(lane));
         if !more || under_way.waiting >= self.in_flight.min(WAITING_MAX) {
-            under_way.hurry();
+            under_way.flush();
         }
     }
 
     /// Adds the event for `job` to its lane's batch. Returns `None` if the message is not forwarded to any lane.
-    fn add<'l>(&self, lanes: &'l mut Vec<Lane>, job: &Job) -> Result<Option<&'l mut Lane>, Refused> {
+    fn add<'l>(
+        &self,
+        lanes: &'l mut Vec<LaneBatch>,
+        job: &StoreJob,
+    ) -> Result<Option<&'l mut LaneBatch>, ForwardError> {
         let rules = self.upstream.rules();
-        let event = match rules.event(&self.origin, &job.message, Some(job.name)) {
+        let event = match rules.event(&self.origin, &job.message, Some(job.event_id)) {
             // The publisher cannot be notified of invalid properties, so store the payload as plain data.
-            Err(refused) if refused.why == Why::Unfit && job.message.properties.is_some() => {
-                let plain = Message { properties: None, ..job.message.clone() };
-                rules.event(&self.origin, &plain, Some(job.name)).map_err(|_| refused)?
+            Err(refused) if refused.kind == ForwardErrorKind::Invalid && job.message.properties.is_some() => {
+                let plain = AppMessage { properties: None, ..job.message.clone() };
+                rules.event(&self.origin, &plain, Some(job.event_id)).map_err(|_| refused)?
             }
             event => event?,
         };
         let Some((writer, event)) = event else { return Ok(None) };
         let at = lanes.iter().position(|lane| lane.writer.lane() == writer.lane()).unwrap_or_else(|| {
-            lanes.push(Lane {
+            lanes.push(LaneBatch {
                 writer: writer.clone(),
                 batch: writer.sent_by(self.origin.sender()).batch(),
                 jobs: Vec::new(),
-                asked: Vec::new(),
+                to_score: Vec::new(),
                 scored: None,
             });
             lanes.len() - 1
         });
         let Some(lane) = lanes.get_mut(at) else { return Ok(None) };
         lane.batch.push(&event)?;
-        if rules.scoring().wants(&event.ty) {
-            lane.asked.push((lane.batch.len() - 1, event));
+        if rules.scoring().needs_score(&event.ty) {
+            lane.to_score.push((lane.batch.len() - 1, event));
         }
         Ok(Some(lane))
     }
 }
 
 /// The events for one lane in one round of appends.
-struct Lane {
-    writer: Writer,
+struct LaneBatch {
+    writer: OutboxWriter,
     batch: Batch,
-    jobs: Vec<Job>,
+    jobs: Vec<StoreJob>,
     /// Events that need scoring, with their indexes in the batch.
-    asked: Vec<(usize, Event)>,
+    to_score: Vec<(usize, Event)>,
     scored: Option<BoxFuture<'static, Batch>>,
 }
 
 /// Appends that await their result, and the jobs of rejected appends.
 #[derive(Default)]
-struct UnderWay {
+struct InFlightStores {
     /// Pending appends in submission order.
-    sent: VecDeque<(Receipt, Vec<Job>)>,
+    sent: VecDeque<(PendingAppend, Vec<StoreJob>)>,
     /// Writer and next pipeline position for each lane in use.
-    lanes: HashMap<String, (Writer, Place)>,
+    lanes: HashMap<String, (OutboxWriter, PipelinePosition)>,
     /// Number of messages submitted since the last flush, which may still be waiting for a group commit.
     waiting: usize,
-    refused: Vec<Job>,
+    rejected: Vec<StoreJob>,
     failed: Option<AppendError>,
 }
 
-impl UnderWay {
-    fn submit(&mut self, mut lane: Lane) {
-        let new = || (lane.writer.clone(), Place::default());
+impl InFlightStores {
+    fn submit(&mut self, mut lane: LaneBatch) {
+        let new = || (lane.writer.clone(), PipelinePosition::default());
         let (_, place) = self.lanes.entry(lane.writer.lane().to_owned()).or_insert_with(new);
         match lane.batch.submit_in(place) {
             Ok(receipt) => {
-                *place = place.behind();
+                *place = place.next();
                 self.sent.push_back((receipt, lane.jobs));
             }
-            Err(e) => self.refuse(lane.jobs, e),
+            Err(e) => self.reject(lane.jobs, e),
         }
     }
 
     /// Waits for the result of the oldest append. Returns `None` if none is pending. Cancel safe.
-    async fn answered(&mut self) -> Option<(Vec<Job>, Result<Durable, AppendError>)> {
+    async fn next_result(&mut self) -> Option<(Vec<StoreJob>, Result<AppendReceipt, AppendError>)> {
         let (receipt, _) = self.sent.front_mut()?;
         let answer = receipt.await;
         self.sent.pop_front().map(|(_, jobs)| (jobs, answer))
     }
 
-    fn refuse(&mut self, jobs: Vec<Job>, error: AppendError) {
-        self.refused.extend(jobs);
+    fn reject(&mut self, jobs: Vec<StoreJob>, error: AppendError) {
+        self.rejected.extend(jobs);
         // Appends behind a rejected one fail with `Busy`, so keep the more specific error.
         if matches!(self.failed, None | Some(AppendError::Busy { .. })) {
             self.failed = Some(error);
         }
     }
 
-    fn hurry(&mut self) {
-        self.lanes.values().for_each(|(writer, _)| writer.hurry());
+    fn flush(&mut self) {
+        self.lanes.values().for_each(|(writer, _)| writer.flush());
         self.waiting = 0;
     }
 }
@@ -290,7 +296,7 @@ mod tests {
 
     use super::*;
     use crate::inference::Inference;
-    use crate::ingest::bridge::status::{AllBridgeMetrics, Bridges};
+    use crate::ingest::bridge::status::{AllBridgeMetrics, BridgeStatuses};
     use crate::ingest::router::Router;
     use tidegate_common::event::record;
     use tidegate_common::event::testing::sample;
@@ -300,20 +306,23 @@ mod tests {
     use tidegate_config::edge::Mapping;
     use tidegate_storage::outbox::{Outbox, testing};
 
-    fn store(config: &EdgeConfig, outbox: &Outbox) -> (Store, mpsc::Sender<Job>, mpsc::Receiver<Vec<Ticket>>) {
+    fn store(
+        config: &EdgeConfig,
+        outbox: &Outbox,
+    ) -> (BridgeWriter, mpsc::Sender<StoreJob>, mpsc::Receiver<Vec<MessageTicket>>) {
         let router = Router::new(&config.lanes, outbox).unwrap();
         let inference = Inference::new(config, &Metrics::default());
-        let upstream = Upstream::new(config, &router, Clock::system(), inference);
+        let upstream = EventForwarder::new(config, &router, Clock::system(), inference);
         let (jobs, queue) = mpsc::channel(100);
         let (done, stored) = mpsc::channel(100);
-        let store = Store {
+        let store = BridgeWriter {
             origin: upstream.origin("", "old").trusted(),
             upstream,
             local: None,
             node: "n".to_owned(),
-            report: Report::new(
+            report: BridgeReporter::new(
                 "old",
-                Bridges::default(),
+                BridgeStatuses::default(),
                 Clock::system(),
                 &AllBridgeMetrics::new(&Metrics::default()),
             ),
@@ -325,8 +334,8 @@ mod tests {
         (store, jobs, stored)
     }
 
-    fn job(ticket: Ticket, payload: Vec<u8>) -> Job {
-        let message = Message {
+    fn job(ticket: MessageTicket, payload: Vec<u8>) -> StoreJob {
+        let message = AppMessage {
             topic: "devices/d/t".into(),
             qos: QoS::AtLeastOnce,
             retain: false,
@@ -335,7 +344,7 @@ mod tests {
             expires_at: None,
             publisher: None,
         };
-        Job { ticket, message, name: EventName { session: 1, number: ticket } }
+        StoreJob { ticket, message, event_id: EventId { session: 1, number: ticket } }
     }
 
     /// Covers storing every message, and storing one in four while the rest stay local.
@@ -403,7 +412,7 @@ mod tests {
             done = timeout(Duration::from_secs(60), bridge) => done.unwrap(),
         }
         let events = outbox.reader("telemetry").unwrap().read(last + 1, 1 << 20).await.unwrap();
-        let first = |stored: &tidegate_storage::outbox::Stored| record::decode(&stored.record).unwrap().0.data[0];
+        let first = |stored: &tidegate_storage::outbox::StoredEvent| record::decode(&stored.record).unwrap().0.data[0];
         assert_eq!(events.iter().map(first).collect::<Vec<_>>(), *b"12");
     }
 }

@@ -17,7 +17,7 @@ const HEAD: &str = "tidegate bridge subscriptions 1";
 
 /// File that lists the topics one bridge has subscribed to.
 #[derive(Debug)]
-pub struct Note {
+pub struct SubscriptionRecord {
     path: PathBuf,
     /// URL, QoS and client ID of the session. A record written for other values is ignored.
     session: String,
@@ -25,28 +25,28 @@ pub struct Note {
 
 /// Subscription changes needed to match the configuration.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct SubscriptionPlan {
     pub subscribe: Vec<String>,
     pub unsubscribe: Vec<String>,
     /// Topics that are already subscribed and still configured.
     pub kept: Vec<String>,
 }
 
-impl Note {
+impl SubscriptionRecord {
     /// Creates a handle to the record of `bridge` in `dir`, without reading it.
     pub fn new(dir: &Path, bridge: &str, client_id: &str, url: &str, qos: u8) -> Self {
         Self { path: dir.join(bridge), session: format!("{url} {qos} {client_id}") }
     }
 
     /// Returns the changes needed to subscribe to exactly `wanted`. Performs blocking I/O.
-    pub fn plan(&self, session_present: bool, wanted: &[String]) -> Plan {
+    pub fn plan(&self, session_present: bool, wanted: &[String]) -> SubscriptionPlan {
         let text = std::fs::read_to_string(&self.path).unwrap_or_default();
         let mut lines = text.lines();
         let same = session_present && lines.next() == Some(HEAD) && lines.next() == Some(&self.session);
         let had: Vec<&str> = if same { lines.collect() } else { Vec::new() };
         let (kept, subscribe) = wanted.iter().cloned().partition(|topic| had.contains(&topic.as_str()));
         let gone = had.iter().filter(|topic| !wanted.iter().any(|w| w == *topic));
-        Plan { subscribe, unsubscribe: gone.map(|&topic| topic.to_owned()).collect(), kept }
+        SubscriptionPlan { subscribe, unsubscribe: gone.map(|&topic| topic.to_owned()).collect(), kept }
     }
 
     /// Returns whether a record exists for this session. Performs blocking I/O.
@@ -64,7 +64,7 @@ impl Note {
     }
 }
 
-impl std::fmt::Display for Note {
+impl std::fmt::Display for SubscriptionRecord {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.path.display().fmt(f)
     }
@@ -81,15 +81,15 @@ mod tests {
     #[test]
     fn only_what_is_new_is_subscribed_while_the_session_lives() {
         let dir = tempfile::tempdir().unwrap();
-        let note = |qos| Note::new(&dir.path().join("bridges"), "old", "c", "mqtt://b:1", qos);
-        let all = Plan { subscribe: topics(&["a", "b/#"]), ..Plan::default() };
+        let note = |qos| SubscriptionRecord::new(&dir.path().join("bridges"), "old", "c", "mqtt://b:1", qos);
+        let all = SubscriptionPlan { subscribe: topics(&["a", "b/#"]), ..SubscriptionPlan::default() };
         assert_eq!(note(1).plan(true, &topics(&["a", "b/#"])), all);
         note(1).write(&topics(&["a", "b/#"])).unwrap();
-        let plan = Plan { kept: topics(&["a", "b/#"]), ..Plan::default() };
+        let plan = SubscriptionPlan { kept: topics(&["a", "b/#"]), ..SubscriptionPlan::default() };
         assert_eq!(note(1).plan(true, &topics(&["a", "b/#"])), plan);
         assert_eq!(note(1).plan(false, &topics(&["a", "b/#"])), all);
         assert_eq!(note(2).plan(true, &topics(&["a", "b/#"])), all);
-        let plan = Plan { subscribe: topics(&["c"]), unsubscribe: topics(&["b/#"]), kept: topics(&["a"]) };
+        let plan = SubscriptionPlan { subscribe: topics(&["c"]), unsubscribe: topics(&["b/#"]), kept: topics(&["a"]) };
         assert_eq!(note(1).plan(true, &topics(&["a", "c"])), plan);
     }
 }

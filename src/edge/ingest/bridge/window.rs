@@ -9,36 +9,36 @@ use std::collections::{HashMap, VecDeque};
 
 /// Packet ID and QoS of a message that must be acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Handle {
+pub struct AckHandle {
     pub packet_id: u16,
     /// `true` for QoS 2, `false` for QoS 1.
     pub exactly_once: bool,
 }
 
 /// Number that identifies a bridged message within this process.
-pub type Ticket = u64;
+pub type MessageTicket = u64;
 
 /// Classification of an incoming message as new or redelivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Arrival {
+pub enum ArrivalKind {
     /// A new message. The caller stores it and then calls [`AckWindow::stored`].
-    New(Ticket),
+    New(MessageTicket),
     /// A redelivery. It is acknowledged once the original is stored.
-    Again,
+    Duplicate,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Entry {
-    handle: Handle,
-    ticket: Ticket,
+    handle: AckHandle,
+    ticket: MessageTicket,
     digest: u64,
     stored: bool,
 }
 
 /// Unacknowledged messages of one session with the remote broker.
 #[derive(Debug, Default)]
-pub struct Window {
-    last: Ticket,
+pub struct AckWindow {
+    last: MessageTicket,
     /// Messages of the current connection in arrival order, which is also the required acknowledgment order (§4.6).
     open: VecDeque<Entry>,
     /// Unacknowledged messages from earlier connections, by packet ID.
@@ -47,7 +47,7 @@ pub struct Window {
     received: HashMap<u16, u64>,
 }
 
-impl Window {
+impl AckWindow {
     /// Handles a new connection. If the session is not present, all state is cleared, because nothing will be
     /// redelivered.
     pub fn connected(&mut self, session_present: bool) {
@@ -62,36 +62,36 @@ impl Window {
 
     /// Registers an incoming message. `digest` distinguishes different messages that a broker wrongly sends with the
     /// same packet ID.
-    pub fn arrived(&mut self, handle: Handle, dup: bool, digest: u64) -> Arrival {
+    pub fn arrived(&mut self, handle: AckHandle, dup: bool, digest: u64) -> ArrivalKind {
         let id = handle.packet_id;
         let before = self.earlier.remove(&id).filter(|entry| dup && entry.digest == digest);
         if let Some(entry) = before {
             self.open.push_back(Entry { handle, ..entry });
-            return Arrival::Again;
+            return ArrivalKind::Duplicate;
         }
         let received = self.received.remove(&id).is_some_and(|had| dup && had == digest);
         if received && handle.exactly_once {
             let ticket = self.ticket();
             self.open.push_back(Entry { handle, ticket, digest, stored: true });
-            return Arrival::Again;
+            return ArrivalKind::Duplicate;
         }
         // Some brokers resend slowly acknowledged messages on the same connection, which was allowed before MQTT 3.1.1.
         if dup && self.open.iter().any(|e| e.handle.packet_id == id && e.digest == digest) {
-            return Arrival::Again;
+            return ArrivalKind::Duplicate;
         }
         let ticket = self.ticket();
         self.open.push_back(Entry { handle, ticket, digest, stored: false });
-        Arrival::New(ticket)
+        ArrivalKind::New(ticket)
     }
 
     /// Allocates a ticket without tracking the message, as needed for QoS 0.
-    pub fn ticket(&mut self) -> Ticket {
+    pub fn ticket(&mut self) -> MessageTicket {
         self.last += 1;
         self.last
     }
 
     /// Marks a message as stored or permanently dropped, so that it can be acknowledged.
-    pub fn stored(&mut self, ticket: Ticket) {
+    pub fn stored(&mut self, ticket: MessageTicket) {
         // A linear search is cheap: the oldest messages are stored first and are near the front.
         let entry = self.open.iter_mut().chain(self.earlier.values_mut()).find(|entry| entry.ticket == ticket);
         if let Some(entry) = entry {
@@ -100,7 +100,7 @@ impl Window {
     }
 
     /// Returns the next message to acknowledge, if it has been stored.
-    pub fn next_ack(&self) -> Option<Handle> {
+    pub fn next_ack(&self) -> Option<AckHandle> {
         self.open.front().filter(|entry| entry.stored).map(|entry| entry.handle)
     }
 

@@ -6,15 +6,15 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn handle(packet_id: u16, exactly_once: bool) -> Handle {
-    Handle { packet_id, exactly_once }
+fn handle(packet_id: u16, exactly_once: bool) -> AckHandle {
+    AckHandle { packet_id, exactly_once }
 }
 
 #[test]
 fn acknowledgements_keep_the_order_of_arrival() {
-    let mut window = Window::default();
-    let Arrival::New(first) = window.arrived(handle(1, false), false, 1) else { panic!() };
-    let Arrival::New(second) = window.arrived(handle(2, true), false, 2) else { panic!() };
+    let mut window = AckWindow::default();
+    let ArrivalKind::New(first) = window.arrived(handle(1, false), false, 1) else { panic!() };
+    let ArrivalKind::New(second) = window.arrived(handle(2, true), false, 2) else { panic!() };
     window.stored(second);
     assert_eq!(window.next_ack(), None);
     window.stored(first);
@@ -27,20 +27,20 @@ fn acknowledgements_keep_the_order_of_arrival() {
 
 #[test]
 fn what_was_never_acknowledged_is_known_again() {
-    let mut window = Window::default();
-    let Arrival::New(ticket) = window.arrived(handle(7, false), false, 1) else { panic!() };
+    let mut window = AckWindow::default();
+    let ArrivalKind::New(ticket) = window.arrived(handle(7, false), false, 1) else { panic!() };
     window.connected(true);
-    assert_eq!(window.arrived(handle(7, false), true, 1), Arrival::Again);
+    assert_eq!(window.arrived(handle(7, false), true, 1), ArrivalKind::Duplicate);
     assert_eq!(window.next_ack(), None);
     window.stored(ticket);
     assert_eq!(window.next_ack(), Some(handle(7, false)));
     // Without DUP, with different content, or in a new session, the packet is a new message.
     window.connected(true);
-    assert!(matches!(window.arrived(handle(7, false), false, 1), Arrival::New(_)));
+    assert!(matches!(window.arrived(handle(7, false), false, 1), ArrivalKind::New(_)));
     window.connected(true);
-    assert!(matches!(window.arrived(handle(7, false), true, 2), Arrival::New(_)));
+    assert!(matches!(window.arrived(handle(7, false), true, 2), ArrivalKind::New(_)));
     window.connected(false);
-    assert!(matches!(window.arrived(handle(7, false), true, 2), Arrival::New(_)));
+    assert!(matches!(window.arrived(handle(7, false), true, 2), ArrivalKind::New(_)));
 }
 
 /// The remote broker's state, including its unacknowledged messages in order. A payload is the message number modulo 2,
@@ -78,15 +78,15 @@ proptest! {
     /// Every message is stored. Only a QoS 1 message whose acknowledgment was lost is stored twice.
     #[test]
     fn nothing_is_lost_and_only_a_lost_puback_doubles(steps in prop::collection::vec(step(), 1..200)) {
-        let mut window = Window::default();
+        let mut window = AckWindow::default();
         let mut peer = Peer { next: 0, free: vec![3, 2, 1], unanswered: VecDeque::new(), releasing: Vec::new() };
-        let mut storing: Vec<(Ticket, u64)> = Vec::new();
+        let mut storing: Vec<(MessageTicket, u64)> = Vec::new();
         let mut stores: BTreeMap<u64, u32> = BTreeMap::new();
         let mut lost_acks: HashMap<u64, u32> = HashMap::new();
-        let mut flying: VecDeque<Handle> = VecDeque::new();
+        let mut flying: VecDeque<AckHandle> = VecDeque::new();
         window.connected(false);
-        let arrive = |window: &mut Window, storing: &mut Vec<(Ticket, u64)>, id, number, qos2, dup| {
-            if let Arrival::New(ticket) = window.arrived(handle(id, qos2), dup, number % 2) {
+        let arrive = |window: &mut AckWindow, storing: &mut Vec<(MessageTicket, u64)>, id, number, qos2, dup| {
+            if let ArrivalKind::New(ticket) = window.arrived(handle(id, qos2), dup, number % 2) {
                 storing.push((ticket, number));
             }
         };

@@ -13,8 +13,8 @@ use bytes::Bytes;
 
 use super::metadata::Metadata;
 use crate::ingest::decode::{self, Attributes, Context, Format};
-use crate::ingest::mapping::dapr::Mapped;
-use crate::ingest::refusal::{Kind, Refusal};
+use crate::ingest::mapping::dapr::DaprMapping;
+use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_common::event::content::EXPIRATION;
 use tidegate_common::event::{Event, Timestamp};
 
@@ -37,7 +37,7 @@ const OVERRIDES: [(&str, &str); 6] = [
 
 /// Values shared by all events of one publish call.
 #[derive(Clone, Debug)]
-pub struct Call {
+pub struct PublishCall {
     /// Name of the pub/sub component in the URL path.
     pub pubsub: String,
     pub topic: String,
@@ -46,25 +46,25 @@ pub struct Call {
     /// Default `subject`, used if neither the event, the metadata nor the mapping sets one.
     pub subject: Option<String>,
     /// The configured mapping for the topic.
-    pub mapped: Mapped,
+    pub mapped: DaprMapping,
     /// Arrival time of the call.
     pub now: Timestamp,
 }
 
-impl Call {
+impl PublishCall {
     /// Builds the event for one published body.
-    pub fn event(&self, metadata: &Metadata, content_type: Option<&str>, body: &Bytes) -> Result<Event, Refusal> {
-        let invalid = |reason| Refusal::new(Kind::InvalidEvent, reason);
-        let raw = metadata.is_raw().map_err(|reason| Refusal::new(Kind::BadRequest, reason))?;
+    pub fn event(&self, metadata: &Metadata, content_type: Option<&str>, body: &Bytes) -> Result<Event, Rejection> {
+        let invalid = |reason| Rejection::new(RejectionKind::InvalidEvent, reason);
+        let raw = metadata.is_raw().map_err(|reason| Rejection::new(RejectionKind::BadRequest, reason))?;
         let is_cloudevent = self.mapped.is_cloudevent || content_type.is_some_and(is_cloudevent);
         let mut event = if is_cloudevent && !raw {
             let decoded = decode::decode(Format::Structured, &self.context(metadata), body)?;
-            let none = || Refusal::new(Kind::MalformedBody, "the body contains no event");
+            let none = || Rejection::new(RejectionKind::MalformedBody, "the body contains no event");
             decoded.events.into_iter().next().ok_or_else(none)?
         } else {
             let content_type = content_type.or(self.mapped.content_type.as_deref());
             let content_type = content_type.or((!raw).then_some(CONTENT_TYPE));
-            Attributes::of_properties(&overrides(metadata), content_type)?.event(&self.context(metadata), body)?
+            Attributes::from_properties(&overrides(metadata), content_type)?.event(&self.context(metadata), body)?
         };
         let mut set = |name: &str, value: String| {
             event.extensions.retain(|(other, _)| other != name);
@@ -72,7 +72,7 @@ impl Call {
         };
         set("topic", self.topic.clone());
         set("pubsubname", self.pubsub.clone());
-        if let Some(ttl) = metadata.ttl_seconds().map_err(|reason| Refusal::new(Kind::BadRequest, reason))? {
+        if let Some(ttl) = metadata.ttl_seconds().map_err(|reason| Rejection::new(RejectionKind::BadRequest, reason))? {
             let ms = i64::try_from(ttl).unwrap_or(i64::MAX).saturating_mul(1000);
             set(EXPIRATION, Timestamp::from_unix_ms(self.now.unix_ms().saturating_add(ms)).to_string());
         }
@@ -113,19 +113,19 @@ pub fn essence(content_type: &str) -> &str {
 mod tests {
     use super::*;
 
-    fn call() -> Call {
-        Call {
+    fn call() -> PublishCall {
+        PublishCall {
             pubsub: "pubsub".into(),
             topic: "orders".into(),
             source: "shop".into(),
             subject: Some("shop".into()),
-            mapped: Mapped::default(),
+            mapped: DaprMapping::default(),
             now: Timestamp::from_unix_ms(1_700_000_000_000),
         }
     }
 
-    fn event(query: &str, content_type: Option<&str>, body: &'static str) -> Result<Event, Refusal> {
-        call().event(&Metadata::of_query(query), content_type, &Bytes::from_static(body.as_bytes()))
+    fn event(query: &str, content_type: Option<&str>, body: &'static str) -> Result<Event, Rejection> {
+        call().event(&Metadata::from_query(query), content_type, &Bytes::from_static(body.as_bytes()))
     }
 
     fn extension<'e>(event: &'e Event, name: &str) -> Option<&'e str> {
@@ -150,7 +150,7 @@ mod tests {
         let order = event(query, None, "x").unwrap();
         assert_eq!((order.id.as_str(), order.ty.as_str(), order.key(), order.id_is_ours), ("7", "paid", "c-1", false));
         assert_eq!(extension(&order, "expiration"), Some("2023-11-14T22:14:20Z"));
-        assert_eq!(event("metadata.ttlInSeconds=x", None, "x").unwrap_err().kind, Kind::BadRequest);
+        assert_eq!(event("metadata.ttlInSeconds=x", None, "x").unwrap_err().kind, RejectionKind::BadRequest);
     }
 
     #[test]
@@ -166,15 +166,19 @@ mod tests {
 
     #[test]
     fn what_says_that_it_is_json_must_be() {
-        assert_eq!(event("", Some("application/json"), "{").unwrap_err().kind, Kind::MalformedBody);
-        assert_eq!(event("", Some("application/cloudevents+json"), "{}").unwrap_err().kind, Kind::InvalidEvent);
+        assert_eq!(event("", Some("application/json"), "{").unwrap_err().kind, RejectionKind::MalformedBody);
+        assert_eq!(
+            event("", Some("application/cloudevents+json"), "{}").unwrap_err().kind,
+            RejectionKind::InvalidEvent
+        );
     }
 
     #[test]
     fn a_mapping_names_what_the_call_does_not() {
-        let mapped = Mapped { ty: Some("shop.order".into()), subject: Some("eu".into()), ..Mapped::default() };
-        let call = Call { mapped, ..call() };
-        let of = |query: &str| call.event(&Metadata::of_query(query), None, &Bytes::from_static(b"x")).unwrap();
+        let mapped =
+            DaprMapping { ty: Some("shop.order".into()), subject: Some("eu".into()), ..DaprMapping::default() };
+        let call = PublishCall { mapped, ..call() };
+        let of = |query: &str| call.event(&Metadata::from_query(query), None, &Bytes::from_static(b"x")).unwrap();
         assert_eq!((of("").ty.as_str(), of("").key()), ("shop.order", "eu"));
         assert_eq!(of("metadata.partitionKey=k&metadata.cloudevent.type=t").key(), "k");
         assert_eq!(of("metadata.cloudevent.type=t").ty, "t");

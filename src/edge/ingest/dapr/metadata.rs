@@ -18,14 +18,14 @@ pub struct Metadata(BTreeMap<String, String>);
 
 impl<'de> Deserialize<'de> for Metadata {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Given)
+        deserializer.deserialize_any(OptionalMetadata)
     }
 }
 
 /// Serde visitor that accepts a metadata object or `null`.
-struct Given;
+struct OptionalMetadata;
 
-impl<'de> Visitor<'de> for Given {
+impl<'de> Visitor<'de> for OptionalMetadata {
     type Value = Metadata;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -58,7 +58,7 @@ impl<'de> Visitor<'de> for Given {
 
 impl Metadata {
     /// Collects the `metadata.*` parameters of a query string and ignores all others.
-    pub fn of_query(query: &str) -> Self {
+    pub fn from_query(query: &str) -> Self {
         let pairs = parameters(query).filter_map(|(name, value)| {
             let name = name.strip_prefix(PREFIX)?.to_ascii_lowercase();
             Some((name, value))
@@ -123,23 +123,24 @@ mod tests {
 
     #[test]
     fn a_query_is_read_as_programs_write_it() {
-        let said =
-            Metadata::of_query("metadata.ttlInSeconds=60&x=1&metadata.rawPayload=true&metadata.partitionKey=a%20b+c&");
+        let said = Metadata::from_query(
+            "metadata.ttlInSeconds=60&x=1&metadata.rawPayload=true&metadata.partitionKey=a%20b+c&",
+        );
         assert_eq!((said.ttl_seconds(), said.is_raw()), (Ok(Some(60)), Ok(true)));
         assert_eq!(said.get("partitionkey"), Some("a b c"));
         assert_eq!(said.get("x"), None);
-        let none = Metadata::of_query("");
+        let none = Metadata::from_query("");
         assert_eq!((none.ttl_seconds(), none.is_raw()), (Ok(None), Ok(false)));
     }
 
     #[test]
     fn what_makes_no_sense_is_said() {
-        let ttl = |text: &str| Metadata::of_query(&format!("metadata.ttlInSeconds={text}")).ttl_seconds();
+        let ttl = |text: &str| Metadata::from_query(&format!("metadata.ttlInSeconds={text}")).ttl_seconds();
         assert_eq!((ttl("-1"), ttl("0"), ttl("")), (Ok(None), Ok(None), Ok(None)));
         for bad in ["-2", "1.5", "foo", "99999999999999999999"] {
             assert!(ttl(bad).is_err(), "{bad}");
         }
-        assert!(Metadata::of_query("metadata.rawPayload=yes").is_raw().unwrap_err().contains("yes"));
+        assert!(Metadata::from_query("metadata.rawPayload=yes").is_raw().unwrap_err().contains("yes"));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use super::envelope::{essence, is_cloudevent};
 use super::metadata::Metadata;
 use crate::ingest::decode::{BASE64, is_json, json_text};
-use crate::ingest::refusal::{Kind, Place, Refusal};
+use crate::ingest::rejection::{ItemPosition, Rejection, RejectionKind};
 use tidegate_storage::state::{Action, Condition, Key, NAME_BYTES_MAX, Write};
 
 /// Separator of Dapr's internal key scheme. Keys must not contain it.
@@ -27,7 +27,7 @@ const ETAG_BYTES_MAX: usize = 1024;
 
 /// The app and state store that the keys of a call belong to.
 #[derive(Clone, Debug)]
-pub struct Space {
+pub struct KeyScope {
     pub app: Arc<str>,
     pub store: Arc<str>,
 }
@@ -82,7 +82,7 @@ struct Item<'a> {
 
 /// The body of a save-state call.
 #[derive(Deserialize)]
-struct Items<'a>(#[serde(borrow, deserialize_with = "of_keys")] Vec<Item<'a>>);
+struct Items<'a>(#[serde(borrow, deserialize_with = "bounded_keys")] Vec<Item<'a>>);
 
 #[derive(Deserialize)]
 struct Operation<'a> {
@@ -93,27 +93,27 @@ struct Operation<'a> {
 
 #[derive(Deserialize)]
 struct Transaction<'a> {
-    #[serde(borrow, default, deserialize_with = "of_keys")]
+    #[serde(borrow, default, deserialize_with = "bounded_keys")]
     operations: Vec<Operation<'a>>,
     #[serde(default)]
     metadata: Metadata,
 }
 
 #[derive(Deserialize)]
-struct Wanted {
-    #[serde(default, deserialize_with = "of_keys")]
+struct BulkGetRequest {
+    #[serde(default, deserialize_with = "bounded_keys")]
     keys: Vec<String>,
 }
 
 /// Serde visitor that fails as soon as a list exceeds `max` elements. The limit is needed because `{}` takes thirty
 /// times its JSON size in memory.
-struct AtMost<'m, T> {
+struct BoundedList<'m, T> {
     max: usize,
     exceeded: &'m mut bool,
     of: PhantomData<T>,
 }
 
-impl<'de, T: Deserialize<'de>> Visitor<'de> for AtMost<'_, T> {
+impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedList<'_, T> {
     type Value = Vec<T>;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -125,7 +125,10 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for AtMost<'_, T> {
         while let Some(element) = seq.next_element()? {
             if list.len() == self.max {
                 *self.exceeded = true;
-                return Err(A::Error::custom(format_args!("more than {} items in one request; split the request", self.max)));
+                return Err(A::Error::custom(format_args!(
+                    "more than {} items in one request; split the request",
+                    self.max
+                )));
             }
             list.push(element);
         }
@@ -134,8 +137,8 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for AtMost<'_, T> {
 }
 
 /// Deserializes a list of at most [`KEYS_MAX`] elements.
-fn of_keys<'de, D: Deserializer<'de>, T: Deserialize<'de>>(json: D) -> Result<Vec<T>, D::Error> {
-    json.deserialize_seq(AtMost { max: KEYS_MAX, exceeded: &mut false, of: PhantomData })
+fn bounded_keys<'de, D: Deserializer<'de>, T: Deserialize<'de>>(json: D) -> Result<Vec<T>, D::Error> {
+    json.deserialize_seq(BoundedList { max: KEYS_MAX, exceeded: &mut false, of: PhantomData })
 }
 
 /// Deserializes an ETag after checking its length. Serde buffers the whole value of an untagged enum, and an array
@@ -150,16 +153,16 @@ fn tag<'de, D: Deserializer<'de>>(json: D) -> Result<Option<Tag>, D::Error> {
 
 /// Parses the body of `POST /v1.0/state/{store}`, an array of keys and values, into writes. `metadata` comes from the
 /// query string.
-pub fn save(space: &Space, metadata: &Metadata, body: &[u8]) -> Result<Vec<Write>, Refusal> {
+pub fn save(space: &KeyScope, metadata: &Metadata, body: &[u8]) -> Result<Vec<Write>, Rejection> {
     let Items(items) = parse(body, "an array such as [{\"key\":\"k\",\"value\":1}]")?;
     let write = |(i, item): (usize, Item<'_>)| {
-        space.set(item, metadata, &Metadata::default()).map_err(|refusal| refusal.at(Some(Place::Index(i))))
+        space.set(item, metadata, &Metadata::default()).map_err(|refusal| refusal.at(Some(ItemPosition::Index(i))))
     };
     items.into_iter().enumerate().map(write).collect()
 }
 
 /// Parses the body of `POST /v1.0/state/{store}/transaction` into writes.
-pub fn transaction(space: &Space, metadata: &Metadata, body: &[u8]) -> Result<Vec<Write>, Refusal> {
+pub fn transaction(space: &KeyScope, metadata: &Metadata, body: &[u8]) -> Result<Vec<Write>, Rejection> {
     let Transaction { operations, metadata: of_all } = parse(
         body,
         "an object such as {\"operations\":[{\"operation\":\"upsert\",\"request\":{\"key\":\"k\",\"value\":1}}]}",
@@ -171,25 +174,25 @@ pub fn transaction(space: &Space, metadata: &Metadata, body: &[u8]) -> Result<Ve
                 let Item { key, etag, .. } = request;
                 space.delete(&key, etag.as_ref().map(Tag::text))
             }
-            other => Err(Refusal::new(
-                Kind::BadRequest,
+            other => Err(Rejection::new(
+                RejectionKind::BadRequest,
                 format!("unknown operation {other:?}; use \"upsert\" or \"delete\""),
             )),
         };
-        write.map_err(|refusal| refusal.at(Some(Place::Index(i))))
+        write.map_err(|refusal| refusal.at(Some(ItemPosition::Index(i))))
     };
     operations.into_iter().enumerate().map(write).collect()
 }
 
 /// Parses the body of `POST /v1.0/state/{store}/bulk` into the requested keys.
-pub fn wanted(space: &Space, body: &[u8]) -> Result<Vec<Key>, Refusal> {
-    let Wanted { keys } = parse(body, "an object such as {\"keys\":[\"a\",\"b\"]}")?;
+pub fn requested_keys(space: &KeyScope, body: &[u8]) -> Result<Vec<Key>, Rejection> {
+    let BulkGetRequest { keys } = parse(body, "an object such as {\"keys\":[\"a\",\"b\"]}")?;
     keys.iter().map(|key| space.key(key)).collect()
 }
 
-impl Space {
-    pub fn key(&self, name: &str) -> Result<Key, Refusal> {
-        let wrong = |why: String| Err(Refusal::new(Kind::BadRequest, format!("key {name:?} {why}")));
+impl KeyScope {
+    pub fn key(&self, name: &str) -> Result<Key, Rejection> {
+        let wrong = |why: String| Err(Rejection::new(RejectionKind::BadRequest, format!("key {name:?} {why}")));
         if name.is_empty() {
             return wrong("is empty".to_owned());
         }
@@ -203,14 +206,14 @@ impl Space {
     }
 
     /// Builds a write that deletes `name`. With an ETag, the deletion is conditional on it.
-    pub fn delete(&self, name: &str, etag: Option<&str>) -> Result<Write, Refusal> {
+    pub fn delete(&self, name: &str, etag: Option<&str>) -> Result<Write, Rejection> {
         let condition = revision(etag)?.map_or(Condition::Always, Condition::Revision);
         Ok(Write { key: self.key(name)?, condition, action: Action::Delete })
     }
 
     /// Builds a write that sets one key. As in Dapr, the `call` metadata overrides the item's, and the transaction's
     /// (`of_all`) is the fallback.
-    fn set(&self, item: Item<'_>, call: &Metadata, of_all: &Metadata) -> Result<Write, Refusal> {
+    fn set(&self, item: Item<'_>, call: &Metadata, of_all: &Metadata) -> Result<Write, Rejection> {
         let Item { key, value, etag, metadata, options } = item;
         let concurrency = options.and_then(|options| options.concurrency).unwrap_or_default();
         let condition = match revision(etag.as_ref().map(Tag::text))? {
@@ -219,7 +222,7 @@ impl Space {
             None => Condition::Always,
         };
         let metadata = call.or(&metadata).or(of_all);
-        let ttl = metadata.ttl_seconds().map_err(|reason| Refusal::new(Kind::BadRequest, reason))?;
+        let ttl = metadata.ttl_seconds().map_err(|reason| Rejection::new(RejectionKind::BadRequest, reason))?;
         // Copy the value, because a slice would keep the whole request body alive.
         let value = Bytes::copy_from_slice(value.map_or("null", RawValue::get).as_bytes());
         Ok(Write { key: self.key(&key)?, condition, action: Action::Set(value, ttl.map(|s| s.saturating_mul(1000))) })
@@ -235,20 +238,24 @@ impl Tag {
 
 /// Parses an ETag into a revision; an empty ETag gives `None`. Quotes are optional, because HTTP requires them and Dapr
 /// omits them.
-fn revision(etag: Option<&str>) -> Result<Option<u64>, Refusal> {
+fn revision(etag: Option<&str>) -> Result<Option<u64>, Rejection> {
     let Some(given) = etag.filter(|etag| !etag.is_empty()) else { return Ok(None) };
     let bare = given.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(given);
-    let wrong =
-        |_| Refusal::new(Kind::BadRequest, format!("invalid etag value {given:?}: send it exactly as it was received"));
+    let wrong = |_| {
+        Rejection::new(
+            RejectionKind::BadRequest,
+            format!("invalid etag value {given:?}: send it exactly as it was received"),
+        )
+    };
     bare.parse().map(Some).map_err(wrong)
 }
 
-fn parse<'a, T: Deserialize<'a>>(body: &'a [u8], wanted: &str) -> Result<T, Refusal> {
-    serde_json::from_str(json_text(body)?).map_err(|e| not_a(wanted, &e))
+fn parse<'a, T: Deserialize<'a>>(body: &'a [u8], wanted: &str) -> Result<T, Rejection> {
+    serde_json::from_str(json_text(body)?).map_err(|e| malformed_body(wanted, &e))
 }
 
-fn not_a(wanted: &str, e: &serde_json::Error) -> Refusal {
-    Refusal::new(Kind::MalformedBody, format!("the body is not {wanted}: {e}"))
+fn malformed_body(wanted: &str, e: &serde_json::Error) -> Rejection {
+    Rejection::new(RejectionKind::MalformedBody, format!("the body is not {wanted}: {e}"))
 }
 
 /// One event of a bulk publish call.
@@ -276,26 +283,28 @@ struct RawEntry<'a> {
     metadata: Metadata,
 }
 
-fn raw_entries(body: &[u8], max: usize) -> Result<Vec<RawEntry<'_>>, Refusal> {
+fn raw_entries(body: &[u8], max: usize) -> Result<Vec<RawEntry<'_>>, Rejection> {
     let mut too_many = false;
     let mut json = serde_json::Deserializer::from_str(json_text(body)?);
-    let list = json.deserialize_seq(AtMost { max, exceeded: &mut too_many, of: PhantomData });
+    let list = json.deserialize_seq(BoundedList { max, exceeded: &mut too_many, of: PhantomData });
     list.and_then(|list| json.end().map(|()| list)).map_err(|e| {
         if too_many {
-            let detail = format!("more than {max} events in one request; send several requests, or raise http.max_batch");
-            return Refusal::new(Kind::TooManyEvents, detail);
+            let detail =
+                format!("more than {max} events in one request; send several requests, or raise http.max_batch");
+            return Rejection::new(RejectionKind::TooManyEvents, detail);
         }
-        not_a(r#"an array such as [{"entryId":"1","event":{},"contentType":"application/json"}]"#, &e)
+        malformed_body(r#"an array such as [{"entryId":"1","event":{},"contentType":"application/json"}]"#, &e)
     })
 }
 
 /// Parses a bulk publish body. Fails if it has more than `max` entries.
-pub fn entries(metadata: &Metadata, body: &Bytes, max: usize) -> Result<Vec<Entry>, Refusal> {
+pub fn entries(metadata: &Metadata, body: &Bytes, max: usize) -> Result<Vec<Entry>, Rejection> {
     let raw = raw_entries(body, max)?;
     let mut seen = BTreeSet::new();
     let mut entries = Vec::with_capacity(raw.len());
     for (i, entry) in raw.into_iter().enumerate() {
-        let wrong = |why: &str| Refusal::new(Kind::MalformedBody, why.to_owned()).at(Some(Place::Index(i)));
+        let wrong =
+            |why: &str| Rejection::new(RejectionKind::MalformedBody, why.to_owned()).at(Some(ItemPosition::Index(i)));
         if entry.entry_id.is_empty() || !seen.insert(entry.entry_id.clone()) {
             return Err(wrong("entryId is duplicated or not present"));
         }
@@ -320,7 +329,10 @@ fn content(entry: &RawEntry<'_>, body: &Bytes) -> Result<Bytes, &'static str> {
         return Ok(entry.event.map_or_else(|| Bytes::from_static(b"null"), |raw| body.slice_ref(raw.get().as_bytes())));
     }
     if kind.eq_ignore_ascii_case("application/octet-stream") {
-        return BASE64.decode(text()?).map(Into::into).map_err(|_| "the event is not base64, as its contentType requires");
+        return BASE64
+            .decode(text()?)
+            .map(Into::into)
+            .map_err(|_| "the event is not base64, as its contentType requires");
     }
     let is_text = kind.get(..5).is_some_and(|start| start.eq_ignore_ascii_case("text/"));
     if is_text || kind.eq_ignore_ascii_case("application/xml") {
@@ -338,15 +350,15 @@ mod tests {
     #[test]
     fn reading_ends_at_the_first_event_too_many() {
         let read = |body: &'static str| entries(&Metadata::default(), &Bytes::from_static(body.as_bytes()), 3);
-        assert_eq!(read("[{},{},{},{}").unwrap_err().kind, Kind::TooManyEvents);
-        assert_eq!(read("[{},{},{}").unwrap_err().kind, Kind::MalformedBody, "it has no end");
+        assert_eq!(read("[{},{},{},{}").unwrap_err().kind, RejectionKind::TooManyEvents);
+        assert_eq!(read("[{},{},{}").unwrap_err().kind, RejectionKind::MalformedBody, "it has no end");
     }
 
     #[test]
     fn one_call_has_a_bounded_number_of_keys() {
-        let space = Space { app: "a".into(), store: "s".into() };
+        let space = KeyScope { app: "a".into(), store: "s".into() };
         let list = |element: &str, n: usize| format!("[{}]", vec![element; n].join(","));
-        let read = |n| wanted(&space, format!("{{\"keys\":{}}}", list("\"k\"", n)).as_bytes());
+        let read = |n| requested_keys(&space, format!("{{\"keys\":{}}}", list("\"k\"", n)).as_bytes());
         assert_eq!(read(KEYS_MAX).unwrap().len(), KEYS_MAX);
         assert!(read(KEYS_MAX + 1).unwrap_err().detail.contains("more than 100000"));
         let none = Metadata::default();
@@ -358,7 +370,7 @@ mod tests {
 
     #[test]
     fn an_etag_is_a_text_or_wrapped_and_short() {
-        let space = Space { app: "a".into(), store: "s".into() };
+        let space = KeyScope { app: "a".into(), store: "s".into() };
         let condition = |etag: &str| {
             let body = format!(r#"[{{"key":"k","etag":{etag}}}]"#);
             save(&space, &Metadata::default(), body.as_bytes()).map(|writes| writes[0].condition)

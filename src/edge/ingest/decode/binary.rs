@@ -6,23 +6,24 @@ use hyper::header::{HeaderMap, HeaderValue};
 use percent_encoding::percent_decode_str;
 
 use super::media::is_json;
-use super::{Context, Draft, TYPE_DEFAULT, json};
-use crate::ingest::refusal::{Kind, Refusal};
+use super::{Context, PartialEvent, TYPE_DEFAULT, json};
+use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_common::event::Event;
 
 /// Event attributes read from HTTP headers or MQTT user properties.
 #[derive(Debug)]
-pub struct Attributes(Draft);
+pub struct Attributes(PartialEvent);
 
 impl Attributes {
     /// Reads the `ce-*` headers. Returns `None` if the request has none.
-    pub fn of(headers: &HeaderMap, content_type: Option<&str>) -> Result<Option<Self>, Refusal> {
-        let mut draft = Draft::default();
+    pub fn from_headers(headers: &HeaderMap, content_type: Option<&str>) -> Result<Option<Self>, Rejection> {
+        let mut draft = PartialEvent::default();
         let mut any = false;
         for (name, value) in headers {
             let Some(attribute) = name.as_str().strip_prefix("ce-") else { continue };
             any = true;
-            take(&mut draft, attribute, value).map_err(|reason| Refusal::new(Kind::InvalidEvent, reason))?;
+            set_from_header(&mut draft, attribute, value)
+                .map_err(|reason| Rejection::new(RejectionKind::InvalidEvent, reason))?;
         }
         if let Some(content_type) = content_type {
             draft.datacontenttype = Some(content_type.to_owned());
@@ -34,23 +35,27 @@ impl Attributes {
     ///
     /// The binding has no prefix that marks attributes, so properties whose names are not valid attribute names are
     /// ignored.
-    pub fn of_properties(properties: &[(String, String)], content_type: Option<&str>) -> Result<Self, Refusal> {
-        let mut draft = Draft::default();
+    pub fn from_properties(properties: &[(String, String)], content_type: Option<&str>) -> Result<Self, Rejection> {
+        let mut draft = PartialEvent::default();
         let named = |name: &str| name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
         for (name, value) in properties.iter().filter(|(name, _)| !name.is_empty() && named(name)) {
             let set = match name.as_str() {
-                "datacontenttype" => Err("not allowed in binary mode; set the message's content type instead".to_owned()),
+                "datacontenttype" => {
+                    Err("not allowed in binary mode; set the message's content type instead".to_owned())
+                }
                 name => draft.set(name, value.clone()),
             };
-            set.map_err(|reason| Refusal::new(Kind::InvalidEvent, format!("user property {name:?}: {reason}")))?;
+            set.map_err(|reason| {
+                Rejection::new(RejectionKind::InvalidEvent, format!("user property {name:?}: {reason}"))
+            })?;
         }
         draft.datacontenttype = content_type.map(str::to_owned);
         Ok(Self(draft))
     }
 
     /// Builds an event with these attributes and `body` as its data.
-    pub fn event(self, context: &Context, body: &Bytes) -> Result<Event, Refusal> {
-        let draft = Draft { data: body.clone(), ..self.0 };
+    pub fn event(self, context: &Context, body: &Bytes) -> Result<Event, Rejection> {
+        let draft = PartialEvent { data: body.clone(), ..self.0 };
         // Validate JSON now, while the sender can still be told. An empty body is allowed, because libraries set a
         // content type even for events without data.
         if !body.is_empty() && draft.datacontenttype.as_deref().is_some_and(is_json) {
@@ -60,7 +65,7 @@ impl Attributes {
     }
 }
 
-fn take(draft: &mut Draft, attribute: &str, value: &HeaderValue) -> Result<(), String> {
+fn set_from_header(draft: &mut PartialEvent, attribute: &str, value: &HeaderValue) -> Result<(), String> {
     if attribute == "datacontenttype" {
         return Err("header ce-datacontenttype is not allowed in binary mode; use Content-Type instead".into());
     }

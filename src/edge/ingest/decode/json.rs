@@ -2,7 +2,7 @@
 
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 
-use crate::ingest::refusal::{Kind, Refusal};
+use crate::ingest::rejection::{Rejection, RejectionKind};
 
 /// Maximum nesting depth of a JSON body. Skipping `data` needs no stack, but consumers must be able to parse every
 /// acknowledged event, and serde_json's limit is also 128.
@@ -16,7 +16,7 @@ pub struct Peek {
 }
 
 /// Validates that `body` is a single JSON value within [`DEPTH_MAX`], and scans its top-level keys.
-pub fn peek(body: &[u8]) -> Result<Peek, Refusal> {
+pub fn peek(body: &[u8]) -> Result<Peek, Rejection> {
     let text = text(body)?;
     let mut json = serde_json::Deserializer::from_str(text);
     let found = if text.trim_start().starts_with('{') {
@@ -24,32 +24,38 @@ pub fn peek(body: &[u8]) -> Result<Peek, Refusal> {
     } else {
         json.deserialize_ignored_any(IgnoredAny).map(|_| false)
     };
-    let has_specversion = found.and_then(|found| json.end().map(|()| found)).map_err(|e| refusal(&e))?;
+    let has_specversion = found.and_then(|found| json.end().map(|()| found)).map_err(|e| rejection(&e))?;
     Ok(Peek { has_specversion })
 }
 
 /// Returns `body` as a string after checking that it is UTF-8 and within [`DEPTH_MAX`].
-pub fn text(body: &[u8]) -> Result<&str, Refusal> {
+pub fn text(body: &[u8]) -> Result<&str, Rejection> {
     let text = std::str::from_utf8(body).map_err(|e| {
-        Refusal::new(Kind::MalformedBody, format!("not UTF-8 after byte {}; JSON must be UTF-8 (RFC 8259)", e.valid_up_to()))
+        Rejection::new(
+            RejectionKind::MalformedBody,
+            format!("not UTF-8 after byte {}; JSON must be UTF-8 (RFC 8259)", e.valid_up_to()),
+        )
     })?;
     if too_deep(body) {
-        return Err(Refusal::new(Kind::MalformedBody, format!("JSON nested deeper than {DEPTH_MAX}; flatten it")));
+        return Err(Rejection::new(
+            RejectionKind::MalformedBody,
+            format!("JSON nested deeper than {DEPTH_MAX}; flatten it"),
+        ));
     }
     Ok(text)
 }
 
 /// Converts a serde_json error into a rejection that includes the line and column.
-pub fn refusal(e: &serde_json::Error) -> Refusal {
-    let kind = if e.is_data() { Kind::InvalidEvent } else { Kind::MalformedBody };
+pub fn rejection(e: &serde_json::Error) -> Rejection {
+    let kind = if e.is_data() { RejectionKind::InvalidEvent } else { RejectionKind::MalformedBody };
     let words = e.to_string();
     // Strip serde_json's position suffix, which is added again below in our own format.
     let reason = words.split(" at line ").next().unwrap_or(&words);
     if e.line() == 0 {
-        return Refusal::new(kind, reason.to_owned());
+        return Rejection::new(kind, reason.to_owned());
     }
     let what = if e.is_data() { "" } else { "not valid JSON: " };
-    Refusal::new(kind, format!("{what}{reason} (line {}, column {})", e.line(), e.column()))
+    Rejection::new(kind, format!("{what}{reason} (line {}, column {})", e.line(), e.column()))
 }
 
 fn too_deep(text: &[u8]) -> bool {
@@ -119,9 +125,9 @@ mod tests {
     #[test]
     fn what_is_not_json_says_where() {
         let refused = |body: &[u8]| peek(body).unwrap_err();
-        assert_eq!(refused(b"").kind, Kind::MalformedBody);
+        assert_eq!(refused(b"").kind, RejectionKind::MalformedBody);
         let e = refused(b"{\"a\":1,\n\"b\":}");
-        assert_eq!((e.kind, e.detail.contains("line 2, column 5")), (Kind::MalformedBody, true), "{e}");
+        assert_eq!((e.kind, e.detail.contains("line 2, column 5")), (RejectionKind::MalformedBody, true), "{e}");
         assert!(refused(b"{} {}").detail.contains("trailing"));
         assert!(refused(b"\"\xff\"").detail.contains("UTF-8 after byte 1"));
     }

@@ -3,7 +3,7 @@
 use hyper::header::{CONTENT_TYPE, HeaderMap};
 
 use super::binary::Attributes;
-use crate::ingest::refusal::{Kind, Refusal};
+use crate::ingest::rejection::{Rejection, RejectionKind};
 
 /// The format of a request body.
 #[derive(Debug)]
@@ -22,11 +22,14 @@ pub enum Format {
 
 impl Format {
     /// Selects the format from `Content-Type` and the presence of `ce-*` headers.
-    pub fn of(headers: &HeaderMap) -> Result<Self, Refusal> {
+    pub fn from_headers(headers: &HeaderMap) -> Result<Self, Rejection> {
         let content_type = match headers.get(CONTENT_TYPE) {
             None => None,
             Some(value) => Some(value.to_str().map_err(|_| {
-                Refusal::new(Kind::UnsupportedMediaType, "the Content-Type header has characters that are not ASCII")
+                Rejection::new(
+                    RejectionKind::UnsupportedMediaType,
+                    "the Content-Type header has characters that are not ASCII",
+                )
             })?),
         };
         let essence = content_type.map_or("", essence);
@@ -42,15 +45,15 @@ impl Format {
         }
         if is("application/x-ndjson") || is("application/ndjson") {
             if headers.keys().any(|name| name.as_str().starts_with("ce-")) {
-                return Err(Refusal::new(
-                    Kind::BadRequest,
+                return Err(Rejection::new(
+                    RejectionKind::BadRequest,
                     "ce-* headers describe a single event, but an NDJSON body has many; put the attributes into each \
                      line, or pass shared ones as ?type=, ?source= and ?subject=",
                 ));
             }
             return utf8(content_type).map(|()| Self::Lines);
         }
-        if let Some(attributes) = Attributes::of(headers, content_type)? {
+        if let Some(attributes) = Attributes::from_headers(headers, content_type)? {
             return Ok(Self::Binary(Box::new(attributes)));
         }
         match content_type {
@@ -83,14 +86,14 @@ fn ends_with(text: &str, suffix: &str) -> bool {
 }
 
 /// Rejects any `charset` parameter that is not compatible with UTF-8, which JSON requires (RFC 8259 §8.1).
-fn utf8(content_type: Option<&str>) -> Result<(), Refusal> {
+fn utf8(content_type: Option<&str>) -> Result<(), Rejection> {
     for parameter in content_type.unwrap_or_default().split(';').skip(1) {
         let Some((name, value)) = parameter.split_once('=') else { continue };
         let value = value.trim().trim_matches('"');
         let known = ["utf-8", "utf8", "us-ascii"].iter().any(|c| value.eq_ignore_ascii_case(c));
         if name.trim().eq_ignore_ascii_case("charset") && !known {
-            return Err(Refusal::new(
-                Kind::UnsupportedMediaType,
+            return Err(Rejection::new(
+                RejectionKind::UnsupportedMediaType,
                 format!("charset {value:?} is not supported; JSON must be UTF-8 (RFC 8259)"),
             ));
         }
@@ -98,7 +101,7 @@ fn utf8(content_type: Option<&str>) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn unsupported(essence: &str) -> Refusal {
+fn unsupported(essence: &str) -> Rejection {
     let what = match essence {
         "" => "the Content-Type header is missing".to_owned(),
         // This is the default content type of `curl -d`.
@@ -109,8 +112,8 @@ fn unsupported(essence: &str) -> Refusal {
         }
         other => format!("Content-Type {other:?} is not supported"),
     };
-    Refusal::new(
-        Kind::UnsupportedMediaType,
+    Rejection::new(
+        RejectionKind::UnsupportedMediaType,
         format!(
             "{what}; send application/json, application/x-ndjson, application/cloudevents+json, \
              application/cloudevents-batch+json, or any other type with the event's attributes in ce-* headers"

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use tidegate_common::event::{EXTENSIONS_MAX, Event, Timestamp};
 use tidegate_common::sys::random;
 
-use super::refusal::{Kind, Place, Refusal};
+use super::rejection::{ItemPosition, Rejection, RejectionKind};
 pub use binary::Attributes;
 pub use json::text as json_text;
 pub use media::{Format, is_json};
@@ -52,7 +52,7 @@ pub struct Context {
 
 /// The attributes and data that the sender provided, before defaults are applied.
 #[derive(Debug, Default)]
-struct Draft {
+struct PartialEvent {
     specversion: bool,
     id: Option<String>,
     source: Option<String>,
@@ -65,7 +65,7 @@ struct Draft {
     data: Bytes,
 }
 
-impl Draft {
+impl PartialEvent {
     /// Sets one attribute by its CloudEvents name. The error is a message for the sender.
     fn set(&mut self, name: &str, value: String) -> Result<(), String> {
         let slot = match name {
@@ -73,11 +73,15 @@ impl Draft {
                 if value != "1.0" {
                     return Err(format!("specversion {value:?} is not supported; send CloudEvents \"1.0\""));
                 }
-                return if std::mem::replace(&mut self.specversion, true) { Err(twice(name)) } else { Ok(()) };
+                return if std::mem::replace(&mut self.specversion, true) {
+                    Err(duplicate_attribute(name))
+                } else {
+                    Ok(())
+                };
             }
             "time" => {
                 return match self.time.replace(Timestamp::parse(&value)?) {
-                    Some(_) => Err(twice(name)),
+                    Some(_) => Err(duplicate_attribute(name)),
                     None => Ok(()),
                 };
             }
@@ -99,23 +103,23 @@ impl Draft {
             }
         };
         match slot.replace(value) {
-            Some(_) => Err(twice(name)),
+            Some(_) => Err(duplicate_attribute(name)),
             None => Ok(()),
         }
     }
 }
 
-fn twice(name: &str) -> String {
+fn duplicate_attribute(name: &str) -> String {
     format!("attribute {name:?} is given twice")
 }
 
 impl Context {
     /// Applies the defaults and validates the event. `ty` is the type to use if neither the event nor the request has
     /// one.
-    fn finish(&self, draft: Draft, ty: Option<&str>) -> Result<Event, Refusal> {
+    fn finish(&self, draft: PartialEvent, ty: Option<&str>) -> Result<Event, Rejection> {
         let subject = self.subject_of(draft.subject)?;
         let ty = draft.ty.or_else(|| self.ty.clone()).or_else(|| ty.map(str::to_owned)).ok_or_else(|| {
-            Refusal::new(Kind::InvalidEvent, "attribute \"type\" is missing; CloudEvents 1.0 requires it")
+            Rejection::new(RejectionKind::InvalidEvent, "attribute \"type\" is missing; CloudEvents 1.0 requires it")
         })?;
         let source = draft.source.or_else(|| self.source.clone()).unwrap_or_else(|| match &subject {
             Some(subject) => format!("/devices/{}", percent_encoding::utf8_percent_encode(subject, SEGMENT)),
@@ -134,14 +138,14 @@ impl Context {
             extensions: draft.extensions,
             data: draft.data,
         };
-        event.check().map_err(|reason| Refusal::new(Kind::InvalidEvent, reason))?;
+        event.check().map_err(|reason| Rejection::new(RejectionKind::InvalidEvent, reason))?;
         Ok(event)
     }
 
-    fn subject_of(&self, named: Option<String>) -> Result<Option<String>, Refusal> {
+    fn subject_of(&self, named: Option<String>) -> Result<Option<String>, Rejection> {
         match (&self.device, named) {
-            (Some(device), Some(named)) if *device != named => Err(Refusal::new(
-                Kind::SubjectMismatch,
+            (Some(device), Some(named)) if *device != named => Err(Rejection::new(
+                RejectionKind::SubjectMismatch,
                 format!(
                     "subject {named:?} differs from the device in the path, {device:?}; omit the subject, or post to \
                      /v1/events"
@@ -179,12 +183,12 @@ pub struct Decoded {
     /// The events in body order. Never empty.
     pub events: Vec<Event>,
     /// Position of each event in the body, for error messages.
-    pub places: Places,
+    pub positions: ItemPositions,
 }
 
 /// Maps the index of a decoded event to its position in the request body.
 #[derive(Debug)]
-pub enum Places {
+pub enum ItemPositions {
     /// The body is a single event.
     Single,
     /// The body is a JSON array, so positions are array indexes.
@@ -193,13 +197,13 @@ pub enum Places {
     Lines(Vec<usize>),
 }
 
-impl Places {
+impl ItemPositions {
     /// Returns the position of event `i` in the body, or `None` for a single event.
-    pub fn of(&self, i: usize) -> Option<Place> {
+    pub fn get(&self, i: usize) -> Option<ItemPosition> {
         match self {
             Self::Single => None,
-            Self::Indexes => Some(Place::Index(i)),
-            Self::Lines(numbers) => numbers.get(i).copied().map(Place::Line),
+            Self::Indexes => Some(ItemPosition::Index(i)),
+            Self::Lines(numbers) => numbers.get(i).copied().map(ItemPosition::Line),
         }
     }
 }
@@ -207,34 +211,34 @@ impl Places {
 /// Decodes all events in `body`, or returns the first error. A body without events is an error.
 ///
 /// Where the format allows it, event data is a slice of `body` instead of a copy.
-pub fn decode(format: Format, context: &Context, body: &Bytes) -> Result<Decoded, Refusal> {
+pub fn decode(format: Format, context: &Context, body: &Bytes) -> Result<Decoded, Rejection> {
     let event = match format {
         Format::Lines => return lines(context, body),
         Format::Batch => {
             let events = structured::batch(context, body)?;
-            return Ok(Decoded { events, places: Places::Indexes });
+            return Ok(Decoded { events, positions: ItemPositions::Indexes });
         }
         Format::Plain(datacontenttype) => plain(&datacontenttype, context, body)?,
         Format::Structured => structured::one(context, body)?,
         Format::Binary(attributes) => attributes.event(context, body)?,
     };
-    Ok(Decoded { events: vec![event], places: Places::Single })
+    Ok(Decoded { events: vec![event], positions: ItemPositions::Single })
 }
 
-fn plain(datacontenttype: &str, context: &Context, body: &Bytes) -> Result<Event, Refusal> {
+fn plain(datacontenttype: &str, context: &Context, body: &Bytes) -> Result<Event, Rejection> {
     if json::peek(body)?.has_specversion {
-        return Err(Refusal::new(
-            Kind::UnsupportedMediaType,
+        return Err(Rejection::new(
+            RejectionKind::UnsupportedMediaType,
             "the body is a CloudEvent (it has \"specversion\"); send it with Content-Type: \
              application/cloudevents+json, or remove \"specversion\" if it is plain data",
         ));
     }
     let data = body.clone();
-    let draft = Draft { datacontenttype: Some(datacontenttype.to_owned()), data, ..Draft::default() };
+    let draft = PartialEvent { datacontenttype: Some(datacontenttype.to_owned()), data, ..PartialEvent::default() };
     context.finish(draft, Some(TYPE_DEFAULT))
 }
 
-fn lines(context: &Context, body: &Bytes) -> Result<Decoded, Refusal> {
+fn lines(context: &Context, body: &Bytes) -> Result<Decoded, Rejection> {
     let (mut events, mut numbers) = (Vec::new(), Vec::new());
     for (number, line) in (1..).zip(body.split(|&b| b == b'\n')) {
         let line = line.trim_ascii();
@@ -244,30 +248,30 @@ fn lines(context: &Context, body: &Bytes) -> Result<Decoded, Refusal> {
         if events.len() == context.max_events {
             return Err(too_many(context.max_events));
         }
-        let event = one_line(context, &body.slice_ref(line)).map_err(|e| e.at(Some(Place::Line(number))))?;
+        let event = one_line(context, &body.slice_ref(line)).map_err(|e| e.at(Some(ItemPosition::Line(number))))?;
         events.push(event);
         numbers.push(number);
     }
-    if events.is_empty() { Err(no_event()) } else { Ok(Decoded { events, places: Places::Lines(numbers) }) }
+    if events.is_empty() { Err(no_event()) } else { Ok(Decoded { events, positions: ItemPositions::Lines(numbers) }) }
 }
 
-fn one_line(context: &Context, line: &Bytes) -> Result<Event, Refusal> {
+fn one_line(context: &Context, line: &Bytes) -> Result<Event, Rejection> {
     if json::peek(line)?.has_specversion {
         return structured::one(context, line);
     }
     let datacontenttype = Some("application/json".to_owned());
-    context.finish(Draft { datacontenttype, data: line.clone(), ..Draft::default() }, Some(TYPE_DEFAULT))
+    context.finish(PartialEvent { datacontenttype, data: line.clone(), ..PartialEvent::default() }, Some(TYPE_DEFAULT))
 }
 
-fn too_many(max: usize) -> Refusal {
-    Refusal::new(
-        Kind::TooManyEvents,
+fn too_many(max: usize) -> Rejection {
+    Rejection::new(
+        RejectionKind::TooManyEvents,
         format!("more than {max} events in one request; send several requests, or raise http.max_batch"),
     )
 }
 
-fn no_event() -> Refusal {
-    Refusal::new(Kind::MalformedBody, "the body contains no event; send at least one")
+fn no_event() -> Rejection {
+    Rejection::new(RejectionKind::MalformedBody, "the body contains no event; send at least one")
 }
 
 #[cfg(test)]

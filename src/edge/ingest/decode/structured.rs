@@ -11,8 +11,8 @@ use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess,
 use serde_json::value::RawValue;
 
 use super::media::is_json;
-use super::{Context, Draft, json, no_event, too_many};
-use crate::ingest::refusal::{Kind, Place, Refusal};
+use super::{Context, PartialEvent, json, no_event, too_many};
+use crate::ingest::rejection::{ItemPosition, Rejection, RejectionKind};
 use tidegate_common::event::Event;
 
 /// Base64 decoder for `data_base64` (RFC 4648 §4). Padding is optional, because many devices omit it.
@@ -22,33 +22,33 @@ pub const BASE64: GeneralPurpose = GeneralPurpose::new(
 );
 
 /// Decodes a structured-mode body, which holds a single event.
-pub fn one(context: &Context, body: &Bytes) -> Result<Event, Refusal> {
+pub fn one(context: &Context, body: &Bytes) -> Result<Event, Rejection> {
     let mut json = serde_json::Deserializer::from_str(json::text(body)?);
-    let draft = DraftOf { body }.deserialize(&mut json).and_then(|draft| json.end().map(|()| draft));
-    finish(context, draft.map_err(|e| json::refusal(&e))?)
+    let draft = EventVisitor { body }.deserialize(&mut json).and_then(|draft| json.end().map(|()| draft));
+    finish(context, draft.map_err(|e| json::rejection(&e))?)
 }
 
 /// Decodes a JSON array of events, preserving their order.
-pub fn batch(context: &Context, body: &Bytes) -> Result<Vec<Event>, Refusal> {
+pub fn batch(context: &Context, body: &Bytes) -> Result<Vec<Event>, Rejection> {
     let mut progress = Progress::default();
     let mut json = serde_json::Deserializer::from_str(json::text(body)?);
     let all = Batch { body, max: context.max_events, progress: &mut progress };
     let drafts = json.deserialize_seq(all).and_then(|drafts| json.end().map(|()| drafts));
     let drafts = drafts.map_err(|e| match progress {
         Progress { too_many: true, .. } => too_many(context.max_events),
-        Progress { current, .. } => json::refusal(&e).at(current.map(Place::Index)),
+        Progress { current, .. } => json::rejection(&e).at(current.map(ItemPosition::Index)),
     })?;
     if drafts.is_empty() {
         return Err(no_event());
     }
     let events = drafts.into_iter().enumerate();
-    events.map(|(i, draft)| finish(context, draft).map_err(|e| e.at(Some(Place::Index(i))))).collect()
+    events.map(|(i, draft)| finish(context, draft).map_err(|e| e.at(Some(ItemPosition::Index(i))))).collect()
 }
 
-fn finish(context: &Context, draft: Draft) -> Result<Event, Refusal> {
+fn finish(context: &Context, draft: PartialEvent) -> Result<Event, Rejection> {
     if !draft.specversion {
-        return Err(Refusal::new(
-            Kind::InvalidEvent,
+        return Err(Rejection::new(
+            RejectionKind::InvalidEvent,
             "attribute \"specversion\" is missing: not a CloudEvent; add \"specversion\":\"1.0\", or send plain data \
              with Content-Type: application/json",
         ));
@@ -70,17 +70,17 @@ struct Batch<'a> {
 }
 
 impl<'de> Visitor<'de> for Batch<'_> {
-    type Value = Vec<Draft>;
+    type Value = Vec<PartialEvent>;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("a JSON array of CloudEvents")
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Vec<Draft>, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Vec<PartialEvent>, A::Error> {
         let mut drafts = Vec::new();
         loop {
             self.progress.current = Some(drafts.len());
-            let Some(draft) = seq.next_element_seed(DraftOf { body: self.body })? else {
+            let Some(draft) = seq.next_element_seed(EventVisitor { body: self.body })? else {
                 self.progress.current = None;
                 return Ok(drafts);
             };
@@ -93,28 +93,28 @@ impl<'de> Visitor<'de> for Batch<'_> {
     }
 }
 
-struct DraftOf<'a> {
+struct EventVisitor<'a> {
     /// The whole request body, from which event data is sliced.
     body: &'a Bytes,
 }
 
-impl<'de> DeserializeSeed<'de> for DraftOf<'_> {
-    type Value = Draft;
+impl<'de> DeserializeSeed<'de> for EventVisitor<'_> {
+    type Value = PartialEvent;
 
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Draft, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<PartialEvent, D::Error> {
         deserializer.deserialize_map(self)
     }
 }
 
-impl<'de> Visitor<'de> for DraftOf<'_> {
-    type Value = Draft;
+impl<'de> Visitor<'de> for EventVisitor<'_> {
+    type Value = PartialEvent;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("a CloudEvent, a JSON object")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Draft, A::Error> {
-        let mut draft = Draft::default();
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<PartialEvent, A::Error> {
+        let mut draft = PartialEvent::default();
         let mut data: Option<&'de RawValue> = None;
         let mut encoded: Option<Cow<'de, str>> = None;
         while let Some(key) = map.next_key_seed(Key)? {
@@ -136,7 +136,7 @@ impl<'de> Visitor<'de> for DraftOf<'_> {
             (Some(_), Some(_)) => {
                 return Err(A::Error::custom("\"data\" and \"data_base64\" are both given; send one"));
             }
-            (Some(raw), None) => take_json(&mut draft, self.body, raw).map_err(A::Error::custom)?,
+            (Some(raw), None) => set_json_data(&mut draft, self.body, raw).map_err(A::Error::custom)?,
             (None, Some(text)) => {
                 let decoded = BASE64.decode(text.as_bytes());
                 draft.data = decoded.map_err(|e| A::Error::custom(format_args!("data_base64: {e}")))?.into();
@@ -150,7 +150,7 @@ impl<'de> Visitor<'de> for DraftOf<'_> {
 /// Sets the event's data from the `data` field (CloudEvents JSON format §3.1).
 ///
 /// If the content type is not JSON, a string is the content itself. Any other value is JSON and is kept byte for byte.
-fn take_json(draft: &mut Draft, body: &Bytes, raw: &RawValue) -> Result<(), serde_json::Error> {
+fn set_json_data(draft: &mut PartialEvent, body: &Bytes, raw: &RawValue) -> Result<(), serde_json::Error> {
     let bytes = raw.get().as_bytes();
     let is_text = draft.datacontenttype.as_deref().is_some_and(|t| !is_json(t));
     if is_text && bytes.first() == Some(&b'"') {

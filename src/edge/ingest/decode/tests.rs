@@ -20,12 +20,12 @@ fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
     pairs.iter().map(|(n, v)| (HeaderName::from_static(n), HeaderValue::from_static(v))).collect()
 }
 
-fn run(content_type: &'static str, context: &Context, body: &str) -> Result<Decoded, Refusal> {
-    let format = Format::of(&headers(&[("content-type", content_type)]))?;
+fn run(content_type: &'static str, context: &Context, body: &str) -> Result<Decoded, Rejection> {
+    let format = Format::from_headers(&headers(&[("content-type", content_type)]))?;
     decode(format, context, &Bytes::copy_from_slice(body.as_bytes()))
 }
 
-fn refused(content_type: &'static str, body: &str) -> Refusal {
+fn refused(content_type: &'static str, body: &str) -> Rejection {
     run(content_type, &context(), body).unwrap_err()
 }
 
@@ -34,45 +34,61 @@ fn every_refusal_names_its_event() {
     const BATCH: &str = "application/cloudevents-batch+json";
     const LINES: &str = "application/x-ndjson";
     let ok = r#"{"specversion":"1.0","id":"1","source":"s","type":"t"}"#;
-    let at = Some(Place::Index(1));
+    let at = Some(ItemPosition::Index(1));
     for (body, kind, words) in [
-        (format!("[{ok},{{}}]"), Kind::InvalidEvent, "\"specversion\" is missing"),
-        (format!("[{ok},7]"), Kind::InvalidEvent, "a CloudEvent, a JSON object"),
-        (format!("[{ok},{{\"id\":}}]"), Kind::MalformedBody, "column"),
-        (format!("[{ok},{}]", ok.replace("1.0", "0.3")), Kind::InvalidEvent, "\"0.3\" is not supported"),
-        (format!("[{ok},{}]", ok.replace("\"t\"", "\"\"")), Kind::InvalidEvent, "\"type\" is empty"),
-        (format!("[{ok},{}]", ok.replace("\"1\"", "1.5")), Kind::InvalidEvent, "attribute \"id\" to be a string"),
-        (format!("[{ok},{}]", ok.replace("\"1\"", "{}")), Kind::InvalidEvent, "attribute \"id\" to be a string"),
-        (format!("[{ok},{}]", ok.replace("type", "tYpe")), Kind::InvalidEvent, "\"type\" is missing"),
-        (format!("[{ok},{}]", ok.replace("}", ",\"id\":\"2\"}")), Kind::InvalidEvent, "\"id\" is given twice"),
-        (format!("[{ok},{}]", ok.replace("}", ",\"time\":\"x\"}")), Kind::InvalidEvent, "RFC 3339"),
-        (format!("[{ok},{}]", ok.replace("}", ",\"data_base64\":\"!\"}")), Kind::InvalidEvent, "data_base64"),
+        (format!("[{ok},{{}}]"), RejectionKind::InvalidEvent, "\"specversion\" is missing"),
+        (format!("[{ok},7]"), RejectionKind::InvalidEvent, "a CloudEvent, a JSON object"),
+        (format!("[{ok},{{\"id\":}}]"), RejectionKind::MalformedBody, "column"),
+        (format!("[{ok},{}]", ok.replace("1.0", "0.3")), RejectionKind::InvalidEvent, "\"0.3\" is not supported"),
+        (format!("[{ok},{}]", ok.replace("\"t\"", "\"\"")), RejectionKind::InvalidEvent, "\"type\" is empty"),
+        (
+            format!("[{ok},{}]", ok.replace("\"1\"", "1.5")),
+            RejectionKind::InvalidEvent,
+            "attribute \"id\" to be a string",
+        ),
+        (
+            format!("[{ok},{}]", ok.replace("\"1\"", "{}")),
+            RejectionKind::InvalidEvent,
+            "attribute \"id\" to be a string",
+        ),
+        (format!("[{ok},{}]", ok.replace("type", "tYpe")), RejectionKind::InvalidEvent, "\"type\" is missing"),
+        (format!("[{ok},{}]", ok.replace("}", ",\"id\":\"2\"}")), RejectionKind::InvalidEvent, "\"id\" is given twice"),
+        (format!("[{ok},{}]", ok.replace("}", ",\"time\":\"x\"}")), RejectionKind::InvalidEvent, "RFC 3339"),
+        (format!("[{ok},{}]", ok.replace("}", ",\"data_base64\":\"!\"}")), RejectionKind::InvalidEvent, "data_base64"),
         (
             format!("[{ok},{}]", ok.replace("}", ",\"data\":1,\"data\":2}")),
-            Kind::InvalidEvent,
+            RejectionKind::InvalidEvent,
             "\"data\" is given twice",
         ),
-        (format!("[{ok},{}]", ok.replace("}", ",\"data\":1,\"data_base64\":\"\"}")), Kind::InvalidEvent, "both given"),
-        (format!("[{ok},{}]", ok.replace("}", ",\"Bad\":\"x\"}")), Kind::InvalidEvent, "\"Bad\""),
-        (format!("[{ok},{}", &ok[..20]), Kind::MalformedBody, "EOF"),
+        (
+            format!("[{ok},{}]", ok.replace("}", ",\"data\":1,\"data_base64\":\"\"}")),
+            RejectionKind::InvalidEvent,
+            "both given",
+        ),
+        (format!("[{ok},{}]", ok.replace("}", ",\"Bad\":\"x\"}")), RejectionKind::InvalidEvent, "\"Bad\""),
+        (format!("[{ok},{}", &ok[..20]), RejectionKind::MalformedBody, "EOF"),
     ] {
         let refusal = refused(BATCH, &body);
-        assert_eq!((refusal.kind, refusal.place), (kind, at), "{body}: {refusal}");
+        assert_eq!((refusal.kind, refusal.position), (kind, at), "{body}: {refusal}");
         assert!(refusal.detail.starts_with("event 1: ") && refusal.detail.contains(words), "{body}: {refusal}");
     }
     let refusal = refused(LINES, &format!("{ok}\n\n{{\"a\":1"));
-    assert_eq!((refusal.kind, refusal.place), (Kind::MalformedBody, Some(Place::Line(3))), "{refusal}");
+    assert_eq!(
+        (refusal.kind, refusal.position),
+        (RejectionKind::MalformedBody, Some(ItemPosition::Line(3))),
+        "{refusal}"
+    );
 }
 
 #[test]
 fn a_body_of_nothing_or_of_too_much_is_refused() {
-    assert_eq!(refused("application/cloudevents-batch+json", "[]").kind, Kind::MalformedBody);
-    assert_eq!(refused("application/x-ndjson", " \n\r\n").kind, Kind::MalformedBody);
-    assert_eq!(refused("application/json", "").kind, Kind::MalformedBody);
+    assert_eq!(refused("application/cloudevents-batch+json", "[]").kind, RejectionKind::MalformedBody);
+    assert_eq!(refused("application/x-ndjson", " \n\r\n").kind, RejectionKind::MalformedBody);
+    assert_eq!(refused("application/json", "").kind, RejectionKind::MalformedBody);
     assert_eq!(run("application/x-ndjson", &context(), "1\n2\n3\n").unwrap().events.len(), 3);
-    assert_eq!(refused("application/x-ndjson", "1\n2\n3\n4").kind, Kind::TooManyEvents);
+    assert_eq!(refused("application/x-ndjson", "1\n2\n3\n4").kind, RejectionKind::TooManyEvents);
     let four = format!("[{}]", [r#"{"specversion":"1.0","id":"1","source":"s","type":"t"}"#; 4].join(","));
-    assert_eq!(refused("application/cloudevents-batch+json", &four).kind, Kind::TooManyEvents);
+    assert_eq!(refused("application/cloudevents-batch+json", &four).kind, RejectionKind::TooManyEvents);
 }
 
 /// Tiny attributes use a lot of memory once parsed, so parsing must stop at the limit, before it reaches the syntax
@@ -81,21 +97,21 @@ fn a_body_of_nothing_or_of_too_much_is_refused() {
 fn reading_ends_at_the_first_extension_attribute_too_many() {
     let begun = r#"{"specversion":"1.0","id":"1","source":"s","type":"t""#;
     let without_end = |n| refused("application/cloudevents+json", &format!("{begun}{}", r#","a":0"#.repeat(n)));
-    assert_eq!(without_end(EXTENSIONS_MAX).kind, Kind::MalformedBody);
+    assert_eq!(without_end(EXTENSIONS_MAX).kind, RejectionKind::MalformedBody);
     let refusal = without_end(EXTENSIONS_MAX + 1);
-    assert_eq!(refusal.kind, Kind::InvalidEvent, "{refusal}");
+    assert_eq!(refusal.kind, RejectionKind::InvalidEvent, "{refusal}");
 }
 
 #[test]
 fn a_cloudevent_as_plain_json_is_told_its_content_type() {
     let refusal = refused("application/json", r#"{"specversion":"1.0"}"#);
-    assert_eq!(refusal.kind, Kind::UnsupportedMediaType);
+    assert_eq!(refusal.kind, RejectionKind::UnsupportedMediaType);
     assert!(refusal.detail.contains("application/cloudevents+json"));
 }
 
 #[test]
 fn content_types_decide() {
-    let kind = |pairs: &[(&'static str, &'static str)]| Format::of(&headers(pairs)).map_err(|e| e.kind);
+    let kind = |pairs: &[(&'static str, &'static str)]| Format::from_headers(&headers(pairs)).map_err(|e| e.kind);
     assert!(matches!(kind(&[("content-type", "Application/JSON; charset=\"UTF-8\"")]), Ok(Format::Plain(_))));
     assert!(matches!(kind(&[("ce-id", "1")]), Ok(Format::Binary(_))));
     for refused in [
@@ -105,17 +121,18 @@ fn content_types_decide() {
         &[("content-type", "")],
         &[],
     ] {
-        assert_eq!(kind(refused).unwrap_err(), Kind::UnsupportedMediaType, "{refused:?}");
+        assert_eq!(kind(refused).unwrap_err(), RejectionKind::UnsupportedMediaType, "{refused:?}");
     }
     let lines = kind(&[("content-type", "application/x-ndjson"), ("ce-type", "t")]);
-    assert_eq!(lines.unwrap_err(), Kind::BadRequest);
+    assert_eq!(lines.unwrap_err(), RejectionKind::BadRequest);
     let twice = kind(&[("content-type", "text/plain"), ("ce-datacontenttype", "text/html")]);
-    assert_eq!(twice.unwrap_err(), Kind::InvalidEvent);
+    assert_eq!(twice.unwrap_err(), RejectionKind::InvalidEvent);
 }
 
 #[test]
 fn an_event_in_binary_mode_may_have_no_data() {
-    let format = Format::of(&headers(&[("content-type", "application/json; charset=utf-8"), ("ce-type", "opened")]));
+    let format =
+        Format::from_headers(&headers(&[("content-type", "application/json; charset=utf-8"), ("ce-type", "opened")]));
     let event = decode(format.unwrap(), &context(), &Bytes::new()).unwrap().events.remove(0);
     assert_eq!((event.ty.as_str(), event.data.len()), ("opened", 0));
 }
@@ -127,7 +144,7 @@ fn the_path_decides_whose_events_these_are() {
         |subject: &str| format!(r#"{{"specversion":"1.0","id":"1","source":"s","type":"t","subject":"{subject}"}}"#);
     let run = |context: &Context, subject| run("application/cloudevents+json", context, &event(subject));
     assert_eq!(run(&context, "d").unwrap().events[0].subject.as_deref(), Some("d"));
-    assert_eq!(run(&context, "e").unwrap_err().kind, Kind::SubjectMismatch);
+    assert_eq!(run(&context, "e").unwrap_err().kind, RejectionKind::SubjectMismatch);
     context.device = None;
     context.subject = Some("d".into());
     assert_eq!(run(&context, "e").unwrap().events[0].subject.as_deref(), Some("e"), "?subject= only fills a gap");
@@ -182,7 +199,7 @@ proptest! {
         let mut map = headers(&[("ce-type", "t")]);
         if let Ok(value) = HeaderValue::from_bytes(&value) {
             map.insert("ce-x", value);
-            let _ = Format::of(&map);
+            let _ = Format::from_headers(&map);
         }
     }
 }

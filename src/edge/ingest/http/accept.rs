@@ -2,35 +2,35 @@
 
 use std::net::SocketAddr;
 
-use super::{Gateway, Shared, connection};
-use tidegate_common::listen::{BindError, Bound, connections_max};
-use tidegate_common::security::places::Places;
+use super::{HttpContext, ServerState, connection};
+use tidegate_common::listen::{BindError, BoundListener, connections_max};
+use tidegate_common::security::connection_limit::ConnectionLimit;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Http;
 
 /// The bound HTTP and HTTPS sockets. Clients can already connect, but are served only after [`Listener::start`].
 #[derive(Debug)]
 pub struct Listener {
-    socket: Bound,
-    tls_socket: Option<Bound>,
-    connections_wanted: usize,
-    connections_elsewhere: usize,
+    socket: BoundListener,
+    tls_socket: Option<BoundListener>,
+    connections_requested: usize,
+    other_connections: usize,
 }
 
 impl Listener {
     /// Binds `http.listen` and `http.tls_listen`. Needs no async runtime, so a port conflict is reported before the
     /// slow part of startup.
     pub fn bind(http: &Http) -> Result<Self, BindError> {
-        let socket = Bound::bind("HTTP", "http.listen", http.listen)?;
-        let tls = |address| Bound::bind("HTTPS", "http.tls_listen", address);
+        let socket = BoundListener::bind("HTTP", "http.listen", http.listen)?;
+        let tls = |address| BoundListener::bind("HTTPS", "http.tls_listen", address);
         let tls_socket = http.tls_listen.map(tls).transpose()?;
-        Ok(Self { socket, tls_socket, connections_wanted: http.max_connections, connections_elsewhere: 0 })
+        Ok(Self { socket, tls_socket, connections_requested: http.max_connections, other_connections: 0 })
     }
 
     /// Reserves file descriptors for this many connections of other ingest protocols.
     #[must_use]
-    pub fn beside(self, connections_elsewhere: usize) -> Self {
-        Self { connections_elsewhere, ..self }
+    pub fn with_other_connections(self, other_connections: usize) -> Self {
+        Self { other_connections, ..self }
     }
 
     /// Returns the bound address, including the port that the OS chose if port 0 was configured.
@@ -40,23 +40,23 @@ impl Listener {
 
     /// Returns the bound address of `http.tls_listen`, if that is set.
     pub fn tls_local_addr(&self) -> Option<SocketAddr> {
-        self.tls_socket.as_ref().map(Bound::local_addr)
+        self.tls_socket.as_ref().map(BoundListener::local_addr)
     }
 
     /// Serves connections until `tasks` stops. Each connection then has [`connection::SHUTDOWN_GRACE`] to finish its
     /// request.
-    pub fn start(self, tasks: &Tasks, gateway: Gateway) {
+    pub fn start(self, tasks: &Tasks, gateway: HttpContext) {
         let connections_max =
-            connections_max("http.max_connections", self.connections_wanted, self.connections_elsewhere);
-        let tls = gateway.tls.as_ref().map(|tls| tls.speaking(&[b"http/1.1"]));
-        let shared = Shared::new(gateway, tasks.stopping().clone());
+            connections_max("http.max_connections", self.connections_requested, self.other_connections);
+        let tls = gateway.tls.as_ref().map(|tls| tls.with_alpn(&[b"http/1.1"]));
+        let shared = ServerState::new(gateway, tasks.stopping().clone());
         let history = shared.history.clone().run(shared.gateway.clone(), shared.stopping.clone());
         tasks.spawn_contained("status history", history);
         let server = connection::Server::new(shared.clone());
         let sockets = [Some((self.socket, None)), self.tls_socket.map(|socket| (socket, tls))];
         let sockets: Vec<_> = sockets.into_iter().flatten().collect();
         // Each port holds a connection permit while it waits for the next client. See the MQTT listener.
-        let places = Places::new(connections_max + sockets.len() - 1);
+        let places = ConnectionLimit::new(connections_max + sockets.len() - 1);
         for (socket, tls) in sockets {
             tracing::info!(address = %socket.local_addr(), tls = tls.is_some(), connections_max, "listening for HTTP connections");
             let (group, shared, server, places) = (tasks.clone(), shared.clone(), server.clone(), places.clone());

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::Body;
 
-use super::budget::{Exhausted, Lease};
-use crate::ingest::refusal::{Kind, Refusal};
+use super::memory_budget::{Exhausted, MemoryReservation};
+use crate::ingest::rejection::{Rejection, RejectionKind};
 
 /// Size and time limits for reading one request body.
 #[derive(Clone, Copy, Debug)]
@@ -21,7 +21,7 @@ pub struct Bounds {
 /// Reads `body` to its end and charges the memory to `lease`.
 ///
 /// An oversized `Content-Length` is rejected before any byte is read and before "100 Continue" is sent.
-pub async fn gather<B>(body: &mut B, bounds: Bounds, lease: &mut Lease) -> Result<Bytes, Refusal>
+pub async fn read_body<B>(body: &mut B, bounds: Bounds, lease: &mut MemoryReservation) -> Result<Bytes, Rejection>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
@@ -31,14 +31,14 @@ where
     }
     match tokio::time::timeout(bounds.timeout, read(body, bounds.max_bytes, lease)).await {
         Ok(result) => result,
-        Err(_) => Err(Refusal::new(
-            Kind::BodyTimeout,
+        Err(_) => Err(Rejection::new(
+            RejectionKind::BodyTimeout,
             format!("the body did not arrive within {} s; send smaller requests", bounds.timeout.as_secs_f32()),
         )),
     }
 }
 
-async fn read<B>(body: &mut B, max_bytes: u64, lease: &mut Lease) -> Result<Bytes, Refusal>
+async fn read<B>(body: &mut B, max_bytes: u64, lease: &mut MemoryReservation) -> Result<Bytes, Rejection>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
@@ -60,10 +60,10 @@ where
     Ok(whole.into())
 }
 
-fn append(whole: &mut Vec<u8>, chunk: &Bytes, max_bytes: u64, lease: &mut Lease) -> Result<(), Refusal> {
+fn append(whole: &mut Vec<u8>, chunk: &Bytes, max_bytes: u64, lease: &mut MemoryReservation) -> Result<(), Rejection> {
     check((whole.len() + chunk.len()) as u64, max_bytes)?;
     if whole.capacity() - whole.len() < chunk.len() {
-        let add = more_room(whole.len(), max_bytes).max(chunk.len());
+        let add = growth_step(whole.len(), max_bytes).max(chunk.len());
         lease.grow(add).map_err(memory_full)?;
         whole.reserve_exact(add);
     }
@@ -75,28 +75,28 @@ fn append(whole: &mut Vec<u8>, chunk: &Bytes, max_bytes: u64, lease: &mut Lease)
 ///
 /// Growing by half keeps copying cheap. The step is capped so that it reserves little more of the budget than the body
 /// needs, and stops just past `max_bytes`.
-pub fn more_room(length: usize, max_bytes: u64) -> usize {
+pub fn growth_step(length: usize, max_bytes: u64) -> usize {
     let room = usize::try_from(max_bytes).unwrap_or(usize::MAX).saturating_sub(length).saturating_add(1);
-    (length / 2).clamp(ROOM_BYTES_MIN, ROOM_BYTES_MAX).min(room)
+    (length / 2).clamp(GROWTH_BYTES_MIN, GROWTH_BYTES_MAX).min(room)
 }
 
 /// Minimum growth of a body buffer, in bytes. With 16 KiB, four thousand unfinished two-byte bodies would exhaust
 /// `http.max_memory`.
-const ROOM_BYTES_MIN: usize = 1 << 10;
+const GROWTH_BYTES_MIN: usize = 1 << 10;
 
 /// Maximum growth of a body buffer, in bytes: a sixteenth of the largest body allowed by default.
-const ROOM_BYTES_MAX: usize = 4 << 20;
+const GROWTH_BYTES_MAX: usize = 4 << 20;
 
 /// Returns the next non-empty data frame, skipping trailers.
-async fn next<B>(body: &mut B) -> Result<Option<Bytes>, Refusal>
+async fn next<B>(body: &mut B) -> Result<Option<Bytes>, Rejection>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|e| {
-            Refusal::new(
-                Kind::MalformedBody,
+            Rejection::new(
+                RejectionKind::MalformedBody,
                 format!("the body is truncated or its framing is invalid: {e}"),
             )
         })?;
@@ -109,27 +109,27 @@ where
     Ok(None)
 }
 
-fn check(length: u64, max_bytes: u64) -> Result<(), Refusal> {
+fn check(length: u64, max_bytes: u64) -> Result<(), Rejection> {
     if length > max_bytes { Err(too_large(max_bytes)) } else { Ok(()) }
 }
 
-fn too_large(max_bytes: u64) -> Refusal {
-    Refusal::new(
-        Kind::BodyTooLarge,
+fn too_large(max_bytes: u64) -> Rejection {
+    Rejection::new(
+        RejectionKind::BodyTooLarge,
         format!("the body has more than {max_bytes} bytes; send several requests, or raise http.max_body"),
     )
 }
 
 /// Returns the rejection for an exhausted memory budget: temporary if other requests hold the memory, permanent if this
 /// one can never fit.
-pub fn memory_full(exhausted: Exhausted) -> Refusal {
+pub fn memory_full(exhausted: Exhausted) -> Rejection {
     match exhausted {
-        Exhausted::Now => Refusal::new(
-            Kind::MemoryFull,
+        Exhausted::Temporary => Rejection::new(
+            RejectionKind::MemoryFull,
             "the memory for request bodies is exhausted (http.max_memory); nothing was stored, retry shortly",
         ),
-        Exhausted::Ever => Refusal::new(
-            Kind::BodyTooLarge,
+        Exhausted::Permanent => Rejection::new(
+            RejectionKind::BodyTooLarge,
             "the request alone needs more memory than http.max_memory allows; send several requests, or raise the \
              limit",
         ),
@@ -138,7 +138,7 @@ pub fn memory_full(exhausted: Exhausted) -> Refusal {
 
 #[cfg(test)]
 mod tests {
-    use super::super::budget::Budget;
+    use super::super::memory_budget::MemoryBudget;
     use super::*;
     use futures_util::{StreamExt as _, stream};
     use http_body_util::{Full, StreamBody};
@@ -157,49 +157,55 @@ mod tests {
 
     #[tokio::test]
     async fn pieces_become_one_and_are_charged() {
-        let budget = Budget::new(1 << 20, Gauge::default());
-        let mut lease = budget.lease();
-        let body = gather(&mut pieces(vec![Ok(b"ab"), Ok(b""), Ok(b"cd")]), bounds(4), &mut lease).await;
+        let budget = MemoryBudget::new(1 << 20, Gauge::default());
+        let mut lease = budget.reserve();
+        let body = read_body(&mut pieces(vec![Ok(b"ab"), Ok(b""), Ok(b"cd")]), bounds(4), &mut lease).await;
         assert_eq!(body.unwrap(), "abcd");
         assert!(budget.used() >= 4);
     }
 
     #[tokio::test]
     async fn every_limit_refuses() {
-        let budget = Budget::new(100_000, Gauge::default());
-        let kind = |r: Result<Bytes, Refusal>| r.unwrap_err().kind;
-        let over = gather(&mut pieces(vec![Ok(b"ab"), Ok(b"cd")]), bounds(3), &mut budget.lease()).await;
-        assert_eq!(kind(over), Kind::BodyTooLarge);
-        let announced = gather(&mut Full::new(Bytes::from_static(b"abcd")), bounds(3), &mut budget.lease()).await;
-        assert_eq!(kind(announced), Kind::BodyTooLarge);
-        let cut = gather(&mut pieces(vec![Ok(b"ab"), Err("cut")]), bounds(9), &mut budget.lease()).await;
-        assert_eq!(kind(cut), Kind::MalformedBody);
+        let budget = MemoryBudget::new(100_000, Gauge::default());
+        let kind = |r: Result<Bytes, Rejection>| r.unwrap_err().kind;
+        let over = read_body(&mut pieces(vec![Ok(b"ab"), Ok(b"cd")]), bounds(3), &mut budget.reserve()).await;
+        assert_eq!(kind(over), RejectionKind::BodyTooLarge);
+        let announced = read_body(&mut Full::new(Bytes::from_static(b"abcd")), bounds(3), &mut budget.reserve()).await;
+        assert_eq!(kind(announced), RejectionKind::BodyTooLarge);
+        let cut = read_body(&mut pieces(vec![Ok(b"ab"), Err("cut")]), bounds(9), &mut budget.reserve()).await;
+        assert_eq!(kind(cut), RejectionKind::MalformedBody);
         let big: &'static [u8] = vec![0; 60_000].leak();
         let whole = || pieces(vec![Ok(big), Ok(big)]);
-        assert_eq!(kind(gather(&mut whole(), bounds(1 << 20), &mut budget.lease()).await), Kind::BodyTooLarge);
-        let mut other = budget.lease();
+        assert_eq!(
+            kind(read_body(&mut whole(), bounds(1 << 20), &mut budget.reserve()).await),
+            RejectionKind::BodyTooLarge
+        );
+        let mut other = budget.reserve();
         other.grow(50_000).unwrap();
-        assert_eq!(kind(gather(&mut whole(), bounds(1 << 20), &mut budget.lease()).await), Kind::MemoryFull);
+        assert_eq!(
+            kind(read_body(&mut whole(), bounds(1 << 20), &mut budget.reserve()).await),
+            RejectionKind::MemoryFull
+        );
         drop(other);
         assert_eq!(budget.used(), 0, "every lease was given back");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_body_that_comes_in_drops_takes_little_of_the_memory_for_all() {
-        let budget = Budget::new(1 << 20, Gauge::default());
+        let budget = MemoryBudget::new(1 << 20, Gauge::default());
         let drops = [&b"a"[..], b"b", b"c"].map(|drop| Ok::<_, &str>(Frame::data(Bytes::from_static(drop))));
         let mut body = StreamBody::new(stream::iter(drops).chain(stream::pending()));
-        let mut lease = budget.lease();
-        let taking = gather(&mut body, bounds(1 << 20), &mut lease);
+        let mut lease = budget.reserve();
+        let taking = read_body(&mut body, bounds(1 << 20), &mut lease);
         assert!(tokio::time::timeout(Duration::from_secs(1), taking).await.is_err(), "it is waited for");
         assert!((3..4 << 10).contains(&budget.used()), "{}", budget.used());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_body_that_stops_coming_is_given_up() {
-        let budget = Budget::new(100, Gauge::default());
+        let budget = MemoryBudget::new(100, Gauge::default());
         let mut stuck = StreamBody::new(stream::pending::<Result<Frame<Bytes>, &'static str>>());
-        let result = gather(&mut stuck, bounds(9), &mut budget.lease()).await;
-        assert_eq!(result.unwrap_err().kind, Kind::BodyTimeout);
+        let result = read_body(&mut stuck, bounds(9), &mut budget.reserve()).await;
+        assert_eq!(result.unwrap_err().kind, RejectionKind::BodyTimeout);
     }
 }

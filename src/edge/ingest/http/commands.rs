@@ -14,10 +14,10 @@
 //! A waiting client holds one of [`listeners_max`] slots, but no body memory, and uses no CPU while idle.
 
 mod config;
+mod device;
 mod json;
-mod send;
+mod operator;
 mod stream;
-mod take;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -32,17 +32,17 @@ use hyper::{Method, Request, Response};
 use percent_encoding::percent_decode_str;
 use tokio::time::Instant;
 
-use super::Shared;
-use super::body::{Bounds, gather};
-use super::browser;
-use super::caller;
+use super::ServerState;
+use super::body::{Bounds, read_body};
+use super::client;
+use super::cross_site;
 use super::events::admit;
-use super::problem::{self, Answer};
+use super::problem::{self, HttpResponse};
 use crate::downlink::commands::command::{check_device, check_id};
-use crate::downlink::commands::{CommandError, NotStored, Refused};
+use crate::downlink::commands::{CommandError, CommandRejection, EventStoreError};
 use crate::ingest::identity::{self, Identity};
-use crate::ingest::refusal::{Kind, Refusal};
-use tidegate_common::security::places;
+use crate::ingest::rejection::{Rejection, RejectionKind};
+use tidegate_common::security::connection_limit;
 use tidegate_config::units::parse_duration;
 use tidegate_storage::journal::{AppendError, JournalError};
 
@@ -70,7 +70,7 @@ pub enum Target<'a> {
 
 impl<'a> Target<'a> {
     /// Parses a URL path, ignoring one trailing slash.
-    pub fn of(path: &'a str) -> Option<Self> {
+    pub fn parse(path: &'a str) -> Option<Self> {
         let rest = path.strip_prefix("/v1/devices/")?;
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         let mut levels = rest.split('/');
@@ -99,20 +99,20 @@ impl<'a> Target<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Fetch commands and configuration, and report results. Allowed for the device itself and for operators.
-    Take,
+    Receive,
     /// Send or cancel commands and configuration. Allowed for operators only.
     Send,
 }
 
 /// The permissions of an identity that the command API checks.
-pub trait Speaker: Sync {
+pub trait CommandAccess: Sync {
     /// Returns `true` if the identity may send commands to devices.
     fn is_operator(&self) -> bool;
     /// Returns `true` if the identity may act on behalf of `device`.
     fn may_speak_for(&self, device: &str) -> bool;
 }
 
-impl Speaker for Identity {
+impl CommandAccess for Identity {
     fn is_operator(&self) -> bool {
         Identity::is_operator(self)
     }
@@ -123,36 +123,45 @@ impl Speaker for Identity {
 }
 
 /// Checks that `who` may perform `action` on `device`. `hint` explains how to get operator access.
-fn authorize(who: &dyn Speaker, device: &str, action: Action, hint: impl Fn() -> String) -> Result<(), Refusal> {
+fn authorize(
+    who: &dyn CommandAccess,
+    device: &str,
+    action: Action,
+    hint: impl Fn() -> String,
+) -> Result<(), Rejection> {
     match action {
         _ if who.is_operator() => Ok(()),
-        Action::Take if who.may_speak_for(device) => Ok(()),
-        Action::Take => Err(Refusal::new(
-            Kind::Forbidden,
-            format!("only device {device:?} itself or an operator may do this; the credentials belong to another device"),
+        Action::Receive if who.may_speak_for(device) => Ok(()),
+        Action::Receive => Err(Rejection::new(
+            RejectionKind::Forbidden,
+            format!(
+                "only device {device:?} itself or an operator may do this; the credentials belong to another device"
+            ),
         )),
-        Action::Send => Err(Refusal::new(Kind::Forbidden, format!("only an operator may do this; {}", hint()))),
+        Action::Send => {
+            Err(Rejection::new(RejectionKind::Forbidden, format!("only an operator may do this; {}", hint())))
+        }
     }
 }
 
-fn denied(device: &str, action: Action) -> identity::Refused<'_> {
+fn denied(device: &str, action: Action) -> identity::DeniedAction<'_> {
     match action {
-        Action::Take => identity::Refused::Subject(device),
-        Action::Send => identity::Refused::Operator(device),
+        Action::Receive => identity::DeniedAction::Subject(device),
+        Action::Send => identity::DeniedAction::Operator(device),
     }
 }
 
 /// Handles a request whose path is a [`Target`]. The returned flag is `true` if part of the body was left unread.
-pub async fn serve(shared: &Arc<Shared>, who: &Identity, request: Request<Incoming>) -> (Answer, bool) {
+pub async fn serve(shared: &Arc<ServerState>, who: &Identity, request: Request<Incoming>) -> (HttpResponse, bool) {
     let (head, mut body) = request.into_parts();
     let answered = answer(shared, who, &head, &mut body).await;
     // `is_end_stream` is never true for a chunked body, but a successful POST or PUT has read it completely.
     let taken = answered.is_ok() && matches!(head.method, Method::POST | Method::PUT);
     let body_left = !taken && !body.is_end_stream();
     let response = answered.unwrap_or_else(|refusal| {
-        shared.counters.refused(refusal.kind);
-        tracing::debug!(path = head.uri.path(), status = refusal.kind.facts().status, %refusal, "rejected a request");
-        let mut response = problem::answer(&refusal);
+        shared.counters.count_rejection(refusal.kind);
+        tracing::debug!(path = head.uri.path(), status = refusal.kind.info().status, %refusal, "rejected a request");
+        let mut response = problem::respond(&refusal);
         if let Some(accepted) = response.headers_mut().get_mut("accept-post") {
             *accepted = HeaderValue::from_static("application/json");
         }
@@ -161,30 +170,35 @@ pub async fn serve(shared: &Arc<Shared>, who: &Identity, request: Request<Incomi
     (response, body_left)
 }
 
-async fn answer(shared: &Arc<Shared>, who: &Identity, head: &Parts, body: &mut Incoming) -> Result<Answer, Refusal> {
-    let Some(target) = Target::of(head.uri.path()) else {
-        return Err(Refusal::new(Kind::NotFound, "there is no resource at this path"));
+async fn answer(
+    shared: &Arc<ServerState>,
+    who: &Identity,
+    head: &Parts,
+    body: &mut Incoming,
+) -> Result<HttpResponse, Rejection> {
+    let Some(target) = Target::parse(head.uri.path()) else {
+        return Err(Rejection::new(RejectionKind::NotFound, "there is no resource at this path"));
     };
     let (Target::All(device) | Target::One(device, _) | Target::Result(device, _) | Target::Config(device)) = target;
     let device = &*decode(device)?;
     let action = match (&head.method, target) {
-        (&Method::GET, _) | (&Method::POST, Target::Result(..)) => Action::Take,
+        (&Method::GET, _) | (&Method::POST, Target::Result(..)) => Action::Receive,
         _ => Action::Send,
     };
-    check_device(device).map_err(|e| Refusal::new(Kind::BadRequest, e))?;
+    check_device(device).map_err(|e| Rejection::new(RejectionKind::BadRequest, e))?;
     // Authorize first, so that the response does not reveal which commands exist.
     if head.method != Method::GET {
-        browser::check(&head.headers)?;
+        cross_site::check(&head.headers)?;
     }
-    let gate = &shared.gateway.gate;
+    let gate = &shared.gateway.authenticator;
     authorize(who, device, action, || gate.operator_hint())
-        .inspect_err(|_| gate.refused(who, &denied(device, action)))?;
+        .inspect_err(|_| gate.record_denied_action(who, &denied(device, action)))?;
     let response = match (&head.method, target) {
-        (&Method::GET, Target::All(_)) => return take::all(shared, who, device, head).await,
-        (&Method::POST, Target::All(_)) => send::post(shared, who, device, head, body).await?,
-        (&Method::GET, Target::One(_, id)) => take::one(shared, who, device, &id_of(id)?, head).await?,
-        (&Method::DELETE, Target::One(_, id)) => send::cancel(shared, device, &id_of(id)?).await?,
-        (&Method::POST, Target::Result(_, id)) => take::result(shared, who, device, &id_of(id)?, body).await?,
+        (&Method::GET, Target::All(_)) => return device::all(shared, who, device, head).await,
+        (&Method::POST, Target::All(_)) => operator::post(shared, who, device, head, body).await?,
+        (&Method::GET, Target::One(_, id)) => device::one(shared, who, device, &id_of(id)?, head).await?,
+        (&Method::DELETE, Target::One(_, id)) => operator::cancel(shared, device, &id_of(id)?).await?,
+        (&Method::POST, Target::Result(_, id)) => device::result(shared, who, device, &id_of(id)?, body).await?,
         (&Method::GET, Target::Config(_)) => config::get(shared, who, device, head).await?,
         (&Method::PUT, Target::Config(_)) => config::put(shared, who, device, head, body).await?,
         (&Method::DELETE, Target::Config(_)) => config::delete(shared, device, head).await?,
@@ -193,28 +207,33 @@ async fn answer(shared: &Arc<Shared>, who: &Identity, head: &Parts, body: &mut I
     Ok(whole(response))
 }
 
-fn whole(response: Response<Full<Bytes>>) -> Answer {
+fn whole(response: Response<Full<Bytes>>) -> HttpResponse {
     response.map(Either::Left)
 }
 
-fn decode(encoded: &str) -> Result<Cow<'_, str>, Refusal> {
+fn decode(encoded: &str) -> Result<Cow<'_, str>, Rejection> {
     percent_decode_str(encoded)
         .decode_utf8()
-        .map_err(|_| Refusal::new(Kind::BadRequest, "the path is not UTF-8 once percent-decoded"))
+        .map_err(|_| Rejection::new(RejectionKind::BadRequest, "the path is not UTF-8 once percent-decoded"))
 }
 
-fn id_of(encoded: &str) -> Result<Cow<'_, str>, Refusal> {
+fn id_of(encoded: &str) -> Result<Cow<'_, str>, Rejection> {
     let id = decode(encoded)?;
-    check_id(&id).map_err(|e| Refusal::new(Kind::BadRequest, e))?;
+    check_id(&id).map_err(|e| Rejection::new(RejectionKind::BadRequest, e))?;
     Ok(id)
 }
 
 /// Reads a body of at most `bytes_max` bytes and charges it to the quota. Compression is not supported, because these
 /// bodies are small.
-async fn body_of(shared: &Shared, who: &Identity, body: &mut Incoming, bytes_max: u64) -> Result<Bytes, Refusal> {
-    let mut lease = shared.budget.lease_of(&who.sender());
-    let bounds = Bounds { max_bytes: bytes_max, timeout: shared.gateway.http.now().body_timeout };
-    let body = gather(body, bounds, &mut lease).await?;
+async fn body_of(
+    shared: &ServerState,
+    who: &Identity,
+    body: &mut Incoming,
+    bytes_max: u64,
+) -> Result<Bytes, Rejection> {
+    let mut lease = shared.budget.reserve_for(&who.sender());
+    let bounds = Bounds { max_bytes: bytes_max, timeout: shared.gateway.http.current().body_timeout };
+    let body = read_body(body, bounds, &mut lease).await?;
     // A device's result counts as an event. Operators are exempt, so that they get through when devices have used up
     // the quota.
     let events = usize::from(!who.is_operator());
@@ -223,89 +242,93 @@ async fn body_of(shared: &Shared, who: &Identity, body: &mut Incoming, bytes_max
 }
 
 /// Returns the values of the query parameters in `names`. Rejects unknown, empty and duplicate parameters.
-fn query<const N: usize>(head: &Parts, names: [&str; N]) -> Result<[Option<String>; N], Refusal> {
+fn query<const N: usize>(head: &Parts, names: [&str; N]) -> Result<[Option<String>; N], Rejection> {
     let mut found = [const { None }; N];
     for pair in head.uri.query().unwrap_or_default().split('&').filter(|p| !p.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let Some(slot) = names.iter().position(|n| *n == name).and_then(|i| found.get_mut(i)) else {
             let known = if N == 0 { "none".to_owned() } else { names.join(", ") };
             let detail = format!("unknown query parameter {name:?}; supported parameters: {known}");
-            return Err(Refusal::new(Kind::BadRequest, detail));
+            return Err(Rejection::new(RejectionKind::BadRequest, detail));
         };
         let value = decode(value)?.into_owned();
         if value.is_empty() || slot.replace(value).is_some() {
-            return Err(Refusal::new(Kind::BadRequest, format!("query parameter {name:?} is empty or given twice")));
+            return Err(Rejection::new(
+                RejectionKind::BadRequest,
+                format!("query parameter {name:?} is empty or given twice"),
+            ));
         }
     }
     Ok(found)
 }
 
 /// Parses `?wait=` and caps it at `commands.max_wait`.
-fn wait_of(shared: &Shared, wait: Option<&str>) -> Result<Duration, Refusal> {
+fn wait_of(shared: &ServerState, wait: Option<&str>) -> Result<Duration, Rejection> {
     let Some(text) = wait else { return Ok(Duration::ZERO) };
-    let wait = parse_duration(text).map_err(|e| Refusal::new(Kind::BadRequest, format!("invalid wait parameter: {e}")))?;
+    let wait = parse_duration(text)
+        .map_err(|e| Rejection::new(RejectionKind::BadRequest, format!("invalid wait parameter: {e}")))?;
     Ok(wait.min(shared.gateway.commands.wait_max()))
 }
 
 /// A slot for one long poll or event stream, released when dropped.
-struct Place {
-    _place: places::Place,
-    shown: prometheus_client::metrics::gauge::Gauge,
+struct ListenerPermit {
+    _permit: connection_limit::ConnectionPermit,
+    gauge: prometheus_client::metrics::gauge::Gauge,
 }
 
-impl Place {
-    fn take(shared: &Shared, who: &Identity) -> Result<Self, Refusal> {
+impl ListenerPermit {
+    fn acquire(shared: &ServerState, who: &Identity) -> Result<Self, Rejection> {
         let listeners = &shared.listeners;
-        let place = listeners.try_free().and_then(|free| listeners.give(free, who.peer())).ok_or_else(|| {
-            Refusal::new(
-                Kind::TooManyListeners,
+        let place = listeners.try_acquire().and_then(|free| listeners.assign(free, who.peer())).ok_or_else(|| {
+            Rejection::new(
+                RejectionKind::TooManyListeners,
                 format!(
                     "too many devices are waiting for commands, the limit is {} in total and three quarters of that \
                      per address; raise http.max_connections, or poll without ?wait=",
-                    listeners_max(shared.gateway.http.now().max_connections)
+                    listeners_max(shared.gateway.http.current().max_connections)
                 ),
             )
         })?;
-        let shown = shared.counters.listeners_open.clone();
-        shown.inc();
-        Ok(Self { _place: place, shown })
+        let gauge = shared.counters.listeners_open.clone();
+        gauge.inc();
+        Ok(Self { _permit: place, gauge })
     }
 }
 
-impl Drop for Place {
+impl Drop for ListenerPermit {
     fn drop(&mut self) {
-        self.shown.dec();
+        self.gauge.dec();
     }
 }
 
 /// Calls `look` after every change until it returns a value, `wait` elapses or the gateway stops. Fails if the identity
 /// is revoked meanwhile.
-async fn patiently<T, F: Future<Output = Result<Option<T>, CommandError>>>(
-    shared: &Shared,
+async fn long_poll<T, F: Future<Output = Result<Option<T>, CommandError>>>(
+    shared: &ServerState,
     who: &Identity,
     device: &str,
     wait: Duration,
     look: impl Fn() -> F,
-) -> Result<Option<T>, Refusal> {
+) -> Result<Option<T>, Rejection> {
     if wait.is_zero() {
-        return in_time(look()).await;
+        return with_commit_timeout(look()).await;
     }
-    let _place = Place::take(shared, who)?;
+    let _place = ListenerPermit::acquire(shared, who)?;
     let mut watch = shared.gateway.commands.subscribe(device);
     // Use a child token, because with the shared token every wake-up of every connection would take the same lock.
     let stopping = shared.stopping.child_token();
     let end = Instant::now() + wait;
     loop {
-        let found = in_time(look()).await?;
+        let found = with_commit_timeout(look()).await?;
         if who.is_revoked() {
-            return Err(caller::revoked());
+            return Err(client::revoked());
         }
         if found.is_some() {
             return Ok(found);
         }
         tokio::select! {
             biased;
-            () = who.revoked().cancelled() => return Err(caller::revoked()),
+            () = who.revoked().cancelled() => return Err(client::revoked()),
             () = stopping.cancelled() => return Ok(None),
             () = tokio::time::sleep_until(end) => return Ok(None),
             () = watch.changed() => {}
@@ -314,35 +337,35 @@ async fn patiently<T, F: Future<Output = Result<Option<T>, CommandError>>>(
 }
 
 /// Runs a disk operation, and fails if it takes longer than [`COMMIT_TIMEOUT`].
-async fn in_time<T>(work: impl Future<Output = Result<T, CommandError>>) -> Result<T, Refusal> {
+async fn with_commit_timeout<T>(work: impl Future<Output = Result<T, CommandError>>) -> Result<T, Rejection> {
     match tokio::time::timeout(COMMIT_TIMEOUT, work).await {
-        Ok(result) => result.map_err(|e| refusal(&e)),
-        Err(_) => Err(Refusal::new(
-            Kind::DiskSlow,
+        Ok(result) => result.map_err(|e| rejection(&e)),
+        Err(_) => Err(Rejection::new(
+            RejectionKind::DiskSlow,
             format!("the disk write did not finish within {} s; retry the request", COMMIT_TIMEOUT.as_secs()),
         )),
     }
 }
 
-fn refusal(e: &CommandError) -> Refusal {
+fn rejection(e: &CommandError) -> Rejection {
     let kind = match e {
-        CommandError::Refused(Refused::Conflict { .. }) => Kind::IdConflict,
-        CommandError::Refused(Refused::DeviceFull { .. }) => Kind::TooManyCommands,
-        CommandError::Refused(Refused::Full { .. }) => Kind::CommandsFull,
-        CommandError::Refused(Refused::TooLarge { .. }) => Kind::CommandTooLarge,
+        CommandError::Rejected(CommandRejection::Conflict { .. }) => RejectionKind::IdConflict,
+        CommandError::Rejected(CommandRejection::DeviceFull { .. }) => RejectionKind::TooManyCommands,
+        CommandError::Rejected(CommandRejection::Full { .. }) => RejectionKind::CommandsFull,
+        CommandError::Rejected(CommandRejection::TooLarge { .. }) => RejectionKind::CommandTooLarge,
         CommandError::Unwritten(AppendError::Closed)
         | CommandError::NotDurable(JournalError::Closed)
-        | CommandError::NotStored(NotStored::Closed(_)) => Kind::ShuttingDown,
-        CommandError::NotStored(NotStored::Full(_)) => Kind::OutboxFull,
-        CommandError::NotStored(NotStored::Busy(_)) => Kind::Busy,
-        CommandError::NotStored(NotStored::TooLarge(_)) => Kind::EventTooLarge,
-        CommandError::Unwritten(_) | CommandError::NotDurable(_) | CommandError::NotStored(NotStored::Disk(_)) => {
-            Kind::DiskFailed
-        }
-        CommandError::Unknown { .. } => Kind::NotFound,
-        CommandError::Changed { .. } => Kind::PreconditionFailed,
+        | CommandError::NotStored(EventStoreError::Closed(_)) => RejectionKind::ShuttingDown,
+        CommandError::NotStored(EventStoreError::Full(_)) => RejectionKind::OutboxFull,
+        CommandError::NotStored(EventStoreError::Busy(_)) => RejectionKind::Busy,
+        CommandError::NotStored(EventStoreError::TooLarge(_)) => RejectionKind::EventTooLarge,
+        CommandError::Unwritten(_)
+        | CommandError::NotDurable(_)
+        | CommandError::NotStored(EventStoreError::Disk(_)) => RejectionKind::DiskFailed,
+        CommandError::Unknown { .. } => RejectionKind::NotFound,
+        CommandError::Changed { .. } => RejectionKind::PreconditionFailed,
     };
-    Refusal::new(kind, e.to_string())
+    Rejection::new(kind, e.to_string())
 }
 
 #[cfg(test)]
@@ -351,11 +374,11 @@ mod tests {
 
     #[test]
     fn paths_are_read_strictly() {
-        assert_eq!(Target::of("/v1/devices/a%2Fb/commands"), Some(Target::All("a%2Fb")));
-        assert_eq!(Target::of("/v1/devices/d/commands/"), Some(Target::All("d")));
-        assert_eq!(Target::of("/v1/devices/d/commands/1"), Some(Target::One("d", "1")));
-        assert_eq!(Target::of("/v1/devices/d/commands/1/result"), Some(Target::Result("d", "1")));
-        assert_eq!(Target::of("/v1/devices/d/config"), Some(Target::Config("d")));
+        assert_eq!(Target::parse("/v1/devices/a%2Fb/commands"), Some(Target::All("a%2Fb")));
+        assert_eq!(Target::parse("/v1/devices/d/commands/"), Some(Target::All("d")));
+        assert_eq!(Target::parse("/v1/devices/d/commands/1"), Some(Target::One("d", "1")));
+        assert_eq!(Target::parse("/v1/devices/d/commands/1/result"), Some(Target::Result("d", "1")));
+        assert_eq!(Target::parse("/v1/devices/d/config"), Some(Target::Config("d")));
         for other in [
             "/v1/devices//commands",
             "/v1/devices/d/command",
@@ -367,13 +390,13 @@ mod tests {
             "/v1/devices/d",
             "/",
         ] {
-            assert_eq!(Target::of(other), None, "{other}");
+            assert_eq!(Target::parse(other), None, "{other}");
         }
     }
 
     struct Device(&'static str);
 
-    impl Speaker for Device {
+    impl CommandAccess for Device {
         fn is_operator(&self) -> bool {
             false
         }
@@ -385,7 +408,7 @@ mod tests {
 
     struct Operator;
 
-    impl Speaker for Operator {
+    impl CommandAccess for Operator {
         fn is_operator(&self) -> bool {
             true
         }
@@ -397,10 +420,10 @@ mod tests {
 
     #[test]
     fn a_device_takes_its_own_and_sends_nothing() {
-        let ask = |who: &dyn Speaker, device, action| authorize(who, device, action, String::new);
-        assert_eq!(ask(&Device("d"), "d", Action::Take), Ok(()));
-        assert_eq!(ask(&Device("d"), "e", Action::Take).unwrap_err().kind, Kind::Forbidden);
-        assert_eq!(ask(&Device("d"), "d", Action::Send).unwrap_err().kind, Kind::Forbidden);
+        let ask = |who: &dyn CommandAccess, device, action| authorize(who, device, action, String::new);
+        assert_eq!(ask(&Device("d"), "d", Action::Receive), Ok(()));
+        assert_eq!(ask(&Device("d"), "e", Action::Receive).unwrap_err().kind, RejectionKind::Forbidden);
+        assert_eq!(ask(&Device("d"), "d", Action::Send).unwrap_err().kind, RejectionKind::Forbidden);
         assert_eq!(ask(&Operator, "d", Action::Send), Ok(()));
     }
 

@@ -19,14 +19,14 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either;
 
-use super::caller::Caller;
+use super::client::ClientAuth;
 use super::commands;
 use super::dapr;
 use super::events::{self, Target};
-use super::problem::{self, Answer, AnswerBody};
-use super::stream::Guarded;
-use super::{Shared, pages};
-use crate::ingest::refusal::Refusal;
+use super::problem::{self, HttpResponse, ResponseBody};
+use super::stall_guard::StallGuard;
+use super::{ServerState, admin};
+use crate::ingest::rejection::Rejection;
 use tidegate_common::security::server::ServerTls;
 
 /// Time for a connection to finish its request during shutdown. A commit takes milliseconds. A body that is still
@@ -45,19 +45,19 @@ type Stream = either::Either<TcpStream, Box<TlsStream<TcpStream>>>;
 /// Serves HTTP on accepted TCP streams. Cheap to clone.
 #[derive(Clone)]
 pub struct Server {
-    shared: Arc<Shared>,
+    shared: Arc<ServerState>,
     http: http1::Builder,
-    pages: pages::Pages,
+    pages: admin::AdminRoutes,
 }
 
 impl Server {
-    pub fn new(shared: Arc<Shared>) -> Self {
+    pub fn new(shared: Arc<ServerState>) -> Self {
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new())
             .max_buf_size(BUFFER_BYTES_MAX)
             // A client may close its write half after the request and still expect the response.
             .half_close(true);
-        let pages = pages::pages(&shared);
+        let pages = admin::routes(&shared);
         Self { shared, http, pages }
     }
 
@@ -69,22 +69,22 @@ impl Server {
         tls: Option<ServerTls>,
     ) -> impl Future<Output = ()> + Send + 'static {
         match tls {
-            None => future::Either::Left(self.serve(Stream::Left(stream), Caller::new(peer, None), peer)),
-            Some(tls) => future::Either::Right(self.clone().shake_hands(stream, peer, tls)),
+            None => future::Either::Left(self.serve(Stream::Left(stream), ClientAuth::new(peer, None), peer)),
+            Some(tls) => future::Either::Right(self.clone().serve_tls(stream, peer, tls)),
         }
     }
 
-    async fn shake_hands(self, stream: TcpStream, peer: SocketAddr, tls: ServerTls) {
+    async fn serve_tls(self, stream: TcpStream, peer: SocketAddr, tls: ServerTls) {
         let stopping = self.shared.stopping.child_token();
         let accepted = tokio::select! {
-            accepted = tls.accept(stream, self.shared.gateway.http.now().header_timeout) => accepted,
+            accepted = tls.accept(stream, self.shared.gateway.http.current().header_timeout) => accepted,
             () = stopping.cancelled() => return,
         };
         match accepted {
             // Boxed, so that the TLS state does not enlarge the future of a plain connection.
             Ok((stream, certificate)) => {
                 let stream = Stream::Right(Box::new(stream));
-                Box::pin(self.serve(stream, Caller::new(peer, certificate), peer)).await;
+                Box::pin(self.serve(stream, ClientAuth::new(peer, certificate), peer)).await;
             }
             Err(reason) => {
                 self.shared.counters.tls_failed.inc();
@@ -96,25 +96,27 @@ impl Server {
     fn serve(
         &self,
         stream: Stream,
-        caller: Caller,
+        caller: ClientAuth,
         peer: SocketAddr,
     ) -> impl Future<Output = ()> + Send + use<> + 'static {
         let unread = Arc::new(AtomicBool::new(false));
-        let io = TokioIo::new(Guarded::new(stream, unread.clone()));
+        let io = TokioIo::new(StallGuard::new(stream, unread.clone()));
         let (shared, pages) = (self.shared.clone(), self.pages.clone());
         let caller = Arc::new(caller);
-        let open = Open::new(&shared);
+        let open = OpenConnectionCount::new(&shared);
         // Use a child token, because with the shared token every request of every connection would take the same lock.
         let stopping = shared.stopping.child_token();
         let mut http = self.http.clone();
         // This timer starts as soon as hyper waits for a request head, so it also closes idle connections. It is 25%
         // longer than configured: otherwise a client that sends at exactly that interval would write into a closing
         // connection and lose the request (RFC 9112 §9.5).
-        let timeout = self.shared.gateway.http.now().header_timeout;
+        let timeout = self.shared.gateway.http.current().header_timeout;
         http.header_read_timeout(timeout + timeout / 4);
         let connection = http.serve_connection(
             io,
-            service_fn(move |request| answer(shared.clone(), caller.clone(), pages.clone(), unread.clone(), request)),
+            service_fn(move |request| {
+                handle_request(shared.clone(), caller.clone(), pages.clone(), unread.clone(), request)
+            }),
         );
         async move {
             let _open = open;
@@ -138,39 +140,39 @@ impl Server {
     }
 }
 
-async fn answer(
-    shared: Arc<Shared>,
-    caller: Arc<Caller>,
-    pages: pages::Pages,
+async fn handle_request(
+    shared: Arc<ServerState>,
+    caller: Arc<ClientAuth>,
+    pages: admin::AdminRoutes,
     unread: Arc<AtomicBool>,
     request: Request<Incoming>,
-) -> Result<Answer, Infallible> {
+) -> Result<HttpResponse, Infallible> {
     // Event POSTs bypass warp, but not for speed: `benches/http_ingest.rs` shows that warp's routing costs nothing
     // beyond noise (8.9 to 9.1 us of CPU per request against 8.5 to 9.6 without it). The reason is that warp exposes
     // the body as an opaque stream, and a rejection must know whether part of the body is still unread.
-    let (mut response, body_left) = if Target::wanted(&request) {
+    let (mut response, body_left) = if Target::matches(&request) {
         let (response, body_left) = events::post(&shared, &caller, request).await;
         (response.map(Either::Left), body_left)
-    } else if commands::Target::of(request.uri().path()).is_some() {
-        match caller.identify(&shared.gateway.gate, request.headers()).await {
+    } else if commands::Target::parse(request.uri().path()).is_some() {
+        match caller.authenticate(&shared.gateway.authenticator, request.headers()).await {
             Ok(identity) => commands::serve(&shared, &identity, request).await,
             Err(refusal) => {
-                shared.counters.refused(refusal.kind);
-                (problem::answer(&refusal).map(Either::Left), !request.body().is_end_stream())
+                shared.counters.count_rejection(refusal.kind);
+                (problem::respond(&refusal).map(Either::Left), !request.body().is_end_stream())
             }
         }
-    } else if dapr::wanted(request.uri().path()) {
+    } else if dapr::is_dapr_path(request.uri().path()) {
         dapr::serve(&shared, &caller, request).await
     } else {
         let has_body = !request.body().is_end_stream();
-        match admitted(&shared, &caller, &request).await {
+        match authorize_admin(&shared, &caller, &request).await {
             Ok(()) => {
                 let Ok(response) = pages.call(request).await;
                 (response.map(|body| Either::Right(body.map_err(Into::into).boxed_unsync())), has_body)
             }
             Err(refusal) => {
-                shared.counters.refused(refusal.kind);
-                (problem::answer(&refusal).map(Either::Left), has_body)
+                shared.counters.count_rejection(refusal.kind);
+                (problem::respond(&refusal).map(Either::Left), has_body)
             }
         }
     };
@@ -178,7 +180,7 @@ async fn answer(
         unread.store(true, Ordering::Relaxed);
         close(&mut response);
     }
-    shared.counters.answered(response.status());
+    shared.counters.count_response(response.status());
     Ok(response)
 }
 
@@ -186,39 +188,43 @@ async fn answer(
 /// agent.
 ///
 /// Liveness, readiness and the static files of the status page are public.
-const FOR_OPERATORS: [&str; 4] = ["/metrics", "/v1/status", "/v1/status/history", "/v1/devices"];
+const OPERATOR_PATHS: [&str; 4] = ["/metrics", "/v1/status", "/v1/status/history", "/v1/devices"];
 
 /// Requires operator access if the request is for one of the [`OPERATOR_PATHS`].
-async fn admitted(shared: &Shared, caller: &Caller, request: &Request<Incoming>) -> Result<(), Refusal> {
-    match for_operators(request.uri().path()) {
-        Some(page) => caller.operates(&shared.gateway.gate, request.headers(), page).await,
+async fn authorize_admin(
+    shared: &ServerState,
+    caller: &ClientAuth,
+    request: &Request<Incoming>,
+) -> Result<(), Rejection> {
+    match operator_path(request.uri().path()) {
+        Some(page) => caller.require_operator(&shared.gateway.authenticator, request.headers(), page).await,
         None => Ok(()),
     }
 }
 
 /// Looks up `path` in [`OPERATOR_PATHS`], ignoring one trailing slash as warp does.
-fn for_operators(path: &str) -> Option<&'static str> {
+fn operator_path(path: &str) -> Option<&'static str> {
     let path = path.strip_suffix('/').unwrap_or(path);
-    FOR_OPERATORS.into_iter().find(|page| *page == path)
+    OPERATOR_PATHS.into_iter().find(|page| *page == path)
 }
 
 /// Sets `Connection: close`, because an unread part of the body would be parsed as the next request.
-fn close(response: &mut Response<AnswerBody>) {
+fn close(response: &mut Response<ResponseBody>) {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
 }
 
 /// Keeps a connection counted in the open connections gauge until dropped.
-struct Open(Arc<Shared>);
+struct OpenConnectionCount(Arc<ServerState>);
 
-impl Open {
-    fn new(shared: &Arc<Shared>) -> Self {
+impl OpenConnectionCount {
+    fn new(shared: &Arc<ServerState>) -> Self {
         shared.counters.connections.inc();
         shared.counters.connections_open.inc();
         Self(shared.clone())
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenConnectionCount {
     fn drop(&mut self) {
         self.0.counters.connections_open.dec();
     }
@@ -233,10 +239,10 @@ mod tests {
         for path in
             ["/v1/status", "/v1/status/", "/v1/status/history", "/v1/status/history/", "/v1/devices", "/metrics"]
         {
-            assert!(for_operators(path).is_some(), "{path}");
+            assert!(operator_path(path).is_some(), "{path}");
         }
         for path in ["/", "/console/edge.js", "/healthz", "/readyz"] {
-            assert_eq!(for_operators(path), None);
+            assert_eq!(operator_path(path), None);
         }
     }
 }

@@ -8,19 +8,19 @@ use hyper::{Method, StatusCode};
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
-use super::pages::{Page, json};
-use super::{Shared, problem};
-use crate::ingest::heard::Device;
-use crate::ingest::refusal::{Kind, Refusal};
+use super::admin::{Page, json};
+use super::{ServerState, problem};
+use crate::ingest::device_activity::Device;
+use crate::ingest::rejection::{Rejection, RejectionKind};
 
 /// Maximum number of devices in one response. The `name` filter finds the others.
-const SHOWN_MAX: usize = 500;
+const LISTED_MAX: usize = 500;
 
 /// Maximum number of MQTT sessions to inspect, because the broker is locked meanwhile.
 const CLIENTS_MAX: usize = 20_000;
 
 #[derive(Debug, Default, Serialize)]
-struct Known {
+struct DeviceView {
     name: String,
     /// Number of events received since startup.
     events: u64,
@@ -41,27 +41,27 @@ struct Mqtt {
 }
 
 #[derive(Debug, Serialize)]
-struct Answer {
+struct DeviceList {
     /// The matching devices, most recently seen first.
-    devices: Vec<Known>,
+    devices: Vec<DeviceView>,
     /// Number of matching devices beyond the response limit.
     left_out: usize,
     /// Whether the activity table overflowed, so that the least recently seen devices may be missing.
     forgotten: bool,
 }
 
-pub fn answer(shared: &Shared, method: &Method, query: &str) -> Page {
+pub fn respond(shared: &ServerState, method: &Method, query: &str) -> Page {
     if ![Method::GET, Method::HEAD].contains(method) {
         return problem::method_not_allowed("GET, HEAD");
     }
-    match part_of_name(query) {
+    match name_filter(query) {
         Ok(part) => json(StatusCode::OK, &list(shared, &part)),
-        Err(refusal) => problem::answer(&refusal),
+        Err(refusal) => problem::respond(&refusal),
     }
 }
 
-fn part_of_name(query: &str) -> Result<String, Refusal> {
-    let refuse = |detail: &'static str| Err(Refusal::new(Kind::BadRequest, detail));
+fn name_filter(query: &str) -> Result<String, Rejection> {
+    let refuse = |detail: &'static str| Err(Rejection::new(RejectionKind::BadRequest, detail));
     match query.split_once('=') {
         None if query.is_empty() => Ok(String::new()),
         Some(("name", part)) if !part.contains('&') => {
@@ -74,17 +74,18 @@ fn part_of_name(query: &str) -> Result<String, Refusal> {
     }
 }
 
-fn list(shared: &Shared, part: &str) -> Answer {
+fn list(shared: &ServerState, part: &str) -> DeviceList {
     let gateway = &shared.gateway;
-    let heard = gateway.router.heard();
+    let heard = gateway.router.device_activity();
     let fits = |name: &str| part.is_empty() || name.to_lowercase().contains(part);
-    let mut all: BTreeMap<String, Known> = BTreeMap::new();
+    let mut all: BTreeMap<String, DeviceView> = BTreeMap::new();
     for Device { name, events, ago } in heard.all().into_iter().filter(|device| fits(&device.name)) {
-        let known = Known { name: name.clone(), events, seconds_ago: Some(ago.as_secs()), ..Known::default() };
+        let known =
+            DeviceView { name: name.clone(), events, seconds_ago: Some(ago.as_secs()), ..DeviceView::default() };
         all.insert(name, known);
     }
-    let named = |name: &str| Known { name: name.to_owned(), ..Known::default() };
-    gateway.gate.each_listed(|name, is_operator, disabled| {
+    let named = |name: &str| DeviceView { name: name.to_owned(), ..DeviceView::default() };
+    gateway.authenticator.for_each_device(|name, is_operator, disabled| {
         if fits(name) {
             let known = all.entry(name.to_owned()).or_insert_with(|| named(name));
             (known.role, known.disabled) = (Some(if is_operator { "operator" } else { "device" }), disabled);
@@ -96,10 +97,10 @@ fn list(shared: &Shared, part: &str) -> Answer {
         let mqtt = known.mqtt.get_or_insert_default();
         (mqtt.connected, mqtt.queued) = (mqtt.connected | client.connected, mqtt.queued + client.queued);
     }
-    let mut devices: Vec<Known> = all.into_values().collect();
+    let mut devices: Vec<DeviceView> = all.into_values().collect();
     // The sort is stable, so devices without events stay ordered by name.
     devices.sort_by_key(|known| Reverse(known.seconds_ago.map(Reverse)));
-    let left_out = devices.len().saturating_sub(SHOWN_MAX);
-    devices.truncate(SHOWN_MAX);
-    Answer { devices, left_out, forgotten: heard.is_cut() }
+    let left_out = devices.len().saturating_sub(LISTED_MAX);
+    devices.truncate(LISTED_MAX);
+    DeviceList { devices, left_out, forgotten: heard.is_truncated() }
 }

@@ -10,19 +10,19 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 use percent_encoding::percent_decode_str;
 
-use super::Shared;
-use super::body::{Bounds, gather, memory_full};
-use super::budget::Lease;
-use super::caller::{self, Caller};
+use super::ServerState;
+use super::body::{Bounds, memory_full, read_body};
+use super::client::{self, ClientAuth};
 use super::inflate::{self, Encoding};
+use super::memory_budget::MemoryReservation;
 use super::problem;
-use crate::ingest::decode::{self, Context, Decoded, Format, Places};
-use crate::ingest::identity::{Identity, Refused};
-use crate::ingest::refusal::{Kind, Refusal};
+use crate::ingest::decode::{self, Context, Decoded, Format, ItemPositions};
+use crate::ingest::identity::{DeniedAction, Identity};
+use crate::ingest::rejection::{Rejection, RejectionKind};
 use crate::ingest::trace;
 use tidegate_common::event::trace::TraceContext;
 use tidegate_common::event::{Event, Timestamp, record};
-use tidegate_storage::outbox::{AppendError, Durable, Writer};
+use tidegate_storage::outbox::{AppendError, AppendReceipt, OutboxWriter};
 
 /// Maximum time to wait for the disk before the request fails. Most clients have timed out by then. Events that reached
 /// the outbox stay there.
@@ -53,7 +53,7 @@ pub enum Target<'a> {
 
 impl<'a> Target<'a> {
     /// Parses a URL path, ignoring one trailing slash as warp does.
-    pub fn of(path: &'a str) -> Option<Self> {
+    pub fn parse(path: &'a str) -> Option<Self> {
         let rest = path.strip_prefix("/v1/")?;
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         if rest == "events" {
@@ -64,22 +64,26 @@ impl<'a> Target<'a> {
     }
 
     /// Returns `true` if `request` is a POST to one of the event endpoints.
-    pub fn wanted(request: &Request<Incoming>) -> bool {
-        request.method() == Method::POST && Target::of(request.uri().path()).is_some()
+    pub fn matches(request: &Request<Incoming>) -> bool {
+        request.method() == Method::POST && Target::parse(request.uri().path()).is_some()
     }
 }
 
 /// The outbox's receipt for a request's events, and the lane that stored them.
-pub(super) struct Receipt {
-    durable: Durable,
-    writer: Writer,
+pub(super) struct LaneReceipt {
+    durable: AppendReceipt,
+    writer: OutboxWriter,
 }
 
 /// Handles a POST of events. The returned flag is `true` if part of the body was left unread.
-pub async fn post(shared: &Shared, caller: &Caller, request: Request<Incoming>) -> (Response<Full<Bytes>>, bool) {
+pub async fn post(
+    shared: &ServerState,
+    caller: &ClientAuth,
+    request: Request<Incoming>,
+) -> (Response<Full<Bytes>>, bool) {
     let begun = Instant::now();
     let (head, mut body) = request.into_parts();
-    let taken = take(shared, caller, &head, &mut body).await;
+    let taken = read_request(shared, caller, &head, &mut body).await;
     // `is_end_stream` is never true for a chunked body, so it cannot decide this alone.
     let body_left = taken.is_err() && !body.is_end_stream();
     let stored = match taken {
@@ -89,13 +93,13 @@ pub async fn post(shared: &Shared, caller: &Caller, request: Request<Incoming>) 
     let response = match stored {
         Ok(receipt) => accepted(&receipt),
         Err(refusal) => {
-            shared.counters.refused(refusal.kind);
-            let facts = refusal.kind.facts();
+            shared.counters.count_rejection(refusal.kind);
+            let facts = refusal.kind.info();
             if facts.status == StatusCode::PAYLOAD_TOO_LARGE.as_u16() {
-                shared.gateway.gate.turned_away(facts.slug);
+                shared.gateway.authenticator.count_denied(facts.slug);
             }
-            tracing::debug!(path = head.uri.path(), status = refusal.kind.facts().status, %refusal, "rejected a request");
-            problem::answer(&refusal)
+            tracing::debug!(path = head.uri.path(), status = refusal.kind.info().status, %refusal, "rejected a request");
+            problem::respond(&refusal)
         }
     };
     shared.counters.duration.observe(begun.elapsed().as_secs_f64());
@@ -103,48 +107,53 @@ pub async fn post(shared: &Shared, caller: &Caller, request: Request<Incoming>) 
 }
 
 /// Authenticates the client and validates the headers, then reads the body.
-async fn take(shared: &Shared, caller: &Caller, head: &Parts, body: &mut Incoming) -> Result<Work, Refusal> {
-    let http = shared.gateway.http.now();
-    let identity = caller.identify(&shared.gateway.gate, &head.headers).await?;
-    let encoding = Encoding::of(&head.headers)?;
-    let format = Format::of(&head.headers)?;
+async fn read_request(
+    shared: &ServerState,
+    caller: &ClientAuth,
+    head: &Parts,
+    body: &mut Incoming,
+) -> Result<DecodeJob, Rejection> {
+    let http = shared.gateway.http.current();
+    let identity = caller.authenticate(&shared.gateway.authenticator, &head.headers).await?;
+    let encoding = Encoding::from_headers(&head.headers)?;
+    let format = Format::from_headers(&head.headers)?;
     let context = context(shared, &identity, head)?;
-    let mut lease = shared.budget.lease_of(&identity.sender());
+    let mut lease = shared.budget.reserve_for(&identity.sender());
     let bounds = Bounds { max_bytes: http.max_body, timeout: http.body_timeout };
-    let raw = gather(body, bounds, &mut lease).await?;
-    let trace = trace::of_headers(&head.headers);
-    Ok(Work { raw, encoding, format, context, identity, lease, max_inflated: http.max_inflated, trace })
+    let raw = read_body(body, bounds, &mut lease).await?;
+    let trace = trace::from_headers(&head.headers);
+    Ok(DecodeJob { raw, encoding, format, context, identity, lease, max_inflated: http.max_inflated, trace })
 }
 
 /// Decodes the body and appends its events to the outbox.
-async fn store(shared: &Shared, mut work: Work, begun: Instant) -> Result<Receipt, Refusal> {
-    let (identity, came) = (work.identity.clone(), Came { begun, trace: work.trace.take() });
+async fn store(shared: &ServerState, mut work: DecodeJob, started: Instant) -> Result<LaneReceipt, Rejection> {
+    let (identity, came) = (work.identity.clone(), RequestTrace { started, trace: work.trace.take() });
     let (decoded, lease) =
-        if work.is_light() { work.run() } else { on_other_thread(shared, &identity, move || work.run()).await }?;
-    keep(shared, &identity, (decoded, came), lease, None).await
+        if work.is_light() { work.run() } else { run_blocking(shared, &identity, move || work.run()).await }?;
+    append_events(shared, &identity, (decoded, came), lease, None).await
 }
 
 /// Tracing information about the request that carried a batch of events.
-pub(super) struct Came {
+pub(super) struct RequestTrace {
     /// Time at which the request arrived.
-    pub begun: Instant,
+    pub started: Instant,
     /// The request's trace context, used for events without their own.
     pub trace: Option<TraceContext>,
 }
 
 /// Checks, scores and appends events to `lane` if given, otherwise to the lane for their type.
-pub(super) async fn keep(
-    shared: &Shared,
+pub(super) async fn append_events(
+    shared: &ServerState,
     identity: &Identity,
-    (decoded, came): (Decoded, Came),
-    mut lease: Lease,
+    (decoded, came): (Decoded, RequestTrace),
+    mut lease: MemoryReservation,
     lane: Option<&str>,
-) -> Result<Receipt, Refusal> {
+) -> Result<LaneReceipt, Rejection> {
     let writer = check(shared, identity, &decoded, lane)?.sent_by(&identity.sender());
-    let Decoded { mut events, places } = decoded;
-    events.iter_mut().for_each(|event| trace::give(came.trace.as_ref(), event, writer.record_bytes_max()));
-    let heard = shared.gateway.router.heard();
-    events.iter().for_each(|event| heard.note(event.key()));
+    let Decoded { mut events, positions: places } = decoded;
+    events.iter_mut().for_each(|event| trace::attach(came.trace.as_ref(), event, writer.record_bytes_max()));
+    let heard = shared.gateway.router.device_activity();
+    events.iter().for_each(|event| heard.record(event.key()));
     let data_bytes: usize = events.iter().map(|e| e.data.len()).sum();
     admit(shared, identity, events.len(), data_bytes)?;
     if events.len() > 1 {
@@ -155,11 +164,11 @@ pub(super) async fn keep(
     if let Some((local, messages)) = &local
         && !messages.is_empty()
     {
-        local.room().await;
+        local.wait_for_capacity().await;
     }
-    let events = shared.gateway.scoring.of(events).await;
-    let durable = match tokio::time::timeout(COMMIT_TIMEOUT, writer.append_since(came.begun, events)).await {
-        Ok(result) => result.map_err(|e| refused_by_outbox(e, &places))?,
+    let events = shared.gateway.scoring.score(events).await;
+    let durable = match tokio::time::timeout(COMMIT_TIMEOUT, writer.append_since(came.started, events)).await {
+        Ok(result) => result.map_err(|e| outbox_rejection(e, &places))?,
         Err(_) => return Err(disk_slow(writer.lane())),
     };
     if let Some((local, messages)) = local.filter(|_| durable.repeated < durable.accepted) {
@@ -169,21 +178,21 @@ pub(super) async fn keep(
     counters.accepted_events.inc_by(durable.accepted);
     counters.accepted_bytes.inc_by(data_bytes as u64);
     counters.repeated_events.inc_by(durable.repeated);
-    Ok(Receipt { durable, writer })
+    Ok(LaneReceipt { durable, writer })
 }
 
-fn refused_by_outbox(e: AppendError, places: &Places) -> Refusal {
-    let place = match e {
-        AppendError::TooLarge { index, .. } => places.of(index),
+fn outbox_rejection(e: AppendError, places: &ItemPositions) -> Rejection {
+    let position = match e {
+        AppendError::TooLarge { index, .. } => places.get(index),
         _ => None,
     };
-    Refusal { place, ..Refusal::from(e) }
+    Rejection { position, ..Rejection::from(e) }
 }
 
-fn disk_slow(lane: &str) -> Refusal {
+fn disk_slow(lane: &str) -> Rejection {
     let seconds = COMMIT_TIMEOUT.as_secs();
-    Refusal::new(
-        Kind::DiskSlow,
+    Rejection::new(
+        RejectionKind::DiskSlow,
         format!(
             "lane {lane}: the disk write did not finish within {seconds} s, but the events may still be stored; \
              resend them with the same ids, duplicates are dropped"
@@ -192,55 +201,62 @@ fn disk_slow(lane: &str) -> Refusal {
 }
 
 /// Performs the last checks before an append: the credential is still valid and the quota is not exceeded.
-pub(super) fn admit(shared: &Shared, identity: &Identity, events: usize, bytes: usize) -> Result<(), Refusal> {
+pub(super) fn admit(shared: &ServerState, identity: &Identity, events: usize, bytes: usize) -> Result<(), Rejection> {
     if identity.is_revoked() {
-        return Err(caller::revoked());
+        return Err(client::revoked());
     }
     identity.admit(events, bytes).map_err(|wait| {
-        shared.gateway.gate.refused(identity, &Refused::Quota(wait));
-        caller::over_quota(wait)
+        shared.gateway.authenticator.record_denied_action(identity, &DeniedAction::Quota(wait));
+        client::over_quota(wait)
     })
 }
 
 /// Checks that the sender may send events with `subject`.
-fn may_speak(shared: &Shared, identity: &Identity, subject: &str) -> Result<(), Refusal> {
+fn authorize_subject(shared: &ServerState, identity: &Identity, subject: &str) -> Result<(), Rejection> {
     if identity.may_speak_for(subject) {
         return Ok(());
     }
-    shared.gateway.gate.refused(identity, &Refused::Subject(subject));
-    Err(caller::wrong_subject(identity, subject))
+    shared.gateway.authenticator.record_denied_action(identity, &DeniedAction::Subject(subject));
+    Err(client::wrong_subject(identity, subject))
 }
 
 /// Returns the lane of the events, after checking that they all share it, have permitted subjects and fit
 /// `outbox.max_event`.
-fn check(shared: &Shared, identity: &Identity, decoded: &Decoded, named: Option<&str>) -> Result<Writer, Refusal> {
+fn check(
+    shared: &ServerState,
+    identity: &Identity,
+    decoded: &Decoded,
+    named: Option<&str>,
+) -> Result<OutboxWriter, Rejection> {
     let router = shared.gateway.router.table();
     let max = shared.gateway.max_event;
-    let mut lane: Option<&Writer> = None;
+    let mut lane: Option<&OutboxWriter> = None;
     for (i, event) in decoded.events.iter().enumerate() {
         if let Some(subject) = &event.subject {
-            may_speak(shared, identity, subject).map_err(|refusal| refusal.at(decoded.places.of(i)))?;
+            authorize_subject(shared, identity, subject).map_err(|refusal| refusal.at(decoded.positions.get(i)))?;
         }
         let bytes = record::encoded_len(event) as u64;
         if bytes > max {
-            let detail =
-                format!("the event has {bytes} bytes as stored, the limit is {max}; split it, or raise outbox.max_event");
-            return Err(Refusal::new(Kind::EventTooLarge, detail).at(decoded.places.of(i)));
+            let detail = format!(
+                "the event has {bytes} bytes as stored, the limit is {max}; split it, or raise outbox.max_event"
+            );
+            return Err(Rejection::new(RejectionKind::EventTooLarge, detail).at(decoded.positions.get(i)));
         }
         let writer = router.choose(named, &event.ty);
         let first = *lane.get_or_insert(writer);
         if first.lane() != writer.lane() {
-            return Err(mixed(event, first.lane(), writer.lane()).at(decoded.places.of(i)));
+            return Err(mixed(event, first.lane(), writer.lane()).at(decoded.positions.get(i)));
         }
     }
-    lane.cloned().ok_or_else(|| Refusal::new(Kind::MalformedBody, "the body contains no event; send at least one"))
+    lane.cloned()
+        .ok_or_else(|| Rejection::new(RejectionKind::MalformedBody, "the body contains no event; send at least one"))
 }
 
 /// Returns the rejection for events of different lanes. A request must be atomic, and only an append to a single lane
 /// is.
-fn mixed(event: &Event, first: &str, other: &str) -> Refusal {
-    Refusal::new(
-        Kind::MixedLanes,
+fn mixed(event: &Event, first: &str, other: &str) -> Rejection {
+    Rejection::new(
+        RejectionKind::MixedLanes,
         format!(
             "type {:?} goes to lane {other:?}, the events before it to lane {first:?}; a request is stored as a whole or \
              not at all, so send one request per lane",
@@ -249,13 +265,16 @@ fn mixed(event: &Event, first: &str, other: &str) -> Refusal {
     )
 }
 
-fn context(shared: &Shared, identity: &Identity, head: &Parts) -> Result<Context, Refusal> {
-    let device = match Target::of(head.uri.path()) {
+fn context(shared: &ServerState, identity: &Identity, head: &Parts) -> Result<Context, Rejection> {
+    let device = match Target::parse(head.uri.path()) {
         Some(Target::Device(encoded)) => Some(
             percent_decode_str(encoded)
                 .decode_utf8()
                 .map_err(|_| {
-                    Refusal::new(Kind::BadRequest, "the device in the path is not UTF-8 once percent-decoded")
+                    Rejection::new(
+                        RejectionKind::BadRequest,
+                        "the device in the path is not UTF-8 once percent-decoded",
+                    )
                 })?
                 .into_owned(),
         ),
@@ -268,14 +287,14 @@ fn context(shared: &Shared, identity: &Identity, head: &Parts) -> Result<Context
         source: None,
         ty: None,
         now: Timestamp::from_unix_ms(shared.gateway.clock.unix_ms()),
-        max_events: shared.gateway.http.now().max_batch,
+        max_events: shared.gateway.http.current().max_batch,
     };
     for pair in head.uri.query().unwrap_or_default().split('&').filter(|p| !p.is_empty()) {
         parameter(&mut context, pair)?;
     }
     // Check before reading the body, since all its events must belong to this device.
     if let Some(device) = &context.device {
-        may_speak(shared, identity, device)?;
+        authorize_subject(shared, identity, device)?;
     }
     if context.subject.is_none() && !identity.name().is_empty() {
         context.subject = Some(identity.name().to_owned());
@@ -283,7 +302,7 @@ fn context(shared: &Shared, identity: &Identity, head: &Parts) -> Result<Context
     Ok(context)
 }
 
-fn parameter(context: &mut Context, pair: &str) -> Result<(), Refusal> {
+fn parameter(context: &mut Context, pair: &str) -> Result<(), Rejection> {
     let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
     let slot = match name {
         "subject" => &mut context.subject,
@@ -291,39 +310,42 @@ fn parameter(context: &mut Context, pair: &str) -> Result<(), Refusal> {
         "type" => &mut context.ty,
         _ => {
             let detail = format!("unknown query parameter {name:?}; use type, subject or source");
-            return Err(Refusal::new(Kind::BadRequest, detail));
+            return Err(Rejection::new(RejectionKind::BadRequest, detail));
         }
     };
     let value = value.replace('+', " ");
     let value = percent_decode_str(&value).decode_utf8().map_err(|_| {
-        Refusal::new(Kind::BadRequest, format!("query parameter {name:?} is not UTF-8 once percent-decoded"))
+        Rejection::new(RejectionKind::BadRequest, format!("query parameter {name:?} is not UTF-8 once percent-decoded"))
     })?;
     if value.is_empty() || slot.replace(value.into_owned()).is_some() {
-        return Err(Refusal::new(Kind::BadRequest, format!("query parameter {name:?} is empty or given twice")));
+        return Err(Rejection::new(
+            RejectionKind::BadRequest,
+            format!("query parameter {name:?} is empty or given twice"),
+        ));
     }
     if let (Some(device), Some(subject)) = (&context.device, &context.subject)
         && device != subject
     {
         let detail = format!("?subject={subject} differs from the device in the path, {device:?}; omit one of them");
-        return Err(Refusal::new(Kind::SubjectMismatch, detail));
+        return Err(Rejection::new(RejectionKind::SubjectMismatch, detail));
     }
     Ok(())
 }
 
 /// A request body with everything needed to decode it, so that the work can move to a blocking thread.
-struct Work {
+struct DecodeJob {
     raw: Bytes,
     encoding: Option<Encoding>,
     format: Format,
     context: Context,
     identity: Identity,
-    lease: Lease,
+    lease: MemoryReservation,
     max_inflated: u64,
     /// The request's trace context, used for events without their own.
     trace: Option<TraceContext>,
 }
 
-impl Work {
+impl DecodeJob {
     fn is_light(&self) -> bool {
         match self.encoding {
             None => self.raw.len() <= INLINE_BYTES_MAX,
@@ -332,7 +354,7 @@ impl Work {
         }
     }
 
-    fn run(mut self) -> Result<(Decoded, Lease), Refusal> {
+    fn run(mut self) -> Result<(Decoded, MemoryReservation), Rejection> {
         let body = match self.encoding {
             None => self.raw,
             Some(encoding) => inflate::inflate(encoding, &self.raw, self.max_inflated, &mut self.lease)?,
@@ -342,13 +364,13 @@ impl Work {
 }
 
 /// Runs `work` on a blocking thread once the sender has a decode permit.
-pub(super) async fn on_other_thread<T: Send + 'static>(
-    shared: &Shared,
+pub(super) async fn run_blocking<T: Send + 'static>(
+    shared: &ServerState,
     identity: &Identity,
-    work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
-) -> Result<T, Refusal> {
-    let closed = || Refusal::new(Kind::Internal, "internal error while decoding the body; please report it");
-    let turn = shared.heavy.take(&identity.sender()).await.map_err(|_| closed())?;
+    work: impl FnOnce() -> Result<T, Rejection> + Send + 'static,
+) -> Result<T, Rejection> {
+    let closed = || Rejection::new(RejectionKind::Internal, "internal error while decoding the body; please report it");
+    let turn = shared.decode_permits.acquire(&identity.sender()).await.map_err(|_| closed())?;
     let done = tokio::task::spawn_blocking(move || {
         let _turn = turn;
         work()
@@ -356,13 +378,13 @@ pub(super) async fn on_other_thread<T: Send + 'static>(
     done.await.unwrap_or_else(|_| Err(closed()))
 }
 
-fn accepted(receipt: &Receipt) -> Response<Full<Bytes>> {
-    let Durable { accepted, repeated, first, last } = receipt.durable;
+fn accepted(receipt: &LaneReceipt) -> Response<Full<Bytes>> {
+    let AppendReceipt { accepted, repeated, first, last } = receipt.durable;
     // Lane names contain only lowercase letters, digits and '-', so they need no JSON escaping.
     let lane = receipt.writer.lane();
     let repeated = if repeated == 0 { String::new() } else { format!(",\"repeated\":{repeated}") };
     let body = format!("{{\"accepted\":{accepted},\"lane\":\"{lane}\",\"first\":{first},\"last\":{last}{repeated}}}\n");
-    problem::whole(StatusCode::ACCEPTED, "application/json", body)
+    problem::full_response(StatusCode::ACCEPTED, "application/json", body)
 }
 
 #[cfg(test)]
@@ -371,11 +393,11 @@ mod tests {
 
     #[test]
     fn paths_are_read_strictly() {
-        assert_eq!(Target::of("/v1/events"), Some(Target::Events));
-        assert_eq!(Target::of("/v1/devices/a%2Fb/events"), Some(Target::Device("a%2Fb")));
-        assert_eq!(Target::of("/v1/events/"), Some(Target::Events));
+        assert_eq!(Target::parse("/v1/events"), Some(Target::Events));
+        assert_eq!(Target::parse("/v1/devices/a%2Fb/events"), Some(Target::Device("a%2Fb")));
+        assert_eq!(Target::parse("/v1/events/"), Some(Target::Events));
         for other in ["/v1/events//", "/v1/devices//events", "/v1/devices/a/b/events", "/v1/devices/events", "/", ""] {
-            assert_eq!(Target::of(other), None, "{other}");
+            assert_eq!(Target::parse(other), None, "{other}");
         }
     }
 }

@@ -12,18 +12,18 @@ use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use super::Gateway;
+use super::HttpContext;
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_storage::outbox::LaneStatus;
 
 /// Number of fine-grained points (half a minute) over which a lane's current event rate is computed.
-const PACE_POINTS: usize = 7;
+const RATE_POINTS: usize = 7;
 
 /// Sampling interval and capacity of each ring buffer.
-const RINGS: [Ring; 2] = [Ring { step_s: 5, points: 180 }, Ring { step_s: 120, points: 720 }];
+const RINGS: [RingSpec; 2] = [RingSpec { step_s: 5, points: 180 }, RingSpec { step_s: 120, points: 720 }];
 
 #[derive(Clone, Copy)]
-struct Ring {
+struct RingSpec {
     step_s: u64,
     points: usize,
 }
@@ -55,15 +55,15 @@ impl Default for History {
 
 /// Response body of `/v1/status/history`.
 #[derive(Debug, Serialize)]
-pub struct Answer {
+pub struct HistoryResponse {
     /// Process uptime. No point is older than this.
     uptime_seconds: u64,
     /// The ring buffers, finest resolution first.
-    rings: Vec<RingAnswer>,
+    rings: Vec<RingView>,
 }
 
 #[derive(Debug, Serialize)]
-struct RingAnswer {
+struct RingView {
     step_seconds: u64,
     /// Points per lane, oldest first: age in seconds, last accepted and last confirmed sequence number, backlog in
     /// bytes, and 1 if the link was up.
@@ -72,7 +72,7 @@ struct RingAnswer {
 
 impl History {
     /// Samples all lanes periodically until `stop` is cancelled.
-    pub async fn run(self, gateway: Gateway, stop: CancellationToken) {
+    pub async fn run(self, gateway: HttpContext, stop: CancellationToken) {
         let mut ticks = tokio::time::interval(Duration::from_secs(RINGS[0].step_s));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
@@ -109,9 +109,9 @@ impl History {
     /// since the link came up.
     ///
     /// Returns `None` if there are too few points.
-    pub fn pace(&self, lane: &str) -> Option<[f64; 2]> {
+    pub fn rates(&self, lane: &str) -> Option<[f64; 2]> {
         let rings = self.rings.lock().unwrap_or_else(PoisonError::into_inner);
-        let points = rings[0].get(lane)?.iter().rev().take(PACE_POINTS).take_while(|point| point.is_up);
+        let points = rings[0].get(lane)?.iter().rev().take(RATE_POINTS).take_while(|point| point.is_up);
         let (last, first) = (points.clone().next()?, points.last()?);
         let seconds = (last.at_s > first.at_s).then(|| (last.at_s - first.at_s) as f64)?;
         let events = [last.accepted.saturating_sub(first.accepted), last.confirmed.saturating_sub(first.confirmed)];
@@ -119,18 +119,18 @@ impl History {
     }
 
     /// Returns all points in the format of `/v1/status/history`.
-    pub fn answer(&self) -> Answer {
-        self.answer_at(self.started.elapsed().as_secs())
+    pub fn snapshot(&self) -> HistoryResponse {
+        self.snapshot_at(self.started.elapsed().as_secs())
     }
 
-    fn answer_at(&self, now_s: u64) -> Answer {
+    fn snapshot_at(&self, now_s: u64) -> HistoryResponse {
         let rings = self.rings.lock().unwrap_or_else(PoisonError::into_inner);
         let row = |p: &Point| [now_s.saturating_sub(p.at_s), p.accepted, p.confirmed, p.bytes, u64::from(p.is_up)];
-        let ring = |(lanes, ring): (&Lanes, Ring)| RingAnswer {
+        let ring = |(lanes, ring): (&Lanes, RingSpec)| RingView {
             step_seconds: ring.step_s,
             lanes: lanes.iter().map(|(name, points)| (name.clone(), points.iter().map(row).collect())).collect(),
         };
-        Answer { uptime_seconds: now_s, rings: rings.iter().zip(RINGS).map(ring).collect() }
+        HistoryResponse { uptime_seconds: now_s, rings: rings.iter().zip(RINGS).map(ring).collect() }
     }
 }
 
@@ -150,7 +150,7 @@ mod tests {
         for at in (0..=2 * day).step_by(5) {
             history.add(at, &[lane("a", at)], &links);
         }
-        let answer = history.answer_at(2 * day + 2);
+        let answer = history.snapshot_at(2 * day + 2);
         let [fine, coarse] = &answer.rings[..] else { panic!("{answer:?}") };
         assert_eq!((fine.lanes["a"].len(), coarse.lanes["a"].len()), (180, 720));
         assert_eq!(fine.lanes["a"].last(), Some(&[2, 2 * day, 1, 7, 1]));
@@ -164,12 +164,12 @@ mod tests {
             history.add(at, &[LaneStatus { confirmed, ..lane("a", accepted) }], &links);
         };
         (0..10).for_each(|n| add(5 * n, 1000 * n, 0));
-        assert_eq!(history.pace("a"), None, "without a link");
+        assert_eq!(history.rates("a"), None, "without a link");
         links.update("a", |link| link.state = LinkState::Up);
         add(50, 10_000, 0);
-        assert_eq!(history.pace("a"), None);
+        assert_eq!(history.rates("a"), None);
         (1..20).for_each(|n| add(50 + 5 * n, 10_000 + 50 * n, 500 * n));
-        assert_eq!(history.pace("a"), Some([10.0, 100.0]));
+        assert_eq!(history.rates("a"), Some([10.0, 100.0]));
     }
 
     #[test]
@@ -178,7 +178,7 @@ mod tests {
         history.add(0, &[lane("a", 1)], &links);
         history.add(5, &[lane("a", 1), lane("b", 1)], &links);
         history.add(10, &[lane("b", 2)], &links);
-        let answer = history.answer_at(10);
+        let answer = history.snapshot_at(10);
         assert_eq!(answer.rings[0].lanes.keys().collect::<Vec<_>>(), ["b"]);
         assert_eq!(answer.rings[0].lanes["b"], [[5, 1, 1, 7, 0], [0, 2, 1, 7, 0]]);
     }

@@ -5,9 +5,9 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use hyper::header::{CONTENT_ENCODING, HeaderMap};
 
-use super::body::{memory_full, more_room};
-use super::budget::Lease;
-use crate::ingest::refusal::{Kind, Refusal};
+use super::body::{growth_step, memory_full};
+use super::memory_budget::MemoryReservation;
+use crate::ingest::rejection::{Rejection, RejectionKind};
 
 /// The supported encodings, as a value for the `Accept-Encoding` response header (RFC 7694).
 pub const ACCEPTED: &str = "gzip, zstd";
@@ -28,7 +28,7 @@ pub enum Encoding {
 
 impl Encoding {
     /// Parses `Content-Encoding`. Returns `None` for an uncompressed body.
-    pub fn of(headers: &HeaderMap) -> Result<Option<Self>, Refusal> {
+    pub fn from_headers(headers: &HeaderMap) -> Result<Option<Self>, Rejection> {
         let mut values = headers.get_all(CONTENT_ENCODING).iter();
         let Some(value) = values.next() else { return Ok(None) };
         let name = value.to_str().unwrap_or_default().trim();
@@ -43,19 +43,24 @@ impl Encoding {
     }
 }
 
-fn unsupported(name: &str) -> Refusal {
-    Refusal::new(
-        Kind::UnsupportedEncoding,
+fn unsupported(name: &str) -> Rejection {
+    Rejection::new(
+        RejectionKind::UnsupportedEncoding,
         format!("Content-Encoding {name:?} is not supported; use one of {ACCEPTED}, or no compression"),
     )
 }
 
 /// Decompresses `body`, and fails if the output exceeds `max_bytes`. This is CPU-bound, so run large bodies on a
 /// blocking thread.
-pub fn inflate(encoding: Encoding, body: &Bytes, max_bytes: u64, lease: &mut Lease) -> Result<Bytes, Refusal> {
+pub fn inflate(
+    encoding: Encoding,
+    body: &Bytes,
+    max_bytes: u64,
+    lease: &mut MemoryReservation,
+) -> Result<Bytes, Rejection> {
     let malformed = |e: io::Error| {
-        Refusal::new(
-            Kind::MalformedBody,
+        Rejection::new(
+            RejectionKind::MalformedBody,
             format!("the body is not the {encoding:?} data that Content-Encoding declares: {e}"),
         )
     };
@@ -73,16 +78,16 @@ pub fn inflate(encoding: Encoding, body: &Bytes, max_bytes: u64, lease: &mut Lea
 fn read_all(
     mut from: impl Read,
     max_bytes: u64,
-    lease: &mut Lease,
-    malformed: impl Fn(io::Error) -> Refusal,
-) -> Result<Bytes, Refusal> {
+    lease: &mut MemoryReservation,
+    malformed: impl Fn(io::Error) -> Rejection,
+) -> Result<Bytes, Rejection> {
     let max = usize::try_from(max_bytes).unwrap_or(usize::MAX);
     let mut out: Vec<u8> = Vec::new();
     let mut filled = 0;
     loop {
         if filled == out.len() {
             // The buffer grows to one byte past the limit, to detect oversized output.
-            let add = more_room(filled, max_bytes);
+            let add = growth_step(filled, max_bytes);
             lease.grow(add).map_err(memory_full)?;
             out.reserve_exact(add);
             out.resize(filled + add, 0);
@@ -94,8 +99,8 @@ fn read_all(
             Err(e) => return Err(malformed(e)),
         }
         if filled > max {
-            return Err(Refusal::new(
-                Kind::InflatedTooLarge,
+            return Err(Rejection::new(
+                RejectionKind::InflatedTooLarge,
                 format!(
                     "the body has more than {max} bytes once decompressed; send several requests, or raise http.max_inflated"
                 ),
@@ -108,7 +113,7 @@ fn read_all(
 
 #[cfg(test)]
 mod tests {
-    use super::super::budget::Budget;
+    use super::super::memory_budget::MemoryBudget;
     use super::*;
     use hyper::header::HeaderValue;
     use prometheus_client::metrics::gauge::Gauge;
@@ -124,9 +129,9 @@ mod tests {
         zstd::encode_all(data, 3).unwrap().into()
     }
 
-    fn run(encoding: Encoding, body: &Bytes, max: u64) -> Result<Bytes, Kind> {
-        let budget = Budget::new(1 << 20, Gauge::default());
-        inflate(encoding, body, max, &mut budget.lease()).map_err(|e| e.kind)
+    fn run(encoding: Encoding, body: &Bytes, max: u64) -> Result<Bytes, RejectionKind> {
+        let budget = MemoryBudget::new(1 << 20, Gauge::default());
+        inflate(encoding, body, max, &mut budget.reserve()).map_err(|e| e.kind)
     }
 
     #[test]
@@ -135,8 +140,8 @@ mod tests {
             let max = data.len() as u64;
             for (encoding, body) in [(Encoding::Gzip, gzip(data)), (Encoding::Zstd, zstd(data))] {
                 assert_eq!(run(encoding, &body, max).unwrap(), data);
-                assert_eq!(run(encoding, &body, max - 1), Err(Kind::InflatedTooLarge));
-                assert_eq!(run(encoding, &body.slice(..body.len() - 1), max), Err(Kind::MalformedBody));
+                assert_eq!(run(encoding, &body, max - 1), Err(RejectionKind::InflatedTooLarge));
+                assert_eq!(run(encoding, &body.slice(..body.len() - 1), max), Err(RejectionKind::MalformedBody));
             }
         }
     }
@@ -146,8 +151,8 @@ mod tests {
         for (encoding, bomb) in [(Encoding::Gzip, gzip(&vec![0; 64 << 20])), (Encoding::Zstd, zstd(&vec![0; 64 << 20]))]
         {
             assert!(bomb.len() < 100_000);
-            assert_eq!(run(encoding, &bomb, 100_000), Err(Kind::InflatedTooLarge));
-            assert_eq!(run(encoding, &bomb, 1 << 30), Err(Kind::BodyTooLarge));
+            assert_eq!(run(encoding, &bomb, 100_000), Err(RejectionKind::InflatedTooLarge));
+            assert_eq!(run(encoding, &bomb, 1 << 30), Err(RejectionKind::BodyTooLarge));
         }
     }
 
@@ -156,7 +161,7 @@ mod tests {
         let mut out = zstd::stream::write::Encoder::new(Vec::new(), 3).unwrap();
         out.window_log(27).unwrap();
         out.write_all(b"small").unwrap();
-        assert_eq!(run(Encoding::Zstd, &out.finish().unwrap().into(), 100), Err(Kind::MalformedBody));
+        assert_eq!(run(Encoding::Zstd, &out.finish().unwrap().into(), 100), Err(RejectionKind::MalformedBody));
     }
 
     #[test]
@@ -170,11 +175,11 @@ mod tests {
         let of = |v: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(CONTENT_ENCODING, HeaderValue::from_static(v));
-            Encoding::of(&headers)
+            Encoding::from_headers(&headers)
         };
         assert_eq!(of("GZIP").unwrap(), Some(Encoding::Gzip));
         assert_eq!(of("identity").unwrap(), None);
         assert!(of("br").unwrap_err().detail.contains("\"br\""));
-        assert_eq!(of("gzip, gzip").unwrap_err().kind, Kind::UnsupportedEncoding);
+        assert_eq!(of("gzip, gzip").unwrap_err().kind, RejectionKind::UnsupportedEncoding);
     }
 }

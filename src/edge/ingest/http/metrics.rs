@@ -6,7 +6,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 
-use crate::ingest::refusal::Kind;
+use crate::ingest::rejection::RejectionKind;
 use tidegate_common::observe::metrics::family;
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -15,7 +15,7 @@ pub struct Code {
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-pub struct Reason {
+pub struct ReasonLabel {
     reason: &'static str,
 }
 
@@ -24,11 +24,11 @@ const DURATION_BUCKETS_S: [f64; 13] = [0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 
 
 tidegate_common::metrics! {
     /// Metrics of the HTTP listener. Clones share their values.
-    pub struct Counters {
+    pub struct HttpMetrics {
         requests: Family<Code, Counter> = "http_requests", "HTTP responses by status code";
-        refused: Family<Reason, Counter> = "http_refused",
+        refused: Family<ReasonLabel, Counter> = "http_refused",
             "Rejected requests by reason (the last segment of the problem type)",
-            family(Kind::ALL.map(|kind| Reason { reason: kind.facts().slug }));
+            family(RejectionKind::ALL.map(|kind| ReasonLabel { reason: kind.info().slug }));
         pub accepted_events: Counter = "http_accepted_events",
             "Events stored on disk and acknowledged with 202, including duplicates";
         pub accepted_bytes: Counter = "http_accepted_data_bytes", "Data bytes of accepted events";
@@ -44,12 +44,12 @@ tidegate_common::metrics! {
     }
 }
 
-impl Counters {
-    pub fn answered(&self, status: hyper::StatusCode) {
+impl HttpMetrics {
+    pub fn count_response(&self, status: hyper::StatusCode) {
         self.requests.get_or_create(&Code { code: status.as_u16() }).inc();
     }
 
-    pub fn refused(&self, kind: Kind) {
-        self.refused.get_or_create(&Reason { reason: kind.facts().slug }).inc();
+    pub fn count_rejection(&self, kind: RejectionKind) {
+        self.refused.get_or_create(&ReasonLabel { reason: kind.info().slug }).inc();
     }
 }

@@ -9,51 +9,51 @@
 //! protocol detection has no timeout for a silent connection (seen in the source of 0.1.21).
 
 mod accept;
+mod admin;
 mod body;
-pub(in crate::ingest) mod browser;
-pub(in crate::ingest) mod budget;
-mod caller;
+mod client;
 mod commands;
 mod connection;
+pub(in crate::ingest) mod cross_site;
 mod dapr;
+mod decode_permits;
 mod devices;
 mod events;
 mod history;
 mod inflate;
+pub(in crate::ingest) mod memory_budget;
 mod metrics;
 #[cfg(test)]
 mod openapi;
-mod pages;
 mod problem;
-mod stream;
-mod turns;
+mod stall_guard;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
+use crate::downlink::agent;
 use crate::downlink::commands::Commands;
-use crate::downlink::keeper;
 use crate::ingest::Router;
-use crate::ingest::bridge::Bridges;
-use crate::ingest::identity::Gate;
-use crate::ingest::mqtt::local::Local;
-use crate::ingest::mqtt::upstream::Upstream;
+use crate::ingest::bridge::BridgeStatuses;
+use crate::ingest::identity::Authenticator;
+use crate::ingest::mqtt::event_forwarder::EventForwarder;
+use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use crate::ingest::scoring::Scoring;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
-use tidegate_common::security::places::Places;
+use tidegate_common::security::connection_limit::ConnectionLimit;
 use tidegate_common::security::server::ServerTls;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge;
 use tidegate_storage::outbox::Outbox;
-use tidegate_storage::state::State;
+use tidegate_storage::state::StateStore;
 
 pub use accept::Listener;
 
 /// Handles to the parts of the gateway that the HTTP server uses.
 #[derive(Clone)]
-pub struct Gateway {
+pub struct HttpContext {
     /// The gateway's `node.id`.
     pub node: String,
     pub router: Router,
@@ -71,20 +71,20 @@ pub struct Gateway {
     pub max_event: u64,
     pub commands: Commands,
     /// Key-value store behind Dapr's state API.
-    pub state: State,
+    pub state: StateStore,
     /// Supplies the mappings from topics to events for Dapr publish calls.
-    pub upstream: Upstream,
+    pub upstream: EventForwarder,
     /// State of the bridges to other MQTT brokers, for the status page.
-    pub bridges: Bridges,
+    pub bridges: BridgeStatuses,
     /// Publishes HTTP events to local MQTT subscribers. `None` if MQTT is disabled.
-    pub local: Option<Local>,
-    pub gate: Gate,
+    pub local: Option<LocalPublisher>,
+    pub authenticator: Authenticator,
     /// Server certificate for `http.tls_listen`.
     pub tls: Option<ServerTls>,
     /// Set when startup is complete. Until then `/readyz` returns 503, but events are accepted regardless.
     pub ready: Arc<AtomicBool>,
     /// State of the pushed configuration, for the status page.
-    pub downlink: keeper::Status,
+    pub downlink: agent::Status,
 }
 
 /// The current `[http]` settings, which can change at runtime. Cheap to clone, and all clones see updates.
@@ -96,7 +96,7 @@ impl Settings {
         Self(Arc::new(RwLock::new(Arc::new(http.clone()))))
     }
 
-    pub fn now(&self) -> Arc<edge::Http> {
+    pub fn current(&self) -> Arc<edge::Http> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -108,29 +108,38 @@ impl Settings {
 
 /// Maximum number of bodies decoded concurrently on blocking threads. These bodies are large, so more would only use up
 /// memory and starve other tasks of CPU.
-const HEAVY_MAX: usize = 2;
+const BLOCKING_DECODES_MAX: usize = 2;
 
 /// State shared by all HTTP connections.
-struct Shared {
-    gateway: Gateway,
-    counters: metrics::Counters,
-    budget: budget::Budget,
-    heavy: turns::Turns,
+struct ServerState {
+    gateway: HttpContext,
+    counters: metrics::HttpMetrics,
+    budget: memory_budget::MemoryBudget,
+    decode_permits: decode_permits::DecodePermits,
     /// Limits the number of clients that wait for commands.
-    listeners: Arc<Places>,
+    listeners: Arc<ConnectionLimit>,
     started: Instant,
     history: history::History,
     stopping: tokio_util::sync::CancellationToken,
 }
 
-impl Shared {
-    fn new(gateway: Gateway, stopping: tokio_util::sync::CancellationToken) -> Arc<Self> {
-        let counters = metrics::Counters::new(&gateway.metrics);
-        let http = gateway.http.now();
-        let budget = budget::Budget::new(http.max_memory, counters.body_memory.clone());
-        let heavy = turns::Turns::new(HEAVY_MAX);
-        let listeners = Places::new(commands::listeners_max(http.max_connections));
+impl ServerState {
+    fn new(gateway: HttpContext, stopping: tokio_util::sync::CancellationToken) -> Arc<Self> {
+        let counters = metrics::HttpMetrics::new(&gateway.metrics);
+        let http = gateway.http.current();
+        let budget = memory_budget::MemoryBudget::new(http.max_memory, counters.body_memory.clone());
+        let decode_permits = decode_permits::DecodePermits::new(BLOCKING_DECODES_MAX);
+        let listeners = ConnectionLimit::new(commands::listeners_max(http.max_connections));
         let history = history::History::default();
-        Arc::new(Self { gateway, counters, budget, heavy, listeners, started: Instant::now(), history, stopping })
+        Arc::new(Self {
+            gateway,
+            counters,
+            budget,
+            decode_permits,
+            listeners,
+            started: Instant::now(),
+            history,
+            stopping,
+        })
     }
 }

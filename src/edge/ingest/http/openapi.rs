@@ -11,7 +11,7 @@ use tidegate_common::openapi::{self, Schemas, content, reference};
 /// The description of one HTTP endpoint.
 struct Operation {
     /// The method and path, such as `GET /v1/status`.
-    of: &'static str,
+    route: &'static str,
     /// The `operationId`, which generated clients use as the method name.
     id: &'static str,
     /// The summary, also used as the description of successful responses.
@@ -21,9 +21,9 @@ struct Operation {
     /// Schema name or media type of the request body, or empty if there is no body.
     body: &'static str,
     /// Comma-separated success responses, each a status code with an optional schema name or media type.
-    answers: &'static str,
+    responses: &'static str,
     /// Space-separated status codes that come with a problem document.
-    refusals: &'static str,
+    rejections: &'static str,
 }
 
 /// Marker for a request body that accepts all of the event media types.
@@ -42,161 +42,161 @@ const FOR_OPERATORS: &str = "401 403 429 503";
 
 const OPERATIONS: &[Operation] = &[
     Operation {
-        of: "POST /v1/events",
+        route: "POST /v1/events",
         id: "postEvents",
         text: "Stores events on disk atomically. Events acknowledged with 202 are delivered to Pulsar",
         query: SENDER,
         body: EVENTS,
-        answers: "202 Accepted",
-        refusals: STORED,
+        responses: "202 Accepted",
+        rejections: STORED,
     },
     Operation {
-        of: "POST /v1/devices/{device}/events",
+        route: "POST /v1/devices/{device}/events",
         id: "postEventsOfDevice",
         text: "Stores events of one device. Any JSON value can be the data. An event resent with the same source, id \
              and content is stored once",
         query: SENDER,
         body: EVENTS,
-        answers: "202 Accepted",
-        refusals: STORED,
+        responses: "202 Accepted",
+        rejections: STORED,
     },
     Operation {
-        of: "GET /v1/devices/{device}/commands",
+        route: "GET /v1/devices/{device}/commands",
         id: "takeCommands",
         text: "Returns the device's waiting commands with \"wait\" or \"Accept: application/json\", and otherwise \
              streams them as Server-Sent Events",
         query: &[WAIT, ("after", "ID of the last command that the device has received")],
         body: "",
-        answers: "200 Commands",
-        refusals: OF_COMMANDS,
+        responses: "200 Commands",
+        rejections: OF_COMMANDS,
     },
     Operation {
-        of: "POST /v1/devices/{device}/commands",
+        route: "POST /v1/devices/{device}/commands",
         id: "sendCommand",
         text: "Sends a command, which stays on disk until the device reports a result. Resending the same id has no \
              effect. Operators only",
         query: &[],
         body: "CommandOrder",
-        answers: "200 Command, 201 Command",
-        refusals: OF_COMMANDS,
+        responses: "200 Command, 201 Command",
+        rejections: OF_COMMANDS,
     },
     Operation {
-        of: "GET /v1/devices/{device}/commands/{id}",
+        route: "GET /v1/devices/{device}/commands/{id}",
         id: "lookAtCommand",
         text: "Returns the state of a command. With \"wait\", waits for the command to finish",
         query: &[WAIT],
         body: "",
-        answers: "200 Command",
-        refusals: OF_COMMANDS,
+        responses: "200 Command",
+        rejections: OF_COMMANDS,
     },
     Operation {
-        of: "DELETE /v1/devices/{device}/commands/{id}",
+        route: "DELETE /v1/devices/{device}/commands/{id}",
         id: "cancelCommand",
         text: "Cancels a waiting command. Operators only",
         query: &[],
         body: "",
-        answers: "200 Command",
-        refusals: OF_COMMANDS,
+        responses: "200 Command",
+        rejections: OF_COMMANDS,
     },
     Operation {
-        of: "POST /v1/devices/{device}/commands/{id}/result",
+        route: "POST /v1/devices/{device}/commands/{id}/result",
         id: "answerCommand",
         text: "Reports the result of a command. An empty body means \"done\"",
         query: &[],
         body: "Result",
-        answers: "200 Answered",
-        refusals: OF_COMMANDS,
+        responses: "200 Answered",
+        rejections: OF_COMMANDS,
     },
     Operation {
-        of: "GET /v1/devices/{device}/config",
+        route: "GET /v1/devices/{device}/config",
         id: "takeConfig",
         text: "Returns the device's configuration. With \"If-None-Match\" and \"wait\", waits for a different one",
         query: &[WAIT],
         body: "",
-        answers: "200 */*, 304",
-        refusals: OF_COMMANDS,
+        responses: "200 */*, 304",
+        rejections: OF_COMMANDS,
     },
     Operation {
-        of: "PUT /v1/devices/{device}/config",
+        route: "PUT /v1/devices/{device}/config",
         id: "setConfig",
         text: "Sets the device's configuration, conditionally with \"If-Match\". Operators only",
         query: &[],
         body: "*/*",
-        answers: "200 ConfigSet, 201 ConfigSet",
-        refusals: OF_CHANGED_CONFIG,
+        responses: "200 ConfigSet, 201 ConfigSet",
+        rejections: OF_CHANGED_CONFIG,
     },
     Operation {
-        of: "DELETE /v1/devices/{device}/config",
+        route: "DELETE /v1/devices/{device}/config",
         id: "removeConfig",
         text: "Removes the device's configuration, conditionally with \"If-Match\". Operators only",
         query: &[],
         body: "",
-        answers: "204",
-        refusals: OF_CHANGED_CONFIG,
+        responses: "204",
+        rejections: OF_CHANGED_CONFIG,
     },
     Operation {
-        of: "GET /v1/devices",
+        route: "GET /v1/devices",
         id: "devices",
         text: "Lists devices that have sent events, are in the devices file, or have an MQTT session",
         query: &[("name", "Lists only devices whose name contains this text")],
         body: "",
-        answers: "200 Devices",
-        refusals: "400 401 403 429 503",
+        responses: "200 Devices",
+        rejections: "400 401 403 429 503",
     },
     Operation {
-        of: "GET /v1/status",
+        route: "GET /v1/status",
         id: "status",
         text: "Returns the gateway's status, including each lane's backlog and link state",
         query: &[],
         body: "",
-        answers: "200 Status",
-        refusals: FOR_OPERATORS,
+        responses: "200 Status",
+        rejections: FOR_OPERATORS,
     },
     Operation {
-        of: "GET /v1/status/history",
+        route: "GET /v1/status/history",
         id: "history",
         text: "Returns each lane's history for the last day. A point is: age in seconds, last accepted and last \
              confirmed sequence number, backlog in bytes, 1 if the link was up",
         query: &[],
         body: "",
-        answers: "200 History",
-        refusals: FOR_OPERATORS,
+        responses: "200 History",
+        rejections: FOR_OPERATORS,
     },
     Operation {
-        of: "GET /metrics",
+        route: "GET /metrics",
         id: "metrics",
         text: "Returns metrics for Prometheus",
         query: &[],
         body: "",
-        answers: "200 application/openmetrics-text",
-        refusals: FOR_OPERATORS,
+        responses: "200 application/openmetrics-text",
+        rejections: FOR_OPERATORS,
     },
     Operation {
-        of: "GET /healthz",
+        route: "GET /healthz",
         id: "alive",
         text: "Liveness check, which succeeds whenever the process responds",
         query: &[],
         body: "",
-        answers: "200 Alive",
-        refusals: "",
+        responses: "200 Alive",
+        rejections: "",
     },
     Operation {
-        of: "GET /readyz",
+        route: "GET /readyz",
         id: "ready",
         text: "Readiness check, which succeeds while the gateway accepts events",
         query: &[],
         body: "",
-        answers: "200 Ready",
-        refusals: "503",
+        responses: "200 Ready",
+        rejections: "503",
     },
     Operation {
-        of: "GET /openapi.json",
+        route: "GET /openapi.json",
         id: "openapi",
         text: "Returns this OpenAPI document",
         query: &[],
         body: "",
-        answers: "200 application/json",
-        refusals: "",
+        responses: "200 application/json",
+        rejections: "",
     },
 ];
 
@@ -293,18 +293,18 @@ fn operation(operation: &Operation, path: &str) -> Value {
     let parameters: Vec<Value> =
         in_path.chain(operation.query.iter().map(|(name, text)| parameter(name, "query", text))).collect();
     let mut responses = Map::new();
-    for answer in operation.answers.split(", ") {
+    for answer in operation.responses.split(", ") {
         let (status, what) = answer.split_once(' ').unwrap_or((answer, ""));
         let content = if what.is_empty() { json!({}) } else { content(what) };
         responses.insert(status.to_owned(), json!({ "description": operation.text, "content": content }));
     }
-    for status in operation.refusals.split_whitespace() {
-        responses.insert(status.to_owned(), openapi::refused());
+    for status in operation.rejections.split_whitespace() {
+        responses.insert(status.to_owned(), openapi::error_response());
     }
     let mut out = json!({
         "operationId": operation.id, "summary": operation.text, "parameters": parameters, "responses": responses,
     });
-    if !operation.refusals.is_empty() && path != "/readyz" {
+    if !operation.rejections.is_empty() && path != "/readyz" {
         out["security"] = json!([{ "token": [] }, { "password": [] }, { "certificate": [] }, {}]);
     }
     match operation.body {
@@ -318,7 +318,7 @@ fn operation(operation: &Operation, path: &str) -> Value {
 fn document() -> Value {
     let mut paths = json!({});
     for described in OPERATIONS {
-        let (method, path) = described.of.split_once(' ').unwrap();
+        let (method, path) = described.route.split_once(' ').unwrap();
         paths[path][method.to_lowercase()] = operation(described, path);
     }
     let mut schemas = openapi::schemas(SCHEMAS);
@@ -334,5 +334,5 @@ fn document() -> Value {
 
 #[test]
 fn openapi_json_is_what_the_gateway_says() {
-    openapi::is_kept("src/edge/ingest/http/openapi.json", &document());
+    openapi::assert_up_to_date("src/edge/ingest/http/openapi.json", &document());
 }

@@ -7,14 +7,14 @@ use hyper::{Response, StatusCode};
 use serde::Serialize;
 
 use super::inflate;
-use crate::ingest::refusal::{Kind, Place, Refusal};
+use crate::ingest::rejection::{ItemPosition, Rejection, RejectionKind};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A response body: a single unboxed buffer on the hot path, or a boxed stream elsewhere.
-pub type AnswerBody = Either<Full<Bytes>, UnsyncBoxBody<Bytes, BoxError>>;
+pub type ResponseBody = Either<Full<Bytes>, UnsyncBoxBody<Bytes, BoxError>>;
 
-pub type Answer = Response<AnswerBody>;
+pub type HttpResponse = Response<ResponseBody>;
 
 /// Prefix of every problem document's `type`. The rejection's slug follows it.
 const TYPE_PREFIX: &str = "urn:tidegate:problem:";
@@ -34,25 +34,25 @@ struct Document<'a> {
 }
 
 /// Renders a rejection as a problem document, with the status and headers of its kind.
-pub fn answer(refusal: &Refusal) -> Response<Full<Bytes>> {
-    let facts = refusal.kind.facts();
+pub fn respond(refusal: &Rejection) -> Response<Full<Bytes>> {
+    let facts = refusal.kind.info();
     let document = Document {
         r#type: format!("{TYPE_PREFIX}{}", facts.slug),
         title: facts.title,
         status: facts.status,
         detail: &refusal.detail,
-        index: refusal.place.and_then(|p| if let Place::Index(i) = p { Some(i) } else { None }),
-        line: refusal.place.and_then(|p| if let Place::Line(n) = p { Some(n) } else { None }),
+        index: refusal.position.and_then(|p| if let ItemPosition::Index(i) = p { Some(i) } else { None }),
+        line: refusal.position.and_then(|p| if let ItemPosition::Line(n) = p { Some(n) } else { None }),
     };
     let status = StatusCode::from_u16(facts.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let mut response = whole(status, "application/problem+json", to_json(&document));
+    let mut response = full_response(status, "application/problem+json", to_json(&document));
     if let Some(seconds) = refusal.retry_after_s.or(facts.retry_after_s.map(u64::from)) {
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));
     }
     match refusal.kind {
-        Kind::Unauthorized => set(&mut response, WWW_AUTHENTICATE, CHALLENGE),
-        Kind::UnsupportedEncoding => set(&mut response, ACCEPT_ENCODING, inflate::ACCEPTED),
-        Kind::UnsupportedMediaType => set(&mut response, HeaderName::from_static("accept-post"), ACCEPT_POST),
+        RejectionKind::Unauthorized => set(&mut response, WWW_AUTHENTICATE, CHALLENGE),
+        RejectionKind::UnsupportedEncoding => set(&mut response, ACCEPT_ENCODING, inflate::ACCEPTED),
+        RejectionKind::UnsupportedMediaType => set(&mut response, HeaderName::from_static("accept-post"), ACCEPT_POST),
         _ => {}
     }
     response
@@ -67,12 +67,13 @@ const ACCEPT_POST: &str =
 
 /// Returns a 405 response whose `Allow` header lists the `allowed` methods.
 pub fn method_not_allowed(allowed: &'static str) -> Response<Full<Bytes>> {
-    let mut response = answer(&Refusal::new(Kind::MethodNotAllowed, format!("this path supports only {allowed}")));
+    let mut response =
+        respond(&Rejection::new(RejectionKind::MethodNotAllowed, format!("this path supports only {allowed}")));
     set(&mut response, ALLOW, allowed);
     response
 }
 
-pub fn whole(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
+pub fn full_response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(body.into()));
     *response.status_mut() = status;
     set(&mut response, CONTENT_TYPE, content_type);
@@ -95,7 +96,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_refusal_is_a_document_that_names_type_and_place() {
-        let response = answer(&Refusal::new(Kind::Busy, "wait").at(Some(Place::Line(2))));
+        let response = respond(&Rejection::new(RejectionKind::Busy, "wait").at(Some(ItemPosition::Line(2))));
         assert_eq!(response.status(), 429);
         assert_eq!(response.headers()[RETRY_AFTER], "1");
         assert_eq!(response.headers()[CONTENT_TYPE], "application/problem+json");

@@ -6,17 +6,17 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use super::audit::Entry;
+use super::audit_log::Entry;
+use super::authenticator::{AuthSnapshot, Authenticator};
 use super::devices_file::Role;
-use super::gate::{Gate, State};
 use super::may_publish;
 use super::metrics::WILL;
-use crate::downlink::commands::{Commands, Speaker};
+use crate::downlink::commands::{Commands, TopicOwner};
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_mqtt::broker::{Authority, Withheld};
-use tidegate_mqtt::rules::Rights;
+use tidegate_mqtt::broker::{Authority, WithheldWill};
+use tidegate_mqtt::permissions::Permissions;
 
-impl Gate {
+impl Authenticator {
     /// Cancels waiting commands whose sender is no longer an operator, now and after every identity change until
     /// `tasks` stops.
     ///
@@ -36,66 +36,68 @@ impl Gate {
     /// Returns `true` if commands from `sender` may still be delivered.
     fn may_command(&self, sender: &str) -> bool {
         let state = self.state();
-        match state.today(sender) {
+        match state.current_access(sender) {
             // Canceling is irreversible, so keep the commands. Devices cannot log in either until the file is readable.
             _ if state.lacks_devices() => true,
-            Today::ShutOut => false,
-            Today::Rights(_, is_operator) => is_operator,
-            Today::ByToken => true,
+            CurrentAccess::Denied => false,
+            CurrentAccess::Granted(_, is_operator) => is_operator,
+            CurrentAccess::ByToken => true,
         }
     }
 
     /// Counts and logs a will that was not published because its owner lost the permission.
-    pub fn withheld(&self, withheld: &Withheld) {
-        let Withheld { owner, client_id, topic } = withheld;
-        self.count_refusal(WILL);
+    pub fn record_withheld(&self, withheld: &WithheldWill) {
+        let WithheldWill { owner, client_id, topic } = withheld;
+        self.record_denial_metrics(WILL);
         let device = Some(&**owner).filter(|name| !name.is_empty());
-        self.0.audit.note(&Entry { reason: WILL, device, what: Some(topic), ..Entry::default() });
+        self.0.audit.record(&Entry { reason: WILL, device, what: Some(topic), ..Entry::default() });
         tracing::warn!(%owner, %client_id, %topic, "did not publish a client's will because its identity may no longer publish to the topic");
     }
 }
 
-impl Authority for Gate {
+impl Authority for Authenticator {
     fn may_publish(&self, owner: &str, topic: &str) -> bool {
         let state = self.state();
-        match state.today(owner) {
-            Today::ShutOut => false,
+        match state.current_access(owner) {
+            CurrentAccess::Denied => false,
             // The JWT is not available, so apply the configured defaults, although the token may have allowed more. An
             // absent token never grants the operator role.
-            Today::ByToken => may_publish(owner, &state.terms.defaults.open, false, (&self.0.topics, topic)),
-            Today::Rights(rights, is_operator) => may_publish(owner, &rights, is_operator, (&self.0.topics, topic)),
+            CurrentAccess::ByToken => may_publish(owner, &state.policy.defaults.open, false, (&self.0.topics, topic)),
+            CurrentAccess::Granted(rights, is_operator) => {
+                may_publish(owner, &rights, is_operator, (&self.0.topics, topic))
+            }
         }
     }
 
-    fn stands_by(&self, owner: &str, topic: &str) -> bool {
+    fn is_still_valid(&self, owner: &str, topic: &str) -> bool {
         // A JWT typically expires after an hour, but messages published with it are meant to outlive it.
-        matches!(self.state().today(owner), Today::ByToken) || self.may_publish(owner, topic)
+        matches!(self.state().current_access(owner), CurrentAccess::ByToken) || self.may_publish(owner, topic)
     }
 
-    fn is_shut_out(&self, owner: &str) -> bool {
-        matches!(self.state().today(owner), Today::ShutOut)
+    fn is_blocked(&self, owner: &str) -> bool {
+        matches!(self.state().current_access(owner), CurrentAccess::Denied)
     }
 
-    fn is_for_operators(&self, topic: &str) -> bool {
-        self.0.topics.speaker(topic) == Speaker::Gateway
+    fn is_operator_topic(&self, topic: &str) -> bool {
+        self.0.topics.owner(topic) == TopicOwner::Gateway
     }
 }
 
 /// An identity's current permissions, as far as they can be determined without credentials.
-enum Today {
+enum CurrentAccess {
     /// The identity would be denied at login.
-    ShutOut,
+    Denied,
     /// The identity has these permissions. The flag is `true` for an operator.
-    Rights(Arc<Rights>, bool),
+    Granted(Arc<Permissions>, bool),
     /// The permissions depend on the identity's JWT.
     ByToken,
 }
 
-impl State {
+impl AuthSnapshot {
     /// Looks up the current permissions of `owner`. An empty name means an anonymous client.
-    fn today(&self, owner: &str) -> Today {
-        let (defaults, open) = (&self.terms.defaults, self.terms.open);
-        let (listed, everybody_operates) = (self.directory.named(owner), self.terms.everybody_operates());
+    fn current_access(&self, owner: &str) -> CurrentAccess {
+        let (defaults, open) = (&self.policy.defaults, self.policy.open);
+        let (listed, everybody_operates) = (self.directory.named(owner), self.policy.everyone_is_operator());
         let is_shut_out = match listed {
             _ if owner.is_empty() => !open,
             Some(listed) => listed.device.disabled,
@@ -106,11 +108,11 @@ impl State {
         let is_operator =
             everybody_operates || owner.is_empty() || listed.is_some_and(|listed| listed.device.role == Role::Operator);
         match listed {
-            _ if is_shut_out => Today::ShutOut,
-            None if self.keys.is_some() && !is_operator => Today::ByToken,
-            _ if open => Today::Rights(defaults.open.clone(), is_operator),
-            Some(listed) => Today::Rights(defaults.rights_of(listed), is_operator),
-            None => Today::Rights(defaults.guest.clone(), false),
+            _ if is_shut_out => CurrentAccess::Denied,
+            None if self.keys.is_some() && !is_operator => CurrentAccess::ByToken,
+            _ if open => CurrentAccess::Granted(defaults.open.clone(), is_operator),
+            Some(listed) => CurrentAccess::Granted(defaults.device_permissions(listed), is_operator),
+            None => CurrentAccess::Granted(defaults.standard.clone(), false),
         }
     }
 }
@@ -134,7 +136,7 @@ mod tests {
         std::fs::write(&key, rcgen::KeyPair::generate().unwrap().public_key_pem()).unwrap();
         let mut config =
             Identity { mode: Some(IdentityMode::Required), devices_file: Some(devices.clone()), ..Identity::default() };
-        let gate = Gate::open();
+        let gate = Authenticator::open();
         std::fs::write(&devices, entry("gone", "")).unwrap();
         gate.set(&config).unwrap();
         write(wide).unwrap();
@@ -150,15 +152,19 @@ mod tests {
             let topic = format!("devices/{owner}/x");
             let may = [gate.may_publish(owner, &topic), gate.may_publish(owner, COMMAND), gate.may_command(owner)];
             assert_eq!(may, [own, command, command], "{owner:?}");
-            assert_eq!((gate.stands_by(owner, COMMAND), gate.is_shut_out(owner)), (command, is_shut_out), "{owner:?}");
+            assert_eq!(
+                (gate.is_still_valid(owner, COMMAND), gate.is_blocked(owner)),
+                (command, is_shut_out),
+                "{owner:?}"
+            );
         }
         // An unlisted client may be an operator through its token, but only while it presents the token.
         config.jwt_key_file = Some(key);
         write("").unwrap();
         gate.set(&config).unwrap();
         assert!(gate.may_publish("signed", "lines/3") && !gate.may_publish("signed", COMMAND));
-        assert!(gate.stands_by("signed", COMMAND) && gate.may_command("signed"));
-        assert!(!gate.stands_by("boss", COMMAND) && !gate.may_command("boss"), "no operator any more");
+        assert!(gate.is_still_valid("signed", COMMAND) && gate.may_command("signed"));
+        assert!(!gate.is_still_valid("boss", COMMAND) && !gate.may_command("boss"), "no operator any more");
         config.mode = Some(IdentityMode::Open);
         gate.set(&config).unwrap();
         assert!(gate.may_publish("", COMMAND) && gate.may_publish("press", COMMAND) && !gate.may_publish("out", "x"));

@@ -5,27 +5,27 @@ use x509_parser::extensions::GeneralName;
 
 use tidegate_common::sys::clock::EARLIEST_S;
 use tidegate_config::edge::CertificateName;
-use tidegate_mqtt::rules::is_name;
+use tidegate_mqtt::permissions::is_valid_name;
 
 /// The reason why no device name can be taken from a client certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Nameless {
+pub enum CertificateNameError {
     #[error("the client certificate cannot be parsed")]
     Damaged,
     #[error("the certificate has expired; renew it, or check the clocks")]
     Expired,
     #[error("the certificate has no {0} that names the device (identity.certificate_name)")]
-    Lacks(&'static str),
+    MissingName(&'static str),
 }
 
 /// Returns the device name in the DER-encoded certificate `der`.
 ///
 /// Expiry is checked here because resumed TLS sessions are not verified again. The start of validity is not checked,
 /// because a trusted CA signed the certificate and the gateway's clock may be behind.
-pub fn name(der: &[u8], which: CertificateName, now_ms: i64) -> Result<String, Nameless> {
-    let (_, certificate) = x509_parser::parse_x509_certificate(der).map_err(|_| Nameless::Damaged)?;
+pub fn name(der: &[u8], which: CertificateName, now_ms: i64) -> Result<String, CertificateNameError> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).map_err(|_| CertificateNameError::Damaged)?;
     if (now_ms / 1000).max(EARLIEST_S as i64) > certificate.validity().not_after.timestamp() {
-        return Err(Nameless::Expired);
+        return Err(CertificateNameError::Expired);
     }
     let (found, lacks) = match which {
         CertificateName::CommonName => (common_name(&certificate), "common name"),
@@ -33,7 +33,7 @@ pub fn name(der: &[u8], which: CertificateName, now_ms: i64) -> Result<String, N
         CertificateName::Dns => (alternative(&certificate, dns).map(|name| name.to_ascii_lowercase()), "DNS name"),
         CertificateName::Uri => (alternative(&certificate, uri), "URI"),
     };
-    found.filter(|name| is_name(name)).ok_or(Nameless::Lacks(lacks))
+    found.filter(|name| is_valid_name(name)).ok_or(CertificateNameError::MissingName(lacks))
 }
 
 /// Returns the common name if there is exactly one. With several, it is unclear which one the CA has validated.
@@ -89,17 +89,20 @@ mod tests {
         let der = certificate(|p| p.not_before = date_time_ymd(2026, 6, 1));
         assert_eq!(name(&der, CertificateName::CommonName, 0).unwrap(), "press-7");
         let der = certificate(|p| p.not_after = date_time_ymd(2025, 6, 1));
-        assert_eq!(name(&der, CertificateName::CommonName, 0), Err(Nameless::Expired));
+        assert_eq!(name(&der, CertificateName::CommonName, 0), Err(CertificateNameError::Expired));
     }
 
     #[test]
     fn what_names_nobody_or_is_over_is_refused() {
         let der = certificate(|p| p.distinguished_name.push(DnType::CommonName, "#"));
-        assert_eq!(name(&der, CertificateName::CommonName, NOW_MS), Err(Nameless::Lacks("common name")));
+        assert_eq!(
+            name(&der, CertificateName::CommonName, NOW_MS),
+            Err(CertificateNameError::MissingName("common name"))
+        );
         let der = certificate(|p| p.subject_alt_names.clear());
-        assert_eq!(name(&der, CertificateName::Dns, NOW_MS), Err(Nameless::Lacks("DNS name")));
+        assert_eq!(name(&der, CertificateName::Dns, NOW_MS), Err(CertificateNameError::MissingName("DNS name")));
         let der = certificate(|p| p.not_after = date_time_ymd(2020, 1, 1));
-        assert_eq!(name(&der, CertificateName::Dns, NOW_MS), Err(Nameless::Expired));
-        assert_eq!(name(&der[..50], CertificateName::Dns, NOW_MS), Err(Nameless::Damaged));
+        assert_eq!(name(&der, CertificateName::Dns, NOW_MS), Err(CertificateNameError::Expired));
+        assert_eq!(name(&der[..50], CertificateName::Dns, NOW_MS), Err(CertificateNameError::Damaged));
     }
 }

@@ -10,10 +10,10 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use super::quota::Rates;
-use super::verify;
+use super::secrets;
 use tidegate_config::renamed::{both_names_error, old_name_warning};
 use tidegate_config::units::{format_size, parse_size};
-use tidegate_mqtt::rules::{Patterns, is_name};
+use tidegate_mqtt::permissions::{Patterns, is_valid_name};
 
 /// Maximum size of the devices file in bytes. 100,000 fully configured devices need about 30 MB.
 const FILE_BYTES_MAX: u64 = 64 << 20;
@@ -29,7 +29,7 @@ const PATTERNS_MAX: usize = 64;
 const PATTERN_BYTES_MAX: usize = 1024;
 
 /// Maximum number of errors reported for one file.
-const SHOWN_MAX: usize = 20;
+const PROBLEMS_MAX: usize = 20;
 
 /// The role of an identity, which decides whether it has operator access.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -87,21 +87,13 @@ impl Device {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DevicesError {
     #[error("devices file {}: cannot be read: {reason}; create one with: tidegate devices add NAME --file {}", path.display(), path.display())]
-    Read {
-        path: PathBuf,
-        reason: String,
-    },
+    Read { path: PathBuf, reason: String },
     /// The file is too large, is not UTF-8, or is unexpectedly empty.
     #[error("devices file {}: {reason}", path.display())]
-    Text {
-        path: PathBuf,
-        reason: String,
-    },
+    Text { path: PathBuf, reason: String },
     /// The file has invalid content. Each problem starts with the file name and line.
     #[error("{}", problems.join("\n"))]
-    Wrong {
-        problems: Vec<String>,
-    },
+    Invalid { problems: Vec<String> },
 }
 
 #[derive(Deserialize)]
@@ -145,11 +137,11 @@ enum Size {
 
 /// Reads and validates the devices file at `path`, with blocking I/O. Returns the devices and any warnings.
 pub fn load(path: &Path) -> Result<(Vec<Device>, Vec<String>), DevicesError> {
-    parse_with_warnings(&path.display().to_string(), &text_of(path)?)
+    parse_with_warnings(&path.display().to_string(), &read_text(path)?)
 }
 
 /// Reads the devices file at `path` as text, with blocking I/O.
-pub(super) fn text_of(path: &Path) -> Result<String, DevicesError> {
+pub(super) fn read_text(path: &Path) -> Result<String, DevicesError> {
     let mut bytes = Vec::new();
     std::fs::File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
@@ -171,26 +163,26 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Device>, DevicesError> {
 
 /// Like [`parse`], but also returns one warning for each old key name that the file uses.
 pub(super) fn parse_with_warnings(file: &str, text: &str) -> Result<(Vec<Device>, Vec<String>), DevicesError> {
-    let lines = Lines { file, text };
+    let lines = SourceText { file, text };
     let read: File = toml::from_str(text).map_err(|e| {
         let at = e.span().map_or(0, |span| span.start);
         // Omit the parser's source excerpt, because the line may contain a secret.
-        DevicesError::Wrong { problems: vec![format!("{}: {}", lines.place(at), words(e.message()))] }
+        DevicesError::Invalid { problems: vec![format!("{}: {}", lines.location(at), parser_message(e.message()))] }
     })?;
     let mut check = Check { lines, problems: Vec::new(), warnings: BTreeMap::new(), seen: HashMap::new() };
     if read.device.len() > DEVICES_MAX {
         check.problems.push(format!("{file}: {} devices, the limit is {DEVICES_MAX}", read.device.len()));
-        return Err(DevicesError::Wrong { problems: check.problems });
+        return Err(DevicesError::Invalid { problems: check.problems });
     }
     let devices: Vec<Device> = read.device.into_iter().filter_map(|entry| check.device(entry)).collect();
     if !check.problems.is_empty() {
-        return Err(DevicesError::Wrong { problems: check.problems });
+        return Err(DevicesError::Invalid { problems: check.problems });
     }
     Ok((devices, check.warnings.into_values().collect()))
 }
 
 /// Shortens a TOML parser message to one line, and adds a hint for an unknown top-level key.
-fn words(message: &str) -> String {
+fn parser_message(message: &str) -> String {
     let line = message.lines().next().unwrap_or_default();
     match line.strip_prefix("unknown field ") {
         Some(rest) if rest.contains("expected `device`") => {
@@ -201,13 +193,13 @@ fn words(message: &str) -> String {
     }
 }
 
-struct Lines<'a> {
+struct SourceText<'a> {
     file: &'a str,
     text: &'a str,
 }
 
-impl Lines<'_> {
-    fn place(&self, offset: usize) -> String {
+impl SourceText<'_> {
+    fn location(&self, offset: usize) -> String {
         let before = self.text.get(..offset.min(self.text.len())).unwrap_or_default();
         format!("{}:{}", self.file, 1 + before.matches('\n').count())
     }
@@ -222,7 +214,7 @@ enum Key {
 }
 
 struct Check<'a> {
-    lines: Lines<'a>,
+    lines: SourceText<'a>,
     problems: Vec<String>,
     /// The warning about the first use of each old key name.
     warnings: BTreeMap<&'static str, String>,
@@ -231,10 +223,12 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
-    fn wrong(&mut self, at: usize, name: &str, text: impl std::fmt::Display) {
+    fn add_problem(&mut self, at: usize, name: &str, text: impl std::fmt::Display) {
         match self.problems.len() {
-            n if n < SHOWN_MAX => self.problems.push(format!("{}: device {name:?}: {text}", self.lines.place(at))),
-            SHOWN_MAX => self.problems.push("… and more".to_owned()),
+            n if n < PROBLEMS_MAX => {
+                self.problems.push(format!("{}: device {name:?}: {text}", self.lines.location(at)))
+            }
+            PROBLEMS_MAX => self.problems.push("… and more".to_owned()),
             _ => {}
         }
     }
@@ -248,18 +242,24 @@ impl Check<'_> {
         (new, new_value): (&str, Option<T>),
     ) -> Option<T> {
         if old_value.is_some() && new_value.is_some() {
-            self.wrong(at, name, format!("{old}: {}", both_names_error(new)));
+            self.add_problem(at, name, format!("{old}: {}", both_names_error(new)));
         } else if old_value.is_some() {
             let lines = &self.lines;
-            self.warnings.entry(old).or_insert_with(|| format!("{}: {old}: {}", lines.place(at), old_name_warning(new)));
+            self.warnings
+                .entry(old)
+                .or_insert_with(|| format!("{}: {old}: {}", lines.location(at), old_name_warning(new)));
         }
         new_value.or(old_value)
     }
 
     fn unique(&mut self, at: usize, name: &str, key: Key, what: &str) {
         if let Some(first) = self.seen.insert(key, at) {
-            let first = self.lines.place(first);
-            self.wrong(at, name, format!("{what} is already used by the [[device]] at {first}; keep one of them"));
+            let first = self.lines.location(first);
+            self.add_problem(
+                at,
+                name,
+                format!("{what} is already used by the [[device]] at {first}; keep one of them"),
+            );
         }
     }
 
@@ -268,18 +268,26 @@ impl Check<'_> {
         let entry = entry.into_inner();
         let before = self.problems.len();
         let name = entry.name.clone();
-        if !is_name(&name) {
-            self.wrong(at, &name, "name: must be 1 to 256 bytes without +, # or control characters, and must not start with $");
+        if !is_valid_name(&name) {
+            self.add_problem(
+                at,
+                &name,
+                "name: must be 1 to 256 bytes without +, # or control characters, and must not start with $",
+            );
         }
         let mut tokens = Vec::with_capacity(entry.token_sha256.len());
         if entry.token_sha256.len() > TOKENS_MAX {
-            self.wrong(at, &name, format!("token_sha256: at most {TOKENS_MAX} tokens are allowed; remove the old ones"));
+            self.add_problem(
+                at,
+                &name,
+                format!("token_sha256: at most {TOKENS_MAX} tokens are allowed; remove the old ones"),
+            );
         }
         for text in entry.token_sha256.iter().take(TOKENS_MAX) {
-            match verify::from_hex(text) {
+            match secrets::from_hex(text) {
                 Some(hash) => tokens.push(hash),
                 // Do not echo the value, because it may be the token itself.
-                None => self.wrong(
+                None => self.add_problem(
                     at,
                     &name,
                     "token_sha256: write the SHA-256 of the token in 64 hexadecimal digits, never the token: \
@@ -287,11 +295,11 @@ impl Check<'_> {
                 ),
             }
         }
-        if let Some(Err(reason)) = entry.password.as_deref().map(verify::check_password_hash) {
-            self.wrong(at, &name, format!("password: {reason}"));
+        if let Some(Err(reason)) = entry.password.as_deref().map(secrets::check_password_hash) {
+            self.add_problem(at, &name, format!("password: {reason}"));
         }
         if entry.certificate.as_ref().is_some_and(|c| c.is_empty() || c.len() > PATTERN_BYTES_MAX) {
-            self.wrong(
+            self.add_problem(
                 at,
                 &name,
                 "certificate: must be the name in the certificate; omit the key if that is the device's name",
@@ -307,11 +315,17 @@ impl Check<'_> {
             ("max_events", entry.max_events),
             ("max_events_per_second", entry.max_events_per_second),
         );
-        let max_bytes =
-            self.renamed(at, &name, ("max_bytes", entry.max_bytes), ("max_bytes_per_second", entry.max_bytes_per_second));
+        let max_bytes = self.renamed(
+            at,
+            &name,
+            ("max_bytes", entry.max_bytes),
+            ("max_bytes_per_second", entry.max_bytes_per_second),
+        );
         let max_bytes_per_second = max_bytes.and_then(|size| match size {
             Size::Bytes(bytes) => Some(bytes),
-            Size::Text(text) => parse_size(&text).map_err(|e| self.wrong(at, &name, format!("max_bytes_per_second: {e}"))).ok(),
+            Size::Text(text) => {
+                parse_size(&text).map_err(|e| self.add_problem(at, &name, format!("max_bytes_per_second: {e}"))).ok()
+            }
         });
         let device = Device {
             name: entry.name,
@@ -336,10 +350,10 @@ impl Check<'_> {
 
     fn filters(&mut self, at: usize, name: &str, key: &str, filters: &[String]) {
         if filters.len() > PATTERNS_MAX {
-            self.wrong(at, name, format!("{key}: at most {PATTERNS_MAX} topics"));
+            self.add_problem(at, name, format!("{key}: at most {PATTERNS_MAX} topics"));
         }
         for filter in filters.iter().take(PATTERNS_MAX).filter(|f| !is_filter(f)) {
-            self.wrong(
+            self.add_problem(
                 at,
                 name,
                 format!("{key}: {filter:?} is not a topic filter; use one such as \"devices/{{device}}/#\""),
@@ -349,11 +363,11 @@ impl Check<'_> {
 
     fn subjects(&mut self, at: usize, name: &str, patterns: &[String]) {
         if patterns.len() > PATTERNS_MAX {
-            self.wrong(at, name, format!("speaks_for: at most {PATTERNS_MAX} patterns"));
+            self.add_problem(at, name, format!("speaks_for: at most {PATTERNS_MAX} patterns"));
         }
         let bad = |p: &&String| p.is_empty() || p.len() > PATTERN_BYTES_MAX || p.contains(char::is_control);
         for pattern in patterns.iter().take(PATTERNS_MAX).filter(bad) {
-            self.wrong(
+            self.add_problem(
                 at,
                 name,
                 format!("speaks_for: {pattern:?} matches no subject; use a pattern such as \"press-7-*\""),
@@ -398,7 +412,7 @@ mod tests {
         let devices = parse("devices.toml", &live.join("\n")).unwrap();
         let expected = Device {
             name: "press-7".into(),
-            tokens: vec![verify::from_hex(HASH).unwrap()],
+            tokens: vec![secrets::from_hex(HASH).unwrap()],
             password: devices[0].password.clone(),
             certificate: Some("press-7.plant.example".into()),
             publish: Some(["devices/{device}/#".to_owned(), "site/alarms".into()].into()),
@@ -444,14 +458,17 @@ mod tests {
         let two = |a: &str, b: &str| wrong(&format!("[[device]]\n{a}\n[[device]]\n{b}\n"));
         let got = two("name = \"a\"", "name = \"a\"");
         assert!(
-            got.contains(
-                "devices.toml:3: device \"a\": the name is already used by the [[device]] at devices.toml:1"
-            ),
+            got.contains("devices.toml:3: device \"a\": the name is already used by the [[device]] at devices.toml:1"),
             "{got}"
         );
         let token = format!("token_sha256 = [\"{HASH}\"]");
-        assert!(two(&format!("name = \"a\"\n{token}"), &format!("name = \"b\"\n{token}")).contains("a token is already used"));
-        assert!(two("name = \"a\"", "name = \"b\"\ncertificate = \"a\"").contains("certificate's name is already used"));
+        assert!(
+            two(&format!("name = \"a\"\n{token}"), &format!("name = \"b\"\n{token}"))
+                .contains("a token is already used")
+        );
+        assert!(
+            two("name = \"a\"", "name = \"b\"\ncertificate = \"a\"").contains("certificate's name is already used")
+        );
     }
 
     #[test]
@@ -496,7 +513,7 @@ mod tests {
         ) {
             if let Ok(devices) = parse("f", &lines.join("\n")) {
                 for device in &devices {
-                    prop_assert!(is_name(&device.name));
+                    prop_assert!(is_valid_name(&device.name));
                     prop_assert!(device.publish.iter().flat_map(|p| p.iter()).all(|f| is_filter(f)));
                 }
                 let names: std::collections::HashSet<_> = devices.iter().map(|d| &d.name).collect();

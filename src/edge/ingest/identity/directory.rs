@@ -8,21 +8,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio_util::sync::CancellationToken;
 
 use super::devices_file::Device;
-use super::filled::{Loaded, Names};
-use super::verify;
+use super::devices_file_guard::{LoadedDevices, Names};
+use super::secrets;
 
 /// A device from the devices file, with the token that is cancelled when its entry changes.
 #[derive(Debug)]
-pub struct Listed {
+pub struct DeviceEntry {
     pub device: Device,
     revoked: CancellationToken,
     // Mirrors `revoked`, because checking the token takes a lock that all of the device's connections share.
-    over: AtomicBool,
+    is_revoked: AtomicBool,
 }
 
-impl Listed {
+impl DeviceEntry {
     fn new(device: Device) -> Arc<Self> {
-        Arc::new(Self { device, revoked: CancellationToken::new(), over: AtomicBool::new(false) })
+        Arc::new(Self { device, revoked: CancellationToken::new(), is_revoked: AtomicBool::new(false) })
     }
 
     /// Returns the token that is cancelled when the device is changed, disabled or removed.
@@ -30,27 +30,27 @@ impl Listed {
         &self.revoked
     }
 
-    pub fn is_over(&self) -> bool {
-        self.over.load(Ordering::Acquire)
+    pub fn is_revoked(&self) -> bool {
+        self.is_revoked.load(Ordering::Acquire)
     }
 
     /// Revokes every identity that was authenticated through this entry.
     pub fn revoke(&self) {
-        self.over.store(true, Ordering::Release);
+        self.is_revoked.store(true, Ordering::Release);
         self.revoked.cancel();
     }
 }
 
 /// An indexed snapshot of the devices file. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Directory(Arc<Index>);
+pub struct Directory(Arc<DirectoryIndex>);
 
 #[derive(Debug, Default)]
-struct Index {
+struct DirectoryIndex {
     is_read: bool,
-    by_name: HashMap<Box<str>, Arc<Listed>>,
-    by_token: HashMap<[u8; 32], Arc<Listed>>,
-    by_certificate: HashMap<Box<str>, Arc<Listed>>,
+    by_name: HashMap<Box<str>, Arc<DeviceEntry>>,
+    by_token: HashMap<[u8; 32], Arc<DeviceEntry>>,
+    by_certificate: HashMap<Box<str>, Arc<DeviceEntry>>,
     removed: Names,
 }
 
@@ -58,8 +58,8 @@ impl Directory {
     /// Builds the directory for a new version of the file, reusing unchanged entries.
     ///
     /// Also returns the changed and removed entries, which the caller must revoke once the new directory is in effect.
-    pub fn next(&self, Loaded { devices, removed }: Loaded) -> (Self, Vec<Arc<Listed>>) {
-        let mut next = Index {
+    pub fn next(&self, LoadedDevices { devices, removed }: LoadedDevices) -> (Self, Vec<Arc<DeviceEntry>>) {
+        let mut next = DirectoryIndex {
             is_read: true,
             by_name: HashMap::with_capacity(devices.len()),
             by_token: HashMap::with_capacity(devices.len()),
@@ -68,7 +68,7 @@ impl Directory {
         };
         for device in devices {
             let kept = self.0.by_name.get(device.name.as_str()).filter(|old| old.device == device).cloned();
-            let listed = kept.unwrap_or_else(|| Listed::new(device));
+            let listed = kept.unwrap_or_else(|| DeviceEntry::new(device));
             for token in &listed.device.tokens {
                 next.by_token.insert(*token, listed.clone());
             }
@@ -77,13 +77,14 @@ impl Directory {
             }
             next.by_name.insert(listed.device.name.as_str().into(), listed);
         }
-        let is_over =
-            |old: &&Arc<Listed>| !next.by_name.get(old.device.name.as_str()).is_some_and(|new| Arc::ptr_eq(new, old));
+        let is_over = |old: &&Arc<DeviceEntry>| {
+            !next.by_name.get(old.device.name.as_str()).is_some_and(|new| Arc::ptr_eq(new, old))
+        };
         let over = self.0.by_name.values().filter(is_over).cloned().collect();
         (Self(Arc::new(next)), over)
     }
 
-    pub fn named(&self, name: &str) -> Option<&Arc<Listed>> {
+    pub fn named(&self, name: &str) -> Option<&Arc<DeviceEntry>> {
         self.0.by_name.get(name)
     }
 
@@ -91,14 +92,14 @@ impl Directory {
     ///
     /// The map lookup is not constant-time, which is safe because it compares hashes, and an attacker cannot choose a
     /// hash prefix.
-    pub fn with_token(&self, token: &[u8]) -> Option<&Arc<Listed>> {
-        let hash = verify::token_hash(token);
+    pub fn with_token(&self, token: &[u8]) -> Option<&Arc<DeviceEntry>> {
+        let hash = secrets::token_hash(token);
         let listed = self.0.by_token.get(&hash)?;
-        listed.device.tokens.iter().any(|kept| verify::same(kept, &hash)).then_some(listed)
+        listed.device.tokens.iter().any(|kept| secrets::constant_time_eq(kept, &hash)).then_some(listed)
     }
 
     /// Returns the device whose certificate name is `name`.
-    pub fn with_certificate(&self, name: &str) -> Option<&Arc<Listed>> {
+    pub fn with_certificate(&self, name: &str) -> Option<&Arc<DeviceEntry>> {
         let by_device_name = || self.0.by_name.get(name).filter(|listed| listed.device.certificate.is_none());
         self.0.by_certificate.get(name).or_else(by_device_name)
     }
@@ -108,7 +109,7 @@ impl Directory {
         self.0.removed.contains(name)
     }
 
-    pub fn all(&self) -> impl Iterator<Item = &Arc<Listed>> {
+    pub fn all(&self) -> impl Iterator<Item = &Arc<DeviceEntry>> {
         self.0.by_name.values()
     }
 
@@ -127,11 +128,11 @@ mod tests {
     use super::*;
 
     fn device(name: &str, token: &str) -> Device {
-        Device { name: name.into(), tokens: vec![verify::token_hash(token.as_bytes())], ..Device::default() }
+        Device { name: name.into(), tokens: vec![secrets::token_hash(token.as_bytes())], ..Device::default() }
     }
 
-    fn file(devices: Vec<Device>) -> Loaded {
-        Loaded { devices, removed: Names::new() }
+    fn file(devices: Vec<Device>) -> LoadedDevices {
+        LoadedDevices { devices, removed: Names::new() }
     }
 
     #[test]

@@ -18,7 +18,7 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 
 use super::devices_file::{Role, is_filter};
 use tidegate_config::edge::Identity;
-use tidegate_mqtt::rules::is_name;
+use tidegate_mqtt::permissions::is_valid_name;
 
 /// Maximum number of keys in the key file. Rotation needs two, and an issuer with several data centers a few more.
 const KEYS_MAX: usize = 8;
@@ -33,7 +33,7 @@ const LEEWAY_S: f64 = 60.0;
 const PATTERNS_MAX: usize = 64;
 
 /// Name of the claim that carries the bearer's permissions.
-const RIGHTS_CLAIM: &str = "tidegate";
+const PERMISSIONS_CLAIM: &str = "tidegate";
 
 /// An error from loading the JWT key file.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,13 +66,13 @@ pub struct Claims {
     /// Expiry in milliseconds since the Unix epoch, including the leeway.
     pub expires_ms: i64,
     /// Permissions from the token's `tidegate` claim, or the defaults if it has none.
-    pub rights: Granted,
+    pub permissions: GrantedPermissions,
 }
 
 /// The permissions in a JWT's `tidegate` claim. All fields are optional.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Granted {
+pub struct GrantedPermissions {
     /// Overrides `identity.publish` for this token.
     pub publish: Option<Vec<String>>,
     /// Overrides `identity.subscribe` for this token.
@@ -86,7 +86,7 @@ pub struct Granted {
 
 /// The reason why a JWT is rejected. The message is safe to show to the client.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Rejected {
+pub enum JwtError {
     /// The token is malformed, or was not signed by a configured key with that key's algorithm.
     #[error("the token is not signed by a trusted issuer")]
     Signature,
@@ -100,7 +100,7 @@ pub enum Rejected {
 }
 
 /// Returns `true` if `text` looks like a JWT: three parts, the first starting with `{"` in base64url.
-pub fn has_shape(text: &str) -> bool {
+pub fn looks_like_jwt(text: &str) -> bool {
     text.starts_with("ey") && text.bytes().filter(|b| *b == b'.').count() == 2
 }
 
@@ -126,8 +126,8 @@ impl Keys {
     }
 
     /// Verifies `token` at the time `now_ms`, in milliseconds since the Unix epoch.
-    pub fn verify(&self, token: &str, now_ms: i64) -> Result<Claims, Rejected> {
-        let algorithm = algorithm(token).ok_or(Rejected::Signature)?;
+    pub fn verify(&self, token: &str, now_ms: i64) -> Result<Claims, JwtError> {
+        let algorithm = algorithm(token).ok_or(JwtError::Signature)?;
         let claims = self
             .keys
             .iter()
@@ -135,42 +135,42 @@ impl Keys {
             .find_map(|(of_key, key)| {
                 jsonwebtoken::decode::<Map<String, Value>>(token, key, &signature_only(*of_key)).ok()
             })
-            .ok_or(Rejected::Signature)?
+            .ok_or(JwtError::Signature)?
             .claims;
-        self.judge(&claims, now_ms)
+        self.check_claims(&claims, now_ms)
     }
 
-    fn judge(&self, claims: &Map<String, Value>, now_ms: i64) -> Result<Claims, Rejected> {
+    fn check_claims(&self, claims: &Map<String, Value>, now_ms: i64) -> Result<Claims, JwtError> {
         // Current timestamps in milliseconds are below 2^53, so the cast is exact.
         #[allow(clippy::cast_precision_loss)]
         let now = now_ms as f64 / 1000.0;
-        let lacks = |what: &str| Rejected::Claim(format!("has no {what}"));
+        let lacks = |what: &str| JwtError::Claim(format!("has no {what}"));
         let expires = claims.get("exp").and_then(Value::as_f64).ok_or_else(|| lacks("exp (expiry) claim"))? + LEEWAY_S;
         if now >= expires {
-            return Err(Rejected::Expired);
+            return Err(JwtError::Expired);
         }
         match claims.get("nbf").map(Value::as_f64) {
-            Some(None) => return Err(Rejected::Claim("has an nbf claim that is not a timestamp".to_owned())),
-            Some(Some(begins)) if now < begins - LEEWAY_S => return Err(Rejected::Early),
+            Some(None) => return Err(JwtError::Claim("has an nbf claim that is not a timestamp".to_owned())),
+            Some(Some(begins)) if now < begins - LEEWAY_S => return Err(JwtError::Early),
             _ => {}
         }
         let text = |key: &str| claims.get(key).and_then(Value::as_str);
         if self.issuer.is_some() && text("iss") != self.issuer.as_deref() {
-            return Err(Rejected::Claim("is from another issuer (iss) than the one this gateway trusts".to_owned()));
+            return Err(JwtError::Claim("is from another issuer (iss) than the one this gateway trusts".to_owned()));
         }
         if let Some(ours) = &self.audience
             && !is_audience(claims.get("aud"), ours)
         {
-            return Err(Rejected::Claim("is for another audience (aud) than this gateway".to_owned()));
+            return Err(JwtError::Claim("is for another audience (aud) than this gateway".to_owned()));
         }
         let name = text(&self.claim).ok_or_else(|| lacks(&format!("{} that names the device", self.claim)))?;
-        if !is_name(name) {
-            return Err(Rejected::Claim(format!("has an invalid device name in its {} claim", self.claim)));
+        if !is_valid_name(name) {
+            return Err(JwtError::Claim(format!("has an invalid device name in its {} claim", self.claim)));
         }
-        let rights = claims.get(RIGHTS_CLAIM).map_or_else(|| Ok(Granted::default()), granted)?;
+        let permissions = claims.get(PERMISSIONS_CLAIM).map_or_else(|| Ok(GrantedPermissions::default()), granted)?;
         // The cast saturates for a token with a huge expiry.
         #[allow(clippy::cast_possible_truncation)]
-        Ok(Claims { name: name.to_owned(), expires_ms: (expires * 1000.0) as i64, rights })
+        Ok(Claims { name: name.to_owned(), expires_ms: (expires * 1000.0) as i64, permissions })
     }
 }
 
@@ -183,9 +183,9 @@ fn is_audience(claim: Option<&Value>, ours: &str) -> bool {
     }
 }
 
-fn granted(claim: &Value) -> Result<Granted, Rejected> {
-    let wrong = |what: &str| Rejected::Claim(format!("has a claim {RIGHTS_CLAIM:?} {what}"));
-    let granted = Granted::deserialize(claim).map_err(|_| wrong("that cannot be parsed"))?;
+fn granted(claim: &Value) -> Result<GrantedPermissions, JwtError> {
+    let wrong = |what: &str| JwtError::Claim(format!("has a claim {PERMISSIONS_CLAIM:?} {what}"));
+    let granted = GrantedPermissions::deserialize(claim).map_err(|_| wrong("that cannot be parsed"))?;
     let lists = [granted.publish.as_deref(), granted.subscribe.as_deref(), Some(&granted.speaks_for)];
     if lists.iter().flatten().any(|list| list.len() > PATTERNS_MAX) {
         return Err(wrong("with a list that is too long"));
@@ -237,9 +237,11 @@ fn keys(pem: &[u8]) -> Result<Vec<(Algorithm, DecodingKey)>, String> {
                     .map_err(|_| format!("certificate {number} is damaged"))?;
                 public_key(certificate.public_key())
             }
-            _ => Err("is not a public key; only the issuer may hold the private key, extract the public key with openssl \
+            _ => Err(
+                "is not a public key; only the issuer may hold the private key, extract the public key with openssl \
                  pkey -pubout"
-                .to_owned()),
+                    .to_owned(),
+            ),
         };
         keys.push(key.map_err(|e| format!("key {number} {e}"))?);
     }
@@ -297,8 +299,8 @@ mod tests {
         {
             assert_eq!(judge(claim, value), Ok("press-7".to_owned()), "{claim}");
         }
-        assert_eq!(judge("exp", json!(NOW_S - 60)), Err(Rejected::Expired));
-        assert_eq!(judge("nbf", json!(NOW_S + 61)), Err(Rejected::Early));
+        assert_eq!(judge("exp", json!(NOW_S - 60)), Err(JwtError::Expired));
+        assert_eq!(judge("nbf", json!(NOW_S + 61)), Err(JwtError::Early));
         for (claim, value) in [
             ("iss", json!("https://other")),
             ("iss", json!(null)),
@@ -307,10 +309,10 @@ mod tests {
             ("exp", json!(null)),
             ("sub", json!("#")),
         ] {
-            assert!(matches!(judge(claim, value.clone()), Err(Rejected::Claim(_))), "{claim}: {value}");
+            assert!(matches!(judge(claim, value.clone()), Err(JwtError::Claim(_))), "{claim}: {value}");
         }
         // A token that uses the public key as its HMAC secret must be rejected.
         let forged = encode(&Header::new(Algorithm::HS256), &claims, &EncodingKey::from_secret(public.as_bytes()));
-        assert_eq!(keys.verify(&forged.unwrap(), NOW_S * 1000), Err(Rejected::Signature));
+        assert_eq!(keys.verify(&forged.unwrap(), NOW_S * 1000), Err(JwtError::Signature));
     }
 }

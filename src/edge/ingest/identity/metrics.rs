@@ -14,40 +14,40 @@ use tidegate_common::observe::metrics::family;
 pub const WILL: &str = "will";
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-pub struct Reason {
+pub struct ReasonLabel {
     reason: &'static str,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-pub struct Credential {
+pub struct CredentialLabel {
     credential: &'static str,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-pub struct File {
+pub struct FileLabel {
     file: &'static str,
 }
 
 /// Returns the denial reasons whose counters are initialized to zero.
-fn reasons() -> impl Iterator<Item = Reason> {
+fn reasons() -> impl Iterator<Item = ReasonLabel> {
     let denied = [
         Denied::NoCredential,
         Denied::BadCredential,
-        Denied::NotTaken(String::new()),
+        Denied::Rejected(String::new()),
         Denied::LockedOut { wait: Duration::ZERO },
     ];
-    denied.map(|denied| denied.reason()).into_iter().chain([WILL]).map(|reason| Reason { reason })
+    denied.map(|denied| denied.reason()).into_iter().chain([WILL]).map(|reason| ReasonLabel { reason })
 }
 
 tidegate_common::metrics! {
     /// Metrics of authentication. Clones share their values.
-    pub struct Counters {
-        admitted: Family<Credential, Counter> = "identity_admitted",
+    pub struct IdentityMetrics {
+        admitted: Family<CredentialLabel, Counter> = "identity_admitted",
             "Successful authentications by type of credential";
-        refused: Family<Reason, Counter> = "identity_refused", "Denied logins and actions by reason", family(reasons());
-        file_bad: Family<File, Gauge> = "identity_file_bad",
+        refused: Family<ReasonLabel, Counter> = "identity_refused", "Denied logins and actions by reason", family(reasons());
+        file_bad: Family<FileLabel, Gauge> = "identity_file_bad",
             "1 while a changed identity file is not in effect because it is invalid",
-            family(["devices", "jwt-key"].map(|file| File { file }));
+            family(["devices", "jwt-key"].map(|file| FileLabel { file }));
         pub passwords_hashed: Counter = "identity_passwords_hashed", "Passwords checked with Argon2";
         pub audit_lost: Counter = "identity_audit_lost", "Audit log lines dropped because the disk was too slow or failed";
         pub devices: Gauge = "identity_devices", "Devices in the devices file";
@@ -56,17 +56,17 @@ tidegate_common::metrics! {
     }
 }
 
-impl Counters {
+impl IdentityMetrics {
     pub fn admitted(&self, credential: &'static str) {
-        self.admitted.get_or_create(&Credential { credential }).inc();
+        self.admitted.get_or_create(&CredentialLabel { credential }).inc();
     }
 
     pub fn refused(&self, reason: &'static str) {
-        self.refused.get_or_create(&Reason { reason }).inc();
+        self.refused.get_or_create(&ReasonLabel { reason }).inc();
     }
 
     pub fn file_bad(&self, file: &'static str, bad: bool) {
-        self.file_bad.get_or_create(&File { file }).set(i64::from(bad));
+        self.file_bad.get_or_create(&FileLabel { file }).set(i64::from(bad));
     }
 }
 
@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn the_first_who_guess_are_an_increase() {
         let metrics = Metrics::default();
-        let _counters = Counters::new(&metrics);
+        let _counters = IdentityMetrics::new(&metrics);
         let text = metrics.text().unwrap();
         for reason in ["no-credential", "bad-credential", "credential-not-taken", "locked-out"] {
             let line = format!("tidegate_identity_refused_total{{reason=\"{reason}\"}} 0\n");

@@ -15,21 +15,21 @@
 //!
 //! Explicit credentials take precedence over the connection's client certificate.
 
-mod audit;
+mod audit_log;
+mod audit_sampler;
+mod authenticator;
 mod by_name;
 mod certificate;
 pub mod devices_file;
+mod devices_file_guard;
 mod directory;
-mod filled;
-mod gate;
 mod jwt;
-mod limiter;
-mod meters;
 mod metrics;
+mod policy;
 pub mod quota;
+mod quota_table;
 mod reload;
-mod terms;
-pub mod verify;
+pub mod secrets;
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -39,20 +39,20 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::downlink::commands::{Speaker, Topics};
-use directory::Listed;
-pub use gate::Gate;
+use crate::downlink::commands::{TopicOwner, Topics};
+pub use authenticator::Authenticator;
+use directory::DeviceEntry;
 pub use jwt::{KeyError, Keys};
-use meters::{Meters, Shared};
-pub use quota::Wait;
+pub use quota::QuotaExceeded;
+use quota_table::{QuotaTable, SharedQuota};
 pub use reload::{IdentityError, IdentityStatus};
-use tidegate_common::security::throttle;
+use tidegate_common::security::login_throttle;
 use tidegate_mqtt::broker;
-use tidegate_mqtt::rules::Rights;
+use tidegate_mqtt::permissions::Permissions;
 
 /// The credentials that a client presents, together with its address.
 #[derive(Clone, Copy)]
-pub struct Presented<'a> {
+pub struct PresentedCredentials<'a> {
     pub peer: IpAddr,
     /// The DER-encoded leaf of a client certificate that TLS has verified.
     pub certificate: Option<&'a [u8]>,
@@ -76,7 +76,7 @@ pub enum Denied {
     BadCredential,
     /// A JWT or certificate was rejected for the given reason.
     #[error("{0}")]
-    NotTaken(String),
+    Rejected(String),
     /// The credentials are valid, but the device is disabled or was removed from the devices file.
     #[error("this device is disabled on this gateway")]
     Disabled,
@@ -87,9 +87,7 @@ pub enum Denied {
     },
     /// The device has reached `identity.max_connections`.
     #[error("this device already has {max} connections, which is the limit (identity.max_connections)")]
-    TooManyConnections {
-        max: usize,
-    },
+    TooManyConnections { max: usize },
     /// The password hashing queue is full.
     #[error("too many concurrent logins; wait {} s", seconds(*wait))]
     Busy {
@@ -114,7 +112,7 @@ impl Denied {
         match self {
             Self::NoCredential => "no-credential",
             Self::BadCredential => "bad-credential",
-            Self::NotTaken(_) => "credential-not-taken",
+            Self::Rejected(_) => "credential-not-taken",
             Self::Disabled => "disabled",
             Self::LockedOut { .. } => "locked-out",
             Self::TooManyConnections { .. } => "too-many-connections",
@@ -134,7 +132,7 @@ impl Denied {
 
 /// An action that an authenticated client was denied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refused<'a> {
+pub enum DeniedAction<'a> {
     /// Publishing to this topic is not permitted.
     Publish(&'a str),
     /// Subscribing to this filter is not permitted.
@@ -146,7 +144,7 @@ pub enum Refused<'a> {
     /// The action, such as sending a command, requires the operator role.
     Operator(&'a str),
     /// The client exceeded a quota.
-    Quota(Wait),
+    Quota(QuotaExceeded),
     /// The message is too large or is not a valid event.
     Event(&'a str),
     /// An MQTT connection was refused or closed because of a packet that the client sent.
@@ -156,7 +154,7 @@ pub enum Refused<'a> {
 /// The [`DeniedAction::reason`] for an exceeded quota.
 pub const QUOTA: &str = "quota";
 
-impl Refused<'_> {
+impl DeniedAction<'_> {
     /// Returns the stable identifier that is used as a metric label and in the audit log.
     pub fn reason(&self) -> &'static str {
         match self {
@@ -180,19 +178,19 @@ pub struct Identity(Arc<Inner>);
 struct Inner {
     name: Arc<str>,
     peer: IpAddr,
-    rights: Arc<Rights>,
+    permissions: Arc<Permissions>,
     /// Reserved topics, on which publishing is restricted beyond the normal permissions.
     topics: Arc<Topics>,
     operator: bool,
-    listed: Option<Arc<Listed>>,
-    terms: Arc<terms::Terms>,
+    entry: Option<Arc<DeviceEntry>>,
+    policy: Arc<policy::IdentityPolicy>,
     revoked: CancellationToken,
     // Mirrors `revoked`, because checking the token takes a lock.
-    over: AtomicBool,
-    meter: Option<Shared>,
-    meters: Arc<Meters>,
+    is_revoked: AtomicBool,
+    quota: Option<SharedQuota>,
+    quotas: Arc<QuotaTable>,
     /// Whether any per-device or gateway-wide rate limit applies.
-    metered: bool,
+    rate_limited: bool,
     /// Connection limit, or `None` if connections are not counted.
     connections_max: Option<usize>,
 }
@@ -210,7 +208,7 @@ impl Identity {
     /// Returns the key for per-sender fairness: the device's name, or the address of an anonymous client.
     pub fn sender(&self) -> Cow<'_, str> {
         match self.name() {
-            "" => throttle::source(self.0.peer).to_string().into(),
+            "" => login_throttle::source(self.0.peer).to_string().into(),
             name => name.into(),
         }
     }
@@ -234,18 +232,18 @@ impl Identity {
     /// configurations. Only clients that may speak for a device publish its command results. Only the gateway publishes
     /// on the model topics.
     pub fn may_publish(&self, topic: &str) -> bool {
-        may_publish(&self.0.name, &self.0.rights, self.0.operator, (&self.0.topics, topic))
+        may_publish(&self.0.name, &self.0.permissions, self.0.operator, (&self.0.topics, topic))
     }
 
     /// Returns `true` if the client may receive every topic that `filter` can match. `filter` must not include a
     /// `$share/group/` prefix.
     pub fn may_subscribe(&self, filter: &str) -> bool {
-        self.0.rights.may_subscribe(&self.0.name, filter)
+        self.0.permissions.may_subscribe(&self.0.name, filter)
     }
 
     /// Returns `true` if the client may send events with this subject, or act as the device of that name.
     pub fn may_speak_for(&self, subject: &str) -> bool {
-        self.0.rights.may_speak_for(&self.0.name, subject)
+        self.0.permissions.may_use_subject(&self.0.name, subject)
     }
 
     /// Returns the token that is cancelled when the credentials or permissions change or expire. The connection must
@@ -256,41 +254,41 @@ impl Identity {
 
     /// Returns `true` if the identity has been revoked. Cheap enough to call for every request.
     pub fn is_revoked(&self) -> bool {
-        self.0.over.load(Ordering::Acquire)
-            || self.0.terms.is_over()
-            || self.0.listed.as_ref().is_some_and(|listed| listed.is_over())
+        self.0.is_revoked.load(Ordering::Acquire)
+            || self.0.policy.is_revoked()
+            || self.0.entry.as_ref().is_some_and(|listed| listed.is_revoked())
     }
 
     /// Returns `true` if a quota applies, so that [`Identity::admit`] can fail.
-    pub fn is_metered(&self) -> bool {
-        self.0.metered
+    pub fn is_rate_limited(&self) -> bool {
+        self.0.rate_limited
     }
 
     /// Charges the device's quota and the gateway-wide quota. The error contains the time to wait.
-    pub fn admit(&self, events: usize, bytes: usize) -> Result<(), Wait> {
-        match &self.0.meter {
-            Some(meter) if self.0.metered => self.0.meters.admit(meter, events, bytes),
+    pub fn admit(&self, events: usize, bytes: usize) -> Result<(), QuotaExceeded> {
+        match &self.0.quota {
+            Some(meter) if self.0.rate_limited => self.0.quotas.admit(meter, events, bytes),
             _ => Ok(()),
         }
     }
 
     fn revoke(&self) {
-        self.0.over.store(true, Ordering::Release);
+        self.0.is_revoked.store(true, Ordering::Release);
         self.0.revoked.cancel();
     }
 }
 
-fn may_publish(name: &str, rights: &Rights, is_operator: bool, (topics, topic): (&Topics, &str)) -> bool {
+fn may_publish(name: &str, rights: &Permissions, is_operator: bool, (topics, topic): (&Topics, &str)) -> bool {
     rights.may_publish(name, topic)
-        && match topics.speaker(topic) {
-            Speaker::GatewayAlone => false,
-            Speaker::Anybody => true,
-            Speaker::Gateway => is_operator,
-            Speaker::Device(device) => is_operator || rights.may_speak_for(name, device),
+        && match topics.owner(topic) {
+            TopicOwner::GatewayOnly => false,
+            TopicOwner::Anybody => true,
+            TopicOwner::Gateway => is_operator,
+            TopicOwner::Device(device) => is_operator || rights.may_use_subject(name, device),
         }
 }
 
-impl broker::Rules for Identity {
+impl broker::TopicPermissions for Identity {
     fn may_publish(&self, topic: &str) -> bool {
         Self::may_publish(self, topic)
     }
@@ -299,19 +297,19 @@ impl broker::Rules for Identity {
         Self::may_subscribe(self, filter)
     }
 
-    fn is_in_force(&self) -> bool {
+    fn is_current(&self) -> bool {
         !self.is_revoked()
     }
 }
 
 /// Counts one connection toward a device's connection limit until dropped.
 #[derive(Debug)]
-pub struct ConnectionGuard(Option<Shared>);
+pub struct ConnectionGuard(Option<SharedQuota>);
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         if let Some(meter) = &self.0 {
-            meter.lock().unwrap_or_else(PoisonError::into_inner).leave();
+            meter.lock().unwrap_or_else(PoisonError::into_inner).close_connection();
         }
     }
 }

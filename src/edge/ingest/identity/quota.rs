@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidegate_common::sys::bucket::Bucket;
+use tidegate_common::sys::token_bucket::TokenBucket;
 
 /// Rate limits for one device or for all devices together. Zero means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub struct Rates {
 
 impl Rates {
     /// Returns `true` if at least one rate is limited.
-    pub fn any(self) -> bool {
+    pub fn is_limited(self) -> bool {
         self.events > 0 || self.bytes > 0
     }
 }
@@ -47,7 +47,7 @@ impl std::fmt::Display for Limit {
 /// The error for a temporarily exhausted quota, with the time until it has refilled enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the quota of {limit} is exceeded; try again in {} ms", time.as_millis())]
-pub struct Wait {
+pub struct QuotaExceeded {
     /// Delay after which the same request would fit the quota.
     pub time: Duration,
     pub limit: Limit,
@@ -55,15 +55,15 @@ pub struct Wait {
 
 /// The remaining quota and the connection count of one device, or of all devices together.
 #[derive(Clone, Copy, Debug)]
-pub struct Meter {
-    events: Bucket,
-    bytes: Bucket,
+pub struct DeviceQuota {
+    events: TokenBucket,
+    bytes: TokenBucket,
     connections: usize,
 }
 
-impl Meter {
+impl DeviceQuota {
     pub fn new(rates: Rates, now: Duration) -> Self {
-        Self { events: Bucket::new(rates.events, now), bytes: Bucket::new(rates.bytes, now), connections: 0 }
+        Self { events: TokenBucket::new(rates.events, now), bytes: TokenBucket::new(rates.bytes, now), connections: 0 }
     }
 
     /// Changes the rate limits. If they differ from the current ones, the buckets start full.
@@ -91,13 +91,13 @@ impl Meter {
     }
 
     /// Counts a new connection and returns `true`, unless `most` connections are already open.
-    pub fn enter(&mut self, most: usize) -> bool {
+    pub fn open_connection(&mut self, most: usize) -> bool {
         let free = self.connections < most;
         self.connections += usize::from(free);
         free
     }
 
-    pub fn leave(&mut self) {
+    pub fn close_connection(&mut self) {
         self.connections = self.connections.saturating_sub(1);
     }
 }
@@ -107,12 +107,12 @@ const NONE: (Duration, Limit) = (Duration::ZERO, Limit::TotalEvents);
 
 /// Charges `events` and `bytes` to both the device's quota and the total quota, or to neither if one is exceeded.
 pub fn admit(
-    device: &mut Meter,
-    total: Option<&mut Meter>,
+    device: &mut DeviceQuota,
+    total: Option<&mut DeviceQuota>,
     now: Duration,
     events: u64,
     bytes: u64,
-) -> Result<(), Wait> {
+) -> Result<(), QuotaExceeded> {
     device.refill(now);
     let mut waits = [(device.events.wait(events), Limit::Events), (device.bytes.wait(bytes), Limit::Bytes), NONE, NONE];
     let mut total = total;
@@ -122,7 +122,7 @@ pub fn admit(
         waits[3] = (total.bytes.wait(bytes), Limit::TotalBytes);
     }
     if let Some((time, limit)) = waits.into_iter().filter(|(time, _)| !time.is_zero()).max_by_key(|(time, _)| *time) {
-        return Err(Wait { time, limit });
+        return Err(QuotaExceeded { time, limit });
     }
     device.take(events, bytes);
     if let Some(total) = total {
@@ -141,18 +141,18 @@ mod tests {
 
     #[test]
     fn a_second_is_worth_its_rate() {
-        let mut meter = Meter::new(Rates { events: 10, bytes: 0 }, Duration::ZERO);
+        let mut meter = DeviceQuota::new(Rates { events: 10, bytes: 0 }, Duration::ZERO);
         for _ in 0..10 {
             admit(&mut meter, None, Duration::ZERO, 1, 1 << 40).unwrap();
         }
         let wait = admit(&mut meter, None, Duration::ZERO, 1, 0).unwrap_err();
-        assert_eq!(wait, Wait { time: SECOND / 10, limit: Limit::Events });
+        assert_eq!(wait, QuotaExceeded { time: SECOND / 10, limit: Limit::Events });
         admit(&mut meter, None, wait.time, 1, 0).unwrap();
     }
 
     #[test]
     fn a_batch_larger_than_the_bucket_leaves_a_debt() {
-        let mut meter = Meter::new(Rates { events: 100, bytes: 0 }, Duration::ZERO);
+        let mut meter = DeviceQuota::new(Rates { events: 100, bytes: 0 }, Duration::ZERO);
         admit(&mut meter, None, Duration::ZERO, 1000, 0).unwrap();
         let wait = admit(&mut meter, None, Duration::ZERO, 1, 0).unwrap_err();
         assert_eq!(wait.time, Duration::from_millis(9010));
@@ -160,8 +160,8 @@ mod tests {
 
     #[test]
     fn what_all_may_not_the_one_keeps() {
-        let mut device = Meter::new(Rates { events: 10, bytes: 0 }, Duration::ZERO);
-        let mut total = Meter::new(Rates { events: 1, bytes: 0 }, Duration::ZERO);
+        let mut device = DeviceQuota::new(Rates { events: 10, bytes: 0 }, Duration::ZERO);
+        let mut total = DeviceQuota::new(Rates { events: 1, bytes: 0 }, Duration::ZERO);
         admit(&mut device, Some(&mut total), Duration::ZERO, 1, 0).unwrap();
         let wait = admit(&mut device, Some(&mut total), Duration::ZERO, 1, 0).unwrap_err();
         assert_eq!(wait.limit, Limit::TotalEvents);
@@ -170,12 +170,14 @@ mod tests {
 
     #[test]
     fn connections_are_counted() {
-        let mut meter = Meter::new(Rates::default(), Duration::ZERO);
-        assert!(meter.enter(2) && meter.enter(2) && !meter.enter(2) && !meter.is_idle(SECOND));
-        meter.leave();
-        assert!(meter.enter(2));
-        meter.leave();
-        meter.leave();
+        let mut meter = DeviceQuota::new(Rates::default(), Duration::ZERO);
+        assert!(
+            meter.open_connection(2) && meter.open_connection(2) && !meter.open_connection(2) && !meter.is_idle(SECOND)
+        );
+        meter.close_connection();
+        assert!(meter.open_connection(2));
+        meter.close_connection();
+        meter.close_connection();
         assert!(meter.is_idle(SECOND));
     }
 
@@ -189,7 +191,7 @@ mod tests {
             rate in 1_u64..1000,
             steps in proptest::collection::vec((0_u64..3_000_000_000, 1_u64..2000), 1..60),
         ) {
-            let mut meter = Meter::new(Rates { events: rate, bytes: 0 }, Duration::ZERO);
+            let mut meter = DeviceQuota::new(Rates { events: rate, bytes: 0 }, Duration::ZERO);
             let (mut now, mut taken, mut largest) = (Duration::ZERO, 0_u128, 0);
             for (pause, events) in steps {
                 now += Duration::from_nanos(pause);
@@ -208,7 +210,7 @@ mod tests {
         /// A clock that goes backward adds no tokens.
         #[test]
         fn time_that_stands_gives_nothing(times in proptest::collection::vec(0_u64..1_000_000_000, 1..50)) {
-            let mut meter = Meter::new(Rates { events: 5, bytes: 0 }, SECOND);
+            let mut meter = DeviceQuota::new(Rates { events: 5, bytes: 0 }, SECOND);
             let taken = times.iter().filter(|t| admit(&mut meter, None, Duration::from_nanos(**t), 1, 0).is_ok()).count();
             prop_assert!(taken <= 5);
         }

@@ -6,19 +6,19 @@ use std::sync::{Arc, PoisonError};
 
 use serde::Serialize;
 
+use super::authenticator::{AuthSnapshot, Authenticator};
 use super::devices_file::DevicesError;
-use super::directory::{Directory, Listed};
-use super::filled::Filled;
-use super::gate::{Gate, State};
+use super::devices_file_guard::DevicesFileGuard;
+use super::directory::{DeviceEntry, Directory};
 use super::jwt::{KeyError, Keys};
-use super::terms::Terms;
-use super::verify::NoRandomness;
+use super::policy::IdentityPolicy;
+use super::secrets::NoRandomness;
+use tidegate_common::sys::file_watch::{FileWatcher, ReloadTimer, ReloadTrigger};
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_common::sys::watch::{Look, Looks, Watched};
 use tidegate_config::edge::Identity;
 
 /// Maximum number of removed device names in one log line.
-const TOLD_MAX: usize = 10;
+const LOGGED_NAMES_MAX: usize = 10;
 
 /// An error from setting up or reconfiguring authentication.
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +35,7 @@ pub enum IdentityError {
 
 /// Current errors of the identity files. The last valid version of each file stays in effect.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Trouble {
+pub(super) struct FileErrors {
     devices: Option<String>,
     keys: Option<String>,
 }
@@ -55,8 +55,8 @@ pub struct IdentityStatus {
     pub jwt_key_file_error: Option<String>,
 }
 
-pub(super) fn status(gate: &Gate) -> IdentityStatus {
-    let trouble = gate.0.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone();
+pub(super) fn status(gate: &Authenticator) -> IdentityStatus {
+    let trouble = gate.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner).clone();
     IdentityStatus {
         mode: if gate.is_open() { "open" } else { "required" },
         devices: gate.0.state.read().unwrap_or_else(PoisonError::into_inner).directory.len(),
@@ -69,23 +69,23 @@ pub(super) fn status(gate: &Gate) -> IdentityStatus {
 /// missed.
 pub(super) struct WatchedFiles {
     /// Paths of the devices file and the JWT key file, in that order.
-    of: [Option<PathBuf>; 2],
-    devices: Watched,
-    keys: Watched,
+    paths: [Option<PathBuf>; 2],
+    devices: FileWatcher,
+    keys: FileWatcher,
 }
 
 pub(super) fn watched(config: &Identity) -> WatchedFiles {
-    let watch = |file: &Option<PathBuf>| Watched::new(file.clone());
-    let of = [config.devices_file.clone(), config.jwt_key_file.clone()];
-    WatchedFiles { of, devices: watch(&config.devices_file), keys: watch(&config.jwt_key_file) }
+    let watch = |file: &Option<PathBuf>| FileWatcher::new(file.clone());
+    let paths = [config.devices_file.clone(), config.jwt_key_file.clone()];
+    WatchedFiles { paths, devices: watch(&config.devices_file), keys: watch(&config.jwt_key_file) }
 }
 
 /// Loads the devices file and the JWT key file into a new snapshot.
-pub(super) fn read(config: &Identity, filled: &Filled) -> Result<State, IdentityError> {
+pub(super) fn read(config: &Identity, filled: &DevicesFileGuard) -> Result<AuthSnapshot, IdentityError> {
     let loaded = config.devices_file.as_deref().map(|path| filled.load(path)).transpose()?;
     let keys = read_keys(config)?.map(Arc::new);
     let directory = loaded.map_or_else(Directory::default, |loaded| Directory::default().next(loaded).0);
-    Ok(State { directory, keys, terms: Arc::new(Terms::of(config)) })
+    Ok(AuthSnapshot { directory, keys, policy: Arc::new(IdentityPolicy::new(config)) })
 }
 
 fn read_keys(config: &Identity) -> Result<Option<Keys>, KeyError> {
@@ -93,8 +93,8 @@ fn read_keys(config: &Identity) -> Result<Option<Keys>, KeyError> {
 }
 
 /// Spawns the task that reloads changed files and revokes expired identities until `tasks` stops.
-pub(super) fn watch(tasks: &Tasks, gate: Gate, files: WatchedFiles) -> Result<(), IdentityError> {
-    let mut looks = Looks::new()?;
+pub(super) fn watch(tasks: &Tasks, gate: Authenticator, files: WatchedFiles) -> Result<(), IdentityError> {
+    let mut looks = ReloadTimer::new()?;
     let stopping = tasks.stopping().clone();
     tasks.spawn("identity files", async move {
         let mut files = files;
@@ -105,7 +105,7 @@ pub(super) fn watch(tasks: &Tasks, gate: Gate, files: WatchedFiles) -> Result<()
             };
             let gate = gate.clone();
             // Reading and indexing a large file is too slow for the async thread.
-            files = tokio::task::spawn_blocking(move || gate.look(files, look)).await?;
+            files = tokio::task::spawn_blocking(move || gate.check_files(files, look)).await?;
         }
         #[allow(unreachable_code)] // only fixes the task's error type
         Ok::<(), tokio::task::JoinError>(())
@@ -113,29 +113,29 @@ pub(super) fn watch(tasks: &Tasks, gate: Gate, files: WatchedFiles) -> Result<()
     Ok(())
 }
 
-impl Gate {
-    pub(super) fn look(&self, mut files: WatchedFiles, look: Look) -> WatchedFiles {
+impl Authenticator {
+    pub(super) fn check_files(&self, mut files: WatchedFiles, look: ReloadTrigger) -> WatchedFiles {
         let state = self.0.state.read().unwrap_or_else(PoisonError::into_inner).clone();
-        let config = &state.terms.config;
-        let others = [&config.devices_file, &config.jwt_key_file] != files.of.each_ref();
+        let config = &state.policy.config;
+        let others = [&config.devices_file, &config.jwt_key_file] != files.paths.each_ref();
         if others {
             files = watched(config);
         }
-        let look = if others { Look::Asked } else { look };
+        let look = if others { ReloadTrigger::Requested } else { look };
         // Poll both watchers unconditionally, without short-circuiting.
         let (devices, keys) = (files.devices.is_due(look), files.keys.is_due(look));
         let devices_changed = devices && self.load_devices(&state, &mut files.devices);
         let keys_changed = keys && self.load_keys(&state, &mut files.keys);
-        self.0.see_out(devices_changed, keys_changed);
+        self.0.revoke_stale(devices_changed, keys_changed);
         files
     }
 
     /// Reloads the devices file. Returns `true` if a new version took effect.
-    fn load_devices(&self, asked: &State, file: &mut Watched) -> bool {
-        let Some(path) = &asked.terms.config.devices_file else { return false };
-        let read = self.0.filled.load(path).map_err(|e| e.to_string());
-        let is_news = file.note(read.as_ref().err().map(String::as_str));
-        let mut trouble = self.0.trouble.lock().unwrap_or_else(PoisonError::into_inner);
+    fn load_devices(&self, asked: &AuthSnapshot, file: &mut FileWatcher) -> bool {
+        let Some(path) = &asked.policy.config.devices_file else { return false };
+        let read = self.0.devices_file_guard.load(path).map_err(|e| e.to_string());
+        let is_news = file.record_result(read.as_ref().err().map(String::as_str));
+        let mut trouble = self.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner);
         self.0.counters.file_bad("devices", read.is_err());
         let loaded = match read {
             Ok(loaded) => loaded,
@@ -151,13 +151,16 @@ impl Gate {
         drop(trouble);
         let (over, directory) = {
             let mut state = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
-            if !Arc::ptr_eq(&state.terms, &asked.terms) {
+            if !Arc::ptr_eq(&state.policy, &asked.policy) {
                 // The configuration changed meanwhile, and its devices file is already loaded.
                 return false;
             }
             let (directory, over) = state.directory.next(loaded);
-            *state =
-                Arc::new(State { directory: directory.clone(), keys: state.keys.clone(), terms: state.terms.clone() });
+            *state = Arc::new(AuthSnapshot {
+                directory: directory.clone(),
+                keys: state.keys.clone(),
+                policy: state.policy.clone(),
+            });
             self.0.counters.devices.set(i64::try_from(state.directory.len()).unwrap_or(i64::MAX));
             (over, directory)
         };
@@ -168,23 +171,23 @@ impl Gate {
         self.0.changes.send_replace(());
         self.0.counters.revoked.inc_by(over.len() as u64);
         tracing::info!(devices = directory.len(), changed_or_removed = over.len(), "reloaded the devices file");
-        tell_removed(&over, &directory);
+        log_removed(&over, &directory);
         true
     }
 
     /// Reloads the JWT key file. Returns `true` if different keys took effect.
-    fn load_keys(&self, asked: &State, file: &mut Watched) -> bool {
-        let Some(path) = &asked.terms.config.jwt_key_file else { return false };
-        let read = read_keys(&asked.terms.config).map_err(|e| e.to_string());
-        let is_news = file.note(read.as_ref().err().map(String::as_str));
-        let mut trouble = self.0.trouble.lock().unwrap_or_else(PoisonError::into_inner);
+    fn load_keys(&self, asked: &AuthSnapshot, file: &mut FileWatcher) -> bool {
+        let Some(path) = &asked.policy.config.jwt_key_file else { return false };
+        let read = read_keys(&asked.policy.config).map_err(|e| e.to_string());
+        let is_news = file.record_result(read.as_ref().err().map(String::as_str));
+        let mut trouble = self.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner);
         self.0.counters.file_bad("jwt-key", read.is_err());
         match read {
             Ok(keys) => {
                 trouble.keys = None;
                 drop(trouble);
                 let mut state = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
-                if !Arc::ptr_eq(&state.terms, &asked.terms) {
+                if !Arc::ptr_eq(&state.policy, &asked.policy) {
                     return false;
                 }
                 if let (Some(old), Some(new)) = (&state.keys, &keys)
@@ -192,8 +195,8 @@ impl Gate {
                 {
                     return false;
                 }
-                let (directory, terms) = (state.directory.clone(), state.terms.clone());
-                *state = Arc::new(State { directory, keys: keys.map(Arc::new), terms });
+                let (directory, policy) = (state.directory.clone(), state.policy.clone());
+                *state = Arc::new(AuthSnapshot { directory, keys: keys.map(Arc::new), policy });
                 tracing::info!(file = %path.display(), "reloaded the JWT key file");
                 true
             }
@@ -210,14 +213,14 @@ impl Gate {
 
 /// Logs the devices that were removed from the file, because the operator may expect that their certificates still
 /// work.
-fn tell_removed(over: &[Arc<Listed>], directory: &Directory) {
-    let is_removed = |listed: &&Arc<Listed>| directory.named(&listed.device.name).is_none();
+fn log_removed(over: &[Arc<DeviceEntry>], directory: &Directory) {
+    let is_removed = |listed: &&Arc<DeviceEntry>| directory.named(&listed.device.name).is_none();
     let mut names: Vec<&str> = over.iter().filter(is_removed).map(|listed| &*listed.device.name).collect();
     if names.is_empty() {
         return;
     }
     let removed = names.len();
-    names.truncate(TOLD_MAX);
+    names.truncate(LOGGED_NAMES_MAX);
     tracing::warn!(
         removed,
         ?names,
@@ -236,15 +239,15 @@ mod tests {
         let file = dir.path().join("devices.toml");
         std::fs::write(&file, "").unwrap();
         let config = Identity { devices_file: Some(file.clone()), ..Identity::default() };
-        let gate = Gate::open();
+        let gate = Authenticator::open();
         gate.set(&config).unwrap();
         std::fs::write(&file, "stands for a disk that fails to read it").unwrap();
-        let mut files = gate.look(watched(&config), Look::Asked);
+        let mut files = gate.check_files(watched(&config), ReloadTrigger::Requested);
         assert!(status(&gate).devices_file_error.is_some());
         std::fs::write(&file, "[[device]]\nname = \"a\"\n").unwrap();
         files.devices.changed(); // as if the failed check had already seen this version
         for _ in 0..100 {
-            files = gate.look(files, Look::Regular);
+            files = gate.check_files(files, ReloadTrigger::Interval);
         }
         let status = status(&gate);
         assert_eq!((status.devices, status.devices_file_error), (1, None));

@@ -12,7 +12,7 @@ pub const PREFIX: &str = "$dapr/";
 
 /// The values that a mapping sets for a Dapr event. `None` means that the mapping leaves the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Mapped {
+pub struct DaprMapping {
     /// The target lane. If `None`, the lane is chosen by the event's type.
     pub lane: Option<String>,
     pub ty: Option<String>,
@@ -25,14 +25,14 @@ pub struct Mapped {
 impl Mapper {
     /// Maps an event that `sender` publishes to the Dapr topic `topic`. Returns `None` if a mapping keeps the topic
     /// local.
-    pub fn dapr(&self, pubsub: &str, topic: &str, sender: Sender<'_>) -> Option<Mapped> {
+    pub fn dapr(&self, pubsub: &str, topic: &str, sender: Sender<'_>) -> Option<DaprMapping> {
         let topic = format!("{PREFIX}{pubsub}/{topic}");
         let Some(rule) = self.rules.iter().find(|rule| rule.dapr && rule.filter.matches(&topic)) else {
-            return Some(Mapped::default());
+            return Some(DaprMapping::default());
         };
         let target = rule.target.as_ref()?;
         let text = |text: &Option<Box<str>>| text.as_deref().map(str::to_owned);
-        Some(Mapped {
+        Some(DaprMapping {
             lane: text(&target.lane),
             ty: target.ty.as_ref().map(|t| t.fill(&topic, sender)),
             subject: target.subject.as_ref().map(|t| t.fill(&topic, sender)),
@@ -43,7 +43,7 @@ impl Mapper {
 }
 
 /// Strips the `$dapr/<pubsub>/` prefix, which leaves the topic name that the app used.
-pub(super) fn own_name(topic: &str) -> &str {
+pub(super) fn app_topic(topic: &str) -> &str {
     topic.strip_prefix(PREFIX).and_then(|rest| rest.split_once('/')).map_or(topic, |(_, own)| own)
 }
 
@@ -51,19 +51,19 @@ pub(super) fn own_name(topic: &str) -> &str {
 mod tests {
     use super::*;
     use crate::ingest::mapping::Route;
-    use tidegate_config::edge::{Mapping, Unmapped};
+    use tidegate_config::edge::{Mapping, UnmappedPolicy};
 
     const SENDER: Sender<'_> = Sender { device: "shop", client: "shop" };
 
     fn mapper(mappings: &[Mapping]) -> Mapper {
-        Mapper::new(mappings, &[], Unmapped::Upstream)
+        Mapper::new(mappings, &[], UnmappedPolicy::Upstream)
     }
 
     #[test]
     fn without_a_mapping_nothing_is_said() {
         let local = Mapping { topic: "#".into(), upstream: false, ..Mapping::default() };
         for mapper in [mapper(&[]), mapper(&[local])] {
-            assert_eq!(mapper.dapr("pubsub", "orders", SENDER), Some(Mapped::default()));
+            assert_eq!(mapper.dapr("pubsub", "orders", SENDER), Some(DaprMapping::default()));
         }
     }
 
@@ -83,7 +83,7 @@ mod tests {
         assert_eq!(mapped.ty.as_deref(), Some("shop.orders.eu"));
         assert_eq!(mapped.subject.as_deref(), Some("eu-shop"));
         assert_eq!(mapper.dapr("pubsub", "secret/plans", SENDER), None);
-        assert_eq!(mapper.dapr("other", "secret/plans", SENDER), Some(Mapped::default()));
+        assert_eq!(mapper.dapr("other", "secret/plans", SENDER), Some(DaprMapping::default()));
         assert_eq!(mapper.route("$dapr/any/orders/eu", SENDER), Route::Local, "a client cannot pretend");
     }
 }

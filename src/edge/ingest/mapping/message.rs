@@ -11,12 +11,12 @@
 
 use bytes::Bytes;
 
-use super::Upstream;
+use super::UpstreamRoute;
 use crate::ingest::decode::{self, Attributes, Context, Decoded, Format, SEGMENT};
-use crate::ingest::refusal::{Kind, Refusal};
+use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, EXTENSIONS_MAX, Event, Timestamp};
 use tidegate_config::edge::Payload;
-use tidegate_mqtt::packet::Reason;
+use tidegate_mqtt::packet::ReasonCode;
 
 /// Name of the extension attribute that holds the MQTT topic of the original message.
 pub const TOPIC_EXTENSION: &str = "mqtttopic";
@@ -37,31 +37,31 @@ pub struct MessageView<'a> {
 
 /// The event ID to use if the message does not carry its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Id {
+pub enum FallbackId {
     /// A random ID. A retransmitted message becomes a separate event.
-    Ours(String),
+    Random(String),
     /// An ID that stays the same on retransmission, so that the outbox deduplicates the event within
     /// `outbox.dedup_window`.
-    Name(String),
+    Stable(String),
 }
 
 /// The reason why an MQTT message cannot become an event.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unfit {
+pub enum MappingError {
     /// The topic cannot be used for an event, regardless of the payload.
     #[error("{0}")]
     Topic(String),
     /// The payload or the message properties are invalid.
     #[error("{0}")]
-    Content(Refusal),
+    Content(Rejection),
 }
 
-impl Unfit {
+impl MappingError {
     /// Returns the reason code for an MQTT 5.0 PUBACK or PUBREC (§3.4.2.1).
-    pub fn reason(&self) -> Reason {
+    pub fn reason(&self) -> ReasonCode {
         match self {
-            Self::Topic(_) => Reason::TOPIC_NAME_INVALID,
-            Self::Content(_) => Reason::PAYLOAD_FORMAT_INVALID,
+            Self::Topic(_) => ReasonCode::TOPIC_NAME_INVALID,
+            Self::Content(_) => ReasonCode::PAYLOAD_FORMAT_INVALID,
         }
     }
 }
@@ -83,12 +83,12 @@ pub fn source(node: &str, client: &str) -> Result<String, String> {
 
 /// Builds the event for a message that `route` forwards upstream. `source` is the result of [`source`].
 pub fn event(
-    route: Upstream<'_>,
+    route: UpstreamRoute<'_>,
     message: MessageView<'_>,
     source: &str,
     now: Timestamp,
-    id: Id,
-) -> Result<Event, Unfit> {
+    id: FallbackId,
+) -> Result<Event, MappingError> {
     check_topic(message.topic)?;
     let content_type = message.content_type.filter(|t| !t.is_empty());
     let structured = route.payload == Payload::CloudEvents || content_type.is_some_and(is_structured);
@@ -107,38 +107,38 @@ pub fn event(
         max_events: 1,
     };
     let mut event = if structured {
-        of_json(&context, content_type, message.payload)
+        decode_structured(&context, content_type, message.payload)
     } else {
-        Attributes::of_properties(message.user, content_type.or(route.content_type))
+        Attributes::from_properties(message.user, content_type.or(route.content_type))
             .and_then(|attributes| attributes.event(&context, message.payload))
     }
-    .map_err(Unfit::Content)?;
+    .map_err(MappingError::Content)?;
     if event.id_is_ours {
         (event.id, event.id_is_ours) = id.parts();
     }
-    name_topic(&mut event, message.topic)?;
+    set_topic_attribute(&mut event, message.topic)?;
     Ok(event)
 }
 
-impl Id {
+impl FallbackId {
     fn parts(self) -> (String, bool) {
         match self {
-            Self::Ours(id) => (id, true),
-            Self::Name(id) => (id, false),
+            Self::Random(id) => (id, true),
+            Self::Stable(id) => (id, false),
         }
     }
 }
 
-fn check_topic(topic: &str) -> Result<(), Unfit> {
+fn check_topic(topic: &str) -> Result<(), MappingError> {
     if topic.len() > ATTRIBUTE_BYTES_MAX {
         let bytes = topic.len();
-        return Err(Unfit::Topic(format!(
+        return Err(MappingError::Topic(format!(
             "the topic has {bytes} bytes, the limit for events is {ATTRIBUTE_BYTES_MAX}; use a shorter topic, or map \
              it with upstream = false"
         )));
     }
     if topic.chars().any(char::is_control) {
-        return Err(Unfit::Topic(format!(
+        return Err(MappingError::Topic(format!(
             "the topic {topic:?} has a control character, which CloudEvents attributes do not allow"
         )));
     }
@@ -146,13 +146,13 @@ fn check_topic(topic: &str) -> Result<(), Unfit> {
 }
 
 fn plain(
-    route: Upstream<'_>,
+    route: UpstreamRoute<'_>,
     message: MessageView<'_>,
     content_type: Option<&str>,
     source: &str,
     now: Timestamp,
-    id: Id,
-) -> Result<Event, Unfit> {
+    id: FallbackId,
+) -> Result<Event, MappingError> {
     let topic = message.topic;
     let (id, id_is_ours) = id.parts();
     let event = Event {
@@ -171,9 +171,11 @@ fn plain(
     // Only the content type comes from the message, so any other validation error is due to the topic.
     event.check().map_err(|reason| match event.datacontenttype.as_deref() {
         Some(t) if t.len() > ATTRIBUTE_BYTES_MAX || t.chars().any(char::is_control) => {
-            Unfit::Content(Refusal::new(Kind::InvalidEvent, reason))
+            MappingError::Content(Rejection::new(RejectionKind::InvalidEvent, reason))
         }
-        _ => Unfit::Topic(format!("the topic {topic:?} does not map to a valid event: {reason}; correct its [[mapping]]")),
+        _ => MappingError::Topic(format!(
+            "the topic {topic:?} does not map to a valid event: {reason}; correct its [[mapping]]"
+        )),
     })?;
     Ok(event)
 }
@@ -184,12 +186,12 @@ fn is_structured(content_type: &str) -> bool {
 
 /// Decodes a structured-mode payload as JSON. Fails if the content type names another event format, even if the mapping
 /// says JSON.
-fn of_json(context: &Context, content_type: Option<&str>, payload: &Bytes) -> Result<Event, Refusal> {
+fn decode_structured(context: &Context, content_type: Option<&str>, payload: &Bytes) -> Result<Event, Rejection> {
     if let Some(named) = content_type.filter(|t| is_structured(t)) {
         let essence = named.split(';').next().unwrap_or_default().trim();
         if !essence.eq_ignore_ascii_case("application/cloudevents+json") {
-            return Err(Refusal::new(
-                Kind::UnsupportedMediaType,
+            return Err(Rejection::new(
+                RejectionKind::UnsupportedMediaType,
                 format!(
                     "content type {named:?} is not supported; send one CloudEvent as application/cloudevents+json, \
                      or its attributes as user properties"
@@ -198,17 +200,17 @@ fn of_json(context: &Context, content_type: Option<&str>, payload: &Bytes) -> Re
         }
     }
     let Decoded { events, .. } = decode::decode(Format::Structured, context, payload)?;
-    let none = || Refusal::new(Kind::MalformedBody, "the payload contains no event");
+    let none = || Rejection::new(RejectionKind::MalformedBody, "the payload contains no event");
     events.into_iter().next().ok_or_else(none)
 }
 
 /// Sets the `mqtttopic` attribute to the actual topic, replacing any value that the sender supplied.
-fn name_topic(event: &mut Event, topic: &str) -> Result<(), Unfit> {
+fn set_topic_attribute(event: &mut Event, topic: &str) -> Result<(), MappingError> {
     event.extensions.retain(|(name, _)| name != TOPIC_EXTENSION);
     if event.extensions.len() == EXTENSIONS_MAX {
         let most = EXTENSIONS_MAX - 1;
         let reason = format!("more than {most} extension attributes besides {TOPIC_EXTENSION:?}; send fewer");
-        return Err(Unfit::Content(Refusal::new(Kind::InvalidEvent, reason)));
+        return Err(MappingError::Content(Rejection::new(RejectionKind::InvalidEvent, reason)));
     }
     event.extensions.push((TOPIC_EXTENSION.to_owned(), topic.to_owned()));
     Ok(())

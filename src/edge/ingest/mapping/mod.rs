@@ -15,11 +15,11 @@ mod filter;
 mod message;
 mod template;
 
-pub use message::{Id, MessageView, TOPIC_EXTENSION, Unfit, event, source};
+pub use message::{FallbackId, MappingError, MessageView, TOPIC_EXTENSION, event, source};
 
 use filter::{Filter, level_named};
 use template::{Template, dotted};
-use tidegate_config::edge::{Lane, Mapping, Payload, Unmapped};
+use tidegate_config::edge::{Lane, Mapping, Payload, UnmappedPolicy};
 
 /// Default event type, used if neither the topic nor its mapping gives one.
 pub const TYPE_DEFAULT: &str = "mqtt.message";
@@ -39,12 +39,12 @@ pub enum Route<'m> {
     /// The message goes to local subscribers only.
     Local,
     /// The message also becomes an event for Pulsar.
-    Upstream(Upstream<'m>),
+    Upstream(UpstreamRoute<'m>),
 }
 
 /// The lane and default event attributes that follow from a message's topic and sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Upstream<'m> {
+pub struct UpstreamRoute<'m> {
     /// The target lane, or `None` to choose it by event type. See [`Router::choose`](crate::ingest::Router::choose).
     pub lane: Option<&'m str>,
     /// Default `type` if the message has none.
@@ -63,7 +63,7 @@ pub struct Mapper {
     rules: Vec<Rule>,
     /// The lanes that have `mqtt` topic filters, in configuration order.
     lanes: Vec<(Vec<Filter>, Box<str>)>,
-    unmapped: Unmapped,
+    unmapped: UnmappedPolicy,
 }
 
 #[derive(Clone, Debug)]
@@ -100,7 +100,7 @@ impl Target {
 
 impl Mapper {
     /// Compiles mappings and lane filters that have passed configuration validation.
-    pub fn new(mappings: &[Mapping], lanes: &[Lane], unmapped: Unmapped) -> Self {
+    pub fn new(mappings: &[Mapping], lanes: &[Lane], unmapped: UnmappedPolicy) -> Self {
         let rule = |m: &Mapping| Rule {
             filter: Filter::new(&m.topic),
             dapr: m.topic.starts_with(dapr::PREFIX),
@@ -123,7 +123,7 @@ impl Mapper {
             return self.unmapped(topic, sender);
         };
         let Some(target) = &rule.target else { return Route::Local };
-        Route::Upstream(Upstream {
+        Route::Upstream(UpstreamRoute {
             lane: target.lane.as_deref().or_else(|| self.lane_of(topic)),
             ty: target.ty.as_ref().map_or_else(|| TYPE_DEFAULT.to_owned(), |t| t.fill(topic, sender)),
             subject: target.subject.as_ref().map_or_else(|| sender_or_topic(sender, topic), |t| t.fill(topic, sender)),
@@ -136,7 +136,7 @@ impl Mapper {
     /// `mqtt.unmapped`.
     fn unmapped(&self, topic: &str, sender: Sender<'_>) -> Route<'_> {
         let lane = self.lane_of(topic);
-        if lane.is_none() && self.unmapped == Unmapped::Local {
+        if lane.is_none() && self.unmapped == UnmappedPolicy::Local {
             return Route::Local;
         }
         let (ty, subject) = match device_of(topic) {
@@ -144,7 +144,7 @@ impl Mapper {
             Some((device, None)) => (TYPE_DEFAULT.to_owned(), device.to_owned()),
             None => (TYPE_DEFAULT.to_owned(), sender_or_topic(sender, topic)),
         };
-        Route::Upstream(Upstream { lane, ty, subject, content_type: None, payload: Payload::Data })
+        Route::Upstream(UpstreamRoute { lane, ty, subject, content_type: None, payload: Payload::Data })
     }
 
     fn lane_of(&self, topic: &str) -> Option<&str> {

@@ -4,7 +4,7 @@ use super::filter::level_named;
 use super::{Sender, dapr};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Part {
+enum TemplatePart {
     Text(Box<str>),
     /// The topic level at this zero-based position.
     Level(usize),
@@ -15,7 +15,7 @@ enum Part {
 
 /// A template that has been parsed into literal text and placeholders.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Template(Box<[Part]>);
+pub struct Template(Box<[TemplatePart]>);
 
 impl Template {
     /// Parses `text` for topics that match `filter`. Both must have passed configuration validation, and unknown
@@ -25,18 +25,18 @@ impl Template {
         let mut rest = text;
         while let Some((before, name, after)) = next_name(rest) {
             if !before.is_empty() {
-                parts.push(Part::Text(before.into()));
+                parts.push(TemplatePart::Text(before.into()));
             }
             parts.push(match (name, level_named(filter, name)) {
-                ("topic", _) => Part::Topic,
-                ("client", _) => Part::Client,
-                (_, Some(level)) => Part::Level(level),
-                (_, None) => Part::Text(format!("{{{name}}}").into()),
+                ("topic", _) => TemplatePart::Topic,
+                ("client", _) => TemplatePart::Client,
+                (_, Some(level)) => TemplatePart::Level(level),
+                (_, None) => TemplatePart::Text(format!("{{{name}}}").into()),
             });
             rest = after;
         }
         if !rest.is_empty() {
-            parts.push(Part::Text(rest.into()));
+            parts.push(TemplatePart::Text(rest.into()));
         }
         Self(parts.into())
     }
@@ -46,10 +46,10 @@ impl Template {
         let mut out = String::new();
         for part in &self.0 {
             match part {
-                Part::Text(text) => out.push_str(text),
-                Part::Level(level) => out.push_str(topic.split('/').nth(*level).unwrap_or_default()),
-                Part::Topic => push_dotted(&mut out, dapr::own_name(topic)),
-                Part::Client => out.push_str(sender.client),
+                TemplatePart::Text(text) => out.push_str(text),
+                TemplatePart::Level(level) => out.push_str(topic.split('/').nth(*level).unwrap_or_default()),
+                TemplatePart::Topic => push_dotted(&mut out, dapr::app_topic(topic)),
+                TemplatePart::Client => out.push_str(sender.client),
             }
         }
         out

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::*;
 use tidegate_common::event::{Event, Timestamp};
-use tidegate_mqtt::packet::Reason;
+use tidegate_mqtt::packet::ReasonCode;
 
 const DEVICE: Sender<'static> = Sender { device: "press-7", client: "c 1" };
 const NOBODY: Sender<'static> = Sender { device: "", client: "c 1" };
@@ -17,7 +17,7 @@ fn lane(name: &str, mqtt: &[&str]) -> Lane {
     Lane { name: name.into(), mqtt: mqtt.iter().map(|t| (*t).to_owned()).collect(), ..Lane::default() }
 }
 
-fn upstream<'m>(mapper: &'m Mapper, topic: &str, sender: Sender<'_>) -> Upstream<'m> {
+fn upstream<'m>(mapper: &'m Mapper, topic: &str, sender: Sender<'_>) -> UpstreamRoute<'m> {
     match mapper.route(topic, sender) {
         Route::Upstream(upstream) => upstream,
         Route::Local => panic!("{topic} stays here"),
@@ -25,7 +25,7 @@ fn upstream<'m>(mapper: &'m Mapper, topic: &str, sender: Sender<'_>) -> Upstream
 }
 
 fn defaults() -> Mapper {
-    Mapper::new(&[], &[lane("telemetry", &[])], Unmapped::Upstream)
+    Mapper::new(&[], &[lane("telemetry", &[])], UnmappedPolicy::Upstream)
 }
 
 #[test]
@@ -61,11 +61,11 @@ fn the_first_mapping_counts() {
         mapping("plants/{device}/#"),
         Mapping { r#type: Some("{topic}".into()), ..mapping("other/#") },
     ];
-    let mapper = Mapper::new(&mappings, &[lane("fast", &[]), lane("rest", &[])], Unmapped::Local);
+    let mapper = Mapper::new(&mappings, &[lane("fast", &[]), lane("rest", &[])], UnmappedPolicy::Local);
     assert_eq!(mapper.route("plants/1/secret/x", DEVICE), Route::Local);
     assert_eq!(
         upstream(&mapper, "plants/1/press/speed", NOBODY),
-        Upstream {
+        UpstreamRoute {
             lane: Some("fast"),
             ty: "t.speed".into(),
             subject: "1.press".into(),
@@ -85,25 +85,25 @@ fn the_first_mapping_counts() {
 fn a_lane_takes_the_topics_it_names() {
     let lanes = [lane("alarms", &["+/alarm"]), lane("more", &["#"]), lane("rest", &[])];
     let named = Mapping { lane: Some("rest".into()), ..mapping("x/alarm") };
-    let mapper = Mapper::new(&[named, mapping("y/+")], &lanes, Unmapped::Local);
+    let mapper = Mapper::new(&[named, mapping("y/+")], &lanes, UnmappedPolicy::Local);
     assert_eq!(upstream(&mapper, "x/alarm", NOBODY).lane, Some("rest"));
     assert_eq!(upstream(&mapper, "y/alarm", NOBODY).lane, Some("alarms"));
     assert_eq!(upstream(&mapper, "z/alarm", NOBODY).lane, Some("alarms"));
     assert_eq!(upstream(&mapper, "z", NOBODY).lane, Some("more"));
 }
 
-struct Sent {
+struct TestMessage {
     topic: String,
     payload: &'static str,
     content_type: Option<&'static str>,
     user: Vec<(String, String)>,
 }
 
-fn sent(topic: &str, payload: &'static str) -> Sent {
-    Sent { topic: topic.into(), payload, content_type: None, user: Vec::new() }
+fn sent(topic: &str, payload: &'static str) -> TestMessage {
+    TestMessage { topic: topic.into(), payload, content_type: None, user: Vec::new() }
 }
 
-impl Sent {
+impl TestMessage {
     fn with(mut self, name: &str, value: &str) -> Self {
         self.user.push((name.into(), value.into()));
         self
@@ -113,20 +113,20 @@ impl Sent {
         Self { content_type: Some(content_type), ..self }
     }
 
-    fn through(&self, mapper: &Mapper) -> Result<Event, Unfit> {
+    fn through(&self, mapper: &Mapper) -> Result<Event, MappingError> {
         let route = upstream(mapper, &self.topic, NOBODY);
         let payload = Bytes::from_static(self.payload.as_bytes());
         let view =
             MessageView { topic: &self.topic, payload: &payload, content_type: self.content_type, user: &self.user };
         let source = source("edge", "c 1").unwrap();
-        event(route, view, &source, Timestamp::from_unix_ms(5), Id::Ours("id-1".into()))
+        event(route, view, &source, Timestamp::from_unix_ms(5), FallbackId::Random("id-1".into()))
     }
 
     fn event(&self) -> Event {
         self.through(&defaults()).unwrap()
     }
 
-    fn refused(&self) -> Unfit {
+    fn refused(&self) -> MappingError {
         self.through(&defaults()).unwrap_err()
     }
 }
@@ -173,7 +173,7 @@ fn structured_mode_takes_the_payload_as_the_event() {
     assert_eq!((event.subject.as_deref(), topic_of(&event)), (Some("a"), Some("devices/a/t")));
     // MQTT 3.1.1 has no content type, so the mapping specifies it.
     let says = Mapping { payload: Payload::CloudEvents, ..mapping("#") };
-    let mapper = Mapper::new(&[says], &[lane("telemetry", &[])], Unmapped::Local);
+    let mapper = Mapper::new(&[says], &[lane("telemetry", &[])], UnmappedPolicy::Local);
     assert_eq!(sent("x", EVENT).through(&mapper).unwrap().id, "9");
     // Without the mapping, the payload is treated as plain data.
     assert_eq!(sent("x", EVENT).event().id, "id-1");
@@ -185,25 +185,25 @@ fn structured_mode_takes_the_payload_as_the_event() {
 fn what_is_no_event_says_why() {
     let long = format!("devices/a/{}", "x".repeat(1015));
     for (unfit, reason, word) in [
-        (sent(&long, "").refused(), Reason::TOPIC_NAME_INVALID, "1025 bytes"),
-        (sent("a\u{1}", "").refused(), Reason::TOPIC_NAME_INVALID, "control"),
-        (sent("a", "{").typed("application/cloudevents+json").refused(), Reason::PAYLOAD_FORMAT_INVALID, "JSON"),
-        (sent("a", "").typed("application/cloudevents+avro").refused(), Reason::PAYLOAD_FORMAT_INVALID, "avro"),
-        (sent("a", "").typed("text/\u{7}").refused(), Reason::PAYLOAD_FORMAT_INVALID, "datacontenttype"),
-        (sent("a", "").with("specversion", "0.3").refused(), Reason::PAYLOAD_FORMAT_INVALID, "0.3"),
+        (sent(&long, "").refused(), ReasonCode::TOPIC_NAME_INVALID, "1025 bytes"),
+        (sent("a\u{1}", "").refused(), ReasonCode::TOPIC_NAME_INVALID, "control"),
+        (sent("a", "{").typed("application/cloudevents+json").refused(), ReasonCode::PAYLOAD_FORMAT_INVALID, "JSON"),
+        (sent("a", "").typed("application/cloudevents+avro").refused(), ReasonCode::PAYLOAD_FORMAT_INVALID, "avro"),
+        (sent("a", "").typed("text/\u{7}").refused(), ReasonCode::PAYLOAD_FORMAT_INVALID, "datacontenttype"),
+        (sent("a", "").with("specversion", "0.3").refused(), ReasonCode::PAYLOAD_FORMAT_INVALID, "0.3"),
         (
             sent("a", "{").with("specversion", "1.0").typed("application/json").refused(),
-            Reason::PAYLOAD_FORMAT_INVALID,
+            ReasonCode::PAYLOAD_FORMAT_INVALID,
             "JSON",
         ),
         (
             sent("a", "").with("specversion", "1.0").with("datacontenttype", "text/plain").refused(),
-            Reason::PAYLOAD_FORMAT_INVALID,
+            ReasonCode::PAYLOAD_FORMAT_INVALID,
             "content type",
         ),
         (
             sent("a", "").with("specversion", "1.0").with("x", "1").with("x", "2").refused(),
-            Reason::PAYLOAD_FORMAT_INVALID,
+            ReasonCode::PAYLOAD_FORMAT_INVALID,
             "twice",
         ),
     ] {
@@ -211,9 +211,9 @@ fn what_is_no_event_says_why() {
         assert!(unfit.to_string().contains(word), "{unfit}");
     }
     let empty = Mapping { r#type: Some("{kind}".into()), ..mapping("x/{kind}") };
-    let mapper = Mapper::new(&[empty], &[lane("telemetry", &[])], Unmapped::Local);
+    let mapper = Mapper::new(&[empty], &[lane("telemetry", &[])], UnmappedPolicy::Local);
     let unfit = sent("x/", "").through(&mapper).unwrap_err();
-    assert!(matches!(&unfit, Unfit::Topic(text) if text.contains("\"type\" is empty")), "{unfit}");
+    assert!(matches!(&unfit, MappingError::Topic(text) if text.contains("\"type\" is empty")), "{unfit}");
     assert!(source("edge", &"ü".repeat(200)).unwrap_err().contains("client id"));
 }
 
@@ -230,6 +230,6 @@ fn a_message_sent_again_keeps_its_name() {
     let view = MessageView { topic: "a", payload: &payload, content_type: None, user: &[] };
     let mapper = defaults();
     let route = upstream(&mapper, "a", NOBODY);
-    let named = event(route, view, "s", Timestamp::from_unix_ms(0), Id::Name("n-1".into())).unwrap();
+    let named = event(route, view, "s", Timestamp::from_unix_ms(0), FallbackId::Stable("n-1".into())).unwrap();
     assert_eq!((named.id.as_str(), named.id_is_ours), ("n-1", false));
 }

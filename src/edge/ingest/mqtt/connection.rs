@@ -7,15 +7,15 @@
 //!                                                                 journal ───────────┘ (replies wait for both)
 //! ```
 
-mod answers;
-mod ending;
+mod appends;
+mod closing;
+mod command_results;
 mod final_read;
-mod flights;
-mod late;
+mod late_appends;
 mod opening;
 mod output;
 mod reading;
-mod results;
+mod replies;
 
 use std::future::Future;
 use std::io;
@@ -30,24 +30,24 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
-use super::Shared;
-use super::hub::Seat;
-use super::signal::Said;
-use super::transport::{Kind, Transport};
-use super::upstream::Origin;
-use crate::ingest::http::budget::Lease;
+use super::MqttServerState;
+use super::event_forwarder::MessageOrigin;
+use super::shared_broker::ConnectionHandle;
+use super::signal::PendingSignals;
+use super::transport::{Transport, TransportKind};
+use crate::ingest::http::memory_budget::MemoryReservation;
 use crate::ingest::identity::{ConnectionGuard, Identity};
-use ending::End;
+use appends::{AppendOutcome, InFlightAppends};
+use closing::ClosingState;
+use command_results::{CommandResultStored, InFlightResults};
 use final_read::FinalRead;
-use flights::{Flights, Landed};
 use output::Output;
-use reading::Paused;
-use results::{Results, Settled};
-use tidegate_mqtt::packet::{Decoder, PacketId, Reason};
+use reading::ThrottledInput;
+use tidegate_mqtt::packet::{Decoder, PacketId, ReasonCode};
 use tidegate_storage::journal::{JournalError, Position};
 
 /// Serves one MQTT client until either side closes the connection.
-pub async fn serve(shared: Arc<Shared>, kind: Kind, stream: TcpStream, peer: SocketAddr) {
+pub async fn serve(shared: Arc<MqttServerState>, kind: TransportKind, stream: TcpStream, peer: SocketAddr) {
     let _open = shared.counters.open(kind);
     // Boxed, so that the handshake's state is freed instead of living as long as the connection.
     if let Some(connection) = Box::pin(opening::open(shared, kind, stream, peer)).await {
@@ -56,67 +56,67 @@ pub async fn serve(shared: Arc<Shared>, kind: Kind, stream: TcpStream, peer: Soc
 }
 
 struct Connection {
-    shared: Arc<Shared>,
-    seat: Seat,
+    shared: Arc<MqttServerState>,
+    handle: ConnectionHandle,
     stream: Transport,
     decoder: Decoder,
     /// Whether the client accepts reason strings (Request Problem Information).
-    explains: bool,
+    sends_reason_strings: bool,
     identity: Identity,
     /// Counts toward the device's connection limit until the connection starts closing.
     guard: Option<ConnectionGuard>,
     revoked: Pin<Box<WaitForCancellationFutureOwned>>,
-    origin: Origin,
+    origin: MessageOrigin,
     /// Keep-alive timeout: 1.5 times the client's keep-alive interval, or `None` if disabled.
-    silence_max: Option<Duration>,
+    keep_alive_timeout: Option<Duration>,
     /// Time of the last read from the client.
-    heard: Instant,
+    last_seen: Instant,
     /// Bytes that have been read but not decoded yet, usually a partial packet.
     input: BytesMut,
-    input_lease: Option<Lease>,
+    input_reservation: Option<MemoryReservation>,
     /// Start of the timeout for a large partial packet. Reset if the delay was caused by our own backpressure.
     packet_since: Option<Instant>,
-    paused: Option<Box<Paused>>,
+    paused: Option<Box<ThrottledInput>>,
     /// Whether `input` may still contain complete packets.
     undecoded: bool,
-    flights: Flights,
-    results: Results,
+    appends: InFlightAppends,
+    results: InFlightResults,
     /// Memory reserved for unacknowledged messages. Whatever their outcome, they wait until earlier messages are
     /// acknowledged.
-    unanswered: Lease,
+    unacked_reservation: MemoryReservation,
     /// Set when there is no memory for more unacknowledged messages, which pauses reading.
-    is_crowded: bool,
+    is_out_of_memory: bool,
     output: Output,
     /// Journal position that must be durable before further replies are sent.
-    promised: Option<Position>,
-    durable: Option<Durable>,
+    required_position: Option<Position>,
+    durable: Option<DurableFuture>,
     /// Set while the journal is backlogged. Packets that create journal records wait for this future.
-    room: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    journal_capacity: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     /// Reason strings for rejected messages, to be attached to their acknowledgments.
-    refused: Vec<(PacketId, String)>,
+    reason_strings: Vec<(PacketId, String)>,
     /// Whether the broker may have packets for this client.
-    wanting: bool,
+    may_have_output: bool,
     /// Set after a delivery and cleared after input is processed, so that the two alternate.
     delivered: bool,
     timer: Pin<Box<Sleep>>,
     final_read: Option<Box<FinalRead>>,
-    end: Option<Box<End>>,
+    closing: Option<Box<ClosingState>>,
     /// Set when writing to the client is no longer possible. Data that it has already sent is still read.
-    gone: bool,
+    write_closed: bool,
 }
 
-type Durable = Pin<Box<dyn Future<Output = Result<(), JournalError>> + Send>>;
+type DurableFuture = Pin<Box<dyn Future<Output = Result<(), JournalError>> + Send>>;
 
 /// The next input for the connection task to process.
 enum Input {
-    Said(Said),
+    Signal(PendingSignals),
     Revoked,
-    Landed(Landed),
-    Settled(Settled),
+    AppendFinished(AppendOutcome),
+    CommandResultStored(CommandResultStored),
     Durable(Result<(), JournalError>),
     Written(io::Result<()>),
     Deliver,
-    Turn,
+    Resume,
     Read(io::Result<usize>),
     /// The final read has finished.
     CaughtUp,
@@ -125,35 +125,35 @@ enum Input {
 
 impl Connection {
     async fn run(mut self: Box<Self>) {
-        while !self.is_over() {
-            let input = std::future::poll_fn(|cx| self.choose(cx)).await;
+        while !self.is_closed() {
+            let input = std::future::poll_fn(|cx| self.poll_input(cx)).await;
             self.apply(input);
-            if self.paused.is_some() || self.undecoded || self.wanting && !self.output.is_starved() {
+            if self.paused.is_some() || self.undecoded || self.may_have_output && !self.output.is_starved() {
                 // Yield, so that a busy client does not starve the others.
                 tokio::task::yield_now().await;
             }
         }
-        ending::close(self).await;
+        closing::close(self).await;
     }
 
     /// Selects the next input without applying it. Inputs that are not selected stay pending.
-    fn choose(&mut self, cx: &mut Context<'_>) -> Poll<Input> {
-        if let Poll::Ready(said) = self.seat.signal().poll(cx) {
-            return Poll::Ready(Input::Said(said));
+    fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Input> {
+        if let Poll::Ready(said) = self.handle.signal().poll(cx) {
+            return Poll::Ready(Input::Signal(said));
         }
-        if self.end.is_none() && self.revoked.as_mut().poll(cx).is_ready() {
+        if self.closing.is_none() && self.revoked.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Input::Revoked);
         }
-        if let Poll::Ready(landed) = self.flights.poll(cx, self.seat.journal()) {
-            return Poll::Ready(Input::Landed(landed));
+        if let Poll::Ready(landed) = self.appends.poll(cx, self.handle.journal()) {
+            return Poll::Ready(Input::AppendFinished(landed));
         }
         if let Poll::Ready(settled) = self.results.poll(cx) {
-            return Poll::Ready(Input::Settled(settled));
+            return Poll::Ready(Input::CommandResultStored(settled));
         }
         if let Poll::Ready(result) = self.poll_durable(cx) {
             return Poll::Ready(Input::Durable(result));
         }
-        if self.gone {
+        if self.write_closed {
             self.output.discard();
         } else if !self.output.is_written() {
             let written = self.output.poll_write(&mut self.stream, cx, &self.shared.counters);
@@ -163,17 +163,18 @@ impl Connection {
         }
         // Alternate between delivering and reading. Otherwise a steady flow of deliveries would leave the client's
         // acknowledgments unread, and already received messages would fill its queue until others are dropped.
-        let deliver = self.wanting && !self.output.is_starved() && self.is_served() && self.output.has_room();
+        let deliver =
+            self.may_have_output && !self.output.is_starved() && self.can_deliver() && self.output.has_capacity();
         if deliver && !self.delivered {
             return Poll::Ready(Input::Deliver);
         }
-        if let Some(room) = &mut self.room
+        if let Some(room) = &mut self.journal_capacity
             && room.as_mut().poll(cx).is_ready()
         {
-            self.room = None;
+            self.journal_capacity = None;
         }
-        if self.may_go_on() {
-            return Poll::Ready(Input::Turn);
+        if self.may_resume() {
+            return Poll::Ready(Input::Resume);
         }
         if self.has_caught_up(false) {
             return Poll::Ready(Input::CaughtUp);
@@ -200,7 +201,7 @@ impl Connection {
     fn poll_durable(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), JournalError>> {
         let Some(position) = self.output.waits_for() else { return Poll::Pending };
         let wait = self.durable.get_or_insert_with(|| {
-            let journal = self.seat.journal().clone();
+            let journal = self.handle.journal().clone();
             Box::pin(async move { journal.durable(position).await })
         });
         let result = wait.as_mut().poll(cx);
@@ -211,58 +212,60 @@ impl Connection {
     }
 
     /// Returns `true` if messages can still be delivered to the client.
-    fn is_served(&self) -> bool {
-        self.end.is_none() && !self.gone
+    fn can_deliver(&self) -> bool {
+        self.closing.is_none() && !self.write_closed
     }
 
     /// Returns `true` if the socket may be read. This is the backpressure: reading stops until earlier input has been
     /// processed.
     fn may_read(&self) -> bool {
-        self.end.is_none() && self.paused.is_none() && !self.undecoded && self.has_room()
+        self.closing.is_none() && self.paused.is_none() && !self.undecoded && self.has_capacity()
     }
 
     /// Returns `true` if buffered input can be processed now.
-    fn may_go_on(&self) -> bool {
+    fn may_resume(&self) -> bool {
         let due = match &self.paused {
             // Delay DISCONNECT until the outbox has the last messages, so that those of the next connection cannot
             // overtake them.
-            Some(paused) if paused.is_at_disconnect() => self.flights.are_handed_over(),
+            Some(paused) if paused.is_at_disconnect() => self.appends.all_submitted(),
             Some(paused) => paused.until <= Instant::now(),
             None => self.undecoded,
         };
-        due && self.end.is_none() && self.has_room()
+        due && self.closing.is_none() && self.has_capacity()
     }
 
-    fn has_room(&self) -> bool {
-        let is_free = self.room.is_none() && !self.is_crowded;
-        is_free && self.flights.has_room() && self.results.has_room() && self.output.has_room()
+    fn has_capacity(&self) -> bool {
+        let is_free = self.journal_capacity.is_none() && !self.is_out_of_memory;
+        is_free && self.appends.has_capacity() && self.results.has_capacity() && self.output.has_capacity()
     }
 
     fn apply(&mut self, input: Input) {
         match input {
-            Input::Said(Said { wake, end, successor }) => {
-                self.wanting |= wake;
+            Input::Signal(PendingSignals { wake, end, successor }) => {
+                self.may_have_output |= wake;
                 match end {
                     // After a takeover the broker accepts nothing more from this connection, so skip the final read.
-                    Some(reason @ Reason::SESSION_TAKEN_OVER) => self.end(reason, ""),
+                    Some(reason @ ReasonCode::SESSION_TAKEN_OVER) => self.end(reason, ""),
                     None if !successor => {}
-                    end => self.read_finally(end),
+                    end => self.start_final_read(end),
                 }
             }
-            Input::Revoked => self.end(Reason::ADMINISTRATIVE_ACTION, "the credential or its permissions were changed"),
-            Input::Landed(landed) => self.landed(landed),
-            Input::Settled(settled) => self.settled(settled),
-            Input::Durable(Ok(())) => self.output.release(self.seat.journal().durable_now()),
+            Input::Revoked => {
+                self.end(ReasonCode::ADMINISTRATIVE_ACTION, "the credential or its permissions were changed")
+            }
+            Input::AppendFinished(landed) => self.handle_append_outcome(landed),
+            Input::CommandResultStored(settled) => self.handle_command_result(settled),
+            Input::Durable(Ok(())) => self.output.release(self.handle.journal().durable_now()),
             // The journal records that the deferred replies confirm are not durable, and may never be.
             Input::Durable(Err(e)) => {
-                self.output.give_up_held();
-                self.end(Reason::IMPLEMENTATION_SPECIFIC, &e.to_string());
+                self.output.discard_deferred();
+                self.end(ReasonCode::IMPLEMENTATION_SPECIFIC, &e.to_string());
             }
             Input::Written(Ok(())) => {}
             // The client may have closed right after its last messages, so keep reading until the end of the stream.
-            Input::Written(Err(_)) => self.gone = true,
+            Input::Written(Err(_)) => self.write_closed = true,
             Input::Deliver => self.deliver(),
-            Input::Turn => {
+            Input::Resume => {
                 self.delivered = false;
                 self.resume();
             }
@@ -277,29 +280,29 @@ impl Connection {
 
     fn deliver(&mut self) {
         self.delivered = true;
-        let Some(room) = self.output.make_room() else { return };
-        let ((), effects) = self.seat.turn(|turn| turn.take(room.bytes, room.largest));
-        let needs = effects.needs.filter(|_| effects.replies.is_empty());
-        let later = effects.later && effects.replies.is_empty();
-        self.wanting = !effects.replies.is_empty() || needs.is_some() || later;
-        self.take_effect(effects);
-        self.output.settle(needs);
+        let Some(room) = self.output.reserve() else { return };
+        let ((), effects) = self.handle.with_guard(|turn| turn.next_packets(room.bytes, room.largest));
+        let needs = effects.needed_bytes.filter(|_| effects.replies.is_empty());
+        let later = effects.poll_later && effects.replies.is_empty();
+        self.may_have_output = !effects.replies.is_empty() || needs.is_some() || later;
+        self.apply_effects(effects);
+        self.output.shrink_reservation(needs);
         if later {
             self.output.wait();
         }
     }
 
     fn deadline(&self) -> Option<Instant> {
-        let silence = self.silence_max.filter(|_| self.end.is_none()).map(|max| self.heard + max);
+        let silence = self.keep_alive_timeout.filter(|_| self.closing.is_none()).map(|max| self.last_seen + max);
         let all = [
             silence,
-            self.packet_due().filter(|_| self.end.is_none()),
+            self.packet_due().filter(|_| self.closing.is_none()),
             self.output.deadline(),
-            self.flights.deadline(),
-            self.output.starved(),
+            self.appends.deadline(),
+            self.output.retry_at(),
             self.paused.as_ref().map(|paused| paused.until).filter(|until| *until > Instant::now()),
             self.final_read.as_ref().map(|last| last.until.into()),
-            self.end.as_ref().map(|end| end.next()),
+            self.closing.as_ref().map(|end| end.next()),
         ];
         all.into_iter().flatten().min()
     }
@@ -310,23 +313,23 @@ impl Connection {
         self.timer.as_mut().reset(now + TIMER_IDLE);
         if self.output.deadline().is_some_and(|at| at <= now) {
             tracing::debug!("closing the connection because the client is not reading");
-            self.gone = true;
-            return self.read_finally(Some(Reason::UNSPECIFIED));
+            self.write_closed = true;
+            return self.start_final_read(Some(ReasonCode::UNSPECIFIED));
         }
         if self.packet_due().is_some_and(|due| due <= now) {
             if self.may_read() {
-                return self.end(Reason::QUOTA_EXCEEDED, "a packet arrived too slowly");
+                return self.end(ReasonCode::QUOTA_EXCEEDED, "a packet arrived too slowly");
             }
             self.packet_since = Some(now);
         }
-        if let Some(max) = self.silence_max
-            && self.heard + max <= now
+        if let Some(max) = self.keep_alive_timeout
+            && self.last_seen + max <= now
         {
             if self.may_read() && self.stream.received() == 0 {
-                self.end(Reason::KEEP_ALIVE_TIMEOUT, "no packet received within 1.5 times the keep-alive interval");
+                self.end(ReasonCode::KEEP_ALIVE_TIMEOUT, "no packet received within 1.5 times the keep-alive interval");
             } else {
                 // The silence is due to our own backpressure, so restart the keep-alive timer.
-                self.heard = now;
+                self.last_seen = now;
             }
         }
     }

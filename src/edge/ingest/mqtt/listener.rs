@@ -2,21 +2,21 @@
 
 use std::net::SocketAddr;
 
-use super::transport::Kind;
-use super::{Shared, Surroundings, connection};
-use tidegate_common::listen::{BindError, Bound, connections_max};
+use super::transport::TransportKind;
+use super::{MqttContext, MqttServerState, connection};
+use tidegate_common::listen::{BindError, BoundListener, connections_max};
 use tidegate_common::observe::metrics::Metrics;
-use tidegate_common::security::places::Places;
+use tidegate_common::security::connection_limit::ConnectionLimit;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Mqtt;
-use tidegate_mqtt::packet::Reason;
+use tidegate_mqtt::packet::ReasonCode;
 
 /// The bound MQTT sockets. Clients can already connect, but are served only after [`Listener::start`].
 #[derive(Debug)]
 pub struct Listener {
-    sockets: Vec<(Kind, Bound)>,
-    connections_wanted: usize,
-    connections_elsewhere: usize,
+    sockets: Vec<(TransportKind, BoundListener)>,
+    connections_requested: usize,
+    other_connections: usize,
 }
 
 impl Listener {
@@ -24,39 +24,39 @@ impl Listener {
     /// part of startup.
     ///
     /// `connections_elsewhere` is the number of file descriptors to leave for other ingest protocols.
-    pub fn bind(mqtt: &Mqtt, connections_elsewhere: usize) -> Result<Self, BindError> {
+    pub fn bind(mqtt: &Mqtt, other_connections: usize) -> Result<Self, BindError> {
         let places = [
-            (Kind::Tcp, "MQTT", "mqtt.listen", mqtt.listen),
-            (Kind::Tls, "MQTT over TLS", "mqtt.tls_listen", mqtt.tls_listen),
-            (Kind::Ws, "MQTT over WebSocket", "mqtt.ws_listen", mqtt.ws_listen),
-            (Kind::Wss, "MQTT over WebSocket and TLS", "mqtt.wss_listen", mqtt.wss_listen),
+            (TransportKind::Tcp, "MQTT", "mqtt.listen", mqtt.listen),
+            (TransportKind::Tls, "MQTT over TLS", "mqtt.tls_listen", mqtt.tls_listen),
+            (TransportKind::Ws, "MQTT over WebSocket", "mqtt.ws_listen", mqtt.ws_listen),
+            (TransportKind::Wss, "MQTT over WebSocket and TLS", "mqtt.wss_listen", mqtt.wss_listen),
         ];
         let mut sockets = Vec::new();
         for (kind, protocol, key, address) in places {
             if let Some(address) = address {
-                sockets.push((kind, Bound::bind(protocol, key, address)?));
+                sockets.push((kind, BoundListener::bind(protocol, key, address)?));
             }
         }
-        Ok(Self { sockets, connections_wanted: mqtt.max_connections, connections_elsewhere })
+        Ok(Self { sockets, connections_requested: mqtt.max_connections, other_connections })
     }
 
     /// Returns the bound addresses, including the ports that the OS chose where port 0 was configured.
-    pub fn local_addrs(&self) -> impl Iterator<Item = (Kind, SocketAddr)> {
+    pub fn local_addrs(&self) -> impl Iterator<Item = (TransportKind, SocketAddr)> {
         self.sockets.iter().map(|(kind, socket)| (*kind, socket.local_addr()))
     }
 
     /// Serves clients until `tasks` stops. Each connection then finishes its in-flight work, and MQTT 5.0 clients get a
     /// DISCONNECT.
-    pub fn start(self, tasks: &Tasks, around: Surroundings<'_>, metrics: &Metrics) {
-        let shared = Shared::new(around, tasks, metrics);
+    pub fn start(self, tasks: &Tasks, around: MqttContext<'_>, metrics: &Metrics) {
+        let shared = MqttServerState::new(around, tasks, metrics);
         if self.sockets.is_empty() {
             return;
         }
-        let wanted = self.connections_wanted;
-        let connections_max = connections_max("mqtt.max_connections", wanted, self.connections_elsewhere);
+        let wanted = self.connections_requested;
+        let connections_max = connections_max("mqtt.max_connections", wanted, self.other_connections);
         // Each port holds a permit while it waits for the next client, so add one per extra port. Otherwise an unused
         // port would take a client's slot. As a result there can be up to three more connections than configured.
-        let places = Places::new(connections_max + self.sockets.len() - 1);
+        let places = ConnectionLimit::new(connections_max + self.sockets.len() - 1);
         for (kind, socket) in self.sockets {
             let address = socket.local_addr();
             tracing::info!(%address, kind = kind.name(), connections_max, "listening for MQTT connections");
@@ -75,7 +75,7 @@ impl Listener {
         let stopping = tasks.stopping().clone();
         tasks.spawn("mqtt stop", async move {
             stopping.cancelled().await;
-            shared.hub.disconnect_all(Reason::SERVER_SHUTTING_DOWN);
+            shared.broker.disconnect_all(ReasonCode::SERVER_SHUTTING_DOWN);
             Ok::<(), std::convert::Infallible>(())
         });
     }

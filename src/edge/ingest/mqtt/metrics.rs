@@ -8,8 +8,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 
-use super::transport::Kind;
-use super::upstream::Why;
+use super::event_forwarder::ForwardErrorKind;
+use super::transport::TransportKind;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_mqtt::packet::{Packet, QoS};
 
@@ -24,7 +24,7 @@ struct TypeLabel {
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct FateLabel {
+struct OutcomeLabel {
     qos: u8,
     fate: &'static str,
 }
@@ -55,40 +55,40 @@ const TYPES: [&str; 16] = [
 ];
 
 /// Values of the `fate` label, in the order of the [`MessageOutcome`] variants.
-const FATES: [&str; 4] = ["upstream", "local", "refused", "lost"];
+const OUTCOMES: [&str; 4] = ["upstream", "local", "refused", "lost"];
 
 /// Histogram buckets in seconds, from a commit on a fast disk up to a stalled disk.
 const ACK_BUCKETS_S: [f64; 13] = [0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0, 30.0];
 
 /// The outcome of a message that a client published, as counted in the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum MessageOutcome {
     /// Stored in the outbox for delivery to Pulsar.
-    Upstream,
+    Forwarded,
     /// Delivered to local subscribers only.
     Local,
     /// Not stored in the outbox, for the given reason.
-    Refused(Why),
+    Rejected(ForwardErrorKind),
     /// Acknowledged but not stored: the message can never be accepted, and MQTT 3.1.1 has no negative acknowledgment.
-    Lost(Why),
+    Lost(ForwardErrorKind),
 }
 
 /// Metrics of the MQTT server, shared by all clones. Labeled metrics on the hot path are resolved once at startup.
 #[derive(Clone)]
-pub struct Counters(Arc<Inner>);
+pub struct MqttMetrics(Arc<Inner>);
 
 struct Inner {
     connections: [Counter; 4],
     open: [Gauge; 4],
     packets_in: [Counter; 16],
     packets_out: [Counter; 16],
-    fates: [[Counter; FATES.len()]; 3],
-    refused: [Counter; Why::ALL.len()],
-    plain: Plain,
+    outcomes: [[Counter; OUTCOMES.len()]; 3],
+    refused: [Counter; ForwardErrorKind::ALL.len()],
+    plain: UnlabeledMetrics,
 }
 
 tidegate_common::metrics! {
-    struct Plain {
+    struct UnlabeledMetrics {
         bytes_in: Counter = "mqtt_received_bytes", "Bytes received from clients, excluding TLS and WebSocket overhead";
         bytes_out: Counter = "mqtt_sent_bytes", "Bytes sent to clients, excluding TLS and WebSocket overhead";
         connects_refused: Counter = "mqtt_connects_refused", "Connections that closed before a session was established";
@@ -107,24 +107,24 @@ where
     std::array::from_fn(|i| family.get_or_create(&label(i)).clone())
 }
 
-impl Counters {
+impl MqttMetrics {
     pub fn new(metrics: &Metrics) -> Self {
         let connections = Family::<KindLabel, Counter>::default();
         let open = Family::<KindLabel, Gauge>::default();
         let (packets_in, packets_out) =
             (Family::<TypeLabel, Counter>::default(), Family::<TypeLabel, Counter>::default());
-        let fates = Family::<FateLabel, Counter>::default();
+        let fates = Family::<OutcomeLabel, Counter>::default();
         let refused = Family::<ReasonLabel, Counter>::default();
-        let kind = |i: usize| KindLabel { kind: Kind::ALL[i].name() };
+        let kind = |i: usize| KindLabel { kind: TransportKind::ALL[i].name() };
         let packet_type = |i: usize| TypeLabel { r#type: TYPES[i] };
         let new = Inner {
             connections: each(&connections, kind),
             open: each(&open, kind),
             packets_in: each(&packets_in, packet_type),
             packets_out: each(&packets_out, packet_type),
-            fates: [0, 1, 2].map(|qos| each(&fates, |i| FateLabel { qos, fate: FATES[i] })),
-            refused: each(&refused, |i| ReasonLabel { reason: Why::ALL[i].name() }),
-            plain: Plain::new(metrics),
+            outcomes: [0, 1, 2].map(|qos| each(&fates, |i| OutcomeLabel { qos, fate: OUTCOMES[i] })),
+            refused: each(&refused, |i| ReasonLabel { reason: ForwardErrorKind::ALL[i].name() }),
+            plain: UnlabeledMetrics::new(metrics),
         };
         metrics.register(|r| {
             r.register("mqtt_connections", "Accepted connections by transport", connections);
@@ -138,10 +138,10 @@ impl Counters {
     }
 
     /// Counts an accepted connection, which stays in the open connections gauge until the result is dropped.
-    pub fn open(&self, kind: Kind) -> Open {
+    pub fn open(&self, kind: TransportKind) -> OpenConnectionGuard {
         self.0.connections[kind as usize].inc();
         self.0.open[kind as usize].inc();
-        Open(self.clone(), kind)
+        OpenConnectionGuard(self.clone(), kind)
     }
 
     pub fn packet_in(&self, packet: &Packet) {
@@ -149,23 +149,23 @@ impl Counters {
     }
 
     /// Counts packets that have been written to the socket.
-    pub fn packets_out(&self, tally: &Tally) {
+    pub fn packets_out(&self, tally: &PacketCounts) {
         for (counter, &n) in self.0.packets_out.iter().zip(&tally.0).filter(|(_, n)| **n > 0) {
             counter.inc_by(n.into());
         }
     }
 
     /// Counts `n` messages with the given QoS and outcome.
-    pub fn fate(&self, qos: QoS, fate: Fate, n: u64) {
+    pub fn count_outcome(&self, qos: QoS, fate: MessageOutcome, n: u64) {
         let at = match fate {
-            Fate::Upstream => 0,
-            Fate::Local => 1,
-            Fate::Refused(why) | Fate::Lost(why) => {
+            MessageOutcome::Forwarded => 0,
+            MessageOutcome::Local => 1,
+            MessageOutcome::Rejected(why) | MessageOutcome::Lost(why) => {
                 self.0.refused[why as usize].inc_by(n);
-                if matches!(fate, Fate::Refused(_)) { 2 } else { 3 }
+                if matches!(fate, MessageOutcome::Rejected(_)) { 2 } else { 3 }
             }
         };
-        self.0.fates[qos as usize][at].inc_by(n);
+        self.0.outcomes[qos as usize][at].inc_by(n);
     }
 
     pub fn bytes_in(&self, n: usize) {
@@ -221,9 +221,9 @@ pub struct Totals {
 }
 
 /// Keeps a connection counted in the open connections gauge until dropped.
-pub struct Open(Counters, Kind);
+pub struct OpenConnectionGuard(MqttMetrics, TransportKind);
 
-impl Drop for Open {
+impl Drop for OpenConnectionGuard {
     fn drop(&mut self) {
         self.0.0.open[self.1 as usize].dec();
     }
@@ -231,9 +231,9 @@ impl Drop for Open {
 
 /// Number of packets of each type, indexed by type number.
 #[derive(Clone, Debug, Default)]
-pub struct Tally([u32; 16]);
+pub struct PacketCounts([u32; 16]);
 
-impl Tally {
+impl PacketCounts {
     pub fn add(&mut self, packet: &Packet) {
         self.0[number(packet)] += 1;
     }

@@ -11,32 +11,32 @@
 //! everything that the reply confirms is on disk.
 
 mod connection;
-pub mod hub;
+pub mod event_forwarder;
 pub mod listener;
-pub mod local;
+pub mod local_publisher;
 pub mod metrics;
-pub mod shelf;
+pub mod session_store;
+pub mod shared_broker;
 mod signal;
 pub mod sys_topics;
 pub mod transport;
-pub mod upstream;
 mod websocket;
 
 use std::sync::Arc;
 
 use crate::downlink::commands::Commands;
-use crate::ingest::http::budget::Budget;
-use crate::ingest::identity::Gate;
+use crate::ingest::http::memory_budget::MemoryBudget;
+use crate::ingest::identity::Authenticator;
+use tidegate_common::observe::log_throttle::LogThrottle;
 use tidegate_common::observe::metrics::Metrics;
-use tidegate_common::observe::news::News;
 use tidegate_common::observe::status::Links;
 use tidegate_common::security::server::ServerTls;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, edge};
 use tidegate_storage::outbox::Outbox;
 
-pub use hub::Hub;
 pub use listener::Listener;
+pub use shared_broker::SharedBroker;
 
 /// Memory budget for messages that are waiting to be written to the outbox, in bytes across all connections.
 pub const STORING_BYTES_MAX: u64 = 32 << 20;
@@ -45,19 +45,19 @@ pub const STORING_BYTES_MAX: u64 = 32 << 20;
 ///
 /// Separate from [`STORING_BYTES_MAX`], so that clients that stall in the middle of a packet cannot block other
 /// clients' messages.
-pub const COMING_BYTES_MAX: u64 = 32 << 20;
+pub const INBOUND_BYTES_MAX: u64 = 32 << 20;
 
 /// Memory budget for output buffered beyond each connection's small allowance, in bytes across all connections.
 ///
 /// Separate from the other budgets, so that clients that do not read cannot stop others from sending.
-pub const GOING_BYTES_MAX: u64 = 32 << 20;
+pub const OUTBOUND_BYTES_MAX: u64 = 32 << 20;
 
 /// Maximum unbudgeted memory per connection, in bytes: the task itself (measured below 11 KiB when idle), a small
 /// partial packet, paused packets and the output allowance.
-const CONNECTION_COSTS: u64 = (11 << 10) + 2 * (4 << 10) + (8 << 10);
+const CONNECTION_OVERHEAD_BYTES: u64 = (11 << 10) + 2 * (4 << 10) + (8 << 10);
 
 /// Unbudgeted memory per session, in bytes.
-const SESSION_COSTS: u64 = 512;
+const SESSION_OVERHEAD_BYTES: u64 = 512;
 
 /// Estimates the maximum memory, in bytes, that clients can make the MQTT server use.
 ///
@@ -66,76 +66,78 @@ const SESSION_COSTS: u64 = 512;
 /// kernel socket buffers are not included.
 pub fn memory_bytes_max(mqtt: &edge::Mqtt) -> u64 {
     let (connections, sessions) = (mqtt.max_connections as u64, mqtt.max_sessions as u64);
-    let each = CONNECTION_COSTS * connections + SESSION_COSTS * sessions;
-    let on_their_way = 2 * STORING_BYTES_MAX + COMING_BYTES_MAX + 2 * GOING_BYTES_MAX + hub::PUBLISHED_BYTES_MAX;
-    mqtt.alive_bytes_max().saturating_add(each).saturating_add(on_their_way)
+    let each = CONNECTION_OVERHEAD_BYTES * connections + SESSION_OVERHEAD_BYTES * sessions;
+    let on_their_way =
+        2 * STORING_BYTES_MAX + INBOUND_BYTES_MAX + 2 * OUTBOUND_BYTES_MAX + shared_broker::QUEUED_WILL_BYTES_MAX;
+    mqtt.live_bytes_max().saturating_add(each).saturating_add(on_their_way)
 }
 
 /// State shared by all MQTT connections.
-pub struct Shared {
-    pub hub: Hub,
-    pub upstream: upstream::Upstream,
+pub struct MqttServerState {
+    pub broker: SharedBroker,
+    pub forwarder: event_forwarder::EventForwarder,
     /// Receives the command results that devices publish over MQTT.
     pub commands: Commands,
-    pub gate: Gate,
+    pub authenticator: Authenticator,
     /// The server certificate, if TLS is configured.
     pub tls: Option<ServerTls>,
     pub mqtt: edge::Mqtt,
-    pub counters: metrics::Counters,
+    pub counters: metrics::MqttMetrics,
     /// Throttles log lines about messages that can never be stored.
-    pub dropped: News,
+    pub dropped: LogThrottle,
     /// Memory for messages waiting to be written to the outbox ([`STORING_BYTES_MAX`]).
-    pub storing: Budget,
+    pub storing: MemoryBudget,
     /// Memory for partial packets and unacknowledged messages ([`INBOUND_BYTES_MAX`]).
-    pub coming: Budget,
+    pub inbound: MemoryBudget,
     /// Memory for output that is waiting for client sockets ([`OUTBOUND_BYTES_MAX`]).
-    pub going: Budget,
+    pub outbound: MemoryBudget,
     /// The task group of all connections, stopped when the gateway shuts down.
     pub tasks: Tasks,
 }
 
 /// Handles to the parts of the gateway that the MQTT server uses.
-pub struct Surroundings<'a> {
+pub struct MqttContext<'a> {
     pub config: &'a EdgeConfig,
-    pub hub: Hub,
-    pub upstream: upstream::Upstream,
+    pub broker: SharedBroker,
+    pub forwarder: event_forwarder::EventForwarder,
     /// Receives the command results that devices publish over MQTT.
     pub commands: Commands,
     /// Supplies lane backlogs for `$SYS`. Events are appended through `forwarder`.
     pub outbox: Outbox,
     /// Supplies the uplink state of each lane for `$SYS`.
     pub links: Links,
-    pub gate: Gate,
+    pub authenticator: Authenticator,
     /// The server certificate, if TLS is configured.
     pub tls: Option<ServerTls>,
 }
 
-impl Shared {
+impl MqttServerState {
     /// Creates the shared state and starts the broker's background tasks.
-    fn new(around: Surroundings<'_>, tasks: &Tasks, metrics: &Metrics) -> Arc<Self> {
-        let Surroundings { config, hub, upstream, commands, outbox, links, gate, tls } = around;
-        hub.resolve(&upstream, &outbox.recalled());
-        let counters = metrics::Counters::new(metrics);
-        let work = hub::Work {
-            upstream: upstream.clone(),
+    fn new(around: MqttContext<'_>, tasks: &Tasks, metrics: &Metrics) -> Arc<Self> {
+        let MqttContext { config, broker: hub, forwarder: upstream, commands, outbox, links, authenticator: gate, tls } =
+            around;
+        hub.resolve(&upstream, &outbox.take_recovered_ids());
+        let counters = metrics::MqttMetrics::new(metrics);
+        let work = shared_broker::BackgroundContext {
+            forwarder: upstream.clone(),
             counters: counters.clone(),
             outbox,
             links,
             sys_interval: config.mqtt.sys_interval,
         };
         hub.start(tasks, work);
-        metrics.register(|r| r.register_collector(Box::new(hub::Collector::new(hub.clone()))));
+        metrics.register(|r| r.register_collector(Box::new(shared_broker::Collector::new(hub.clone()))));
         Arc::new(Self {
-            hub,
-            upstream,
+            broker: hub,
+            forwarder: upstream,
             commands,
-            gate,
+            authenticator: gate,
             tls,
             mqtt: config.mqtt.clone(),
-            dropped: News::default(),
-            storing: Budget::new(STORING_BYTES_MAX, counters.memory()),
-            coming: Budget::new(COMING_BYTES_MAX, counters.memory()),
-            going: Budget::new(GOING_BYTES_MAX, counters.memory()),
+            dropped: LogThrottle::default(),
+            storing: MemoryBudget::new(STORING_BYTES_MAX, counters.memory()),
+            inbound: MemoryBudget::new(INBOUND_BYTES_MAX, counters.memory()),
+            outbound: MemoryBudget::new(OUTBOUND_BYTES_MAX, counters.memory()),
             counters,
             tasks: tasks.clone(),
         })

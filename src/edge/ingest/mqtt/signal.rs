@@ -10,15 +10,15 @@ use futures_util::task::AtomicWaker;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
-use tidegate_mqtt::packet::Reason;
+use tidegate_mqtt::packet::ReasonCode;
 
 /// The signals that were raised since the last poll.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Said {
+pub struct PendingSignals {
     /// The broker has packets for this connection.
     pub wake: bool,
     /// The connection must close with this reason code.
-    pub end: Option<Reason>,
+    pub end: Option<ReasonCode>,
     /// A new connection of the same client is waiting for [`Signal::caught_up`].
     pub successor: bool,
 }
@@ -43,7 +43,7 @@ impl Signal {
     }
 
     /// Requests that the connection close with `reason`. An earlier pending request takes precedence.
-    pub fn end(&self, reason: Reason) {
+    pub fn end(&self, reason: ReasonCode) {
         // 0 means "no request" here. The only reason code 0 is "normal disconnection", which is never requested.
         let said = self.end.compare_exchange(0, reason.0.max(1), Ordering::AcqRel, Ordering::Relaxed);
         if said.is_ok() {
@@ -53,7 +53,7 @@ impl Signal {
 
     /// Signals that a new connection of the same client is waiting. Call [`Signal::catching_up`] first, so that the
     /// notification is not missed.
-    pub fn succeed(&self) {
+    pub fn announce_successor(&self) {
         if !self.successor.swap(true, Ordering::AcqRel) {
             self.waker.wake();
         }
@@ -70,15 +70,19 @@ impl Signal {
     }
 
     /// Polls for signals, and clears the ones that it returns.
-    pub fn poll(&self, cx: &mut Context<'_>) -> Poll<Said> {
+    pub fn poll(&self, cx: &mut Context<'_>) -> Poll<PendingSignals> {
         self.waker.register(cx.waker());
         let wake = self.wake.swap(false, Ordering::AcqRel);
         let end = match self.end.swap(0, Ordering::AcqRel) {
             0 => None,
-            reason => Some(Reason(reason)),
+            reason => Some(ReasonCode(reason)),
         };
         let successor = self.successor.swap(false, Ordering::AcqRel);
-        if wake || end.is_some() || successor { Poll::Ready(Said { wake, end, successor }) } else { Poll::Pending }
+        if wake || end.is_some() || successor {
+            Poll::Ready(PendingSignals { wake, end, successor })
+        } else {
+            Poll::Pending
+        }
     }
 }
 
@@ -95,10 +99,10 @@ mod tests {
         assert_eq!(signal.poll(&mut cx), Poll::Pending);
         signal.wake();
         signal.wake();
-        signal.end(Reason::SESSION_TAKEN_OVER);
-        signal.end(Reason::SERVER_SHUTTING_DOWN);
-        signal.succeed();
-        let said = Said { wake: true, end: Some(Reason::SESSION_TAKEN_OVER), successor: true };
+        signal.end(ReasonCode::SESSION_TAKEN_OVER);
+        signal.end(ReasonCode::SERVER_SHUTTING_DOWN);
+        signal.announce_successor();
+        let said = PendingSignals { wake: true, end: Some(ReasonCode::SESSION_TAKEN_OVER), successor: true };
         assert_eq!(signal.poll(&mut cx), Poll::Ready(said));
         assert_eq!(signal.poll(&mut cx), Poll::Pending);
     }

@@ -12,7 +12,7 @@ const VERSION: &str = concat!("tidegate version ", env!("CARGO_PKG_VERSION"));
 
 /// A snapshot of the broker's counters, from which the `$SYS` topics are computed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counters {
+pub struct SysCounters {
     pub clients_connected: u64,
     /// Number of sessions, both connected and offline.
     pub clients_total: u64,
@@ -52,7 +52,7 @@ pub struct Counters {
 
 /// The values published for one lane under `$SYS/tidegate/lanes/`.
 #[derive(Clone, Copy, Debug)]
-pub struct Lane<'a> {
+pub struct LaneSnapshot<'a> {
     pub name: &'a str,
     /// Number of events on disk that Pulsar has not confirmed.
     pub backlog_events: u64,
@@ -61,7 +61,7 @@ pub struct Lane<'a> {
 }
 
 /// A topic under `$SYS/broker/` and the function that computes its value.
-type Source = (&'static str, fn(&Counters) -> u64);
+type Source = (&'static str, fn(&SysCounters) -> u64);
 
 const NUMBERS: [Source; 19] = [
     ("clients/connected", |c| c.clients_connected),
@@ -101,12 +101,12 @@ const LOADS: [Source; 9] = [
 
 /// Exponential moving averages of a per-minute rate over 1, 5 and 15 minutes, like the Unix load average.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Load {
+pub struct LoadAverage {
     /// The average rates per minute, in the order of [`LoadAverage::SPANS`].
     pub per_minute: [f64; 3],
 }
 
-impl Load {
+impl LoadAverage {
     /// Topic suffix and length in seconds of each averaging period.
     pub const SPANS: [(&'static str, f64); 3] = [("1min", 60.0), ("5min", 300.0), ("15min", 900.0)];
 
@@ -127,18 +127,23 @@ impl Load {
 /// Tracks the last published value of each `$SYS` topic, so that only changes are published.
 #[derive(Debug, Default)]
 pub struct SysTopics {
-    said: HashMap<String, String>,
+    published: HashMap<String, String>,
     uptime: Duration,
-    counters: Counters,
+    counters: SysCounters,
     clients_maximum: u64,
-    loads: [Load; LOADS.len()],
+    loads: [LoadAverage; LOADS.len()],
 }
 
 impl SysTopics {
     /// Returns the topics and values that have changed since the last call, to be published as retained messages.
     ///
     /// Call this about every ten seconds. As in Mosquitto, `clients/maximum` is sampled only at these calls.
-    pub fn update(&mut self, uptime: Duration, counters: Counters, lanes: &[Lane<'_>]) -> Vec<(String, String)> {
+    pub fn update(
+        &mut self,
+        uptime: Duration,
+        counters: SysCounters,
+        lanes: &[LaneSnapshot<'_>],
+    ) -> Vec<(String, String)> {
         let elapsed = uptime.saturating_sub(self.uptime);
         for (load, (_, count)) in self.loads.iter_mut().zip(LOADS) {
             load.add(count(&counters).saturating_sub(count(&self.counters)), elapsed);
@@ -153,7 +158,7 @@ impl SysTopics {
         }
         all.into_iter()
             .map(|(topic, text)| (format!("$SYS/{topic}"), text))
-            .filter(|(topic, text)| self.said.insert(topic.clone(), text.clone()).as_ref() != Some(text))
+            .filter(|(topic, text)| self.published.insert(topic.clone(), text.clone()).as_ref() != Some(text))
             .collect()
     }
 
@@ -165,7 +170,7 @@ impl SysTopics {
         ];
         all.extend(NUMBERS.map(|(topic, number)| (format!("broker/{topic}"), number(&self.counters).to_string())));
         for (load, (topic, _)) in self.loads.iter().zip(LOADS) {
-            for (average, (span, _)) in load.per_minute.iter().zip(Load::SPANS) {
+            for (average, (span, _)) in load.per_minute.iter().zip(LoadAverage::SPANS) {
                 all.push((format!("broker/load/{topic}/{span}"), format!("{average:.2}")));
             }
         }
@@ -185,8 +190,8 @@ mod tests {
     const S: Duration = Duration::from_secs(1);
 
     /// Returns counters that all have distinct values.
-    fn sample() -> Counters {
-        Counters {
+    fn sample() -> SysCounters {
+        SysCounters {
             clients_connected: 3,
             clients_total: 10,
             clients_expired: 4,
@@ -211,7 +216,7 @@ mod tests {
 
     #[test]
     fn names_and_formats_are_mosquittos() {
-        let lanes = [Lane { name: "alarms", backlog_events: 5, link: "up" }];
+        let lanes = [LaneSnapshot { name: "alarms", backlog_events: 5, link: "up" }];
         let said = SysTopics::default().update(60 * S, sample(), &lanes);
         assert!(said.iter().all(|(topic, _)| check_name(topic).is_ok()));
         let count = said.len();
@@ -262,14 +267,14 @@ mod tests {
     #[test]
     fn only_what_has_changed_is_said_again() {
         let mut topics = SysTopics::default();
-        let lane = |link| [Lane { name: "alarms", backlog_events: 0, link }];
-        let quiet = Counters { clients_connected: 2, clients_total: 2, ..Counters::default() };
+        let lane = |link| [LaneSnapshot { name: "alarms", backlog_events: 0, link }];
+        let quiet = SysCounters { clients_connected: 2, clients_total: 2, ..SysCounters::default() };
         assert_eq!(topics.update(Duration::ZERO, quiet, &lane("up")).len(), 51);
         assert_eq!(topics.update(Duration::ZERO, quiet, &lane("up")), []);
         assert_eq!(topics.update(S / 2, quiet, &lane("up")), []);
         let said = |topic: &str, text: &str| (format!("$SYS/{topic}"), text.to_owned());
         assert_eq!(topics.update(S, quiet, &lane("up")), [said("broker/uptime", "1 seconds")]);
-        let fewer = Counters { clients_connected: 1, ..quiet };
+        let fewer = SysCounters { clients_connected: 1, ..quiet };
         assert_eq!(
             topics.update(S, fewer, &lane("down")),
             [
@@ -284,7 +289,7 @@ mod tests {
     #[test]
     fn a_load_dies_away_and_is_then_silent() {
         let mut topics = SysTopics::default();
-        let busy = Counters { messages_received: 1000, ..Counters::default() };
+        let busy = SysCounters { messages_received: 1000, ..SysCounters::default() };
         topics.update(10 * S, busy, &[]);
         let mut last = BTreeMap::new();
         let mut calls = 0;
@@ -294,7 +299,7 @@ mod tests {
         }
         // From 66.3 per minute: 900 s · ln(66.3 / 0.005) = 8543 s.
         assert_eq!(calls, 855);
-        for (span, _) in Load::SPANS {
+        for (span, _) in LoadAverage::SPANS {
             assert_eq!(last[&format!("$SYS/broker/load/messages/received/{span}")], "0.00");
         }
         assert_eq!(topics.update((20 + 10 * calls) * S, busy, &[]).len(), 1, "uptime");
@@ -306,12 +311,12 @@ mod tests {
         /// At a constant rate, the averages depend on the elapsed time, not on the sampling intervals.
         #[test]
         fn load_does_not_depend_on_how_often_it_is_asked(steps in prop::collection::vec(0_u64..100, 1..50), rate in 0_u64..1000) {
-            let mut cut = Load::default();
+            let mut cut = LoadAverage::default();
             for &step in &steps {
                 cut.add(rate * step, Duration::from_secs(step));
             }
             let total: u64 = steps.iter().sum();
-            let mut whole = Load::default();
+            let mut whole = LoadAverage::default();
             whole.add(rate * total, Duration::from_secs(total));
             for (cut, whole) in cut.per_minute.iter().zip(whole.per_minute) {
                 prop_assert!((cut - whole).abs() <= 1e-6 * (1.0 + whole), "{} {}", cut, whole);

@@ -12,14 +12,14 @@ use super::websocket::WebSocket;
 
 /// The transport over which a client connects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum TransportKind {
     Tcp,
     Tls,
     Ws,
     Wss,
 }
 
-impl Kind {
+impl TransportKind {
     pub const ALL: [Self; 4] = [Self::Tcp, Self::Tls, Self::Ws, Self::Wss];
 
     /// Returns the name used in metric labels and logs.

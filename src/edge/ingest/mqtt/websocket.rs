@@ -17,8 +17,8 @@ use tokio_tungstenite::tungstenite::handshake::server::{Request, create_response
 use tokio_tungstenite::tungstenite::http::header::SEC_WEBSOCKET_PROTOCOL;
 use tokio_tungstenite::tungstenite::http::{HeaderValue, Response, StatusCode};
 
-use crate::ingest::http::browser;
-use tidegate_common::websocket::{Reader, Small};
+use crate::ingest::http::cross_site;
+use tidegate_common::websocket::{FrameBuf, FrameDecoder};
 
 /// The WebSocket subprotocol name for MQTT (MQTT-6.0.0-3).
 const PROTOCOL: &str = "mqtt";
@@ -33,15 +33,15 @@ const FRAME_BYTES_MAX: usize = 64 << 10;
 /// A byte stream carried in binary WebSocket frames.
 pub struct WebSocket<S> {
     stream: S,
-    reader: Reader,
+    reader: FrameDecoder,
     /// Bytes that arrived together with the upgrade request and are not consumed yet.
     early: Vec<u8>,
     /// A frame header or control frame that must be written before anything else.
-    out: Small,
+    out: FrameBuf,
     /// Number of payload bytes still to write for the current frame.
     frame_left: usize,
     /// A control frame to send once the current frame is complete. A newer one replaces it.
-    answer: Option<Small>,
+    pending_control: Option<FrameBuf>,
     closing: bool,
 }
 
@@ -83,9 +83,9 @@ where
     stream.write_all(&answer).await?;
     stream.flush().await?;
     let early = head.split_off(used);
-    let (reader, out) = (Reader::default(), Small::EMPTY);
-    let socket = WebSocket { stream, reader, early, out, frame_left: 0, answer: None, closing: false };
-    Ok((socket, browser::is_foreign_page(request.headers())))
+    let (reader, out) = (FrameDecoder::default(), FrameBuf::EMPTY);
+    let socket = WebSocket { stream, reader, early, out, frame_left: 0, pending_control: None, closing: false };
+    Ok((socket, cross_site::is_foreign_page(request.headers())))
 }
 
 /// Returns `true` if the client offers the subprotocol `mqtt`, as it must (MQTT-6.0.0-3, MQTT-6.0.0-4).
@@ -111,41 +111,41 @@ impl<S> WebSocket<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> WebSocket<S> {
     /// Decodes the frames in `buf` from `start` in place, leaving only their payload. Returns `true` if the peer sent a
     /// close frame.
-    fn take_apart(&mut self, buf: &mut ReadBuf<'_>, start: usize, cx: &mut Context<'_>) -> io::Result<bool> {
+    fn decode_frames(&mut self, buf: &mut ReadBuf<'_>, start: usize, cx: &mut Context<'_>) -> io::Result<bool> {
         let fed = self.reader.feed(&mut buf.filled_mut()[start..]).map_err(|fault| {
-            (self.answer, self.closing) = (Some(Small::refusal(fault)), true);
+            (self.pending_control, self.closing) = (Some(FrameBuf::close_for_error(fault)), true);
             io::Error::new(io::ErrorKind::InvalidData, fault)
         });
         let fed = match fed {
             Ok(fed) => fed,
             Err(fault) => {
                 buf.set_filled(start);
-                let _ = self.poll_answer(cx);
+                let _ = self.poll_write_control(cx);
                 return Err(fault);
             }
         };
         buf.set_filled(start + fed.payload);
-        if let Some(answer) = fed.answer {
-            self.answer = Some(answer);
+        if let Some(answer) = fed.reply {
+            self.pending_control = Some(answer);
             self.closing |= fed.closed;
         }
-        self.try_answer(cx);
+        self.try_write_control(cx);
         Ok(fed.closed)
     }
 
     /// Tries to write the pending control frame. Errors are ignored, so that data from a client that has already closed
     /// can still be read.
-    fn try_answer(&mut self, cx: &mut Context<'_>) {
-        if self.answer.is_some() {
-            let _ = self.poll_answer(cx);
+    fn try_write_control(&mut self, cx: &mut Context<'_>) {
+        if self.pending_control.is_some() {
+            let _ = self.poll_write_control(cx);
         }
     }
 
     /// Writes the pending control frame, unless a data frame is partially written.
-    fn poll_answer(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_write_control(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_out(cx))?;
         if self.frame_left == 0
-            && let Some(answer) = self.answer.take()
+            && let Some(answer) = self.pending_control.take()
         {
             self.out = answer;
             ready!(self.poll_out(cx))?;
@@ -156,8 +156,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> WebSocket<S> {
 
     /// Writes the bytes buffered in `out`.
     fn poll_out(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.out.left().is_empty() && self.frame_left == 0 {
-            let n = ready!(Pin::new(&mut self.stream).poll_write(cx, self.out.left()))?;
+        while !self.out.remaining().is_empty() && self.frame_left == 0 {
+            let n = ready!(Pin::new(&mut self.stream).poll_write(cx, self.out.remaining()))?;
             if n == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
@@ -170,7 +170,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> WebSocket<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for WebSocket<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        this.try_answer(cx);
+        this.try_write_control(cx);
         let start = buf.filled().len();
         loop {
             if this.early.is_empty() {
@@ -183,7 +183,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for WebSocket<S> {
             if buf.filled().len() == start {
                 return Poll::Ready(Ok(()));
             }
-            let closed = this.take_apart(buf, start, cx)?;
+            let closed = this.decode_frames(buf, start, cx)?;
             if closed || buf.filled().len() > start {
                 return Poll::Ready(Ok(()));
             }
@@ -197,22 +197,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for WebSocket<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let this = &mut *self;
         if this.frame_left == 0 {
-            ready!(this.poll_answer(cx))?;
+            ready!(this.poll_write_control(cx))?;
             if buf.is_empty() {
                 return Poll::Ready(Ok(0));
             }
             this.frame_left = buf.len().min(FRAME_BYTES_MAX);
-            this.out = Small::header(this.frame_left);
+            this.out = FrameBuf::header(this.frame_left);
         }
         loop {
             let payload = &buf[..buf.len().min(this.frame_left)];
-            let slices = [IoSlice::new(this.out.left()), IoSlice::new(payload)];
-            let slices = if this.out.left().is_empty() { &slices[1..] } else { &slices };
+            let slices = [IoSlice::new(this.out.remaining()), IoSlice::new(payload)];
+            let slices = if this.out.remaining().is_empty() { &slices[1..] } else { &slices };
             let n = ready!(Pin::new(&mut this.stream).poll_write_vectored(cx, slices))?;
             if n == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            let of_payload = n.saturating_sub(this.out.left().len());
+            let of_payload = n.saturating_sub(this.out.remaining().len());
             this.out.advance(n);
             this.frame_left -= of_payload;
             if of_payload > 0 {
@@ -222,16 +222,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for WebSocket<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_answer(cx))?;
+        ready!(self.poll_write_control(cx))?;
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // The close frame is not sent if a data frame is only partially written.
         if !std::mem::replace(&mut self.closing, true) {
-            self.answer = Some(Small::goodbye());
+            self.pending_control = Some(FrameBuf::close_normal());
         }
-        ready!(self.poll_answer(cx))?;
+        ready!(self.poll_write_control(cx))?;
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use pulsar::message::proto::{BaseCommand, MessageIdData};
 use tokio::time::timeout_at;
 
-use super::places::Id;
+use super::entry_locator::EntryId;
 use crate::downlink::link::{MESSAGE_BYTES_MAX, Settings};
 use tidegate_common::sys::random;
 use tidegate_pulsar::wire::entry::Limits;
@@ -17,7 +17,7 @@ use tidegate_pulsar::wire::requests::{self, Start, unexpected};
 use tidegate_pulsar::wire::{Cluster, Connection, Entry, Frame, LinkError};
 
 /// Timeout for a requested message, enough for one megabyte at 70 kbit/s.
-const MESSAGE_MAX: Duration = Duration::from_secs(120);
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Decoding limits for an entry. The cloud never batches pack messages.
 const LIMITS: Limits = Limits { bytes: MESSAGE_BYTES_MAX, messages: 1, metadata_bytes: MESSAGE_BYTES_MAX };
@@ -26,48 +26,48 @@ const LIMITS: Limits = Limits { bytes: MESSAGE_BYTES_MAX, messages: 1, metadata_
 const NO_ENTRY: u64 = u64::MAX;
 
 /// A message read from a pack topic.
-pub struct Message {
-    pub id: Id,
+pub struct TopicMessage {
+    pub id: EntryId,
     /// The payload, or `None` if the entry is not a single message within the size limit.
     pub bytes: Option<Bytes>,
 }
 
 /// Pulsar reader for one pack topic, with explicit flow control.
-pub struct Reader {
+pub struct PackReader {
     node: String,
     topic: String,
     connection: Connection,
     consumer: Option<u64>,
     /// Number of permits for which no message has arrived yet.
     ahead: u32,
-    asked: Instant,
+    waiting_since: Instant,
     /// Shortest round-trip time of a request without payload on this connection.
     round_trip: Duration,
 }
 
-impl Reader {
+impl PackReader {
     /// Looks up the topic's broker, trying each configured address in order, and connects to it.
     pub async fn connect(settings: &Settings, topic: &str) -> Result<Self, LinkError> {
         let mut failed = None;
         for address in &settings.addresses {
             let cluster = Cluster { connector: settings.connector.clone(), service: (address.clone(), None) };
             match cluster.connect_to(topic).await {
-                Ok(connection) => return Ok(Self::on(connection, &settings.node, topic)),
+                Ok(connection) => return Ok(Self::new(connection, &settings.node, topic)),
                 Err(e) => failed = Some(e),
             }
         }
         Err(failed.unwrap_or_else(|| unexpected("uplink.pulsar")))
     }
 
-    fn on(mut connection: Connection, node: &str, topic: &str) -> Self {
-        connection.take_entries(MESSAGE_BYTES_MAX);
+    fn new(mut connection: Connection, node: &str, topic: &str) -> Self {
+        connection.accept_entries(MESSAGE_BYTES_MAX);
         Self {
             node: node.to_owned(),
             topic: topic.to_owned(),
             connection,
             consumer: None,
             ahead: 0,
-            asked: Instant::now(),
+            waiting_since: Instant::now(),
             round_trip: Duration::MAX,
         }
     }
@@ -82,14 +82,14 @@ impl Reader {
     /// is empty).
     ///
     /// Messages arrive only after [`PackReader::permit`].
-    pub async fn begin(&mut self, at: Option<Id>) -> Result<Option<Id>, LinkError> {
+    pub async fn start(&mut self, at: Option<EntryId>) -> Result<Option<EntryId>, LinkError> {
         self.ahead = 0;
         if let Some(before) = self.consumer.take() {
             self.request("closing a reader", |id| requests::close_consumer(before, id)).await?;
         }
-        let id = |at: Id| MessageIdData { ledger_id: at.ledger, entry_id: at.entry, ..MessageIdData::default() };
+        let id = |at: EntryId| MessageIdData { ledger_id: at.ledger, entry_id: at.entry, ..MessageIdData::default() };
         let start = at.map_or(Start::First, |at| Start::At(id(at)));
-        let (consumer, topic) = (self.connection.number(), self.topic.clone());
+        let (consumer, topic) = (self.connection.next_id(), self.topic.clone());
         let name = format!("model.{}.{:016x}", self.node, random::bits());
         let reader = |id| requests::reader(&topic, name, consumer, id, start);
         let answer = self.request("subscribing", reader).await?;
@@ -97,9 +97,9 @@ impl Reader {
         self.consumer = Some(consumer);
         let answer = self.request("requesting the last message ID", |id| requests::last_message(consumer, id)).await?;
         let broker = &self.connection.broker;
-        let found = requests::last_message_found(broker, &topic, answer)?.ok_or_else(|| unexpected(broker))?;
+        let found = requests::parse_last_message(broker, &topic, answer)?.ok_or_else(|| unexpected(broker))?;
         let last = found.last_message_id;
-        Ok((last.entry_id != NO_ENTRY).then_some(Id { ledger: last.ledger_id, entry: last.entry_id }))
+        Ok((last.entry_id != NO_ENTRY).then_some(EntryId { ledger: last.ledger_id, entry: last.entry_id }))
     }
 
     /// Grants the broker a flow permit for one more message.
@@ -107,34 +107,34 @@ impl Reader {
         let Some(consumer) = self.consumer else { return };
         self.connection.queue(&requests::flow(consumer, 1));
         if self.ahead == 0 {
-            self.asked = Instant::now();
+            self.waiting_since = Instant::now();
         }
         self.ahead += 1;
     }
 
     /// Waits for the next message. Cancel safe.
-    pub async fn next(&mut self) -> Result<Message, LinkError> {
+    pub async fn next(&mut self) -> Result<TopicMessage, LinkError> {
         loop {
             let frame = match self.ahead {
                 0 => self.connection.next().await?,
-                _ => match timeout_at((self.asked + MESSAGE_MAX).into(), self.connection.next()).await {
+                _ => match timeout_at((self.waiting_since + MESSAGE_TIMEOUT).into(), self.connection.next()).await {
                     Ok(frame) => frame?,
                     Err(_) => {
                         let (broker, step) = (self.connection.broker.clone(), "sending a message");
-                        return Err(LinkError::Slow { broker, step, limit: MESSAGE_MAX });
+                        return Err(LinkError::Timeout { broker, step, limit: MESSAGE_TIMEOUT });
                     }
                 },
             };
             match frame {
                 Some(Frame::Entry(entry)) if Some(entry.to.consumer_id) == self.consumer => {
                     self.ahead = self.ahead.saturating_sub(1);
-                    self.asked = Instant::now();
+                    self.waiting_since = Instant::now();
                     // The broker may have charged any number of permits for this entry, so return the excess.
                     let others = entry.counted.unwrap_or(1).wrapping_sub(1);
-                    for flow in requests::give_back(entry.to.consumer_id, others) {
+                    for flow in requests::restore_permits(entry.to.consumer_id, others) {
                         self.connection.queue(&flow);
                     }
-                    return Ok(taken(*entry));
+                    return Ok(unpack_entry(*entry));
                 }
                 Some(Frame::Command(command)) if command.close_consumer.is_some() => {
                     let (broker, topic) = (self.connection.broker.clone(), self.topic.clone());
@@ -159,10 +159,10 @@ impl Reader {
 }
 
 /// Extracts the single message from an entry.
-fn taken(Entry { to, payload, .. }: Entry) -> Message {
-    let id = Id { ledger: to.message_id.ledger_id, entry: to.message_id.entry_id };
+fn unpack_entry(Entry { to, payload, .. }: Entry) -> TopicMessage {
+    let id = EntryId { ledger: to.message_id.ledger_id, entry: to.message_id.entry_id };
     let mut messages = payload.and_then(|payload| payload.messages(&LIMITS)).unwrap_or_default();
-    Message { id, bytes: messages.pop().map(|message| message.data) }
+    TopicMessage { id, bytes: messages.pop().map(|message| message.data) }
 }
 
 #[cfg(test)]
@@ -191,7 +191,7 @@ mod tests {
     async fn a_message_that_the_broker_counts_for_many_keeps_no_later_one_away() {
         for count in [1000, i32::MAX, i32::MIN] {
             let (ours, mut broker) = duplex(64 << 10);
-            let mut reader = Reader::on(Connection::over(ours), "n", "topic");
+            let mut reader = PackReader::new(Connection::from_io(ours), "n", "topic");
             reader.consumer = Some(CONSUMER);
             reader.permit();
             broker.write_all(&delivered(count)).await.unwrap();

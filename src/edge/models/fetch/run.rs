@@ -11,19 +11,19 @@ use pulsar::message::proto::ServerError;
 use tokio::sync::{MutexGuard, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::pace::Pace;
-use super::places::{Id, Places};
-use super::reader::{Message, Reader};
-use super::{Action, Content, Event, Fetch, From, RESERVE_BYTES, budget, reserve};
+use super::entry_locator::{EntryId, EntryLocator};
+use super::prefetch::PrefetchDepth;
+use super::reader::{PackReader, TopicMessage};
+use super::{Content, Fetch, FetchAction, FetchEvent, RESERVE_BYTES, ReadStart, budget, reserve};
 use crate::downlink::link::Settings;
-use crate::models::store::{Assembling, Files, Proven, Store, StoreError, Version};
+use crate::models::store::{Files, ModelStore, PartialVersion, StoreError, VerifiedVersion, Version};
 use tidegate_common::sys::backoff::Backoff;
-use tidegate_common::sys::bucket::Bucket;
-use tidegate_fleet::artefact::{ModelAssigned, Trust};
-use tidegate_fleet::index::Index;
-use tidegate_fleet::manifest::{Format, Signed};
-use tidegate_fleet::pack::{self, Body, Head, HeadReader};
-use tidegate_fleet::report::Fetching;
+use tidegate_common::sys::token_bucket::TokenBucket;
+use tidegate_fleet::artifact::{ModelAssignment, TrustStore};
+use tidegate_fleet::index::ChunkIndex;
+use tidegate_fleet::manifest::{Format, SignedManifest};
+use tidegate_fleet::pack::{self, Body, PackHeader, PackHeaderReader};
+use tidegate_fleet::report::FetchProgress;
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::LinkError;
 
@@ -31,7 +31,7 @@ use tidegate_pulsar::wire::LinkError;
 ///
 /// On a slow link, each piece is synced before the next is requested. Killing the process loses nothing that was
 /// written.
-const COMMIT_EVERY: Duration = Duration::from_secs(1);
+const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time after which a download yields to other waiting versions. Resuming costs a new connection and a scan of the data
 /// on disk.
@@ -42,37 +42,37 @@ const UNCOMMITTED_BYTES_MAX: u64 = 4 << 20;
 
 /// The model store behind a mutex, accessed on blocking threads.
 #[derive(Clone)]
-pub struct Shared(Arc<Mutex<Store<Files>>>);
+pub struct SharedStore(Arc<Mutex<ModelStore<Files>>>);
 
-impl Shared {
-    pub fn new(store: Store<Files>) -> Self {
+impl SharedStore {
+    pub fn new(store: ModelStore<Files>) -> Self {
         Self(Arc::new(Mutex::new(store)))
     }
 
     /// Runs `work` on a blocking thread with the store locked. The work completes even if the future is dropped.
     pub async fn with<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Store<Files>) -> Result<T, StoreError> + Send + 'static,
-    ) -> Result<T, Failed> {
+        work: impl FnOnce(&mut ModelStore<Files>) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, FetchError> {
         let store = Arc::clone(&self.0);
         let done = move || work(&mut store.lock().unwrap_or_else(PoisonError::into_inner));
-        blocking(done).await?.map_err(Failed::from)
+        blocking(done).await?.map_err(FetchError::from)
     }
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failed> {
-    tokio::task::spawn_blocking(work).await.map_err(|e| Failed::Later { detail: e.to_string() })
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, FetchError> {
+    tokio::task::spawn_blocking(work).await.map_err(|e| FetchError::Transient { detail: e.to_string() })
 }
 
 /// Bandwidth budget shared by all model downloads, which use it one at a time. Cheap to clone.
 #[derive(Clone)]
-pub struct Allowance {
-    budget: Arc<tokio::sync::Mutex<Bucket>>,
+pub struct SharedFetchBudget {
+    budget: Arc<tokio::sync::Mutex<TokenBucket>>,
     /// Start of the budget's clock.
     origin: Instant,
 }
 
-impl Allowance {
+impl SharedFetchBudget {
     /// Creates a budget of `bytes_per_s`, with a burst of one second.
     pub fn new(bytes_per_s: u64) -> Self {
         let budget = Arc::new(tokio::sync::Mutex::new(budget(bytes_per_s)));
@@ -80,20 +80,20 @@ impl Allowance {
     }
 
     /// Locks the budget for one download, and charges any reservations left by a canceled one.
-    async fn begin(&self) -> MutexGuard<'_, Bucket> {
+    async fn acquire(&self) -> MutexGuard<'_, TokenBucket> {
         let mut budget = self.budget.lock().await;
         // Messages that the previous fetch requested may have been sent, so they are charged.
         let reserved = budget.reserved();
-        budget.settle(reserved, reserved);
+        budget.finish_reservation(reserved, reserved);
         budget
     }
 }
 
 /// Reason why a model download did not complete.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Failed {
+pub enum FetchError {
     /// The version is permanently rejected.
-    Refused {
+    Rejected {
         /// Machine-readable reason code.
         reason: &'static str,
         detail: String,
@@ -105,22 +105,20 @@ pub enum Failed {
         detail: String,
     },
     /// A local, temporary failure, such as a disk error.
-    Later {
-        detail: String,
-    },
+    Transient { detail: String },
     /// The download yielded to other waiting versions and will resume later.
-    GaveWay {
+    Yielded {
         /// The error that was blocking progress, or empty if there was none.
         detail: String,
     },
 }
 
-impl Failed {
+impl FetchError {
     pub fn detail(&self) -> &str {
-        let (Self::Refused { detail, .. }
+        let (Self::Rejected { detail, .. }
         | Self::Pack { detail, .. }
-        | Self::Later { detail }
-        | Self::GaveWay { detail }) = self;
+        | Self::Transient { detail }
+        | Self::Yielded { detail }) = self;
         detail
     }
 
@@ -129,149 +127,149 @@ impl Failed {
     }
 }
 
-impl std::convert::From<StoreError> for Failed {
+impl std::convert::From<StoreError> for FetchError {
     fn from(error: StoreError) -> Self {
         let detail = error.to_string();
-        let refused = |reason| Self::Refused { reason, detail: detail.clone() };
+        let refused = |reason| Self::Rejected { reason, detail: detail.clone() };
         match &error {
             StoreError::Manifest { source, .. } => refused(source.code()),
             StoreError::VersionReused { .. } => refused("version-reused"),
-            StoreError::NoRoom { .. } => refused("no-room"),
-            StoreError::NotTheModel { .. } => refused("not-the-model"),
-            StoreError::NothingBefore { .. } => refused("nothing-before"),
+            StoreError::NoSpace { .. } => refused("no-room"),
+            StoreError::ManifestMismatch { .. } => refused("not-the-model"),
+            StoreError::NoPreviousVersion { .. } => refused("nothing-before"),
             StoreError::Index(_) => Self::pack("pack-damaged", &detail),
             StoreError::Io { .. }
             | StoreError::InUse(_)
             | StoreError::Busy { .. }
-            | StoreError::Lacking { .. }
+            | StoreError::Incomplete { .. }
             | StoreError::Missing { .. }
-            | StoreError::Damaged { .. } => Self::Later { detail },
+            | StoreError::Damaged { .. } => Self::Transient { detail },
         }
     }
 }
 
 /// Progress of the current model download, for status reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct DownloadProgress {
     /// The version being downloaded and the number of bytes already on disk.
-    pub fetching: Option<(Version, Fetching)>,
+    pub fetching: Option<(Version, FetchProgress)>,
     /// Human-readable reason why the download is stalled, if it is.
     pub waits_for: Option<String>,
 }
 
 /// Parameters of one model download.
-pub struct Job {
-    pub store: Shared,
+pub struct FetchJob {
+    pub store: SharedStore,
     pub link: Settings,
-    pub assigned: ModelAssigned,
+    pub assigned: ModelAssignment,
     /// Keys that are trusted to sign the manifest.
-    pub trust: Arc<Trust>,
+    pub trust: Arc<TrustStore>,
     /// Assigned versions of all models, which must not be evicted.
     pub keep: BTreeSet<Version>,
     /// Required model format, if this gateway needs a specific one.
     pub format: Option<Format>,
-    pub allowance: Allowance,
-    pub progress: watch::Sender<Progress>,
+    pub budget: SharedFetchBudget,
+    pub progress: watch::Sender<DownloadProgress>,
     /// Whether other versions are waiting. If so, the download yields after [`SLICE`].
-    pub others: watch::Receiver<bool>,
+    pub others_waiting: watch::Receiver<bool>,
 }
 
 /// Downloads the assigned version unless it is already on disk, and verifies it.
 ///
 /// Waits indefinitely for the link, unless other versions are waiting.
-pub async fn fetch(job: &Job) -> Result<Proven, Failed> {
-    let mut budget = job.allowance.begin().await;
-    let mut run = Run { job, begun: Instant::now(), backoff: Backoff::default() };
+pub async fn fetch(job: &FetchJob) -> Result<VerifiedVersion, FetchError> {
+    let mut budget = job.budget.acquire().await;
+    let mut run = FetchRun { job, started: Instant::now(), backoff: Backoff::default() };
     let (name, version) = (job.assigned.name.clone(), job.assigned.version);
-    run.show(0, 0);
+    run.report_progress(0, 0);
     let here = blocking({
         let (store, name) = (job.store.clone(), name.clone());
-        move || store.0.lock().unwrap_or_else(PoisonError::into_inner).head(&name, version)
+        move || store.0.lock().unwrap_or_else(PoisonError::into_inner).header(&name, version)
     });
     let (signed, index) = match here.await?.map(|head| run.check(head)) {
         Some(Ok(checked)) => checked,
         // The header on disk is missing, damaged, or belongs to another manifest.
         None | Some(Err(_)) => {
-            let head = run.head(&mut budget).await?;
+            let head = run.fetch_header(&mut budget).await?;
             run.check(head)?
         }
     };
     let (of_bytes, keep, index) = (signed.manifest().size, job.keep.clone(), Arc::new(index));
-    let begun = job.store.with(move |store| store.begin(&signed, &index, &keep)).await?;
+    let begun = job.store.with(move |store| store.prepare(&signed, &index, &keep)).await?;
     let Some(assembling) = begun else {
         let trust = Arc::clone(&job.trust);
         return job.store.with(move |store| store.verify(&name, version, &trust)).await;
     };
-    let assembling = run.pieces(assembling, &mut budget, of_bytes).await?;
+    let assembling = run.fetch_pieces(assembling, &mut budget, of_bytes).await?;
     job.store.with(move |store| store.finish(assembling)).await
 }
 
-struct Run<'j> {
-    job: &'j Job,
-    begun: Instant,
+struct FetchRun<'j> {
+    job: &'j FetchJob,
+    started: Instant,
     backoff: Backoff,
 }
 
 /// An open reader on a pack, with the timing of its requests.
-struct Reading {
+struct OpenPack {
     pack: u64,
     epoch: u64,
-    reader: Reader,
+    reader: PackReader,
     /// Whether the topic's last message has been received.
     ended: bool,
     /// For each message in flight: the request time, and whether nothing else was in flight then.
-    asked: VecDeque<(Instant, bool)>,
+    requests: VecDeque<(Instant, bool)>,
     /// Time at which processing of the previous message finished.
     done: Instant,
 }
 
-impl Reading {
+impl OpenPack {
     fn permit(&mut self) {
-        self.asked.push_back((Instant::now(), self.asked.is_empty()));
+        self.requests.push_back((Instant::now(), self.requests.is_empty()));
         self.reader.permit();
     }
 
     /// Updates the reader and the entry locator after a message was written to disk.
-    fn done_with(&mut self, content: Content, id: Id, places: &mut Places) {
-        if let Content::Place { place, .. } = content {
-            places.read(place, id);
+    fn finish_message(&mut self, content: Content, id: EntryId, places: &mut EntryLocator) {
+        if let Content::Part { place, .. } = content {
+            places.record(place, id);
         }
         self.ended |= places.is_end(id);
         self.done = Instant::now();
     }
 
     /// Reports the wait time of a message of `bytes` to the prefetch estimator.
-    fn came(&mut self, pace: &mut Pace, bytes: u64) {
-        if let Some((asked, alone)) = self.asked.pop_front() {
-            pace.came(bytes, asked.max(self.done).elapsed(), alone);
+    fn record_arrival(&mut self, pace: &mut PrefetchDepth, bytes: u64) {
+        if let Some((asked, alone)) = self.requests.pop_front() {
+            pace.record_message(bytes, asked.max(self.done).elapsed(), alone);
         }
     }
 }
 
-impl Run<'_> {
+impl FetchRun<'_> {
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.job.allowance.origin.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.job.budget.origin.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Returns whether the time slice is used up and other versions are waiting.
-    fn gives_way(&self) -> bool {
-        self.begun.elapsed() >= SLICE && *self.job.others.borrow()
+    fn should_yield(&self) -> bool {
+        self.started.elapsed() >= SLICE && *self.job.others_waiting.borrow()
     }
 
     fn topic(&self, pack: u64) -> String {
         names::pack_topic(&self.job.link.tenant, self.job.assigned.name.as_str(), pack)
     }
 
-    fn show(&self, bytes: u64, of_bytes: u64) {
+    fn report_progress(&self, bytes: u64, of_bytes: u64) {
         let (name, version) = (self.job.assigned.name.clone(), self.job.assigned.version);
-        let fetching = Some(((name, version), Fetching { version, bytes, of_bytes }));
-        self.job.progress.send_replace(Progress { fetching, waits_for: None });
+        let fetching = Some(((name, version), FetchProgress { version, bytes, of_bytes }));
+        self.job.progress.send_replace(DownloadProgress { fetching, waits_for: None });
     }
 
     /// Handles a link error by backing off before the next attempt. A missing topic is a pack error instead.
-    async fn wait(&mut self, error: LinkError) -> Result<(), Failed> {
+    async fn wait(&mut self, error: LinkError) -> Result<(), FetchError> {
         if let LinkError::Refused { code: ServerError::TopicNotFound, .. } = error {
-            return Err(Failed::pack("pack-missing", error));
+            return Err(FetchError::pack("pack-missing", error));
         }
         let text = error.to_string();
         if self.job.progress.borrow().waits_for.as_ref() != Some(&text) {
@@ -279,22 +277,22 @@ impl Run<'_> {
             tracing::info!(%name, version, "model download failed, retrying: {text}");
         }
         self.job.progress.send_modify(|progress| progress.waits_for = Some(text.clone()));
-        if self.gives_way() {
-            return Err(Failed::GaveWay { detail: text });
+        if self.should_yield() {
+            return Err(FetchError::Yielded { detail: text });
         }
         self.backoff.wait().await;
         Ok(())
     }
 
-    async fn lost(&mut self, fetch: &mut Fetch<'_>, error: LinkError) -> Result<(), Failed> {
-        fetch.handle(Event::Lost);
+    async fn lost(&mut self, fetch: &mut Fetch<'_>, error: LinkError) -> Result<(), FetchError> {
+        fetch.handle(FetchEvent::Lost);
         self.wait(error).await
     }
 
     /// Verifies the manifest's signature, and checks that manifest and index match the assignment.
-    fn check(&self, head: Head) -> Result<(Signed, Index), Failed> {
-        let signed = Signed::verify(&head.manifest, &self.job.trust)
-            .map_err(|e| Failed::Refused { reason: e.code(), detail: e.to_string() })?;
+    fn check(&self, head: PackHeader) -> Result<(SignedManifest, ChunkIndex), FetchError> {
+        let signed = SignedManifest::verify(&head.manifest, &self.job.trust)
+            .map_err(|e| FetchError::Rejected { reason: e.code(), detail: e.to_string() })?;
         let (manifest, assigned) = (signed.manifest(), &self.job.assigned);
         if (&manifest.name, manifest.version, signed.digest()) != (&assigned.name, assigned.version, assigned.digest) {
             let detail = format!(
@@ -307,7 +305,7 @@ impl Run<'_> {
                 manifest.name,
                 assigned.digest
             );
-            return Err(Failed::Refused { reason: "digest-mismatch", detail });
+            return Err(FetchError::Rejected { reason: "digest-mismatch", detail });
         }
         if self.job.format.is_some_and(|format| format != manifest.format) {
             let (name, version) = (&manifest.name, manifest.version);
@@ -315,26 +313,29 @@ impl Run<'_> {
                 "version {version} of {name} is signed as opaque, but an [[inference]] section of this gateway uses \
                  it; publish it as onnx, or remove it from [[inference]]"
             );
-            return Err(Failed::Refused { reason: "not-onnx", detail });
+            return Err(FetchError::Rejected { reason: "not-onnx", detail });
         }
-        head.index.fits(manifest).map_err(|e| Failed::pack("pack-damaged", e))?;
+        head.index.check_manifest(manifest).map_err(|e| FetchError::pack("pack-damaged", e))?;
         Ok((signed, head.index))
     }
 
-    async fn head(&mut self, budget: &mut Bucket) -> Result<Head, Failed> {
+    async fn fetch_header(&mut self, budget: &mut TokenBucket) -> Result<PackHeader, FetchError> {
         loop {
-            match self.try_head(budget).await {
+            match self.try_fetch_header(budget).await {
                 Ok(head) => return head,
                 Err(error) => self.wait(error).await?,
             }
         }
     }
 
-    async fn try_head(&mut self, budget: &mut Bucket) -> Result<Result<Head, Failed>, LinkError> {
+    async fn try_fetch_header(
+        &mut self,
+        budget: &mut TokenBucket,
+    ) -> Result<Result<PackHeader, FetchError>, LinkError> {
         let topic = self.topic(self.job.assigned.version);
-        let mut reader = Reader::connect(&self.job.link, &topic).await?;
-        let Some(last) = reader.begin(None).await? else { return Ok(Err(missing(&topic))) };
-        let mut parts = HeadReader::default();
+        let mut reader = PackReader::connect(&self.job.link, &topic).await?;
+        let Some(last) = reader.start(None).await? else { return Ok(Err(missing(&topic))) };
+        let mut parts = PackHeaderReader::default();
         loop {
             while let Err(until_ms) = reserve(budget, self.now_ms()) {
                 // No other reservation is held here, so `until_ms` is always set.
@@ -343,58 +344,66 @@ impl Run<'_> {
             reader.permit();
             let message = reader.next().await;
             let bytes = message.as_ref().ok().and_then(|message| message.bytes.as_ref());
-            budget.settle(RESERVE_BYTES, bytes.map_or(0, |bytes| bytes.len() as u64));
+            budget.finish_reservation(RESERVE_BYTES, bytes.map_or(0, |bytes| bytes.len() as u64));
             let message = message?;
             let whole = match message.bytes.as_deref().map(pack::decode) {
-                Some(Ok(pack::Message { place, body: Body::Head(part), .. })) if place >= parts.next() => {
+                Some(Ok(pack::PackMessage { position: place, body: Body::Head(part), .. }))
+                    if place >= parts.next_position() =>
+                {
                     parts.push(place, part)
                 }
                 // Ignore a duplicate header message.
-                Some(Ok(pack::Message { body: Body::Head(_), .. })) => Ok(None),
+                Some(Ok(pack::PackMessage { body: Body::Head(_), .. })) => Ok(None),
                 Some(Ok(_)) | None => Err(pack::PackError::Damaged("the pack does not start with a header")),
                 Some(Err(e)) => Err(e),
             };
             match whole {
                 Ok(Some(head)) => return Ok(Ok(head)),
                 Ok(None) if message.id >= last => {
-                    return Ok(Err(Failed::pack("pack-incomplete", format!("the pack in {topic} ends before its header is complete"))));
+                    return Ok(Err(FetchError::pack(
+                        "pack-incomplete",
+                        format!("the pack in {topic} ends before its header is complete"),
+                    )));
                 }
                 Ok(None) => self.backoff.reset(),
-                Err(e) => return Ok(Err(Failed::pack("pack-damaged", format!("cannot read the pack in {topic}: {e}")))),
+                Err(e) => {
+                    return Ok(Err(FetchError::pack("pack-damaged", format!("cannot read the pack in {topic}: {e}"))));
+                }
             }
         }
     }
 
     /// Downloads the missing pieces and writes them to `assembling`.
-    async fn pieces(
+    async fn fetch_pieces(
         &mut self,
-        mut assembling: Assembling<Files>,
-        budget: &mut Bucket,
+        mut assembling: PartialVersion<Files>,
+        budget: &mut TokenBucket,
         of_bytes: u64,
-    ) -> Result<Assembling<Files>, Failed> {
+    ) -> Result<PartialVersion<Files>, FetchError> {
         let plan = assembling.plan();
-        self.show(of_bytes.saturating_sub(plan.bytes), of_bytes);
-        let known = plan.packs.iter().map(|(pack, wanted)| (*pack, Places::new(wanted.places)));
-        let mut known: BTreeMap<u64, Places> = known.collect();
+        self.report_progress(of_bytes.saturating_sub(plan.bytes), of_bytes);
+        let known = plan.packs.iter().map(|(pack, wanted)| (*pack, EntryLocator::new(wanted.message_count)));
+        let mut known: BTreeMap<u64, EntryLocator> = known.collect();
         let mut fetch = Fetch::new(plan, budget);
-        let (mut reading, mut committed, mut pace) = (None::<Reading>, Instant::now(), Pace::default());
+        let (mut reading, mut committed, mut pace) = (None::<OpenPack>, Instant::now(), PrefetchDepth::default());
         loop {
-            fetch.allow(if self.gives_way() { 0 } else { pace.ahead() });
-            if self.gives_way() && reading.as_ref().is_none_or(|reading| reading.asked.is_empty()) {
-                return Err(Failed::GaveWay { detail: String::new() });
+            fetch.set_prefetch(if self.should_yield() { 0 } else { pace.ahead() });
+            if self.should_yield() && reading.as_ref().is_none_or(|reading| reading.requests.is_empty()) {
+                return Err(FetchError::Yielded { detail: String::new() });
             }
             match (fetch.poll(self.now_ms()), &mut reading) {
-                (Action::Done, _) => return Ok(assembling),
-                (Action::GiveUp { pack }, _) => {
-                    let detail = format!("the pack in {} is damaged or lacks chunks that the index lists", self.topic(pack));
-                    return Err(Failed::pack("pack-damaged", detail));
+                (FetchAction::Done, _) => return Ok(assembling),
+                (FetchAction::Abandon { pack }, _) => {
+                    let detail =
+                        format!("the pack in {} is damaged or lacks chunks that the index lists", self.topic(pack));
+                    return Err(FetchError::pack("pack-damaged", detail));
                 }
-                (Action::Read { epoch, pack, from }, before) => {
-                    let places = known.entry(pack).or_insert_with(|| Places::new(0));
+                (FetchAction::Read { epoch, pack, from }, before) => {
+                    let places = known.entry(pack).or_insert_with(|| EntryLocator::new(0));
                     match self.read(before.take(), (pack, epoch), from, places).await {
                         Ok(begun) => {
                             let begun = begun.ok_or_else(|| missing(&self.topic(pack)))?;
-                            pace.answered(begun.reader.round_trip());
+                            pace.record_round_trip(begun.reader.round_trip());
                             *before = Some(begun);
                         }
                         Err(error) => {
@@ -402,14 +411,14 @@ impl Run<'_> {
                         }
                     }
                 }
-                (Action::Permit { epoch }, Some(reading)) => {
+                (FetchAction::Permit { epoch }, Some(reading)) => {
                     if !reading.ended {
                         reading.permit();
                     } else {
-                        fetch.handle(Event::End { epoch });
+                        fetch.handle(FetchEvent::End { epoch });
                     }
                 }
-                (Action::Wait { until_ms }, Some(of)) => match next(&mut of.reader, self.until(until_ms)).await {
+                (FetchAction::Wait { until_ms }, Some(of)) => match next(&mut of.reader, self.until(until_ms)).await {
                     None => {}
                     Some(Err(error)) => {
                         reading = None;
@@ -418,95 +427,102 @@ impl Run<'_> {
                     Some(Ok(message)) => {
                         let (pack, epoch, id) = (of.pack, of.epoch, message.id);
                         let bytes = message.bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
-                        of.came(&mut pace, bytes);
-                        let commit = pace.ahead() == 1 || committed.elapsed() >= COMMIT_EVERY;
-                        let taken = blocking(move || take(assembling, pack, &message, commit)).await?;
+                        of.record_arrival(&mut pace, bytes);
+                        let commit = pace.ahead() == 1 || committed.elapsed() >= COMMIT_INTERVAL;
+                        let taken = blocking(move || write_message(assembling, pack, &message, commit)).await?;
                         let (going_on, content, lacking) = taken?;
                         assembling = going_on;
                         if commit {
                             committed = Instant::now();
                         }
-                        let places = known.entry(pack).or_insert_with(|| Places::new(0));
-                        of.done_with(content, id, places);
-                        fetch.handle(Event::Message { epoch, bytes, content });
+                        let places = known.entry(pack).or_insert_with(|| EntryLocator::new(0));
+                        of.finish_message(content, id, places);
+                        fetch.handle(FetchEvent::Message { epoch, bytes, content });
                         if of.ended {
-                            fetch.handle(Event::End { epoch });
+                            fetch.handle(FetchEvent::End { epoch });
                         }
                         self.backoff.reset();
-                        self.show(of_bytes.saturating_sub(lacking), of_bytes);
+                        self.report_progress(of_bytes.saturating_sub(lacking), of_bytes);
                     }
                 },
                 // These actions require a reader. Reporting a lost link makes the state machine open one.
-                (Action::Permit { .. } | Action::Wait { .. }, None) => fetch.handle(Event::Lost),
+                (FetchAction::Permit { .. } | FetchAction::Wait { .. }, None) => fetch.handle(FetchEvent::Lost),
             }
         }
     }
 
     fn until(&self, until_ms: Option<u64>) -> Option<Instant> {
-        until_ms.map(|until_ms| self.job.allowance.origin + Duration::from_millis(until_ms))
+        until_ms.map(|until_ms| self.job.budget.origin + Duration::from_millis(until_ms))
     }
 
     /// Starts reading a pack, reusing the previous connection if it belongs to the same pack. Returns `None` if the
     /// topic is empty.
     async fn read(
         &self,
-        before: Option<Reading>,
+        before: Option<OpenPack>,
         (pack, epoch): (u64, u64),
-        from: From,
-        places: &mut Places,
-    ) -> Result<Option<Reading>, LinkError> {
+        from: ReadStart,
+        places: &mut EntryLocator,
+    ) -> Result<Option<OpenPack>, LinkError> {
         let (mut reader, mut at_first) = match before.filter(|reading| reading.pack == pack) {
             Some(reading) => (reading.reader, false),
-            None => (Reader::connect(&self.job.link, &self.topic(pack)).await?, true),
+            None => (PackReader::connect(&self.job.link, &self.topic(pack)).await?, true),
         };
-        let guess = |places: &Places| match from {
-            From::Place(place) => places.guess(place),
-            From::Earliest => None,
+        let guess = |places: &EntryLocator| match from {
+            ReadStart::Position(place) => places.guess(place),
+            ReadStart::Earliest => None,
         };
         loop {
             let at = guess(places);
-            let Some(last) = reader.begin(at).await? else { return Ok(None) };
-            places.ends(last);
+            let Some(last) = reader.start(at).await? else { return Ok(None) };
+            places.set_last(last);
             // On a new connection, the last entry ID was unknown until now. Start again if it changes the estimate.
             if !std::mem::take(&mut at_first) || guess(places) == at {
-                let (asked, done) = (VecDeque::new(), Instant::now());
-                return Ok(Some(Reading { pack, epoch, reader, ended: false, asked, done }));
+                let (requests, done) = (VecDeque::new(), Instant::now());
+                return Ok(Some(OpenPack { pack, epoch, reader, ended: false, requests, done }));
             }
         }
     }
 }
 
-fn missing(topic: &str) -> Failed {
-    Failed::pack("pack-missing", format!("the pack topic {topic} is empty; publish the version again"))
+fn missing(topic: &str) -> FetchError {
+    FetchError::pack("pack-missing", format!("the pack topic {topic} is empty; publish the version again"))
 }
 
 /// Waits for the next message. Returns `None` if `until` passes first.
-async fn next(reader: &mut Reader, until: Option<Instant>) -> Option<Result<Message, LinkError>> {
+async fn next(reader: &mut PackReader, until: Option<Instant>) -> Option<Result<TopicMessage, LinkError>> {
     match until {
         Some(until) => timeout_at(until, reader.next()).await.ok(),
         None => Some(reader.next().await),
     }
 }
 
-type Taken = (Assembling<Files>, Content, u64);
+type WriteResult = (PartialVersion<Files>, Content, u64);
 
 /// Writes the chunks in `message` to disk. Also returns the number of bytes that are still missing.
-fn take(mut assembling: Assembling<Files>, pack: u64, message: &Message, commit: bool) -> Result<Taken, Failed> {
-    let failed = |e: std::io::Error| Failed::Later { detail: format!("cannot write the model to disk: {e}") };
+fn write_message(
+    mut assembling: PartialVersion<Files>,
+    pack: u64,
+    message: &TopicMessage,
+    commit: bool,
+) -> Result<WriteResult, FetchError> {
+    let failed = |e: std::io::Error| FetchError::Transient { detail: format!("cannot write the model to disk: {e}") };
     let mut content = match message.bytes.as_deref().map(pack::decode) {
-        Some(Ok(pack::Message { place, body: Body::Piece(piece), .. })) => {
+        Some(Ok(pack::PackMessage { position: place, body: Body::Piece(piece), .. })) => {
             assembling.write(&piece).map_err(failed)?;
-            Content::Place { place, filled: false }
+            Content::Part { place, filled: false }
         }
-        Some(Ok(pack::Message { place, body: Body::Head(_), .. })) => Content::Place { place, filled: false },
+        Some(Ok(pack::PackMessage { position: place, body: Body::Head(_), .. })) => {
+            Content::Part { place, filled: false }
+        }
         Some(Err(_)) | None => Content::Unreadable,
     };
     if commit || assembling.uncommitted() >= UNCOMMITTED_BYTES_MAX {
         assembling.commit().map_err(failed)?;
     }
     let plan = assembling.plan();
-    if let Content::Place { place, filled } = &mut content {
-        *filled = !plan.wants(pack, *place);
+    if let Content::Part { place, filled } = &mut content {
+        *filled = !plan.needs(pack, *place);
     }
     Ok((assembling, content, plan.bytes))
 }
@@ -518,9 +534,9 @@ mod tests {
     /// Waiting models take one-minute turns, and a new assignment can end a turn while a message is in flight.
     #[tokio::test]
     async fn a_fetch_begins_with_what_the_one_before_has_left_of_the_allowance() {
-        let allowance = Allowance::new(1000);
-        assert_eq!(reserve(&mut *allowance.begin().await, 0), Ok(()));
-        let mut next = allowance.begin().await;
+        let allowance = SharedFetchBudget::new(1000);
+        assert_eq!(reserve(&mut *allowance.acquire().await, 0), Ok(()));
+        let mut next = allowance.acquire().await;
         let full_ms = RESERVE_BYTES; // one byte per millisecond
         assert_eq!(reserve(&mut next, 0), Err(Some(full_ms)));
         assert_eq!(reserve(&mut next, full_ms), Ok(()));

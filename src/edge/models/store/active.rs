@@ -5,7 +5,7 @@ pub const ACTIVE_BYTES_MAX: usize = 160;
 
 /// The active version of a model and the two versions that were active before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Active {
+pub struct ActiveRecord {
     /// The active version, which the `current` symlink points to.
     pub current: Option<u64>,
     /// The version that a rollback restores.
@@ -15,18 +15,18 @@ pub struct Active {
     pub before: Option<u64>,
 }
 
-impl Active {
+impl ActiveRecord {
     /// Returns the record after activating `version`.
     pub fn with(self, version: u64) -> Self {
         match self.current {
             Some(current) if current == version => self,
-            current => Self { current: Some(version), previous: current, before: self.previous }.tidy(),
+            current => Self { current: Some(version), previous: current, before: self.previous }.deduplicated(),
         }
     }
 
     /// Returns the record after a rollback. The abandoned version is dropped, so that a second rollback cannot restore
     /// it.
-    pub fn back(self) -> Option<Self> {
+    pub fn rolled_back(self) -> Option<Self> {
         self.previous.map(|previous| Self { current: Some(previous), previous: self.before, before: None })
     }
 
@@ -38,12 +38,12 @@ impl Active {
     }
 
     /// Returns whether `version` is the current or previous one, and so must stay on disk.
-    pub fn names(self, version: u64) -> bool {
+    pub fn pins(self, version: u64) -> bool {
         self.current == Some(version) || self.previous == Some(version)
     }
 
     /// Clears `before` if it repeats `current` or `previous`.
-    fn tidy(self) -> Self {
+    fn deduplicated(self) -> Self {
         let before = self.before.filter(|_| self.before != self.current && self.before != self.previous);
         Self { before, ..self }
     }
@@ -91,36 +91,39 @@ mod tests {
             flip in 1_u8..,
             noise in prop::collection::vec(any::<u8>(), 0..100),
         ) {
-            let active = Active { current, previous, before };
+            let active = ActiveRecord { current, previous, before };
             let mut bytes = active.encode();
             prop_assert!(bytes.len() <= ACTIVE_BYTES_MAX);
-            prop_assert_eq!(Active::decode(&bytes), Some(active));
-            prop_assert_eq!(Active::decode(&bytes[..at.index(bytes.len())]), None);
-            prop_assert_eq!(Active::decode(&noise), None);
+            prop_assert_eq!(ActiveRecord::decode(&bytes), Some(active));
+            prop_assert_eq!(ActiveRecord::decode(&bytes[..at.index(bytes.len())]), None);
+            prop_assert_eq!(ActiveRecord::decode(&noise), None);
             *at.get_mut(&mut bytes) ^= flip;
-            prop_assert_eq!(Active::decode(&bytes), None);
+            prop_assert_eq!(ActiveRecord::decode(&bytes), None);
         }
     }
 
     #[test]
     fn going_back_does_not_go_forth_again() {
-        let two = Active::default().with(1).with(2).with(2);
-        assert_eq!(two, Active { current: Some(2), previous: Some(1), before: None });
-        let one = two.back().unwrap();
-        assert_eq!((one.current, one.back()), (Some(1), None));
+        let two = ActiveRecord::default().with(1).with(2).with(2);
+        assert_eq!(two, ActiveRecord { current: Some(2), previous: Some(1), before: None });
+        let one = two.rolled_back().unwrap();
+        assert_eq!((one.current, one.rolled_back()), (Some(1), None));
         assert_eq!(one.with(2), two);
         assert_eq!(two.restricted(|version| version == 1), one);
-        assert_eq!(two.restricted(|_| false), Active::default());
+        assert_eq!(two.restricted(|_| false), ActiveRecord::default());
         // Reverting a version restores the rollback target from before it.
         let three = two.with(3);
-        assert_eq!((three.back(), three.back().and_then(Active::back)), (Some(two), Some(one)));
+        assert_eq!(
+            (three.rolled_back(), three.rolled_back().and_then(ActiveRecord::rolled_back)),
+            (Some(two), Some(one))
+        );
         assert_eq!(
             three.restricted(|version| version != 2),
-            Active { current: Some(3), previous: Some(1), before: None }
+            ActiveRecord { current: Some(3), previous: Some(1), before: None }
         );
         // Each version appears once, and only versions that may be needed are kept.
-        assert_eq!(one.with(2).with(1), Active { current: Some(1), previous: Some(2), before: None });
-        assert!(three.names(3) && three.names(2) && !three.names(1));
+        assert_eq!(one.with(2).with(1), ActiveRecord { current: Some(1), previous: Some(2), before: None });
+        assert!(three.pins(3) && three.pins(2) && !three.pins(1));
         let written = b"tidegate-model 1 current=2 previous=1 crc=";
         assert!(two.encode().starts_with(written), "a gateway of the version before reads it");
     }

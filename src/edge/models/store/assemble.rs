@@ -5,43 +5,43 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::busy::Claim;
+use super::assembly_lock::AssemblyLock;
 use super::disk::Disk;
-use crate::models::plan::Plan;
+use crate::models::plan::FetchPlan;
 use tidegate_fleet::hash::{Hash, Hasher};
-use tidegate_fleet::index::Index;
+use tidegate_fleet::index::ChunkIndex;
 use tidegate_fleet::manifest::Manifest;
-use tidegate_fleet::pack::Piece;
+use tidegate_fleet::pack::PackPiece;
 
 /// A model version that is being written to disk. Committed data survives a drop, and the next attempt resumes from it.
 ///
 /// A written piece counts immediately but is durable only after [`PartialVersion::commit`]. With a commit after every
 /// piece, a power failure loses only the piece in flight. On a slow disk, one commit per second may be preferable.
-pub struct Assembling<D: Disk> {
+pub struct PartialVersion<D: Disk> {
     disk: D,
     data: D::File,
-    wanted: Wanted,
+    targets: ChunkTargets,
     /// Whether each chunk is on disk, indexed by entry number.
     has: Vec<bool>,
     uncommitted: u64,
     /// Set after a failed sync, when the state of the written data is unknown.
     failed: bool,
     manifest: Manifest,
-    _claim: Claim,
+    _lock: AssemblyLock,
 }
 
 /// Maps chunk hashes to their offsets in the model file.
-struct Wanted {
-    index: Arc<Index>,
+struct ChunkTargets {
+    index: Arc<ChunkIndex>,
     /// Byte offset of each index entry in the file.
     offsets: Vec<u64>,
     /// Entry numbers, sorted by chunk hash.
     by_hash: Vec<u32>,
 }
 
-impl Wanted {
-    fn new(index: Arc<Index>) -> Self {
-        let offsets = index.placed().map(|(offset, _)| offset).collect();
+impl ChunkTargets {
+    fn new(index: Arc<ChunkIndex>) -> Self {
+        let offsets = index.entries_with_offsets().map(|(offset, _)| offset).collect();
         let mut by_hash: Vec<u32> = (0..).take(index.entries().len()).collect();
         let hash = |number: &u32| index.entries().get(*number as usize).map(|entry| entry.hash);
         by_hash.sort_unstable_by_key(hash);
@@ -59,11 +59,11 @@ impl Wanted {
     }
 }
 
-impl<D: Disk> Assembling<D> {
-    pub(super) fn new(disk: D, data: D::File, index: Arc<Index>, manifest: Manifest, claim: Claim) -> Self {
+impl<D: Disk> PartialVersion<D> {
+    pub(super) fn new(disk: D, data: D::File, index: Arc<ChunkIndex>, manifest: Manifest, claim: AssemblyLock) -> Self {
         let has = vec![false; index.entries().len()];
-        let wanted = Wanted::new(index);
-        Self { disk, data, wanted, has, uncommitted: 0, failed: false, manifest, _claim: claim }
+        let targets = ChunkTargets::new(index);
+        Self { disk, data, targets, has, uncommitted: 0, failed: false, manifest, _lock: claim }
     }
 
     pub fn manifest(&self) -> &Manifest {
@@ -71,12 +71,12 @@ impl<D: Disk> Assembling<D> {
     }
 
     /// Returns the plan for downloading the chunks that are still missing.
-    pub fn plan(&self) -> Plan {
-        Plan::of(&self.wanted.index, |number| self.has.get(number as usize).is_some_and(|has| *has))
+    pub fn plan(&self) -> FetchPlan {
+        FetchPlan::of(&self.targets.index, |number| self.has.get(number as usize).is_some_and(|has| *has))
     }
 
     /// Returns whether all chunks have been written.
-    pub fn is_full(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.has.iter().all(|has| *has)
     }
 
@@ -88,7 +88,7 @@ impl<D: Disk> Assembling<D> {
     /// I/O.
     ///
     /// If the result is 0 and the plan still needs the piece's position, the piece does not match the index.
-    pub fn write(&mut self, piece: &Piece) -> io::Result<usize> {
+    pub fn write(&mut self, piece: &PackPiece) -> io::Result<usize> {
         let mut lacking = 0;
         for (hash, bytes) in piece.chunks() {
             lacking += usize::from(self.put(hash, bytes)?);
@@ -122,10 +122,10 @@ impl<D: Disk> Assembling<D> {
     fn put(&mut self, hash: Hash, bytes: &[u8]) -> io::Result<bool> {
         self.check_not_failed()?;
         let mut lacking = false;
-        for number in self.wanted.of(hash) {
+        for number in self.targets.of(hash) {
             let number = *number as usize;
-            let entry = self.wanted.index.entries().get(number);
-            let (Some(entry), Some(offset)) = (entry, self.wanted.offsets.get(number)) else { continue };
+            let entry = self.targets.index.entries().get(number);
+            let (Some(entry), Some(offset)) = (entry, self.targets.offsets.get(number)) else { continue };
             let Some(has) = self.has.get_mut(number).filter(|has| !**has) else { continue };
             if entry.length as usize != bytes.len() {
                 continue; // the index has the wrong length for this chunk
@@ -139,11 +139,11 @@ impl<D: Disk> Assembling<D> {
     }
 
     /// Scans the file for valid chunks, including those that a crashed process wrote but did not commit.
-    pub(super) fn look(&mut self) -> io::Result<()> {
+    pub(super) fn scan(&mut self) -> io::Result<()> {
         self.sync()?;
-        self.disk.forget(&self.data)?;
+        self.disk.drop_cache(&self.data)?;
         let mut buffer = Vec::new();
-        let placed = self.wanted.offsets.iter().zip(self.wanted.index.entries());
+        let placed = self.targets.offsets.iter().zip(self.targets.index.entries());
         for ((offset, entry), has) in placed.zip(&mut self.has) {
             buffer.resize(entry.length as usize, 0);
             self.disk.read_at(&self.data, *offset, &mut buffer)?;
@@ -154,13 +154,13 @@ impl<D: Disk> Assembling<D> {
 
     /// Copies missing chunks from another version's file, which `index` describes. Each chunk is verified, so that file
     /// may be corrupt.
-    pub(super) fn copy_from(&mut self, path: &Path, index: &Index) -> io::Result<()> {
+    pub(super) fn copy_from(&mut self, path: &Path, index: &ChunkIndex) -> io::Result<()> {
         // Skip an unreadable version. Its chunks are downloaded instead.
         let Ok(file) = self.disk.open(path) else { return Ok(()) };
         let mut buffer = Vec::new();
-        for (offset, entry) in index.placed() {
+        for (offset, entry) in index.entries_with_offsets() {
             let lacks = |number: &u32| self.has.get(*number as usize).is_some_and(|has| !has);
-            if !self.wanted.of(entry.hash).iter().any(lacks) {
+            if !self.targets.of(entry.hash).iter().any(lacks) {
                 continue;
             }
             buffer.resize(entry.length as usize, 0);
@@ -172,30 +172,30 @@ impl<D: Disk> Assembling<D> {
     }
 
     /// Syncs the file, reads it back from the disk, and verifies each chunk and the hash of the whole file.
-    pub(super) fn prove(&mut self) -> io::Result<Proof> {
+    pub(super) fn verify(&mut self) -> io::Result<VerifyOutcome> {
         self.sync()?;
-        self.disk.forget(&self.data)?;
+        self.disk.drop_cache(&self.data)?;
         let (mut whole, mut buffer, mut damaged) = (Hasher::default(), Vec::new(), false);
-        for (offset, entry) in self.wanted.offsets.iter().zip(self.wanted.index.entries()) {
+        for (offset, entry) in self.targets.offsets.iter().zip(self.targets.index.entries()) {
             buffer.resize(entry.length as usize, 0);
             self.disk.read_at(&self.data, *offset, &mut buffer)?;
             whole.update(&buffer);
             damaged |= Hash::of(&buffer) != entry.hash;
         }
         Ok(match damaged {
-            true => Proof::Damaged,
-            false if whole.hash() == self.manifest.blake3 => Proof::Whole,
-            false => Proof::OtherModel,
+            true => VerifyOutcome::Damaged,
+            false if whole.hash() == self.manifest.blake3 => VerifyOutcome::Valid,
+            false => VerifyOutcome::ManifestMismatch,
         })
     }
 }
 
 /// Result of verifying an assembled model file.
-pub(super) enum Proof {
+pub(super) enum VerifyOutcome {
     /// The file matches the manifest.
-    Whole,
+    Valid,
     /// At least one chunk does not match its hash.
     Damaged,
     /// All chunks match the index, but the file as a whole does not match the manifest.
-    OtherModel,
+    ManifestMismatch,
 }

@@ -47,7 +47,7 @@ pub trait Disk: Clone {
     fn sync(&self, file: &Self::File) -> io::Result<()>;
     /// Drops the file's cached pages, so that later reads come from the disk. Data written since the last sync stays
     /// cached.
-    fn forget(&self, file: &Self::File) -> io::Result<()>;
+    fn drop_cache(&self, file: &Self::File) -> io::Result<()>;
     /// Returns the modification time in milliseconds since the Unix epoch.
     fn modified_ms(&self, path: &Path) -> io::Result<i64>;
 }
@@ -133,7 +133,7 @@ impl Disk for Files {
         file.sync_data() // also persists a changed file length (fdatasync(2))
     }
 
-    fn forget(&self, file: &File) -> io::Result<()> {
+    fn drop_cache(&self, file: &File) -> io::Result<()> {
         // Drops clean pages (posix_fadvise(2)), including those whose writeback failed.
         Ok(rustix::fs::fadvise(file, 0, None, Advice::DontNeed)?)
     }
@@ -171,7 +171,7 @@ pub fn read<D: Disk>(disk: &D, path: &Path, bytes_max: usize) -> io::Result<Opti
 
 /// Maps `NotFound` and `NotADirectory` errors to `None`. A plain file in place of a directory does not belong to the
 /// store.
-pub fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(found) => Ok(Some(found)),
         Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),

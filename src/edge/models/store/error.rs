@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use tidegate_fleet::index::IndexError;
-use tidegate_fleet::manifest::{ManifestError, Name};
+use tidegate_fleet::manifest::{ManifestError, ModelName};
 
 /// Error from the gateway's model store.
 #[derive(Debug, thiserror::Error)]
@@ -19,44 +19,46 @@ pub enum StoreError {
     Index(#[from] IndexError),
     /// The stored manifest is no longer signed by a trusted key.
     #[error("cannot verify the stored version {version} of {name}: {source}")]
-    Manifest { name: Name, version: u64, source: ManifestError },
-    #[error("version {version} of {name} is already stored with a different manifest; publish the new model with a \
-         higher version")]
-    VersionReused { name: Name, version: u64 },
+    Manifest { name: ModelName, version: u64, source: ManifestError },
+    #[error(
+        "version {version} of {name} is already stored with a different manifest; publish the new model with a \
+         higher version"
+    )]
+    VersionReused { name: ModelName, version: u64 },
     #[error(
         "version {version} of {name} needs {needed} bytes, but models that cannot be evicted use {staying} of \
          models.max_bytes = {bytes_max}; raise the limit, or assign fewer models"
     )]
-    NoRoom { name: Name, version: u64, needed: u64, staying: u64, bytes_max: u64 },
+    NoSpace { name: ModelName, version: u64, needed: u64, staying: u64, bytes_max: u64 },
     #[error("version {version} of {name} is already being downloaded; wait for that download to finish")]
-    Busy { name: Name, version: u64 },
+    Busy { name: ModelName, version: u64 },
     #[error("version {version} of {name} is incomplete: {messages} pack messages are missing; resume the download")]
-    Lacking { name: Name, version: u64, messages: usize },
+    Incomplete { name: ModelName, version: u64, messages: usize },
     #[error("version {version} of {name} is not on this disk; assign it to have it downloaded")]
-    Missing { name: Name, version: u64 },
+    Missing { name: ModelName, version: u64 },
     /// The stored data no longer matches its hashes.
     #[error(
         "version {version} of {name} is damaged on this disk and the damaged parts will be fetched again; check the \
          disk"
     )]
-    Damaged { name: Name, version: u64 },
+    Damaged { name: ModelName, version: u64 },
     /// All chunks match the index, but the assembled file does not match the manifest's hash.
     #[error(
         "the chunks in the index of version {version} of {name} do not match its signed manifest; publish the \
          version again"
     )]
-    NotTheModel { name: Name, version: u64 },
+    ManifestMismatch { name: ModelName, version: u64 },
     #[error("model {name} has no previous version to roll back to; assign the version that you want")]
-    NothingBefore { name: Name },
+    NoPreviousVersion { name: ModelName },
 }
 
 /// Extension trait that converts an I/O error into a [`StoreError`] with a path.
-pub(super) trait At<T> {
-    fn at(self, path: &Path) -> Result<T, StoreError>;
+pub(super) trait WithPath<T> {
+    fn with_path(self, path: &Path) -> Result<T, StoreError>;
 }
 
-impl<T> At<T> for io::Result<T> {
-    fn at(self, path: &Path) -> Result<T, StoreError> {
+impl<T> WithPath<T> for io::Result<T> {
+    fn with_path(self, path: &Path) -> Result<T, StoreError> {
         self.map_err(|source| StoreError::Io { path: path.to_owned(), source })
     }
 }

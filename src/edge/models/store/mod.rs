@@ -19,65 +19,65 @@
 
 pub mod active;
 pub mod assemble;
-pub mod budget;
-pub mod busy;
+pub mod assembly_lock;
 pub mod disk;
 pub mod error;
+pub mod eviction;
 mod files;
-mod proofs;
-pub mod shelf;
-mod start;
-mod uses;
+pub mod model_dir;
+mod recovery;
+mod roles;
+mod verified;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use self::assemble::Assembling;
-pub use self::busy::Version;
+pub use self::assemble::PartialVersion;
+pub use self::assembly_lock::Version;
 pub use self::disk::{Disk, Files};
 pub use self::error::StoreError;
-pub use self::proofs::{Proofs, Unusable};
-pub use self::start::{DIR, Found};
+pub use self::recovery::{DIR, StartupFinding};
+pub use self::verified::{VerifiedVersions, VerifyError};
 
-use self::active::Active;
-use self::assemble::Proof;
-use self::budget::{Item, NoRoom, make_room};
-use self::busy::Busy;
-use self::error::At as _;
-use self::shelf::{DATA, Held, INDEX, MANIFEST, MODEL, Shelf};
+use self::active::ActiveRecord;
+use self::assemble::VerifyOutcome;
+use self::assembly_lock::AssemblyLocks;
+use self::error::WithPath as _;
+use self::eviction::{NoSpace, StoredVersion, select_evictions};
+use self::model_dir::{DATA, INDEX, MANIFEST, MODEL, ModelDir, VersionDir};
 use tidegate_common::sys::files::DirLock;
-use tidegate_fleet::artefact::Trust;
+use tidegate_fleet::artifact::TrustStore;
 use tidegate_fleet::hash::Hasher;
-use tidegate_fleet::index::Index;
-use tidegate_fleet::manifest::{Manifest, ManifestError, Name, Signed};
+use tidegate_fleet::index::ChunkIndex;
+use tidegate_fleet::manifest::{Manifest, ManifestError, ModelName, SignedManifest};
 
 /// Buffer size in bytes for hashing a model file.
 const READ_BYTES: usize = 256 << 10;
 
 /// The model store of a gateway. Only one process at a time may open it.
 #[derive(Debug)]
-pub struct Store<D: Disk = Files> {
+pub struct ModelStore<D: Disk = Files> {
     disk: D,
     dir: PathBuf,
     bytes_max: u64,
     /// Versions that this process has verified.
-    proven: Proofs,
+    verified: VerifiedVersions,
     /// Versions that failed verification because their files are damaged.
     damaged: BTreeSet<Version>,
-    busy: Busy,
+    assembly_locks: AssemblyLocks,
     _lock: Option<DirLock>,
 }
 
 /// Proof that this process has read every byte of a version and matched it against a manifest signed by a trusted key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Proven {
-    name: Name,
+pub struct VerifiedVersion {
+    name: ModelName,
     version: u64,
 }
 
-impl Proven {
-    pub fn name(&self) -> &Name {
+impl VerifiedVersion {
+    pub fn name(&self) -> &ModelName {
         &self.name
     }
 
@@ -86,81 +86,82 @@ impl Proven {
     }
 }
 
-impl<D: Disk> Store<D> {
+impl<D: Disk> ModelStore<D> {
     /// Reads the current contents of a model's directory.
-    pub fn shelf(&self, name: &Name) -> Result<Shelf, StoreError> {
+    pub fn model_dir(&self, name: &ModelName) -> Result<ModelDir, StoreError> {
         let dir = self.dir.join(name.as_str());
-        Shelf::read(&self.disk, &dir).at(&dir)
+        ModelDir::read(&self.disk, &dir).with_path(&dir)
     }
 
     /// Returns a shared, live view of the verified versions.
-    pub fn proofs(&self) -> Proofs {
-        self.proven.clone()
+    pub fn verified_versions(&self) -> VerifiedVersions {
+        self.verified.clone()
     }
 
     /// Returns the sorted names of all models that have a directory.
-    pub fn names(&self) -> Result<Vec<Name>, StoreError> {
-        let names = disk::if_there(self.disk.names(&self.dir)).at(&self.dir)?.unwrap_or_default();
+    pub fn names(&self) -> Result<Vec<ModelName>, StoreError> {
+        let names = disk::if_exists(self.disk.names(&self.dir)).with_path(&self.dir)?.unwrap_or_default();
         let mut found = Vec::new();
-        for name in names.iter().filter_map(|name| Name::parse(name)) {
+        for name in names.iter().filter_map(|name| ModelName::parse(name)) {
             let dir = self.dir.join(name.as_str());
-            found.extend(disk::if_there(self.disk.names(&dir)).at(&dir)?.map(|_| name));
+            found.extend(disk::if_exists(self.disk.names(&dir)).with_path(&dir)?.map(|_| name));
         }
         found.sort();
         Ok(found)
     }
 
     /// Returns the path of the active model file, which other programs open. It exists only while a version is active.
-    pub fn current_path(&self, name: &Name) -> PathBuf {
-        self.dir.join(name.as_str()).join(shelf::CURRENT).join(MODEL)
+    pub fn current_path(&self, name: &ModelName) -> PathBuf {
+        self.dir.join(name.as_str()).join(model_dir::CURRENT).join(MODEL)
     }
 
     /// Starts or resumes assembling a version. Returns `None` if the version is already complete.
     ///
     /// Chunks that other versions of the model contain are copied from them. `keep` lists the assigned versions of all
     /// models, which are never evicted, even if they are incomplete.
-    pub fn begin(
+    pub fn prepare(
         &mut self,
-        signed: &Signed,
-        index: &Arc<Index>,
+        signed: &SignedManifest,
+        index: &Arc<ChunkIndex>,
         keep: &BTreeSet<Version>,
-    ) -> Result<Option<Assembling<D>>, StoreError> {
+    ) -> Result<Option<PartialVersion<D>>, StoreError> {
         let manifest = signed.manifest();
-        index.fits(manifest)?;
+        index.check_manifest(manifest)?;
         let (name, version) = (manifest.name.clone(), manifest.version);
         let this = (name.clone(), version);
-        let claim = self.busy.claim(&this).ok_or_else(|| StoreError::Busy { name: name.clone(), version })?;
-        let mut shelf = self.shelf(&name)?;
+        let claim =
+            self.assembly_locks.try_lock(&this).ok_or_else(|| StoreError::Busy { name: name.clone(), version })?;
+        let mut shelf = self.model_dir(&name)?;
         if let Some(held) = shelf.versions.get(&version) {
-            if held.sized && !self.damaged.contains(&this) {
+            if held.has_expected_size && !self.damaged.contains(&this) {
                 if held.manifest.as_ref() != Some(manifest) {
                     return Err(StoreError::VersionReused { name, version });
                 }
-                self.renew(&shelf.version_dir(version), signed)?;
+                self.update_signature(&shelf.version_dir(version), signed)?;
                 return Ok(None);
             }
-            shelf = self.take_back(&shelf, &this)?;
+            shelf = self.demote_to_partial(&shelf, &this)?;
         }
         let index_bytes = index.encode();
         let manifest_bytes = signed.envelope().encode().into_bytes();
         let dir = shelf.partial_dir(version);
-        let goes_on = self.is_of(&dir, &manifest_bytes, &index_bytes);
+        let goes_on = self.has_header(&dir, &manifest_bytes, &index_bytes);
         if !goes_on && shelf.partials.contains_key(&version) {
-            shelf.remove(&self.disk, &dir).at(&dir)?;
+            shelf.remove(&self.disk, &dir).with_path(&dir)?;
         }
         let needed = manifest.size + (index_bytes.len() + manifest_bytes.len()) as u64;
-        self.make_room(&this, needed, keep)?;
+        self.evict_for(&this, needed, keep)?;
         let data = match goes_on {
-            true => self.reopen(&dir, manifest).at(&dir)?,
-            false => {
-                self.create(&shelf, &dir, manifest, [(MANIFEST, &manifest_bytes), (INDEX, &index_bytes)]).at(&dir)?
-            }
+            true => self.reopen(&dir, manifest).with_path(&dir)?,
+            false => self
+                .create(&shelf, &dir, manifest, [(MANIFEST, &manifest_bytes), (INDEX, &index_bytes)])
+                .with_path(&dir)?,
         };
-        let mut assembling = Assembling::new(self.disk.clone(), data, Arc::clone(index), manifest.clone(), claim);
+        let mut assembling = PartialVersion::new(self.disk.clone(), data, Arc::clone(index), manifest.clone(), claim);
         if goes_on {
-            assembling.look().at(&dir)?;
+            assembling.scan().with_path(&dir)?;
         }
-        self.borrow(&mut assembling, &this, keep)?;
+        self.reuse_chunks(&mut assembling, &this, keep)?;
         Ok(Some(assembling))
     }
 
@@ -168,36 +169,41 @@ impl<D: Disk> Store<D> {
     ///
     /// A damaged version must be prepared again, which reuses its intact chunks. A version that does not match its
     /// manifest is removed.
-    pub fn finish(&mut self, mut assembling: Assembling<D>) -> Result<Proven, StoreError> {
+    pub fn finish(&mut self, mut assembling: PartialVersion<D>) -> Result<VerifiedVersion, StoreError> {
         let (name, version) = (assembling.manifest().name.clone(), assembling.manifest().version);
-        let shelf = self.shelf(&name)?;
+        let shelf = self.model_dir(&name)?;
         let dir = shelf.partial_dir(version);
-        if !assembling.is_full() {
-            return Err(StoreError::Lacking { name, version, messages: assembling.plan().messages() });
+        if !assembling.is_complete() {
+            return Err(StoreError::Incomplete { name, version, messages: assembling.plan().messages() });
         }
-        match assembling.prove().at(&dir)? {
-            Proof::Whole => {}
-            Proof::Damaged => return Err(StoreError::Damaged { name, version }),
-            Proof::OtherModel => {
-                shelf.remove(&self.disk, &dir).at(&dir)?;
-                return Err(StoreError::NotTheModel { name, version });
+        match assembling.verify().with_path(&dir)? {
+            VerifyOutcome::Valid => {}
+            VerifyOutcome::Damaged => return Err(StoreError::Damaged { name, version }),
+            VerifyOutcome::ManifestMismatch => {
+                shelf.remove(&self.disk, &dir).with_path(&dir)?;
+                return Err(StoreError::ManifestMismatch { name, version });
             }
         }
-        self.disk.rename(&dir.join(DATA), &dir.join(MODEL)).at(&dir)?;
-        self.disk.sync_dir(&dir).at(&dir)?;
-        self.disk.rename(&dir, &shelf.version_dir(version)).at(&dir)?;
-        self.disk.sync_dir(&shelf.dir).at(&shelf.dir)?;
-        Ok(self.proven(assembling.manifest()))
+        self.disk.rename(&dir.join(DATA), &dir.join(MODEL)).with_path(&dir)?;
+        self.disk.sync_dir(&dir).with_path(&dir)?;
+        self.disk.rename(&dir, &shelf.version_dir(version)).with_path(&dir)?;
+        self.disk.sync_dir(&shelf.dir).with_path(&shelf.dir)?;
+        Ok(self.mark_verified(assembling.manifest()))
     }
 
     /// Reads a whole version and checks it against its manifest, which must be signed by a currently trusted key.
-    pub fn verify(&mut self, name: &Name, version: u64, trust: &Trust) -> Result<Proven, StoreError> {
-        let shelf = self.shelf(name)?;
+    pub fn verify(
+        &mut self,
+        name: &ModelName,
+        version: u64,
+        trust: &TrustStore,
+    ) -> Result<VerifiedVersion, StoreError> {
+        let shelf = self.model_dir(name)?;
         let missing = || StoreError::Missing { name: name.clone(), version };
         shelf.versions.get(&version).ok_or_else(missing)?;
         let dir = shelf.version_dir(version);
         let damaged = || StoreError::Damaged { name: name.clone(), version };
-        let read = |bytes: Vec<u8>| match Signed::verify(&bytes, trust) {
+        let read = |bytes: Vec<u8>| match SignedManifest::verify(&bytes, trust) {
             Ok(signed) if (&signed.manifest().name, signed.manifest().version) == (name, version) => Ok(signed),
             Ok(_) => Err(damaged()),
             Err(source @ (ManifestError::UnknownKey { .. } | ManifestError::RevokedKey { .. })) => {
@@ -206,15 +212,15 @@ impl<D: Disk> Store<D> {
             // The manifest was valid when it was stored, so any other error means disk damage.
             Err(_) => Err(damaged()),
         };
-        let signed = shelf::manifest(&self.disk, &dir).map_err(|_| damaged()).and_then(read);
-        let whole = signed.and_then(|signed| match self.is_model(&dir.join(MODEL), signed.manifest()) {
+        let signed = model_dir::manifest(&self.disk, &dir).map_err(|_| damaged()).and_then(read);
+        let whole = signed.and_then(|signed| match self.matches_manifest(&dir.join(MODEL), signed.manifest()) {
             true => Ok(signed),
             false => Err(damaged()),
         });
         match whole {
-            Ok(signed) => Ok(self.proven(signed.manifest())),
+            Ok(signed) => Ok(self.mark_verified(signed.manifest())),
             Err(e) => {
-                self.proven.remove(&(name.clone(), version));
+                self.verified.remove(&(name.clone(), version));
                 if matches!(e, StoreError::Damaged { .. }) {
                     self.damaged.insert((name.clone(), version));
                 }
@@ -226,53 +232,56 @@ impl<D: Disk> Store<D> {
     /// Atomically and durably points `current` at a verified version.
     ///
     /// Fails with [`StoreError::Missing`] if the version has been evicted since it was verified.
-    pub fn activate(&mut self, proven: &Proven) -> Result<(), StoreError> {
+    pub fn activate(&mut self, proven: &VerifiedVersion) -> Result<(), StoreError> {
         let (name, version) = (&proven.name, proven.version);
-        let shelf = self.shelf(name)?;
-        if !self.proven.has(&(name.clone(), version)) || !shelf.versions.get(&version).is_some_and(|h| h.sized) {
+        let shelf = self.model_dir(name)?;
+        if !self.verified.has(&(name.clone(), version))
+            || !shelf.versions.get(&version).is_some_and(|h| h.has_expected_size)
+        {
             return Err(StoreError::Missing { name: name.clone(), version });
         }
-        shelf.set_active(&self.disk, shelf.active().with(version)).at(&shelf.dir)
+        shelf.set_active(&self.disk, shelf.active().with(version)).with_path(&shelf.dir)
     }
 
     /// Activates the previous version and returns its number. Needs no network. Verifies the version first if this
     /// process has not done so.
-    pub fn rollback(&mut self, name: &Name, trust: &Trust) -> Result<u64, StoreError> {
-        let shelf = self.shelf(name)?;
-        let back = shelf.active().back().ok_or_else(|| StoreError::NothingBefore { name: name.clone() })?;
+    pub fn rollback(&mut self, name: &ModelName, trust: &TrustStore) -> Result<u64, StoreError> {
+        let shelf = self.model_dir(name)?;
+        let back = shelf.active().rolled_back().ok_or_else(|| StoreError::NoPreviousVersion { name: name.clone() })?;
         let version = back.current.unwrap_or_default();
-        if !self.proven.has(&(name.clone(), version)) {
+        if !self.verified.has(&(name.clone(), version)) {
             self.verify(name, version, trust)?;
         }
         // The next rollback target may have been evicted.
-        let there = |other: u64| other == version || shelf.versions.get(&other).is_some_and(|held| held.sized);
-        shelf.set_active(&self.disk, back.restricted(there)).at(&shelf.dir)?;
+        let there =
+            |other: u64| other == version || shelf.versions.get(&other).is_some_and(|held| held.has_expected_size);
+        shelf.set_active(&self.disk, back.restricted(there)).with_path(&shelf.dir)?;
         Ok(version)
     }
 
-    fn proven(&mut self, manifest: &Manifest) -> Proven {
+    fn mark_verified(&mut self, manifest: &Manifest) -> VerifiedVersion {
         let (name, version) = (manifest.name.clone(), manifest.version);
         self.damaged.remove(&(name.clone(), version));
-        self.proven.add(manifest);
-        Proven { name, version }
+        self.verified.add(manifest);
+        VerifiedVersion { name, version }
     }
 
     /// Evicts versions until `needed` bytes fit.
     ///
     /// As a last resort, also evicts the same model's rollback version, because the active version takes over that role
     /// after the switch. Otherwise, a model larger than a third of the limit could never receive a third version.
-    fn make_room(&mut self, this: &Version, needed: u64, keep: &BTreeSet<Version>) -> Result<(), StoreError> {
-        let shelf = self.shelf(&this.0)?;
+    fn evict_for(&mut self, this: &Version, needed: u64, keep: &BTreeSet<Version>) -> Result<(), StoreError> {
+        let shelf = self.model_dir(&this.0)?;
         let active = shelf.active();
         let way_back = active.previous.map(|previous| (this.0.clone(), previous)).filter(|_| active.current.is_some());
-        let going = match make_room(&self.items(this, keep, None)?, needed, self.bytes_max) {
-            Err(NoRoom { .. }) if way_back.is_some() => {
+        let going = match select_evictions(&self.items(this, keep, None)?, needed, self.bytes_max) {
+            Err(NoSpace { .. }) if way_back.is_some() => {
                 let items = self.items(this, keep, way_back.as_ref())?;
-                make_room(&items, needed, self.bytes_max)
+                select_evictions(&items, needed, self.bytes_max)
             }
             enough => enough,
         };
-        let going = going.map_err(|NoRoom { staying }| StoreError::NoRoom {
+        let going = going.map_err(|NoSpace { pinned_bytes: staying }| StoreError::NoSpace {
             name: this.0.clone(),
             version: this.1,
             needed,
@@ -281,15 +290,15 @@ impl<D: Disk> Store<D> {
         })?;
         if going.iter().any(|(id, partial)| !partial && Some(id) == way_back.as_ref()) {
             // Update the record first, so that it never names a missing version.
-            let alone = Active { previous: None, before: None, ..active };
-            shelf.set_active(&self.disk, alone).at(&shelf.dir)?;
+            let alone = ActiveRecord { previous: None, before: None, ..active };
+            shelf.set_active(&self.disk, alone).with_path(&shelf.dir)?;
             tracing::info!(name = %this.0, version = active.previous, "evicting the model's rollback version to make space for the new version");
         }
         for ((name, version), partial) in going {
-            let shelf = self.shelf(&name)?;
+            let shelf = self.model_dir(&name)?;
             let dir = if partial { shelf.partial_dir(version) } else { shelf.version_dir(version) };
-            shelf.remove(&self.disk, &dir).at(&dir)?;
-            self.proven.remove(&(name, version));
+            shelf.remove(&self.disk, &dir).with_path(&dir)?;
+            self.verified.remove(&(name, version));
         }
         Ok(())
     }
@@ -301,18 +310,18 @@ impl<D: Disk> Store<D> {
         this: &Version,
         keep: &BTreeSet<Version>,
         spared: Option<&Version>,
-    ) -> Result<Vec<Item<(Version, bool)>>, StoreError> {
+    ) -> Result<Vec<StoredVersion<(Version, bool)>>, StoreError> {
         let mut items = Vec::new();
         for name in self.names()? {
-            let shelf = self.shelf(&name)?;
+            let shelf = self.model_dir(&name)?;
             let active = shelf.active();
-            let item = |version: u64, held: &Held, partial: bool| {
+            let item = |version: u64, held: &VersionDir, partial: bool| {
                 let id = (name.clone(), version);
-                let assigned = keep.contains(&id) || self.busy.has(&id);
-                let is_in_use = active.names(version) && spared != Some(&id);
+                let assigned = keep.contains(&id) || self.assembly_locks.is_locked(&id);
+                let is_in_use = active.pins(version) && spared != Some(&id);
                 let used = is_in_use || shelf.shadow == Some(version);
-                let stays = assigned || (!partial && used);
-                Item { id: (id, partial), bytes: held.bytes, since_ms: held.since_ms, partial, stays }
+                let pinned = assigned || (!partial && used);
+                StoredVersion { id: (id, partial), bytes: held.bytes, since_ms: held.since_ms, partial, pinned }
             };
             items.extend(shelf.versions.iter().map(|(version, held)| item(*version, held, false)));
             let others = shelf.partials.iter().filter(|(version, _)| (&name, **version) != (&this.0, this.1));
@@ -323,39 +332,39 @@ impl<D: Disk> Store<D> {
 
     /// Copies reusable chunks from the model's other versions, then removes partial versions that are no longer
     /// assigned.
-    fn borrow(
+    fn reuse_chunks(
         &mut self,
-        assembling: &mut Assembling<D>,
+        assembling: &mut PartialVersion<D>,
         this: &Version,
         keep: &BTreeSet<Version>,
     ) -> Result<(), StoreError> {
-        let shelf = self.shelf(&this.0)?;
+        let shelf = self.model_dir(&this.0)?;
         let others: Vec<u64> = shelf.partials.keys().copied().filter(|version| *version != this.1).collect();
         let versions = shelf.versions.keys().rev().map(|version| (shelf.version_dir(*version), MODEL));
         let partials = others.iter().map(|version| (shelf.partial_dir(*version), DATA));
         for (dir, file) in versions.chain(partials) {
-            if assembling.is_full() {
+            if assembling.is_complete() {
                 break;
             }
-            if let Some(index) = shelf::index(&self.disk, &dir) {
-                assembling.copy_from(&dir.join(file), &index).at(&dir)?;
+            if let Some(index) = model_dir::index(&self.disk, &dir) {
+                assembling.copy_from(&dir.join(file), &index).with_path(&dir)?;
             }
         }
-        assembling.commit().at(&shelf.dir)?;
+        assembling.commit().with_path(&shelf.dir)?;
         for version in others {
             let other = (this.0.clone(), version);
-            if !keep.contains(&other) && !self.busy.has(&other) {
+            if !keep.contains(&other) && !self.assembly_locks.is_locked(&other) {
                 let dir = shelf.partial_dir(version);
-                shelf.remove(&self.disk, &dir).at(&dir)?;
+                shelf.remove(&self.disk, &dir).with_path(&dir)?;
             }
         }
         Ok(())
     }
 
     /// Returns whether the file matches the manifest's size and hash. An unreadable file does not match.
-    fn is_model(&self, path: &Path, manifest: &Manifest) -> bool {
+    fn matches_manifest(&self, path: &Path, manifest: &Manifest) -> bool {
         let Ok(file) = self.disk.open(path) else { return false };
-        if self.disk.length(&file).ok() != Some(manifest.size) || self.disk.forget(&file).is_err() {
+        if self.disk.length(&file).ok() != Some(manifest.size) || self.disk.drop_cache(&file).is_err() {
             return false;
         }
         let (mut hasher, mut buffer, mut at) = (Hasher::default(), vec![0; READ_BYTES], 0);

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use crate::models::fetch::{AHEAD_MAX, Action, BAD_MAX, Content, Event, Fetch, From, budget};
-use crate::models::plan::{Plan, Wanted};
+use crate::models::fetch::{AHEAD_MAX, BAD_MAX, Content, Fetch, FetchAction, FetchEvent, ReadStart, budget};
+use crate::models::plan::{FetchPlan, MissingParts};
 use tidegate_fleet::pack::PIECE_BYTES_MAX;
 
 #[derive(Clone, Copy, Debug)]
-struct Stored {
+struct SimMessage {
     place: u32,
     bytes: u64,
     /// Whether the content is correct.
@@ -20,8 +20,8 @@ struct Stored {
 
 #[derive(Clone, Debug)]
 struct Topics {
-    packs: BTreeMap<u64, Vec<Stored>>,
-    plan: Plan,
+    packs: BTreeMap<u64, Vec<SimMessage>>,
+    plan: FetchPlan,
     /// Whether every pack is complete and uncorrupted.
     sound: bool,
 }
@@ -31,17 +31,21 @@ fn topics() -> impl Strategy<Value = Topics> {
     let fault = (any::<Index>(), 0_u8..4);
     let pack = (prop::collection::vec(message, 2..24), prop::option::weighted(0.15, fault));
     prop::collection::vec(pack, 1..4).prop_map(|packs| {
-        let mut topics = Topics { packs: BTreeMap::new(), plan: Plan::default(), sound: true };
+        let mut topics = Topics { packs: BTreeMap::new(), plan: FetchPlan::default(), sound: true };
         for (version, (messages, fault)) in (1..).zip(packs) {
-            let places = messages.len() as u32;
-            let stored =
-                |(place, (bytes, _)): (u32, &(u64, bool))| Stored { place, bytes: *bytes, good: true, readable: true };
-            let mut all: Vec<Stored> = (0..).zip(&messages).map(stored).collect();
-            let lacking: BTreeSet<u32> =
+            let message_count = messages.len() as u32;
+            let stored = |(place, (bytes, _)): (u32, &(u64, bool))| SimMessage {
+                place,
+                bytes: *bytes,
+                good: true,
+                readable: true,
+            };
+            let mut all: Vec<SimMessage> = (0..).zip(&messages).map(stored).collect();
+            let positions: BTreeSet<u32> =
                 (0..).zip(&messages).skip(1).filter(|(_, (_, l))| *l).map(|(p, _)| p).collect();
             if let Some((at, fault)) = fault {
                 let at = at.index(all.len());
-                let hurts = lacking.contains(&(at as u32));
+                let hurts = positions.contains(&(at as u32));
                 match fault {
                     0 => all[at].good = false,
                     1 => all[at].readable = false,
@@ -50,8 +54,8 @@ fn topics() -> impl Strategy<Value = Topics> {
                 }
                 topics.sound &= !hurts || fault == 3;
             }
-            if !lacking.is_empty() {
-                topics.plan.packs.insert(version, Wanted { places, lacking });
+            if !positions.is_empty() {
+                topics.plan.packs.insert(version, MissingParts { message_count, positions });
             }
             topics.packs.insert(version, all);
         }
@@ -64,7 +68,7 @@ struct Link<'t> {
     topics: &'t Topics,
     now_ms: u64,
     reader: Option<(u64, u64, usize)>,
-    on_the_way: VecDeque<Event>,
+    on_the_way: VecDeque<FetchEvent>,
     /// Request time and size of each message. The broker sends it at that time, though a slow link may deliver messages
     /// in bursts.
     sent: Vec<(u64, u64)>,
@@ -73,33 +77,33 @@ struct Link<'t> {
 }
 
 impl Link<'_> {
-    fn act(&mut self, action: Action, off: i64) {
+    fn act(&mut self, action: FetchAction, off: i64) {
         match action {
-            Action::Read { epoch, pack, from } => {
+            FetchAction::Read { epoch, pack, from } => {
                 self.reads += 1;
                 let all = &self.topics.packs[&pack];
                 let at = match from {
-                    From::Earliest => 0,
-                    From::Place(place) => {
+                    ReadStart::Earliest => 0,
+                    ReadStart::Position(place) => {
                         let exact = all.iter().position(|m| m.place >= place).unwrap_or(all.len()) as i64;
                         (exact + off).clamp(0, all.len() as i64) as usize
                     }
                 };
                 self.reader = Some((epoch, pack, at));
             }
-            Action::Permit { epoch } => {
+            FetchAction::Permit { epoch } => {
                 let (reading, pack, at) = self.reader.as_mut().expect("a permit without a reader");
                 assert_eq!(*reading, epoch);
                 let event = match self.topics.packs[pack].get(*at) {
-                    None => Event::End { epoch },
+                    None => FetchEvent::End { epoch },
                     Some(message) => {
                         let content = match message.readable {
-                            true => Content::Place { place: message.place, filled: message.good },
+                            true => Content::Part { place: message.place, filled: message.good },
                             false => Content::Unreadable,
                         };
                         self.sent.push((self.now_ms, message.bytes));
                         *self.fetched.entry((*pack, message.place)).or_default() += 1;
-                        Event::Message { epoch, bytes: message.bytes, content }
+                        FetchEvent::Message { epoch, bytes: message.bytes, content }
                     }
                 };
                 *at += 1;
@@ -154,22 +158,22 @@ proptest! {
             if event == 19 && !link.on_the_way.is_empty() {
                 allowed = 0;
             }
-            fetch.allow(allowed);
+            fetch.set_prefetch(allowed);
             if !perfect && event == 0 && losses < 50 {
                 losses += 1;
                 link.on_the_way.clear();
                 link.reader = None;
-                fetch.handle(Event::Lost);
+                fetch.handle(FetchEvent::Lost);
             }
             match fetch.poll(link.now_ms) {
-                Action::Done => ended = Some(true),
-                Action::GiveUp { .. } => ended = Some(false),
-                Action::Wait { until_ms: None } => {
+                FetchAction::Done => ended = Some(true),
+                FetchAction::Abandon { .. } => ended = Some(false),
+                FetchAction::Wait { until_ms: None } => {
                     prop_assert!(!link.on_the_way.is_empty(), "it waits for what will never come: {fetch:?}");
                     link.now_ms += wait;
                     link.deliver(&mut fetch);
                 }
-                Action::Wait { until_ms: Some(until_ms) } => {
+                FetchAction::Wait { until_ms: Some(until_ms) } => {
                     prop_assert!(until_ms > link.now_ms);
                     match event % 2 == 0 && !link.on_the_way.is_empty() {
                         true => link.deliver(&mut fetch),
@@ -177,7 +181,7 @@ proptest! {
                     }
                 }
                 action => {
-                    let asked = matches!(action, Action::Permit { .. });
+                    let asked = matches!(action, FetchAction::Permit { .. });
                     link.act(action, if perfect { 0 } else { off });
                     if perfect && asked {
                         // Here, requests are abandoned only when a reader restarts.
@@ -195,8 +199,8 @@ proptest! {
             prop_assert_eq!(ended, Some(true), "a sound pack was given up: {:?}", fetch);
         }
         if ended == Some(true) {
-            prop_assert!(fetch.lacking().is_empty());
-            prop_assert!(topics.plan.packs.iter().all(|(pack, w)| w.lacking.iter().all(|p| link.fetched.contains_key(&(*pack, *p)))));
+            prop_assert!(fetch.missing().is_empty());
+            prop_assert!(topics.plan.packs.iter().all(|(pack, w)| w.positions.iter().all(|p| link.fetched.contains_key(&(*pack, *p)))));
         } else {
             prop_assert!(link.reads <= (topics.packs.len() as u32 + 1) * 24 * (BAD_MAX + 1) + losses);
         }
@@ -204,7 +208,7 @@ proptest! {
         link.check_budget(rate, burst, if perfect { 0 } else { u64::from(AHEAD_MAX) * PIECE_BYTES_MAX as u64 });
         let whole = topics.packs.iter().all(|(_, all)| (0..).zip(all).all(|(n, m)| m.place == n && m.good && m.readable));
         if perfect && whole && topics.sound {
-            let wanted = |(pack, place): &(u64, u32)| topics.plan.wants(*pack, *place);
+            let wanted = |(pack, place): &(u64, u32)| topics.plan.needs(*pack, *place);
             prop_assert!(link.fetched.iter().all(|(at, times)| *times == 1 && wanted(at)), "{:?}", link.fetched);
         }
     }

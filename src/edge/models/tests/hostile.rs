@@ -4,20 +4,20 @@ use proptest::prelude::*;
 
 use super::travel::file;
 use super::*;
-use crate::models::plan::Plan;
-use tidegate_fleet::chunks::Sizes;
-use tidegate_fleet::pack::{Body, HeadReader, PIECE_BYTES_MAX, PIECE_CHUNKS_MAX, PackError};
+use crate::models::plan::FetchPlan;
+use tidegate_fleet::chunks::ChunkSizes;
+use tidegate_fleet::pack::{Body, PIECE_BYTES_MAX, PIECE_CHUNKS_MAX, PackError, PackHeaderReader};
 
 /// Runs every decoder that handles bytes from a topic.
 fn swallow(bytes: &[u8]) {
     match pack::decode(bytes) {
         Ok(message) => {
-            assert!(message.place < message.places);
+            assert!(message.position < message.message_count);
             match message.body {
                 Body::Head(part) => {
-                    if let Ok(Some(head)) = HeadReader::default().push(0, part) {
+                    if let Ok(Some(head)) = PackHeaderReader::default().push(0, part) {
                         swallow_index(&head.index);
-                        let _ = Signed::verify(&head.manifest, &trust());
+                        let _ = SignedManifest::verify(&head.manifest, &trust());
                     }
                 }
                 Body::Piece(piece) => {
@@ -29,18 +29,18 @@ fn swallow(bytes: &[u8]) {
         }
         Err(e) => assert!(!e.to_string().is_empty()),
     }
-    if let Ok(index) = Index::decode(bytes) {
+    if let Ok(index) = ChunkIndex::decode(bytes) {
         swallow_index(&index);
     }
 }
 
-fn swallow_index(index: &Index) {
+fn swallow_index(index: &ChunkIndex) {
     assert_eq!(index.entries().iter().map(|e| u64::from(e.length)).sum::<u64>(), index.size());
-    assert!(index.entries().iter().all(|e| (1..=Sizes::STANDARD.max).contains(&(e.length as usize))));
-    let plan = Plan::of(index, |_| false);
+    assert!(index.entries().iter().all(|e| (1..=ChunkSizes::STANDARD.max).contains(&(e.length as usize))));
+    let plan = FetchPlan::of(index, |_| false);
     assert!(plan.bytes <= index.size() && plan.messages() <= index.entries().len());
-    assert!(plan.packs.values().all(|wanted| wanted.lacking.iter().all(|place| *place < wanted.places)));
-    assert_eq!(Index::decode(&index.encode()).as_ref(), Ok(index));
+    assert!(plan.packs.values().all(|wanted| wanted.positions.iter().all(|place| *place < wanted.message_count)));
+    assert_eq!(ChunkIndex::decode(&index.encode()).as_ref(), Ok(index));
 }
 
 fn mend_crc(bytes: &mut [u8]) {
@@ -124,11 +124,11 @@ fn a_frame_that_asks_for_a_huge_window_takes_no_memory() {
 #[test]
 fn an_index_says_nothing_that_is_out_of_bounds() {
     let good = publish(1, &file(3, 3000, 500), &[]).index;
-    assert_eq!(Index::decode(&good.encode()).as_ref(), Ok(&good));
-    let refused = |change: &dyn Fn(&mut Index)| {
+    assert_eq!(ChunkIndex::decode(&good.encode()).as_ref(), Ok(&good));
+    let refused = |change: &dyn Fn(&mut ChunkIndex)| {
         let mut index = good.clone();
         change(&mut index);
-        assert!(Index::decode(&index.encode()).is_err(), "{index:?}");
+        assert!(ChunkIndex::decode(&index.encode()).is_err(), "{index:?}");
     };
     refused(&|i| *i.parts().version = 0);
     refused(&|i| *i.parts().size += 1);
@@ -151,23 +151,23 @@ fn an_index_says_nothing_that_is_out_of_bounds() {
         i.parts().entries.push(again);
     });
     let bytes = good.encode();
-    assert!(Index::decode(&[&bytes[..], b"x"].concat()).is_err());
+    assert!(ChunkIndex::decode(&[&bytes[..], b"x"].concat()).is_err());
     // The index claims 65,535 packs but has none.
     let mut lying = bytes;
     let at = 5 + 1 + "anomaly".len() + 8 + 8 + 32;
     lying[at..at + 2].fill(0xff);
     mend_crc(&mut lying);
-    assert!(Index::decode(&lying).is_err());
+    assert!(ChunkIndex::decode(&lying).is_err());
 }
 
 #[test]
 fn a_head_is_taken_in_order_and_within_its_bounds() {
-    let mut reader = HeadReader::default();
+    let mut reader = PackHeaderReader::default();
     assert!(reader.push(1, b"x").is_err());
     assert!(reader.push(0, b"").is_err());
     assert!(reader.push(0, &u32::MAX.to_le_bytes()).is_err());
     // The header claims three megabytes and never ends.
-    let mut reader = HeadReader::default();
+    let mut reader = PackHeaderReader::default();
     let part = vec![0; 1 << 20];
     let first = [&(pack::HEAD_BYTES_MAX as u32 - 4).to_le_bytes()[..], &part[4..]].concat();
     assert!(reader.push(0, &first).unwrap().is_none());
@@ -187,12 +187,12 @@ fn the_largest_index_fits_into_a_head() {
     *index.parts().size = 1 << 30;
     let messages = pack::encode_head(b"{}", &index, 100);
     assert!(messages.len() > 2 && messages.len() <= pack::HEADS_MAX as usize);
-    let mut reader = HeadReader::default();
+    let mut reader = PackHeaderReader::default();
     let mut head = None;
     for message in &messages {
         let message = pack::decode(message).unwrap();
         let Body::Head(part) = message.body else { panic!("a head") };
-        head = reader.push(message.place, part).unwrap();
+        head = reader.push(message.position, part).unwrap();
     }
     assert_eq!(head.unwrap().index, index);
 }

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::travel::file;
 use super::*;
-use tidegate_fleet::chunks::Sizes;
+use tidegate_fleet::chunks::ChunkSizes;
 use tidegate_fleet::pack::{LEVEL, PIECE_BYTES_MAX};
 
 /// Environment variable with the model size in megabytes. The documented guarantee is for 50.
@@ -75,7 +75,7 @@ const CHANGES: [(&str, Change); 5] = [
 /// same level.
 fn first_version(what: &str, bytes: &[u8]) -> (Published, f64) {
     let begin = Instant::now();
-    let first = publish_as(1, bytes, &[], Sizes::STANDARD, PIECE_BYTES_MAX);
+    let first = publish_as(1, bytes, &[], ChunkSizes::STANDARD, PIECE_BYTES_MAX);
     let took = begin.elapsed();
     let whole = zstd::bulk::compress(bytes, LEVEL).unwrap().len();
     let ratio = travels(&first) as f64 / whole as f64;
@@ -102,7 +102,7 @@ fn a_model_of_which_five_percent_changed_travels_as_at_most_fifteen() {
     for (what, change) in CHANGES {
         let mut changed = bytes.clone();
         change(&mut changed);
-        let second = publish_as(2, &changed, &[&first], Sizes::STANDARD, PIECE_BYTES_MAX);
+        let second = publish_as(2, &changed, &[&first], ChunkSizes::STANDARD, PIECE_BYTES_MAX);
         let of_file = travels(&second) as f64 / changed.len() as f64;
         let of_first = travels(&second) as f64 / travels(&first) as f64;
         println!("{what}: {:.2} % of the file, {:.2} % of the first version's pack", of_file * 100.0, of_first * 100.0);

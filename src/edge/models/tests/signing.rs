@@ -3,12 +3,12 @@
 use proptest::prelude::*;
 
 use super::*;
-use tidegate_fleet::artefact::Envelope;
-use tidegate_fleet::artefact::envelope::Kind;
+use tidegate_fleet::artifact::Envelope;
+use tidegate_fleet::artifact::envelope::PayloadKind;
 use tidegate_fleet::manifest::{MEDIA_TYPE, METADATA_MAX, ManifestError};
 
-fn verify(envelope: &Envelope) -> Result<Signed, ManifestError> {
-    Signed::verify(envelope.encode().as_bytes(), &trust())
+fn verify(envelope: &Envelope) -> Result<SignedManifest, ManifestError> {
+    SignedManifest::verify(envelope.encode().as_bytes(), &trust())
 }
 
 #[test]
@@ -24,21 +24,21 @@ fn only_an_artefact_key_that_is_not_revoked_signs_a_model() {
     assert!(matches!(verify(&manifest.sign(&key(9)).unwrap()), Err(ManifestError::UnknownKey { .. })));
     let json = manifest.sign(&key(1)).unwrap().encode();
     let bare = json.replace(&key(1).public().id().to_string(), "");
-    assert!(Signed::verify(bare.as_bytes(), &trust()).is_ok(), "the id is a hint");
+    assert!(SignedManifest::verify(bare.as_bytes(), &trust()).is_ok(), "the id is a hint");
     let lying = manifest.sign(&key(9)).unwrap().encode();
     let lying = lying.replace(&key(9).public().id().to_string(), &key(1).public().id().to_string());
-    assert!(matches!(Signed::verify(lying.as_bytes(), &trust()), Err(ManifestError::BadSignature { .. })));
+    assert!(matches!(SignedManifest::verify(lying.as_bytes(), &trust()), Err(ManifestError::BadSignature { .. })));
     let unsigned = json.split("\"signatures\"").next().unwrap().to_owned() + "\"signatures\":[]}";
-    assert!(matches!(Signed::verify(unsigned.as_bytes(), &trust()), Err(ManifestError::Unsigned)));
+    assert!(matches!(SignedManifest::verify(unsigned.as_bytes(), &trust()), Err(ManifestError::Unsigned)));
 }
 
 #[test]
 fn a_signature_for_a_document_is_none_for_a_model() {
     let payload = serde_json::to_vec(&manifest(3, b"weights")).unwrap();
-    let document = Envelope::new(Kind::Config, payload).signed_by(&key(1));
-    assert!(matches!(verify(&document), Err(ManifestError::OtherType { .. })));
-    let moved = document.encode().replace(Kind::Config.media_type(), MEDIA_TYPE);
-    assert!(matches!(Signed::verify(moved.as_bytes(), &trust()), Err(ManifestError::BadSignature { .. })));
+    let document = Envelope::new(PayloadKind::Config, payload).signed_by(&key(1));
+    assert!(matches!(verify(&document), Err(ManifestError::WrongType { .. })));
+    let moved = document.encode().replace(PayloadKind::Config.media_type(), MEDIA_TYPE);
+    assert!(matches!(SignedManifest::verify(moved.as_bytes(), &trust()), Err(ManifestError::BadSignature { .. })));
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn what_a_manifest_says_is_within_its_bounds() {
     refused(|m| m.metadata = BTreeMap::from([("k".into(), "v".repeat(513))]));
     refused(|m| m.metadata = BTreeMap::from([("k".into(), "two\nlines".into())]));
     for name in ["", "Upper", "-a", "a-", "a/b", "..", "a b", "a-partition-1", &"a".repeat(65)] {
-        assert_eq!(Name::parse(name), None, "{name:?}");
+        assert_eq!(ModelName::parse(name), None, "{name:?}");
     }
 }
 
@@ -70,8 +70,8 @@ fn any_json_of_a_manifest_is_taken_and_unknown_fields_are_not() {
         Hash::of(b"weights")
     );
     let sign = |payload: &str| {
-        let envelope = Envelope::new(Kind::Config, payload.as_bytes().to_vec()).encode();
-        let envelope = envelope.replace(Kind::Config.media_type(), MEDIA_TYPE);
+        let envelope = Envelope::new(PayloadKind::Config, payload.as_bytes().to_vec()).encode();
+        let envelope = envelope.replace(PayloadKind::Config.media_type(), MEDIA_TYPE);
         Envelope::decode(envelope.as_bytes()).unwrap().signed_by(&key(1))
     };
     let signed = verify(&sign(&json)).unwrap();
@@ -97,7 +97,7 @@ proptest! {
         let from = from.index(bytes.len());
         let end = (from + length).min(bytes.len());
         let changed = [&bytes[..from], &put, &bytes[end..]].concat();
-        if let Ok(read) = Signed::verify(&changed, &trust()) {
+        if let Ok(read) = SignedManifest::verify(&changed, &trust()) {
             prop_assert_eq!(read.manifest(), good.manifest());
         }
     }

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::models::plan::Plan;
-use tidegate_fleet::pack::{Body, HeadReader};
+use crate::models::plan::FetchPlan;
+use tidegate_fleet::pack::{Body, PackHeaderReader};
 
 #[derive(Clone, Debug)]
 pub enum Edit {
@@ -74,21 +74,21 @@ pub fn file(seed: u64, length: usize, flat: usize) -> Vec<u8> {
 
 /// Assembles a version from the local versions in `here` and from `packs`. Returns the file and the number of messages
 /// read.
-fn assemble(index: &Index, here: &[&Published], packs: &[Published]) -> (Vec<u8>, usize) {
+fn assemble(index: &ChunkIndex, here: &[&Published], packs: &[Published]) -> (Vec<u8>, usize) {
     let mut chunks: HashMap<Hash, Vec<u8>> = HashMap::new();
     for published in here {
-        for (offset, entry) in published.index.placed() {
+        for (offset, entry) in published.index.entries_with_offsets() {
             chunks.insert(entry.hash, published.file[offset as usize..][..entry.length as usize].to_vec());
         }
     }
     let has: Vec<bool> = index.entries().iter().map(|entry| chunks.contains_key(&entry.hash)).collect();
-    let plan = Plan::of(index, |number| has[number as usize]);
+    let plan = FetchPlan::of(index, |number| has[number as usize]);
     for (version, wanted) in &plan.packs {
         let pack = packs.iter().find(|p| p.signed.manifest().version == *version).unwrap();
-        assert_eq!(wanted.places as usize, pack.messages.len());
-        for place in &wanted.lacking {
+        assert_eq!(wanted.message_count as usize, pack.messages.len());
+        for place in &wanted.positions {
             let message = pack::decode(&pack.messages[*place as usize]).unwrap();
-            assert_eq!((message.place, message.places), (*place, wanted.places));
+            assert_eq!((message.position, message.message_count), (*place, wanted.message_count));
             let Body::Piece(piece) = message.body else { panic!("place {place} is a piece") };
             chunks.extend(piece.chunks().map(|(hash, bytes)| (hash, bytes.to_vec())));
         }
@@ -97,12 +97,12 @@ fn assemble(index: &Index, here: &[&Published], packs: &[Published]) -> (Vec<u8>
     (whole, plan.messages())
 }
 
-fn read_head(published: &Published) -> pack::Head {
-    let mut reader = HeadReader::default();
+fn read_head(published: &Published) -> pack::PackHeader {
+    let mut reader = PackHeaderReader::default();
     loop {
-        let message = pack::decode(&published.messages[reader.next() as usize]).unwrap();
+        let message = pack::decode(&published.messages[reader.next_position() as usize]).unwrap();
         let Body::Head(part) = message.body else { panic!("a head") };
-        if let Some(head) = reader.push(message.place, part).unwrap() {
+        if let Some(head) = reader.push(message.position, part).unwrap() {
             return head;
         }
     }
@@ -131,8 +131,8 @@ proptest! {
         let newest = packs.last().unwrap();
         let head = read_head(newest);
         prop_assert_eq!(&head.index, &newest.index);
-        let signed = Signed::verify(&head.manifest, &trust()).unwrap();
-        prop_assert_eq!(head.index.fits(signed.manifest()), Ok(()));
+        let signed = SignedManifest::verify(&head.manifest, &trust()).unwrap();
+        prop_assert_eq!(head.index.check_manifest(signed.manifest()), Ok(()));
         let here: Vec<&Published> = packs.iter().take(here.min(packs.len() - 1)).collect();
         let (whole, _) = assemble(&head.index, &here, &packs);
         prop_assert!(whole == bytes);
@@ -169,8 +169,8 @@ fn the_same_file_again_travels_as_its_head_alone() {
 
 #[test]
 fn a_file_that_is_not_the_manifests_is_not_laid_out() {
-    let cut = chunks::cut(&b"other weights"[..], SMALL).unwrap();
-    assert!(Layout::of(&signed(1, b"weights"), &cut, &[], SMALL_PIECE).is_err());
+    let cut = chunks::split(&b"other weights"[..], SMALL).unwrap();
+    assert!(PackLayout::of(&signed(1, b"weights"), &cut, &[], SMALL_PIECE).is_err());
 }
 
 #[test]
@@ -186,6 +186,6 @@ fn a_version_that_would_need_too_many_packs_carries_the_oldest_ones_itself() {
     }
     let newest = packs.last().unwrap();
     assert!(newest.index.packs().len() <= PACKS_MAX);
-    assert_eq!(Index::decode(&newest.index.encode()).as_ref(), Ok(&newest.index));
+    assert_eq!(ChunkIndex::decode(&newest.index.encode()).as_ref(), Ok(&newest.index));
     assert!(assemble(&newest.index, &[], &packs).0 == bytes);
 }

@@ -16,7 +16,7 @@ use tidegate_pulsar::wire::{Address, Connection};
 use tidegate_storage::outbox::testing;
 
 /// Connects to a fake broker that advertises `message_max` as its message size limit, if set.
-async fn connect(lane: &Lane, message_max: Option<i32>) -> Connection {
+async fn connect(lane: &LaneTask, message_max: Option<i32>) -> Connection {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let address = Address { host: "127.0.0.1".to_owned(), port, tls: false };
@@ -38,18 +38,18 @@ async fn connect(lane: &Lane, message_max: Option<i32>) -> Connection {
     connected.unwrap()
 }
 
-async fn session(lane: &Lane, message_max: Option<i32>) -> Session {
+async fn session(lane: &LaneTask, message_max: Option<i32>) -> OpenTopic {
     let producers = vec![open::Producer { connection: 0, topic: "t".to_owned(), last: None }];
-    Session { name: "p".to_owned(), connections: vec![connect(lane, message_max).await], producers }
+    OpenTopic { name: "p".to_owned(), connections: vec![connect(lane, message_max).await], producers }
 }
 
-fn stored(lane: &Lane, seq: Seq, event: &Event) -> Stored {
+fn stored(lane: &LaneTask, seq: Seq, event: &Event) -> StoredEvent {
     let mut bytes = Vec::new();
     record::encode(event, &mut bytes);
-    Stored { seq, accepted_ms: lane.clock.unix_ms(), record: bytes.into() }
+    StoredEvent { seq, accepted_ms: lane.clock.unix_ms(), record: bytes.into() }
 }
 
-fn readings(lane: &Lane, events: Seq) -> Vec<Stored> {
+fn readings(lane: &LaneTask, events: Seq) -> Vec<StoredEvent> {
     (1..=events).map(|seq| stored(lane, seq, &sample(&seq.to_string()))).collect()
 }
 
@@ -61,16 +61,16 @@ async fn a_limit_counts_what_events_become_on_the_link() {
     config.uplink.max_rate = Some(1000);
     let outbox = testing::open(&config);
     let uplink = Uplink::new(Links::default(), Clock::system(), &Metrics::default());
-    uplink.turns.set(&config);
+    uplink.schedule.configure(&config);
     let lane = uplink.lane(&config, &outbox.reader("telemetry").unwrap(), outbox.incarnation());
     let session = session(&lane, None).await;
     let mut core = Resume::new(0, lane.limits);
     core.handle(Input::Opened { last: &[None], last_durable: 0 }, &mut Vec::new());
     let (confirmed, _through) = watch::channel(0);
-    let mut delivery = Delivery::new(&lane, &mut core, session, 0, &confirmed);
+    let mut delivery = DeliverySession::new(&lane, &mut core, session, 0, &confirmed);
     delivery.queue.extend(readings(&lane, 1000));
-    delivery.take_turn();
-    let allowed = delivery.turn.bytes;
+    delivery.update_grant();
+    let allowed = delivery.grant.bytes;
     while delivery.fill().unwrap() {}
     let taken = delivery.core.outstanding_bytes();
     assert!(taken > 2 * allowed, "{taken} bytes of events where the link may carry {allowed}");
@@ -82,31 +82,31 @@ async fn what_compresses_badly_keeps_to_the_limit_of_a_day_also_behind_what_comp
     let (_dir, mut config) = testing::config(&["telemetry"]);
     let outbox = testing::open(&config);
     let uplink = Uplink::new(Links::default(), Clock::system(), &Metrics::default());
-    uplink.turns.set(&config);
+    uplink.schedule.configure(&config);
     let lane = uplink.lane(&config, &outbox.reader("telemetry").unwrap(), outbox.incarnation());
     let session = session(&lane, None).await;
     let mut core = Resume::new(0, lane.limits);
     core.handle(Input::Opened { last: &[None], last_durable: 0 }, &mut Vec::new());
     let (confirmed, _through) = watch::channel(0);
-    let mut delivery = Delivery::new(&lane, &mut core, session, 0, &confirmed);
+    let mut delivery = DeliverySession::new(&lane, &mut core, session, 0, &confirmed);
     let event = |seq: Seq, data: Vec<u8>| stored(&lane, seq, &Event { data: data.into(), ..sample("x") });
     delivery.queue.extend(vec![event(1, vec![0; 3000])]);
     while delivery.fill().unwrap() {}
-    let before = delivery.wires[0].given;
+    let before = delivery.wires[0].queued;
     assert!((1..1000).contains(&before), "{before} bytes for 3000");
 
     let (left, noise) = (1000, 500);
     config.uplink.max_per_day = Some(before + left);
-    uplink.turns.set(&config);
+    uplink.schedule.configure(&config);
     let picture = |seq: Seq| {
         let mut data = vec![0; noise];
         blake3::Hasher::new().update(&seq.to_le_bytes()).finalize_xof().fill(&mut data);
         event(seq, data)
     };
     delivery.queue.extend((2..20).map(picture).collect());
-    delivery.take_turn();
+    delivery.update_grant();
     while delivery.fill().unwrap() {}
-    let sent = delivery.wires[0].given - before;
+    let sent = delivery.wires[0].queued - before;
     let last = 2 * noise as u64; // with its attributes
     assert!((noise as u64..=left + last).contains(&sent), "{sent} bytes where {left} were left");
 }
@@ -118,13 +118,13 @@ async fn events_are_never_put_together_to_more_than_the_broker_takes() {
     config.uplink.compression = Compression::None;
     let outbox = testing::open(&config);
     let uplink = Uplink::new(Links::default(), Clock::system(), &Metrics::default());
-    uplink.turns.set(&config);
+    uplink.schedule.configure(&config);
     let lane = uplink.lane(&config, &outbox.reader("telemetry").unwrap(), outbox.incarnation());
     let session = session(&lane, Some(3000)).await;
     let mut core = Resume::new(0, lane.limits);
     core.handle(Input::Opened { last: &[None], last_durable: 0 }, &mut Vec::new());
     let (confirmed, _through) = watch::channel(0);
-    let mut delivery = Delivery::new(&lane, &mut core, session, 0, &confirmed);
+    let mut delivery = DeliverySession::new(&lane, &mut core, session, 0, &confirmed);
     delivery.queue.extend(readings(&lane, 100));
     delivery.fill().unwrap();
     let largest = delivery.partitions[0].sent.iter().map(|(_, bytes)| *bytes).max();

@@ -4,8 +4,8 @@ use super::*;
 
 /// Returns a site with a small per-client allowance and a small shared budget.
 fn tight() -> Site {
-    let held_bytes = Share { own: 1_000, shared: 2_000 };
-    Site::with(Limits { held_bytes, receive_max: 100, ..limits() })
+    let session_memory = MemoryLimit { own: 1_000, shared: 2_000 };
+    Site::with(Limits { session_memory, receive_max: 100, ..limits() })
 }
 
 fn large_will(connect: Connect, bytes: usize) -> Connect {
@@ -16,14 +16,14 @@ fn large_will(connect: Connect, bytes: usize) -> Connect {
 /// Connects a client that uses up the shared budget.
 fn hog(site: &mut Site) -> ConnectionId {
     let hog = site.connect(large_will(lasting("hog"), 2_600));
-    assert!(site.broker.pot.held > 1_500, "{}", site.broker.pot.held);
+    assert!(site.broker.queue_budget.state_bytes > 1_500, "{}", site.broker.queue_budget.state_bytes);
     hog
 }
 
 fn check_books(site: &Site) {
-    let [booked, there] = site.broker.books();
+    let [booked, there] = site.broker.tracked_and_actual_usage();
     assert_eq!(booked, there);
-    assert!(booked.3 <= site.broker.limits.held_bytes.shared);
+    assert!(booked.3 <= site.broker.limits.session_memory.shared);
 }
 
 #[test]
@@ -34,9 +34,9 @@ fn a_will_that_has_no_room_is_refused_and_nothing_is_changed() {
     let hog = hog(&mut site);
     let (records, ended) = (site.records.len(), site.kicked.len());
     for connect in [lasting("a"), connect("a"), lasting("new"), connect("new")] {
-        assert_eq!(site.refused(large_will(connect, 1_500), anybody()), Reason::QUOTA_EXCEEDED);
+        assert_eq!(site.refused(large_will(connect, 1_500), anonymous()), ReasonCode::QUOTA_EXCEEDED);
     }
-    assert_eq!(site.refused(large_will(v311("new", false), 1_500), anybody()), Reason::SERVER_UNAVAILABLE);
+    assert_eq!(site.refused(large_will(v311("new", false), 1_500), anonymous()), ReasonCode::SERVER_UNAVAILABLE);
     assert_eq!((site.records.len(), site.kicked.len(), site.broker.counts().sessions), (records, ended, 2));
     assert!(site.published.is_empty());
     // Every client may have a small will, also as a replacement for a large one.
@@ -58,9 +58,9 @@ fn a_will_has_64_kib() {
     let mut large = large_will(connect("a"), 10);
     let properties = Properties { user: vec![("n".repeat(100), "v".repeat(65_500))], ..Properties::default() };
     large.will.as_mut().unwrap().message.properties = Some(Box::new(properties));
-    assert_eq!(site.refused(large.clone(), anybody()), Reason::PACKET_TOO_LARGE);
+    assert_eq!(site.refused(large.clone(), anonymous()), ReasonCode::PACKET_TOO_LARGE);
     let v311 = Connect { version: Version::V311, ..large_will(v311("a", true), 65_535) };
-    assert_eq!(site.refused(v311, anybody()), Reason::NOT_AUTHORIZED);
+    assert_eq!(site.refused(v311, anonymous()), ReasonCode::NOT_AUTHORIZED);
     site.connect(large_will(connect("a"), 65_000));
 }
 
@@ -73,16 +73,16 @@ fn a_subscription_that_has_no_room_is_refused_and_who_takes_none_of_the_rest_has
     let reasons = site.subscribe(a, names.map(|name| filter(name, AtLeastOnce)).to_vec());
     let granted = reasons.iter().filter(|reason| !reason.is_error()).count();
     assert!((2..8).contains(&granted), "{reasons:?}");
-    assert!(reasons[granted..].iter().all(|reason| *reason == Reason::QUOTA_EXCEEDED), "{reasons:?}");
+    assert!(reasons[granted..].iter().all(|reason| *reason == ReasonCode::QUOTA_EXCEEDED), "{reasons:?}");
     assert_eq!(site.broker.counts().subscriptions, granted);
     check_books(&site);
     // Repeating a subscription needs no space, and unsubscribing frees space.
-    assert_eq!(site.subscribe(a, vec![filter("1", ExactlyOnce)]), [Reason(2)]);
-    assert_eq!(site.unsubscribe(a, &["2"]), [Reason::SUCCESS]);
-    assert_eq!(site.subscribe(a, vec![filter("8", AtLeastOnce)]), [Reason(1)]);
+    assert_eq!(site.subscribe(a, vec![filter("1", ExactlyOnce)]), [ReasonCode(2)]);
+    assert_eq!(site.unsubscribe(a, &["2"]), [ReasonCode::SUCCESS]);
+    assert_eq!(site.subscribe(a, vec![filter("8", AtLeastOnce)]), [ReasonCode(1)]);
     site.bye(hog);
     site.connect(connect("hog"));
-    assert_eq!(site.subscribe(a, vec![filter("7", AtLeastOnce)]), [Reason(1)]);
+    assert_eq!(site.subscribe(a, vec![filter("7", AtLeastOnce)]), [ReasonCode(1)]);
     check_books(&site);
 }
 
@@ -94,13 +94,13 @@ fn the_levels_of_filters_are_counted_and_not_their_text_alone() {
     let a = site.connect(lasting("a"));
     assert_eq!(
         site.subscribe(a, vec![deep(20, "1"), deep(20, "2"), flat]),
-        [Reason(0), Reason::QUOTA_EXCEEDED, Reason(0)]
+        [ReasonCode(0), ReasonCode::QUOTA_EXCEEDED, ReasonCode(0)]
     );
     let b = site.connect(lasting("b"));
-    assert_eq!(site.subscribe(b, vec![deep(5, "1"), deep(20, "1")]), [Reason(0), Reason::QUOTA_EXCEEDED]);
+    assert_eq!(site.subscribe(b, vec![deep(5, "1"), deep(20, "1")]), [ReasonCode(0), ReasonCode::QUOTA_EXCEEDED]);
     check_books(&site);
     site.unsubscribe(a, &[&deep(20, "1").filter]);
-    assert_eq!(site.subscribe(b, vec![deep(20, "1")]), [Reason(0)]);
+    assert_eq!(site.subscribe(b, vec![deep(20, "1")]), [ReasonCode(0)]);
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn a_client_that_never_releases_is_cut_off_also_over_several_connections() {
         let publish = |id| Publish { packet_id: Some(pid(id)), ..message("t", ExactlyOnce, "x") };
         let mut a = site.connect(connect());
         for id in 1..=30 {
-            assert!(matches!(site.publish(a, publish(id)).0, Published::New { .. }), "{id}");
+            assert!(matches!(site.publish(a, publish(id)).0, PublishOutcome::New { .. }), "{id}");
             site.stored(a, &[(pid(id), Ok(()))]);
             if id % 3 == 0 {
                 site.lose(a);
@@ -121,11 +121,11 @@ fn a_client_that_never_releases_is_cut_off_also_over_several_connections() {
         // A known packet ID is acknowledged again and can be released.
         assert_eq!(site.publish(a, publish(7)).1.replies, [Packet::Pubrec(ack(pid(7)))]);
         let (_, reaction) = site.publish(a, publish(31));
-        assert_eq!(reaction.close.map(|c| c.0), Some(Reason::RECEIVE_MAXIMUM_EXCEEDED), "{version:?}");
+        assert_eq!(reaction.close.map(|c| c.0), Some(ReasonCode::RECEIVE_MAXIMUM_EXCEEDED), "{version:?}");
         site.lose(a);
         let a = site.connect(connect());
         assert_eq!(site.packet(a, Packet::Pubrel(ack(pid(7)))).replies, [Packet::Pubcomp(ack(pid(7)))]);
-        assert!(matches!(site.publish(a, publish(31)).0, Published::New { .. }));
+        assert!(matches!(site.publish(a, publish(31)).0, PublishOutcome::New { .. }));
         check_books(&site);
     }
 }
@@ -140,16 +140,16 @@ fn a_qos_2_message_that_has_no_room_is_refused_and_qos_1_goes_on() {
     for id in 1..=100 {
         let (published, reaction) = site.publish(a, publish(id));
         if let [Packet::Pubrec(answer)] = &reaction.replies[..] {
-            assert_eq!((answer.reason, reaction.words.len()), (Reason::QUOTA_EXCEEDED, 1));
+            assert_eq!((answer.reason, reaction.reason_strings.len()), (ReasonCode::QUOTA_EXCEEDED, 1));
             refused = Some(id);
             break;
         }
-        assert!(matches!(published, Published::New { .. }));
+        assert!(matches!(published, PublishOutcome::New { .. }));
         site.stored(a, &[(pid(id), Ok(()))]);
     }
     let refused = refused.expect("an end");
     assert!(refused > 5, "{refused}: a session has room for some");
-    assert_eq!(site.send(a, message("t", AtLeastOnce, "x")), Some(Reason::SUCCESS));
+    assert_eq!(site.send(a, message("t", AtLeastOnce, "x")), Some(ReasonCode::SUCCESS));
     check_books(&site);
     let mut closed = None;
     for id in 1..=100 {
@@ -159,10 +159,10 @@ fn a_qos_2_message_that_has_no_room_is_refused_and_qos_1_goes_on() {
         }
         site.stored(b, &[(pid(id), Ok(()))]);
     }
-    assert_eq!(closed.map(|c| c.0), Some(Reason::QUOTA_EXCEEDED));
+    assert_eq!(closed.map(|c| c.0), Some(ReasonCode::QUOTA_EXCEEDED));
     site.bye(hog);
     site.connect(connect("hog"));
-    assert!(matches!(site.publish(a, publish(refused)).0, Published::New { .. }));
+    assert!(matches!(site.publish(a, publish(refused)).0, PublishOutcome::New { .. }));
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn topic_aliases_are_for_topics_of_1024_bytes_and_are_counted() {
     let a = site.connect(connect("a"));
     assert!(site.publish(a, alias(&"t".repeat(1_024), 1)).1.close.is_none());
     let close = site.publish(a, alias(&"t".repeat(1_025), 1)).1.close;
-    assert_eq!(close.map(|c| c.0), Some(Reason::QUOTA_EXCEEDED));
+    assert_eq!(close.map(|c| c.0), Some(ReasonCode::QUOTA_EXCEEDED));
 
     let mut site = tight();
     let hog = hog(&mut site);
@@ -183,7 +183,7 @@ fn topic_aliases_are_for_topics_of_1024_bytes_and_are_counted() {
     }
     check_books(&site);
     let close = site.publish(a, alias(&"t".repeat(900), 2)).1.close;
-    assert_eq!(close.map(|c| c.0), Some(Reason::QUOTA_EXCEEDED));
+    assert_eq!(close.map(|c| c.0), Some(ReasonCode::QUOTA_EXCEEDED));
     site.lose(a);
     site.bye(hog);
     check_books(&site);
@@ -210,14 +210,14 @@ fn what_is_retained_has_a_topic_of_1024_bytes_and_a_refusal_is_said() {
     let long = Publish { retain: true, ..message(&"t".repeat(1_025), AtLeastOnce, "x") };
     let a = site.connect(connect("a"));
     let (_, reaction) = site.publish(a, long.clone());
-    assert!(matches!(&reaction.replies[..], [Packet::Puback(answer)] if answer.reason == Reason::QUOTA_EXCEEDED));
-    assert_eq!(reaction.words.len(), 1);
+    assert!(matches!(&reaction.replies[..], [Packet::Puback(answer)] if answer.reason == ReasonCode::QUOTA_EXCEEDED));
+    assert_eq!(reaction.reason_strings.len(), 1);
     let b = site.connect(v311("b", true));
     site.pass(60);
-    assert_eq!(site.send(b, long), Some(Reason::SUCCESS), "3.1.1 cannot be told");
+    assert_eq!(site.send(b, long), Some(ReasonCode::SUCCESS), "3.1.1 cannot be told");
     assert_eq!(site.broker.counts().retained, 0);
     let name = "t".repeat(256);
-    let client = |id: &str| Notice::Limited { what: Limited::Retained, name: name.clone(), client_id: id.into() };
+    let client = |id: &str| Notice::Limited { what: LimitKind::Retained, name: name.clone(), client_id: id.into() };
     assert_eq!(site.notices, [client("a"), client("b")]);
 }
 
@@ -233,11 +233,11 @@ fn a_client_with_a_name_leaves_room_for_what_others_retain() {
         let mut site = Site::with(limits);
         // Usage from before a restart still counts after it.
         for _ in 0..2 {
-            let (greedy, ..) = site.try_connect(connect("g"), who("greedy", &[]));
+            let (greedy, ..) = site.try_connect(connect("g"), client_identity("greedy", &[]));
             let answers = (10..30).map(|n| site.send(greedy, retain(format!("devices/greedy/{n}"))));
-            assert_eq!(answers.filter(|answer| *answer == Some(Reason::SUCCESS)).count(), 15);
-            let (modest, ..) = site.try_connect(connect("m"), who("modest", &[]));
-            assert_eq!(site.send(modest, retain("devices/modest/10".to_owned())), Some(Reason::SUCCESS));
+            assert_eq!(answers.filter(|answer| *answer == Some(ReasonCode::SUCCESS)).count(), 15);
+            let (modest, ..) = site.try_connect(connect("m"), client_identity("modest", &[]));
+            assert_eq!(site.send(modest, retain("devices/modest/10".to_owned())), Some(ReasonCode::SUCCESS));
             site.restart();
         }
         assert_eq!(site.broker.counts().retained, 16);
@@ -253,9 +253,11 @@ fn a_retained_value_is_replaced_by_a_longer_one_however_much_its_client_has() {
     // With one retained value, the client holds four times the remaining space.
     let max_retained_bytes = site.broker.counts().retained_bytes * 5 / 4;
     let mut site = Site::with(Limits { max_retained_bytes, ..limits() });
-    let (greedy, ..) = site.try_connect(connect("g"), who("greedy", &[]));
+    let (greedy, ..) = site.try_connect(connect("g"), client_identity("greedy", &[]));
     let long = "1".repeat(max_retained_bytes);
-    for (value, answer) in [("9", Reason::SUCCESS), ("10", Reason::SUCCESS), (&*long, Reason::QUOTA_EXCEEDED)] {
+    for (value, answer) in
+        [("9", ReasonCode::SUCCESS), ("10", ReasonCode::SUCCESS), (&*long, ReasonCode::QUOTA_EXCEEDED)]
+    {
         assert_eq!(site.send(greedy, retain(value)), Some(answer), "{value}");
     }
     site.subscribe(greedy, vec![filter("t", AtLeastOnce)]);
@@ -267,13 +269,13 @@ fn who_replaces_its_values_by_ever_longer_ones_leaves_room_for_others() {
     let retain =
         |topic: &str, bytes: usize| Publish { retain: true, ..message(topic, AtLeastOnce, &"x".repeat(bytes)) };
     let mut site = Site::with(Limits { max_retained_bytes: 4_000, ..limits() });
-    let (greedy, ..) = site.try_connect(connect("g"), who("greedy", &[]));
-    let longest = (1..4_000).take_while(|n| site.send(greedy, retain("g", *n)) == Some(Reason::SUCCESS)).count();
-    let (modest, ..) = site.try_connect(connect("m"), who("modest", &[]));
+    let (greedy, ..) = site.try_connect(connect("g"), client_identity("greedy", &[]));
+    let longest = (1..4_000).take_while(|n| site.send(greedy, retain("g", *n)) == Some(ReasonCode::SUCCESS)).count();
+    let (modest, ..) = site.try_connect(connect("m"), client_identity("modest", &[]));
     for bytes in [1, 2] {
-        assert_eq!(site.send(modest, retain("m", bytes)), Some(Reason::SUCCESS), "{bytes}");
+        assert_eq!(site.send(modest, retain("m", bytes)), Some(ReasonCode::SUCCESS), "{bytes}");
     }
-    assert_eq!(site.send(greedy, retain("g", longest)), Some(Reason::SUCCESS), "it takes no more than before");
+    assert_eq!(site.send(greedy, retain("g", longest)), Some(ReasonCode::SUCCESS), "it takes no more than before");
 }
 
 #[test]
@@ -281,14 +283,14 @@ fn a_retained_qos_2_message_that_may_be_stored_is_not_refused_when_it_comes_agai
     let retain = |topic: &str| Publish { retain: true, ..message(topic, ExactlyOnce, "x") };
     let mut site = Site::with(Limits { max_retained: 1, ..limits() });
     let a = site.connect(lasting("a"));
-    let (Published::New { name, .. }, _) = site.publish(a, retain("1")) else { panic!() };
+    let (PublishOutcome::New { name, .. }, _) = site.publish(a, retain("1")) else { panic!() };
     site.lose(a);
     // Another client has taken the slot in the meantime.
     let b = site.connect(connect("b"));
-    assert_eq!(site.send(b, retain("2")), Some(Reason::SUCCESS));
+    assert_eq!(site.send(b, retain("2")), Some(ReasonCode::SUCCESS));
     let (a, _) = site.resumes(lasting("a"));
     let (published, reaction) = site.publish(a, Publish { dup: true, ..retain("1") });
-    assert!(matches!(published, Published::New { name: again, .. } if again == name), "{reaction:?}");
+    assert!(matches!(published, PublishOutcome::New { name: again, .. } if again == name), "{reaction:?}");
     assert_eq!(site.stored(a, &[(pid(1), Ok(()))]).replies, [Packet::Pubrec(ack(pid(1)))]);
     assert_eq!((site.broker.counts().retained, site.broker.counts().dropped.not_retained), (1, 1));
 }
@@ -303,13 +305,13 @@ fn what_is_restored_may_be_more_than_fits_now() {
         site.subscribe(client, vec![filter("x/#", AtLeastOnce)]);
         absent.push(client);
     }
-    site.broker.limits.held_bytes = Share { own: 1_000, shared: 2_000 };
+    site.broker.limits.session_memory = MemoryLimit { own: 1_000, shared: 2_000 };
     site.restart();
     assert_eq!(site.broker.counts().sessions, 4);
-    assert_eq!(site.refused(large_will(lasting("e"), 1_500), anybody()), Reason::QUOTA_EXCEEDED);
+    assert_eq!(site.refused(large_will(lasting("e"), 1_500), anonymous()), ReasonCode::QUOTA_EXCEEDED);
     let (a, resumed) = site.resumes(lasting("a"));
     assert!(resumed);
-    assert_eq!(site.unsubscribe(a, &["x/#"]), [Reason::SUCCESS]);
+    assert_eq!(site.unsubscribe(a, &["x/#"]), [ReasonCode::SUCCESS]);
     site.connect(connect("a"));
     for name in ["b", "c", "d"] {
         site.connect(connect(name));
@@ -332,20 +334,20 @@ fn retained_messages_for_many_who_do_not_answer_stay_within_the_pot() {
         let s = site.connect(lasting(&n.to_string()));
         site.subscribe(s, vec![filter("#", AtLeastOnce)]);
         got += site.taken(s).len();
-        assert!(site.broker.counts().pot_bytes <= 20_000, "{}", site.broker.counts().pot_bytes);
+        assert!(site.broker.counts().queue_budget_bytes <= 20_000, "{}", site.broker.counts().queue_budget_bytes);
     }
     assert!((3..60).contains(&got), "{got}");
     check_books(&site);
     // Other subscribers wait and receive their messages when space is available.
     let last = site.connect(lasting("last"));
     site.subscribe(last, vec![filter("#", AtLeastOnce)]);
-    let reaction = site.broker.take(site.now, last, 1_000, usize::MAX);
-    assert!(reaction.later && reaction.replies.is_empty(), "{reaction:?}");
+    let reaction = site.broker.next_packets(site.now, last, 1_000, usize::MAX);
+    assert!(reaction.poll_later && reaction.replies.is_empty(), "{reaction:?}");
     for n in 0..20 {
         site.connect(connect(&n.to_string()));
     }
     assert_eq!(site.payloads(last).len(), 3);
-    assert_eq!(site.broker.counts().dropped, counts::Dropped::default());
+    assert_eq!(site.broker.counts().dropped, counts::DropCounts::default());
     // Messages queued for offline sessions are evicted, so retained ones get through one at a time.
     let mut site = Site::with(Limits { max_total_bytes: 20_000, ..limits() });
     let a = site.connect(connect("a"));
@@ -368,12 +370,12 @@ fn retained_messages_for_many_who_do_not_answer_stay_within_the_pot() {
 fn however_many_sessions_one_identity_leaves_behind_a_message_waits_in_few_of_them() {
     let mut site = Site::with(Limits { max_sessions: 1_000, max_matches: 20, ..limits() });
     let all = || vec![filter("site/#", AtLeastOnce)];
-    let (modest, ..) = site.try_connect(lasting("m"), who("modest", &[]));
+    let (modest, ..) = site.try_connect(lasting("m"), client_identity("modest", &[]));
     site.subscribe(modest, all());
     site.lose(modest);
     for n in 0..300 {
-        let (greedy, ..) = site.try_connect(lasting(&n.to_string()), who("greedy", &[]));
-        assert_eq!(site.subscribe(greedy, all()), [Reason(1)], "a client that comes with another id each time");
+        let (greedy, ..) = site.try_connect(lasting(&n.to_string()), client_identity("greedy", &[]));
+        assert_eq!(site.subscribe(greedy, all()), [ReasonCode(1)], "a client that comes with another id each time");
         site.lose(greedy);
     }
     let sender = site.connect(connect("sender"));
@@ -381,33 +383,33 @@ fn however_many_sessions_one_identity_leaves_behind_a_message_waits_in_few_of_th
     assert_eq!(site.broker.counts().queued, 21);
     // The limit also holds after a restart. A connected session is never evicted for another.
     site.restart();
-    let [a, b, c] = ["a", "b", "c"].map(|name| site.try_connect(lasting(name), who("greedy", &[])).0);
+    let [a, b, c] = ["a", "b", "c"].map(|name| site.try_connect(lasting(name), client_identity("greedy", &[])).0);
     let all_below = |levels| format!("site{}/#", "/+".repeat(levels));
     let ten = || (0..10).map(|levels| filter(&all_below(levels), AtLeastOnce)).collect();
-    assert_eq!(site.subscribe(a, ten()), [Reason(1); 10]);
-    assert_eq!(site.subscribe(b, ten()), [Reason(1); 10]);
-    assert_eq!(site.subscribe(c, ten()), [Reason::QUOTA_EXCEEDED; 10]);
+    assert_eq!(site.subscribe(a, ten()), [ReasonCode(1); 10]);
+    assert_eq!(site.subscribe(b, ten()), [ReasonCode(1); 10]);
+    assert_eq!(site.subscribe(c, ten()), [ReasonCode::QUOTA_EXCEEDED; 10]);
     site.unsubscribe(a, &[&all_below(0)]);
-    assert_eq!(site.subscribe(c, vec![filter(&all_below(0), AtLeastOnce)]), [Reason(1)]);
-    assert!(site.broker.owners_are_known());
+    assert_eq!(site.subscribe(c, vec![filter(&all_below(0), AtLeastOnce)]), [ReasonCode(1)]);
+    assert!(site.broker.owners_are_consistent());
 }
 
 #[test]
 fn who_subscribes_to_all_that_there_is_room_for_leaves_some_to_others() {
     for greedy in ["", "greedy"] {
-        let mut site = Site::with(Limits { held_bytes: Share { own: 1_300, shared: 46_000 }, ..limits() });
+        let mut site = Site::with(Limits { session_memory: MemoryLimit { own: 1_300, shared: 46_000 }, ..limits() });
         let filters = |n| (0..n).map(|n| filter(&format!("a/b/c/d/e/f/g/h/i/{n}"), AtMostOnce)).collect::<Vec<_>>();
         let mut answers = Vec::new();
         for n in 0..8 {
-            let (client, ..) = site.try_connect(connect(&n.to_string()), who(greedy, &[]));
+            let (client, ..) = site.try_connect(connect(&n.to_string()), client_identity(greedy, &[]));
             answers.extend(site.subscribe(client, filters(10)));
         }
-        let refused = answers.iter().filter(|answer| **answer == Reason::QUOTA_EXCEEDED).count();
+        let refused = answers.iter().filter(|answer| **answer == ReasonCode::QUOTA_EXCEEDED).count();
         assert!((30..60).contains(&refused), "{refused} of {}", answers.len());
-        let (modest, ..) = site.try_connect(connect("m"), who("modest", &[]));
-        assert_eq!(site.subscribe(modest, filters(5)), [Reason(0); 5], "beside {greedy:?}");
+        let (modest, ..) = site.try_connect(connect("m"), client_identity("modest", &[]));
+        assert_eq!(site.subscribe(modest, filters(5)), [ReasonCode(0); 5], "beside {greedy:?}");
         check_books(&site);
-        assert!(site.broker.owners_are_known());
+        assert!(site.broker.owners_are_consistent());
     }
 }
 
@@ -416,18 +418,18 @@ fn who_subscribes_to_all_that_there_is_room_for_leaves_some_to_others() {
 fn absent_sessions_without_subscriptions_keep_nobody_from_subscribing() {
     let mut site = Site::with(Limits { max_matches: 1, ..limits() });
     for name in ["publishes", "subscribes"] {
-        let (machine, ..) = site.try_connect(lasting(name), who("factory", &[]));
+        let (machine, ..) = site.try_connect(lasting(name), client_identity("factory", &[]));
         if name == "subscribes" {
             site.subscribe(machine, vec![filter("a", AtLeastOnce)]);
         }
         site.lose(machine);
     }
     site.restart();
-    let (next, ..) = site.try_connect(lasting("next"), who("factory", &[]));
-    assert_eq!(site.subscribe(next, vec![filter("a", AtLeastOnce)]), [Reason(1)]);
-    let (_, connack, _) = site.try_connect(lasting("publishes"), who("factory", &[]));
+    let (next, ..) = site.try_connect(lasting("next"), client_identity("factory", &[]));
+    assert_eq!(site.subscribe(next, vec![filter("a", AtLeastOnce)]), [ReasonCode(1)]);
+    let (_, connack, _) = site.try_connect(lasting("publishes"), client_identity("factory", &[]));
     assert!(connack.session_present, "it was in nobody's way");
-    assert!(site.broker.owners_are_known());
+    assert!(site.broker.owners_are_consistent());
 }
 
 /// Models Home Assistant with 20,000 entities. A limit of 100 subscriptions silently left most of them without updates.
@@ -437,12 +439,12 @@ fn one_client_has_as_many_subscriptions_as_there_is_memory_for() {
     config.identity.max_connections = 1;
     let mut site = Site::with(crate::limits::limits(&config));
     let topic = |n: usize| format!("homeassistant/binary_sensor/0x00158d00{n:08x}/occupancy/state");
-    let (client, ..) = site.try_connect(lasting("home-assistant"), who("home-assistant", &[]));
+    let (client, ..) = site.try_connect(lasting("home-assistant"), client_identity("home-assistant", &[]));
     for n in 0..20_000 {
-        assert_eq!(site.subscribe(client, vec![filter(&topic(n), AtMostOnce)]), [Reason(0)], "{n}");
+        assert_eq!(site.subscribe(client, vec![filter(&topic(n), AtMostOnce)]), [ReasonCode(0)], "{n}");
     }
     site.restart();
-    let (client, connack, _) = site.try_connect(lasting("home-assistant"), who("home-assistant", &[]));
+    let (client, connack, _) = site.try_connect(lasting("home-assistant"), client_identity("home-assistant", &[]));
     assert!(connack.session_present);
     let sensor = site.connect(connect("sensor"));
     for n in [0, 99, 100, 19_999] {
@@ -452,11 +454,14 @@ fn one_client_has_as_many_subscriptions_as_there_is_memory_for() {
     // A limit still applies, other clients can still subscribe, and the operator is notified.
     let refused = (20_000..60_000).find(|n| site.subscribe(client, vec![filter(&topic(*n), AtMostOnce)])[0].is_error());
     let refused = topic(refused.expect("an end"));
-    assert_eq!(site.denied, [Denied::Limited(refused.clone())]);
-    let (what, client_id) = (Limited::Subscription, "home-assistant".into());
+    assert_eq!(site.denied, [DeniedOperation::Limited(refused.clone())]);
+    let (what, client_id) = (LimitKind::Subscription, "home-assistant".into());
     assert_eq!(site.notices, [Notice::Limited { what, name: refused, client_id }]);
-    let (other, ..) = site.try_connect(connect("other"), who("other", &[]));
-    assert_eq!(site.subscribe(other, (0..1_000).map(|n| filter(&topic(n), AtMostOnce)).collect()), [Reason(0); 1_000]);
+    let (other, ..) = site.try_connect(connect("other"), client_identity("other", &[]));
+    assert_eq!(
+        site.subscribe(other, (0..1_000).map(|n| filter(&topic(n), AtMostOnce)).collect()),
+        [ReasonCode(0); 1_000]
+    );
 }
 
 /// The cost of a message depends on the number of matching filters, not on the total.
@@ -464,17 +469,17 @@ fn one_client_has_as_many_subscriptions_as_there_is_memory_for() {
 fn filters_that_match_the_same_messages_are_few_and_others_are_not_counted() {
     for name in ["", "greedy"] {
         let mut site = Site::with(Limits { max_matches: 10, ..limits() });
-        let (client, ..) = site.try_connect(connect("a"), who(name, &[]));
+        let (client, ..) = site.try_connect(connect("a"), client_identity(name, &[]));
         let devices =
             |n: usize| vec![filter(&format!("tele/{n}/+"), AtMostOnce), filter(&format!("tele/{n}"), AtMostOnce)];
-        assert_eq!(site.subscribe(client, (0..100).flat_map(devices).collect()), [Reason(0); 200]);
+        assert_eq!(site.subscribe(client, (0..100).flat_map(devices).collect()), [ReasonCode(0); 200]);
         let groups = (0..20).map(|n| filter(&format!("$share/{n}/#"), AtMostOnce)).collect();
         let reasons = site.subscribe(client, groups);
-        assert_eq!((&reasons[..8], &reasons[8..]), (&[Reason(0); 8][..], &[Reason::QUOTA_EXCEEDED; 12][..]));
+        assert_eq!((&reasons[..8], &reasons[8..]), (&[ReasonCode(0); 8][..], &[ReasonCode::QUOTA_EXCEEDED; 12][..]));
         assert_eq!(site.denied.len(), 12);
-        assert!(matches!(&site.notices[..], [Notice::Limited { what: Limited::Overlap, .. }]), "{:?}", site.notices);
+        assert!(matches!(&site.notices[..], [Notice::Limited { what: LimitKind::Overlap, .. }]), "{:?}", site.notices);
         site.unsubscribe(client, &["$share/0/#"]);
-        assert_eq!(site.subscribe(client, vec![filter("$share/9/#", AtMostOnce)]), [Reason(0)]);
-        assert!(site.broker.owners_are_known());
+        assert_eq!(site.subscribe(client, vec![filter("$share/9/#", AtMostOnce)]), [ReasonCode(0)]);
+        assert!(site.broker.owners_are_consistent());
     }
 }

@@ -28,11 +28,11 @@ fn a_session_lasts_as_long_as_was_asked_for_and_disconnect_may_change_it() {
     let (a, present) = site.resumes(expiring(1));
     assert!(!present);
     assert_eq!(site.broker.counts().sessions_expired, 1);
-    site.disconnect(a, Reason::SUCCESS, Some(5));
+    site.disconnect(a, ReasonCode::SUCCESS, Some(5));
     site.pass(3);
     let (a, present) = site.resumes(expiring(1));
     assert!(present);
-    site.disconnect(a, Reason::SUCCESS, Some(0));
+    site.disconnect(a, ReasonCode::SUCCESS, Some(0));
     assert!(!site.resumes(expiring(1)).1);
 }
 
@@ -40,8 +40,8 @@ fn a_session_lasts_as_long_as_was_asked_for_and_disconnect_may_change_it() {
 fn disconnect_may_not_make_a_session_last_that_was_not_to() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
-    let reaction = site.disconnect(a, Reason::SUCCESS, Some(5));
-    assert_eq!(reaction.close.map(|c| c.0), Some(Reason::PROTOCOL_ERROR));
+    let reaction = site.disconnect(a, ReasonCode::SUCCESS, Some(5));
+    assert_eq!(reaction.close.map(|c| c.0), Some(ReasonCode::PROTOCOL_ERROR));
 }
 
 #[test]
@@ -51,10 +51,10 @@ fn a_second_connection_takes_the_session_over_and_the_first_is_told() {
     site.subscribe(first, vec![filter("t", AtLeastOnce)]);
     let (second, present) = site.resumes(lasting("a"));
     assert!(present);
-    assert_eq!(site.kicked, [(first, Reason::SESSION_TAKEN_OVER)]);
+    assert_eq!(site.kicked, [(first, ReasonCode::SESSION_TAKEN_OVER)]);
     // Further packets from the first connection are ignored.
     assert!(
-        matches!(site.publish(first, message("t", AtLeastOnce, "old")), (Published::Answered, r) if r.replies.is_empty())
+        matches!(site.publish(first, message("t", AtLeastOnce, "old")), (PublishOutcome::Answered, r) if r.replies.is_empty())
     );
     site.lose(first);
     assert_eq!(site.broker.counts().connections, 1);
@@ -73,7 +73,7 @@ fn a_session_of_zero_seconds_ends_when_it_is_taken_over() {
 #[test]
 fn another_identity_cannot_take_a_session_nor_end_it() {
     let mut site = Site::new();
-    let (mine, ..) = site.try_connect(lasting("a"), who("press-7", &[]));
+    let (mine, ..) = site.try_connect(lasting("a"), client_identity("press-7", &[]));
     let connection_of = |site: &Site, owner| site.broker.connection_of("a", owner);
     assert_eq!((connection_of(&site, "press-7"), connection_of(&site, "press-8")), (Some(mine), None));
     let resumed = |site: &mut Site, connect, who| {
@@ -81,27 +81,30 @@ fn another_identity_cannot_take_a_session_nor_end_it() {
         assert_eq!(close, None);
         connack.session_present
     };
-    assert!(!resumed(&mut site, lasting("a"), who("press-8", &[])));
-    assert!(!resumed(&mut site, connect("a"), anybody()));
+    assert!(!resumed(&mut site, lasting("a"), client_identity("press-8", &[])));
+    assert!(!resumed(&mut site, connect("a"), anonymous()));
     assert!(site.kicked.is_empty());
     site.bye(mine);
     assert_eq!(connection_of(&site, "press-7"), None, "there is no connection");
-    assert!(!resumed(&mut site, connect("a"), who("press-8", &[])));
-    assert!(resumed(&mut site, lasting("a"), who("press-7", &[])));
+    assert!(!resumed(&mut site, connect("a"), client_identity("press-8", &[])));
+    assert!(resumed(&mut site, lasting("a"), client_identity("press-7", &[])));
 }
 
 /// This holds regardless of who used the client ID before and what state they left.
 #[test]
 fn nobody_keeps_a_device_from_its_own_session() {
     let mut site = Site::new();
-    let (squatter, ..) = site.try_connect(lasting("press-7"), who("press-8", &[]));
-    let (victim, connack, _) = site.try_connect(lasting("press-7"), who("press-7", &[]));
-    assert_eq!((connack.reason, connack.session_present), (Reason::SUCCESS, false));
+    let (squatter, ..) = site.try_connect(lasting("press-7"), client_identity("press-8", &[]));
+    let (victim, connack, _) = site.try_connect(lasting("press-7"), client_identity("press-7", &[]));
+    assert_eq!((connack.reason, connack.session_present), (ReasonCode::SUCCESS, false));
     site.bye(squatter);
     site.bye(victim);
     site.restart();
     for owner in ["press-7", "press-8"] {
-        assert!(site.try_connect(lasting("press-7"), who(owner, &[])).1.session_present, "{owner}, after a restart");
+        assert!(
+            site.try_connect(lasting("press-7"), client_identity(owner, &[])).1.session_present,
+            "{owner}, after a restart"
+        );
     }
 }
 
@@ -115,9 +118,9 @@ fn a_device_that_gets_its_first_credential_comes_in_and_its_session_without_one_
             site.lose(nameless);
         }
         site.kicked.clear();
-        let (named, connack, _) = site.try_connect(lasting("a"), who("press-7", &[]));
-        assert_eq!((connack.reason, connack.session_present), (Reason::SUCCESS, !connected));
-        let told = if connected { vec![(nameless, Reason::SESSION_TAKEN_OVER)] } else { Vec::new() };
+        let (named, connack, _) = site.try_connect(lasting("a"), client_identity("press-7", &[]));
+        assert_eq!((connack.reason, connack.session_present), (ReasonCode::SUCCESS, !connected));
+        let told = if connected { vec![(nameless, ReasonCode::SESSION_TAKEN_OVER)] } else { Vec::new() };
         assert_eq!(site.kicked, told);
         assert_eq!((site.broker.counts().sessions, site.broker.counts().subscriptions), (1, 0));
         site.bye(named);
@@ -130,12 +133,12 @@ fn a_device_that_gets_its_first_credential_comes_in_and_its_session_without_one_
 #[test]
 fn too_long_a_session_is_shortened_and_said() {
     let mut site = Site::with(Limits { session_expiry_max_s: 100, ..limits() });
-    let (a, connack, _) = site.try_connect(lasting("a"), anybody());
+    let (a, connack, _) = site.try_connect(lasting("a"), anonymous());
     assert_eq!(connack.session_expiry_s, Some(100));
     // MQTT 3.1.1 cannot report the session expiry.
-    let (b, connack, _) = site.try_connect(v311("b", false), anybody());
+    let (b, connack, _) = site.try_connect(v311("b", false), anonymous());
     assert_eq!(connack.session_expiry_s, None);
-    site.disconnect(a, Reason::SUCCESS, Some(u32::MAX));
+    site.disconnect(a, ReasonCode::SUCCESS, Some(u32::MAX));
     site.bye(b);
     site.pass(99);
     assert_eq!(site.broker.counts().sessions, 2);
@@ -159,13 +162,13 @@ fn a_session_may_last_for_ever() {
 #[test]
 fn a_client_without_id_gets_one_of_its_own() {
     let mut site = Site::new();
-    let (_, first, _) = site.try_connect(connect(""), anybody());
-    let (_, second, _) = site.try_connect(Connect { clean_start: false, ..connect("") }, anybody());
+    let (_, first, _) = site.try_connect(connect(""), anonymous());
+    let (_, second, _) = site.try_connect(Connect { clean_start: false, ..connect("") }, anonymous());
     let (first, second) = (first.assigned_client_id.unwrap(), second.assigned_client_id.unwrap());
     assert!(!first.is_empty() && first != second);
     // MQTT 3.1.1 requires a clean session for this and does not report the assigned ID [MQTT-3.1.3-8].
-    assert_eq!(site.refused(v311("", false), anybody()), Reason::CLIENT_ID_NOT_VALID);
-    assert_eq!(site.try_connect(v311("", true), anybody()).1.assigned_client_id, None);
+    assert_eq!(site.refused(v311("", false), anonymous()), ReasonCode::CLIENT_ID_NOT_VALID);
+    assert_eq!(site.try_connect(v311("", true), anonymous()).1.assigned_client_id, None);
     assert_eq!(site.broker.counts().sessions, 3);
 }
 
@@ -174,20 +177,23 @@ fn a_client_without_id_gets_one_of_its_own() {
 fn the_server_keep_alive_is_for_those_who_ask_for_more_or_for_none() {
     let mut site = Site::new();
     for (asked, told) in [(120, Some(60)), (0, Some(60)), (61, Some(60)), (60, None), (1, None)] {
-        let (_, connack, _) = site.try_connect(Connect { keep_alive_s: asked, ..connect("a") }, anybody());
+        let (_, connack, _) = site.try_connect(Connect { keep_alive_s: asked, ..connect("a") }, anonymous());
         assert_eq!(connack.server_keep_alive_s, told, "{asked}");
     }
-    assert_eq!(site.try_connect(Connect { keep_alive_s: 0, ..v311("b", true) }, anybody()).1.server_keep_alive_s, None);
+    assert_eq!(
+        site.try_connect(Connect { keep_alive_s: 0, ..v311("b", true) }, anonymous()).1.server_keep_alive_s,
+        None
+    );
 }
 
 #[test]
 fn the_limits_are_announced_in_5_0() {
     let mut site = Site::new();
-    let (_, connack, _) = site.try_connect(connect("a"), anybody());
+    let (_, connack, _) = site.try_connect(connect("a"), anonymous());
     assert_eq!(connack.receive_maximum, Some(10));
     assert_eq!(connack.maximum_packet_size, Some(65_536));
     assert_eq!(connack.topic_alias_maximum, Some(4));
-    let (_, connack, _) = site.try_connect(v311("b", true), anybody());
+    let (_, connack, _) = site.try_connect(v311("b", true), anonymous());
     assert_eq!((connack.receive_maximum, connack.maximum_packet_size, connack.topic_alias_maximum), (None, None, None));
 }
 
@@ -196,8 +202,8 @@ fn no_more_sessions_than_there_may_be_and_no_connection_is_ended_for_a_new_one()
     let mut site = Site::with(Limits { max_sessions: 2, ..limits() });
     site.connect(lasting("a"));
     site.connect(connect("b"));
-    assert_eq!(site.refused(connect("c"), anybody()), Reason::QUOTA_EXCEEDED);
-    assert_eq!(site.refused(v311("c", true), anybody()), Reason::SERVER_UNAVAILABLE);
+    assert_eq!(site.refused(connect("c"), anonymous()), ReasonCode::QUOTA_EXCEEDED);
+    assert_eq!(site.refused(v311("c", true), anonymous()), ReasonCode::SERVER_UNAVAILABLE);
     assert!(site.kicked.is_empty());
     // A client that has a session may reconnect, even with a clean start.
     assert!(site.resumes(lasting("a")).1);
@@ -210,11 +216,11 @@ fn full_site() -> Site {
     for (owner, client) in
         [("modest", "m1"), ("greedy", "g1"), ("greedy", "g2"), ("modest", "m2"), ("greedy", "g3"), ("greedy", "g4")]
     {
-        let (id, ..) = site.try_connect(lasting(client), who(owner, &[]));
+        let (id, ..) = site.try_connect(lasting(client), client_identity(owner, &[]));
         site.pass(1);
         site.lose(id);
     }
-    let (id, ..) = site.try_connect(lasting("g5"), who("greedy", &[]));
+    let (id, ..) = site.try_connect(lasting("g5"), client_identity("greedy", &[]));
     site.lose(id);
     assert_eq!(site.broker.counts().sessions, 7);
     site
@@ -230,27 +236,27 @@ fn left(site: &Site) -> Vec<String> {
 #[test]
 fn the_longest_absent_session_of_who_has_most_goes_for_a_new_one() {
     let mut site = full_site();
-    let (_, connack, _) = site.try_connect(connect("n1"), who("new", &[]));
-    assert_eq!(connack.reason, Reason::SUCCESS);
+    let (_, connack, _) = site.try_connect(connect("n1"), client_identity("new", &[]));
+    assert_eq!(connack.reason, ReasonCode::SUCCESS);
     assert_eq!(left(&site), ["g2", "g3", "g4", "g5", "m1", "m2", "n1"]);
-    assert!(site.records.iter().any(|r| matches!(r, Record::SessionEnded { .. })));
+    assert!(site.records.iter().any(|r| matches!(r, BrokerRecord::SessionEnded { .. })));
     let told = Notice::SessionEnded { client_id: "g1".into(), owner: "greedy".into(), sessions: 1 };
     assert_eq!(site.notices, [told]);
-    site.try_connect(lasting("n2"), who("new", &[]));
+    site.try_connect(lasting("n2"), client_identity("new", &[]));
     assert_eq!(site.broker.counts().sessions_evicted, 2);
     assert_eq!(site.notices.len(), 1, "not for each");
     // If the new session makes the counts equal, the identity loses one of its own.
-    site.try_connect(lasting("m3"), who("modest", &[]));
+    site.try_connect(lasting("m3"), client_identity("modest", &[]));
     assert_eq!(left(&site), ["g3", "g4", "g5", "m2", "m3", "n1", "n2"]);
     // The greedy identity cannot increase its session count.
     for name in ["g6", "g7", "g8"] {
-        site.try_connect(lasting(name), who("greedy", &[]));
+        site.try_connect(lasting(name), client_identity("greedy", &[]));
     }
     assert_eq!(left(&site), ["g6", "g7", "g8", "m2", "m3", "n1", "n2"]);
     // Now only one session is offline.
-    site.try_connect(connect("g9"), who("greedy", &[]));
+    site.try_connect(connect("g9"), client_identity("greedy", &[]));
     assert_eq!(left(&site), ["g6", "g7", "g8", "g9", "m3", "n1", "n2"]);
-    assert_eq!(site.refused(connect("g10"), who("greedy", &[])), Reason::QUOTA_EXCEEDED);
+    assert_eq!(site.refused(connect("g10"), client_identity("greedy", &[])), ReasonCode::QUOTA_EXCEEDED);
     assert!(site.kicked.is_empty());
 }
 
@@ -274,12 +280,18 @@ fn what_waits_in_a_session_that_goes_for_a_new_one_is_counted_as_dropped() {
 #[test]
 fn who_is_refused_takes_nobodys_place() {
     let mut site = full_site();
-    assert_eq!(site.refused(with_will(connect("x"), "alarm", 0), who("", &["alarm"])), Reason::NOT_AUTHORIZED);
-    assert_eq!(site.refused(with_will(connect("g1"), "$SYS/x", 0), who("modest", &[])), Reason::TOPIC_NAME_INVALID);
+    assert_eq!(
+        site.refused(with_will(connect("x"), "alarm", 0), client_identity("", &["alarm"])),
+        ReasonCode::NOT_AUTHORIZED
+    );
+    assert_eq!(
+        site.refused(with_will(connect("g1"), "$SYS/x", 0), client_identity("modest", &[])),
+        ReasonCode::TOPIC_NAME_INVALID
+    );
     assert_eq!(site.broker.counts().sessions, 7);
     // A client that already has a session evicts none either.
-    assert!(site.try_connect(lasting("g1"), who("greedy", &[])).1.session_present);
-    site.try_connect(connect("m1"), who("modest", &[]));
+    assert!(site.try_connect(lasting("g1"), client_identity("greedy", &[])).1.session_present);
+    site.try_connect(connect("m1"), client_identity("modest", &[]));
     assert_eq!((site.broker.counts().sessions, site.broker.counts().sessions_evicted), (7, 0));
 }
 
@@ -288,8 +300,8 @@ fn who_is_refused_takes_nobodys_place() {
 fn the_longest_absent_is_known_after_a_crash() {
     let mut site = full_site();
     site.restart();
-    site.try_connect(connect("n1"), who("new", &[]));
-    site.try_connect(connect("n2"), who("new", &[]));
+    site.try_connect(connect("n1"), client_identity("new", &[]));
+    site.try_connect(connect("n2"), client_identity("new", &[]));
     assert_eq!(left(&site), ["g3", "g4", "g5", "m1", "m2", "n1", "n2"]);
 }
 
@@ -297,13 +309,13 @@ fn the_longest_absent_is_known_after_a_crash() {
 fn what_a_connect_may_not_ask_for() {
     let mut site = Site::new();
     let auth = Connect { authentication_method: Some("SCRAM-SHA-1".into()), ..connect("a") };
-    assert_eq!(site.refused(auth, anybody()), Reason::BAD_AUTHENTICATION_METHOD);
-    assert_eq!(site.refused(connect(&"a".repeat(257)), anybody()), Reason::CLIENT_ID_NOT_VALID);
+    assert_eq!(site.refused(auth, anonymous()), ReasonCode::BAD_AUTHENTICATION_METHOD);
+    assert_eq!(site.refused(connect(&"a".repeat(257)), anonymous()), ReasonCode::CLIENT_ID_NOT_VALID);
     site.connect(connect(&"a".repeat(256)));
-    let denied = || who("", &["alarm"]);
-    assert_eq!(site.refused(with_will(connect("a"), "alarm", 0), denied()), Reason::NOT_AUTHORIZED);
-    assert_eq!(site.refused(with_will(connect("a"), "$SYS/x", 0), anybody()), Reason::TOPIC_NAME_INVALID);
-    assert_eq!(site.refused(with_will(v311("a", true), "$SYS/x", 0), anybody()), Reason::NOT_AUTHORIZED);
+    let denied = || client_identity("", &["alarm"]);
+    assert_eq!(site.refused(with_will(connect("a"), "alarm", 0), denied()), ReasonCode::NOT_AUTHORIZED);
+    assert_eq!(site.refused(with_will(connect("a"), "$SYS/x", 0), anonymous()), ReasonCode::TOPIC_NAME_INVALID);
+    assert_eq!(site.refused(with_will(v311("a", true), "$SYS/x", 0), anonymous()), ReasonCode::NOT_AUTHORIZED);
     assert_eq!(site.broker.counts().sessions, 1);
 }
 
@@ -313,7 +325,7 @@ fn a_second_connect_ends_the_connection() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     let close = site.packet(a, Packet::Connect(Box::new(connect("a")))).close;
-    assert_eq!(close.map(|c| c.0), Some(Reason::PROTOCOL_ERROR));
+    assert_eq!(close.map(|c| c.0), Some(ReasonCode::PROTOCOL_ERROR));
 }
 
 #[test]
@@ -322,7 +334,7 @@ fn subscriptions_that_are_no_longer_allowed_go_when_the_session_is_resumed() {
     let a = site.connect(lasting("a"));
     site.subscribe(a, vec![filter("open", AtLeastOnce), filter("$share/g/secret", AtLeastOnce)]);
     site.bye(a);
-    let (a, connack, _) = site.try_connect(lasting("a"), who("", &["secret"]));
+    let (a, connack, _) = site.try_connect(lasting("a"), client_identity("", &["secret"]));
     assert!(connack.session_present);
     let b = site.connect(connect("b"));
     site.send(b, message("secret", AtLeastOnce, "1"));
@@ -344,7 +356,7 @@ fn what_has_come_on_topics_that_are_no_longer_allowed_is_not_delivered() {
         site.send(b, message(topic, qos, topic));
     }
     site.restart();
-    let (a, ..) = site.try_connect(lasting("a"), who("", &["secret"]));
+    let (a, ..) = site.try_connect(lasting("a"), client_identity("", &["secret"]));
     assert_eq!(site.payloads(a), ["open"]);
     site.restart();
     let (a, _) = site.resumes(lasting("a"));
@@ -372,9 +384,9 @@ fn a_will_on_a_topic_with_too_many_levels_is_refused_at_once() {
     let mut site = Site::new();
     site.connect(with_will(connect("a"), &levels(128), 0));
     let wrong = levels(129);
-    assert_eq!(site.refused(with_will(connect("b"), &wrong, 0), anybody()), Reason::TOPIC_NAME_INVALID);
+    assert_eq!(site.refused(with_will(connect("b"), &wrong, 0), anonymous()), ReasonCode::TOPIC_NAME_INVALID);
     // "Not authorized" is the closest return code in MQTT 3.1.1.
-    assert_eq!(site.refused(with_will(v311("b", true), &wrong, 0), anybody()), Reason::NOT_AUTHORIZED);
+    assert_eq!(site.refused(with_will(v311("b", true), &wrong, 0), anonymous()), ReasonCode::NOT_AUTHORIZED);
 }
 
 #[test]
@@ -382,7 +394,7 @@ fn a_session_that_the_journal_does_not_take_has_never_been() {
     let mut site = Site::new();
     for connect in [lasting("a"), v311("b", false), with_will(lasting("c"), "w", 0)] {
         let a = site.connect(connect);
-        site.broker.unkept(a, true);
+        site.broker.records_rejected(a, true);
         site.lose(a);
     }
     assert_eq!(site.broker.counts().sessions, 0);
@@ -391,12 +403,12 @@ fn a_session_that_the_journal_does_not_take_has_never_been() {
     let a = site.connect(lasting("a"));
     site.lose(a);
     let (a, present) = site.resumes(lasting("a"));
-    site.broker.unkept(a, true);
+    site.broker.records_rejected(a, true);
     site.lose(a);
     assert!(present && site.resumes(lasting("a")).1);
     // So is a session that was journaled before a later record failed.
     let b = site.connect(lasting("b"));
-    site.broker.unkept(b, false);
+    site.broker.records_rejected(b, false);
     site.lose(b);
     assert!(site.resumes(lasting("b")).1);
 }

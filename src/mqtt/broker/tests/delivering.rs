@@ -179,7 +179,7 @@ fn all_queues_together_have_a_bound() {
     for _ in 0..10 {
         site.send(p, message("t", AtLeastOnce, &"x".repeat(10_000)));
         site.send(p, message("u", AtMostOnce, &"x".repeat(10_000)));
-        assert!(site.broker.counts().pot_bytes <= 200_000);
+        assert!(site.broker.counts().queue_budget_bytes <= 200_000);
         assert!(site.broker.counts().queued_bytes <= 203_000);
     }
     assert!(site.broker.counts().dropped.slow > 0 && site.broker.counts().dropped.total > 0);
@@ -197,7 +197,7 @@ fn full_pot(names: &[&str]) -> (Site, ConnectionId) {
     for n in 0..100 {
         site.send(p, message("all", AtLeastOnce, &format!("{n} {}", "x".repeat(2_000))));
     }
-    assert!((195_000..=200_000).contains(&site.broker.counts().pot_bytes), "{:?}", site.broker.counts());
+    assert!((195_000..=200_000).contains(&site.broker.counts().queue_budget_bytes), "{:?}", site.broker.counts());
     (site, p)
 }
 
@@ -216,7 +216,7 @@ fn what_waits_for_the_absent_takes_nothing_from_those_who_are_there() {
     assert_eq!(site.payloads(s), ["command"]);
     site.subscribe(s, vec![filter("t", AtLeastOnce)]);
     assert_eq!(site.payloads(s), ["command"], "retained");
-    assert_eq!(site.broker.counts().pot_bytes, before.pot_bytes);
+    assert_eq!(site.broker.counts().queue_budget_bytes, before.queue_budget_bytes);
     // A message above the client's share also gets through: offline sessions lose their oldest messages.
     site.send(p, message("t", AtLeastOnce, &"x".repeat(20_000)));
     assert_eq!(site.receive(s).len(), 1);
@@ -239,7 +239,7 @@ fn who_has_the_most_loses_the_oldest_and_is_named_once_a_minute() {
     for n in 0..30 {
         assert_eq!(
             site.send(p, message("c", ExactlyOnce, &format!("{n} {}", "x".repeat(1_000)))),
-            Some(Reason::SUCCESS)
+            Some(ReasonCode::SUCCESS)
         );
     }
     let names: Vec<_> = site.notices.iter().map(|n| format!("{n:?}")).collect();
@@ -287,7 +287,7 @@ fn who_leaves_takes_no_share_along() {
     site.now += 60_000;
     site.lose(s);
     let counts = site.broker.counts();
-    assert!(counts.pot_bytes <= 200_000, "{counts:?}");
+    assert!(counts.queue_budget_bytes <= 200_000, "{counts:?}");
     assert!(
         matches!(&site.notices[..], [Notice::Evicted { client_id, .. }] if **client_id == *"a"),
         "{:?}",
@@ -313,7 +313,7 @@ fn a_pot_that_is_nearly_full_is_said_once() {
     let (s, p) = pair(&mut site, lasting("s"), AtLeastOnce);
     site.lose(s);
     let fill = |site: &mut Site, bytes: usize| {
-        while site.broker.counts().pot_bytes + 1_200 < bytes {
+        while site.broker.counts().queue_budget_bytes + 1_200 < bytes {
             site.send(p, message("t", AtLeastOnce, &"x".repeat(1_000)));
         }
     };
@@ -383,8 +383,8 @@ fn what_is_larger_than_the_client_takes_is_as_if_it_had_been_sent() {
     let small = Connect { maximum_packet_size: Some(64), ..lasting("s") };
     let (s, p) = pair(&mut site, small, AtLeastOnce);
     // 2 fixed header, 2 + 1 topic, 2 packet id, 1 properties.
-    assert_eq!(site.send(p, message("t", AtLeastOnce, &"x".repeat(56))), Some(Reason::SUCCESS));
-    assert_eq!(site.send(p, message("t", AtLeastOnce, &"x".repeat(57))), Some(Reason::SUCCESS));
+    assert_eq!(site.send(p, message("t", AtLeastOnce, &"x".repeat(56))), Some(ReasonCode::SUCCESS));
+    assert_eq!(site.send(p, message("t", AtLeastOnce, &"x".repeat(57))), Some(ReasonCode::SUCCESS));
     site.send(p, message("t", AtMostOnce, &"x".repeat(58)));
     site.send(p, message("t", AtMostOnce, &"x".repeat(59)));
     assert_eq!(site.receive(s).iter().map(|p| p.payload.len()).collect::<Vec<_>>(), [56, 58]);
@@ -450,7 +450,7 @@ fn a_client_may_refuse_a_message_and_is_not_asked_again() {
     site.send(p, message("t", AtLeastOnce, "x"));
     site.send(p, message("t", ExactlyOnce, "x"));
     let taken = site.taken(s);
-    let no = |publish: &Publish| packets::ack(publish.packet_id.unwrap(), Reason::UNSPECIFIED);
+    let no = |publish: &Publish| packets::ack(publish.packet_id.unwrap(), ReasonCode::UNSPECIFIED);
     assert!(site.packet(s, Packet::Puback(no(&taken[0]))).replies.is_empty());
     assert!(site.packet(s, Packet::Pubrec(no(&taken[1]))).replies.is_empty());
     assert_eq!(site.broker.counts().queued, 0);
@@ -465,14 +465,14 @@ fn acknowledgements_that_fit_nothing() {
     assert!(site.packet(s, Packet::Puback(ack(pid(7)))).close.is_none());
     assert!(site.packet(s, Packet::Pubcomp(ack(pid(7)))).close.is_none());
     let replies = site.packet(s, Packet::Pubrec(ack(pid(7)))).replies;
-    assert_eq!(replies, [Packet::Pubrel(packets::ack(pid(7), Reason::PACKET_ID_NOT_FOUND))]);
+    assert_eq!(replies, [Packet::Pubrel(packets::ack(pid(7), ReasonCode::PACKET_ID_NOT_FOUND))]);
     for (qos, wrong) in [(AtLeastOnce, 0), (AtLeastOnce, 1), (ExactlyOnce, 2), (ExactlyOnce, 1)] {
         let s = site.connect(connect("s"));
         site.subscribe(s, vec![filter("t", ExactlyOnce)]);
         site.send(p, message("t", qos, "x"));
         let ack = ack(site.taken(s)[0].packet_id.unwrap());
         let packet = [Packet::Pubrec(ack.clone()), Packet::Pubcomp(ack.clone()), Packet::Puback(ack)][wrong].clone();
-        assert_eq!(site.packet(s, packet).close.map(|c| c.0), Some(Reason::PROTOCOL_ERROR), "{qos:?} {wrong}");
+        assert_eq!(site.packet(s, packet).close.map(|c| c.0), Some(ReasonCode::PROTOCOL_ERROR), "{qos:?} {wrong}");
     }
 }
 
@@ -484,7 +484,7 @@ fn what_is_taken_at_once_is_bounded_and_the_rest_stays() {
         site.send(p, message("t", AtLeastOnce, &"x".repeat(90)));
     }
     assert_eq!(site.woken, [s], "once, until there is nothing left");
-    let reaction = site.broker.take(site.now, s, 500, usize::MAX);
+    let reaction = site.broker.next_packets(site.now, s, 500, usize::MAX);
     assert_eq!(reaction.replies.len(), 6, "some 98 bytes each");
     assert_eq!(site.receive(s).len(), 44);
 }

@@ -39,7 +39,7 @@ fn disconnect_with_will_publishes_it() {
     let mut site = Site::new();
     let l = listener(&mut site);
     let a = site.connect(with_will(connect("a"), "will/a", 0));
-    site.disconnect(a, Reason::DISCONNECT_WITH_WILL, None);
+    site.disconnect(a, ReasonCode::DISCONNECT_WITH_WILL, None);
     assert_eq!(site.payloads(l), ["gone"]);
 }
 
@@ -115,7 +115,7 @@ fn after_a_crash_wills_are_published_as_if_the_connections_had_been_lost_then() 
     for (name, delay) in [("now", 0), ("soon", 10), ("back", 10)] {
         site.connect(with_will(lasting(name), &format!("will/{name}"), delay));
     }
-    let (waits, ..) = site.try_connect(with_will(lasting("waits"), "will/waits", 20), who("plant", &[]));
+    let (waits, ..) = site.try_connect(with_will(lasting("waits"), "will/waits", 20), client_identity("plant", &[]));
     site.lose(waits);
     let gone = site.connect(with_will(lasting("gone"), "will/gone", 0));
     site.bye(gone);
@@ -171,7 +171,7 @@ fn nothing_is_left_of_a_session_that_has_ended() {
             1 => drop(site.connect(connect("s"))),
             _ => {
                 let (s, _) = site.resumes(lasting("s"));
-                site.disconnect(s, Reason::SUCCESS, Some(0));
+                site.disconnect(s, ReasonCode::SUCCESS, Some(0));
             }
         }
         let s = site.connect(connect("s"));

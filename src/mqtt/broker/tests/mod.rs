@@ -17,14 +17,14 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 
-use super::record::{Message, Millis, Record};
+use super::record::{AppMessage, BrokerRecord, Millis};
 use super::*;
 use crate::packet::{
     Ack, Connack, Connect, Disconnect, FilterOptions, PacketId, Properties, Publish, QoS, RetainHandling, Subscribe,
     Unsubscribe, Version, Will,
 };
-use crate::store;
-use crate::testing::{anybody, connect, who};
+use crate::record_codec;
+use crate::testing::{anonymous, client_identity, connect};
 use QoS::{AtLeastOnce, AtMostOnce, ExactlyOnce};
 
 fn limits() -> Limits {
@@ -40,7 +40,7 @@ fn limits() -> Limits {
         max_queued_bytes: 1 << 20,
         max_total_bytes: 4 << 20,
         guaranteed_bytes: 1_000,
-        held_bytes: Share { own: 1_000, shared: 1 << 20 },
+        session_memory: MemoryLimit { own: 1_000, shared: 1 << 20 },
         max_retained: 20,
         max_retained_bytes: 1 << 20,
         deny_subscribe: Arc::new([]),
@@ -85,22 +85,22 @@ fn filter(filter: &str, qos: QoS) -> FilterOptions {
 }
 
 /// Returns the store result for a full outbox.
-fn full() -> Result<(), Unstored> {
-    Err(Unstored::for_now(Reason::QUOTA_EXCEEDED))
+fn full() -> Result<(), StoreFailure> {
+    Err(StoreFailure::transient(ReasonCode::QUOTA_EXCEEDED))
 }
 
 /// Returns the store result for a busy outbox that has not examined the message.
-fn busy() -> Result<(), Unstored> {
-    Err(Unstored { unsure: true, ..Unstored::for_now(Reason::QUOTA_EXCEEDED) })
+fn busy() -> Result<(), StoreFailure> {
+    Err(StoreFailure { may_be_stored: true, ..StoreFailure::transient(ReasonCode::QUOTA_EXCEEDED) })
 }
 
 /// Returns the store result for a message that is not a valid event.
-fn unfit() -> Result<(), Unstored> {
-    Err(Unstored::for_good(Reason::PAYLOAD_FORMAT_INVALID))
+fn unfit() -> Result<(), StoreFailure> {
+    Err(StoreFailure::permanent(ReasonCode::PAYLOAD_FORMAT_INVALID))
 }
 
 fn ack(id: PacketId) -> Ack {
-    packets::ack(id, Reason::SUCCESS)
+    packets::ack(id, ReasonCode::SUCCESS)
 }
 
 /// Current permissions: everything is allowed except for blocked identities and revoked publish topics. Topics under
@@ -113,15 +113,15 @@ struct Today {
 
 impl Authority for Today {
     fn may_publish(&self, owner: &str, topic: &str) -> bool {
-        !self.is_shut_out(owner) && !self.lost.lock().unwrap().contains(&(owner, topic))
+        !self.is_blocked(owner) && !self.lost.lock().unwrap().contains(&(owner, topic))
     }
-    fn stands_by(&self, owner: &str, topic: &str) -> bool {
+    fn is_still_valid(&self, owner: &str, topic: &str) -> bool {
         self.may_publish(owner, topic)
     }
-    fn is_shut_out(&self, owner: &str) -> bool {
+    fn is_blocked(&self, owner: &str) -> bool {
         self.out.lock().unwrap().contains(owner)
     }
-    fn is_for_operators(&self, topic: &str) -> bool {
+    fn is_operator_topic(&self, topic: &str) -> bool {
         topic.starts_with("cmd/")
     }
 }
@@ -131,12 +131,12 @@ struct Site {
     broker: Broker,
     today: Arc<Today>,
     now: Millis,
-    records: Vec<Record>,
-    kicked: Vec<(ConnectionId, Reason)>,
+    records: Vec<BrokerRecord>,
+    kicked: Vec<(ConnectionId, ReasonCode)>,
     published: Vec<LastWill>,
     woken: Vec<ConnectionId>,
-    denied: Vec<Denied>,
-    withheld: Vec<Withheld>,
+    denied: Vec<DeniedOperation>,
+    withheld: Vec<WithheldWill>,
     notices: Vec<Notice>,
     connections: u64,
     next_id: u16,
@@ -166,9 +166,9 @@ impl Site {
     }
 
     /// Performs the effects of a reaction and returns the rest.
-    fn shell(&mut self, reaction: Reaction) -> Reaction {
-        for record in reaction.records.iter().chain(&reaction.unpromised) {
-            self.records.push(store::decode(&store::encode(record)).unwrap());
+    fn shell(&mut self, reaction: BrokerEffects) -> BrokerEffects {
+        for record in reaction.records.iter().chain(&reaction.background_records) {
+            self.records.push(record_codec::decode(&record_codec::encode(record)).unwrap());
         }
         self.kicked.extend(&reaction.kick);
         self.published.extend(reaction.published.iter().cloned());
@@ -179,7 +179,7 @@ impl Site {
         reaction
     }
 
-    fn try_connect(&mut self, connect: Connect, who: Who) -> (ConnectionId, Connack, Option<Reason>) {
+    fn try_connect(&mut self, connect: Connect, who: ClientIdentity) -> (ConnectionId, Connack, Option<ReasonCode>) {
         self.connections += 1;
         let id = ConnectionId(self.connections);
         let reaction = self.broker.connect(self.now, id, connect, who);
@@ -192,12 +192,12 @@ impl Site {
     }
 
     fn connect(&mut self, connect: Connect) -> ConnectionId {
-        let (id, connack, _) = self.try_connect(connect, anybody());
-        assert_eq!(connack.reason, Reason::SUCCESS);
+        let (id, connack, _) = self.try_connect(connect, anonymous());
+        assert_eq!(connack.reason, ReasonCode::SUCCESS);
         id
     }
 
-    fn refused(&mut self, connect: Connect, who: Who) -> Reason {
+    fn refused(&mut self, connect: Connect, who: ClientIdentity) -> ReasonCode {
         let (_, connack, close) = self.try_connect(connect, who);
         assert_eq!(Some(connack.reason), close);
         connack.reason
@@ -205,21 +205,21 @@ impl Site {
 
     /// Connects and returns the connection and whether its session was resumed.
     fn resumes(&mut self, connect: Connect) -> (ConnectionId, bool) {
-        let (id, connack, close) = self.try_connect(connect, anybody());
+        let (id, connack, close) = self.try_connect(connect, anonymous());
         assert_eq!(close, None);
         (id, connack.session_present)
     }
 
-    fn packet(&mut self, from: ConnectionId, packet: Packet) -> Reaction {
+    fn packet(&mut self, from: ConnectionId, packet: Packet) -> BrokerEffects {
         let reaction = self.broker.packet(self.now, from, packet);
         self.shell(reaction)
     }
 
-    fn subscribe(&mut self, from: ConnectionId, filters: Vec<FilterOptions>) -> Vec<Reason> {
+    fn subscribe(&mut self, from: ConnectionId, filters: Vec<FilterOptions>) -> Vec<ReasonCode> {
         self.subscribe_as(from, filters, None)
     }
 
-    fn subscribe_as(&mut self, from: ConnectionId, filters: Vec<FilterOptions>, id: Option<u32>) -> Vec<Reason> {
+    fn subscribe_as(&mut self, from: ConnectionId, filters: Vec<FilterOptions>, id: Option<u32>) -> Vec<ReasonCode> {
         let subscribe = Subscribe { packet_id: pid(9), subscription_id: id, filters };
         let reaction = self.packet(from, Packet::Subscribe(Box::new(subscribe)));
         match &reaction.replies[..] {
@@ -228,7 +228,7 @@ impl Site {
         }
     }
 
-    fn unsubscribe(&mut self, from: ConnectionId, filters: &[&str]) -> Vec<Reason> {
+    fn unsubscribe(&mut self, from: ConnectionId, filters: &[&str]) -> Vec<ReasonCode> {
         let filters = filters.iter().map(|f| (*f).to_owned()).collect();
         let reaction = self.packet(from, Packet::Unsubscribe(Box::new(Unsubscribe { packet_id: pid(8), filters })));
         match &reaction.replies[..] {
@@ -237,25 +237,25 @@ impl Site {
         }
     }
 
-    fn publish(&mut self, from: ConnectionId, publish: Publish) -> (Published, Reaction) {
+    fn publish(&mut self, from: ConnectionId, publish: Publish) -> (PublishOutcome, BrokerEffects) {
         let (published, reaction) = self.broker.publish(self.now, from, publish);
         (published, self.shell(reaction))
     }
 
-    fn stored(&mut self, from: ConnectionId, results: &[(PacketId, Result<(), Unstored>)]) -> Reaction {
+    fn stored(&mut self, from: ConnectionId, results: &[(PacketId, Result<(), StoreFailure>)]) -> BrokerEffects {
         let reaction = self.broker.stored(self.now, from, results);
         self.shell(reaction)
     }
 
     /// Runs a complete publish exchange with a fresh packet ID and returns the reason code.
-    fn send(&mut self, from: ConnectionId, publish: Publish) -> Option<Reason> {
+    fn send(&mut self, from: ConnectionId, publish: Publish) -> Option<ReasonCode> {
         self.next_id = self.next_id % 60_000 + 1;
         let id = pid(self.next_id);
         let publish = Publish { packet_id: publish.packet_id.map(|_| id), ..publish };
         let qos = publish.qos;
         let (published, reaction) = self.publish(from, publish);
         let mut replies = reaction.replies;
-        if matches!(published, Published::New { .. }) && qos != AtMostOnce {
+        if matches!(published, PublishOutcome::New { .. }) && qos != AtMostOnce {
             replies.extend(self.stored(from, &[(id, Ok(()))]).replies);
         }
         match (qos, &replies[..]) {
@@ -276,7 +276,7 @@ impl Site {
     fn take(&mut self, to: ConnectionId) -> Vec<Packet> {
         let mut all = Vec::new();
         loop {
-            let reaction = self.broker.take(self.now, to, 1_000, usize::MAX);
+            let reaction = self.broker.next_packets(self.now, to, 1_000, usize::MAX);
             let reaction = self.shell(reaction);
             if reaction.replies.is_empty() && !reaction.wake.contains(&to) {
                 return all;
@@ -338,13 +338,18 @@ impl Site {
         self.shell(reaction);
     }
 
-    fn disconnect(&mut self, connection: ConnectionId, reason: Reason, session_expiry_s: Option<u32>) -> Reaction {
+    fn disconnect(
+        &mut self,
+        connection: ConnectionId,
+        reason: ReasonCode,
+        session_expiry_s: Option<u32>,
+    ) -> BrokerEffects {
         let disconnect = Disconnect { reason, session_expiry_s, reason_string: None };
         self.packet(connection, Packet::Disconnect(Box::new(disconnect)))
     }
 
     fn bye(&mut self, connection: ConnectionId) {
-        assert!(self.disconnect(connection, Reason::SUCCESS, None).close.is_none());
+        assert!(self.disconnect(connection, ReasonCode::SUCCESS, None).close.is_none());
         self.lose(connection); // the I/O layer sees the socket close
     }
 
@@ -370,7 +375,7 @@ impl Site {
         for record in self.records.clone() {
             self.broker.restore(record);
         }
-        let reaction = self.broker.restored(self.now, away_ms);
+        let reaction = self.broker.finish_restore(self.now, away_ms);
         self.shell(reaction);
     }
 }

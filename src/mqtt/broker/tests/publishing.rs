@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn storing(published: &Published) -> bool {
-    matches!(published, Published::New { .. })
+fn storing(published: &PublishOutcome) -> bool {
+    matches!(published, PublishOutcome::New { .. })
 }
 
 #[test]
@@ -24,7 +24,7 @@ fn nothing_is_acknowledged_before_it_is_stored() {
 #[test]
 fn answers_come_in_the_order_of_arrival() {
     let mut site = Site::new();
-    let (a, ..) = site.try_connect(connect("a"), who("", &["no"]));
+    let (a, ..) = site.try_connect(connect("a"), client_identity("", &["no"]));
     let publish = |id, qos, topic| Publish { packet_id: Some(pid(id)), ..message(topic, qos, "x") };
     site.publish(a, publish(7, AtLeastOnce, "t"));
     site.publish(a, publish(3, ExactlyOnce, "t"));
@@ -38,7 +38,7 @@ fn answers_come_in_the_order_of_arrival() {
         [
             Packet::Puback(ack(pid(7))),
             Packet::Pubrec(ack(pid(3))),
-            Packet::Puback(packets::ack(pid(4), Reason::NOT_AUTHORIZED)),
+            Packet::Puback(packets::ack(pid(4), ReasonCode::NOT_AUTHORIZED)),
             Packet::Puback(ack(pid(5))),
         ]
     );
@@ -47,16 +47,16 @@ fn answers_come_in_the_order_of_arrival() {
 #[test]
 fn what_may_not_be_published_is_refused_and_reaches_nobody() {
     let mut site = Site::new();
-    let (a, ..) = site.try_connect(connect("a"), who("", &["no"]));
-    assert_eq!(site.send(a, message("no", AtLeastOnce, "x")), Some(Reason::NOT_AUTHORIZED));
-    assert_eq!(site.send(a, message("no", ExactlyOnce, "x")), Some(Reason::NOT_AUTHORIZED));
+    let (a, ..) = site.try_connect(connect("a"), client_identity("", &["no"]));
+    assert_eq!(site.send(a, message("no", AtLeastOnce, "x")), Some(ReasonCode::NOT_AUTHORIZED));
+    assert_eq!(site.send(a, message("no", ExactlyOnce, "x")), Some(ReasonCode::NOT_AUTHORIZED));
     assert_eq!(site.send(a, message("no", AtMostOnce, "x")), None);
-    let (b, ..) = site.try_connect(v311("b", true), who("", &["no"]));
+    let (b, ..) = site.try_connect(v311("b", true), client_identity("", &["no"]));
     assert_eq!(site.send(b, message("no", AtMostOnce, "x")), None);
     // MQTT 3.1.1 has no error code for this. If disconnected, the client would resend the same message first.
-    assert_eq!(site.send(b, message("no", AtLeastOnce, "x")), Some(Reason::SUCCESS));
+    assert_eq!(site.send(b, message("no", AtLeastOnce, "x")), Some(ReasonCode::SUCCESS));
     assert_eq!(site.broker.counts().dropped.not_allowed, 5);
-    assert_eq!(site.denied, vec![Denied::Publish("no".into()); 5], "each is told to the log of refusals");
+    assert_eq!(site.denied, vec![DeniedOperation::Publish("no".into()); 5], "each is told to the log of refusals");
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn a_connection_whose_records_were_not_taken_is_answered_nothing_more() {
         let (first, _) = site.publish(a, Publish { packet_id: Some(pid(1)), ..message("t", AtLeastOnce, "x") });
         let (second, _) = site.publish(a, Publish { packet_id: Some(pid(2)), ..message("t", ExactlyOnce, "x") });
         assert!(storing(&first) && storing(&second));
-        site.broker.unkept(a, false);
+        site.broker.records_rejected(a, false);
         assert!(site.stored(a, &[(pid(1), Ok(())), (pid(2), Ok(()))]).replies.is_empty());
         assert!(site.packet(a, Packet::Pubrel(ack(pid(2)))).replies.is_empty());
         assert!(!storing(&site.publish(a, message("t", AtLeastOnce, "x")).0));
@@ -82,7 +82,7 @@ fn what_the_shell_refuses_is_answered_in_its_turn_and_reaches_nobody() {
     let a = site.connect(lasting("a"));
     site.subscribe(a, vec![filter("t", AtLeastOnce)]);
     let refuse = |site: &mut Site, publish: Publish| {
-        let (published, reaction) = site.broker.publish_refused(site.now, a, publish, Reason::QUOTA_EXCEEDED);
+        let (published, reaction) = site.broker.reject_publish(site.now, a, publish, ReasonCode::QUOTA_EXCEEDED);
         assert!(!storing(&published));
         site.shell(reaction)
     };
@@ -91,13 +91,13 @@ fn what_the_shell_refuses_is_answered_in_its_turn_and_reaches_nobody() {
     let second = Publish { packet_id: Some(pid(2)), ..message("t", AtLeastOnce, "x") };
     assert!(refuse(&mut site, second).replies.is_empty(), "it waits for the first");
     assert!(refuse(&mut site, message("t", AtMostOnce, "x")).replies.is_empty());
-    let over = packets::ack(pid(3), Reason::QUOTA_EXCEEDED);
+    let over = packets::ack(pid(3), ReasonCode::QUOTA_EXCEEDED);
     let third = Publish { packet_id: Some(pid(3)), ..message("t", ExactlyOnce, "x") };
     refuse(&mut site, third.clone());
     let reaction = site.broker.stored(site.now, a, &[(pid(1), Ok(()))]);
     let expected = [
         Packet::Puback(ack(pid(1))),
-        Packet::Puback(packets::ack(pid(2), Reason::QUOTA_EXCEEDED)),
+        Packet::Puback(packets::ack(pid(2), ReasonCode::QUOTA_EXCEEDED)),
         Packet::Pubrec(over.clone()),
     ];
     assert_eq!(reaction.replies, expected);
@@ -113,12 +113,12 @@ fn topics_that_begin_with_a_dollar_are_the_gateways_own() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     site.subscribe(a, vec![filter("$t", AtLeastOnce), filter("#", AtLeastOnce)]);
-    assert_eq!(site.send(a, message("$t", AtLeastOnce, "x")), Some(Reason::TOPIC_NAME_INVALID));
-    assert_eq!(site.send(a, message("$t", ExactlyOnce, "x")), Some(Reason::TOPIC_NAME_INVALID));
+    assert_eq!(site.send(a, message("$t", AtLeastOnce, "x")), Some(ReasonCode::TOPIC_NAME_INVALID));
+    assert_eq!(site.send(a, message("$t", ExactlyOnce, "x")), Some(ReasonCode::TOPIC_NAME_INVALID));
     assert_eq!(site.send(a, message("$t", AtMostOnce, "x")), None);
     let b = site.connect(v311("b", true));
-    assert_eq!(site.send(b, message("$t", AtLeastOnce, "x")), Some(Reason::SUCCESS));
-    assert_eq!(site.send(b, message("$t", ExactlyOnce, "x")), Some(Reason::SUCCESS));
+    assert_eq!(site.send(b, message("$t", AtLeastOnce, "x")), Some(ReasonCode::SUCCESS));
+    assert_eq!(site.send(b, message("$t", ExactlyOnce, "x")), Some(ReasonCode::SUCCESS));
     assert!(site.take(a).is_empty());
     assert_eq!(site.broker.counts().dropped.not_allowed, 5);
 }
@@ -130,13 +130,13 @@ fn what_cannot_be_stored_is_refused_with_the_reason_and_its_packet_id_is_free() 
     for qos in [AtLeastOnce, ExactlyOnce] {
         site.publish(a, message("t", qos, "x"));
         let replies = site.stored(a, &[(pid(1), full())]).replies;
-        let answer = packets::ack(pid(1), Reason::QUOTA_EXCEEDED);
+        let answer = packets::ack(pid(1), ReasonCode::QUOTA_EXCEEDED);
         assert_eq!(replies, [if qos == AtLeastOnce { Packet::Puback(answer) } else { Packet::Pubrec(answer) }]);
         assert!(storing(&site.publish(a, message("t", qos, "y")).0));
         site.stored(a, &[(pid(1), Ok(()))]);
         site.packet(a, Packet::Pubrel(ack(pid(1))));
     }
-    assert!(site.records.iter().any(|r| matches!(r, Record::Released { .. })));
+    assert!(site.records.iter().any(|r| matches!(r, BrokerRecord::Released { .. })));
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn a_3_1_1_client_whose_message_cannot_be_stored_is_cut_off_and_sends_it_again()
     }
     let reaction = site.stored(a, &[(pid(1), Ok(())), (pid(2), full()), (pid(3), Ok(()))]);
     assert_eq!(reaction.replies, [Packet::Pubrec(ack(pid(1)))], "what was before it is answered, nothing after");
-    assert_eq!(reaction.close.map(|c| c.0), Some(Reason::QUOTA_EXCEEDED));
+    assert_eq!(reaction.close.map(|c| c.0), Some(ReasonCode::QUOTA_EXCEEDED));
     site.lose(a);
     let (a, present) = site.resumes(v311("a", false));
     assert!(present);
@@ -181,7 +181,7 @@ fn what_can_never_be_stored_does_not_hold_up_a_3_1_1_client() {
     let b = site.connect(lasting("b"));
     site.publish(b, publish(1, AtLeastOnce));
     let replies = site.stored(b, &[(pid(1), unfit())]).replies;
-    assert_eq!(replies, [Packet::Puback(packets::ack(pid(1), Reason::PAYLOAD_FORMAT_INVALID))]);
+    assert_eq!(replies, [Packet::Puback(packets::ack(pid(1), ReasonCode::PAYLOAD_FORMAT_INVALID))]);
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn a_client_that_lost_its_state_loses_no_message_under_a_packet_id_that_is_in_us
     for (connect, crash) in [(lasting("a"), false), (lasting("a"), true), (v311("a", false), false)] {
         let mut site = Site::new();
         let new = |site: &mut Site, a, payload: &str| match site.publish(a, message("t", ExactlyOnce, payload)).0 {
-            Published::New { name: Some(name), .. } => name,
+            PublishOutcome::New { name: Some(name), .. } => name,
             other => panic!("{payload}: {other:?}"),
         };
         let again = |site: &mut Site| {
@@ -251,7 +251,7 @@ fn a_client_that_lost_its_state_loses_no_message_under_a_packet_id_that_is_in_us
         assert_eq!(site.stored(a, &[(pid(1), Ok(()))]).replies, [Packet::Pubrec(ack(pid(1)))]);
         // A true retransmission is still recognized.
         let a = again(&mut site);
-        assert!(matches!(site.publish(a, message("t", ExactlyOnce, "3")).0, Published::Answered));
+        assert!(matches!(site.publish(a, message("t", ExactlyOnce, "3")).0, PublishOutcome::Answered));
         assert_eq!(site.packet(a, Packet::Pubrel(ack(pid(1)))).replies, [Packet::Pubcomp(ack(pid(1)))]);
     }
 }
@@ -270,8 +270,8 @@ fn what_is_stored_when_its_connection_is_gone_is_not_stored_again() {
             let done = [(pid(2), Ok(()))];
             match how {
                 "taken over" => drop(site.resumes(lasting("a"))),
-                "disconnected" => drop(site.disconnect(a, Reason::SUCCESS, None)),
-                "cut off" => site.broker.unkept(a, false),
+                "disconnected" => drop(site.disconnect(a, ReasonCode::SUCCESS, None)),
+                "cut off" => site.broker.records_rejected(a, false),
                 _ => assert!(site.stored(a, &done).replies.is_empty()),
             }
             if how != "waiting for its turn" {
@@ -279,14 +279,14 @@ fn what_is_stored_when_its_connection_is_gone_is_not_stored_again() {
                 assert!(late.replies.is_empty() && late.records.len() == 1, "{how}: {late:?}");
             }
             site.lose(a);
-            assert!(site.broker.past.is_empty());
+            assert!(site.broker.closing.is_empty());
             if crash {
                 site.restart();
             }
             let (a, present) = site.resumes(lasting("a"));
             assert!(present && storing(&site.publish(a, publish(1)).0), "{how}: nobody knows of this one");
             let (again, reaction) = site.publish(a, publish(2));
-            assert!(matches!(again, Published::Answered) && reaction.replies.is_empty(), "{how}: it has its turn");
+            assert!(matches!(again, PublishOutcome::Answered) && reaction.replies.is_empty(), "{how}: it has its turn");
             let replies = site.stored(a, &[(pid(1), Ok(()))]).replies;
             assert_eq!(replies, [Packet::Pubrec(ack(pid(1))), Packet::Pubrec(ack(pid(2)))]);
             let (s, _) = site.resumes(lasting("s"));
@@ -327,11 +327,11 @@ fn a_qos_2_message_is_stored_once_however_often_it_comes() {
     let a = site.connect(lasting("a"));
     let s = site.connect(connect("s"));
     site.subscribe(s, vec![filter("t", ExactlyOnce)]);
-    let (Published::New { name: Some(name), .. }, _) = site.publish(a, message("t", ExactlyOnce, "x")) else {
+    let (PublishOutcome::New { name: Some(name), .. }, _) = site.publish(a, message("t", ExactlyOnce, "x")) else {
         panic!()
     };
     assert!(site.take(s).is_empty(), "local subscribers get it when it is stored");
-    assert!(matches!(site.publish(a, message("t", ExactlyOnce, "x")).0, Published::Pending));
+    assert!(matches!(site.publish(a, message("t", ExactlyOnce, "x")).0, PublishOutcome::Pending));
     site.lose(a);
     // An unacknowledged message is resent and gets the same ID, even after a crash.
     site.restart();
@@ -340,22 +340,22 @@ fn a_qos_2_message_is_stored_once_however_often_it_comes() {
     let (a, present) = site.resumes(lasting("a"));
     assert!(present);
     match site.publish(a, message("t", ExactlyOnce, "x")).0 {
-        Published::New { name: again, .. } => assert_eq!(again, Some(name)),
+        PublishOutcome::New { name: again, .. } => assert_eq!(again, Some(name)),
         other => panic!("{other:?}"),
     }
     assert_eq!(site.stored(a, &[(pid(1), Ok(()))]).replies, [Packet::Pubrec(ack(pid(1)))]);
     assert_eq!(site.payloads(s), ["x"]);
     // An acknowledged message is not stored again, even after a crash.
     let (published, reaction) = site.publish(a, message("t", ExactlyOnce, "x"));
-    assert!(matches!(published, Published::Answered));
+    assert!(matches!(published, PublishOutcome::Answered));
     assert_eq!(reaction.replies, [Packet::Pubrec(ack(pid(1)))]);
     site.restart();
     let (a, _) = site.resumes(lasting("a"));
-    assert!(matches!(site.publish(a, message("t", ExactlyOnce, "x")).0, Published::Answered));
+    assert!(matches!(site.publish(a, message("t", ExactlyOnce, "x")).0, PublishOutcome::Answered));
     assert_eq!(site.packet(a, Packet::Pubrel(ack(pid(1)))).replies, [Packet::Pubcomp(ack(pid(1)))]);
     // After the release, the packet ID identifies a new message.
     match site.publish(a, message("t", ExactlyOnce, "y")).0 {
-        Published::New { name: Some(other), .. } => assert_ne!(other, name),
+        PublishOutcome::New { name: Some(other), .. } => assert_ne!(other, name),
         other => panic!("{other:?}"),
     }
 }
@@ -365,7 +365,7 @@ fn pubrel_for_a_packet_id_that_nobody_knows() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     let replies = site.packet(a, Packet::Pubrel(ack(pid(5)))).replies;
-    assert_eq!(replies, [Packet::Pubcomp(packets::ack(pid(5), Reason::PACKET_ID_NOT_FOUND))]);
+    assert_eq!(replies, [Packet::Pubcomp(packets::ack(pid(5), ReasonCode::PACKET_ID_NOT_FOUND))]);
     let b = site.connect(v311("b", true));
     assert_eq!(site.packet(b, Packet::Pubrel(ack(pid(5)))).replies, [Packet::Pubcomp(ack(pid(5)))]);
 }
@@ -381,7 +381,7 @@ fn more_under_way_than_allowed_ends_the_connection() {
         site.stored(a, &[(pid(id), Ok(()))]);
     }
     let reaction = site.publish(a, publish(11)).1;
-    assert_eq!(reaction.close.map(|c| c.0), Some(Reason::RECEIVE_MAXIMUM_EXCEEDED));
+    assert_eq!(reaction.close.map(|c| c.0), Some(ReasonCode::RECEIVE_MAXIMUM_EXCEEDED));
     assert!(!storing(&site.publish(a, publish(12)).0), "nothing more is taken from it");
 }
 
@@ -400,13 +400,13 @@ fn qos_1_beyond_the_window_is_taken_and_leaves_that_of_qos_2_alone() {
     let results: Vec<_> = (1..=30).map(|id| (pid(id), Ok(()))).collect();
     assert_eq!(site.stored(a, &results).replies.len(), 30);
     let close = site.publish(a, publish(41, ExactlyOnce)).1.close;
-    assert_eq!(close.map(|c| c.0), Some(Reason::RECEIVE_MAXIMUM_EXCEEDED));
+    assert_eq!(close.map(|c| c.0), Some(ReasonCode::RECEIVE_MAXIMUM_EXCEEDED));
 }
 
 #[test]
 fn each_end_of_an_exchange_makes_room_for_the_next_and_3_1_1_has_no_such_limit() {
     let mut site = Site::new();
-    let (a, ..) = site.try_connect(connect("a"), who("", &["no"]));
+    let (a, ..) = site.try_connect(connect("a"), client_identity("", &["no"]));
     for _ in 0..30 {
         site.send(a, message("t", AtLeastOnce, "x"));
         site.send(a, message("t", ExactlyOnce, "x"));
@@ -427,15 +427,15 @@ fn a_topic_with_too_many_levels_is_refused_and_reaches_nobody() {
     let s = site.connect(connect("s"));
     site.subscribe(s, vec![filter("#", AtLeastOnce)]);
     for qos in [AtLeastOnce, ExactlyOnce] {
-        assert_eq!(site.send(a, message(&deep, qos, "x")), Some(Reason::SUCCESS));
-        assert_eq!(site.send(a, message(&wrong, qos, "x")), Some(Reason::TOPIC_NAME_INVALID));
+        assert_eq!(site.send(a, message(&deep, qos, "x")), Some(ReasonCode::SUCCESS));
+        assert_eq!(site.send(a, message(&wrong, qos, "x")), Some(ReasonCode::TOPIC_NAME_INVALID));
         let retained = Publish { retain: true, ..message(&wrong, qos, "x") };
-        assert_eq!(site.send(a, retained), Some(Reason::TOPIC_NAME_INVALID));
+        assert_eq!(site.send(a, retained), Some(ReasonCode::TOPIC_NAME_INVALID));
     }
     // The same applies with a topic alias.
     let aliased = |topic: &str| with(message(topic, AtLeastOnce, "x"), |p| p.topic_alias = NonZeroU16::new(1));
-    assert_eq!(site.send(a, aliased(&wrong)), Some(Reason::TOPIC_NAME_INVALID));
-    assert_eq!(site.send(a, aliased("")), Some(Reason::TOPIC_NAME_INVALID));
+    assert_eq!(site.send(a, aliased(&wrong)), Some(ReasonCode::TOPIC_NAME_INVALID));
+    assert_eq!(site.send(a, aliased("")), Some(ReasonCode::TOPIC_NAME_INVALID));
     // QoS 0 has no answer; the connection stays.
     assert_eq!(site.send(a, message(&wrong, AtMostOnce, "x")), None);
     assert_eq!(site.broker.counts().dropped.not_allowed, 7);
@@ -445,10 +445,10 @@ fn a_topic_with_too_many_levels_is_refused_and_reaches_nobody() {
     let b = site.connect(v311("b", true));
     assert!(!storing(&site.publish(b, message(&wrong, AtMostOnce, "x")).0));
     for qos in [AtLeastOnce, ExactlyOnce] {
-        assert_eq!(site.send(b, message(&wrong, qos, "x")), Some(Reason::SUCCESS));
+        assert_eq!(site.send(b, message(&wrong, qos, "x")), Some(ReasonCode::SUCCESS));
     }
     // The same applies to messages from a bridge.
-    let own = Message {
+    let own = AppMessage {
         topic: wrong.as_str().into(),
         qos: AtLeastOnce,
         retain: true,
@@ -464,7 +464,7 @@ fn a_topic_with_too_many_levels_is_refused_and_reaches_nobody() {
 /// The payload is never buffered. If disconnected, the client would resend this message before all others.
 #[test]
 fn a_message_that_is_too_large_is_answered_in_its_turn_and_reaches_nobody() {
-    for (version, reason) in [(Version::V5, Reason::QUOTA_EXCEEDED), (Version::V311, Reason::SUCCESS)] {
+    for (version, reason) in [(Version::V5, ReasonCode::QUOTA_EXCEEDED), (Version::V311, ReasonCode::SUCCESS)] {
         let mut site = Site::new();
         let a = site.connect(Connect { version, ..lasting("a") });
         site.subscribe(a, vec![filter("#", AtMostOnce)]);
@@ -521,12 +521,12 @@ fn topic_aliases_of_a_client_last_as_long_as_its_connection() {
     site.bye(a);
     let (a, _) = site.resumes(lasting("a"));
     let close = site.publish(a, alias(message("", AtLeastOnce, "3"), 1)).1.close;
-    assert_eq!(close.map(|c| c.0), Some(Reason::PROTOCOL_ERROR), "§3.3.4, 3a");
+    assert_eq!(close.map(|c| c.0), Some(ReasonCode::PROTOCOL_ERROR), "§3.3.4, 3a");
     let b = site.connect(connect("b"));
     let close = site.publish(b, alias(message("t", AtLeastOnce, "3"), 5)).1.close;
-    assert_eq!(close.map(|c| c.0), Some(Reason::TOPIC_ALIAS_INVALID));
+    assert_eq!(close.map(|c| c.0), Some(ReasonCode::TOPIC_ALIAS_INVALID));
     let c = site.connect(connect("c"));
-    assert_eq!(site.publish(c, message("", AtMostOnce, "3")).1.close.map(|c| c.0), Some(Reason::PROTOCOL_ERROR));
+    assert_eq!(site.publish(c, message("", AtMostOnce, "3")).1.close.map(|c| c.0), Some(ReasonCode::PROTOCOL_ERROR));
 }
 
 #[test]
@@ -542,7 +542,7 @@ fn a_client_that_forgot_its_exchange_may_use_the_packet_id_for_qos_1() {
         site.publish(a, message("t", AtLeastOnce, "y"));
         site.publish(a, message("t", ExactlyOnce, "y")).1.close
     };
-    assert_eq!(close.map(|c| c.0), Some(Reason::PROTOCOL_ERROR), "but not while the first is being stored");
+    assert_eq!(close.map(|c| c.0), Some(ReasonCode::PROTOCOL_ERROR), "but not while the first is being stored");
 }
 
 #[test]
@@ -552,24 +552,24 @@ fn retained_messages_have_bounds_and_beyond_them_live_subscribers_get_the_messag
     let a = site.connect(connect("a"));
     let s = site.connect(connect("s"));
     site.subscribe(s, vec![filter("#", AtLeastOnce)]);
-    assert_eq!(site.send(a, retain("1", "x")), Some(Reason::SUCCESS));
-    assert_eq!(site.send(a, retain("2", "x")), Some(Reason::SUCCESS));
-    assert_eq!(site.send(a, retain("3", "x")), Some(Reason::QUOTA_EXCEEDED));
-    assert_eq!(site.send(a, Publish { qos: ExactlyOnce, ..retain("3", "x") }), Some(Reason::QUOTA_EXCEEDED));
-    assert_eq!(site.send(a, retain("1", "y")), Some(Reason::SUCCESS), "in place of another");
-    assert_eq!(site.send(a, retain("4", "")), Some(Reason::SUCCESS), "to clear needs no room");
+    assert_eq!(site.send(a, retain("1", "x")), Some(ReasonCode::SUCCESS));
+    assert_eq!(site.send(a, retain("2", "x")), Some(ReasonCode::SUCCESS));
+    assert_eq!(site.send(a, retain("3", "x")), Some(ReasonCode::QUOTA_EXCEEDED));
+    assert_eq!(site.send(a, Publish { qos: ExactlyOnce, ..retain("3", "x") }), Some(ReasonCode::QUOTA_EXCEEDED));
+    assert_eq!(site.send(a, retain("1", "y")), Some(ReasonCode::SUCCESS), "in place of another");
+    assert_eq!(site.send(a, retain("4", "")), Some(ReasonCode::SUCCESS), "to clear needs no room");
     // MQTT 3.1.1 has no reason code for this, so the message is accepted but not retained.
     let b = site.connect(v311("b", true));
-    assert_eq!(site.send(b, retain("3", "z")), Some(Reason::SUCCESS));
+    assert_eq!(site.send(b, retain("3", "z")), Some(ReasonCode::SUCCESS));
     assert_eq!(site.payloads(s), ["x", "x", "x", "y", "", "z"]);
     assert_eq!(site.broker.counts().retained, 2);
     assert_eq!(site.broker.counts().dropped.not_retained, 3);
-    assert_eq!(site.send(a, retain("2", "")), Some(Reason::SUCCESS));
-    assert_eq!(site.send(a, retain("3", "x")), Some(Reason::SUCCESS));
+    assert_eq!(site.send(a, retain("2", "")), Some(ReasonCode::SUCCESS));
+    assert_eq!(site.send(a, retain("3", "x")), Some(ReasonCode::SUCCESS));
 
     let mut site = Site::with(Limits { max_retained_bytes: 1_000, ..limits() });
     let a = site.connect(connect("a"));
-    assert_eq!(site.send(a, retain("1", &"x".repeat(500))), Some(Reason::SUCCESS));
-    assert_eq!(site.send(a, retain("2", &"x".repeat(500))), Some(Reason::QUOTA_EXCEEDED));
-    assert_eq!(site.send(a, retain("1", &"y".repeat(600))), Some(Reason::SUCCESS));
+    assert_eq!(site.send(a, retain("1", &"x".repeat(500))), Some(ReasonCode::SUCCESS));
+    assert_eq!(site.send(a, retain("2", &"x".repeat(500))), Some(ReasonCode::QUOTA_EXCEEDED));
+    assert_eq!(site.send(a, retain("1", &"y".repeat(600))), Some(ReasonCode::SUCCESS));
 }

@@ -29,38 +29,38 @@ fn a_session_that_ends_with_its_connection_makes_no_records() {
 fn each_promise_comes_with_its_record() {
     let mut site = Site::new();
     let a = site.connect(lasting("a"));
-    assert!(matches!(site.records[..], [Record::Session(_)]));
-    let records = |reaction: &Reaction| reaction.records.clone();
+    assert!(matches!(site.records[..], [BrokerRecord::Session(_)]));
+    let records = |reaction: &BrokerEffects| reaction.records.clone();
     let subscribe = Subscribe { packet_id: pid(1), subscription_id: None, filters: vec![filter("t", ExactlyOnce)] };
     let suback = site.packet(a, Packet::Subscribe(Box::new(subscribe)));
-    assert!(matches!(records(&suback)[..], [Record::Subscribed { .. }]));
+    assert!(matches!(records(&suback)[..], [BrokerRecord::Subscribed { .. }]));
     let (_, taken) = site.publish(a, message("t", AtLeastOnce, "x"));
-    assert!(matches!(records(&taken)[..], [Record::Queued { .. }]));
+    assert!(matches!(records(&taken)[..], [BrokerRecord::Queued { .. }]));
     assert!(site.stored(a, &[(pid(1), Ok(()))]).records.is_empty());
     let (_, intent) = site.publish(a, message("t", ExactlyOnce, "x"));
-    assert!(matches!(records(&intent)[..], [Record::Intent { .. }]));
+    assert!(matches!(records(&intent)[..], [BrokerRecord::Intent { .. }]));
     let pubrec = site.stored(a, &[(pid(1), Ok(()))]);
-    assert!(matches!(records(&pubrec)[..], [Record::Queued { received: Some(_), .. }]));
+    assert!(matches!(records(&pubrec)[..], [BrokerRecord::Queued { received: Some(_), .. }]));
     let pubcomp = site.packet(a, Packet::Pubrel(ack(pid(1))));
-    assert!(matches!(records(&pubcomp)[..], [Record::Released { .. }]));
-    let out = site.broker.take(site.now, a, 10_000, usize::MAX);
+    assert!(matches!(records(&pubcomp)[..], [BrokerRecord::Released { .. }]));
+    let out = site.broker.next_packets(site.now, a, 10_000, usize::MAX);
     assert_eq!(out.replies.len(), 2);
     assert!(
-        matches!(records(&out)[..], [Record::OutgoingSent { .. }]),
+        matches!(records(&out)[..], [BrokerRecord::OutgoingSent { .. }]),
         "QoS 2 does not leave before it is on disk that it waits"
     );
     let Packet::Publish(second) = &out.replies[1] else { panic!() };
     let pubrel = site.packet(a, Packet::Pubrec(ack(second.packet_id.unwrap())));
-    assert!(matches!(records(&pubrel)[..], [Record::OutgoingReceived { .. }]));
+    assert!(matches!(records(&pubrel)[..], [BrokerRecord::OutgoingReceived { .. }]));
     let done = site.packet(a, Packet::Pubcomp(ack(second.packet_id.unwrap())));
-    assert!(matches!(records(&done)[..], [Record::OutgoingDone { .. }]));
+    assert!(matches!(records(&done)[..], [BrokerRecord::OutgoingDone { .. }]));
     let (_, retained) = site.publish(a, Publish { retain: true, ..message("r", AtMostOnce, "x") });
-    assert!(matches!(records(&retained)[..], [Record::Retained { message: Some(_), .. }]));
+    assert!(matches!(records(&retained)[..], [BrokerRecord::Retained { message: Some(_), .. }]));
     let unsuback = Packet::Unsubscribe(Box::new(Unsubscribe { packet_id: pid(1), filters: vec!["t".into()] }));
-    assert!(matches!(records(&site.packet(a, unsuback))[..], [Record::Unsubscribed { .. }]));
+    assert!(matches!(records(&site.packet(a, unsuback))[..], [BrokerRecord::Unsubscribed { .. }]));
     assert!(matches!(
         records(&site.broker.closed(site.now, a))[..],
-        [Record::SessionExpiry { expires_at: Some(_), .. }]
+        [BrokerRecord::SessionExpiry { expires_at: Some(_), .. }]
     ));
 }
 
@@ -107,13 +107,13 @@ fn a_qos_2_message_keeps_its_packet_id_through_a_crash_and_is_released_not_repea
 fn ids_of_a_later_run_are_new() {
     let mut site = Site::new();
     let p = waiting(&mut site);
-    let (Published::New { name: Some(first), .. }, _) = site.publish(p, message("t", ExactlyOnce, "3")) else {
+    let (PublishOutcome::New { name: Some(first), .. }, _) = site.publish(p, message("t", ExactlyOnce, "3")) else {
         panic!()
     };
     site.restart();
     let (p, _) = site.resumes(lasting("p"));
     let other = Publish { packet_id: Some(pid(2)), ..message("t", ExactlyOnce, "4") };
-    let (Published::New { name: Some(second), .. }, _) = site.publish(p, other) else { panic!() };
+    let (PublishOutcome::New { name: Some(second), .. }, _) = site.publish(p, other) else { panic!() };
     assert_eq!(first.session, second.session);
     assert_ne!(first.number, second.number);
     site.stored(p, &[(pid(2), Ok(()))]);
@@ -127,7 +127,7 @@ fn records_of_sessions_that_are_gone_change_nothing() {
     waiting(&mut site);
     let records = site.records.clone();
     site.broker = Broker::new(limits(), 5, site.today.clone());
-    for record in records.into_iter().filter(|r| !matches!(r, Record::Session(_))) {
+    for record in records.into_iter().filter(|r| !matches!(r, BrokerRecord::Session(_))) {
         site.broker.restore(record);
     }
     assert_eq!(site.broker.counts(), Counts::default());
@@ -136,7 +136,7 @@ fn records_of_sessions_that_are_gone_change_nothing() {
 #[test]
 fn what_the_gateway_publishes_itself_is_kept_only_where_it_says_so() {
     let mut site = Site::new();
-    let own = |topic: &str, payload: &'static str| Message {
+    let own = |topic: &str, payload: &'static str| AppMessage {
         topic: topic.into(),
         qos: AtLeastOnce,
         retain: true,
@@ -162,10 +162,10 @@ fn what_the_gateway_publishes_itself_is_kept_only_where_it_says_so() {
 }
 
 /// Compacts the live state into batches of about `max_bytes`.
-fn tidied(site: &Site, max_bytes: usize) -> Vec<Vec<Record>> {
-    let (mut pieces, mut cursor) = (Vec::new(), Some(TidyCursor::default()));
+fn tidied(site: &Site, max_bytes: usize) -> Vec<Vec<BrokerRecord>> {
+    let (mut pieces, mut cursor) = (Vec::new(), Some(CompactionCursor::default()));
     while let Some(at) = cursor {
-        let (records, next) = site.broker.tidy(at, max_bytes);
+        let (records, next) = site.broker.compact(at, max_bytes);
         pieces.push(records);
         cursor = next;
     }
@@ -185,7 +185,7 @@ fn tidying_goes_in_pieces_that_give_the_same_state() {
     for max_bytes in [1, 300, 1_000, 100_000] {
         let pieces = tidied(&site, max_bytes);
         assert!(pieces.len() > 1 || max_bytes == 100_000);
-        let largest = pieces.iter().map(|p| p.iter().map(|r| store::encode(r).len()).sum::<usize>()).max();
+        let largest = pieces.iter().map(|p| p.iter().map(|r| record_codec::encode(r).len()).sum::<usize>()).max();
         assert!(largest < Some(max_bytes + 400), "{largest:?} {max_bytes}");
         // Restores both with and without the old records.
         for mut records in [site.records.clone(), Vec::new()] {
@@ -233,8 +233,8 @@ fn who_leaves_a_session_that_ends_with_its_connection_needs_no_journal() {
     connect.will.as_mut().unwrap().message.retain = true;
     let client = site.connect(connect);
     let (published, said) = site.publish(client, message("t", AtLeastOnce, "the last word"));
-    assert!(matches!(published, Published::New { .. }) && said.records.is_empty());
-    assert!(site.disconnect(client, Reason::SUCCESS, None).records.is_empty());
+    assert!(matches!(published, PublishOutcome::New { .. }) && said.records.is_empty());
+    assert!(site.disconnect(client, ReasonCode::SUCCESS, None).records.is_empty());
 }
 
 /// A clock without a battery reads 2099 for one start and is then correct. That must not expire all sessions and their
@@ -249,7 +249,7 @@ fn one_start_with_a_clock_far_ahead_ends_no_session() {
     site.send(p, message("t", AtLeastOnce, "kept"));
     site.send(p, with(message("t", AtLeastOnce, "late"), |p| p.message_expiry_s = Some(60)));
     site.pass(1_800);
-    for away_ms in [73 * 365 * 86_400_000, 0, AWAY_DOUBTED_MS + 1] {
+    for away_ms in [73 * 365 * 86_400_000, 0, PLAUSIBLE_DOWNTIME_MAX_MS + 1] {
         site.restart_after(away_ms);
         assert_eq!(site.broker.counts().sessions, 1, "{away_ms}");
     }

@@ -14,20 +14,20 @@ fn let_in(site: &Site, owner: &'static str) {
 fn client(site: &mut Site, connect: Connect, owner: &'static str) -> ConnectionId {
     #[derive(Debug)]
     struct Credential(&'static str, Arc<Today>);
-    impl Rules for Credential {
+    impl TopicPermissions for Credential {
         fn may_publish(&self, _: &str) -> bool {
             true
         }
         fn may_subscribe(&self, _: &str) -> bool {
             true
         }
-        fn is_in_force(&self) -> bool {
-            !self.1.is_shut_out(self.0)
+        fn is_current(&self) -> bool {
+            !self.1.is_blocked(self.0)
         }
     }
     let rules = Arc::new(Credential(owner, site.today.clone()));
-    let (id, connack, _) = site.try_connect(connect, Who { owner: owner.into(), rules });
-    assert_eq!(connack.reason, Reason::SUCCESS);
+    let (id, connack, _) = site.try_connect(connect, ClientIdentity { owner: owner.into(), rules });
+    assert_eq!(connack.reason, ReasonCode::SUCCESS);
     id
 }
 
@@ -57,7 +57,7 @@ fn a_will_whose_identity_was_shut_out_is_not_published_and_that_is_said() {
         site.pass(delay_s.into());
         assert_eq!(topics(&site), ["will/press"], "{delay_s} {restarts}");
         let (owner, client_id, topic) = ("thief".into(), "thief".into(), "cmd/open".into());
-        assert_eq!(site.withheld, [Withheld { owner, client_id, topic }]);
+        assert_eq!(site.withheld, [WithheldWill { owner, client_id, topic }]);
         // The will is not published later either.
         let_in(&site, "thief");
         site.restart();
@@ -144,7 +144,7 @@ fn a_qos_2_command_that_is_stored_too_late_is_no_command() {
     let l = site.connect(connect("l"));
     site.subscribe(l, vec![filter("#", AtLeastOnce)]);
     let boss = client(&mut site, lasting("boss"), "boss");
-    assert!(matches!(site.publish(boss, message("cmd/open", ExactlyOnce, "open")).0, Published::New { .. }));
+    assert!(matches!(site.publish(boss, message("cmd/open", ExactlyOnce, "open")).0, PublishOutcome::New { .. }));
     shut_out(&site, "boss");
     site.stored(boss, &[(pid(1), Ok(()))]);
     assert_eq!(site.payloads(l), [""; 0]);

@@ -7,7 +7,7 @@ const SHARED: &str = "$share/g/t";
 
 fn member(site: &mut Site, connect: Connect, qos: QoS) -> ConnectionId {
     let member = site.connect(connect);
-    assert_eq!(site.subscribe(member, vec![filter(SHARED, qos)]), [Reason(qos as u8)]);
+    assert_eq!(site.subscribe(member, vec![filter(SHARED, qos)]), [ReasonCode(qos as u8)]);
     member
 }
 
@@ -75,7 +75,7 @@ fn inherited(published: QoS, subscribed: QoS, end: impl FnOnce(&mut Site, Connec
 
 #[test]
 fn a_member_whose_session_ends_leaves_its_messages_to_the_others() {
-    let ended = |site: &mut Site, leaver| drop(site.disconnect(leaver, Reason::SUCCESS, Some(0)));
+    let ended = |site: &mut Site, leaver| drop(site.disconnect(leaver, ReasonCode::SUCCESS, Some(0)));
     assert_eq!(inherited(AtLeastOnce, AtLeastOnce, ended), ["1", "2", "3"], "SHOULD, also what was sent");
     assert_eq!(inherited(ExactlyOnce, ExactlyOnce, ended), ["2", "3"], "[MQTT-4.8.2-5]: what was sent MUST NOT");
     assert_eq!(
@@ -124,7 +124,7 @@ fn a_member_that_is_away_gives_what_it_was_not_sent_to_those_that_are_there() {
         let clean = member(&mut site, connect("clean"), qos);
         let absent = member(&mut site, lasting("absent"), qos);
         site.bye(absent);
-        site.disconnect(clean, Reason::SUCCESS, None);
+        site.disconnect(clean, ReasonCode::SUCCESS, None);
         send_all(&mut site, qos, &["1", "2", "3"]);
         assert_eq!(site.taken(leaver).len(), 1);
         let clean = member(&mut site, connect("clean"), qos);
@@ -241,7 +241,7 @@ fn a_member_that_has_lost_its_right_leaves_its_messages_to_the_others() {
     site.bye(a);
     send_all(&mut site, AtLeastOnce, &["1", "2"]);
     let b = member(&mut site, lasting("b"), AtLeastOnce);
-    let (a, ..) = site.try_connect(lasting("a"), who("", &["t"]));
+    let (a, ..) = site.try_connect(lasting("a"), client_identity("", &["t"]));
     assert!(site.payloads(a).is_empty());
     assert_eq!(site.payloads(b), ["1", "2"]);
     site.restart();

@@ -14,7 +14,7 @@ fn handling(filter: FilterOptions, retain_handling: RetainHandling) -> FilterOpt
 #[test]
 fn each_filter_gets_its_own_answer() {
     let mut site = Site::new();
-    let (a, ..) = site.try_connect(connect("a"), who("", &["test/nosubscribe"]));
+    let (a, ..) = site.try_connect(connect("a"), client_identity("", &["test/nosubscribe"]));
     let filters = vec![
         filter("x", ExactlyOnce),
         filter("test/nosubscribe", ExactlyOnce),
@@ -23,10 +23,10 @@ fn each_filter_gets_its_own_answer() {
         filter("$share/g/test/nosubscribe", AtMostOnce),
         filter("y", AtMostOnce),
     ];
-    let (no, wrong) = (Reason::NOT_AUTHORIZED, Reason::TOPIC_FILTER_INVALID);
-    assert_eq!(site.subscribe(a, filters), [Reason(2), no, wrong, wrong, no, Reason(0)]);
+    let (no, wrong) = (ReasonCode::NOT_AUTHORIZED, ReasonCode::TOPIC_FILTER_INVALID);
+    assert_eq!(site.subscribe(a, filters), [ReasonCode(2), no, wrong, wrong, no, ReasonCode(0)]);
     assert_eq!(site.broker.counts().subscriptions, 2);
-    let denied = ["test/nosubscribe", "$share/g/test/nosubscribe"].map(|f| Denied::Subscribe(f.to_owned()));
+    let denied = ["test/nosubscribe", "$share/g/test/nosubscribe"].map(|f| DeniedOperation::Subscribe(f.to_owned()));
     assert_eq!(site.denied, denied);
 }
 
@@ -35,18 +35,18 @@ fn each_filter_gets_its_own_answer() {
 fn what_is_denied_to_all_comes_through_no_wider_filter() {
     let deny_subscribe = ["test/secret".to_owned(), "devices/{device}/key".to_owned()].into();
     let mut site = Site::with(Limits { deny_subscribe, ..limits() });
-    let (a, ..) = site.try_connect(lasting("a"), who("press-7", &[]));
+    let (a, ..) = site.try_connect(lasting("a"), client_identity("press-7", &[]));
     let b = site.connect(connect("b"));
     let topics = ["test/open", "test/secret", "devices/press-7/key", "devices/press-8/key"];
     for topic in topics {
         site.send(b, retain(topic, AtLeastOnce, topic));
     }
-    assert_eq!(site.subscribe(a, vec![filter("+/#", AtLeastOnce)]), [Reason(1)]);
+    assert_eq!(site.subscribe(a, vec![filter("+/#", AtLeastOnce)]), [ReasonCode(1)]);
     let mut found = site.payloads(a);
     found.sort();
     assert_eq!(found, ["devices/press-8/key", "test/open"], "retained");
     let hidden = ["test/secret", "$share/g/test/secret", "devices/press-7/key"].map(|f| filter(f, AtLeastOnce));
-    assert_eq!(site.subscribe(a, hidden.into()), [Reason::UNSPECIFIED; 3]);
+    assert_eq!(site.subscribe(a, hidden.into()), [ReasonCode::UNSPECIFIED; 3]);
     for topic in topics {
         site.send(b, message(topic, AtMostOnce, topic));
         site.send(b, message(topic, AtLeastOnce, topic));
@@ -57,10 +57,10 @@ fn what_is_denied_to_all_comes_through_no_wider_filter() {
     for topic in topics {
         site.send(b, message(topic, AtLeastOnce, topic));
     }
-    let (a, ..) = site.try_connect(lasting("a"), who("press-7", &[]));
+    let (a, ..) = site.try_connect(lasting("a"), client_identity("press-7", &[]));
     assert_eq!(site.payloads(a), ["test/open", "devices/press-8/key"], "queued");
     // In a shared subscription, the message goes to a member that may receive it.
-    let (c, ..) = site.try_connect(connect("c"), who("press-8", &[]));
+    let (c, ..) = site.try_connect(connect("c"), client_identity("press-8", &[]));
     for member in [a, c] {
         site.subscribe(member, vec![filter("$share/g/devices/#", AtLeastOnce)]);
     }
@@ -76,10 +76,10 @@ fn after_unsubscribe_nothing_new_comes() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
     site.subscribe(a, vec![filter("1", AtLeastOnce), filter("2", AtLeastOnce), filter("$share/g/3", AtLeastOnce)]);
-    let none = Reason::NO_SUBSCRIPTION_EXISTED;
+    let none = ReasonCode::NO_SUBSCRIPTION_EXISTED;
     assert_eq!(
         site.unsubscribe(a, &["1", "3", "$share/g/3", "x", "#/x"]),
-        [Reason::SUCCESS, none, Reason::SUCCESS, none, Reason::TOPIC_FILTER_INVALID]
+        [ReasonCode::SUCCESS, none, ReasonCode::SUCCESS, none, ReasonCode::TOPIC_FILTER_INVALID]
     );
     for topic in ["1", "2", "3"] {
         site.send(a, message(topic, AtLeastOnce, topic));
@@ -171,7 +171,7 @@ fn no_local_and_retain_as_published() {
     let shared = FilterOptions { no_local: true, ..filter("$share/g/t", AtMostOnce) };
     let subscribe = Subscribe { packet_id: pid(1), subscription_id: None, filters: vec![shared] };
     let close = site.packet(a, Packet::Subscribe(Box::new(subscribe))).close;
-    assert_eq!(close.map(|c| c.0), Some(Reason::PROTOCOL_ERROR));
+    assert_eq!(close.map(|c| c.0), Some(ReasonCode::PROTOCOL_ERROR));
 }
 
 /// Paho `test_overlapping_subscriptions`, `test_subscribe_identifiers`.
@@ -340,7 +340,7 @@ fn all_retained_messages_arrive_however_many_bytes_they_are() {
         let a = site.connect(lasting("a"));
         site.subscribe(a, vec![filter("#", qos)]);
         assert_eq!(site.receive(a).len(), 100, "{qos:?}");
-        assert_eq!(site.broker.counts().dropped, counts::Dropped::default());
+        assert_eq!(site.broker.counts().dropped, counts::DropCounts::default());
     }
 }
 
@@ -361,8 +361,8 @@ fn ten_thousand_retained_messages_for_a_thousand_filters_come_in_small_turns() {
     assert_eq!(site.broker.counts().queued, 0);
     let (mut seen, mut turns) = (0, 0);
     loop {
-        let reaction = site.broker.take(site.now, a, 64 << 10, usize::MAX);
-        assert!(reaction.replies.len() <= pull::STEPS_MAX && site.broker.counts().queued <= 100);
+        let reaction = site.broker.next_packets(site.now, a, 64 << 10, usize::MAX);
+        assert!(reaction.replies.len() <= retained_delivery::STEPS_MAX && site.broker.counts().queued <= 100);
         if reaction.replies.is_empty() && !reaction.wake.contains(&a) {
             break;
         }
@@ -451,7 +451,7 @@ mod pulls {
                     self.owed.retain(|(f, _), _| f != filter);
                 }
                 Op::Take { max_bytes } => {
-                    let reaction = self.site.broker.take(self.site.now, self.a, *max_bytes, usize::MAX);
+                    let reaction = self.site.broker.next_packets(self.site.now, self.a, *max_bytes, usize::MAX);
                     for packet in self.site.shell(reaction).replies {
                         self.got(packet);
                     }
@@ -545,7 +545,7 @@ fn what_came_by_a_bridge_expires_as_its_publisher_said() {
     let (topic, payload) = ("t".into(), Bytes::from_static(b"open the valve"));
     let properties = Some(Box::new(Properties { message_expiry_s: Some(5), ..Properties::default() }));
     let message =
-        Message { topic, qos: AtLeastOnce, retain: true, payload, properties, expires_at: None, publisher: None };
+        AppMessage { topic, qos: AtLeastOnce, retain: true, payload, properties, expires_at: None, publisher: None };
     let reaction = site.broker.publish_own(site.now, Source::Bridge, message, true);
     site.shell(reaction);
     assert_eq!(site.broker.counts().retained, 1);
@@ -589,8 +589,15 @@ fn what_came_by_a_bridge_does_not_go_to_a_bridge() {
     }
     let from_bridge = |site: &mut Site, retain: bool| {
         let (topic, payload) = ("t".into(), Bytes::from_static(b"x"));
-        let message =
-            Message { topic, qos: AtLeastOnce, retain, payload, properties: None, expires_at: None, publisher: None };
+        let message = AppMessage {
+            topic,
+            qos: AtLeastOnce,
+            retain,
+            payload,
+            properties: None,
+            expires_at: None,
+            publisher: None,
+        };
         let reaction = site.broker.publish_own(site.now, Source::Bridge, message, true);
         site.shell(reaction);
     };

@@ -5,10 +5,10 @@ use std::num::NonZeroU16;
 use bytes::Bytes;
 use mqtt_protocol_core::mqtt::packet::PropertyId;
 
-use super::super::error::{Fault, fault, forbidden, malformed};
-use super::super::properties::{Block, DOES_NOT_BELONG};
-use super::super::reader::Reader;
-use super::super::{Connect, Properties, Publish, QoS, Reason, Version, Will};
+use super::super::error::{ProtocolViolation, forbidden, malformed, violation};
+use super::super::properties::{DOES_NOT_BELONG, PropertyBlock};
+use super::super::reader::PacketReader;
+use super::super::{Connect, Properties, Publish, QoS, ReasonCode, Version, Will};
 
 /// Bit masks of the connect flags byte (MQTT 5.0 §3.1.2.3).
 mod flag {
@@ -22,9 +22,9 @@ mod flag {
 }
 
 /// A protocol violation, with the protocol version to use for the CONNACK if it is already known.
-type Refusal = (Fault, Option<Version>);
+type ConnectError = (ProtocolViolation, Option<Version>);
 
-pub(super) fn connect(packet: &mut Reader<'_>) -> Result<Connect, Refusal> {
+pub(super) fn connect(packet: &mut PacketReader<'_>) -> Result<Connect, ConnectError> {
     let (version, bridge) = protocol(packet)?;
     let connect = rest(packet, version).map_err(|fault| (fault, Some(version)))?;
     Ok(Connect { bridge, ..connect })
@@ -32,9 +32,11 @@ pub(super) fn connect(packet: &mut Reader<'_>) -> Result<Connect, Refusal> {
 
 /// Reads the protocol name and level, returning the version and whether the client is a bridge (§3.1.2.1, §3.1.2.2 in
 /// both standards).
-fn protocol(packet: &mut Reader<'_>) -> Result<(Version, bool), Refusal> {
-    const UNSUPPORTED: Fault =
-        fault(Reason::UNSUPPORTED_PROTOCOL_VERSION, "only MQTT 3.1.1 and 5.0 are supported (MQTT 5.0 §3.1.2.2)");
+fn protocol(packet: &mut PacketReader<'_>) -> Result<(Version, bool), ConnectError> {
+    const UNSUPPORTED: ProtocolViolation = violation(
+        ReasonCode::UNSUPPORTED_PROTOCOL_VERSION,
+        "only MQTT 3.1.1 and 5.0 are supported (MQTT 5.0 §3.1.2.2)",
+    );
     let unknown = |fault| (fault, None);
     let name = packet.string().map_err(unknown)?;
     let level = packet.u8().map_err(unknown)?;
@@ -50,7 +52,7 @@ fn protocol(packet: &mut Reader<'_>) -> Result<(Version, bool), Refusal> {
     }
 }
 
-fn rest(packet: &mut Reader<'_>, version: Version) -> Result<Connect, Fault> {
+fn rest(packet: &mut PacketReader<'_>, version: Version) -> Result<Connect, ProtocolViolation> {
     let flags = packet.u8()?;
     check_flags(flags, version)?;
     let mut connect = Connect {
@@ -89,12 +91,12 @@ fn rest(packet: &mut Reader<'_>, version: Version) -> Result<Connect, Fault> {
     packet.end()?;
     if version == Version::V311 && connect.client_id.is_empty() && !connect.clean_start {
         let what = "an empty client identifier without clean session (3.1.1 §3.1.3.1)";
-        return Err(fault(Reason::CLIENT_ID_NOT_VALID, what));
+        return Err(violation(ReasonCode::CLIENT_ID_NOT_VALID, what));
     }
     Ok(connect)
 }
 
-fn check_flags(flags: u8, version: Version) -> Result<(), Fault> {
+fn check_flags(flags: u8, version: Version) -> Result<(), ProtocolViolation> {
     if flags & flag::RESERVED != 0 {
         return Err(malformed("the reserved connect flag is set (MQTT 5.0 §3.1.2.3, 3.1.1 §3.1.2.3)"));
     }
@@ -111,8 +113,8 @@ fn check_flags(flags: u8, version: Version) -> Result<(), Fault> {
 }
 
 /// Reads the CONNECT properties into `connect` (MQTT 5.0 §3.1.2.11).
-fn properties(packet: &mut Reader<'_>, connect: &mut Connect) -> Result<(), Fault> {
-    let mut block = Block::from(packet)?;
+fn properties(packet: &mut PacketReader<'_>, connect: &mut Connect) -> Result<(), ProtocolViolation> {
+    let mut block = PropertyBlock::from(packet)?;
     let mut authentication_data = false;
     while let Some(id) = block.next()? {
         match id {
@@ -147,11 +149,11 @@ fn properties(packet: &mut Reader<'_>, connect: &mut Connect) -> Result<(), Faul
 }
 
 /// Reads the will properties, topic and payload (MQTT 5.0 §3.1.3.2 to §3.1.3.4).
-fn will(packet: &mut Reader<'_>, flags: u8, version: Version) -> Result<Will, Fault> {
+fn will(packet: &mut PacketReader<'_>, flags: u8, version: Version) -> Result<Will, ProtocolViolation> {
     let mut delay_s = 0;
     let mut properties = None;
     if version == Version::V5 {
-        let mut block = Block::from(packet)?;
+        let mut block = PropertyBlock::from(packet)?;
         let mut found = Properties::default();
         let mut any = false;
         while let Some(id) = block.next()? {
@@ -166,7 +168,7 @@ fn will(packet: &mut Reader<'_>, flags: u8, version: Version) -> Result<Will, Fa
     }
     let topic = packet.topic_name()?;
     if topic.is_empty() {
-        return Err(fault(Reason::TOPIC_NAME_INVALID, "an empty will topic (MQTT 5.0 §4.7.3, 3.1.1 §4.7.3)"));
+        return Err(violation(ReasonCode::TOPIC_NAME_INVALID, "an empty will topic (MQTT 5.0 §4.7.3, 3.1.1 §4.7.3)"));
     }
     let message = Publish {
         dup: false,

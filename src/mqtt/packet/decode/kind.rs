@@ -2,7 +2,7 @@
 
 /// All 16 packet types, including those that a client may not send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum PacketKind {
     Reserved,
     Connect,
     Connack,
@@ -21,7 +21,7 @@ pub(super) enum Kind {
     Auth,
 }
 
-impl Kind {
+impl PacketKind {
     /// Returns the packet type for the upper four bits of a packet's first byte.
     pub(super) fn of(number: u8) -> Self {
         match number {

@@ -6,11 +6,11 @@
 
 use bytes::{Buf, BytesMut};
 
-use super::super::error::{Fault, PacketError, fault};
-use super::super::reader::Reader;
-use super::super::{Publish, QoS, Reason, Version};
-use super::kind::Kind;
-use super::{publish, refuse, remaining_length};
+use super::super::error::{PacketError, ProtocolViolation, violation};
+use super::super::reader::PacketReader;
+use super::super::{Publish, QoS, ReasonCode, Version};
+use super::kind::PacketKind;
+use super::{publish, reject, remaining_length};
 
 /// Maximum bytes before an oversized payload: the longest topic, plus the same again for properties.
 ///
@@ -36,7 +36,8 @@ impl Oversized {
     /// Starts tracking the packet at the front of `buffer`. Returns `None` if it is not a PUBLISH or its fixed header
     /// is incomplete.
     pub fn at_front(buffer: &[u8], version: Version) -> Option<Self> {
-        let (&first, lengths) = buffer.split_first().filter(|(first, _)| Kind::of(**first >> 4) == Kind::Publish)?;
+        let (&first, lengths) =
+            buffer.split_first().filter(|(first, _)| PacketKind::of(**first >> 4) == PacketKind::Publish)?;
         let (body, bytes) = remaining_length(lengths)?;
         let header = 1 + bytes;
         Some(Self { version, flags: first & 0x0F, header, total: header + body, head: None, discarded: 0 })
@@ -50,13 +51,13 @@ impl Oversized {
     /// returns it with an empty payload and its original size.
     pub fn take(coming: &mut Option<Self>, buffer: &mut BytesMut) -> Result<Option<(Publish, usize)>, PacketError> {
         let Some(packet) = coming else { return Ok(None) };
-        let Some(message) = packet.discard(buffer).map_err(|fault| packet.refuse(fault))? else { return Ok(None) };
+        let Some(message) = packet.discard(buffer).map_err(|fault| packet.reject(fault))? else { return Ok(None) };
         let total = packet.total;
         *coming = None;
         Ok(Some((message, total)))
     }
 
-    fn discard(&mut self, buffer: &mut BytesMut) -> Result<Option<Publish>, Fault> {
+    fn discard(&mut self, buffer: &mut BytesMut) -> Result<Option<Publish>, ProtocolViolation> {
         if self.head.is_none() {
             self.head = self.find_payload(buffer)?;
         }
@@ -68,19 +69,19 @@ impl Oversized {
             self.discarded += here;
             return Ok(None);
         }
-        let message = publish::publish(self.flags, &mut Reader::new(&buffer[self.header..head]), self.version)?;
+        let message = publish::publish(self.flags, &mut PacketReader::new(&buffer[self.header..head]), self.version)?;
         buffer.advance(head + left);
         Ok(Some(message))
     }
 
     /// Returns the offset of the payload, or `None` if more bytes are needed.
-    fn find_payload(&self, buffer: &[u8]) -> Result<Option<usize>, Fault> {
-        const NO_END: Fault = fault(
-            Reason::PACKET_TOO_LARGE,
+    fn find_payload(&self, buffer: &[u8]) -> Result<Option<usize>, ProtocolViolation> {
+        const NO_END: ProtocolViolation = violation(
+            ReasonCode::PACKET_TOO_LARGE,
             "the message is too large, and its topic and properties are malformed or too long (MQTT 5.0 §3.2.2.3.6)",
         );
         let here = &buffer[..buffer.len().min(self.total)];
-        let mut fields = Reader::new(&here[self.header..]);
+        let mut fields = PacketReader::new(&here[self.header..]);
         match self.skip_fields(&mut fields) {
             Ok(()) => Ok(Some(here.len() - fields.rest().len())),
             Err(_) if here.len() < self.total.min(HEAD_BYTES_MAX) => Ok(None),
@@ -88,7 +89,7 @@ impl Oversized {
         }
     }
 
-    fn skip_fields(&self, fields: &mut Reader<'_>) -> Result<(), Fault> {
+    fn skip_fields(&self, fields: &mut PacketReader<'_>) -> Result<(), ProtocolViolation> {
         fields.binary()?; // the topic
         if QoS::from_bits((self.flags >> 1) & 0x03) != Some(QoS::AtMostOnce) {
             fields.u16()?;
@@ -100,7 +101,7 @@ impl Oversized {
         Ok(())
     }
 
-    fn refuse(&self, fault: Fault) -> PacketError {
-        refuse(Some(self.version), Kind::Publish, fault)
+    fn reject(&self, fault: ProtocolViolation) -> PacketError {
+        reject(Some(self.version), PacketKind::Publish, fault)
     }
 }

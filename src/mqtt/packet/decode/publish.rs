@@ -10,16 +10,16 @@ use std::num::NonZeroU16;
 use bytes::Bytes;
 use mqtt_protocol_core::mqtt::packet::PropertyId;
 
-use super::super::error::{Fault, fault, forbidden, malformed};
-use super::super::properties::Block;
-use super::super::reader::Reader;
-use super::super::{Properties, Publish, QoS, Reason, Version};
+use super::super::error::{ProtocolViolation, forbidden, malformed, violation};
+use super::super::properties::PropertyBlock;
+use super::super::reader::PacketReader;
+use super::super::{Properties, Publish, QoS, ReasonCode, Version};
 
 const DUP: u8 = 0x08;
 const RETAIN: u8 = 0x01;
 
 /// Validates the QoS and DUP flags in the fixed header (MQTT 5.0 §3.3.1).
-pub(super) fn check_flags(flags: u8) -> Result<(), Fault> {
+pub(super) fn check_flags(flags: u8) -> Result<(), ProtocolViolation> {
     match QoS::from_bits((flags >> 1) & 0x03) {
         None => Err(malformed("QoS 3 (MQTT 5.0 §3.3.1.2, 3.1.1 §3.3.1.2)")),
         Some(QoS::AtMostOnce) if flags & DUP != 0 => {
@@ -29,7 +29,11 @@ pub(super) fn check_flags(flags: u8) -> Result<(), Fault> {
     }
 }
 
-pub(super) fn publish(flags: u8, packet: &mut Reader<'_>, version: Version) -> Result<Publish, Fault> {
+pub(super) fn publish(
+    flags: u8,
+    packet: &mut PacketReader<'_>,
+    version: Version,
+) -> Result<Publish, ProtocolViolation> {
     let qos = QoS::from_bits((flags >> 1) & 0x03).unwrap_or_default(); // `check_flags` has rejected QoS 3
     let topic = packet.topic_name()?;
     let packet_id = if qos == QoS::AtMostOnce { None } else { Some(packet.packet_id()?) };
@@ -48,11 +52,11 @@ pub(super) fn publish(flags: u8, packet: &mut Reader<'_>, version: Version) -> R
     })
 }
 
-const ALIAS_0: Fault = fault(Reason::TOPIC_ALIAS_INVALID, "topic alias 0 (MQTT 5.0 §3.3.2.3.4)");
+const ALIAS_0: ProtocolViolation = violation(ReasonCode::TOPIC_ALIAS_INVALID, "topic alias 0 (MQTT 5.0 §3.3.2.3.4)");
 
 /// Reads the PUBLISH properties, returning `None` if there are none (MQTT 5.0 §3.3.2.3).
-fn properties(packet: &mut Reader<'_>) -> Result<Option<Box<Properties>>, Fault> {
-    let mut block = Block::from(packet)?;
+fn properties(packet: &mut PacketReader<'_>) -> Result<Option<Box<Properties>>, ProtocolViolation> {
+    let mut block = PropertyBlock::from(packet)?;
     if block.is_empty() {
         return Ok(None);
     }

@@ -2,23 +2,24 @@
 
 use mqtt_protocol_core::mqtt::packet::PropertyId;
 
-use super::super::error::{Fault, fault, forbidden, malformed};
-use super::super::properties::{Block, DOES_NOT_BELONG};
-use super::super::reader::Reader;
-use super::super::{FilterOptions, QoS, Reason, RetainHandling, Subscribe, Unsubscribe, Version};
+use super::super::error::{ProtocolViolation, forbidden, malformed, violation};
+use super::super::properties::{DOES_NOT_BELONG, PropertyBlock};
+use super::super::reader::PacketReader;
+use super::super::{FilterOptions, QoS, ReasonCode, RetainHandling, Subscribe, Unsubscribe, Version};
 
 /// Maximum number of filters per packet, since 4 bytes on the wire take about 50 in memory. Clients can send more in
 /// further packets.
 pub const FILTERS_MAX: usize = 10_000;
 
-const TOO_MANY: Fault = fault(Reason::QUOTA_EXCEEDED, "more than 10,000 filters; send them in several packets");
-const EMPTY: Fault = forbidden("no topic filter (MQTT 5.0 §3.8.3, §3.10.3, 3.1.1 the same)");
+const TOO_MANY: ProtocolViolation =
+    violation(ReasonCode::QUOTA_EXCEEDED, "more than 10,000 filters; send them in several packets");
+const EMPTY: ProtocolViolation = forbidden("no topic filter (MQTT 5.0 §3.8.3, §3.10.3, 3.1.1 the same)");
 
-pub(super) fn subscribe(packet: &mut Reader<'_>, version: Version) -> Result<Subscribe, Fault> {
+pub(super) fn subscribe(packet: &mut PacketReader<'_>, version: Version) -> Result<Subscribe, ProtocolViolation> {
     let packet_id = packet.packet_id()?;
     let mut subscription_id = None;
     if version == Version::V5 {
-        let mut block = Block::from(packet)?;
+        let mut block = PropertyBlock::from(packet)?;
         while let Some(id) = block.next()? {
             match id {
                 PropertyId::SubscriptionIdentifier => match block.reader().variable()? {
@@ -42,7 +43,7 @@ pub(super) fn subscribe(packet: &mut Reader<'_>, version: Version) -> Result<Sub
 }
 
 /// Decodes the subscription options byte (MQTT 5.0 §3.8.3.1). In 3.1.1 it holds only the QoS (§3.8.3).
-fn options(filter: &str, bits: u8, version: Version) -> Result<FilterOptions, Fault> {
+fn options(filter: &str, bits: u8, version: Version) -> Result<FilterOptions, ProtocolViolation> {
     let reserved = if version == Version::V5 { 0xC0 } else { 0xFC };
     if bits & reserved != 0 {
         return Err(malformed("reserved bits in subscription options (MQTT 5.0 §3.8.3.1, 3.1.1 §3.8.3)"));
@@ -67,10 +68,10 @@ fn options(filter: &str, bits: u8, version: Version) -> Result<FilterOptions, Fa
     })
 }
 
-pub(super) fn unsubscribe(packet: &mut Reader<'_>, version: Version) -> Result<Unsubscribe, Fault> {
+pub(super) fn unsubscribe(packet: &mut PacketReader<'_>, version: Version) -> Result<Unsubscribe, ProtocolViolation> {
     let packet_id = packet.packet_id()?;
     if version == Version::V5 {
-        let mut block = Block::from(packet)?;
+        let mut block = PropertyBlock::from(packet)?;
         while let Some(id) = block.next()? {
             match id {
                 PropertyId::UserProperty => block.skip_user_property()?,

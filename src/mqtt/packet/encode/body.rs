@@ -4,8 +4,8 @@
 use mqtt_protocol_core::mqtt::packet::PropertyId;
 
 use super::super::{
-    Ack, Answers, Connack, Connect, Disconnect, FilterOptions, Packet, Properties, Publish, Reason, RetainHandling,
-    Version, Will,
+    Ack, Connack, Connect, Disconnect, FilterOptions, Packet, Properties, Publish, ReasonCode, RetainHandling,
+    SubscriptionAck, Version, Will,
 };
 use super::{Count, Sink, return_code};
 
@@ -51,7 +51,7 @@ pub(super) fn body<S: Sink>(packet: &Packet, version: Version, to: &mut S) {
             }
         }
         Packet::Disconnect(disconnect) if v5 => self::disconnect(disconnect, to),
-        Packet::Auth(Reason::SUCCESS) => {}
+        Packet::Auth(ReasonCode::SUCCESS) => {}
         Packet::Auth(reason) => to.bytes(&[reason.0, 0]),
         Packet::Disconnect(_) | Packet::Pingreq | Packet::Pingresp => {}
     }
@@ -67,7 +67,7 @@ fn block<S: Sink>(to: &mut S, properties: &dyn Fn(&mut dyn Sink)) {
 
 fn connack<S: Sink>(connack: &Connack, v5: bool, to: &mut S) {
     // Session Present must be 0 in a rejection (MQTT-3.2.2-6, in 3.1.1 MQTT-3.2.2-4).
-    to.u8(u8::from(connack.session_present && connack.reason == Reason::SUCCESS));
+    to.u8(u8::from(connack.session_present && connack.reason == ReasonCode::SUCCESS));
     to.u8(if v5 { connack.reason.0 } else { return_code(connack.reason) });
     if !v5 {
         return;
@@ -115,7 +115,7 @@ fn message_properties(properties: &Properties, to: &mut dyn Sink) {
 /// Writes an acknowledgment, omitting the reason code and properties where allowed (MQTT 5.0 §3.4.2.1, §3.4.2.2.1).
 fn ack<S: Sink>(ack: &Ack, v5: bool, to: &mut S) {
     to.u16(ack.packet_id.get());
-    if !v5 || (ack.reason == Reason::SUCCESS && ack.reason_string.is_none()) {
+    if !v5 || (ack.reason == ReasonCode::SUCCESS && ack.reason_string.is_none()) {
         return;
     }
     to.u8(ack.reason.0);
@@ -124,7 +124,7 @@ fn ack<S: Sink>(ack: &Ack, v5: bool, to: &mut S) {
     }
 }
 
-fn suback<S: Sink>(answers: &Answers, v5: bool, to: &mut S) {
+fn suback<S: Sink>(answers: &SubscriptionAck, v5: bool, to: &mut S) {
     to.u16(answers.packet_id.get());
     if v5 {
         to.u8(0); // no properties
@@ -136,7 +136,7 @@ fn suback<S: Sink>(answers: &Answers, v5: bool, to: &mut S) {
 
 fn disconnect<S: Sink>(disconnect: &Disconnect, to: &mut S) {
     let properties = disconnect.session_expiry_s.is_some() || disconnect.reason_string.is_some();
-    if disconnect.reason == Reason::SUCCESS && !properties {
+    if disconnect.reason == ReasonCode::SUCCESS && !properties {
         return;
     }
     to.u8(disconnect.reason.0);

@@ -131,7 +131,7 @@ fn filters_of_a_wrong_form_are_left_to_suback() {
 
 #[test]
 fn authentication_is_decoded_and_left_to_be_refused() {
-    assert_eq!(decode(V5, b"\xF0\x06\x19\x04\x15\0\x01m"), Ok(Packet::Auth(Reason(0x19))));
+    assert_eq!(decode(V5, b"\xF0\x06\x19\x04\x15\0\x01m"), Ok(Packet::Auth(ReasonCode(0x19))));
     let connect = connect(b"\0\x04MQTT\x05\x02\0\0\x07\x16\0\0\x15\0\x01m\0\0");
     assert_eq!(connect.authentication_method.as_deref(), Some("m"));
 }

@@ -148,7 +148,7 @@ fn ack(version: Version, codes: &'static [u8], make: fn(Ack) -> Packet) -> Boxed
     let v5 = version == Version::V5;
     (packet_id(), proptest::sample::select(codes), option::of(text()))
         .prop_map(move |(packet_id, code, text)| {
-            let reason = if v5 { Reason(code) } else { Reason::SUCCESS };
+            let reason = if v5 { ReasonCode(code) } else { ReasonCode::SUCCESS };
             make(Ack { packet_id, reason, reason_string: text.filter(|_| v5) })
         })
         .boxed()
@@ -178,7 +178,7 @@ fn disconnect(version: Version) -> impl Strategy<Value = Packet> {
     (proptest::sample::select(codes), option::of(any::<u32>()), option::of(text())).prop_map(
         move |(code, expiry, text)| {
             Packet::Disconnect(Box::new(Disconnect {
-                reason: if v5 { Reason(code) } else { Reason::SUCCESS },
+                reason: if v5 { ReasonCode(code) } else { ReasonCode::SUCCESS },
                 session_expiry_s: expiry.filter(|_| v5),
                 reason_string: text.filter(|_| v5),
             }))
@@ -231,7 +231,7 @@ pub(super) fn server_packet(version: Version) -> impl Strategy<Value = Packet> {
         (any::<bool>(), option::of(proptest::sample::select(CONNACK)), optional).prop_map(|(session, code, o)| {
             Packet::Connack(Box::new(Connack {
                 session_present: session,
-                reason: Reason(code.unwrap_or(0)),
+                reason: ReasonCode(code.unwrap_or(0)),
                 session_expiry_s: o.0,
                 receive_maximum: o.1,
                 maximum_packet_size: o.2,
@@ -241,9 +241,9 @@ pub(super) fn server_packet(version: Version) -> impl Strategy<Value = Packet> {
                 reason_string: o.6,
             }))
         });
-    let answers = |codes: &'static [u8], make: fn(Answers) -> Packet| {
+    let answers = |codes: &'static [u8], make: fn(SubscriptionAck) -> Packet| {
         (packet_id(), vec(proptest::sample::select(codes), 1..5)).prop_map(move |(packet_id, codes)| {
-            make(Answers { packet_id, reasons: codes.into_iter().map(Reason).collect() })
+            make(SubscriptionAck { packet_id, reasons: codes.into_iter().map(ReasonCode).collect() })
         })
     };
     let delivery = (publish(version), vec(1u32..=268_435_455, 0..3)).prop_map(move |(packet, ids)| match packet {
@@ -256,7 +256,7 @@ pub(super) fn server_packet(version: Version) -> impl Strategy<Value = Packet> {
         other => other,
     });
     let disconnect = (proptest::sample::select(DISCONNECT), option::of(text())).prop_map(|(code, reason_string)| {
-        Packet::Disconnect(Box::new(Disconnect { reason: Reason(code), session_expiry_s: None, reason_string }))
+        Packet::Disconnect(Box::new(Disconnect { reason: ReasonCode(code), session_expiry_s: None, reason_string }))
     });
     prop_oneof![
         connack,

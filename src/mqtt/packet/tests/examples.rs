@@ -3,7 +3,7 @@
 use super::Version::{V5, V311};
 use super::*;
 
-fn ack(reason: Reason, text: Option<&str>) -> Ack {
+fn ack(reason: ReasonCode, text: Option<&str>) -> Ack {
     Ack { packet_id: id(0x1234), reason, reason_string: text.map(str::to_owned) }
 }
 
@@ -129,17 +129,17 @@ fn a_delivery_carries_subscription_identifiers() {
 /// The shortest form (MQTT 5.0 §3.4.2.1), and nothing but the identifier in 3.1.1.
 #[test]
 fn acknowledgements() {
-    type Kind = fn(Ack) -> Packet;
-    let kinds: [Kind; 4] = [Packet::Puback, Packet::Pubrec, Packet::Pubrel, Packet::Pubcomp];
+    type AckConstructor = fn(Ack) -> Packet;
+    let kinds: [AckConstructor; 4] = [Packet::Puback, Packet::Pubrec, Packet::Pubrel, Packet::Pubcomp];
     for (first, kind) in [0x40, 0x50, 0x62, 0x70].into_iter().zip(kinds) {
-        both(V311, &[first, 2, 0x12, 0x34], &kind(ack(Reason::SUCCESS, None)));
-        both(V5, &[first, 2, 0x12, 0x34], &kind(ack(Reason::SUCCESS, None)));
-        let refusal = if first < 0x60 { Reason::QUOTA_EXCEEDED } else { Reason::PACKET_ID_NOT_FOUND };
+        both(V311, &[first, 2, 0x12, 0x34], &kind(ack(ReasonCode::SUCCESS, None)));
+        both(V5, &[first, 2, 0x12, 0x34], &kind(ack(ReasonCode::SUCCESS, None)));
+        let refusal = if first < 0x60 { ReasonCode::QUOTA_EXCEEDED } else { ReasonCode::PACKET_ID_NOT_FOUND };
         both(V5, &[first, 3, 0x12, 0x34, refusal.0], &kind(ack(refusal, None)));
         sent(V311, &kind(ack(refusal, Some("full"))), &[first, 2, 0x12, 0x34]);
         let long = [&[first, 11, 0x12, 0x34, refusal.0, 7, 0x1F, 0, 4][..], b"full"].concat();
         both(V5, &long, &kind(ack(refusal, Some("full"))));
-        both(V5, &[first, 9, 0x12, 0x34, 0, 5, 0x1F, 0, 2, b'o', b'k'], &kind(ack(Reason::SUCCESS, Some("ok"))));
+        both(V5, &[first, 9, 0x12, 0x34, 0, 5, 0x1F, 0, 2, b'o', b'k'], &kind(ack(ReasonCode::SUCCESS, Some("ok"))));
     }
 }
 
@@ -187,15 +187,15 @@ fn pings() {
 
 #[test]
 fn disconnect() {
-    let mut disconnect = Disconnect { reason: Reason::SUCCESS, session_expiry_s: None, reason_string: None };
+    let mut disconnect = Disconnect { reason: ReasonCode::SUCCESS, session_expiry_s: None, reason_string: None };
     both(V311, b"\xE0\0", &Packet::Disconnect(Box::new(disconnect.clone())));
     both(V5, b"\xE0\0", &Packet::Disconnect(Box::new(disconnect.clone())));
-    disconnect.reason = Reason::DISCONNECT_WITH_WILL;
+    disconnect.reason = ReasonCode::DISCONNECT_WITH_WILL;
     both(V5, b"\xE0\x01\x04", &Packet::Disconnect(Box::new(disconnect.clone())));
     disconnect.session_expiry_s = Some(9);
     disconnect.reason_string = Some("bye".into());
     both(V5, b"\xE0\x0D\x04\x0B\x11\0\0\0\x09\x1F\0\x03bye", &Packet::Disconnect(Box::new(disconnect.clone())));
-    disconnect.reason = Reason::SESSION_TAKEN_OVER;
+    disconnect.reason = ReasonCode::SESSION_TAKEN_OVER;
     sent(V5, &Packet::Disconnect(Box::new(disconnect)), b"\xE0\x0D\x8E\x0B\x11\0\0\0\x09\x1F\0\x03bye");
 }
 
@@ -216,8 +216,11 @@ fn connack_has_return_codes_in_3_1_1() {
         (0x8A, 5),
         (0x8C, 5),
     ] {
-        let connack =
-            Connack { session_present: true, reason_string: Some("why".into()), ..Connack::refused(Reason(reason)) };
+        let connack = Connack {
+            session_present: true,
+            reason_string: Some("why".into()),
+            ..Connack::refused(ReasonCode(reason))
+        };
         let present = u8::from(code == 0); // MQTT-3.2.2-4
         sent(V311, &Packet::Connack(Box::new(connack)), &[0x20, 2, present, code]);
     }
@@ -225,12 +228,12 @@ fn connack_has_return_codes_in_3_1_1() {
 
 #[test]
 fn connack_5_0() {
-    sent(V5, &Packet::Connack(Box::new(Connack::refused(Reason::SUCCESS))), b"\x20\x03\0\0\0");
-    let refusal = Connack { session_present: true, ..Connack::refused(Reason::NOT_AUTHORIZED) };
+    sent(V5, &Packet::Connack(Box::new(Connack::refused(ReasonCode::SUCCESS))), b"\x20\x03\0\0\0");
+    let refusal = Connack { session_present: true, ..Connack::refused(ReasonCode::NOT_AUTHORIZED) };
     sent(V5, &Packet::Connack(Box::new(refusal)), b"\x20\x03\0\x87\0"); // MQTT-3.2.2-6
     let full = Connack {
         session_present: true,
-        reason: Reason::SUCCESS,
+        reason: ReasonCode::SUCCESS,
         reason_string: Some("ok".into()),
         session_expiry_s: Some(60),
         receive_maximum: Some(20),
@@ -247,12 +250,12 @@ fn connack_5_0() {
 /// MQTT 3.1.1 §3.9.3.1, figure 3.26. In 3.1.1 every failure is 0x80, and UNSUBACK has no reason codes.
 #[test]
 fn suback_and_unsuback() {
-    let reasons = vec![Reason(0), Reason(2), Reason::TOPIC_FILTER_INVALID, Reason(1)];
-    let answers = Answers { packet_id: id(10), reasons };
+    let reasons = vec![ReasonCode(0), ReasonCode(2), ReasonCode::TOPIC_FILTER_INVALID, ReasonCode(1)];
+    let answers = SubscriptionAck { packet_id: id(10), reasons };
     sent(V311, &Packet::Suback(answers.clone()), b"\x90\x06\0\x0A\0\x02\x80\x01");
     sent(V5, &Packet::Suback(answers), b"\x90\x07\0\x0A\0\0\x02\x8F\x01");
-    let reasons = vec![Reason::SUCCESS, Reason::NO_SUBSCRIPTION_EXISTED];
-    let answers = Answers { packet_id: id(10), reasons };
+    let reasons = vec![ReasonCode::SUCCESS, ReasonCode::NO_SUBSCRIPTION_EXISTED];
+    let answers = SubscriptionAck { packet_id: id(10), reasons };
     sent(V311, &Packet::Unsuback(answers.clone()), b"\xB0\x02\0\x0A");
     sent(V5, &Packet::Unsuback(answers), b"\xB0\x05\0\x0A\0\0\x11");
 }
@@ -281,13 +284,13 @@ fn lengths_at_their_borders() {
 fn what_no_bytes_can_say_is_an_error_and_writes_nothing() {
     let long = "x".repeat(65_536);
     let mut to = BytesMut::from(&b"before"[..]);
-    let answer = Packet::Puback(ack(Reason::QUOTA_EXCEEDED, Some(&long)));
+    let answer = Packet::Puback(ack(ReasonCode::QUOTA_EXCEEDED, Some(&long)));
     assert_eq!(encode(&answer, V5, &mut to), Err(EncodeError::FieldTooLong(65_536)));
     assert_eq!(encode(&answer, V311, &mut to), Ok(()), "3.1.1 leaves it out");
     to.truncate(6);
     let publish = Packet::Publish(Box::new(Publish { topic: long.into(), ..Publish::default() }));
     assert_eq!(encode(&publish, V311, &mut to), Err(EncodeError::FieldTooLong(65_536)));
-    assert_eq!(encode(&Packet::Auth(Reason(0x18)), V311, &mut to), Err(EncodeError::NotInVersion("AUTH")));
+    assert_eq!(encode(&Packet::Auth(ReasonCode(0x18)), V311, &mut to), Err(EncodeError::NotInVersion("AUTH")));
     let payload = Bytes::from(vec![0; 268_435_455 - 2]);
     let publish = Packet::Publish(Box::new(Publish { topic: "a".into(), payload, ..Publish::default() }));
     assert_eq!(encoded_len(&publish, V311), Err(EncodeError::TooLong(268_435_456)));
@@ -299,9 +302,10 @@ fn what_no_bytes_can_say_is_an_error_and_writes_nothing() {
 fn a_refusal_says_why() {
     let error = decode(V5, b"\x32\x06\0\x01a\0\0\0").unwrap_err();
     assert_eq!(error.to_string(), format!("PUBLISH rejected with reason code 0x82: {}", error.what));
-    let (answer, version) = error.answer_packet().unwrap();
+    let (answer, version) = error.reply_packet().unwrap();
     let words = error.what.clone().into_owned();
-    let disconnect = Disconnect { reason: Reason::PROTOCOL_ERROR, session_expiry_s: None, reason_string: Some(words) };
+    let disconnect =
+        Disconnect { reason: ReasonCode::PROTOCOL_ERROR, session_expiry_s: None, reason_string: Some(words) };
     assert_eq!((answer, version), (Packet::Disconnect(Box::new(disconnect)), V5));
 }
 
@@ -313,14 +317,14 @@ fn a_client_gets_no_larger_packet_than_it_takes() {
         let mut to = BytesMut::new();
         encode_up_to(&mut packet.clone(), V5, max, &mut to).map(|()| to.to_vec())
     };
-    let refusal = Packet::Puback(ack(Reason::QUOTA_EXCEEDED, Some("full")));
+    let refusal = Packet::Puback(ack(ReasonCode::QUOTA_EXCEEDED, Some("full")));
     assert_eq!(up_to(&refusal, 13), Ok(encoded(&refusal, V5)));
     assert_eq!(up_to(&refusal, 12), Ok(vec![0x40, 3, 0x12, 0x34, 0x97]));
     assert_eq!(up_to(&refusal, 4), Err(EncodeError::TooLarge { size: 5, max: 4 }));
-    let (disconnect, _) = decode(V5, b"\x32\x06\0\x01a\0\0\0").unwrap_err().answer_packet().unwrap();
+    let (disconnect, _) = decode(V5, b"\x32\x06\0\x01a\0\0\0").unwrap_err().reply_packet().unwrap();
     assert_eq!(up_to(&disconnect, 20), Ok(vec![0xE0, 1, 0x82]));
     let connack =
-        Packet::Connack(Box::new(Connack { reason_string: Some("why".into()), ..Connack::refused(Reason(0x87)) }));
+        Packet::Connack(Box::new(Connack { reason_string: Some("why".into()), ..Connack::refused(ReasonCode(0x87)) }));
     assert_eq!(up_to(&connack, 5), Ok(vec![0x20, 3, 0, 0x87, 0]));
     let publish = Packet::Publish(Box::new(Publish { topic: "a".into(), ..Publish::default() }));
     assert_eq!(up_to(&publish, 6), Ok(vec![0x30, 4, 0, 1, b'a', 0]));

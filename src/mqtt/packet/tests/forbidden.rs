@@ -130,12 +130,12 @@ pub(super) const OTHERS: &[Row] = &[
 #[test]
 fn forbidden_packets_are_refused() {
     for (what, version, first, body, reason, words) in [STRINGS, PUBLISH, OTHERS].concat() {
-        let answer = if version == V5 { Answer::Disconnect } else { Answer::Silence };
+        let answer = if version == V5 { ErrorReply::Disconnect } else { ErrorReply::NoReply };
         refused(what, connected(version), &packet(first, body), reason, words, answer);
     }
 }
 
-fn refused(what: &str, mut decoder: Decoder, bytes: &[u8], reason: u8, words: &str, answer: Answer) {
+fn refused(what: &str, mut decoder: Decoder, bytes: &[u8], reason: u8, words: &str, answer: ErrorReply) {
     let mut buffer = BytesMut::from(bytes);
     let error = match decoder.next(&mut buffer) {
         Err(error) => error,
@@ -144,50 +144,56 @@ fn refused(what: &str, mut decoder: Decoder, bytes: &[u8], reason: u8, words: &s
     assert_eq!((error.reason.0, error.answer), (reason, answer), "{what}: {error}");
     assert!(error.what.contains(words) && error.what.contains('§'), "{what}: {error}");
     assert_eq!(&buffer[..], bytes, "{what}: an error takes nothing");
-    let told = error.answer_packet();
-    assert_eq!(told.is_some(), answer != Answer::Silence, "{what}");
+    let told = error.reply_packet();
+    assert_eq!(told.is_some(), answer != ErrorReply::NoReply, "{what}");
     if let Some((packet, version)) = told {
         assert!(encoded(&packet, version).contains(&error.reason.0) || version == V311, "{what}");
     }
 }
 
 /// A CONNECT test case: description, body, reason code, expected error text and response.
-pub(super) type Connects = (&'static str, &'static [u8], u8, &'static str, Answer);
+pub(super) type Connects = (&'static str, &'static [u8], u8, &'static str, ErrorReply);
 
-const TO_V311: Answer = Answer::Connack(V311);
-const TO_V5: Answer = Answer::Connack(V5);
+const TO_V311: ErrorReply = ErrorReply::Connack(V311);
+const TO_V5: ErrorReply = ErrorReply::Connack(V5);
 
 pub(super) const CONNECTS: &[Connects] = &[
     ("level 3", b"\0\x04MQTT\x03\x02\0\0\0\0", 0x84, "3.1.1 and 5.0", TO_V311),
     ("MQTT 3.1", b"\0\x06MQIsdp\x03\x02\0\0\0\x01c", 0x84, "3.1.1 and 5.0", TO_V311),
     ("level 6", b"\0\x04MQTT\x06\x02\0\0\0\0\0", 0x84, "3.1.1 and 5.0", TO_V5),
     ("a 5.0 bridge", b"\0\x04MQTT\x85\x02\0\0\0\0\x01c", 0x84, "3.1.1 and 5.0", TO_V5),
-    ("another name", b"\0\x04mqtt\x04\x02\0\0\0\0", 0x81, "protocol name", Answer::Silence),
-    ("another name", b"\0\x06MQIsdp\x04\x02\0\0\0\0", 0x81, "protocol name", Answer::Silence),
-    ("no name", b"\0\0\x04\x02\0\0\0\0", 0x81, "protocol name", Answer::Silence),
-    ("nothing", b"", 0x81, "beyond the end", Answer::Silence),
-    ("a name alone", b"\0\x04MQTT", 0x81, "beyond the end", Answer::Silence),
+    ("another name", b"\0\x04mqtt\x04\x02\0\0\0\0", 0x81, "protocol name", ErrorReply::NoReply),
+    ("another name", b"\0\x06MQIsdp\x04\x02\0\0\0\0", 0x81, "protocol name", ErrorReply::NoReply),
+    ("no name", b"\0\0\x04\x02\0\0\0\0", 0x81, "protocol name", ErrorReply::NoReply),
+    ("nothing", b"", 0x81, "beyond the end", ErrorReply::NoReply),
+    ("a name alone", b"\0\x04MQTT", 0x81, "beyond the end", ErrorReply::NoReply),
     ("no flags", b"\0\x04MQTT\x05", 0x81, "beyond the end", TO_V5),
-    ("no flags", b"\0\x04MQTT\x04", 0x81, "beyond the end", Answer::Silence),
-    ("the reserved flag", b"\0\x04MQTT\x04\x03\0\0\0\0", 0x81, "reserved connect flag", Answer::Silence),
+    ("no flags", b"\0\x04MQTT\x04", 0x81, "beyond the end", ErrorReply::NoReply),
+    ("the reserved flag", b"\0\x04MQTT\x04\x03\0\0\0\0", 0x81, "reserved connect flag", ErrorReply::NoReply),
     ("the reserved flag", b"\0\x04MQTT\x05\x03\0\0\0\0\0", 0x81, "reserved connect flag", TO_V5),
-    ("will QoS 3", b"\0\x04MQTT\x04\x1E\0\0\0\0\0\x01w\0\0", 0x81, "will QoS 3", Answer::Silence),
+    ("will QoS 3", b"\0\x04MQTT\x04\x1E\0\0\0\0\0\x01w\0\0", 0x81, "will QoS 3", ErrorReply::NoReply),
     ("will QoS 3", b"\0\x04MQTT\x05\x1E\0\0\0\0\0\0\0\x01w\0\0", 0x81, "will QoS 3", TO_V5),
     ("will QoS without a will", b"\0\x04MQTT\x05\x0A\0\0\0\0\0", 0x81, "without a will", TO_V5),
-    ("will retain without a will", b"\0\x04MQTT\x04\x22\0\0\0\0", 0x81, "without a will", Answer::Silence),
-    ("no will after all", b"\0\x04MQTT\x04\x06\0\0\0\0", 0x81, "beyond the end", Answer::Silence),
+    ("will retain without a will", b"\0\x04MQTT\x04\x22\0\0\0\0", 0x81, "without a will", ErrorReply::NoReply),
+    ("no will after all", b"\0\x04MQTT\x04\x06\0\0\0\0", 0x81, "beyond the end", ErrorReply::NoReply),
     ("a wildcard in a will topic", b"\0\x04MQTT\x05\x06\0\0\0\0\0\0\0\x01#\0\0", 0x90, "wildcard", TO_V5),
-    ("a wildcard in a will topic", b"\0\x04MQTT\x04\x06\0\0\0\0\0\x01+\0\0", 0x90, "wildcard", Answer::Silence),
+    ("a wildcard in a will topic", b"\0\x04MQTT\x04\x06\0\0\0\0\0\x01+\0\0", 0x90, "wildcard", ErrorReply::NoReply),
     ("an empty will topic", b"\0\x04MQTT\x05\x06\0\0\0\0\0\0\0\0\0\0", 0x90, "will topic", TO_V5),
     ("an alias in a will", b"\0\x04MQTT\x05\x06\0\0\0\0\0\x03\x23\0\x01\0\x01w\0\0", 0x81, "belong", TO_V5),
-    ("a password alone", b"\0\x04MQTT\x04\x42\0\0\0\0\0\x01p", 0x81, "without a user name", Answer::Silence),
-    ("no password after all", b"\0\x04MQTT\x04\xC2\0\0\0\0\0\x01u", 0x81, "beyond the end", Answer::Silence),
-    ("bytes behind the password", b"\0\x04MQTT\x04\xC2\0\0\0\0\0\x01u\0\0x", 0x81, "after the last", Answer::Silence),
+    ("a password alone", b"\0\x04MQTT\x04\x42\0\0\0\0\0\x01p", 0x81, "without a user name", ErrorReply::NoReply),
+    ("no password after all", b"\0\x04MQTT\x04\xC2\0\0\0\0\0\x01u", 0x81, "beyond the end", ErrorReply::NoReply),
+    (
+        "bytes behind the password",
+        b"\0\x04MQTT\x04\xC2\0\0\0\0\0\x01u\0\0x",
+        0x81,
+        "after the last",
+        ErrorReply::NoReply,
+    ),
     ("bytes behind the client id", b"\0\x04MQTT\x05\x02\0\0\0\0\0x", 0x81, "after the last", TO_V5),
     ("no client id, a session", b"\0\x04MQTT\x04\0\0\0\0\0", 0x85, "client identifier", TO_V311),
-    ("NUL in a client id", b"\0\x04MQTT\x04\x02\0\0\0\x01\0", 0x81, "U+0000", Answer::Silence),
+    ("NUL in a client id", b"\0\x04MQTT\x04\x02\0\0\0\x01\0", 0x81, "U+0000", ErrorReply::NoReply),
     ("NUL in a user name", b"\0\x04MQTT\x05\x82\0\0\0\0\0\0\x01\0", 0x81, "U+0000", TO_V5),
-    ("no UTF-8 in a user name", b"\0\x04MQTT\x04\x82\0\0\0\0\0\x01\xFF", 0x81, "UTF-8", Answer::Silence),
+    ("no UTF-8 in a user name", b"\0\x04MQTT\x04\x82\0\0\0\0\0\x01\xFF", 0x81, "UTF-8", ErrorReply::NoReply),
     ("receive maximum 0", b"\0\x04MQTT\x05\x02\0\0\x03\x21\0\0\0\0", 0x82, "receive maximum 0", TO_V5),
     ("maximum packet size 0", b"\0\x04MQTT\x05\x02\0\0\x05\x27\0\0\0\0\0\0", 0x82, "packet size 0", TO_V5),
     ("problem information 2", b"\0\x04MQTT\x05\x02\0\0\x02\x17\x02\0\0", 0x82, "neither 0 nor 1", TO_V5),
@@ -203,46 +209,46 @@ fn forbidden_connects_are_refused() {
     for (what, body, reason, words, answer) in CONNECTS {
         refused(what, Decoder::new(1 << 20), &packet(0x10, body), *reason, words, *answer);
     }
-    refused("flags of CONNECT", Decoder::new(1 << 20), &[0x11], 0x81, "flags", Answer::Silence);
+    refused("flags of CONNECT", Decoder::new(1 << 20), &[0x11], 0x81, "flags", ErrorReply::NoReply);
 }
 
 #[test]
 fn connect_comes_first_and_once() {
     for other in [&b"\xC0\0"[..], b"\x30\x03\0\x01a", b"\xF0\0", b"\xE0\0"] {
-        refused("not CONNECT", Decoder::new(1 << 20), other, 0x82, "must be CONNECT", Answer::Silence);
+        refused("not CONNECT", Decoder::new(1 << 20), other, 0x82, "must be CONNECT", ErrorReply::NoReply);
     }
     let again = packet(0x10, b"\0\x04MQTT\x04\x02\0\0\0\0");
-    refused("CONNECT again", connected(V311), &again, 0x82, "second CONNECT", Answer::Silence);
-    refused("CONNECT again", connected(V5), &again, 0x82, "second CONNECT", Answer::Disconnect);
+    refused("CONNECT again", connected(V311), &again, 0x82, "second CONNECT", ErrorReply::NoReply);
+    refused("CONNECT again", connected(V5), &again, 0x82, "second CONNECT", ErrorReply::Disconnect);
 }
 
 #[test]
 fn strangers_are_refused_by_their_first_byte() {
     for (stranger, reason) in [(&b"G"[..], 0x82), (b"\x16", 0x81), (b"\0", 0x81), (b"S", 0x82), (b"\xFF", 0x82)] {
         let error = Decoder::new(1 << 20).next(&mut BytesMut::from(stranger)).unwrap_err();
-        assert_eq!((error.reason.0, error.answer), (reason, Answer::Silence), "{error}");
+        assert_eq!((error.reason.0, error.answer), (reason, ErrorReply::NoReply), "{error}");
     }
 }
 
 #[test]
 fn too_large_is_refused_from_the_fixed_header_alone() {
-    for (version, answer) in [(V311, Answer::Silence), (V5, Answer::Disconnect)] {
+    for (version, answer) in [(V311, ErrorReply::NoReply), (V5, ErrorReply::Disconnect)] {
         let mut decoder = connected_with(version, 100);
         // 98 and a header of 2 bytes are 100; 99 are one too many.
         assert_eq!(decoder.next(&mut BytesMut::from(&[0x30, 98][..])), Ok(None));
         refused("99 bytes", decoder.clone(), &[0x30, 99], 0x95, "101 bytes, the limit is 100", answer);
         refused("all", decoder, &[0x30, 0xFF, 0xFF, 0xFF, 0x7F], 0x95, "268435460 bytes", answer);
     }
-    refused("a CONNECT", Decoder::new(100), &[0x10, 0x80, 0x01], 0x95, "131 bytes", Answer::Silence);
+    refused("a CONNECT", Decoder::new(100), &[0x10, 0x80, 0x01], 0x95, "131 bytes", ErrorReply::NoReply);
 }
 
 #[test]
 fn a_length_is_no_longer_than_four_bytes_and_in_5_0_no_longer_than_it_must() {
-    for (version, answer) in [(V311, Answer::Silence), (V5, Answer::Disconnect)] {
+    for (version, answer) in [(V311, ErrorReply::NoReply), (V5, ErrorReply::Disconnect)] {
         let endless = [0xC0, 0x80, 0x80, 0x80, 0x80];
         refused("endless", connected(version), &endless, 0x81, "more than four bytes", answer);
     }
-    refused("two bytes for 0", connected(V5), &[0xC0, 0x80, 0], 0x81, "more bytes than", Answer::Disconnect);
+    refused("two bytes for 0", connected(V5), &[0xC0, 0x80, 0], 0x81, "more bytes than", ErrorReply::Disconnect);
     let mut connect = vec![0x10, 0x8D, 0];
     connect.extend_from_slice(b"\0\x04MQTT\x05\x02\0\0\0\0\0");
     refused("two bytes for 13", Decoder::new(100), &connect, 0x81, "more bytes than", TO_V5);
@@ -257,7 +263,7 @@ fn counts_that_a_size_does_not_bound_are_bounded() {
     };
     assert!(decode(V311, &filters(decode::FILTERS_MAX)).is_ok());
     let error = decode(V311, &filters(decode::FILTERS_MAX + 1)).unwrap_err();
-    assert_eq!(error.reason, Reason::QUOTA_EXCEEDED, "{error}");
+    assert_eq!(error.reason, ReasonCode::QUOTA_EXCEEDED, "{error}");
 
     let user = |count: usize| {
         let mut body = b"\0\x01a".to_vec();
@@ -268,5 +274,5 @@ fn counts_that_a_size_does_not_bound_are_bounded() {
     };
     assert!(decode(V5, &user(properties::USER_PROPERTIES_MAX)).is_ok());
     let error = decode(V5, &user(properties::USER_PROPERTIES_MAX + 1)).unwrap_err();
-    assert_eq!(error.reason, Reason::QUOTA_EXCEEDED, "{error}");
+    assert_eq!(error.reason, ReasonCode::QUOTA_EXCEEDED, "{error}");
 }

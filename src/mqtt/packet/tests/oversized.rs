@@ -52,7 +52,7 @@ fn what_is_too_large_and_no_message_ends_the_connection() {
     for version in VERSIONS {
         let mut decoder = connected_with(version, 100);
         let error = decoder.next_or_discard(&mut BytesMut::from(&[0x82, 99][..])).unwrap_err();
-        assert_eq!((error.packet, error.reason), ("SUBSCRIBE", Reason::PACKET_TOO_LARGE));
+        assert_eq!((error.packet, error.reason), ("SUBSCRIBE", ReasonCode::PACKET_TOO_LARGE));
     }
 }
 
@@ -67,6 +67,6 @@ fn properties_that_do_not_end_end_the_connection() {
         buffer.extend_from_slice(piece);
         decoder.next_or_discard(&mut buffer).transpose()
     });
-    assert_eq!(read.unwrap().unwrap_err().reason, Reason::PACKET_TOO_LARGE);
+    assert_eq!(read.unwrap().unwrap_err().reason, ReasonCode::PACKET_TOO_LARGE);
     assert!(buffer.len() <= (128 << 10) + 4096, "{} bytes were kept", buffer.len());
 }

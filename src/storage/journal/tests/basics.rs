@@ -27,14 +27,14 @@ async fn a_tidying_leaves_what_is_alive_and_what_came_meanwhile() {
     let (journal, _) = open(dir.path(), small());
     let record = vec![b'x'; 1000];
     let mut position = Position::default();
-    while !journal.progress().borrow().tidy_due {
+    while !journal.progress().borrow().compaction_due {
         position = journal.append(&[&record]).unwrap();
         journal.written(position).await.unwrap();
         tokio::task::yield_now().await;
     }
-    assert!(journal.tidy_due().await);
-    let tidy = journal.tidy(0).unwrap();
-    assert!(journal.tidy(0).is_none(), "one at a time");
+    assert!(journal.compaction_due().await);
+    let tidy = journal.compact(0).unwrap();
+    assert!(journal.compact(0).is_none(), "one at a time");
     tidy.append(&[b"alive 1"]).unwrap();
     journal.append(&[b"meanwhile"]).unwrap();
     tidy.append(&[b"alive 2"]).unwrap();
@@ -43,7 +43,7 @@ async fn a_tidying_leaves_what_is_alive_and_what_came_meanwhile() {
     journal.durable(finished).await.unwrap();
     let on_disk: u64 = std::fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().metadata().unwrap().len()).sum();
     assert!(on_disk < 400, "{on_disk}");
-    assert!(journal.tidy(0).is_none());
+    assert!(journal.compact(0).is_none());
     journal.close().await;
     let (_, records) = open(dir.path(), small());
     assert_eq!(records, [&b"alive 1"[..], b"meanwhile", b"alive 2"]);
@@ -75,7 +75,7 @@ async fn what_nobody_waits_for_is_synced_within_seconds() {
 async fn an_idle_journal_sleeps_also_while_somebody_tidies_slowly() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
-    let looks = |journal: &Journal| journal.0.shared.lock().looks;
+    let looks = |journal: &Journal| journal.0.shared.lock().polls;
     let position = journal.append(&[b"record"]).unwrap();
     journal.durable(position).await.unwrap();
     tokio::time::sleep(Duration::from_millis(1300)).await; // a note is written after a second
@@ -86,8 +86,8 @@ async fn an_idle_journal_sleeps_also_while_somebody_tidies_slowly() {
     faults::refuse(dir.path(), 0, 1);
     let position = journal.append(&[b"record"]).unwrap();
     assert!(journal.durable(position).await.is_err());
-    assert!(journal.tidy_due().await);
-    let tidy = journal.tidy(0).unwrap();
+    assert!(journal.compaction_due().await);
+    let tidy = journal.compact(0).unwrap();
     let position = tidy.append(&[b"record"]).unwrap();
     tokio::time::sleep(Duration::from_millis(300)).await;
     let before = looks(&journal);
@@ -112,7 +112,7 @@ async fn waiting_can_be_given_up_and_taken_up_again() {
 async fn its_numbers_are_in_the_metrics() {
     let dir = tempfile::tempdir().unwrap();
     let metrics = Metrics::default();
-    let journal = Journal::open(dir.path(), small(), Meters::new(&metrics).of("mqtt"), |_| {}).unwrap();
+    let journal = Journal::open(dir.path(), small(), JournalMetricsFamily::new(&metrics).of("mqtt"), |_| {}).unwrap();
     let position = journal.append(&[[7; 100]]).unwrap();
     journal.durable(position).await.unwrap();
     journal.close().await;

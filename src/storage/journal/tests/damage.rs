@@ -5,7 +5,7 @@ use std::fs;
 use proptest::prelude::*;
 
 use super::*;
-use crate::journal::frame::{self, End, HEADER_LEN, Header};
+use crate::journal::frame::{self, HEADER_LEN, Header, SegmentEnd};
 use crate::journal::segment;
 
 #[derive(Clone, Debug)]
@@ -53,7 +53,7 @@ async fn fill(dir: &Path) -> Vec<(u64, Vec<u32>)> {
     let (numbers, _) = segment::list(dir).unwrap();
     let held = numbers.into_iter().map(|number| {
         let bytes = fs::read(dir.join(segment::name(number))).unwrap();
-        let found = frame::scan(&bytes, &Header::decode(&bytes).unwrap(), End::File);
+        let found = frame::scan(&bytes, &Header::decode(&bytes).unwrap(), SegmentEnd::File);
         (number, found.records.iter().map(|r| number_of(&bytes[r.clone()]).unwrap()).collect())
     });
     let held: Vec<(u64, Vec<u32>)> = held.collect();
@@ -109,11 +109,11 @@ proptest! {
             prop_assert!(lost.iter().all(|n| of_it.contains(n)), "{lost:?} of {held:?}");
             // The changed byte is in either a marker or a single record.
             prop_assert!(!one_byte || lost.len() <= 1, "{lost:?}");
-            prop_assert!(lost.is_empty() || journal.progress().borrow().tidy_due || journal.tidy_due().await);
+            prop_assert!(lost.is_empty() || journal.progress().borrow().compaction_due || journal.compaction_due().await);
 
             // Compaction rewrites the remaining records. The damaged file is kept for inspection and not reported
             // again.
-            if let Some(tidy) = journal.tidy(0) {
+            if let Some(tidy) = journal.compact(0) {
                 for n in &found {
                     tidy.append(&[record(*n)]).unwrap();
                 }
@@ -147,8 +147,8 @@ async fn damaged_segments_are_set_aside_and_bounded() {
         fs::write(&path, bytes).unwrap();
 
         let (journal, _) = open(dir.path(), roomy());
-        assert!(journal.tidy_due().await);
-        let tidy = journal.tidy(0).unwrap();
+        assert!(journal.compaction_due().await);
+        let tidy = journal.compact(0).unwrap();
         journal.durable(tidy.finish().unwrap()).await.unwrap();
         journal.close().await;
     }

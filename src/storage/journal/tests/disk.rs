@@ -42,9 +42,9 @@ async fn recover(journal: &Journal, alive: &[Vec<u8>]) -> Duration {
     let start = Instant::now();
     loop {
         assert!(start.elapsed() < Duration::from_secs(10), "it does not recover: {:?}", journal.progress().borrow());
-        let due = tokio::time::timeout(Duration::from_secs(10), journal.tidy_due()).await;
+        let due = tokio::time::timeout(Duration::from_secs(10), journal.compaction_due()).await;
         assert_eq!(due, Ok(true));
-        let Some(tidy) = journal.tidy(0) else { continue };
+        let Some(tidy) = journal.compact(0) else { continue };
         if alive.iter().any(|r| tidy.append(&[r]).is_err()) {
             continue;
         }
@@ -164,7 +164,9 @@ async fn more_than_the_disk_share_is_refused_until_everything_alive_is_written_a
             Err(e) => break e,
         }
     };
-    assert!(matches!(&error, AppendError::OverShare { .. }) && error.to_string().contains("a third of its maximum size"));
+    assert!(
+        matches!(&error, AppendError::DiskLimit { .. }) && error.to_string().contains("a third of its maximum size")
+    );
     let last = journal.durable_now();
     recover(&journal, std::slice::from_ref(&record)).await;
     assert!(journal.durable_now() > last);
@@ -197,7 +199,7 @@ async fn the_queue_is_bounded_and_a_record_too() {
     drop(state);
     let (_, error) = filling.unwrap().join().unwrap();
     // The queue limit is hit first, unless the disk keeps up.
-    assert!(matches!(&error, AppendError::Full { .. } | AppendError::OverShare { .. }), "{error}");
+    assert!(matches!(&error, AppendError::Full { .. } | AppendError::DiskLimit { .. }), "{error}");
     recover(&journal, &[b"alive".to_vec()]).await;
     journal.close().await;
 }
@@ -207,7 +209,7 @@ async fn a_tidying_that_was_overtaken_by_a_failure_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
     journal.0.shared.lock().damaged = true; // makes compaction due
-    let tidy = journal.tidy(0).unwrap();
+    let tidy = journal.compact(0).unwrap();
     faults::refuse(dir.path(), 0, 1);
     let position = tidy.append(&[b"piece"]).unwrap();
     assert!(journal.durable(position).await.is_err());
@@ -226,26 +228,26 @@ async fn who_waits_for_room_leaves_some_of_the_share_to_who_cannot() {
     let (journal, _) = open(dir.path(), small());
     let record = vec![1; 1000];
     let mut taken = 0;
-    while journal.has_room() {
+    while journal.has_capacity() {
         let position = journal.append(&[&record]).unwrap();
         journal.durable(position).await.unwrap();
         taken += 1;
     }
-    assert!(tokio::time::timeout(Duration::from_millis(50), journal.room()).await.is_err());
-    assert!(journal.progress().borrow().tidy_due, "a tidying makes room again");
+    assert!(tokio::time::timeout(Duration::from_millis(50), journal.wait_for_capacity()).await.is_err());
+    assert!(journal.progress().borrow().compaction_due, "a tidying makes room again");
     for _ in 0..taken / 4 {
         journal.append(&[&record]).unwrap();
     }
     // A compaction reserves its bytes when it starts.
-    let expected = journal.share() * 9 / 10;
-    let tidy = journal.tidy(expected).unwrap();
-    assert!(!journal.has_room());
-    tidy.room().await;
+    let expected = journal.disk_limit() * 9 / 10;
+    let tidy = journal.compact(expected).unwrap();
+    assert!(!journal.has_capacity());
+    tidy.wait_for_capacity().await;
     tidy.append(&[&record]).unwrap();
     let finished = tidy.finish().unwrap();
-    let ((), done) = tokio::join!(journal.room(), journal.durable(finished));
+    let ((), done) = tokio::join!(journal.wait_for_capacity(), journal.durable(finished));
     done.unwrap();
-    assert!(journal.has_room() && journal.trouble().is_none());
+    assert!(journal.has_capacity() && journal.failure().is_none());
 }
 
 /// Mirrors the broker's usage: live data fills half of the share, writers wait for capacity, and compaction runs
@@ -254,7 +256,7 @@ async fn who_waits_for_room_leaves_some_of_the_share_to_who_cannot() {
 async fn under_back_pressure_no_append_is_ever_refused() {
     let dir = tempfile::tempdir().unwrap();
     let (journal, _) = open(dir.path(), small());
-    let alive = (journal.share() / 2 / 1016) as usize;
+    let alive = (journal.disk_limit() / 2 / 1016) as usize;
     let state = Arc::new(Mutex::new(vec![vec![0; 1000]; alive]));
     let set = |journal: &Journal, state: &Mutex<Vec<Vec<u8>>>, key: usize, n: u8| {
         let mut state = state.lock().unwrap();
@@ -263,14 +265,14 @@ async fn under_back_pressure_no_append_is_ever_refused() {
     };
     let tidier = async {
         loop {
-            journal.tidy_due().await;
-            let Some(tidy) = journal.tidy((alive * 1016) as u64) else { continue };
+            journal.compaction_due().await;
+            let Some(tidy) = journal.compact((alive * 1016) as u64) else { continue };
             for key in 0..alive {
                 {
                     let state = state.lock().unwrap();
                     tidy.append(&[&state[key]]).unwrap();
                 }
-                tidy.room().await;
+                tidy.wait_for_capacity().await;
                 tokio::task::yield_now().await;
             }
             journal.durable(tidy.finish().unwrap()).await.unwrap();
@@ -280,7 +282,7 @@ async fn under_back_pressure_no_append_is_ever_refused() {
         let (journal, state) = (journal.clone(), state.clone());
         async move {
             for n in 0..500_usize {
-                journal.room().await;
+                journal.wait_for_capacity().await;
                 let position = set(&journal, &state, (writer * 31 + n * 7) % alive, n as u8).unwrap();
                 if n % 16 == 0 {
                     journal.durable(position).await.unwrap();
@@ -292,8 +294,8 @@ async fn under_back_pressure_no_append_is_ever_refused() {
         () = tidier => {}
         _ = futures_util::future::join_all(writers) => {}
     }
-    assert_eq!(journal.0.shared.meter.errors.get(), 0);
-    assert!(journal.0.shared.meter.tidyings.get() > 10, "{:?}", journal.0.shared.meter.tidyings);
+    assert_eq!(journal.0.shared.metrics.errors.get(), 0);
+    assert!(journal.0.shared.metrics.compactions.get() > 10, "{:?}", journal.0.shared.metrics.compactions);
 }
 
 #[tokio::test]
@@ -303,9 +305,9 @@ async fn trouble_lasts_until_everything_alive_is_written_anew() {
     faults::refuse(dir.path(), 0, 1);
     let position = journal.append(&[b"bad"]).unwrap();
     assert!(journal.durable(position).await.is_err());
-    assert!(journal.trouble().is_some_and(|reason| reason.contains("refuses this")));
-    assert_eq!(journal.0.shared.meter.failing.get(), 1);
-    assert!(journal.has_room(), "nobody waits for it: the append says why");
+    assert!(journal.failure().is_some_and(|reason| reason.contains("refuses this")));
+    assert_eq!(journal.0.shared.metrics.failing.get(), 1);
+    assert!(journal.has_capacity(), "nobody waits for it: the append says why");
     recover(&journal, &[b"alive".to_vec()]).await;
-    assert_eq!((journal.trouble(), journal.0.shared.meter.failing.get()), (None, 0));
+    assert_eq!((journal.failure(), journal.0.shared.metrics.failing.get()), (None, 0));
 }

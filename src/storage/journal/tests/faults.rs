@@ -7,7 +7,7 @@ use std::sync::{LazyLock, Mutex};
 
 /// A disk operation of the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Call {
+pub enum FileOperation {
     Write,
     Sync,
 }
@@ -36,7 +36,7 @@ pub fn synced_len(path: &Path) -> u32 {
     DISK.lock().unwrap().synced.get(path).copied().unwrap_or(0)
 }
 
-pub fn check(path: &Path, call: Call) -> io::Result<()> {
+pub fn check(path: &Path, call: FileOperation) -> io::Result<()> {
     let mut disk = DISK.lock().unwrap();
     let Some((good, bad)) = disk.refuse.get_mut(path.parent().unwrap()) else { return Ok(()) };
     if *good > 0 {

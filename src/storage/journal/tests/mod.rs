@@ -10,8 +10,8 @@ mod damage;
 mod disk;
 mod model;
 
-fn meter() -> Meter {
-    Meters::new(&Metrics::default()).of("test")
+fn meter() -> JournalMetrics {
+    JournalMetricsFamily::new(&Metrics::default()).of("test")
 }
 
 fn small() -> Settings {

@@ -19,12 +19,12 @@ type Change = (u8, Option<u32>);
 type Alive = BTreeMap<u8, u32>;
 
 /// A fraction in units of 1/65,536.
-type Part = u16;
+type Fraction = u16;
 
 /// The largest fraction, treated as the whole.
-const ALL: Part = Part::MAX;
+const ALL: Fraction = Fraction::MAX;
 
-fn part_of(part: Part, whole: usize) -> usize {
+fn part_of(part: Fraction, whole: usize) -> usize {
     whole * usize::from(part) / 65_536
 }
 
@@ -38,7 +38,7 @@ enum Step {
     /// Closes and reopens the journal.
     Restart,
     /// A kill -9 and power failure that leaves this fraction of the unsynced data, optionally with one corrupt byte.
-    Kill(Part, Option<(Part, u8)>),
+    Kill(Fraction, Option<(Fraction, u8)>),
     /// The number of disk calls that succeed, and the number that then fail.
     Refuse(u32, u32),
 }
@@ -46,14 +46,14 @@ enum Step {
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let changes = || prop::collection::vec((0..KEYS, prop::bool::weighted(0.8)), 1..5);
     let size = prop_oneof![8 => 1..50usize, 1 => 10_000..30_000usize];
-    let flip = prop::option::of((any::<Part>(), 1..=255u8));
+    let flip = prop::option::of((any::<Fraction>(), 1..=255u8));
     let step = prop_oneof![
         10 => (changes(), size).prop_map(|(c, s)| Step::Append(c, s)),
         4 => Just(Step::Durable),
         3 => Just(Step::Written),
         3 => (changes(), prop::bool::weighted(0.8)).prop_map(|(c, f)| Step::Tidy(c, f)),
         1 => Just(Step::Restart),
-        3 => (any::<Part>(), flip).prop_map(|(i, f)| Step::Kill(i, f)),
+        3 => (any::<Fraction>(), flip).prop_map(|(i, f)| Step::Kill(i, f)),
         1 => Just(Step::Kill(ALL, None)),
         1 => (0..6u32, 1..4u32).prop_map(|(g, b)| Step::Refuse(g, b)),
     ];
@@ -85,7 +85,7 @@ fn fold(changes: &[Change]) -> Alive {
     alive
 }
 
-struct Run {
+struct ModelRun {
     dir: PathBuf,
     settings: Settings,
     journal: Journal,
@@ -101,7 +101,7 @@ struct Run {
     torn_header: bool,
 }
 
-impl Run {
+impl ModelRun {
     fn append(&mut self, changes: &[(u8, bool)], size: usize) {
         let mut records = Vec::new();
         for (key, set) in changes {
@@ -126,7 +126,7 @@ impl Run {
     /// Attempts one compaction. Returns `true` if all live records are durable in new segments.
     async fn tidy(&mut self, meanwhile: &[(u8, bool)], finish: bool) -> bool {
         self.journal.0.shared.lock().damaged = true; // forces a compaction to be due
-        let Some(tidy) = self.journal.tidy(0) else { return false };
+        let Some(tidy) = self.journal.compact(0) else { return false };
         for key in 0..KEYS {
             if let Some(value) = fold(&self.changes).get(&key)
                 && tidy.append(&[record(key, Some(*value), 9)]).is_err()
@@ -150,7 +150,7 @@ impl Run {
     }
 
     /// Stops the writer thread as a crash would, and discards unsynced data.
-    async fn kill(&mut self, cut: Part, flip: Option<(Part, u8)>) {
+    async fn kill(&mut self, cut: Fraction, flip: Option<(Fraction, u8)>) {
         {
             let mut state = self.journal.0.shared.lock();
             state.killed = true;
@@ -257,7 +257,7 @@ fn play(steps: &[Step], settings: Settings) -> Result<(), TestCaseError> {
     runtime.block_on(async {
         let (journal, _) = open(dir.path(), settings.clone());
         let (dir, last) = (dir.path().to_owned(), (Position::default(), 0));
-        let mut run = Run {
+        let mut run = ModelRun {
             dir,
             settings,
             journal,

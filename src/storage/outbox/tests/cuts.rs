@@ -31,13 +31,13 @@ const CUTS_OF_ONE: u64 = 500;
 
 /// The child's actions, each with the length of the disk's write log after an acknowledgment or before a confirmation.
 #[derive(Default)]
-struct Account {
+struct AckHistory {
     /// Write log length, sequence number and event number.
     acknowledged: Vec<(u64, Seq, u64)>,
     confirmed: Vec<(u64, Seq)>,
 }
 
-impl Account {
+impl AckHistory {
     fn read(path: &Path) -> Self {
         let mut account = Self::default();
         for line in fs::read_to_string(path).unwrap().lines() {
@@ -70,7 +70,7 @@ fn settings(dir: &Path, seed: u64) -> EdgeConfig {
 async fn child() {
     let Ok(text) = std::env::var(CHILD) else { return };
     let [dir, seed, without] = text.split(' ').collect::<Vec<_>>()[..] else { panic!("{text}") };
-    faults::leave_out(without);
+    faults::skip_syncs(without);
     let (dir, seed) = (Path::new(dir), seed.parse().unwrap());
     let (config, numbers) = (settings(&dir.join("fs"), seed), AtomicU64::new(1));
     let logged = || fs::metadata(dir.join("log")).unwrap().len();
@@ -151,7 +151,7 @@ impl Drop for Daemon {
 /// A disk and the log of all writes to it.
 struct Recording {
     dir: Mount,
-    account: Account,
+    account: AckHistory,
     log: Vec<Entry>,
     seed: u64,
 }
@@ -209,7 +209,7 @@ fn record(seed: u64, without: &str) -> Option<Recording> {
     drop(daemon);
     let log = entries(&mut File::open(path.join("log")).unwrap());
     assert!(log.iter().filter(|entry| entry.is_flush).count() > 100, "the disk was not asked to flush");
-    Some(Recording { account: Account::read(&path.join("account")), log, dir, seed })
+    Some(Recording { account: AckHistory::read(&path.join("account")), log, dir, seed })
 }
 
 fn run(program: &str, options: &[&str], paths: &[&Path]) {

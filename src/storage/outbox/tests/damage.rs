@@ -39,7 +39,7 @@ async fn with_ledger((dir, config): (tempfile::TempDir, EdgeConfig)) -> (tempfil
     let outbox = open(&config);
     let reader = outbox.reader("a").unwrap();
     for seq in [3, 40, 41, 250] {
-        reader.give_up(seq, Reason::Full).unwrap();
+        reader.discard(seq, LossReason::Full).unwrap();
     }
     outbox.close().await;
     (dir, config)
@@ -56,7 +56,7 @@ async fn check(config: &EdgeConfig, what: &str) -> u64 {
     for (seq, found) in &read {
         assert_eq!(*found, data(*seq), "{what}");
     }
-    let ledger = || notes::read_ledger(&config.node.data_dir.join("outbox/a"), first).0;
+    let ledger = || metadata::read_loss_log(&config.node.data_dir.join("outbox/a"), first).0;
     let lost = || ledger().losses().iter().map(|loss| loss.events).sum::<u64>();
     let lost_first = lost();
     assert_eq!(read.len() as u64 + lost_first, first - 1, "{what}: {:?}", ledger());
@@ -221,7 +221,7 @@ async fn a_store_that_is_damaged_while_it_is_read_is_passed_over_and_entered() {
     assert!(reader.read(200, 300_000).await.is_err(), "its index says there is something");
     outbox.writer("a").unwrap().append(vec![ours("after")]).await.unwrap();
     assert_eq!(reader.read(200, 100).await.unwrap()[0].seq, EVENTS + 1, "the index is made again");
-    let (ledger, _) = notes::read_ledger(&config.node.data_dir.join("outbox/a"), EVENTS);
+    let (ledger, _) = metadata::read_loss_log(&config.node.data_dir.join("outbox/a"), EVENTS);
     assert_eq!(ledger.losses()[0].gap(), (200, EVENTS));
     // Earlier events stay unconfirmed, and the cursor skips the gap when it gets there.
     reader.confirm(199);
@@ -233,17 +233,17 @@ async fn a_store_that_is_damaged_while_it_is_read_is_passed_over_and_entered() {
 async fn what_lies_around_an_unreadable_page_is_read_and_the_rest_is_named() {
     for clean in [true, false] {
         let (_dir, config) = stopped(clean).await;
-        let db = fs::metadata(stores(&config, "a")[0].join(scan::FILE)).unwrap();
-        faults::spoil(db.ino(), 5 * 4096);
-        let outbox = Stopped::open(&config.node.data_dir, Codec::default()).unwrap().unwrap();
+        let db = fs::metadata(stores(&config, "a")[0].join(block_index::FILE)).unwrap();
+        faults::make_unreadable(db.ino(), 5 * 4096);
+        let outbox = OfflineOutbox::open(&config.node.data_dir, Codec::default()).unwrap().unwrap();
         let mut read = Vec::new();
-        let note = |stored: &Stored| {
+        let note = |stored: &StoredEvent| {
             read.push(stored.seq);
             ControlFlow::Continue(())
         };
-        let damaged = outbox.read("a", 1, Which::Waiting, note).unwrap();
+        let damaged = outbox.read("a", 1, EventSelection::Waiting, note).unwrap();
         let verified = outbox.verify("a").unwrap();
-        faults::spoil(0, 0);
+        faults::make_unreadable(0, 0);
         assert_eq!((&verified.damaged, verified.events), (&damaged, read.len() as u64), "clean {clean}");
         assert!((EVENTS - 40..EVENTS).contains(&verified.events), "{verified:?}");
         read.extend(damaged.iter().flat_map(|damage| damage.gap.0..=damage.gap.1));
@@ -258,8 +258,8 @@ async fn what_lies_around_an_unreadable_page_is_read_and_the_rest_is_named() {
 async fn sled_itself_would_destroy_what_follows_a_flipped_byte() {
     let (_dir, config) = stopped(true).await;
     let store = stores(&config, "a")[0].clone();
-    let tag = notes::Identity::open(&config.node.data_dir.join(DIR)).unwrap().tag("a");
-    let count = || scan::Index::build(&store, tag).unwrap().heads().count() as u64;
+    let tag = metadata::Identity::open(&config.node.data_dir.join(DIR)).unwrap().tag("a");
+    let count = || block_index::BlockIndex::build(&store, tag).unwrap().heads().count() as u64;
     assert_eq!(count(), EVENTS);
     let file = OpenOptions::new().read(true).write(true).open(store.join("db")).unwrap();
     let at = file.metadata().unwrap().len() / 3;

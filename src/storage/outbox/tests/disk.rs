@@ -74,7 +74,7 @@ fn batch() -> Vec<Event> {
     (0..100).map(|_| ours(vec![7; 1000])).collect()
 }
 
-async fn append_until_refused(writer: &Writer) -> (Seq, AppendError) {
+async fn append_until_refused(writer: &OutboxWriter) -> (Seq, AppendError) {
     let mut last = 0;
     for _ in 0..10_000 {
         match writer.append(batch()).await {
@@ -85,7 +85,7 @@ async fn append_until_refused(writer: &Writer) -> (Seq, AppendError) {
     panic!("the disk never became full");
 }
 
-async fn append_until_taken(writer: &Writer, within: Duration, events: impl Fn() -> Vec<Event>) -> Durable {
+async fn append_until_taken(writer: &OutboxWriter, within: Duration, events: impl Fn() -> Vec<Event>) -> AppendReceipt {
     let start = Instant::now();
     loop {
         match writer.append(events()).await {
@@ -115,7 +115,7 @@ async fn a_disk_that_others_filled_loses_nothing_and_the_lane_comes_back_by_itse
     let Some((mount, mut config)) = small_disk(32 << 20) else { return };
     config.outbox.max_bytes = 1 << 30;
     let outbox = Outbox::open(&config, &Clock::system(), &Metrics::default()).unwrap();
-    outbox.0.ground.budget.forget_watermark();
+    outbox.0.context.budget.clear_watermark();
     let (writer, mut reader) = (outbox.writer("a").unwrap(), outbox.reader("a").unwrap());
     let hog = mount.path().join("hog");
     fs::write(&hog, vec![1; 20 << 20]).unwrap();
@@ -156,7 +156,7 @@ async fn a_small_disk_is_filled_and_drained_again_and_again_and_nothing_is_lost(
     for round in 0..setting("TIDEGATE_TEST_FULL_ROUNDS").unwrap_or(6) {
         // Odd rounds disable the free-space watermark, so the disk itself rejects writes.
         if round % 2 == 1 {
-            outbox.0.ground.budget.forget_watermark();
+            outbox.0.context.budget.clear_watermark();
         }
         let (writer, mut reader) = (outbox.writer("a").unwrap(), outbox.reader("a").unwrap());
         let (last, error) = append_until_refused(&writer).await;
@@ -215,7 +215,7 @@ async fn old_events_stay_where_giving_them_up_makes_no_room() {
     let snapshot = mount.path().join("snapshot");
     fs::create_dir(&snapshot).unwrap();
     for store in stores(&config, "a") {
-        fs::hard_link(store.join(scan::FILE), snapshot.join(store.file_name().unwrap())).unwrap();
+        fs::hard_link(store.join(block_index::FILE), snapshot.join(store.file_name().unwrap())).unwrap();
     }
     config.lanes[0].on_full = OnFull::DropOldest;
     outbox.set_policies(&config.lanes);
@@ -238,7 +238,7 @@ async fn a_lane_that_gave_up_old_events_in_vain_once_takes_new_ones_a_moment_lat
     let writer = outbox.writer("a").unwrap();
     append_until_refused(&writer).await;
     let oldest = stores(&config, "a").remove(0);
-    fs::hard_link(oldest.join(scan::FILE), mount.path().join("written")).unwrap();
+    fs::hard_link(oldest.join(block_index::FILE), mount.path().join("written")).unwrap();
     config.lanes[0].on_full = OnFull::DropOldest;
     outbox.set_policies(&config.lanes);
     append_until_taken(&writer, Duration::from_secs(20), || (0..500).map(|_| ours(vec![7; 1000])).collect()).await;
@@ -290,7 +290,7 @@ async fn a_refused_sync_is_never_acknowledged_and_its_store_never_written_again(
         assert_eq!(writer.append(vec![ours(format!("good {i}"))]).await.unwrap().first, i);
     }
     let store = stores(&config, "a").remove(0);
-    let db = store.join(scan::FILE);
+    let db = store.join(block_index::FILE);
     REFUSED_INODE.store(fs::metadata(&db).unwrap().ino(), Ordering::Release);
     let error = writer.append(vec![ours("bad")]).await.unwrap_err();
     assert!(matches!(&error, AppendError::Disk { .. }), "{error}");

@@ -39,7 +39,7 @@ async fn live(config: &EdgeConfig) -> Vec<(Seq, u64)> {
     // The broker can reject only events that were sent to it.
     let refused = acknowledged.iter().position(|(seq, _)| *seq == 25);
     if let Some(refused) = refused
-        && reader.give_up(25, Reason::DeadLetter).is_ok()
+        && reader.discard(25, LossReason::DeadLetter).is_ok()
     {
         acknowledged.remove(refused);
     }
@@ -80,7 +80,7 @@ async fn child() {
             let last = acknowledged.iter().map(|(seq, _)| *seq).max().unwrap_or(0);
             assert!(next > last, "{what}: sequence {next} is used again");
             let lost = outbox.status().remove(0).lost;
-            let damaged = lost.iter().find(|(reason, _)| *reason == Reason::Damaged);
+            let damaged = lost.iter().find(|(reason, _)| *reason == LossReason::Damaged);
             assert!(damaged.is_none() || last == 0, "{what}: nothing was damaged, and {lost:?} is reported");
         }
     }

@@ -34,7 +34,7 @@ fn small(on_full: OnFull) -> (tempfile::TempDir, EdgeConfig) {
     (dir, config)
 }
 
-async fn fill(writer: &Writer, from: u64, events: u64) -> u64 {
+async fn fill(writer: &OutboxWriter, from: u64, events: u64) -> u64 {
     for first in (from..from + events).step_by(100) {
         let durable = writer.append((first..first + 100).map(event).collect()).await.unwrap();
         assert_eq!((durable.first, durable.last), (first, first + 99));
@@ -47,7 +47,7 @@ async fn present(outbox: &Outbox) -> BTreeSet<Seq> {
     let mut reader = outbox.reader("a").unwrap();
     let from = reader.first_unconfirmed();
     let events = read_all(&mut reader, from).await;
-    reader.rest();
+    reader.release();
     assert!(events.iter().all(|(seq, data)| number(data) == *seq));
     events.into_iter().map(|(seq, _)| seq).collect()
 }
@@ -66,7 +66,7 @@ async fn the_oldest_events_go_and_the_newest_are_always_taken() {
         let first = *there.first().unwrap();
         assert!(there.into_iter().eq(first..next), "one piece, up to the end");
         assert!((2_000..14_000).contains(&first), "{first}");
-        assert_eq!(outbox.status()[0].lost, [(Reason::Full, first - 1)]);
+        assert_eq!(outbox.status()[0].lost, [(LossReason::Full, first - 1)]);
         assert_eq!(outbox.status()[0].backlog_events, next - first);
         assert!(outbox.status()[0].disk_bytes < 6 << 20);
         outbox = open_again(outbox, &config).await;
@@ -132,9 +132,9 @@ async fn what_was_damaged_before_it_had_to_go_is_in_the_ledger_as_well() {
         for damaged in [1, 2] {
             let lane = config.node.data_dir.join("outbox/a");
             let names = fs::read_dir(lane).unwrap().map(|entry| entry.unwrap().path());
-            let mut stores: Vec<_> = names.filter(|path| path.join(scan::FILE).is_file()).collect();
+            let mut stores: Vec<_> = names.filter(|path| path.join(block_index::FILE).is_file()).collect();
             stores.sort();
-            let file = OpenOptions::new().write(true).open(stores[damaged].join(scan::FILE)).unwrap();
+            let file = OpenOptions::new().write(true).open(stores[damaged].join(block_index::FILE)).unwrap();
             file.write_all_at(&[0x55; 64], file.metadata().unwrap().len() / 2).unwrap();
             next = fill(&writer, next, 4_000).await;
         }
@@ -174,13 +174,13 @@ async fn what_is_behind_a_refused_append_of_its_sender_is_refused_as_well() {
     let (_dir, config) = small(OnFull::Refuse);
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
-    let submit = |place: &Place, events: &[Event]| {
+    let submit = |place: &PipelinePosition, events: &[Event]| {
         let mut batch = writer.batch();
         events.iter().for_each(|event| batch.push(event).unwrap());
         batch.submit_in(place).unwrap()
     };
-    let (before, elsewhere) = (Place::default(), Place::default());
-    let (first, second) = (before.behind(), before.behind().behind());
+    let (before, elsewhere) = (PipelinePosition::default(), PipelinePosition::default());
+    let (first, second) = (before.next(), before.next().next());
     let earlier = submit(&before, &[ours("0")]);
     let large = submit(&first, &vec![ours(vec![0_u8; 500_000]); 20]);
     let small = submit(&second, &[ours("2")]);
@@ -199,7 +199,7 @@ fn of_device(device: &str, events: u64) -> Vec<Event> {
 }
 
 /// Appends until the outbox rejects this sender for lack of space.
-async fn flood(writer: &Writer, device: &str) -> AppendError {
+async fn flood(writer: &OutboxWriter, device: &str) -> AppendError {
     for _ in 0..1000 {
         if let Err(e) = writer.append(of_device(device, 50)).await {
             return e;
@@ -279,7 +279,7 @@ async fn old_events_of_a_device_that_sends_little_stay_and_those_of_a_loud_one_g
             }
             let mut reader = outbox.reader("a").unwrap();
             let there = read_all(&mut reader, 1).await;
-            reader.rest();
+            reader.release();
             let there: BTreeSet<Seq> = there.into_iter().map(|(seq, _)| seq).collect();
             let status = &outbox.status()[0];
             let missing = quiet.difference(&there).count();
@@ -309,7 +309,7 @@ async fn nothing_is_held_open_of_what_was_given_up() {
     let read = reader.read(reader.first_unconfirmed(), 1000).await.unwrap();
     reader.confirm(read.last().unwrap().seq);
     // The link is down, so the partly read segment may be evicted too.
-    reader.rest();
+    reader.release();
     let place = config.node.data_dir.display().to_string();
     let held = || {
         let open = fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
@@ -435,17 +435,17 @@ async fn an_event_that_was_given_up_is_passed_over_and_counted_once() {
     let outbox = open(&config);
     fill(&outbox.writer("a").unwrap(), 1, 100).await;
     let mut reader = outbox.reader("a").unwrap();
-    reader.give_up(5, Reason::DeadLetter).unwrap();
+    reader.discard(5, LossReason::DeadLetter).unwrap();
     reader.confirm(4);
     assert_eq!(reader.first_unconfirmed(), 6);
-    reader.give_up(6, Reason::DeadLetter).unwrap();
-    reader.give_up(50, Reason::DeadLetter).unwrap();
+    reader.discard(6, LossReason::DeadLetter).unwrap();
+    reader.discard(50, LossReason::DeadLetter).unwrap();
     assert_eq!(reader.read(1, 1).await.unwrap()[0].seq, 7, "nothing that is confirmed or gone");
     drop(reader);
     let outbox = open_again(outbox, &config).await;
     let there = present(&outbox).await;
     assert!(there.into_iter().eq((7..50).chain(51..=100)));
-    assert_eq!(outbox.status()[0].lost, [(Reason::DeadLetter, 3)]);
+    assert_eq!(outbox.status()[0].lost, [(LossReason::DeadLetter, 3)]);
 }
 
 /// Under random appends, deliveries, outages and restarts, acknowledged = delivered + lost + stored.
@@ -479,7 +479,7 @@ async fn every_event_is_there_or_delivered_or_in_the_ledger() {
                         from = last + 1;
                     }
                 }
-                reader.rest();
+                reader.release();
             }
             _ => next = fill(&outbox.writer("a").unwrap(), next, 100 * (1 + dice.roll(6))).await,
         }

@@ -52,7 +52,7 @@ fn content(round: u64, writer: u64, count: u64, index: u64) -> Bytes {
 async fn child() {
     let Ok(dir) = std::env::var(CHILD_DIR) else { return };
     if let Ok(without) = std::env::var(CHILD_WITHOUT) {
-        faults::leave_out(&without);
+        faults::skip_syncs(&without);
     }
     let (dir, round) = dir.rsplit_once('#').unwrap();
     let round: u64 = round.parse().unwrap();
@@ -108,7 +108,7 @@ fn run_child(dir: &Path, round: u64, life: Duration) -> Vec<String> {
 
 /// The acknowledgments that the child processes reported. All of these events must survive.
 #[derive(Default)]
-pub(super) struct Account {
+pub(super) struct AckHistory {
     acknowledged: BTreeMap<Seq, Bytes>,
     confirmed: Seq,
     heard: u64,
@@ -116,7 +116,7 @@ pub(super) struct Account {
     seed: u64,
 }
 
-impl Account {
+impl AckHistory {
     pub(super) fn new(seed: u64) -> Self {
         Self { seed, ..Self::default() }
     }
@@ -152,7 +152,7 @@ impl Account {
         let (from, to) = (reader.first_unconfirmed(), reader.last_durable());
         let stored = read_all(&mut reader, from).await;
         let other = |(seq, data): &&(Seq, Bytes)| self.acknowledged.get(seq).is_some_and(|sent| sent != data);
-        let losses = notes::read_ledger(&dir.join("outbox/a"), to).0;
+        let losses = metadata::read_loss_log(&dir.join("outbox/a"), to).0;
         let wrong = if from > confirmed + 1 {
             format!("the cursor is at {from}, the child confirmed {confirmed}")
         } else if to < last {
@@ -185,7 +185,7 @@ impl Account {
 async fn kill_9_loses_nothing_and_leaves_no_gap() {
     let dir = tempfile::tempdir().unwrap();
     let seed = u64::from_str_radix(&tidegate_common::sys::random::hex16(), 16).unwrap();
-    let (mut dice, mut account) = (Dice(seed), Account::new(seed));
+    let (mut dice, mut account) = (Dice(seed), AckHistory::new(seed));
     let rounds = setting("TIDEGATE_TEST_KILL_ROUNDS").unwrap_or(ROUNDS);
     for round in 0..rounds {
         let life = Duration::from_millis(60 + dice.roll(350));

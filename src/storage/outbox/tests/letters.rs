@@ -3,7 +3,7 @@
 use super::*;
 use tidegate_config::edge::Standby;
 
-async fn stored(reader: &mut Reader, seq: Seq) -> Stored {
+async fn stored(reader: &mut OutboxReader, seq: Seq) -> StoredEvent {
     reader.read(seq, 1).await.unwrap().remove(0)
 }
 
@@ -19,10 +19,10 @@ async fn what_is_set_aside_is_read_no_more_wherever_the_process_ends() {
     let mut reader = outbox.reader("a").unwrap();
     let (second, fourth, last) =
         (stored(&mut reader, 2).await, stored(&mut reader, 4).await, stored(&mut reader, 6).await);
-    reader.aside().put(second, "too large".to_owned()).await.unwrap();
-    reader.aside().put(last, "too large".to_owned()).await.unwrap();
+    reader.dead_letter_writer().put(second, "too large".to_owned()).await.unwrap();
+    reader.dead_letter_writer().put(last, "too large".to_owned()).await.unwrap();
     // The process stops after writing this dead letter and before updating the loss log.
-    outbox.0.ground.dead.put("a", &fourth, "too large", 0).unwrap();
+    outbox.0.context.dead_letters.put("a", &fourth, "too large", 0).unwrap();
     assert_eq!(sequences(&read_all(&mut reader, 1).await), [1, 3, 4, 5]);
     drop((outbox, reader));
     for _ in 0..2 {
@@ -31,10 +31,10 @@ async fn what_is_set_aside_is_read_no_more_wherever_the_process_ends() {
         assert_eq!(sequences(&read_all(&mut reader, 1).await), [1, 3, 5]);
         let status = &outbox.status()[0];
         assert_eq!((status.dead_letters, status.backlog_events), (3, 3));
-        assert_eq!(status.lost, [(Reason::DeadLetter, 3)]);
+        assert_eq!(status.lost, [(LossReason::DeadLetter, 3)]);
     }
     // Dropped letters do not come back either.
-    let letters = dead::Letters::of(&config.node.data_dir, Codec::default());
+    let letters = dead_letters::DeadLetterDir::of(&config.node.data_dir, Codec::default());
     letters.list().unwrap().iter().for_each(|letter| letters.remove(letter).unwrap());
     let outbox = open(&config);
     let mut reader = outbox.reader("a").unwrap();
@@ -52,20 +52,24 @@ async fn a_marked_letter_is_a_new_event_at_the_end_of_its_lane() {
     outbox.writer("a").unwrap().append(vec![event, ours("y")]).await.unwrap();
     let mut reader = outbox.reader("a").unwrap();
     let first = stored(&mut reader, 1).await;
-    outbox.0.ground.dead.put("gone", &first, "its lane is no more", 0).unwrap();
-    reader.aside().put(first, "too large".to_owned()).await.unwrap();
-    let letters = dead::Letters::of(&config.node.data_dir, Codec::default());
+    outbox.0.context.dead_letters.put("gone", &first, "its lane is no more", 0).unwrap();
+    reader.dead_letter_writer().put(first, "too large".to_owned()).await.unwrap();
+    let letters = dead_letters::DeadLetterDir::of(&config.node.data_dir, Codec::default());
     assert_eq!(outbox.resend_marked().await, Ok(()));
     assert_eq!(outbox.status()[0].last, 2, "nothing was marked");
-    letters.list().unwrap().iter().for_each(|letter| drop(letters.mark(letter, dead::Mark::Again).unwrap()));
+    letters
+        .list()
+        .unwrap()
+        .iter()
+        .for_each(|letter| drop(letters.mark(letter, dead_letters::RetryMark::Requested).unwrap()));
     assert_eq!(outbox.resend_marked().await, Ok(()));
     assert_eq!(read_all(&mut reader, 1).await, [(2, "y".into()), (3, "x".into())]);
     let left = letters.list().unwrap();
-    assert_eq!((left.len(), left[0].id(), left[0].mark), (1, "gone/1".to_owned(), dead::Mark::None));
+    assert_eq!((left.len(), left[0].id(), left[0].mark), (1, "gone/1".to_owned(), dead_letters::RetryMark::None));
     // The retry mark stays if the lane currently accepts no events.
-    reader.aside().put(stored(&mut reader, 2).await, "too large".to_owned()).await.unwrap();
+    reader.dead_letter_writer().put(stored(&mut reader, 2).await, "too large".to_owned()).await.unwrap();
     let letter = letters.list().unwrap().pop().unwrap();
-    let marked = letters.mark(&letter, dead::Mark::Again).unwrap();
+    let marked = letters.mark(&letter, dead_letters::RetryMark::Requested).unwrap();
     outbox.close().await;
     assert!(outbox.resend_marked().await.is_err());
     assert!(letters.list().unwrap().contains(&marked));
@@ -78,22 +82,22 @@ async fn what_was_confirmed_is_read_once_more_without_what_was_given_up() {
     let outbox = open(&config);
     outbox.writer("a").unwrap().append((0..6).map(|_| ours("x")).collect()).await.unwrap();
     let mut reader = outbox.reader("a").unwrap();
-    reader.go_back();
-    assert_eq!(reader.begin(), 1);
+    reader.rewind();
+    assert_eq!(reader.read_start(), 1);
     let third = stored(&mut reader, 3).await;
-    reader.aside().put(third, "too large".to_owned()).await.unwrap();
+    reader.dead_letter_writer().put(third, "too large".to_owned()).await.unwrap();
     reader.confirm(5);
-    reader.go_back();
-    assert_eq!(reader.begin(), 6, "nothing is kept unless somebody wants it");
-    reader.keep_confirmed(Duration::from_secs(60));
-    reader.go_back();
-    assert_eq!(reader.begin(), 1);
-    let begin = reader.begin();
+    reader.rewind();
+    assert_eq!(reader.read_start(), 6, "nothing is kept unless somebody wants it");
+    reader.retain_confirmed(Duration::from_secs(60));
+    reader.rewind();
+    assert_eq!(reader.read_start(), 1);
+    let begin = reader.read_start();
     assert_eq!(sequences(&read_all(&mut reader, begin).await), [1, 2, 4, 5, 6]);
     reader.confirm(2);
-    assert_eq!((reader.begin(), outbox.status()[0].confirmed), (1, 5), "a link that breaks begins again");
+    assert_eq!((reader.read_start(), outbox.status()[0].confirmed), (1, 5), "a link that breaks begins again");
     reader.confirm(6);
-    assert_eq!(reader.begin(), 7);
+    assert_eq!(reader.read_start(), 7);
 }
 
 /// A failed cluster may lose its last confirmed events, and the gateway may restart before the failover.
@@ -110,8 +114,8 @@ async fn what_was_confirmed_last_survives_restarts_if_there_is_a_further_cluster
     open(&config).close().await;
     let outbox = open(&config);
     let mut reader = outbox.reader("a").unwrap();
-    reader.go_back();
-    let begin = reader.begin();
+    reader.rewind();
+    let begin = reader.read_start();
     assert_eq!(sequences(&read_all(&mut reader, begin).await), [1, 2, 3]);
     drop((outbox, reader));
     config.uplink.standby.clear();

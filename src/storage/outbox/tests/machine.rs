@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use super::disk::mounted;
-use super::kill::{Account, CHILD_DIR, CHILD_WITHOUT, Dice};
+use super::kill::{AckHistory, CHILD_DIR, CHILD_WITHOUT, Dice};
 use super::*;
 
 const DISK_BYTES: u64 = 256 << 20;
@@ -138,7 +138,7 @@ async fn cut(cuts: u64, seed: u64, without: &str) -> Option<Result<(), String>> 
     let machine = Machine::build()?;
     let place = machine.dir.path().join("fs");
     fs::create_dir(&place).unwrap();
-    let (mut dice, mut account, mut boot) = (Dice(seed), Account::new(seed), Duration::ZERO);
+    let (mut dice, mut account, mut boot) = (Dice(seed), AckHistory::new(seed), Duration::ZERO);
     for round in 0..cuts {
         let start = Instant::now();
         let mut running = machine.start(round, without)?;

@@ -19,7 +19,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::commit::Append;
+use super::commit::AppendRequest;
 use super::testing::{config, open};
 use super::*;
 use tidegate_common::event::content::SCORE;
@@ -32,7 +32,7 @@ fn ours(data: impl Into<Bytes>) -> Event {
 }
 
 /// Returns the sequence number and data of every event in the lane, starting at `from`.
-async fn read_all(reader: &mut Reader, from: Seq) -> Vec<(Seq, Bytes)> {
+async fn read_all(reader: &mut OutboxReader, from: Seq) -> Vec<(Seq, Bytes)> {
     let mut out = Vec::new();
     let mut from = from;
     while from <= reader.last_durable() {
@@ -65,7 +65,7 @@ impl Seeded {
 
 fn stores(config: &EdgeConfig, lane: &str) -> Vec<PathBuf> {
     let dir = config.node.data_dir.join(DIR).join(lane);
-    survey::store_names(&dir).unwrap().into_iter().map(|first| dir.join(segment::dir_name(first))).collect()
+    lane_scan::list_segments(&dir).unwrap().into_iter().map(|first| dir.join(segment::dir_name(first))).collect()
 }
 
 #[tokio::test]
@@ -78,7 +78,7 @@ async fn events_of_all_sizes_come_back_in_order_live_and_after_a_restart() {
         let len = if i % 97 == 3 { 1_000_000 } else { usize::try_from(i * 7919 % 3000).unwrap() };
         let data = Bytes::from(vec![u8::try_from(i % 251).unwrap(); len]);
         let durable = writer.append(vec![ours(data.clone()), ours("second")]).await.unwrap();
-        assert_eq!(durable, Durable { accepted: 2, repeated: 0, first: 2 * i + 1, last: 2 * i + 2 });
+        assert_eq!(durable, AppendReceipt { accepted: 2, repeated: 0, first: 2 * i + 1, last: 2 * i + 2 });
         expected.push((2 * i + 1, data));
         expected.push((2 * i + 2, Bytes::from("second")));
     }
@@ -117,7 +117,7 @@ async fn a_repeated_event_gets_the_first_answer_also_after_a_restart() {
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
     let batch = |ids: &[&str]| ids.iter().map(|id| sample(id)).collect::<Vec<_>>();
-    let durable = |accepted, repeated, first, last| Durable { accepted, repeated, first, last };
+    let durable = |accepted, repeated, first, last| AppendReceipt { accepted, repeated, first, last };
     assert_eq!(writer.append(batch(&["1", "2", "3"])).await.unwrap(), durable(3, 0, 1, 3));
     assert_eq!(writer.append(batch(&["1", "2", "3"])).await.unwrap(), durable(3, 3, 1, 3));
     assert_eq!(writer.append(batch(&["2"])).await.unwrap(), durable(1, 1, 2, 2));
@@ -147,17 +147,17 @@ async fn a_reused_id_with_other_content_is_another_event() {
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
     let one_request = vec![reading(1), reading(2), reading(1), later(reading(1)), untimed(3)];
-    let stored = Durable { accepted: 5, repeated: 1, first: 1, last: 4 };
+    let stored = AppendReceipt { accepted: 5, repeated: 1, first: 1, last: 4 };
     assert_eq!(writer.append(one_request).await.unwrap(), stored);
     drop((outbox, writer));
     for (next, value) in [(5, 5), (6, 6)] {
         let outbox = open(&config);
         let writer = outbox.writer("a").unwrap();
         for (seq, event) in [(1, reading(1)), (2, reading(2)), (3, later(reading(1))), (4, later(untimed(3)))] {
-            let again = Durable { accepted: 1, repeated: 1, first: seq, last: seq };
+            let again = AppendReceipt { accepted: 1, repeated: 1, first: seq, last: seq };
             assert_eq!(writer.append(vec![event]).await.unwrap(), again);
         }
-        let new = Durable { accepted: 1, repeated: 0, first: next, last: next };
+        let new = AppendReceipt { accepted: 1, repeated: 0, first: next, last: next };
         assert_eq!(writer.append(vec![reading(value)]).await.unwrap(), new);
     }
 }
@@ -228,7 +228,7 @@ fn what_may_not_be_looked_at_is_not_taken_for_nothing() {
     let data = &config.node.data_dir;
     // A symlink loop makes the access fail even for root.
     std::os::unix::fs::symlink(DIR, data.join(DIR)).unwrap();
-    for error in [inspect(data).err(), Stopped::open(data, Codec::default()).err()] {
+    for error in [inspect(data).err(), OfflineOutbox::open(data, Codec::default()).err()] {
         let error = error.expect("it says that there is no outbox").0;
         assert!(error.contains("run this as root or as the gateway's user"), "{error}");
     }
@@ -374,7 +374,14 @@ async fn a_panic_of_the_committer_is_an_answer_and_not_the_end() {
     let writer = outbox.writer("a").unwrap();
     assert_eq!(writer.append(vec![ours("1")]).await.unwrap().last, 1);
     let (answer, answered) = oneshot::channel();
-    let unfit = Append { records: Vec::new(), ends: vec![5], names: vec![None], sender: None, place: None, answer };
+    let unfit = AppendRequest {
+        records: Vec::new(),
+        ends: vec![5],
+        fingerprints: vec![None],
+        sender: None,
+        position: None,
+        reply: answer,
+    };
     writer.lane.queue.push(unfit).unwrap();
     assert!(answered.await.is_err(), "an append whose records are not there must panic for this test to mean anything");
     let soon = Duration::from_secs(10);
@@ -430,7 +437,7 @@ async fn a_lane_is_added_beside_the_others_and_one_that_is_configured_no_more_is
 
     let outbox = open(&config);
     let mut readers = outbox.readers();
-    assert_eq!(readers.iter().map(Reader::lane).collect::<Vec<_>>(), ["a", "b"], "empty lanes are left alone");
+    assert_eq!(readers.iter().map(OutboxReader::lane).collect::<Vec<_>>(), ["a", "b"], "empty lanes are left alone");
     assert_eq!(read_all(&mut readers[1], 1).await.len(), 2);
     readers[1].confirm(2);
     outbox.close().await;

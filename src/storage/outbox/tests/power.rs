@@ -7,7 +7,7 @@ fn cut_power(config: &EdgeConfig, last: Seq, confirmed: Seq) {
     for store in stores(config, "a") {
         let _ = fs::remove_file(store.join("seal"));
     }
-    mark::as_after_a_power_cut(&config.node.data_dir.join("outbox/a"), last, confirmed);
+    checkpoint::simulate_power_cut(&config.node.data_dir.join("outbox/a"), last, confirmed);
 }
 
 #[tokio::test]
@@ -72,13 +72,13 @@ async fn run_until_power_cut(config: &EdgeConfig, events: usize) {
         outbox.writer("a").unwrap().append(vec![ours("x"); events]).await.unwrap();
     }
     // Waits for maintenance to prepare the next segment.
-    while notes::read_reserve(&lane).is_none() {
+    while metadata::read_reserve(&lane).is_none() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let written = fs::read(lane.join("mark")).unwrap();
     drop(outbox);
     fs::write(lane.join("mark"), written).unwrap();
-    mark::of_another_boot(&lane);
+    checkpoint::simulate_reboot(&lane);
 }
 
 #[tokio::test]

@@ -50,7 +50,13 @@ async fn sealed_events_come_back_and_their_text_is_nowhere_on_disk() {
             expected.extend(events.iter().map(|event| event.data.clone()));
             writer.append(events).await.unwrap();
         }
-        outbox.reader("a").unwrap().aside().put(stored(&outbox, 1).await, "too large".into()).await.unwrap();
+        outbox
+            .reader("a")
+            .unwrap()
+            .dead_letter_writer()
+            .put(stored(&outbox, 1).await, "too large".into())
+            .await
+            .unwrap();
         let status = outbox.status().remove(0);
         let ratio = status.backlog_bytes as f64 / status.disk_bytes as f64;
         assert!(if compress { ratio > 4.0 } else { ratio > 0.9 }, "{ratio}");
@@ -67,7 +73,7 @@ async fn sealed_events_come_back_and_their_text_is_nowhere_on_disk() {
     }
 }
 
-async fn stored(outbox: &Outbox, seq: Seq) -> Stored {
+async fn stored(outbox: &Outbox, seq: Seq) -> StoredEvent {
     outbox.reader("a").unwrap().read(seq, 1).await.unwrap().remove(0)
 }
 
@@ -123,13 +129,13 @@ async fn the_key_of_a_dead_letter_is_asked_for_until_the_letter_is_gone() {
     let (_dir, config) = sealed(false, true);
     let outbox = open(&config);
     outbox.writer("a").unwrap().append(vec![ours("x")]).await.unwrap();
-    outbox.reader("a").unwrap().aside().put(stored(&outbox, 1).await, "too large".into()).await.unwrap();
+    outbox.reader("a").unwrap().dead_letter_writer().put(stored(&outbox, 1).await, "too large".into()).await.unwrap();
     outbox.close().await;
     drop(outbox);
     replace_key(&config);
     let error = Outbox::open(&config, &Clock::system(), &Metrics::default()).err().unwrap();
     assert!(error.0.contains("a/1") && error.0.contains("put that key back into the file"), "{error}");
-    let letters = dead::Letters::of(&config.node.data_dir, Codec::default());
+    let letters = dead_letters::DeadLetterDir::of(&config.node.data_dir, Codec::default());
     letters.list().unwrap().iter().for_each(|letter| letters.remove(letter).unwrap());
     assert_eq!(open(&config).status()[0].backlog_events, 0);
 }
@@ -148,9 +154,9 @@ async fn delivered_events_whose_key_is_gone_stop_no_lane_that_goes_back() {
     let outbox = open(&config);
     outbox.writer("a").unwrap().append(vec![ours("new")]).await.unwrap();
     let mut reader = outbox.reader("a").unwrap();
-    reader.keep_confirmed(Duration::from_secs(60));
-    reader.go_back();
-    let begin = reader.begin();
+    reader.retain_confirmed(Duration::from_secs(60));
+    reader.rewind();
+    let begin = reader.read_start();
     assert_eq!(read_all(&mut reader, begin).await, [(3, "new".into())]);
 }
 
@@ -163,15 +169,15 @@ async fn a_forged_block_is_lost_alone() {
         outbox.writer("a").unwrap().append(vec![Event { data: vec![7; 1000].into(), ..reading(n) }]).await.unwrap();
     }
     drop(outbox);
-    let tag = notes::Identity::open(&config.node.data_dir.join(DIR)).unwrap().tag("a");
-    let path = stores(&config, "a")[0].join(scan::FILE);
+    let tag = metadata::Identity::open(&config.node.data_dir.join(DIR)).unwrap().tag("a");
+    let path = stores(&config, "a")[0].join(block_index::FILE);
     let bytes = fs::read(&path).unwrap();
     let mut at = 0;
     let (at, head) = loop {
         match block::find(&bytes, at, tag) {
-            block::Found::Block(place, head) if head.first == 700 => break (place, head),
-            block::Found::Block(place, head) => at = place + head.total(),
-            block::Found::More(_) => panic!("event 700 is not there"),
+            block::BlockSearch::Block(place, head) if head.first == 700 => break (place, head),
+            block::BlockSearch::Block(place, head) => at = place + head.total(),
+            block::BlockSearch::More(_) => panic!("event 700 is not there"),
         }
     };
     let mut forged = bytes[at..at + head.total()].to_vec();
@@ -182,7 +188,7 @@ async fn a_forged_block_is_lost_alone() {
     let outbox = open(&config);
     let read = read_all(&mut outbox.reader("a").unwrap(), 1).await;
     assert!(read.iter().map(|(seq, _)| *seq).eq((1..=3_000).filter(|seq| *seq != 700)));
-    assert_eq!(outbox.status()[0].lost, [(Reason::Damaged, 1)]);
+    assert_eq!(outbox.status()[0].lost, [(LossReason::Damaged, 1)]);
 }
 
 #[tokio::test]
@@ -201,7 +207,7 @@ async fn a_full_lane_is_thinned_out_also_where_events_share_compressed_blocks() 
     let status = outbox.status().remove(0);
     let lost: u64 = status.lost.iter().map(|(_, events)| events).sum();
     assert_eq!((read.len() as u64 + lost, status.backlog_events), (last, read.len() as u64), "{:?}", status.lost);
-    assert!(status.lost.iter().all(|(reason, _)| *reason == Reason::Thinned), "{:?}", status.lost);
+    assert!(status.lost.iter().all(|(reason, _)| *reason == LossReason::Thinned), "{:?}", status.lost);
     assert!(read.iter().all(|(seq, data)| *data == reading(seq - 1).data));
     assert!(read.first().is_some_and(|(seq, _)| *seq < 10), "the oldest are still there, in part");
 }

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use super::Core;
-use crate::downlink::commands::record::Record;
+use super::CommandQueue;
+use crate::downlink::commands::record::CommandRecord;
 
-impl Core {
+impl CommandQueue {
     /// Returns whether a waiting command has been published over MQTT.
     pub fn is_published(&self, device: &str, id: &str) -> bool {
         let known = || {
@@ -17,10 +17,10 @@ impl Core {
     }
 
     /// Marks a command as published. Returns `None` if it is no longer waiting or was already marked.
-    pub fn published(&mut self, device: &Arc<str>, id: &Arc<str>) -> Option<Record> {
+    pub fn mark_published(&mut self, device: &Arc<str>, id: &Arc<str>) -> Option<CommandRecord> {
         let entry = self.devices.get_mut(device)?;
         let seq = *entry.ids.get(id).filter(|seq| entry.waiting.contains_key(seq))?;
-        entry.published.insert(seq).then(|| Record::Published { device: device.clone(), id: id.clone() })
+        entry.published.insert(seq).then(|| CommandRecord::Published { device: device.clone(), id: id.clone() })
     }
 
     /// Returns whether the device's current configuration has been published over MQTT.
@@ -30,10 +30,10 @@ impl Core {
 
     /// Marks `version` of a device's configuration as published. Returns `None` if it has been replaced or was already
     /// marked.
-    pub fn config_published(&mut self, device: &Arc<str>, version: u64) -> Option<Record> {
+    pub fn mark_config_published(&mut self, device: &Arc<str>, version: u64) -> Option<CommandRecord> {
         let entry = self.devices.get_mut(device)?;
         entry.config.as_ref().filter(|config| config.version == version)?;
         let before = std::mem::replace(&mut entry.config_published, true);
-        (!before).then(|| Record::ConfigPublished { device: device.clone(), version })
+        (!before).then(|| CommandRecord::ConfigPublished { device: device.clone(), version })
     }
 }

@@ -2,21 +2,21 @@
 
 use std::sync::Arc;
 
-use super::{Core, Key};
+use super::{CommandQueue, Key};
 use crate::downlink::commands::Millis;
-use crate::downlink::commands::record::Record;
+use crate::downlink::commands::record::CommandRecord;
 
-impl Core {
+impl CommandQueue {
     /// Records the sender of a waiting command. Returns `None` if the command is not waiting.
-    pub fn sent_by(&mut self, device: &Arc<str>, id: &Arc<str>, sender: &Arc<str>) -> Option<Record> {
+    pub fn set_sender(&mut self, device: &Arc<str>, id: &Arc<str>, sender: &Arc<str>) -> Option<CommandRecord> {
         let entry = self.devices.get_mut(device)?;
         let seq = *entry.ids.get(id).filter(|seq| entry.waiting.contains_key(seq))?;
         entry.senders.insert(seq, sender.clone());
-        Some(Record::Sender { device: device.clone(), id: id.clone(), sender: sender.clone() })
+        Some(CommandRecord::Sender { device: device.clone(), id: id.clone(), sender: sender.clone() })
     }
 
     /// Cancels the waiting commands of senders for which `may_send` returns `false`. An empty name means anonymous.
-    pub fn withdraw(&mut self, now: Millis, may_send: impl Fn(&str) -> bool) -> Vec<Record> {
+    pub fn withdraw(&mut self, now: Millis, may_send: impl Fn(&str) -> bool) -> Vec<CommandRecord> {
         let sent = self.devices.values().flat_map(|device| {
             device.senders.iter().filter_map(move |(seq, sender)| Some((sender, device.waiting.get(seq)?)))
         });

@@ -14,12 +14,12 @@ use pulsar::message::proto::{
     BaseCommand, CommandSubscribe, ProducerAccessMode, command_subscribe::InitialPosition, command_subscribe::SubType,
 };
 
-use super::{Core, Effect, Part, State, Wire, hand, send};
+use super::{BrokerConnection, ChannelState, Effect, LinkChannel, LinkCore, send, unacked};
 use crate::downlink::link::COMMANDS_MAX;
 use tidegate_pulsar::wire::LinkError;
 use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
 use tidegate_pulsar::wire::keep_alive::KeepAlive;
-use tidegate_pulsar::wire::lookup::{Lookup, Place};
+use tidegate_pulsar::wire::lookup::{BrokerAddress, Lookup};
 use tidegate_pulsar::wire::requests::{self, Start};
 
 /// Name of the durable subscription to a gateway's commands.
@@ -36,14 +36,14 @@ const INBOX_PERMITS: u32 = 1;
 pub struct Step {
     wire: u64,
     /// The service address at which the lookup started.
-    service: Place,
-    doing: Doing,
+    service: BrokerAddress,
+    phase: OpenPhase,
     /// ID and send time of this step's request. `None` until the connection is up.
-    asked: Option<(u64, Instant)>,
+    request: Option<(u64, Instant)>,
 }
 
 #[derive(Clone, Debug)]
-enum Doing {
+enum OpenPhase {
     Lookup(Box<Lookup>),
     Producer { id: u64 },
     Consumer { id: u64 },
@@ -53,9 +53,9 @@ enum Doing {
 }
 
 /// The step that follows a broker's response.
-enum Next {
-    At(Place, Doing),
-    Here(Doing),
+enum NextStep {
+    At(BrokerAddress, OpenPhase),
+    Here(OpenPhase),
     Open(u64),
 }
 
@@ -65,40 +65,40 @@ impl Step {
     }
 
     /// Returns whether `place` came from a lookup at a different service address.
-    pub fn was_sent_to(&self, place: &Place) -> bool {
+    pub fn was_sent_to(&self, place: &BrokerAddress) -> bool {
         self.service != *place
     }
 
     /// Returns whether this step is waiting for the response to `request` on connection `wire`.
     pub fn is_answered_by(&self, wire: u64, request: u64) -> bool {
-        self.wire == wire && self.asked.is_some_and(|(asked, _)| asked == request)
+        self.wire == wire && self.request.is_some_and(|(asked, _)| asked == request)
     }
 
     /// Returns the time at which the pending request times out. Connecting has its own timeout.
     pub fn deadline(&self) -> Option<Instant> {
-        self.asked.map(|(_, at)| at + REQUEST_TIMEOUT)
+        self.request.map(|(_, at)| at + REQUEST_TIMEOUT)
     }
 
     /// Describes the step for timeout errors.
-    pub fn what(&self) -> &'static str {
-        match self.doing {
-            Doing::Lookup(_) => "looking up the topic",
-            Doing::Producer { .. } => "opening the producer",
-            Doing::Consumer { .. } | Doing::ReaderBehind { .. } | Doing::ReaderAt { .. } => "subscribing",
-            Doing::LastMessage { .. } => "asking for the last message",
+    pub fn description(&self) -> &'static str {
+        match self.phase {
+            OpenPhase::Lookup(_) => "looking up the topic",
+            OpenPhase::Producer { .. } => "opening the producer",
+            OpenPhase::Consumer { .. } | OpenPhase::ReaderBehind { .. } | OpenPhase::ReaderAt { .. } => "subscribing",
+            OpenPhase::LastMessage { .. } => "asking for the last message",
         }
     }
 
     /// Returns the connection and the ID of the consumer or producer that may already exist at the broker.
     pub fn at_broker(&self) -> Option<(u64, u64)> {
-        let id = match self.doing {
-            Doing::Lookup(_) => return None,
-            Doing::LastMessage { id } => id,
-            Doing::Producer { id }
-            | Doing::Consumer { id }
-            | Doing::ReaderBehind { id }
-            | Doing::ReaderAt { id, .. } => {
-                self.asked?;
+        let id = match self.phase {
+            OpenPhase::Lookup(_) => return None,
+            OpenPhase::LastMessage { id } => id,
+            OpenPhase::Producer { id }
+            | OpenPhase::Consumer { id }
+            | OpenPhase::ReaderBehind { id }
+            | OpenPhase::ReaderAt { id, .. } => {
+                self.request?;
                 id
             }
         };
@@ -106,136 +106,157 @@ impl Step {
     }
 }
 
-impl Core {
+impl LinkCore {
     /// Starts opening `part` with a topic lookup.
-    pub(super) fn begin(&mut self, part: Part, now: Instant, out: &mut Vec<Effect>) {
+    pub(super) fn start_opening(&mut self, part: LinkChannel, now: Instant, out: &mut Vec<Effect>) {
         let addresses = &self.settings.addresses;
-        let Some(address) = addresses.get(self.turn % addresses.len().max(1)) else { return };
-        let service: Place = (address.clone(), None);
+        let Some(address) = addresses.get(self.attempt % addresses.len().max(1)) else { return };
+        let service: BrokerAddress = (address.clone(), None);
         self.slot_mut(part).service = Some(service.0.clone());
-        let wire = self.wire_to(&service, now, out);
-        let doing = Doing::Lookup(Box::new(Lookup::new(&service, &self.slot(part).topic)));
-        self.slot_mut(part).state = State::Opening(Step { wire, service, doing, asked: None });
+        let wire = self.connection_to(&service, now, out);
+        let phase = OpenPhase::Lookup(Box::new(Lookup::new(&service, &self.slot(part).topic)));
+        self.slot_mut(part).state = ChannelState::Opening(Step { wire, service, phase, request: None });
         self.proceed(part, now, out);
     }
 
-    fn wire_to(&mut self, place: &Place, now: Instant, out: &mut Vec<Effect>) -> u64 {
-        if let Some(wire) = self.wires.iter().find(|w| w.place == *place) {
+    fn connection_to(&mut self, place: &BrokerAddress, now: Instant, out: &mut Vec<Effect>) -> u64 {
+        if let Some(wire) = self.connections.iter().find(|w| w.address == *place) {
             return wire.id;
         }
-        let id = self.number();
-        self.wires.push(Wire { id, place: place.clone(), up: false, keep_alive: KeepAlive::new(now) });
+        let id = self.next_id();
+        self.connections.push(BrokerConnection {
+            id,
+            address: place.clone(),
+            up: false,
+            keep_alive: KeepAlive::new(now),
+        });
         out.push(Effect::Connect(id, place.0.clone(), place.1.clone()));
         id
     }
 
     /// Sends the request for `part`'s current step, if its connection is up.
-    pub(super) fn proceed(&mut self, part: Part, now: Instant, out: &mut Vec<Effect>) {
-        let request = self.number();
+    pub(super) fn proceed(&mut self, part: LinkChannel, now: Instant, out: &mut Vec<Effect>) {
+        let request = self.next_id();
         let (node, incarnation) = (self.settings.node.clone(), self.settings.incarnation.clone());
         let reader = |id: u64| format!("inbox.{node}.{:016x}.{id}", self.seed);
         let slot = &self.slots[part as usize];
-        let State::Opening(step) = &slot.state else { return };
-        let up = self.wires.iter().any(|w| w.id == step.wire && w.up);
-        if step.asked.is_some() || !up {
+        let ChannelState::Opening(step) = &slot.state else { return };
+        let up = self.connections.iter().any(|w| w.id == step.wire && w.up);
+        if step.request.is_some() || !up {
             return;
         }
         let (wire, topic) = (step.wire, slot.topic.as_str());
-        let command = match &step.doing {
-            Doing::Lookup(lookup) => lookup.request(request),
-            Doing::Producer { id } => {
+        let command = match &step.phase {
+            OpenPhase::Lookup(lookup) => lookup.request(request),
+            OpenPhase::Producer { id } => {
                 requests::producer(topic, *id, request, &self.settings.producer(), ProducerAccessMode::Shared)
             }
-            Doing::Consumer { id } => commands(topic, *id, request, &format!("{node}.{incarnation}")),
-            Doing::ReaderBehind { id } => requests::reader(topic, reader(*id), *id, request, Start::Latest),
-            Doing::LastMessage { id } => requests::last_message(*id, request),
-            Doing::ReaderAt { id, start } => requests::reader(topic, reader(*id), *id, request, start.clone()),
+            OpenPhase::Consumer { id } => subscribe_commands(topic, *id, request, &format!("{node}.{incarnation}")),
+            OpenPhase::ReaderBehind { id } => requests::reader(topic, reader(*id), *id, request, Start::Latest),
+            OpenPhase::LastMessage { id } => requests::last_message(*id, request),
+            OpenPhase::ReaderAt { id, start } => requests::reader(topic, reader(*id), *id, request, start.clone()),
         };
         out.push(send(wire, command));
-        if let State::Opening(step) = &mut self.slot_mut(part).state {
-            step.asked = Some((request, now));
+        if let ChannelState::Opening(step) = &mut self.slot_mut(part).state {
+            step.request = Some((request, now));
         }
     }
 
     /// Handles the broker's response to the request of `part`'s current step.
-    pub(super) fn answer(&mut self, part: Part, answer: BaseCommand, now: Instant, out: &mut Vec<Effect>) {
-        let State::Opening(step) = &self.slot(part).state else { return };
+    pub(super) fn handle_response(
+        &mut self,
+        part: LinkChannel,
+        answer: BaseCommand,
+        now: Instant,
+        out: &mut Vec<Effect>,
+    ) {
+        let ChannelState::Opening(step) = &self.slot(part).state else { return };
         let step = step.clone();
-        let (wire, doing) = match self.next(part, &step, answer, out) {
-            Ok(Next::At(place, doing)) => (self.wire_to(&place, now, out), doing),
-            Ok(Next::Here(doing)) => (step.wire, doing),
-            Ok(Next::Open(id)) => return self.open(part, step.wire, id, now, out),
+        let (wire, phase) = match self.next(part, &step, answer, out) {
+            Ok(NextStep::At(place, doing)) => (self.connection_to(&place, now, out), doing),
+            Ok(NextStep::Here(doing)) => (step.wire, doing),
+            Ok(NextStep::Open(id)) => return self.open(part, step.wire, id, now, out),
             Err(error) => return self.fail(part, error, now, out),
         };
-        self.slot_mut(part).state = State::Opening(Step { wire, doing, asked: None, ..step });
+        self.slot_mut(part).state = ChannelState::Opening(Step { wire, phase, request: None, ..step });
         self.proceed(part, now, out);
     }
 
-    fn next(&mut self, part: Part, step: &Step, answer: BaseCommand, out: &mut Vec<Effect>) -> Result<Next, LinkError> {
+    fn next(
+        &mut self,
+        part: LinkChannel,
+        step: &Step,
+        answer: BaseCommand,
+        out: &mut Vec<Effect>,
+    ) -> Result<NextStep, LinkError> {
         let broker = self.broker_of(part);
         let topic = self.slot(part).topic.clone();
-        match step.doing.clone() {
-            Doing::Lookup(mut lookup) => match lookup.answered(&broker, answer)? {
+        match step.phase.clone() {
+            OpenPhase::Lookup(mut lookup) => match lookup.handle_response(&broker, answer)? {
                 Some(place) => {
-                    let id = self.number();
-                    Ok(Next::At(
+                    let id = self.next_id();
+                    Ok(NextStep::At(
                         place,
                         match part {
-                            Part::Inbox => Doing::ReaderBehind { id },
-                            Part::Commands => Doing::Consumer { id },
-                            Part::Reports => Doing::Producer { id },
+                            LinkChannel::Inbox => OpenPhase::ReaderBehind { id },
+                            LinkChannel::Commands => OpenPhase::Consumer { id },
+                            LinkChannel::Reports => OpenPhase::Producer { id },
                         },
                     ))
                 }
-                None => Ok(Next::At(lookup.next().clone(), Doing::Lookup(lookup))),
+                None => Ok(NextStep::At(lookup.next().clone(), OpenPhase::Lookup(lookup))),
             },
-            Doing::Producer { id } => {
+            OpenPhase::Producer { id } => {
                 // Continue from the broker's last sequence ID, or deduplication would drop new reports.
                 self.last_seq = requests::last_sequence(&broker, &topic, answer)?.unwrap_or(0);
-                Ok(Next::Open(id))
+                Ok(NextStep::Open(id))
             }
-            Doing::Consumer { id } | Doing::ReaderAt { id, .. } => {
-                requests::subscribed(&broker, &topic, answer).map(|()| Next::Open(id))
+            OpenPhase::Consumer { id } | OpenPhase::ReaderAt { id, .. } => {
+                requests::subscribed(&broker, &topic, answer).map(|()| NextStep::Open(id))
             }
-            Doing::ReaderBehind { id } => {
-                requests::subscribed(&broker, &topic, answer).map(|()| Next::Here(Doing::LastMessage { id }))
+            OpenPhase::ReaderBehind { id } => {
+                requests::subscribed(&broker, &topic, answer).map(|()| NextStep::Here(OpenPhase::LastMessage { id }))
             }
-            Doing::LastMessage { id } => {
-                let last = requests::last_message_found(&broker, &topic, answer)?.map(|found| found.last_message_id);
+            OpenPhase::LastMessage { id } => {
+                let last = requests::parse_last_message(&broker, &topic, answer)?.map(|found| found.last_message_id);
                 if last.as_ref().is_some_and(|last| last.entry_id == NO_ENTRY) {
                     out.push(Effect::Empty(step.service.0.clone()));
-                    return Ok(Next::Open(id));
+                    return Ok(NextStep::Open(id));
                 }
-                if last.as_ref().is_some_and(|last| self.passed == Some(hand::key(last))) {
-                    return Ok(Next::Open(id));
+                if last.as_ref().is_some_and(|last| self.skipped == Some(unacked::key(last))) {
+                    return Ok(NextStep::Open(id));
                 }
-                let request = self.number();
+                let request = self.next_id();
                 out.push(send(step.wire, requests::close_consumer(id, request)));
-                let start = self.search.begin(last);
-                Ok(Next::Here(Doing::ReaderAt { id: self.number(), start }))
+                let start = self.search.start(last);
+                Ok(NextStep::Here(OpenPhase::ReaderAt { id: self.next_id(), start }))
             }
         }
     }
 
     /// Opens a new inbox reader at `start`, on the same connection as the previous one.
     pub(super) fn reopen_inbox(&mut self, start: Start, now: Instant, out: &mut Vec<Effect>) {
-        let wire = self.slot(Part::Inbox).state.wire();
-        let Some(Wire { id: wire, place, .. }) = self.wires.iter().find(|w| Some(w.id) == wire) else { return };
+        let wire = self.slot(LinkChannel::Inbox).state.wire();
+        let Some(BrokerConnection { id: wire, address: place, .. }) =
+            self.connections.iter().find(|w| Some(w.id) == wire)
+        else {
+            return;
+        };
         let (wire, service) = (*wire, place.clone());
-        let doing = Doing::ReaderAt { id: self.number(), start };
-        self.slot_mut(Part::Inbox).state = State::Opening(Step { wire, service, doing, asked: None });
-        self.proceed(Part::Inbox, now, out);
+        let phase = OpenPhase::ReaderAt { id: self.next_id(), start };
+        self.slot_mut(LinkChannel::Inbox).state = ChannelState::Opening(Step { wire, service, phase, request: None });
+        self.proceed(LinkChannel::Inbox, now, out);
     }
 
-    fn open(&mut self, part: Part, wire: u64, id: u64, now: Instant, out: &mut Vec<Effect>) {
-        self.slot_mut(part).state = State::Open { wire, id, since: now };
+    fn open(&mut self, part: LinkChannel, wire: u64, id: u64, now: Instant, out: &mut Vec<Effect>) {
+        self.slot_mut(part).state = ChannelState::Open { wire, id, since: now };
         match part {
-            Part::Inbox => {
+            LinkChannel::Inbox => {
                 self.search.opened(now);
                 out.push(send(wire, requests::flow(id, INBOX_PERMITS)));
             }
-            Part::Commands => out.push(send(wire, requests::flow(id, COMMANDS_MAX as u32))), // 16 fits in a u32
-            Part::Reports => {}
+            LinkChannel::Commands => out.push(send(wire, requests::flow(id, COMMANDS_MAX as u32))), // 16 fits in a u32
+            LinkChannel::Reports => {}
         }
         out.push(Effect::Opened(part));
     }
@@ -243,7 +264,7 @@ impl Core {
 
 /// Builds the request for an exclusive, durable subscription to the gateway's commands, starting at the earliest
 /// message.
-fn commands(topic: &str, consumer_id: u64, request_id: u64, name: &str) -> BaseCommand {
+fn subscribe_commands(topic: &str, consumer_id: u64, request_id: u64, name: &str) -> BaseCommand {
     requests::subscribe(CommandSubscribe {
         topic: topic.to_owned(),
         subscription: COMMANDS_SUBSCRIPTION.to_owned(),

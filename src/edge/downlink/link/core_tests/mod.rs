@@ -10,7 +10,7 @@ use pulsar::message::proto::{
 
 use super::*;
 use crate::downlink::link::{COMMANDS_MAX, REPORTS_MAX};
-use world::{Odd, World};
+use world::{UnreadableLast, World};
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -20,7 +20,7 @@ enum Step {
     Deliver(usize),
     Unload(usize, usize),
     Inbox,
-    Spoil(Odd, bool),
+    Spoil(UnreadableLast, bool),
     Command,
     Settle(usize, bool),
     Report,
@@ -37,7 +37,7 @@ fn step() -> impl Strategy<Value = Step> {
         8 => (1usize..20).prop_map(Step::Deliver),
         1 => (0usize..3, 0usize..2).prop_map(|(part, owner)| Step::Unload(part, owner)),
         2 => Just(Step::Inbox),
-        1 => (prop_oneof![Just(Odd::Refused), Just(Odd::Named)], any::<bool>())
+        1 => (prop_oneof![Just(UnreadableLast::Refused), Just(UnreadableLast::Named)], any::<bool>())
             .prop_map(|(how, long_ago)| Step::Spoil(how, long_ago)),
         4 => Just(Step::Command),
         4 => (0usize..16, prop::bool::weighted(0.7)).prop_map(|(n, taken)| Step::Settle(n, taken)),
@@ -63,7 +63,7 @@ proptest! {
                 Step::Cut(n) => world.cut_one(n),
                 Step::Notice => world.notice(),
                 Step::Deliver(n) => world.deliver(n),
-                Step::Unload(part, owner) => world.unload(Part::ALL[part], owner),
+                Step::Unload(part, owner) => world.unload(LinkChannel::ALL[part], owner),
                 Step::Inbox => world.append_inbox(),
                 Step::Spoil(how, long_ago) => world.spoil_inbox(how, long_ago),
                 Step::Command => world.append_command(),
@@ -73,7 +73,7 @@ proptest! {
                 }
                 Step::Pass(ms) => world.pass(ms),
                 Step::Restart(seed) => world.restart(seed),
-                Step::Elsewhere => world.tell(Input::Elsewhere),
+                Step::Elsewhere => world.handle(Input::TryNextAddress),
             }
         }
         world.calm();
@@ -94,9 +94,9 @@ fn effects(world: &mut World, input: Input) -> Vec<Effect> {
     out
 }
 
-fn open(world: &World, part: Part) -> (u64, u64) {
+fn open(world: &World, part: LinkChannel) -> (u64, u64) {
     match world.core.slot(part).state {
-        State::Open { wire, id, .. } => (wire, id),
+        ChannelState::Open { wire, id, .. } => (wire, id),
         ref other => panic!("{part:?} is not open: {other:?}"),
     }
 }
@@ -105,7 +105,7 @@ fn message(
     consumer_id: u64,
     entry_id: u64,
     permits: Option<i32>,
-    content: Result<Vec<Bytes>, Unreadable>,
+    content: Result<Vec<Bytes>, EntryError>,
 ) -> Box<Incoming> {
     let message_id = MessageIdData { ledger_id: 1, entry_id, ..MessageIdData::default() };
     Box::new(Incoming { to: CommandMessage { consumer_id, message_id, ..CommandMessage::default() }, permits, content })
@@ -114,14 +114,13 @@ fn message(
 #[test]
 fn what_is_at_one_address_says_where_it_was_found_and_the_other_one_is_next() {
     let mut world = connected();
-    let here = world.core.slot(Part::Inbox).service.clone().unwrap();
-    let (_, reader) = open(&world, Part::Inbox);
-    let (wire, _) = open(&world, Part::Inbox);
+    let here = world.core.slot(LinkChannel::Inbox).service.clone().unwrap();
+    let (_, reader) = open(&world, LinkChannel::Inbox);
+    let (wire, _) = open(&world, LinkChannel::Inbox);
     let out = effects(&mut world, Input::Message(wire, message(reader, 99, Some(1), Ok(vec!["7".into()]))));
     assert!(out.iter().any(|e| matches!(e, Effect::Inbox(at, _) if *at == here)), "{out:?}");
-    let out = effects(&mut world, Input::Elsewhere);
-    let told =
-        |e: &Effect| matches!(e, Effect::Failed(None, LinkError::NotOurs { broker }) if *broker == here.authority());
+    let out = effects(&mut world, Input::TryNextAddress);
+    let told = |e: &Effect| matches!(e, Effect::Failed(None, LinkError::NoAssignment { broker }) if *broker == here.authority());
     assert!(out.iter().any(told) && !world.core.is_connected(), "{out:?}");
     assert_eq!(out.iter().filter(|e| matches!(e, Effect::Finish(_))).count(), 1);
     let out: Vec<Effect> = (0..100)
@@ -136,7 +135,7 @@ fn what_is_at_one_address_says_where_it_was_found_and_the_other_one_is_next() {
 #[test]
 fn pings_and_challenges_are_answered_and_a_silent_broker_is_left() {
     let mut world = connected();
-    let (wire, _) = open(&world, Part::Inbox);
+    let (wire, _) = open(&world, LinkChannel::Inbox);
     let challenge = BaseCommand { auth_challenge: Some(CommandAuthChallenge::default()), ..BaseCommand::default() };
     assert!(
         matches!(effects(&mut world, Input::Command(wire, Box::new(challenge)))[..], [Effect::Token(w)] if w == wire)
@@ -161,8 +160,13 @@ fn a_broker_that_only_its_neighbours_reach_is_told_with_the_way_out() {
         (world.core.settings.addresses[0].clone(), true),
         (Address { host: "broker-7.internal".to_owned(), port: 6650, tls: false }, false),
     ] {
-        let (id, now, error) = (world.core.number(), world.now, lost(&address.host));
-        world.core.wires.push(Wire { id, place: (address, None), up: false, keep_alive: KeepAlive::new(now) });
+        let (id, now, error) = (world.core.next_id(), world.now, lost(&address.host));
+        world.core.connections.push(BrokerConnection {
+            id,
+            address: (address, None),
+            up: false,
+            keep_alive: KeepAlive::new(now),
+        });
         let out = effects(&mut world, Input::Lost(id, error));
         let [Effect::Failed(None, error)] = &out[..] else { panic!("{out:?}") };
         assert_eq!(error.to_string().contains("advertisedAddress"), !is_configured, "{error}");
@@ -174,7 +178,7 @@ fn a_broker_that_only_its_neighbours_reach_is_told_with_the_way_out() {
 fn a_broker_that_cannot_be_reached_where_lookups_lead_is_tried_less_and_less_often() {
     let mut world = World::new(7);
     world.core.settings.addresses.truncate(1);
-    Part::ALL.into_iter().for_each(|part| world.unload(part, 1));
+    LinkChannel::ALL.into_iter().for_each(|part| world.unload(part, 1));
     let (begun, mut attempts) = (world.now, 0);
     while world.now - begun < Duration::from_secs(600) {
         attempts += world.connect_but(1);
@@ -189,11 +193,11 @@ fn a_broker_that_cannot_be_reached_where_lookups_lead_is_tried_less_and_less_oft
 fn a_report_is_answered_when_stored_refused_lost_or_too_late() {
     let mut world = connected();
     let sent = world.report();
-    assert_eq!(world.told(sent), None);
+    assert_eq!(world.report_result(sent), None);
     world.deliver(10);
-    assert_eq!(world.told(sent), Some(Ok(())));
+    assert_eq!(world.report_result(sent), Some(Ok(())));
     // Rejected report: the sender gets the broker's error text, and the producer is reopened.
-    let (wire, producer_id) = open(&world, Part::Reports);
+    let (wire, producer_id) = open(&world, LinkChannel::Reports);
     let out = effects(&mut world, Input::Report(100, b"1000".to_vec()));
     let [Effect::Publish(_, _, sequence_id, _)] = out[..] else { panic!("{out:?}") };
     let error = CommandSendError {
@@ -204,28 +208,30 @@ fn a_report_is_answered_when_stored_refused_lost_or_too_late() {
     };
     let refusal = BaseCommand { send_error: Some(error), ..BaseCommand::default() };
     let out = effects(&mut world, Input::Command(wire, Box::new(refusal)));
-    assert!(matches!(&out[0], Effect::Answer(100, Err(NotSent::Refused(why))) if why.contains("disk")), "{out:?}");
+    assert!(matches!(&out[0], Effect::Answer(100, Err(ReportError::Rejected(why))) if why.contains("disk")), "{out:?}");
     assert!(out.iter().any(|e| matches!(e, Effect::Send(_, c) if c.close_producer.is_some())), "{out:?}");
     let out = effects(&mut world, Input::Report(101, b"x".to_vec()));
-    assert!(matches!(&out[..], [Effect::Answer(101, Err(NotSent::Down(why)))] if why.contains("disk")), "{out:?}");
+    assert!(matches!(&out[..], [Effect::Answer(101, Err(ReportError::Down(why)))] if why.contains("disk")), "{out:?}");
     // Dropped by deduplication: the report is not stored, although the broker sends a receipt.
     let mut world = connected();
-    let (wire, producer_id) = open(&world, Part::Reports);
+    let (wire, producer_id) = open(&world, LinkChannel::Reports);
     let out = effects(&mut world, Input::Report(102, b"1000".to_vec()));
     let [Effect::Publish(_, _, sequence_id, _)] = out[..] else { panic!("{out:?}") };
     let nowhere = MessageIdData { ledger_id: u64::MAX, entry_id: u64::MAX, ..MessageIdData::default() };
     let receipt = CommandSendReceipt { producer_id, sequence_id, message_id: Some(nowhere), highest_sequence_id: None };
     let receipt = BaseCommand { send_receipt: Some(receipt), ..BaseCommand::default() };
     let out = effects(&mut world, Input::Command(wire, Box::new(receipt)));
-    assert!(matches!(&out[0], Effect::Answer(102, Err(NotSent::Refused(_)))), "{out:?}");
+    assert!(matches!(&out[0], Effect::Answer(102, Err(ReportError::Rejected(_)))), "{out:?}");
     // No receipt: the report times out.
     let mut world = connected();
     let lost = world.report();
     world.pass(PING_AFTER.as_millis() as u64);
-    let (wire, _) = open(&world, Part::Inbox);
-    effects(&mut world, Input::Heard(wire));
+    let (wire, _) = open(&world, LinkChannel::Inbox);
+    effects(&mut world, Input::Received(wire));
     world.pass((RECEIPT_MAX - PING_AFTER).as_millis() as u64);
-    assert!(matches!(world.told(lost), Some(Err(NotSent::Down(why))) if why.contains("confirming a report")));
+    assert!(
+        matches!(world.report_result(lost), Some(Err(ReportError::Down(why))) if why.contains("confirming a report"))
+    );
 }
 
 #[test]
@@ -235,19 +241,19 @@ fn no_more_reports_wait_than_there_is_room_for() {
         assert!(matches!(effects(&mut world, Input::Report(1000 + number, Vec::new()))[..], [Effect::Publish(..)]));
     }
     let out = effects(&mut world, Input::Report(2000, Vec::new()));
-    assert!(matches!(out[..], [Effect::Answer(2000, Err(NotSent::Busy))]), "{out:?}");
+    assert!(matches!(out[..], [Effect::Answer(2000, Err(ReportError::Busy))]), "{out:?}");
 }
 
 #[test]
 fn an_unfit_inbox_message_is_passed_over_and_not_fetched_again() {
     let mut world = connected();
     world.append_inbox();
-    let (wire, consumer) = open(&world, Part::Inbox);
+    let (wire, consumer) = open(&world, LinkChannel::Inbox);
     let out = effects(
         &mut world,
-        Input::Message(wire, message(consumer, 0, Some(1), Err(Unreadable::TooLarge { bytes: 9, max: 8 }))),
+        Input::Message(wire, message(consumer, 0, Some(1), Err(EntryError::TooLarge { bytes: 9, max: 8 }))),
     );
-    assert!(out.iter().any(|e| matches!(e, Effect::Unfit(Part::Inbox, _))));
+    assert!(out.iter().any(|e| matches!(e, Effect::Unreadable(LinkChannel::Inbox, _))));
     assert!(out.iter().any(|e| matches!(e, Effect::Send(_, c) if c.flow.is_some())), "the next one may come");
     // After a disconnect, the last message is already known, even if the brokers do not resend it.
     world.cut_one(0);
@@ -267,7 +273,12 @@ fn an_unfit_inbox_message_is_passed_over_and_not_fetched_again() {
 /// Any producer can publish a message that no broker can parse.
 #[test]
 fn the_newest_inbox_message_that_can_be_read_comes_also_where_the_broker_does_not_name_it() {
-    for (how, long_ago) in [(Odd::Refused, false), (Odd::Refused, true), (Odd::Named, false), (Odd::Named, true)] {
+    for (how, long_ago) in [
+        (UnreadableLast::Refused, false),
+        (UnreadableLast::Refused, true),
+        (UnreadableLast::Named, false),
+        (UnreadableLast::Named, true),
+    ] {
         let mut world = World::new(7);
         (0..3).for_each(|_| world.append_inbox());
         world.spoil_inbox(how, long_ago);
@@ -282,11 +293,11 @@ fn the_newest_inbox_message_that_can_be_read_comes_also_where_the_broker_does_no
 #[test]
 fn a_command_that_can_never_be_taken_is_acknowledged() {
     let mut world = connected();
-    let (wire, consumer) = open(&world, Part::Commands);
+    let (wire, consumer) = open(&world, LinkChannel::Commands);
     for (content, permits) in [
-        (Err(Unreadable::TooLarge { bytes: 9, max: 8 }), Some(1)),
+        (Err(EntryError::TooLarge { bytes: 9, max: 8 }), Some(1)),
         (Ok(Vec::new()), Some(1)),
-        (Err(Unreadable::Checksum), None),
+        (Err(EntryError::Checksum), None),
     ] {
         let out = effects(&mut world, Input::Message(wire, message(consumer, 0, permits, content)));
         assert!(matches!(&out[0], Effect::Send(_, c) if c.ack.is_some()), "{out:?}");
@@ -304,11 +315,11 @@ fn a_command_that_can_never_be_taken_is_acknowledged() {
 /// A producer can claim any batch size. Brokers use it to count permits, and their counters overflow.
 #[test]
 fn whatever_a_message_says_of_its_batch_the_next_one_may_come() {
-    for part in [Part::Inbox, Part::Commands] {
+    for part in [LinkChannel::Inbox, LinkChannel::Commands] {
         for count in [0, 1, 1000, i32::MAX, -1, -1000, i32::MIN, i32::MIN + 1] {
             let mut world = connected();
             let (wire, consumer) = open(&world, part);
-            let incoming = message(consumer, 0, Some(count), Err(Unreadable::Damaged("no batch".to_owned())));
+            let incoming = message(consumer, 0, Some(count), Err(EntryError::Damaged("no batch".to_owned())));
             let mut left = 1_i32.wrapping_sub(count);
             for effect in effects(&mut world, Input::Message(wire, incoming)) {
                 if let Effect::Send(_, command) = effect
@@ -326,7 +337,7 @@ fn whatever_a_message_says_of_its_batch_the_next_one_may_come() {
 #[test]
 fn a_batch_of_commands_is_acknowledged_when_all_of_it_is_taken() {
     let mut world = connected();
-    let (wire, consumer) = open(&world, Part::Commands);
+    let (wire, consumer) = open(&world, LinkChannel::Commands);
     let batch = || Ok(vec![Bytes::from("a"), Bytes::from("b")]);
     let out = effects(&mut world, Input::Message(wire, message(consumer, 5, Some(2), batch())));
     assert!(matches!(out[..], [Effect::Command(_, (1, 5)), Effect::Command(_, (1, 5))]), "{out:?}");
@@ -338,8 +349,8 @@ fn a_batch_of_commands_is_acknowledged_when_all_of_it_is_taken() {
     effects(&mut world, Input::Message(wire, message(consumer, 6, Some(2), batch())));
     effects(&mut world, Input::Settled((1, 6), false));
     assert!(effects(&mut world, Input::Settled((1, 6), true)).is_empty());
-    effects(&mut world, Input::Heard(wire));
-    world.now += hand::AGAIN_AFTER;
+    effects(&mut world, Input::Received(wire));
+    world.now += unacked::REDELIVERY_DELAY;
     let out = effects(&mut world, Input::Time);
     let again = |e: &Effect| matches!(e, Effect::Send(_, c) if c.redeliver_unacknowledged_messages.is_some());
     assert!(out.iter().any(again), "{out:?}");
@@ -350,10 +361,10 @@ fn an_acknowledgement_that_comes_after_its_consumer_is_sent_when_the_command_com
     let mut world = connected();
     world.append_command();
     world.deliver(10);
-    let (_, before) = open(&world, Part::Commands);
-    world.unload(Part::Commands, 0);
+    let (_, before) = open(&world, LinkChannel::Commands);
+    world.unload(LinkChannel::Commands, 0);
     // The new consumer is open, and its messages are still in flight.
-    while !matches!(world.core.slot(Part::Commands).state, State::Open { id, .. } if id != before) {
+    while !matches!(world.core.slot(LinkChannel::Commands).state, ChannelState::Open { id, .. } if id != before) {
         world.deliver(1);
         world.pass(100);
     }
@@ -366,13 +377,13 @@ fn an_acknowledgement_that_comes_after_its_consumer_is_sent_when_the_command_com
 #[test]
 fn a_broker_that_sends_more_than_it_was_asked_for_is_left() {
     let mut world = connected();
-    let (wire, consumer) = open(&world, Part::Commands);
+    let (wire, consumer) = open(&world, LinkChannel::Commands);
     for entry in 0..COMMANDS_MAX as u64 {
         let out = effects(&mut world, Input::Message(wire, message(consumer, entry, Some(1), Ok(vec![Bytes::new()]))));
         assert!(matches!(out[..], [Effect::Command(..)]));
     }
     let out = effects(&mut world, Input::Message(wire, message(consumer, 99, Some(1), Ok(vec![Bytes::new()]))));
-    assert!(out.iter().any(|e| matches!(e, Effect::Failed(Some(Part::Commands), _))), "{out:?}");
+    assert!(out.iter().any(|e| matches!(e, Effect::Failed(Some(LinkChannel::Commands), _))), "{out:?}");
 }
 
 #[test]

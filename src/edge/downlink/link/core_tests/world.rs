@@ -17,15 +17,15 @@ use tidegate_pulsar::names;
 /// A consumer that the broker has open on a connection.
 #[derive(Debug)]
 struct Consumer {
-    part: Part,
+    part: LinkChannel,
     permits: i64,
     next: u64,
 }
 
 /// A connection, as seen by the network and the brokers.
 #[derive(Debug)]
-struct Line {
-    place: Place,
+struct SimConnection {
+    place: BrokerAddress,
     up: bool,
     /// The client has closed its end, but the broker has not noticed yet.
     zombie: bool,
@@ -36,22 +36,22 @@ struct Line {
 
 /// How a broker responds to a request for the last message ID when it cannot parse that message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Odd {
+pub enum UnreadableLast {
     Refused,
     /// The broker returns the ID, but never delivers the message.
     Named,
 }
 
 pub struct World {
-    pub core: Core,
+    pub core: LinkCore,
     pub now: Instant,
-    lines: BTreeMap<u64, Line>,
+    lines: BTreeMap<u64, SimConnection>,
     /// For each channel, the broker that owns its topic.
     owner: [usize; 3],
     /// Number of inbox messages. Each message's payload is its index.
     pub inbox: u64,
     /// Set if the inbox ends with a message that brokers cannot parse.
-    odd: Option<Odd>,
+    odd: Option<UnreadableLast>,
     /// Number of inbox messages that are too old for a search of recent messages.
     old: u64,
     pub commands: u64,
@@ -66,7 +66,7 @@ pub struct World {
     /// Index of the last inbox message received.
     pub heard: Option<u64>,
     reports: u64,
-    answered: BTreeMap<u64, Result<(), NotSent>>,
+    answered: BTreeMap<u64, Result<(), ReportError>>,
     pub connections: u64,
     out: Vec<Effect>,
 }
@@ -92,11 +92,11 @@ fn settings() -> Settings {
     }
 }
 
-fn part_of(topic: &str) -> Part {
+fn part_of(topic: &str) -> LinkChannel {
     let parts = [
-        (Part::Inbox, names::inbox_topic("t", "n")),
-        (Part::Commands, names::commands_topic("t", "n")),
-        (Part::Reports, names::reports_topic("t")),
+        (LinkChannel::Inbox, names::inbox_topic("t", "n")),
+        (LinkChannel::Commands, names::commands_topic("t", "n")),
+        (LinkChannel::Reports, names::reports_topic("t")),
     ];
     parts.iter().find(|(_, name)| name == topic).map(|(part, _)| *part).unwrap()
 }
@@ -120,7 +120,7 @@ impl World {
     pub fn new(seed: u64) -> Self {
         let now = Instant::now();
         let mut world = Self {
-            core: Core::new(settings(), seed, now),
+            core: LinkCore::new(settings(), seed, now),
             now,
             lines: BTreeMap::new(),
             owner: [0; 3],
@@ -140,17 +140,17 @@ impl World {
             connections: 0,
             out: Vec::new(),
         };
-        world.tell(Input::Time);
+        world.handle(Input::Time);
         world
     }
 
-    pub fn tell(&mut self, input: Input) {
+    pub fn handle(&mut self, input: Input) {
         let before = self.core.is_connected();
         self.core.handle(input, self.now, &mut self.out);
         for effect in std::mem::take(&mut self.out) {
             self.apply(effect, before);
         }
-        assert!(self.core.wires.len() <= 3, "one connection a part is the most: {:?}", self.core.wires);
+        assert!(self.core.connections.len() <= 3, "one connection a part is the most: {:?}", self.core.connections);
         assert!(self.hands.len() <= COMMANDS_MAX, "{} commands in hand", self.hands.len());
         assert!(self.core.sent.len() <= REPORTS_MAX);
         assert!(self.core.deadline().is_none_or(|at| at > self.now), "it would spin: {:?}", self.core);
@@ -159,7 +159,7 @@ impl World {
     fn apply(&mut self, effect: Effect, before: bool) {
         match effect {
             Effect::Connect(id, address, proxied) => {
-                let line = Line {
+                let line = SimConnection {
                     place: (address, proxied),
                     up: false,
                     zombie: false,
@@ -193,7 +193,7 @@ impl World {
                 assert!(!self.done.contains(&key.1), "{key:?} was taken");
                 self.hands.push(key);
             }
-            Effect::Token(_) | Effect::Unfit(..) => panic!("{effect:?}"),
+            Effect::Token(_) | Effect::Unreadable(..) => panic!("{effect:?}"),
             Effect::Opened(_) | Effect::Failed(..) | Effect::Empty(_) => {}
         }
     }
@@ -206,7 +206,7 @@ impl World {
         }
     }
 
-    fn open_line(&mut self, id: u64) -> Option<&mut Line> {
+    fn open_line(&mut self, id: u64) -> Option<&mut SimConnection> {
         self.lines.get_mut(&id).filter(|l| l.up && !l.zombie)
     }
 
@@ -242,7 +242,7 @@ impl World {
             }))
         } else if let Some(asked) = command.producer {
             let busy = self.lines.values().any(|l| !l.producers.is_empty());
-            Some(if self.owner[Part::Reports as usize] != here {
+            Some(if self.owner[LinkChannel::Reports as usize] != here {
                 error(asked.request_id, ServerError::ServiceNotReady)
             } else if busy {
                 error(asked.request_id, ServerError::ProducerBusy)
@@ -280,7 +280,7 @@ impl World {
             return error(asked.request_id, ServerError::ServiceNotReady);
         }
         let durable = asked.durable.unwrap();
-        let busy = |l: &Line| l.consumers.values().any(|c| c.part == part);
+        let busy = |l: &SimConnection| l.consumers.values().any(|c| c.part == part);
         if durable && self.lines.values().any(busy) {
             return error(asked.request_id, ServerError::ConsumerBusy);
         }
@@ -311,7 +311,7 @@ impl World {
             consumer.next = 0;
         } else if let Some(ack) = command.ack
             && let Some(consumer) = line.consumers.get(&ack.consumer_id)
-            && consumer.part == Part::Commands
+            && consumer.part == LinkChannel::Commands
         {
             for id in ack.message_id {
                 assert!(self.taken.contains(&id.entry_id), "{} is acknowledged and was not taken", id.entry_id);
@@ -324,11 +324,11 @@ impl World {
     fn dispatch(&mut self) {
         for (id, line) in &mut self.lines {
             for (consumer_id, consumer) in &mut line.consumers {
-                let end = if consumer.part == Part::Inbox { self.inbox } else { self.commands };
+                let end = if consumer.part == LinkChannel::Inbox { self.inbox } else { self.commands };
                 while consumer.permits > 0 && consumer.next < end {
                     let entry_id = consumer.next;
                     consumer.next += 1;
-                    if consumer.part == Part::Commands && self.acked.contains(&entry_id) {
+                    if consumer.part == LinkChannel::Commands && self.acked.contains(&entry_id) {
                         continue;
                     }
                     consumer.permits -= 1;
@@ -368,7 +368,7 @@ impl World {
         let Some(id) = self.lines.iter().find(|(_, l)| !l.up).map(|(id, _)| *id) else { return };
         if works {
             self.lines.get_mut(&id).unwrap().up = true;
-            self.tell(Input::Up(id));
+            self.handle(Input::Up(id));
         } else {
             self.cut(id);
         }
@@ -388,7 +388,7 @@ impl World {
     fn cut(&mut self, id: u64) {
         let broker = self.lines[&id].place.0.authority();
         self.leave(id, true);
-        self.tell(Input::Lost(id, LinkError::Lost { broker, reason: "cut".to_owned() }));
+        self.handle(Input::Lost(id, LinkError::Lost { broker, reason: "cut".to_owned() }));
     }
 
     /// Cuts the `n`th open connection.
@@ -404,13 +404,13 @@ impl World {
         self.lines.retain(|_, l| l.up);
         // The new process numbers its connections from the start again.
         let old = std::mem::take(&mut self.lines);
-        self.lines.extend(old.into_iter().map(|(id, line)| (id + (1 << 32), Line { zombie: true, ..line })));
+        self.lines.extend(old.into_iter().map(|(id, line)| (id + (1 << 32), SimConnection { zombie: true, ..line })));
         for number in 1..=self.reports {
-            self.answered.entry(number).or_insert(Err(NotSent::Stopped));
+            self.answered.entry(number).or_insert(Err(ReportError::Stopped));
         }
         (self.hands, self.done, self.heard) = (Vec::new(), BTreeSet::new(), None);
-        self.core = Core::new(settings(), seed, self.now);
-        self.tell(Input::Time);
+        self.core = LinkCore::new(settings(), seed, self.now);
+        self.handle(Input::Time);
     }
 
     /// Lets the brokers detect dead connections.
@@ -423,13 +423,13 @@ impl World {
         for _ in 0..n {
             let coming = self.lines.iter_mut().find(|(_, l)| l.up && !l.zombie && !l.coming.is_empty());
             let Some((id, input)) = coming.map(|(id, l)| (*id, l.coming.pop_front().unwrap())) else { return };
-            self.tell(Input::Heard(id));
-            self.tell(input);
+            self.handle(Input::Received(id));
+            self.handle(input);
         }
     }
 
     /// Unloads the topic of `part` and moves it to broker `owner`.
-    pub fn unload(&mut self, part: Part, owner: usize) {
+    pub fn unload(&mut self, part: LinkChannel, owner: usize) {
         self.owner[part as usize] = owner;
         for (id, line) in &mut self.lines {
             let mut closed = Vec::new();
@@ -441,7 +441,7 @@ impl World {
                 }
                 stays
             });
-            if part == Part::Reports {
+            if part == LinkChannel::Reports {
                 for producer_id in std::mem::take(&mut line.producers) {
                     let close = CommandCloseProducer { producer_id, request_id: 0 };
                     closed.push(answer(Type::CloseProducer, |c| c.close_producer = Some(close)));
@@ -452,7 +452,7 @@ impl World {
     }
 
     /// Appends a message that brokers cannot parse. With `long_ago`, all earlier messages count as old.
-    pub fn spoil_inbox(&mut self, how: Odd, long_ago: bool) {
+    pub fn spoil_inbox(&mut self, how: UnreadableLast, long_ago: bool) {
         self.odd = Some(how);
         self.old = if long_ago { self.inbox } else { self.old };
     }
@@ -478,7 +478,7 @@ impl World {
             self.taken.insert(key.1);
             self.done.insert(key.1);
         }
-        self.tell(Input::Settled(key, taken));
+        self.handle(Input::Settled(key, taken));
     }
 
     pub fn is_acknowledged(&self, command: u64) -> bool {
@@ -487,17 +487,17 @@ impl World {
 
     pub fn report(&mut self) -> u64 {
         self.reports += 1;
-        self.tell(Input::Report(self.reports, self.reports.to_string().into_bytes()));
+        self.handle(Input::Report(self.reports, self.reports.to_string().into_bytes()));
         self.reports
     }
 
     pub fn pass(&mut self, ms: u64) {
         self.now += Duration::from_millis(ms);
-        self.tell(Input::Time);
+        self.handle(Input::Time);
     }
 
     /// Returns the result of report `n`, or `None` if there is none yet.
-    pub fn told(&self, n: u64) -> Option<Result<(), NotSent>> {
+    pub fn report_result(&self, n: u64) -> Option<Result<(), ReportError>> {
         self.answered.get(&n).cloned()
     }
 
@@ -547,10 +547,10 @@ fn text(bytes: &[u8]) -> u64 {
 
 /// Builds the broker's response to a request for the last message ID. An unload may have closed the topic in the
 /// meantime.
-fn last_message(asked: &CommandGetLastMessageId, is_open: bool, odd: Option<Odd>, end: u64) -> BaseCommand {
-    let entry_id = if odd == Some(Odd::Named) { end } else { end.wrapping_sub(1) };
+fn last_message(asked: &CommandGetLastMessageId, is_open: bool, odd: Option<UnreadableLast>, end: u64) -> BaseCommand {
+    let entry_id = if odd == Some(UnreadableLast::Named) { end } else { end.wrapping_sub(1) };
     match is_open {
-        true if odd == Some(Odd::Refused) => error(asked.request_id, ServerError::UnknownError),
+        true if odd == Some(UnreadableLast::Refused) => error(asked.request_id, ServerError::UnknownError),
         true => answer(Type::GetLastMessageIdResponse, |c| {
             c.get_last_message_id_response = Some(CommandGetLastMessageIdResponse {
                 last_message_id: MessageIdData { ledger_id: 1, entry_id, ..MessageIdData::default() },

@@ -11,10 +11,11 @@ use proptest::prelude::*;
 use super::{nth, place_of};
 use crate::downlink::trial::slots::{DOCUMENT_BYTES_MAX, SlotError, Slots};
 use crate::downlink::trial::{
-    Action, Assigned, Digest, Found, Input, Machine, Number, Place, Policy, Record, Slot, Status,
+    Action, AssignmentNumber, ConfigSource, DocumentDigest, Input, Machine, OfferedConfig, Slot, SlotContents, Status,
+    TrialPolicy, TrialRecord,
 };
 
-fn document(number: u64) -> (Digest, Vec<u8>) {
+fn document(number: u64) -> (DocumentDigest, Vec<u8>) {
     let mut digest = [7; 32];
     digest[..8].copy_from_slice(&number.to_le_bytes());
     // Lengths vary so that leftover bytes of a longer document would be detected.
@@ -25,7 +26,7 @@ fn document(number: u64) -> (Digest, Vec<u8>) {
 fn an_empty_directory_is_a_gateway_without_documents() {
     let dir = tempfile::tempdir().unwrap();
     let slots = Slots::open(&dir.path().join("config")).unwrap();
-    assert_eq!(slots.find().unwrap(), Found { record: Ok(None), slots: [None, None] });
+    assert_eq!(slots.scan().unwrap(), SlotContents { record: Ok(None), slots: [None, None] });
     assert!(matches!(slots.read(Slot::A, &[0; 32]), Err(SlotError::Io { .. })));
 }
 
@@ -35,18 +36,18 @@ fn what_is_written_is_read_until_it_is_replaced() {
     let slots = Slots::open(dir.path()).unwrap();
     let ((one, text), (two, other)) = (document(3), document(4));
     slots.write(Slot::A, 3.into(), one, &text).unwrap();
-    assert_eq!(slots.find().unwrap().record, Ok(Some(Record::default())), "a slot without a record is a loss");
-    slots.write(Slot::B, Number::new(1, 4), two, &other).unwrap();
+    assert_eq!(slots.scan().unwrap().record, Ok(Some(TrialRecord::default())), "a slot without a record is a loss");
+    slots.write(Slot::B, AssignmentNumber::new(1, 4), two, &other).unwrap();
     // A partial file left by a power loss.
     fs::write(dir.path().join("slot-a.new"), b"half of").unwrap();
     assert_eq!(slots.read(Slot::A, &one).unwrap(), text);
-    assert!(matches!(slots.read(Slot::A, &two), Err(SlotError::Other(_))));
-    slots.write(Slot::A, Number::new(2, 5), two, &other).unwrap();
-    let found = slots.find().unwrap().slots.map(|stored| stored.map(|stored| stored.number));
-    assert_eq!(found, [Some(Number::new(2, 5)), Some(Number::new(1, 4))]);
-    let record = Record { settled: Number::new(2, 5), ..Record::default() };
+    assert!(matches!(slots.read(Slot::A, &two), Err(SlotError::WrongDocument(_))));
+    slots.write(Slot::A, AssignmentNumber::new(2, 5), two, &other).unwrap();
+    let found = slots.scan().unwrap().slots.map(|stored| stored.map(|stored| stored.number));
+    assert_eq!(found, [Some(AssignmentNumber::new(2, 5)), Some(AssignmentNumber::new(1, 4))]);
+    let record = TrialRecord { settled: AssignmentNumber::new(2, 5), ..TrialRecord::default() };
     slots.persist(&record).unwrap();
-    assert_eq!(slots.find().unwrap().record, Ok(Some(record)));
+    assert_eq!(slots.scan().unwrap().record, Ok(Some(record)));
 }
 
 #[test]
@@ -54,7 +55,7 @@ fn a_document_over_the_limit_is_neither_written_nor_read() {
     let dir = tempfile::tempdir().unwrap();
     let slots = Slots::open(dir.path()).unwrap();
     let largest = vec![b'#'; DOCUMENT_BYTES_MAX];
-    slots.write(Slot::A, Number::new(u64::MAX, u64::MAX), [1; 32], &largest).unwrap();
+    slots.write(Slot::A, AssignmentNumber::new(u64::MAX, u64::MAX), [1; 32], &largest).unwrap();
     assert_eq!(slots.read(Slot::A, &[1; 32]).unwrap(), largest);
     assert!(slots.write(Slot::A, 1.into(), [1; 32], &[&largest[..], b"#"].concat()).is_err());
     fs::write(dir.path().join("slot-b"), vec![b'x'; 4 * DOCUMENT_BYTES_MAX]).unwrap();
@@ -99,7 +100,7 @@ fn say(line: &str) {
 fn child() {
     let Ok(dir) = std::env::var(CHILD_DIR) else { return };
     let slots = Slots::open(Path::new(&dir)).unwrap();
-    let (mut machine, mut actions) = Machine::start(Policy::default(), &slots.find().unwrap(), 0);
+    let (mut machine, mut actions) = Machine::start(TrialPolicy::default(), &slots.scan().unwrap(), 0);
     for _ in 0..1_000_000 {
         if actions.is_empty() {
             assert_eq!(machine.status(), Status::Settled);
@@ -107,7 +108,7 @@ fn child() {
                 (place_of(machine.record().committed.number), place_of(machine.record().settled));
             say(&format!("C {committed} {settled}"));
             let digest = Some(document(settled + 1).0);
-            actions = machine.handle(0, Input::Offered(Assigned { number: nth(settled + 1), digest }));
+            actions = machine.handle(0, Input::Offered(OfferedConfig { number: nth(settled + 1), digest }));
         }
         for action in std::mem::take(&mut actions) {
             for input in answer(&slots, action) {
@@ -127,7 +128,7 @@ fn answer(slots: &Slots, action: Action) -> Vec<Input> {
             slots.persist(&record).unwrap();
             vec![Input::Persisted { write }]
         }
-        Action::Apply { generation, place: Place::Slot { slot, digest } } => {
+        Action::Apply { generation, place: ConfigSource::Slot { slot, digest } } => {
             let number = u64::from_le_bytes(digest[..8].try_into().unwrap());
             assert_eq!(slots.read(slot, &digest).unwrap(), document(number).1);
             if !works(number) {
@@ -135,14 +136,14 @@ fn answer(slots: &Slots, action: Action) -> Vec<Input> {
             }
             vec![Input::Applied { generation }, Input::Connected { generation }]
         }
-        Action::Apply { generation, place: Place::Local } => {
+        Action::Apply { generation, place: ConfigSource::Local } => {
             vec![Input::Applied { generation }, Input::Connected { generation }]
         }
         Action::Probe { probe } => vec![Input::ProbeAcknowledged { probe }],
         Action::CheckHealth { check } => vec![Input::Healthy { check }],
         Action::Report(report) => vec![Input::ReportAcknowledged { seq: report.seq }],
         // No probing is needed: the committed configuration is connected, or has not been offline long enough.
-        Action::Look { .. } => Vec::new(),
+        Action::TryFallbackLink { .. } => Vec::new(),
     }
 }
 
@@ -182,21 +183,21 @@ fn kill_9_at_any_moment_leaves_what_can_be_loaded() {
         for (c, s) in run_child(dir.path(), round * 997 % 1300) {
             (committed, settled) = (committed.max(c), settled.max(s));
         }
-        let found = slots.find().unwrap();
+        let found = slots.scan().unwrap();
         let record = found.record.clone().unwrap().unwrap_or_default();
         trials += u64::from(record.candidate.is_some());
         let is = (place_of(record.committed.number), place_of(record.settled));
         assert!(is.0 == 0 || works(is.0));
         assert!(is.0 >= committed && is.1 >= settled, "round {round}: {record:?}");
-        let (_, actions) = Machine::start(Policy::default(), &found, 0);
+        let (_, actions) = Machine::start(TrialPolicy::default(), &found, 0);
         // The start is either counted before loading, or the document is loaded directly.
         for action in &actions {
-            if let Action::Apply { place: Place::Slot { slot, digest }, .. } = action {
+            if let Action::Apply { place: ConfigSource::Slot { slot, digest }, .. } = action {
                 assert!(slots.read(*slot, digest).is_ok(), "round {round}: {action:?}");
             }
         }
         assert!(!actions.is_empty());
-        let told: Vec<Number> = record.reports.iter().map(|r| r.number).collect();
+        let told: Vec<AssignmentNumber> = record.reports.iter().map(|r| r.number).collect();
         assert!(told.iter().all(|n| *n <= record.settled), "{told:?}");
     }
     assert!(settled > 0 && trials > 0, "the children did something: {settled}, killed in a trial: {trials}");

@@ -2,10 +2,12 @@
 
 use proptest::prelude::*;
 
-use super::world::{DiskFault, Document, Kind, World, document_of};
+use super::world::{DiskFault, Document, DocumentBehavior, World, document_of};
 use super::{nth, place_of};
-use crate::downlink::trial::{Input, Millis, Outcome, Place, Policy, Reason, Record, Status};
-use tidegate_common::sys::histories::{cases, count, played};
+use crate::downlink::trial::{
+    ConfigFailureReason, ConfigSource, Input, Millis, Outcome, Status, TrialPolicy, TrialRecord,
+};
+use tidegate_common::sys::proptest_runs::{cases, count, count_case};
 
 const HOUR: Millis = 3_600_000;
 
@@ -28,7 +30,7 @@ enum Step {
 }
 
 fn document() -> impl Strategy<Value = Document> {
-    let kind = prop_oneof![2 => Just(Kind::Good), 3 => prop::sample::select(&Kind::ALL[..])];
+    let kind = prop_oneof![2 => Just(DocumentBehavior::Good), 3 => prop::sample::select(&DocumentBehavior::ALL[..])];
     (kind, prop_oneof![4 => Just(0u8), 1 => Just(1u8)], 0..3u8).prop_map(|(kind, broker, variant)| Document {
         kind,
         broker,
@@ -125,20 +127,20 @@ fn ends_well(world: &mut World) {
     // Long enough for two fallback probes, even at maximum backoff.
     world.run(60 * HOUR);
     let record = world.machine.record().clone();
-    let decided = |r: &Record| (r.committed, r.settled, r.candidate.is_some(), r.reports.clone());
+    let decided = |r: &TrialRecord| (r.committed, r.settled, r.candidate.is_some(), r.reports.clone());
     assert_eq!(decided(&world.disk.record()), decided(&record), "what is decided is on disk");
-    let committed = record.committed.place;
+    let committed = record.committed.source;
     assert!(world.disk.holds(&committed), "the committed one is there");
-    assert_eq!(document_of(&committed).kind, Kind::Good);
+    assert_eq!(document_of(&committed).kind, DocumentBehavior::Good);
     assert!(
-        world.reachable(&committed) || !world.reachable(&Place::Local),
+        world.reachable(&committed) || !world.reachable(&ConfigSource::Local),
         "{committed:?} is kept, and the own file would reach Pulsar"
     );
     if let Some(candidate) = &record.candidate {
         // Neither configuration reaches Pulsar, so they alternate.
         assert!(!world.reachable(&committed), "{candidate:?} waits although the committed one is connected");
-        let place = candidate.config.place;
-        let works = document_of(&place).kind == Kind::Good && world.reachable(&place);
+        let place = candidate.config.source;
+        let works = document_of(&place).kind == DocumentBehavior::Good && world.reachable(&place);
         assert!(!works, "a good document is not tried");
         assert_ne!(world.machine.status(), Status::Settled);
         return;
@@ -152,12 +154,12 @@ fn ends_well(world: &mut World) {
     assert_eq!(place_of(record.settled), world.newest_offer, "the newest assignment is decided");
 }
 
-fn policy() -> Policy {
-    Policy { health: true, ..Policy::default() }
+fn policy() -> TrialPolicy {
+    TrialPolicy { health: true, ..TrialPolicy::default() }
 }
 
 fn run_all(steps: &[Step], just: bool, crash_at: Option<(usize, bool)>) -> World {
-    played();
+    count_case();
     let mut world = World::new(policy());
     (world.oracle.is_just, world.crash_at) = (just, crash_at);
     steps.iter().for_each(|step| play(&mut world, step));
@@ -229,9 +231,9 @@ proptest! {
 
     /// Baseline: documents arrive one at a time, with no link or disk faults.
     fn in_calm(documents in prop::collection::vec(document(), 1..8)) {
-        played();
+        count_case();
         let mut world = World::new(policy());
-        let mut committed = Place::Local.digest();
+        let mut committed = ConfigSource::Local.digest();
         for (number, document) in (1..).zip(documents) {
             world.run(1_000);
             world.offer(number, Some(document));
@@ -239,13 +241,13 @@ proptest! {
             let reached = document.broker == 0;
             let expected = match document.kind {
                 _ if committed == Some(document.digest()) => None,
-                Kind::NotApplied | Kind::Hangs => Some(Reason::NotApplied),
-                Kind::Crashes => Some(Reason::TooManyStarts),
-                Kind::NotConnected => Some(Reason::NotConnected),
-                _ if !reached => Some(Reason::NotConnected),
-                Kind::NotAcknowledged => Some(Reason::NotAcknowledged),
-                Kind::Unhealthy => Some(Reason::Unhealthy),
-                Kind::Good => None,
+                DocumentBehavior::NotApplied | DocumentBehavior::Hangs => Some(ConfigFailureReason::NotApplied),
+                DocumentBehavior::Crashes => Some(ConfigFailureReason::TooManyStarts),
+                DocumentBehavior::NotConnected => Some(ConfigFailureReason::NotConnected),
+                _ if !reached => Some(ConfigFailureReason::NotConnected),
+                DocumentBehavior::NotAcknowledged => Some(ConfigFailureReason::NotAcknowledged),
+                DocumentBehavior::Unhealthy => Some(ConfigFailureReason::Unhealthy),
+                DocumentBehavior::Good => None,
             };
             if expected.is_none() {
                 committed = Some(document.digest());
@@ -254,7 +256,7 @@ proptest! {
             prop_assert_eq!(report.failure.as_ref().map(|f| f.reason), expected, "{:?}", report);
             let outcome = if expected.is_some() { Outcome::Reverted } else { Outcome::Committed };
             prop_assert_eq!(report.outcome, outcome);
-            prop_assert_eq!(world.machine.record().committed.place.digest(), committed);
+            prop_assert_eq!(world.machine.record().committed.source.digest(), committed);
             prop_assert_eq!(world.machine.running().digest(), committed);
         }
     }
@@ -263,7 +265,7 @@ proptest! {
     fn damage(
         steps in steps(), what in 0..4usize, at in any::<prop::sample::Index>(), then in steps(),
     ) {
-        played();
+        count_case();
         let mut world = World::new(policy());
         steps.iter().for_each(|step| play(&mut world, step));
         let disk = &mut world.disk;
@@ -273,14 +275,14 @@ proptest! {
             (n, _) => disk.slots[n % 2] = None,
         }
         let lost = match disk.found().record {
-            Ok(Some(record)) => !disk.holds(&record.committed.place),
+            Ok(Some(record)) => !disk.holds(&record.committed.source),
             Ok(None) => disk.slots != [None, None],
             Err(_) => true,
         };
         world.oracle.damaged();
         world.crash();
         if lost {
-            prop_assert_eq!(world.machine.record().committed.place, Place::Local);
+            prop_assert_eq!(world.machine.record().committed.source, ConfigSource::Local);
         }
         then.iter().for_each(|step| play(&mut world, step));
         ends_well(&mut world);

@@ -2,24 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::world::{Disk, Kind, document_of};
+use super::world::{Disk, DocumentBehavior, document_of};
 use crate::downlink::trial::{
-    ATTEMPTS_MAX, Action, Digest, Input, Number, Outcome, Place, Reason, Record, Report, STARTS_MAX, Slot, Stage,
+    ATTEMPTS_MAX, Action, AssignmentNumber, ConfigFailureReason, ConfigSource, DocumentDigest, Input, Outcome, Report,
+    STARTS_MAX, Slot, Stage, TrialRecord,
 };
 
 #[derive(Default)]
 pub struct Oracle {
-    assigned: BTreeMap<Number, Option<Digest>>,
+    assigned: BTreeMap<AssignmentNumber, Option<DocumentDigest>>,
     /// Durable outcomes by assignment number.
-    pub decided: BTreeMap<Number, Outcome>,
+    pub decided: BTreeMap<AssignmentNumber, Outcome>,
     /// Assignments that had a probe acknowledged while they were running.
-    acknowledged: BTreeSet<Number>,
+    acknowledged: BTreeSet<AssignmentNumber>,
     acknowledged_reports: BTreeSet<u64>,
     /// Reports that the cloud has received.
     pub seen: BTreeMap<u64, Report>,
-    loads: BTreeMap<Number, u8>,
-    started_on_trial: Option<Number>,
-    candidate: Option<Number>,
+    loads: BTreeMap<AssignmentNumber, u8>,
+    started_on_trial: Option<AssignmentNumber>,
+    candidate: Option<AssignmentNumber>,
     /// The link went down while the candidate ran, or the process ended.
     pub disturbed: bool,
     pub crashes: u32,
@@ -32,7 +33,7 @@ pub struct Oracle {
 }
 
 impl Oracle {
-    pub fn assigned(&mut self, number: Number, digest: Option<Digest>) {
+    pub fn assigned(&mut self, number: AssignmentNumber, digest: Option<DocumentDigest>) {
         self.assigned.insert(number, digest);
     }
 
@@ -51,12 +52,13 @@ impl Oracle {
         self.disturbed = true;
     }
 
-    pub fn started(&mut self, disk: &Record, machine: &Record) {
-        let on_trial = |r: &Record| r.candidate.as_ref().filter(|c| c.stage == Stage::OnTrial).map(|c| c.config.number);
+    pub fn started(&mut self, disk: &TrialRecord, machine: &TrialRecord) {
+        let on_trial =
+            |r: &TrialRecord| r.candidate.as_ref().filter(|c| c.stage == Stage::OnTrial).map(|c| c.config.number);
         self.started_on_trial = on_trial(disk).filter(|_| on_trial(machine).is_some());
     }
 
-    pub fn given(&mut self, input: &Input, running: Option<Place>) {
+    pub fn given(&mut self, input: &Input, running: Option<ConfigSource>) {
         match input {
             Input::ProbeAcknowledged { .. } => {
                 let place = self.candidate.and_then(|n| self.assigned[&n]);
@@ -89,11 +91,11 @@ impl Oracle {
         }
     }
 
-    fn applies(&mut self, place: &Place, disk: &Disk, connected: bool) {
+    fn applies(&mut self, place: &ConfigSource, disk: &Disk, connected: bool) {
         assert!(disk.holds(place), "{place:?} is to run and is not there");
         let record = disk.record();
         self.candidate = None;
-        let on_trial = record.candidate.as_ref().filter(|c| c.stage == Stage::OnTrial && c.config.place == *place);
+        let on_trial = record.candidate.as_ref().filter(|c| c.stage == Stage::OnTrial && c.config.source == *place);
         if let Some(candidate) = on_trial {
             let number = candidate.config.number;
             assert!(!self.decided.contains_key(&number), "{number} runs again after {:?}", self.decided[&number]);
@@ -108,15 +110,19 @@ impl Oracle {
             return;
         }
         // A fallback after link loss returns to a previously committed configuration, without waiting for a disk write.
-        let is_last_resort = *place == Place::Local || record.previous.is_some_and(|before| before.place == *place);
-        assert!(*place == record.committed.place || is_last_resort, "{place:?} runs without a durable decision");
+        let is_last_resort =
+            *place == ConfigSource::Local || record.previous.is_some_and(|before| before.source == *place);
+        assert!(*place == record.committed.source || is_last_resort, "{place:?} runs without a durable decision");
     }
 
     pub fn written(&mut self, before: &Disk, after: &Disk) {
         let (old, new) = (before.record(), after.record());
         for (i, slot) in Slot::ALL.into_iter().enumerate() {
             if before.slots[i] != after.slots[i] {
-                assert!(!matches!(old.committed.place, Place::Slot { slot: s, .. } if s == slot), "overwritten");
+                assert!(
+                    !matches!(old.committed.source, ConfigSource::Slot { slot: s, .. } if s == slot),
+                    "overwritten"
+                );
                 assert!(old.candidate.is_none(), "a slot is written while a candidate is on disk");
             }
         }
@@ -124,7 +130,8 @@ impl Oracle {
             return;
         }
         let lost_its_link = |r: &Report| {
-            (r.number, r.failure.as_ref().map(|f| f.reason)) == (old.committed.number, Some(Reason::LinkLost))
+            (r.number, r.failure.as_ref().map(|f| f.reason))
+                == (old.committed.number, Some(ConfigFailureReason::LinkLost))
                 && !old.reports.contains(r)
         };
         let taken_back = new.reports.iter().any(lost_its_link);
@@ -132,19 +139,19 @@ impl Oracle {
         assert!(new.settled >= old.settled && new.settled >= new.committed.number);
         if taken_back {
             let proven = self.acknowledged.contains(&new.committed.number);
-            let is_known = new.committed.place == Place::Local || old.previous == Some(new.committed);
+            let is_known = new.committed.source == ConfigSource::Local || old.previous == Some(new.committed);
             assert!(is_known || proven, "{old:?} → {new:?}");
-            assert_ne!(old.committed.place, Place::Local, "the own file is the last resort");
-        } else if new.committed.place != old.committed.place {
+            assert_ne!(old.committed.source, ConfigSource::Local, "the own file is the last resort");
+        } else if new.committed.source != old.committed.source {
             let number = new.committed.number;
             assert!(self.acknowledged.contains(&number), "{number} is committed unproven");
-            assert_eq!(document_of(&new.committed.place).kind, Kind::Good, "committed");
+            assert_eq!(document_of(&new.committed.source).kind, DocumentBehavior::Good, "committed");
         } else if new.committed.number != old.committed.number {
-            assert_eq!(self.assigned[&new.committed.number], new.committed.place.digest());
+            assert_eq!(self.assigned[&new.committed.number], new.committed.source.digest());
         }
         if let Some(candidate) = &new.candidate {
             let number = candidate.config.number;
-            assert_eq!(self.assigned[&number], candidate.config.place.digest());
+            assert_eq!(self.assigned[&number], candidate.config.source.digest());
             assert!(!self.decided.contains_key(&number), "{number} is decided and on trial");
             assert!(candidate.attempts <= ATTEMPTS_MAX && candidate.starts <= STARTS_MAX, "{candidate:?}");
             let is_new = old.candidate.as_ref().is_none_or(|c| c.config.number != number);
@@ -162,7 +169,7 @@ impl Oracle {
 
     fn decides(&mut self, report: &Report) {
         let reason = report.failure.as_ref().map(|f| f.reason);
-        if matches!(reason, Some(Reason::RecordDamaged | Reason::SlotDamaged)) {
+        if matches!(reason, Some(ConfigFailureReason::RecordDamaged | ConfigFailureReason::SlotDamaged)) {
             assert!(self.was_damaged, "the disk is blamed: {report:?}");
         }
         if report.outcome == Outcome::Fallback {
@@ -173,14 +180,14 @@ impl Oracle {
         let before = self.decided.insert(report.number, report.outcome);
         assert_eq!(before, None, "{} is decided again: {report:?}", report.number);
         let Some(Some(digest)) = self.assigned.get(&report.number) else { return };
-        let good = document_of(&Place::Slot { slot: Slot::A, digest: *digest }).kind == Kind::Good;
+        let good = document_of(&ConfigSource::Slot { slot: Slot::A, digest: *digest }).kind == DocumentBehavior::Good;
         if self.is_just && good && report.outcome == Outcome::Reverted {
             match reason {
-                Some(Reason::NotConnected | Reason::NotAcknowledged) => {
+                Some(ConfigFailureReason::NotConnected | ConfigFailureReason::NotAcknowledged) => {
                     assert!(self.disturbed, "a good document is blamed: {report:?}");
                 }
-                Some(Reason::TooManyStarts) => assert!(self.crashes > u32::from(STARTS_MAX)),
-                Some(Reason::LinkUnsteady) => {}
+                Some(ConfigFailureReason::TooManyStarts) => assert!(self.crashes > u32::from(STARTS_MAX)),
+                Some(ConfigFailureReason::LinkUnsteady) => {}
                 other => panic!("a good document is reverted: {other:?}"),
             }
         }
@@ -188,7 +195,7 @@ impl Oracle {
 
     /// Asserts that the cloud received every outcome, except for up to `dropped`.
     pub fn all_was_told(&self, dropped: u64) {
-        let told: BTreeSet<Number> = self.seen.values().map(|r| r.number).collect();
+        let told: BTreeSet<AssignmentNumber> = self.seen.values().map(|r| r.number).collect();
         let untold = self.decided.keys().filter(|n| !told.contains(n)).count() as u64;
         assert!(untold <= dropped, "{untold} outcomes were never told, {dropped} were dropped");
     }

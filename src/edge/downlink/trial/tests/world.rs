@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, VecDeque};
 use super::nth;
 use super::oracle::Oracle;
 use crate::downlink::trial::{
-    Action, Assigned, Digest, Found, Input, Machine, Millis, Place, Policy, Record, Slot, Stored,
+    Action, ConfigSource, DocumentDigest, Input, Machine, Millis, OfferedConfig, Slot, SlotContents, StoredDocument,
+    TrialPolicy, TrialRecord,
 };
 
 /// The effect of a document on the gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum DocumentBehavior {
     /// Works as long as the broker is at the document's address.
     Good,
     NotConnected,
@@ -24,7 +25,7 @@ pub enum Kind {
     Crashes,
 }
 
-impl Kind {
+impl DocumentBehavior {
     pub const ALL: [Self; 7] = [
         Self::Good,
         Self::NotConnected,
@@ -39,24 +40,28 @@ impl Kind {
 /// A simulated document. Kind 255 stands for the local configuration alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Document {
-    pub kind: Kind,
+    pub kind: DocumentBehavior,
     /// Index of the broker address (one of two) that the document uses.
     pub broker: u8,
     pub variant: u8,
 }
 
 impl Document {
-    pub fn digest(&self) -> Digest {
+    pub fn digest(&self) -> DocumentDigest {
         let mut digest = [self.variant; 32];
-        digest[0] = Kind::ALL.iter().position(|k| *k == self.kind).unwrap() as u8;
+        digest[0] = DocumentBehavior::ALL.iter().position(|k| *k == self.kind).unwrap() as u8;
         digest[1] = self.broker;
         digest
     }
 }
 
-pub fn document_of(place: &Place) -> Document {
-    let local = Document { kind: Kind::Good, broker: 0, variant: 0 };
-    place.digest().map_or(local, |d| Document { kind: Kind::ALL[usize::from(d[0])], broker: d[1], variant: d[2] })
+pub fn document_of(place: &ConfigSource) -> Document {
+    let local = Document { kind: DocumentBehavior::Good, broker: 0, variant: 0 };
+    place.digest().map_or(local, |d| Document {
+        kind: DocumentBehavior::ALL[usize::from(d[0])],
+        broker: d[1],
+        variant: d[2],
+    })
 }
 
 /// Failure mode of the simulated disk.
@@ -72,23 +77,23 @@ pub enum DiskFault {
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
     pub record: Option<Vec<u8>>,
-    pub slots: [Option<Stored>; 2],
+    pub slots: [Option<StoredDocument>; 2],
 }
 
 impl Disk {
-    pub fn found(&self) -> Found {
-        let record = self.record.as_deref().map(Record::decode).transpose();
-        Found { record, slots: self.slots }
+    pub fn found(&self) -> SlotContents {
+        let record = self.record.as_deref().map(TrialRecord::decode).transpose();
+        SlotContents { record, slots: self.slots }
     }
 
-    pub fn record(&self) -> Record {
+    pub fn record(&self) -> TrialRecord {
         self.found().record.ok().flatten().unwrap_or_default()
     }
 
-    pub fn holds(&self, place: &Place) -> bool {
+    pub fn holds(&self, place: &ConfigSource) -> bool {
         match place {
-            Place::Local => true,
-            Place::Slot { slot, digest } => {
+            ConfigSource::Local => true,
+            ConfigSource::Slot { slot, digest } => {
                 self.slots[usize::from(*slot == Slot::B)].is_some_and(|s| s.digest == *digest)
             }
         }
@@ -96,7 +101,7 @@ impl Disk {
 }
 
 pub struct World {
-    pub policy: Policy,
+    pub policy: TrialPolicy,
     pub now: Millis,
     pub disk: Disk,
     pub fault: DiskFault,
@@ -110,11 +115,11 @@ pub struct World {
     pub oracle: Oracle,
     pub newest_offer: u64,
     /// Assignments by number. `None` marks a document that is invalid on this gateway.
-    assigned: BTreeMap<u64, Option<Option<Digest>>>,
+    assigned: BTreeMap<u64, Option<Option<DocumentDigest>>>,
     /// Generation, place, applied, connected.
-    running: Option<(u64, Place, bool, bool)>,
+    running: Option<(u64, ConfigSource, bool, bool)>,
     /// The configuration that the control link is probing: generation, location, connected.
-    looking: Option<(u64, Place, bool)>,
+    looking: Option<(u64, ConfigSource, bool)>,
     /// Durable steps so far.
     pub durable_steps: usize,
     /// The durable step at which the process crashes. If true, it crashes after the write but before the response.
@@ -122,7 +127,7 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(policy: Policy) -> Self {
+    pub fn new(policy: TrialPolicy) -> Self {
         let disk = Disk::default();
         let (machine, actions) = Machine::start(policy, &disk.found(), 0);
         Self {
@@ -187,7 +192,7 @@ impl World {
     fn message(&self, number: u64) -> Input {
         let (digest, number) = (self.assigned[&number], nth(number));
         let invalid = || Input::Rejected { number, detail: "line 3: unknown key".into() };
-        digest.map_or_else(invalid, |digest| Input::Offered(Assigned { number, digest }))
+        digest.map_or_else(invalid, |digest| Input::Offered(OfferedConfig { number, digest }))
     }
 
     /// Performs the next pending action.
@@ -199,7 +204,7 @@ impl World {
             Action::WriteSlot { slot, number, digest } => {
                 // As `Slots::write` does.
                 if self.disk.record.is_none() {
-                    match self.durable(|disk| disk.record = Some(Record::default().encode())) {
+                    match self.durable(|disk| disk.record = Some(TrialRecord::default().encode())) {
                         None => return,
                         Some(true) => {}
                         Some(false) => {
@@ -209,7 +214,7 @@ impl World {
                     }
                 }
                 let answer = match self
-                    .durable(|disk| disk.slots[usize::from(slot == Slot::B)] = Some(Stored { number, digest }))
+                    .durable(|disk| disk.slots[usize::from(slot == Slot::B)] = Some(StoredDocument { number, digest }))
                 {
                     None => return,
                     Some(true) => Input::SlotWritten { number },
@@ -227,16 +232,16 @@ impl World {
                 self.answers.push(answer);
             }
             Action::Apply { generation, place } => self.apply(generation, place),
-            Action::Look { generation, place } => self.look(generation, place),
+            Action::TryFallbackLink { generation, place } => self.look(generation, place),
             Action::Probe { probe } => match self.running {
-                Some((_, place, _, true)) if document_of(&place).kind == Kind::NotAcknowledged => {
+                Some((_, place, _, true)) if document_of(&place).kind == DocumentBehavior::NotAcknowledged => {
                     self.answers.push(Input::ProbeRefused { probe, detail: "not allowed".into() });
                 }
                 Some((_, _, _, true)) => self.answers.push(Input::ProbeAcknowledged { probe }),
                 _ => {}
             },
             Action::CheckHealth { check } => {
-                let sick = self.running.is_some_and(|r| document_of(&r.1).kind == Kind::Unhealthy);
+                let sick = self.running.is_some_and(|r| document_of(&r.1).kind == DocumentBehavior::Unhealthy);
                 let sick_answer = Input::Unhealthy { check, detail: "exit code 3".into() };
                 self.answers.push(if sick { sick_answer } else { Input::Healthy { check } });
             }
@@ -265,7 +270,7 @@ impl World {
         Some(self.fault == DiskFault::None)
     }
 
-    fn look(&mut self, generation: u64, place: Place) {
+    fn look(&mut self, generation: u64, place: ConfigSource) {
         let Some((own, runs, _, connected)) = &mut self.running else { return };
         *connected = false;
         if *runs == place {
@@ -278,15 +283,15 @@ impl World {
         }
     }
 
-    fn apply(&mut self, generation: u64, place: Place) {
+    fn apply(&mut self, generation: u64, place: ConfigSource) {
         self.looking = None;
         self.running = Some((generation, place, false, false));
         match document_of(&place).kind {
-            Kind::Crashes => self.crash(),
-            Kind::NotApplied => {
+            DocumentBehavior::Crashes => self.crash(),
+            DocumentBehavior::NotApplied => {
                 self.answers.push(Input::NotApplied { generation, detail: "port 1883 is in use".into() });
             }
-            Kind::Hangs => {}
+            DocumentBehavior::Hangs => {}
             _ => {
                 self.running = Some((generation, place, true, false));
                 self.answers.push(Input::Applied { generation });
@@ -294,9 +299,9 @@ impl World {
         }
     }
 
-    pub fn reachable(&self, place: &Place) -> bool {
+    pub fn reachable(&self, place: &ConfigSource) -> bool {
         let document = document_of(place);
-        self.link && document.broker == self.broker && document.kind != Kind::NotConnected
+        self.link && document.broker == self.broker && document.kind != DocumentBehavior::NotConnected
     }
 
     /// Updates the connection state for the running configuration.

@@ -10,12 +10,12 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 
-use super::take::fresh;
-use super::{Shared, body_of, in_time, patiently, query, wait_of};
+use super::device::no_store;
+use super::{ServerState, body_of, long_poll, query, wait_of, with_commit_timeout};
 use crate::downlink::commands::command::{Config, check_content_type};
 use crate::ingest::http::problem;
 use crate::ingest::identity::Identity;
-use crate::ingest::refusal::{Kind, Refusal};
+use crate::ingest::rejection::{Rejection, RejectionKind};
 
 /// Content type reported for a configuration that was stored without one.
 const CONTENT_TYPE_DEFAULT: &str = "application/octet-stream";
@@ -24,88 +24,99 @@ const CONTENT_TYPE_DEFAULT: &str = "application/octet-stream";
 ///
 /// With `?wait=`, waits up to that long for a different configuration.
 pub async fn get(
-    shared: &Shared,
+    shared: &ServerState,
     who: &Identity,
     device: &str,
     head: &Parts,
-) -> Result<Response<Full<Bytes>>, Refusal> {
+) -> Result<Response<Full<Bytes>>, Rejection> {
     let [wait] = query(head, ["wait"])?;
     let wait = wait_of(shared, wait.as_deref())?;
     let (commands, known) = (&shared.gateway.commands, &tags(&head.headers, IF_NONE_MATCH));
-    let found = patiently(shared, who, device, wait, || async move {
-        Ok(commands.config(device).await?.filter(|config| !is_known(config, known)))
+    let found = long_poll(shared, who, device, wait, || async move {
+        Ok(commands.config(device).await?.filter(|config| !matches_any_tag(config, known)))
     });
     if let Some(config) = found.await? {
         let content_type = config.content_type.as_deref().unwrap_or(CONTENT_TYPE_DEFAULT);
-        let mut response = fresh(Response::new(Full::new(config.payload.clone())));
+        let mut response = no_store(Response::new(Full::new(config.payload.clone())));
         let value = HeaderValue::from_str(content_type);
         response.headers_mut().insert(CONTENT_TYPE, value.unwrap_or(HeaderValue::from_static(CONTENT_TYPE_DEFAULT)));
         tag(&mut response, &config);
         return Ok(response);
     }
-    match in_time(shared.gateway.commands.config(device)).await? {
+    match with_commit_timeout(shared.gateway.commands.config(device)).await? {
         Some(config) => {
-            let mut response = fresh(Response::new(Full::default()));
+            let mut response = no_store(Response::new(Full::default()));
             *response.status_mut() = StatusCode::NOT_MODIFIED;
             tag(&mut response, &config);
             Ok(response)
         }
-        None => Err(none(device)),
+        None => Err(not_found(device)),
     }
 }
 
-fn none(device: &str) -> Refusal {
-    Refusal::new(Kind::NotFound, format!("device {device:?} has no configuration; an operator can set one with PUT"))
+fn not_found(device: &str) -> Rejection {
+    Rejection::new(
+        RejectionKind::NotFound,
+        format!("device {device:?} has no configuration; an operator can set one with PUT"),
+    )
 }
 
 /// Sets the configuration. Responds with 201 for the first one, 412 if `If-Match` fails, and otherwise 200, even if
 /// nothing changed.
 pub async fn put(
-    shared: &Shared,
+    shared: &ServerState,
     who: &Identity,
     device: &str,
     head: &Parts,
     body: &mut Incoming,
-) -> Result<Response<Full<Bytes>>, Refusal> {
+) -> Result<Response<Full<Bytes>>, Rejection> {
     let [] = query(head, [])?;
     if head.headers.contains_key(CONTENT_ENCODING) {
-        return Err(Refusal::new(Kind::UnsupportedMediaType, "a configuration must be sent without Content-Encoding"));
+        return Err(Rejection::new(
+            RejectionKind::UnsupportedMediaType,
+            "a configuration must be sent without Content-Encoding",
+        ));
     }
     let content_type = match head.headers.get(CONTENT_TYPE).map(HeaderValue::to_str) {
         None => None,
         Some(Ok(text)) => {
-            check_content_type(text).map_err(|e| Refusal::new(Kind::BadRequest, e))?;
+            check_content_type(text).map_err(|e| Rejection::new(RejectionKind::BadRequest, e))?;
             Some(text.to_owned())
         }
         Some(Err(_)) => {
-            return Err(Refusal::new(Kind::BadRequest, "the Content-Type has characters that are not ASCII"));
+            return Err(Rejection::new(
+                RejectionKind::BadRequest,
+                "the Content-Type has characters that are not ASCII",
+            ));
         }
     };
     let commands = &shared.gateway.commands;
     // Allow one extra byte, so that the command queue reports an oversized payload with its more specific error.
     let payload = body_of(shared, who, body, commands.payload_bytes_max() + 1).await?;
     if payload.is_empty() {
-        return Err(Refusal::new(
-            Kind::BadRequest,
+        return Err(Rejection::new(
+            RejectionKind::BadRequest,
             "an empty configuration is not allowed; use DELETE to remove the configuration",
         ));
     }
     // Copy the payload, because hyper's buffer may be much larger.
     let payload = Bytes::copy_from_slice(&payload);
-    let (config, changed) =
-        in_time(commands.configure(device, content_type, payload, |now| is_expected(&head.headers, now))).await?;
+    let (config, changed) = with_commit_timeout(
+        commands.configure(device, content_type, payload, |now| preconditions_hold(&head.headers, now)),
+    )
+    .await?;
     let status = if changed && config.version == 1 { StatusCode::CREATED } else { StatusCode::OK };
     let text = format!("{{\"version\":{},\"changed\":{changed}}}\n", config.version);
-    let mut response = problem::whole(status, "application/json", text);
+    let mut response = problem::full_response(status, "application/json", text);
     tag(&mut response, &config);
     Ok(response)
 }
 
 /// Removes the configuration. Responds with 412 if a precondition header fails.
-pub async fn delete(shared: &Shared, device: &str, head: &Parts) -> Result<Response<Full<Bytes>>, Refusal> {
-    let expects = |now: &Config| is_expected(&head.headers, Some(now));
-    if !in_time(shared.gateway.commands.unconfigure(device, expects)).await? {
-        return Err(none(device));
+pub async fn delete(shared: &ServerState, device: &str, head: &Parts) -> Result<Response<Full<Bytes>>, Rejection> {
+    let expects = |now: &Config| preconditions_hold(&head.headers, Some(now));
+    if !with_commit_timeout(shared.gateway.commands.remove_config(device, expects)).await? {
+        return Err(not_found(device));
     }
     let mut response = Response::new(Full::default());
     *response.status_mut() = StatusCode::NO_CONTENT;
@@ -122,8 +133,8 @@ fn tag<B>(response: &mut Response<B>, config: &Config) {
 /// Evaluates `If-Match` and `If-None-Match` against the current configuration (RFC 9110 §13.1).
 ///
 /// `If-None-Match: *` passes only if the device has no configuration yet.
-fn is_expected(headers: &HeaderMap, now: Option<&Config>) -> bool {
-    let is_among = |name| now.is_some_and(|config| is_known(config, &tags(headers, name)));
+fn preconditions_hold(headers: &HeaderMap, now: Option<&Config>) -> bool {
+    let is_among = |name| now.is_some_and(|config| matches_any_tag(config, &tags(headers, name)));
     (!headers.contains_key(IF_MATCH) || is_among(IF_MATCH)) && !is_among(IF_NONE_MATCH)
 }
 
@@ -135,7 +146,7 @@ fn tags(headers: &HeaderMap, header: HeaderName) -> Vec<String> {
     tags.map(|t| t.strip_prefix("W/").unwrap_or(t).trim_matches('"').to_owned()).collect()
 }
 
-fn is_known(config: &Config, known: &[String]) -> bool {
+fn matches_any_tag(config: &Config, known: &[String]) -> bool {
     let tag = config.tag();
     known.iter().any(|k| *k == tag || k == "*")
 }

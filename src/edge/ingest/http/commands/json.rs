@@ -9,11 +9,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::downlink::commands::command::{Closed, Command, Millis, check_content_type, check_id, check_name};
-use crate::downlink::commands::{Request, State};
+use crate::downlink::commands::command::{Command, FinishedCommand, Millis, check_content_type, check_id, check_name};
+use crate::downlink::commands::{CommandState, Request};
 use crate::ingest::decode::{BASE64, is_json, json_text};
 use crate::ingest::http::problem::to_json;
-use crate::ingest::refusal::{Kind, Refusal};
+use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_common::event::Timestamp;
 use tidegate_config::units::parse_duration;
 
@@ -31,15 +31,15 @@ struct Document<'a> {
 }
 
 /// Parses and validates a command that the operator `sender` sends to `device`.
-pub fn request(sender: &str, device: &str, body: &[u8]) -> Result<Request, Refusal> {
+pub fn request(sender: &str, device: &str, body: &[u8]) -> Result<Request, Rejection> {
     let document: Document<'_> = serde_json::from_str(json_text(body)?).map_err(|e| {
         let detail = format!(
             "the body is not {{\"name\":…,\"data\":…}} (optional fields: data_base64, datacontenttype, id, \
              expires_in): {e}"
         );
-        Refusal::new(Kind::MalformedBody, detail)
+        Rejection::new(RejectionKind::MalformedBody, detail)
     })?;
-    let wrong = |text: String| Refusal::new(Kind::BadRequest, text);
+    let wrong = |text: String| Rejection::new(RejectionKind::BadRequest, text);
     check_name(&document.name).map_err(wrong)?;
     document.id.as_deref().map_or(Ok(()), check_id).map_err(wrong)?;
     document.datacontenttype.as_deref().map_or(Ok(()), check_content_type).map_err(wrong)?;
@@ -52,7 +52,7 @@ pub fn request(sender: &str, device: &str, body: &[u8]) -> Result<Request, Refus
     let mut content_type = document.datacontenttype;
     let payload = match (document.data, document.data_base64) {
         (Some(_), Some(_)) => return Err(wrong("\"data\" and \"data_base64\" are both given; send one".to_owned())),
-        (Some(raw), None) => of_json(raw, &mut content_type)?,
+        (Some(raw), None) => payload_from_json(raw, &mut content_type)?,
         (None, Some(text)) => BASE64.decode(text.as_bytes()).map_err(|e| wrong(format!("data_base64: {e}")))?.into(),
         (None, None) => Bytes::new(),
     };
@@ -63,10 +63,10 @@ pub fn request(sender: &str, device: &str, body: &[u8]) -> Result<Request, Refus
 /// Extracts the payload from the `data` field (CloudEvents JSON format §3.1).
 ///
 /// If the content type is not JSON, a string is the content itself. Any other value is JSON and is kept byte for byte.
-fn of_json(raw: &RawValue, content_type: &mut Option<String>) -> Result<Bytes, Refusal> {
+fn payload_from_json(raw: &RawValue, content_type: &mut Option<String>) -> Result<Bytes, Rejection> {
     if content_type.as_deref().is_some_and(|t| !is_json(t)) && raw.get().starts_with('"') {
-        let text: String =
-            serde_json::from_str(raw.get()).map_err(|e| Refusal::new(Kind::MalformedBody, format!("data: {e}")))?;
+        let text: String = serde_json::from_str(raw.get())
+            .map_err(|e| Rejection::new(RejectionKind::MalformedBody, format!("data: {e}")))?;
         return Ok(text.into());
     }
     content_type.get_or_insert_with(|| "application/json".to_owned());
@@ -74,7 +74,7 @@ fn of_json(raw: &RawValue, content_type: &mut Option<String>) -> Result<Bytes, R
 }
 
 /// Converts a point on the command queue's timeline to a wall-clock timestamp.
-pub type Show<'a> = &'a dyn Fn(Millis) -> Timestamp;
+pub type ToTimestamp<'a> = &'a dyn Fn(Millis) -> Timestamp;
 
 /// A command's payload as it appears in the `data` field.
 #[derive(Serialize)]
@@ -85,7 +85,7 @@ enum Data<'a> {
 }
 
 #[derive(Serialize)]
-struct Waiting<'a> {
+struct WaitingCommandView<'a> {
     id: &'a str,
     device: &'a str,
     name: &'a str,
@@ -101,7 +101,7 @@ struct Waiting<'a> {
 }
 
 #[derive(Serialize)]
-struct Over<'a> {
+struct FinishedCommandView<'a> {
     id: &'a str,
     device: &'a str,
     name: &'a str,
@@ -114,7 +114,7 @@ struct Over<'a> {
 }
 
 /// Renders a waiting command as JSON.
-pub fn waiting(show: Show<'_>, command: &Command) -> Vec<u8> {
+pub fn waiting(show: ToTimestamp<'_>, command: &Command) -> Vec<u8> {
     let text = std::str::from_utf8(&command.payload).ok();
     let says_json = command.content_type.as_deref().is_some_and(is_json);
     let data = match text {
@@ -124,7 +124,7 @@ pub fn waiting(show: Show<'_>, command: &Command) -> Vec<u8> {
         _ => None,
     };
     let bare = data.is_none() && !command.payload.is_empty();
-    to_json(&Waiting {
+    to_json(&WaitingCommandView {
         id: &command.id,
         device: &command.device,
         name: &command.name,
@@ -137,8 +137,8 @@ pub fn waiting(show: Show<'_>, command: &Command) -> Vec<u8> {
     })
 }
 
-fn over(show: Show<'_>, closed: &Closed) -> Vec<u8> {
-    to_json(&Over {
+fn finished(show: ToTimestamp<'_>, closed: &FinishedCommand) -> Vec<u8> {
+    to_json(&FinishedCommandView {
         id: &closed.id,
         device: &closed.device,
         name: &closed.name,
@@ -151,10 +151,10 @@ fn over(show: Show<'_>, closed: &Closed) -> Vec<u8> {
 }
 
 /// Renders a waiting or finished command as JSON.
-pub fn state(show: Show<'_>, state: &State) -> Vec<u8> {
+pub fn state(show: ToTimestamp<'_>, state: &CommandState) -> Vec<u8> {
     match state {
-        State::Waiting(command) => waiting(show, command),
-        State::Closed(closed) => over(show, closed),
+        CommandState::Waiting(command) => waiting(show, command),
+        CommandState::Closed(closed) => finished(show, closed),
     }
 }
 
@@ -162,7 +162,7 @@ pub fn state(show: Show<'_>, state: &State) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn read(body: &str) -> Result<Request, Refusal> {
+    fn read(body: &str) -> Result<Request, Rejection> {
         request("device:d", "d", body.as_bytes())
     }
 

@@ -16,12 +16,12 @@ use hyper::body::Frame;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use tokio_util::sync::CancellationToken;
 
-use super::take::fresh;
-use super::{Place, Shared, in_time, json};
-use crate::downlink::commands::{Commands, Via, Watch};
-use crate::ingest::http::problem::Answer;
+use super::device::no_store;
+use super::{ListenerPermit, ServerState, json, with_commit_timeout};
+use crate::downlink::commands::{Commands, DeviceWatcher, Transport};
+use crate::ingest::http::problem::HttpResponse;
 use crate::ingest::identity::Identity;
-use crate::ingest::refusal::Refusal;
+use crate::ingest::rejection::Rejection;
 
 /// Header in which a reconnecting client names the last command that it received.
 pub const LAST_EVENT_ID: &str = "last-event-id";
@@ -36,20 +36,20 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 struct Listener {
     commands: Commands,
-    watch: Watch,
+    watch: DeviceWatcher,
     after: u64,
     greeted: bool,
     stopping: CancellationToken,
     /// The stream ends when this identity is revoked.
     identity: Identity,
-    _place: Place,
+    _permit: ListenerPermit,
 }
 
 /// Opens an event stream of the commands whose sequence number is greater than `place`.
-pub fn open(shared: &Arc<Shared>, who: &Identity, device: &str, place: u64) -> Result<Answer, Refusal> {
+pub fn open(shared: &Arc<ServerState>, who: &Identity, device: &str, place: u64) -> Result<HttpResponse, Rejection> {
     let commands = shared.gateway.commands.clone();
     let listener = Listener {
-        _place: Place::take(shared, who)?,
+        _permit: ListenerPermit::acquire(shared, who)?,
         watch: commands.subscribe(device),
         commands,
         after: place,
@@ -58,7 +58,7 @@ pub fn open(shared: &Arc<Shared>, who: &Identity, device: &str, place: u64) -> R
         identity: who.clone(),
     };
     let body = UnsyncBoxBody::new(StreamBody::new(frames(listener)));
-    let mut response = fresh(Response::new(Either::Right(body)));
+    let mut response = no_store(Response::new(Either::Right(body)));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     // By default nginx buffers several kilobytes, which would delay commands by up to an hour of heartbeats.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
@@ -84,10 +84,10 @@ impl Listener {
             }
             // Fetch one command at a time, so that the next is read only after the device has received this one.
             let next = self.commands.waiting(self.watch.device(), self.after, 1);
-            if let Some(command) = in_time(next).await.ok()?.first() {
+            if let Some(command) = with_commit_timeout(next).await.ok()?.first() {
                 self.after = command.seq;
-                self.commands.delivered(Via::Stream);
-                return Some(event(&command.id, &json::waiting(&|at| self.commands.show(at), command)));
+                self.commands.delivered(Transport::Stream);
+                return Some(event(&command.id, &json::waiting(&|at| self.commands.to_timestamp(at), command)));
             }
             tokio::select! {
                 biased;

@@ -11,7 +11,7 @@
 //!
 //! Rejections are the same as for other requests, but use Dapr's format: `{"errorCode":…,"message":…}`.
 
-mod about;
+mod metadata;
 mod publish;
 mod state;
 
@@ -24,16 +24,16 @@ use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
-use super::Shared;
-use super::body::{Bounds, gather};
-use super::browser;
-use super::budget::Lease;
-use super::caller::Caller;
-use super::events::{INLINE_BYTES_MAX, on_other_thread};
+use super::ServerState;
+use super::body::{Bounds, read_body};
+use super::client::ClientAuth;
+use super::cross_site;
+use super::events::{INLINE_BYTES_MAX, run_blocking};
 use super::inflate::Encoding;
-use super::problem::{self, Answer};
+use super::memory_budget::MemoryReservation;
+use super::problem::{self, HttpResponse};
 use crate::ingest::identity::Identity;
-use crate::ingest::refusal::{Kind, Refusal};
+use crate::ingest::rejection::{Rejection, RejectionKind};
 
 /// Common prefix of Dapr's paths: `/v1.0/`, `/v1.0-alpha1/` and `/v1.0-beta1/`.
 const PREFIX: &str = "/v1.0";
@@ -57,7 +57,7 @@ enum Target {
 
 impl Target {
     /// Parses a request's method and path. Returns `Ok(None)` for a call that Tidegate does not implement.
-    fn of(method: &Method, path: &str) -> Result<Option<Self>, Refusal> {
+    fn parse(method: &Method, path: &str) -> Result<Option<Self>, Rejection> {
         let Some((version, rest)) = path.strip_prefix(PREFIX).and_then(|rest| rest.split_once('/')) else {
             return Ok(None);
         };
@@ -65,11 +65,13 @@ impl Target {
         let (api, rest) = rest.split_once('/').unwrap_or((rest, ""));
         let target = match (version, api) {
             ("" | "-alpha1", "publish") => match rest.strip_prefix("bulk/").filter(|rest| rest.contains('/')) {
-                Some(rest) => named(rest).map(|(pubsub, topic)| Self::PublishMany { pubsub, topic }),
-                None if version.is_empty() => named(rest).map(|(pubsub, topic)| Self::Publish { pubsub, topic }),
+                Some(rest) => split_component(rest).map(|(pubsub, topic)| Self::PublishMany { pubsub, topic }),
+                None if version.is_empty() => {
+                    split_component(rest).map(|(pubsub, topic)| Self::Publish { pubsub, topic })
+                }
                 None => return Ok(None),
             },
-            ("", "state") => named(rest).map(|(store, key)| match key.as_str() {
+            ("", "state") => split_component(rest).map(|(store, key)| match key.as_str() {
                 "" => Self::Save { store },
                 "bulk" if writes => Self::ReadMany { store },
                 "transaction" if writes => Self::Transaction { store },
@@ -94,48 +96,51 @@ impl Target {
 }
 
 /// Splits a path into the component name and the remainder, and percent-decodes both.
-fn named(rest: &str) -> Result<(String, String), Refusal> {
+fn split_component(rest: &str) -> Result<(String, String), Rejection> {
     let (name, rest) = rest.split_once('/').unwrap_or((rest, ""));
     let decode = |text: &str| {
         let decoded = percent_decode_str(text).decode_utf8().map(std::borrow::Cow::into_owned);
-        decoded.map_err(|_| Refusal::new(Kind::BadRequest, "the path is not UTF-8 once percent-decoded"))
+        decoded.map_err(|_| Rejection::new(RejectionKind::BadRequest, "the path is not UTF-8 once percent-decoded"))
     };
     Ok((decode(name)?, decode(rest)?))
 }
 
-pub fn wanted(path: &str) -> bool {
+pub fn is_dapr_path(path: &str) -> bool {
     path.strip_prefix(PREFIX).is_some_and(|rest| rest.starts_with(['/', '-']))
 }
 
 /// A failed Dapr call: the rejection and the Dapr error code to report it with.
-struct Fault {
+struct DaprError {
     code: &'static str,
-    refusal: Refusal,
+    refusal: Rejection,
     /// The entries of a bulk publish that were not stored.
-    failed: Vec<publish::Failed>,
+    failed: Vec<publish::FailedEntry>,
 }
 
-impl Fault {
-    fn new(code: &'static str, refusal: Refusal) -> Self {
+impl DaprError {
+    fn new(code: &'static str, refusal: Rejection) -> Self {
         Self { code, refusal, failed: Vec::new() }
     }
 
     /// Returns a closure for `map_err` that attaches `code` to a rejection.
-    fn coded(code: &'static str) -> impl Fn(Refusal) -> Self {
+    fn with_code(code: &'static str) -> impl Fn(Rejection) -> Self {
         move |refusal| Self::new(code, refusal)
     }
 }
 
 /// Chooses a generic Dapr error code from the kind of rejection.
-impl From<Refusal> for Fault {
-    fn from(refusal: Refusal) -> Self {
+impl From<Rejection> for DaprError {
+    fn from(refusal: Rejection) -> Self {
         let code = match refusal.kind {
-            Kind::BadRequest => "ERR_BAD_REQUEST",
-            Kind::BodyTimeout | Kind::BodyTooLarge | Kind::MemoryFull | Kind::UnsupportedEncoding => "ERR_BODY_READ",
-            Kind::MalformedBody => "ERR_MALFORMED_REQUEST",
-            Kind::NotSupported => "ERR_API_UNIMPLEMENTED",
-            Kind::NotReady => "ERR_HEALTH_NOT_READY",
-            Kind::Internal => "ERR_INTERNAL",
+            RejectionKind::BadRequest => "ERR_BAD_REQUEST",
+            RejectionKind::BodyTimeout
+            | RejectionKind::BodyTooLarge
+            | RejectionKind::MemoryFull
+            | RejectionKind::UnsupportedEncoding => "ERR_BODY_READ",
+            RejectionKind::MalformedBody => "ERR_MALFORMED_REQUEST",
+            RejectionKind::NotSupported => "ERR_API_UNIMPLEMENTED",
+            RejectionKind::NotReady => "ERR_HEALTH_NOT_READY",
+            RejectionKind::Internal => "ERR_INTERNAL",
             _ => "ERROR",
         };
         Self::new(code, refusal)
@@ -148,22 +153,22 @@ struct Document<'a> {
     error_code: &'a str,
     message: &'a str,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    failed_entries: &'a [publish::Failed],
+    failed_entries: &'a [publish::FailedEntry],
 }
 
 /// Handles a request for a Dapr path. The returned flag is `true` if part of the body was left unread.
-pub async fn serve(shared: &Shared, caller: &Caller, request: Request<Incoming>) -> (Answer, bool) {
+pub async fn serve(shared: &ServerState, caller: &ClientAuth, request: Request<Incoming>) -> (HttpResponse, bool) {
     let (mut head, mut body) = request.into_parts();
-    show_token(&mut head.headers);
+    map_api_token(&mut head.headers);
     let mut taken = false;
     let answered = answer(shared, caller, &head, (&mut body, &mut taken)).await;
     // `is_end_stream` is never true for a chunked body, so it cannot decide this alone.
     let body_left = !taken && !body.is_end_stream();
-    let response = answered.unwrap_or_else(|Fault { code, refusal, failed }| {
-        shared.counters.refused(refusal.kind);
-        tracing::debug!(path = head.uri.path(), status = refusal.kind.facts().status, code, %refusal, "rejected a Dapr call");
+    let response = answered.unwrap_or_else(|DaprError { code, refusal, failed }| {
+        shared.counters.count_rejection(refusal.kind);
+        tracing::debug!(path = head.uri.path(), status = refusal.kind.info().status, code, %refusal, "rejected a Dapr call");
         // Reuse the status and headers of the problem document.
-        let (mut head, _) = problem::answer(&refusal).into_parts();
+        let (mut head, _) = problem::respond(&refusal).into_parts();
         head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         let document = Document { error_code: code, message: &refusal.detail, failed_entries: &failed };
         Response::from_parts(head, Full::new(problem::to_json(&document).into()))
@@ -172,7 +177,7 @@ pub async fn serve(shared: &Shared, caller: &Caller, request: Request<Incoming>)
 }
 
 /// Copies the `dapr-api-token` header into `Authorization` as a bearer token, unless that header is already set.
-fn show_token(headers: &mut HeaderMap) {
+fn map_api_token(headers: &mut HeaderMap) {
     if headers.contains_key(AUTHORIZATION) {
         return;
     }
@@ -183,23 +188,25 @@ fn show_token(headers: &mut HeaderMap) {
 }
 
 async fn answer(
-    shared: &Shared,
-    caller: &Caller,
+    shared: &ServerState,
+    caller: &ClientAuth,
     head: &Parts,
-    (body, taken): (&mut Incoming, &mut bool),
-) -> Result<Response<Full<Bytes>>, Fault> {
-    let Some(target) = Target::of(&head.method, head.uri.path())? else { return Err(not_there(head.uri.path())) };
+    (body, body_read): (&mut Incoming, &mut bool),
+) -> Result<Response<Full<Bytes>>, DaprError> {
+    let Some(target) = Target::parse(&head.method, head.uri.path())? else {
+        return Err(not_supported(head.uri.path()));
+    };
     let (post, get) = (matches!(head.method, Method::POST | Method::PUT), head.method == Method::GET);
     // Health checks need no authentication.
     match target {
-        Target::Health if get => return about::health(shared),
-        Target::OutboundHealth if get => return about::outbound(shared),
+        Target::Health if get => return metadata::health(shared),
+        Target::OutboundHealth if get => return metadata::outbound(shared),
         _ => {}
     }
     // These calls accept any content type, so a browser can send them without a CORS preflight.
-    browser::check(&head.headers)?;
-    let who = caller.identify(&shared.gateway.gate, &head.headers).await?;
-    let mut call = Call { shared, who, head, body, taken };
+    cross_site::check(&head.headers)?;
+    let who = caller.authenticate(&shared.gateway.authenticator, &head.headers).await?;
+    let mut call = DaprCall { shared, who, head, body, body_read };
     match target {
         Target::Publish { pubsub, topic } if post => publish::one(&mut call, pubsub, topic).await,
         Target::PublishMany { pubsub, topic } if post => publish::many(&mut call, pubsub, topic).await,
@@ -209,33 +216,33 @@ async fn answer(
         Target::Key { store, key } if get => state::read(&call, store, &key).await,
         Target::Key { store, key } if head.method == Method::DELETE => state::delete(&call, store, &key).await,
         Target::Query if post => Err(state::no_queries()),
-        Target::Metadata if get => Ok(about::metadata(&call)),
+        Target::Metadata if get => Ok(metadata::metadata(&call)),
         other => {
             let detail = format!("this path supports only {}", other.allowed());
-            Err(Fault::new("ERR_BAD_REQUEST", Refusal::new(Kind::MethodNotAllowed, detail)))
+            Err(DaprError::new("ERR_BAD_REQUEST", Rejection::new(RejectionKind::MethodNotAllowed, detail)))
         }
     }
 }
 
-fn not_there(path: &str) -> Fault {
+fn not_supported(path: &str) -> DaprError {
     let detail = format!(
         "{path:?} is not supported, Tidegate implements only Dapr's publish, state, healthz and metadata calls; \
          service invocation, subscriptions, bindings, secrets, actors and the rest need a Dapr sidecar"
     );
-    Refusal::new(Kind::NotSupported, detail).into()
+    Rejection::new(RejectionKind::NotSupported, detail).into()
 }
 
 /// An authenticated Dapr request.
-struct Call<'a> {
-    shared: &'a Shared,
+struct DaprCall<'a> {
+    shared: &'a ServerState,
     who: Identity,
     head: &'a Parts,
     body: &'a mut Incoming,
     /// Set once the whole body has been read.
-    taken: &'a mut bool,
+    body_read: &'a mut bool,
 }
 
-impl Call<'_> {
+impl DaprCall<'_> {
     /// Returns the Dapr app ID: the authenticated name, or the node ID for an anonymous client.
     fn app(&self) -> &str {
         if self.who.name().is_empty() { &self.shared.gateway.node } else { self.who.name() }
@@ -246,16 +253,16 @@ impl Call<'_> {
     }
 
     /// Reads the body, with the same size, time and memory limits as for event POSTs.
-    async fn take_body(&mut self) -> Result<(Bytes, Lease), Refusal> {
-        if Encoding::of(&self.head.headers)?.is_some() {
+    async fn read_body(&mut self) -> Result<(Bytes, MemoryReservation), Rejection> {
+        if Encoding::from_headers(&self.head.headers)?.is_some() {
             let detail = "Dapr calls do not support compressed bodies; omit Content-Encoding";
-            return Err(Refusal::new(Kind::UnsupportedEncoding, detail));
+            return Err(Rejection::new(RejectionKind::UnsupportedEncoding, detail));
         }
-        let http = self.shared.gateway.http.now();
-        let mut lease = self.shared.budget.lease_of(&self.who.sender());
+        let http = self.shared.gateway.http.current();
+        let mut lease = self.shared.budget.reserve_for(&self.who.sender());
         let bounds = Bounds { max_bytes: http.max_body, timeout: http.body_timeout };
-        let body = gather(self.body, bounds, &mut lease).await?;
-        *self.taken = true;
+        let body = read_body(self.body, bounds, &mut lease).await?;
+        *self.body_read = true;
         Ok((body, lease))
     }
 
@@ -263,13 +270,13 @@ impl Call<'_> {
     async fn parse<T: Send + 'static>(
         &self,
         body: &Bytes,
-        read: impl FnOnce(&Bytes) -> Result<T, Refusal> + Send + 'static,
-    ) -> Result<T, Refusal> {
+        read: impl FnOnce(&Bytes) -> Result<T, Rejection> + Send + 'static,
+    ) -> Result<T, Rejection> {
         if body.len() <= INLINE_BYTES_MAX {
             return read(body);
         }
         let body = body.clone();
-        on_other_thread(self.shared, &self.who, move || read(&body)).await
+        run_blocking(self.shared, &self.who, move || read(&body)).await
     }
 }
 
@@ -278,7 +285,7 @@ fn is_known(known: &[String], name: &str) -> bool {
     !name.is_empty() && (known.is_empty() || known.iter().any(|known| known == name))
 }
 
-fn done() -> Response<Full<Bytes>> {
+fn no_content() -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::default());
     *response.status_mut() = StatusCode::NO_CONTENT;
     response
@@ -289,7 +296,7 @@ mod tests {
     use super::*;
 
     fn post(path: &str) -> Option<Target> {
-        Target::of(&Method::POST, path).unwrap()
+        Target::parse(&Method::POST, path).unwrap()
     }
 
     #[test]
@@ -309,15 +316,15 @@ mod tests {
         assert_eq!(post("/v1.0/state/s"), Some(Target::Save { store: store() }));
         assert_eq!(post("/v1.0/state/s/bulk"), Some(Target::ReadMany { store: store() }));
         assert_eq!(post("/v1.0/state/s/transaction"), Some(Target::Transaction { store: store() }));
-        let key = Target::of(&Method::GET, "/v1.0/state/s/bulk").unwrap();
+        let key = Target::parse(&Method::GET, "/v1.0/state/s/bulk").unwrap();
         assert_eq!(key, Some(Target::Key { store: store(), key: "bulk".into() }));
         assert_eq!(post("/v1.0-alpha1/state/s/query"), Some(Target::Query));
         for other in
             ["/v1.0/invoke/a/method/b", "/v1.0-alpha1/publish/p/t", "/v1.0/healthz/x", "/v1.0/", "/v1.0-beta1/jobs"]
         {
-            assert!(post(other).is_none() && wanted(other), "{other}");
+            assert!(post(other).is_none() && is_dapr_path(other), "{other}");
         }
-        assert!(!wanted("/v1.0") && !wanted("/v1/events") && !wanted("/v1.01/x"));
-        assert!(Target::of(&Method::GET, "/v1.0/state/%FF").is_err());
+        assert!(!is_dapr_path("/v1.0") && !is_dapr_path("/v1/events") && !is_dapr_path("/v1.01/x"));
+        assert!(Target::parse(&Method::GET, "/v1.0/state/%FF").is_err());
     }
 }

@@ -8,21 +8,21 @@ use hyper::Response;
 use hyper::header::CONTENT_TYPE;
 use serde::Serialize;
 
-use super::{Call, Fault, done, is_known};
+use super::{DaprCall, DaprError, is_known, no_content};
 use crate::ingest::dapr::envelope;
 use crate::ingest::dapr::metadata::Metadata;
 use crate::ingest::dapr::requests::{Entry, entries};
-use crate::ingest::decode::{Decoded, Places};
-use crate::ingest::http::budget::Lease;
-use crate::ingest::http::events::{Came, keep};
+use crate::ingest::decode::{Decoded, ItemPositions};
+use crate::ingest::http::events::{RequestTrace, append_events};
+use crate::ingest::http::memory_budget::MemoryReservation;
 use crate::ingest::mapping::Sender;
-use crate::ingest::refusal::{Kind, Refusal};
+use crate::ingest::rejection::{Rejection, RejectionKind};
 use crate::ingest::trace;
 use tidegate_common::event::{Event, Timestamp};
 
 /// An entry of a bulk publish that was not stored.
 #[derive(Clone, Debug, Serialize)]
-pub struct Failed {
+pub struct FailedEntry {
     #[serde(rename = "entryId")]
     id: String,
     /// The same ID in the spelling of Dapr's JavaScript SDK, which otherwise treats the entry as published.
@@ -31,35 +31,37 @@ pub struct Failed {
     error: String,
 }
 
-impl Failed {
-    fn new(id: &str, refusal: &Refusal) -> Self {
+impl FailedEntry {
+    fn new(id: &str, refusal: &Rejection) -> Self {
         Self { id: id.to_owned(), id_for_javascript: id.to_owned(), error: refusal.detail.clone().into_owned() }
     }
 }
 
 /// Handles `POST /v1.0/publish/{pubsub}/{topic}`.
-pub async fn one(call: &mut Call<'_>, pubsub: String, topic: String) -> Result<Response<Full<Bytes>>, Fault> {
-    let about = about(call, pubsub, topic)?;
-    let (metadata, lane) = (Metadata::of_query(call.query()), about.mapped.lane.clone());
+pub async fn one(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Result<Response<Full<Bytes>>, DaprError> {
+    let about = publish_call(call, pubsub, topic)?;
+    let (metadata, lane) = (Metadata::from_query(call.query()), about.mapped.lane.clone());
     let content_type = match call.head.headers.get(CONTENT_TYPE).map(|value| value.to_str()) {
-        Some(Err(_)) => return Err(Refusal::new(Kind::BadRequest, "the Content-Type header is not ASCII").into()),
+        Some(Err(_)) => {
+            return Err(Rejection::new(RejectionKind::BadRequest, "the Content-Type header is not ASCII").into());
+        }
         Some(Ok(text)) => Some(text.to_owned()).filter(|text| !text.is_empty()),
         None => None,
     };
-    let (body, lease) = call.take_body().await?;
+    let (body, lease) = call.read_body().await?;
     let read = move |body: &Bytes| about.event(&metadata, content_type.as_deref(), body);
     let event = call.parse(&body, read).await.map_err(not_an_event)?;
     store(call, vec![event], lease, lane.as_deref()).await.map_err(not_published)?;
-    Ok(done())
+    Ok(no_content())
 }
 
 /// Handles `POST /v1.0-alpha1/publish/bulk/{pubsub}/{topic}`. Each lane's events are stored atomically, and the
 /// response lists the failed entries.
-pub async fn many(call: &mut Call<'_>, pubsub: String, topic: String) -> Result<Response<Full<Bytes>>, Fault> {
-    let about = about(call, pubsub, topic)?;
-    let (metadata, lane) = (Metadata::of_query(call.query()), about.mapped.lane.clone());
-    let (body, lease) = call.take_body().await?;
-    let max = call.shared.gateway.http.now().max_batch;
+pub async fn many(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Result<Response<Full<Bytes>>, DaprError> {
+    let about = publish_call(call, pubsub, topic)?;
+    let (metadata, lane) = (Metadata::from_query(call.query()), about.mapped.lane.clone());
+    let (body, lease) = call.read_body().await?;
+    let max = call.shared.gateway.http.current().max_batch;
     let read = move |body: &Bytes| {
         let event = |Entry { id, metadata, content_type, body }| {
             let event = about.event(&metadata, Some(&content_type), &body);
@@ -83,7 +85,7 @@ pub async fn many(call: &mut Call<'_>, pubsub: String, topic: String) -> Result<
                 lanes[at].2.push(event);
             }
             Err(refusal) => {
-                failed.push(Failed::new(&id, &refusal));
+                failed.push(FailedEntry::new(&id, &refusal));
                 first.get_or_insert(refusal);
             }
         }
@@ -91,36 +93,37 @@ pub async fn many(call: &mut Call<'_>, pubsub: String, topic: String) -> Result<
     // Keep the body's memory reserved until all of its events are on disk.
     let _lease = lease;
     for (lane, ids, events) in lanes {
-        let lease = call.shared.budget.lease_of(&call.who.sender());
+        let lease = call.shared.budget.reserve_for(&call.who.sender());
         if let Err(refusal) = store(call, events, lease, Some(&lane)).await {
-            failed.extend(ids.iter().map(|id| Failed::new(id, &refusal)));
+            failed.extend(ids.iter().map(|id| FailedEntry::new(id, &refusal)));
             first.get_or_insert(refusal);
         }
     }
     match first {
-        None => Ok(done()),
-        Some(refusal) => Err(Fault { failed, ..not_published(refusal) }),
+        None => Ok(no_content()),
+        Some(refusal) => Err(DaprError { failed, ..not_published(refusal) }),
     }
 }
 
 /// Checks that the component exists and the topic may be published, and returns the values shared by all events of the
 /// call.
-fn about(call: &Call<'_>, pubsub: String, topic: String) -> Result<envelope::Call, Fault> {
+fn publish_call(call: &DaprCall<'_>, pubsub: String, topic: String) -> Result<envelope::PublishCall, DaprError> {
     let gateway = &call.shared.gateway;
-    if !is_known(&gateway.http.now().dapr_pubsubs, &pubsub) {
+    if !is_known(&gateway.http.current().dapr_pubsubs, &pubsub) {
         let detail = format!("pubsub {pubsub} is not found; use a name from http.dapr_pubsubs");
-        return Err(Fault::new("ERR_PUBSUB_NOT_FOUND", Refusal::new(Kind::NotFound, detail)));
+        return Err(DaprError::new("ERR_PUBSUB_NOT_FOUND", Rejection::new(RejectionKind::NotFound, detail)));
     }
     if topic.is_empty() {
         let detail = format!("topic is empty in pubsub {pubsub}");
-        return Err(Fault::new("ERR_TOPIC_NAME_EMPTY", Refusal::new(Kind::NotFound, detail)));
+        return Err(DaprError::new("ERR_TOPIC_NAME_EMPTY", Rejection::new(RejectionKind::NotFound, detail)));
     }
     let sender = Sender { device: call.who.name(), client: call.app() };
     let Some(mapped) = gateway.upstream.rules().mapper().dapr(&pubsub, &topic, sender) else {
-        let detail = format!("topic {topic} is not allowed for app id {}: a [[mapping]] keeps the topic local", call.app());
-        return Err(Fault::new("ERR_PUBSUB_FORBIDDEN", Refusal::new(Kind::Forbidden, detail)));
+        let detail =
+            format!("topic {topic} is not allowed for app id {}: a [[mapping]] keeps the topic local", call.app());
+        return Err(DaprError::new("ERR_PUBSUB_FORBIDDEN", Rejection::new(RejectionKind::Forbidden, detail)));
     };
-    Ok(envelope::Call {
+    Ok(envelope::PublishCall {
         pubsub,
         topic,
         source: call.app().to_owned(),
@@ -131,23 +134,29 @@ fn about(call: &Call<'_>, pubsub: String, topic: String) -> Result<envelope::Cal
 }
 
 /// Passes events through the normal ingest path: permissions, quotas, routing, scoring and the outbox.
-async fn store(call: &Call<'_>, events: Vec<Event>, lease: Lease, lane: Option<&str>) -> Result<(), Refusal> {
-    let places = if events.len() > 1 { Places::Indexes } else { Places::Single };
-    let came = Came { begun: Instant::now(), trace: trace::of_headers(&call.head.headers) };
-    keep(call.shared, &call.who, (Decoded { events, places }, came), lease, lane).await.map(drop)
+async fn store(
+    call: &DaprCall<'_>,
+    events: Vec<Event>,
+    lease: MemoryReservation,
+    lane: Option<&str>,
+) -> Result<(), Rejection> {
+    let positions = if events.len() > 1 { ItemPositions::Indexes } else { ItemPositions::Single };
+    let came = RequestTrace { started: Instant::now(), trace: trace::from_headers(&call.head.headers) };
+    append_events(call.shared, &call.who, (Decoded { events, positions }, came), lease, lane).await.map(drop)
 }
 
-fn not_an_event(refusal: Refusal) -> Fault {
+fn not_an_event(refusal: Rejection) -> DaprError {
     match refusal.kind {
-        Kind::MalformedBody | Kind::InvalidEvent | Kind::UnsupportedMediaType => {
-            Fault::new("ERR_PUBSUB_EVENTS_SER", refusal)
+        RejectionKind::MalformedBody | RejectionKind::InvalidEvent | RejectionKind::UnsupportedMediaType => {
+            DaprError::new("ERR_PUBSUB_EVENTS_SER", refusal)
         }
-        Kind::BadRequest => Fault::new("ERR_PUBSUB_REQUEST_METADATA", refusal),
+        RejectionKind::BadRequest => DaprError::new("ERR_PUBSUB_REQUEST_METADATA", refusal),
         _ => not_published(refusal),
     }
 }
 
-fn not_published(refusal: Refusal) -> Fault {
-    let code = if refusal.kind == Kind::Forbidden { "ERR_PUBSUB_FORBIDDEN" } else { "ERR_PUBSUB_PUBLISH_MESSAGE" };
-    Fault::new(code, refusal)
+fn not_published(refusal: Rejection) -> DaprError {
+    let code =
+        if refusal.kind == RejectionKind::Forbidden { "ERR_PUBSUB_FORBIDDEN" } else { "ERR_PUBSUB_PUBLISH_MESSAGE" };
+    DaprError::new(code, refusal)
 }

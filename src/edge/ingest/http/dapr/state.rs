@@ -9,62 +9,66 @@ use hyper::{Response, StatusCode};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use super::{Call, Fault, done, is_known};
+use super::{DaprCall, DaprError, is_known, no_content};
 use crate::ingest::dapr::metadata::Metadata;
-use crate::ingest::dapr::requests::{self, Space};
+use crate::ingest::dapr::requests::{self, KeyScope};
 use crate::ingest::http::body::memory_full;
-use crate::ingest::http::budget::Lease;
 use crate::ingest::http::events::{COMMIT_TIMEOUT, admit};
+use crate::ingest::http::memory_budget::MemoryReservation;
 use crate::ingest::http::problem;
-use crate::ingest::refusal::{Kind, Refusal};
+use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_storage::journal::{AppendError, JournalError};
-use tidegate_storage::state::core::Refused;
-use tidegate_storage::state::{Held, StateError, Write};
+use tidegate_storage::state::core::WriteError;
+use tidegate_storage::state::{StateError, StoredValue, Write};
 
 /// Response header that carries a value's expiry time.
 const EXPIRES: HeaderName = HeaderName::from_static("metadata.ttlexpiretime");
 
 /// Handles `POST /v1.0/state/{store}`, which saves keys.
-pub async fn save(call: &mut Call<'_>, store: String) -> Result<Response<Full<Bytes>>, Fault> {
+pub async fn save(call: &mut DaprCall<'_>, store: String) -> Result<Response<Full<Bytes>>, DaprError> {
     write_body(call, store, requests::save, "ERR_STATE_SAVE").await
 }
 
 /// Handles `POST /v1.0/state/{store}/transaction`, which applies several writes atomically.
-pub async fn transaction(call: &mut Call<'_>, store: String) -> Result<Response<Full<Bytes>>, Fault> {
+pub async fn transaction(call: &mut DaprCall<'_>, store: String) -> Result<Response<Full<Bytes>>, DaprError> {
     write_body(call, store, requests::transaction, "ERR_STATE_TRANSACTION").await
 }
 
 /// A function that parses a request body into state writes.
-type Reading = fn(&Space, &Metadata, &[u8]) -> Result<Vec<Write>, Refusal>;
+type WriteParser = fn(&KeyScope, &Metadata, &[u8]) -> Result<Vec<Write>, Rejection>;
 
 async fn write_body(
-    call: &mut Call<'_>,
+    call: &mut DaprCall<'_>,
     store: String,
-    read: Reading,
+    read: WriteParser,
     code: &'static str,
-) -> Result<Response<Full<Bytes>>, Fault> {
-    let (space, metadata) = (space(call, store)?, Metadata::of_query(call.query()));
-    let (body, _lease) = call.take_body().await?;
+) -> Result<Response<Full<Bytes>>, DaprError> {
+    let (space, metadata) = (key_scope(call, store)?, Metadata::from_query(call.query()));
+    let (body, _lease) = call.read_body().await?;
     let writes = call.parse(&body, move |body| read(&space, &metadata, body)).await.map_err(malformed)?;
-    write(call, writes, body.len()).await.map_err(Fault::coded(code))?;
-    Ok(done())
+    write(call, writes, body.len()).await.map_err(DaprError::with_code(code))?;
+    Ok(no_content())
 }
 
 /// Handles `DELETE /v1.0/state/{store}/{key}`, conditional on `If-Match` if present.
-pub async fn delete(call: &Call<'_>, store: String, key: &str) -> Result<Response<Full<Bytes>>, Fault> {
-    let space = space(call, store)?;
+pub async fn delete(call: &DaprCall<'_>, store: String, key: &str) -> Result<Response<Full<Bytes>>, DaprError> {
+    let space = key_scope(call, store)?;
     let etag = call.head.headers.get(IF_MATCH).map(|etag| String::from_utf8_lossy(etag.as_bytes()));
     let delete = space.delete(key, etag.as_deref()).map_err(malformed)?;
-    write(call, vec![delete], 0).await.map_err(Fault::coded("ERR_STATE_DELETE"))?;
-    Ok(done())
+    write(call, vec![delete], 0).await.map_err(DaprError::with_code("ERR_STATE_DELETE"))?;
+    Ok(no_content())
 }
 
 /// Handles `GET /v1.0/state/{store}/{key}`. Responds with 204 if the key does not exist.
-pub async fn read(call: &Call<'_>, store: String, key: &str) -> Result<Response<Full<Bytes>>, Fault> {
-    let key = space(call, store)?.key(key).map_err(malformed)?;
-    let found = in_time(call.shared.gateway.state.read(&[key])).await.map_err(Fault::coded("ERR_STATE_GET"))?;
-    let Some(Held { bytes, revision, expires }) = found.into_iter().next().flatten() else { return Ok(done()) };
-    let mut response = problem::whole(StatusCode::OK, "application/json", bytes);
+pub async fn read(call: &DaprCall<'_>, store: String, key: &str) -> Result<Response<Full<Bytes>>, DaprError> {
+    let key = key_scope(call, store)?.key(key).map_err(malformed)?;
+    let found = with_commit_timeout(call.shared.gateway.state.read(&[key]))
+        .await
+        .map_err(DaprError::with_code("ERR_STATE_GET"))?;
+    let Some(StoredValue { bytes, revision, expires }) = found.into_iter().next().flatten() else {
+        return Ok(no_content());
+    };
+    let mut response = problem::full_response(StatusCode::OK, "application/json", bytes);
     response.headers_mut().insert(ETAG, HeaderValue::from(revision));
     if let Some(Ok(at)) = expires.map(|at| HeaderValue::try_from(at.to_string())) {
         response.headers_mut().insert(EXPIRES, at);
@@ -73,7 +77,7 @@ pub async fn read(call: &Call<'_>, store: String, key: &str) -> Result<Response<
 }
 
 #[derive(Serialize)]
-struct Found<'a> {
+struct BulkGetItem<'a> {
     key: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     data: Option<&'a RawValue>,
@@ -91,90 +95,103 @@ struct Expiry {
 
 /// Handles `POST /v1.0/state/{store}/bulk`. The response counts toward `http.max_memory` until it is sent, because a
 /// short request can read a lot of data.
-pub async fn read_many(call: &mut Call<'_>, store: String) -> Result<Response<Full<Bytes>>, Fault> {
+pub async fn read_many(call: &mut DaprCall<'_>, store: String) -> Result<Response<Full<Bytes>>, DaprError> {
     const CODE: &str = "ERR_STATE_BULK_GET";
-    let space = space(call, store)?;
-    let (body, mut lease) = call.take_body().await?;
-    let keys = call.parse(&body, move |body| requests::wanted(&space, body)).await.map_err(malformed)?;
-    let values = in_time(call.shared.gateway.state.read(&keys)).await.map_err(Fault::coded(CODE))?;
+    let space = key_scope(call, store)?;
+    let (body, mut lease) = call.read_body().await?;
+    let keys = call.parse(&body, move |body| requests::requested_keys(&space, body)).await.map_err(malformed)?;
+    let values =
+        with_commit_timeout(call.shared.gateway.state.read(&keys)).await.map_err(DaprError::with_code(CODE))?;
     let names = keys.iter().map(|key| key.name.len()).sum::<usize>();
-    let bytes = values.iter().flatten().map(|held| held.bytes.len()).sum::<usize>() + names + keys.len() * FOUND_BYTES;
-    lease.grow(bytes).map_err(|exhausted| Fault::new(CODE, memory_full(exhausted)))?;
+    let bytes =
+        values.iter().flatten().map(|held| held.bytes.len()).sum::<usize>() + names + keys.len() * ITEM_OVERHEAD_BYTES;
+    lease.grow(bytes).map_err(|exhausted| DaprError::new(CODE, memory_full(exhausted)))?;
     let mut found = Vec::with_capacity(keys.len());
     for (key, held) in keys.iter().zip(&values) {
         let data = held.as_ref().map(|held| serde_json::from_slice(&held.bytes)).transpose();
-        let broken =
-            |e| Refusal::new(Kind::Internal, format!("the stored value of key {:?} is not valid JSON: {e}", key.name));
+        let broken = |e| {
+            Rejection::new(
+                RejectionKind::Internal,
+                format!("the stored value of key {:?} is not valid JSON: {e}", key.name),
+            )
+        };
         let expires = held.as_ref().and_then(|held| held.expires);
-        found.push(Found {
+        found.push(BulkGetItem {
             key: &key.name,
             data: data.map_err(broken)?,
             etag: held.as_ref().map(|held| held.revision.to_string()),
             metadata: expires.map(|at| Expiry { ttl_expire_time: at.to_string() }),
         });
     }
-    let sent = Leased { bytes: problem::to_json(&found), _lease: lease };
-    Ok(problem::whole(StatusCode::OK, "application/json", Bytes::from_owner(sent)))
+    let sent = ReservedBody { bytes: problem::to_json(&found), _lease: lease };
+    Ok(problem::full_response(StatusCode::OK, "application/json", Bytes::from_owner(sent)))
 }
 
 /// Upper bound on the JSON overhead per key in a bulk response, in bytes, excluding name and value.
-const FOUND_BYTES: usize = 160;
+const ITEM_OVERHEAD_BYTES: usize = 160;
 
 /// A response body that keeps its memory reservation until it is dropped.
-struct Leased {
+struct ReservedBody {
     bytes: Vec<u8>,
-    _lease: Lease,
+    _lease: MemoryReservation,
 }
 
-impl AsRef<[u8]> for Leased {
+impl AsRef<[u8]> for ReservedBody {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
 /// Returns the error for Dapr's state query API, which is not supported.
-pub fn no_queries() -> Fault {
+pub fn no_queries() -> DaprError {
     let detail = "state store does not support querying; read keys by their names";
-    Fault::new("ERR_STATE_STORE_NOT_SUPPORTED", Refusal::new(Kind::NotSupported, detail))
+    DaprError::new("ERR_STATE_STORE_NOT_SUPPORTED", Rejection::new(RejectionKind::NotSupported, detail))
 }
 
-fn space(call: &Call<'_>, store: String) -> Result<Space, Fault> {
+fn key_scope(call: &DaprCall<'_>, store: String) -> Result<KeyScope, DaprError> {
     if !is_known(call.shared.gateway.state.stores(), &store) {
         let detail = format!("state store {store} is not found; use a name from state.stores");
-        return Err(Fault::new("ERR_STATE_STORE_NOT_FOUND", Refusal::new(Kind::BadRequest, detail)));
+        return Err(DaprError::new("ERR_STATE_STORE_NOT_FOUND", Rejection::new(RejectionKind::BadRequest, detail)));
     }
-    Ok(Space { app: call.app().into(), store: store.into() })
+    Ok(KeyScope { app: call.app().into(), store: store.into() })
 }
 
 /// Applies `writes` to the state store. The call counts as one event against the sender's quota.
-async fn write(call: &Call<'_>, writes: Vec<Write>, bytes: usize) -> Result<(), Refusal> {
+async fn write(call: &DaprCall<'_>, writes: Vec<Write>, bytes: usize) -> Result<(), Rejection> {
     admit(call.shared, &call.who, 1, bytes)?;
-    in_time(call.shared.gateway.state.write(writes)).await
+    with_commit_timeout(call.shared.gateway.state.write(writes)).await
 }
 
-async fn in_time<T>(work: impl Future<Output = Result<T, StateError>>) -> Result<T, Refusal> {
+async fn with_commit_timeout<T>(work: impl Future<Output = Result<T, StateError>>) -> Result<T, Rejection> {
     match tokio::time::timeout(COMMIT_TIMEOUT, work).await {
-        Ok(result) => result.map_err(|e| refusal(&e)),
-        Err(_) => Err(Refusal::new(
-            Kind::DiskSlow,
-            format!("the disk write did not finish within {} s; read the current value before writing again", COMMIT_TIMEOUT.as_secs()),
+        Ok(result) => result.map_err(|e| rejection(&e)),
+        Err(_) => Err(Rejection::new(
+            RejectionKind::DiskSlow,
+            format!(
+                "the disk write did not finish within {} s; read the current value before writing again",
+                COMMIT_TIMEOUT.as_secs()
+            ),
         )),
     }
 }
 
-fn refusal(e: &StateError) -> Refusal {
+fn rejection(e: &StateError) -> Rejection {
     let kind = match e {
-        StateError::Refused(Refused::Changed { .. } | Refused::Exists { .. }) => Kind::EtagMismatch,
-        StateError::Refused(Refused::ValueTooLarge { .. } | Refused::TooLarge { .. }) => Kind::ValueTooLarge,
-        StateError::Refused(Refused::TooManyKeys { .. } | Refused::Full { .. } | Refused::ShareUsed { .. }) => {
-            Kind::StateFull
+        StateError::Refused(WriteError::Changed { .. } | WriteError::Exists { .. }) => RejectionKind::EtagMismatch,
+        StateError::Refused(WriteError::ValueTooLarge { .. } | WriteError::TooLarge { .. }) => {
+            RejectionKind::ValueTooLarge
         }
-        StateError::Unwritten(AppendError::Closed) | StateError::NotDurable(JournalError::Closed) => Kind::ShuttingDown,
-        StateError::Unwritten(_) | StateError::NotDurable(_) => Kind::DiskFailed,
+        StateError::Refused(
+            WriteError::TooManyKeys { .. } | WriteError::Full { .. } | WriteError::ShareUsed { .. },
+        ) => RejectionKind::StateFull,
+        StateError::Unwritten(AppendError::Closed) | StateError::NotDurable(JournalError::Closed) => {
+            RejectionKind::ShuttingDown
+        }
+        StateError::Unwritten(_) | StateError::NotDurable(_) => RejectionKind::DiskFailed,
     };
-    Refusal::new(kind, e.to_string())
+    Rejection::new(kind, e.to_string())
 }
 
-fn malformed(refusal: Refusal) -> Fault {
-    Fault::new("ERR_MALFORMED_REQUEST", refusal)
+fn malformed(refusal: Rejection) -> DaprError {
+    DaprError::new("ERR_MALFORMED_REQUEST", refusal)
 }

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use tidegate_mqtt::packet::Reason;
+use tidegate_mqtt::packet::ReasonCode;
 
 /// Maximum duration of a final read. A message waits at most a second for its event quota, and less for the disk.
 pub const FINAL_READ_MAX: Duration = Duration::from_secs(2);
@@ -17,12 +17,12 @@ pub struct FinalRead {
     /// Deadline at which the final read ends even if data is left.
     pub until: Instant,
     /// Reason for closing the connection afterward, or `None` if a new connection takes over the session.
-    pub end: Option<Reason>,
+    pub end: Option<ReasonCode>,
 }
 
 impl FinalRead {
     /// Starts a final read of the `received` bytes that the socket currently holds.
-    pub fn new(received: usize, now: Instant, end: Option<Reason>) -> Self {
+    pub fn new(received: usize, now: Instant, end: Option<ReasonCode>) -> Self {
         Self { unread: received, until: now + FINAL_READ_MAX, end }
     }
 
@@ -35,7 +35,7 @@ impl FinalRead {
     ///
     /// `is_taken_in` means that the broker and the outbox have everything read so far. `is_empty` means that the socket
     /// has no more data.
-    pub fn is_over(&self, now: Instant, is_taken_in: bool, is_empty: bool) -> bool {
+    pub fn is_finished(&self, now: Instant, is_taken_in: bool, is_empty: bool) -> bool {
         self.until <= now || is_taken_in && (is_empty || self.unread == 0)
     }
 }
@@ -59,7 +59,7 @@ mod tests {
             let mut last = FinalRead::new(received, begun, None);
             for (arrives, most, takes, millis) in steps {
                 let is_late = now >= begun + FINAL_READ_MAX;
-                let is_over = last.is_over(now, is_taken_in, socket == 0);
+                let is_over = last.is_finished(now, is_taken_in, socket == 0);
                 prop_assert_eq!(is_over, is_late || is_taken_in && read >= received);
                 if is_over {
                     break;

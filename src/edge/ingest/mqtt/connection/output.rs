@@ -10,8 +10,8 @@ use bytes::{Buf, BytesMut};
 use tokio::io::AsyncWrite;
 use tokio::time::Instant;
 
-use crate::ingest::http::budget::{Budget, Lease};
-use crate::ingest::mqtt::metrics::{Counters, Tally};
+use crate::ingest::http::memory_budget::{MemoryBudget, MemoryReservation};
+use crate::ingest::mqtt::metrics::{MqttMetrics, PacketCounts};
 use crate::ingest::mqtt::transport::Transport;
 use tidegate_mqtt::packet::{EncodeError, Packet, Version, encode_up_to};
 use tidegate_storage::journal::Position;
@@ -25,18 +25,18 @@ pub const FREE_BYTES: usize = 8 << 10;
 pub const BYTES_MAX: usize = 64 << 10;
 
 /// Retry delay for a delivery that must wait until other clients' queues shrink.
-const LATER: Duration = Duration::from_secs(1);
+const QUEUE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Upper bound of `mqtt.max_packet`, in bytes.
 const PACKET_BYTES_MAX: usize = 16 << 20;
 
 /// Retry delay for a delivery that found no memory for its output.
-const STARVED: Duration = Duration::from_millis(100);
+const MEMORY_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Time in which a client must read output that holds shared memory, plus one second per KiB. Other clients need that
 /// memory.
-const TAKEN_AFTER: Duration = Duration::from_secs(60);
-const TAKEN_BYTES_PER_S: usize = 1 << 10;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+const DRAIN_BYTES_PER_S: usize = 1 << 10;
 
 /// Maximum time that a write may make no progress. The HTTP server uses the same limit.
 pub const STALL_MAX: Duration = Duration::from_secs(30);
@@ -52,26 +52,26 @@ pub struct Output {
     packet_max: u32,
     ready: BytesMut,
     /// Packet counts for the bytes in `ready`, for the metrics.
-    counts: Counts,
-    held: VecDeque<Held>,
-    held_bytes: usize,
+    counts: PacketRuns,
+    deferred: VecDeque<DeferredPackets>,
+    deferred_bytes: usize,
     /// Whether CONNACK has been released for sending.
-    greeted: bool,
+    connack_released: bool,
     unflushed: bool,
     /// Time since which writes have made no progress.
     stalled: Option<Instant>,
     /// Memory reserved for output beyond [`FREE_BYTES`]. The client must read that output by `drain_deadline`.
-    lease: Lease,
-    taken_by: Option<Instant>,
+    reservation: MemoryReservation,
+    drain_deadline: Option<Instant>,
     /// Size of the next message, if it did not fit into the last allowance.
-    needs: Option<usize>,
+    needed_bytes: Option<usize>,
     /// Time of the next delivery attempt after one found no capacity.
-    starved: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
 /// The amount of output that may be fetched from the broker now.
 #[derive(Clone, Copy, Debug)]
-pub struct Room {
+pub struct OutputAllowance {
     /// Approximate total size in bytes.
     pub bytes: usize,
     /// Maximum size of a single message in bytes.
@@ -79,17 +79,17 @@ pub struct Room {
 }
 
 /// Encoded packets that may be sent once the journal is durable up to `after`.
-struct Held {
+struct DeferredPackets {
     after: Position,
     bytes: BytesMut,
-    counts: Counts,
+    counts: PacketRuns,
 }
 
 /// A queue of byte runs in the output buffer, each with its unwritten length and its packet counts.
 #[derive(Debug, Default)]
-struct Counts(VecDeque<(usize, Tally)>);
+struct PacketRuns(VecDeque<(usize, PacketCounts)>);
 
-impl Counts {
+impl PacketRuns {
     fn push(&mut self, packet: &Packet, bytes: usize) {
         match self.0.back_mut() {
             Some((before, tally)) if *before + bytes <= COUNTED_BYTES => {
@@ -97,7 +97,7 @@ impl Counts {
                 tally.add(packet);
             }
             _ => {
-                let mut tally = Tally::default();
+                let mut tally = PacketCounts::default();
                 tally.add(packet);
                 self.0.push_back((bytes, tally));
             }
@@ -105,7 +105,7 @@ impl Counts {
     }
 
     /// Records that `bytes` bytes were written, and counts the packets of every completed run as sent.
-    fn gone(&mut self, mut bytes: usize, counters: &Counters) {
+    fn advance(&mut self, mut bytes: usize, counters: &MqttMetrics) {
         while let Some((left, tally)) = self.0.front_mut() {
             if bytes < *left {
                 *left -= bytes;
@@ -120,85 +120,85 @@ impl Counts {
 
 impl Output {
     /// Creates an empty output buffer that reserves memory from `going`, the budget shared by all connections.
-    pub fn new(version: Version, packet_max: u32, going: &Budget) -> Self {
+    pub fn new(version: Version, packet_max: u32, going: &MemoryBudget) -> Self {
         Self {
             version,
             packet_max,
             ready: BytesMut::new(),
-            counts: Counts::default(),
-            held: VecDeque::new(),
-            held_bytes: 0,
-            greeted: false,
+            counts: PacketRuns::default(),
+            deferred: VecDeque::new(),
+            deferred_bytes: 0,
+            connack_released: false,
             unflushed: false,
             stalled: None,
-            lease: going.lease(),
-            taken_by: None,
-            needs: None,
-            starved: None,
+            reservation: going.reserve(),
+            drain_deadline: None,
+            needed_bytes: None,
+            retry_at: None,
         }
     }
 
     fn bytes(&self) -> usize {
-        self.ready.len() + self.held_bytes
+        self.ready.len() + self.deferred_bytes
     }
 
     /// Reserves memory for one round of deliveries, or for the single large message reported to
     /// [`Output::shrink_reservation`].
     ///
     /// Returns `None` if no memory is available.
-    pub fn make_room(&mut self) -> Option<Room> {
-        let room = self.room();
-        self.starved = if room.is_none() { Some(Instant::now() + STARVED) } else { None };
+    pub fn reserve(&mut self) -> Option<OutputAllowance> {
+        let room = self.try_reserve();
+        self.retry_at = if room.is_none() { Some(Instant::now() + MEMORY_RETRY_DELAY) } else { None };
         room
     }
 
-    fn room(&mut self) -> Option<Room> {
+    fn try_reserve(&mut self) -> Option<OutputAllowance> {
         let bytes = self.bytes();
-        if let Some(needs) = self.needs {
+        if let Some(needs) = self.needed_bytes {
             // Cap the reservation at the largest packet size, because a message with many properties costs far more
             // than its encoded size.
-            self.lease.resize((bytes + needs.min(PACKET_BYTES_MAX)).saturating_sub(FREE_BYTES)).ok()?;
-            return Some(Room { bytes: needs, largest: needs });
+            self.reservation.resize((bytes + needs.min(PACKET_BYTES_MAX)).saturating_sub(FREE_BYTES)).ok()?;
+            return Some(OutputAllowance { bytes: needs, largest: needs });
         }
         // Reserve double, because a round of deliveries may overshoot its allowance by one packet.
-        if self.lease.resize(2 * BYTES_MAX).is_ok() {
-            return Some(Room { bytes: BYTES_MAX.saturating_sub(bytes), largest: BYTES_MAX });
+        if self.reservation.resize(2 * BYTES_MAX).is_ok() {
+            return Some(OutputAllowance { bytes: BYTES_MAX.saturating_sub(bytes), largest: BYTES_MAX });
         }
         let free = FREE_BYTES.saturating_sub(bytes);
-        (free > 0).then_some(Room { bytes: free, largest: free })
+        (free > 0).then_some(OutputAllowance { bytes: free, largest: free })
     }
 
     /// Returns the time of the next delivery attempt, if deliveries are currently paused.
-    pub fn starved(&self) -> Option<Instant> {
-        self.starved.filter(|again| *again > Instant::now())
+    pub fn retry_at(&self) -> Option<Instant> {
+        self.retry_at.filter(|again| *again > Instant::now())
     }
 
     /// Pauses deliveries for [`QUEUE_RETRY_DELAY`] because the broker is holding output back.
     pub fn wait(&mut self) {
-        self.starved = Some(Instant::now() + LATER);
+        self.retry_at = Some(Instant::now() + QUEUE_RETRY_DELAY);
     }
 
     /// Returns `true` while deliveries are paused for lack of capacity.
     pub fn is_starved(&self) -> bool {
-        self.starved().is_some()
+        self.retry_at().is_some()
     }
 
     /// Shrinks the reservation to the buffered output. `needs` is the size of the next message if it exceeded the
     /// allowance on its own.
-    pub fn settle(&mut self, needs: Option<usize>) {
-        self.needs = needs;
+    pub fn shrink_reservation(&mut self, needs: Option<usize>) {
+        self.needed_bytes = needs;
         let beyond = self.bytes().saturating_sub(FREE_BYTES);
         // Ignoring failure is safe: this either shrinks the reservation or covers only a few small replies.
-        let _ = self.lease.resize(beyond);
-        let seconds = (beyond / TAKEN_BYTES_PER_S) as u64;
-        self.taken_by = (beyond > 0).then(|| Instant::now() + TAKEN_AFTER + Duration::from_secs(seconds));
+        let _ = self.reservation.resize(beyond);
+        let seconds = (beyond / DRAIN_BYTES_PER_S) as u64;
+        self.drain_deadline = (beyond > 0).then(|| Instant::now() + DRAIN_TIMEOUT + Duration::from_secs(seconds));
     }
 
     /// Queues a packet that confirms nothing durable, such as PINGRESP. It overtakes deferred replies, but not CONNACK
     /// [MQTT-3.2.0-1].
-    pub fn at_once(&mut self, mut packet: Packet) -> Result<(), EncodeError> {
-        if !self.greeted {
-            return self.in_order(std::slice::from_mut(&mut packet), None);
+    pub fn push_immediate(&mut self, mut packet: Packet) -> Result<(), EncodeError> {
+        if !self.connack_released {
+            return self.push_ordered(std::slice::from_mut(&mut packet), None);
         }
         let before = self.ready.len();
         encode_up_to(&mut packet, self.version, self.packet_max, &mut self.ready)?;
@@ -208,15 +208,15 @@ impl Output {
 
     /// Queues `packets` behind all earlier ones. With `after`, they are deferred until that journal position is
     /// durable.
-    pub fn in_order(&mut self, packets: &mut [Packet], after: Option<Position>) -> Result<(), EncodeError> {
+    pub fn push_ordered(&mut self, packets: &mut [Packet], after: Option<Position>) -> Result<(), EncodeError> {
         if let Some(after) = after
-            && self.held.back().is_none_or(|last| last.after < after)
+            && self.deferred.back().is_none_or(|last| last.after < after)
         {
-            self.held.push_back(Held { after, bytes: BytesMut::new(), counts: Counts::default() });
+            self.deferred.push_back(DeferredPackets { after, bytes: BytesMut::new(), counts: PacketRuns::default() });
         }
-        let waits = !self.held.is_empty();
+        let waits = !self.deferred.is_empty();
         // Even packets that need no sync go behind deferred ones, to preserve the order.
-        let (to, counts) = match self.held.back_mut() {
+        let (to, counts) = match self.deferred.back_mut() {
             Some(last) => (&mut last.bytes, &mut last.counts),
             None => (&mut self.ready, &mut self.counts),
         };
@@ -227,20 +227,20 @@ impl Output {
             counts.push(packet, to.len() - at);
         }
         if waits {
-            self.held_bytes += to.len() - before;
+            self.deferred_bytes += to.len() - before;
         } else {
-            self.greeted = true;
+            self.connack_released = true;
         }
         Ok(())
     }
 
     /// Releases the deferred packets whose journal position is now durable.
     pub fn release(&mut self, durable: Position) {
-        while self.held.front().is_some_and(|h| h.after <= durable)
-            && let Some(held) = self.held.pop_front()
+        while self.deferred.front().is_some_and(|h| h.after <= durable)
+            && let Some(held) = self.deferred.pop_front()
         {
-            self.greeted = true;
-            self.held_bytes -= held.bytes.len();
+            self.connack_released = true;
+            self.deferred_bytes -= held.bytes.len();
             self.counts.0.extend(held.counts.0);
             if self.ready.is_empty() {
                 self.ready = held.bytes;
@@ -252,31 +252,31 @@ impl Output {
 
     /// Returns the journal position that the oldest deferred reply is waiting for.
     pub fn waits_for(&self) -> Option<Position> {
-        self.held.front().map(|h| h.after)
+        self.deferred.front().map(|h| h.after)
     }
 
     /// Discards all deferred packets.
-    pub fn give_up_held(&mut self) {
-        self.held.clear();
-        self.held_bytes = 0;
+    pub fn discard_deferred(&mut self) {
+        self.deferred.clear();
+        self.deferred_bytes = 0;
     }
 
     /// Discards all output, because the client is no longer reachable.
     pub fn discard(&mut self) {
-        self.give_up_held();
-        (self.ready, self.counts, self.unflushed) = (BytesMut::new(), Counts::default(), false);
-        (self.stalled, self.taken_by, self.needs, self.starved) = (None, None, None, None);
-        let _ = self.lease.resize(0);
+        self.discard_deferred();
+        (self.ready, self.counts, self.unflushed) = (BytesMut::new(), PacketRuns::default(), false);
+        (self.stalled, self.drain_deadline, self.needed_bytes, self.retry_at) = (None, None, None, None);
+        let _ = self.reservation.resize(0);
     }
 
     /// Returns `true` once CONNACK, which must be the first packet, has been released for sending.
-    pub fn has_greeted(&self) -> bool {
-        self.greeted
+    pub fn is_connack_released(&self) -> bool {
+        self.connack_released
     }
 
     /// Returns `true` if the buffered output is below this connection's limit.
-    pub fn has_room(&self) -> bool {
-        let most = if self.lease.held() > 0 { BYTES_MAX } else { FREE_BYTES };
+    pub fn has_capacity(&self) -> bool {
+        let most = if self.reservation.size() > 0 { BYTES_MAX } else { FREE_BYTES };
         self.bytes() < most
     }
 
@@ -288,7 +288,7 @@ impl Output {
     /// Returns the time at which the client is disconnected for not reading.
     pub fn deadline(&self) -> Option<Instant> {
         // The drain deadline does not apply while replies wait for the disk, which is not the client's fault.
-        let taken_by = self.taken_by.filter(|_| self.held.is_empty());
+        let taken_by = self.drain_deadline.filter(|_| self.deferred.is_empty());
         self.stalled.map(|since| since + STALL_MAX).into_iter().chain(taken_by).min()
     }
 
@@ -297,7 +297,7 @@ impl Output {
         &mut self,
         stream: &mut Transport,
         cx: &mut Context<'_>,
-        counters: &Counters,
+        counters: &MqttMetrics,
     ) -> Poll<io::Result<()>> {
         while !self.ready.is_empty() {
             let Poll::Ready(written) = Pin::new(&mut *stream).poll_write(cx, &self.ready) else {
@@ -309,15 +309,15 @@ impl Output {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
             counters.bytes_out(n);
-            self.counts.gone(n, counters);
+            self.counts.advance(n, counters);
             self.ready.advance(n);
             self.stalled = None;
             self.unflushed = true;
         }
         // Free the buffers, so that an idle connection holds no memory.
-        (self.ready, self.counts) = (BytesMut::new(), Counts::default());
-        if self.held_bytes == 0 && self.taken_by.take().is_some() {
-            let _ = self.lease.resize(0);
+        (self.ready, self.counts) = (BytesMut::new(), PacketRuns::default());
+        if self.deferred_bytes == 0 && self.drain_deadline.take().is_some() {
+            let _ = self.reservation.resize(0);
         }
         if self.unflushed {
             let Poll::Ready(flushed) = Pin::new(stream).poll_flush(cx) else {
@@ -341,16 +341,16 @@ mod tests {
 
     use super::*;
     use tidegate_common::observe::metrics::Metrics;
-    use tidegate_mqtt::packet::{Ack, Connack, Disconnect, PacketId, Reason};
-    use tidegate_storage::journal::{Journal, Meters, Settings};
+    use tidegate_mqtt::packet::{Ack, Connack, Disconnect, PacketId, ReasonCode};
+    use tidegate_storage::journal::{Journal, JournalMetricsFamily, Settings};
 
     fn puback(id: u16) -> Packet {
         let packet_id = PacketId::new(id).unwrap();
-        Packet::Puback(Ack { packet_id, reason: Reason::SUCCESS, reason_string: None })
+        Packet::Puback(Ack { packet_id, reason: ReasonCode::SUCCESS, reason_string: None })
     }
 
-    fn counters() -> Counters {
-        Counters::new(&Metrics::default())
+    fn counters() -> MqttMetrics {
+        MqttMetrics::new(&Metrics::default())
     }
 
     async fn pair() -> (Transport, TcpStream) {
@@ -361,7 +361,7 @@ mod tests {
 
     fn positions() -> [Position; 2] {
         let dir = tempfile::tempdir().unwrap();
-        let meter = Meters::new(&Metrics::default()).of("test");
+        let meter = JournalMetricsFamily::new(&Metrics::default()).of("test");
         let journal = Journal::open(dir.path(), Settings::default(), meter, |_| {}).unwrap();
         [journal.append(&[b"1"]).unwrap(), journal.append(&[b"2"]).unwrap()]
     }
@@ -370,19 +370,19 @@ mod tests {
     async fn answers_wait_for_the_disk_in_order_and_a_ping_for_nobody() {
         let ([first, second], counters) = (positions(), counters());
         let mut output = Output::new(Version::V311, u32::MAX, &going());
-        let mut answer = |id, after| output.in_order(&mut [puback(id)], after).unwrap();
+        let mut answer = |id, after| output.push_ordered(&mut [puback(id)], after).unwrap();
         answer(1, None);
         answer(2, Some(first));
         answer(3, None);
         answer(4, Some(second));
-        output.at_once(Packet::Pingresp).unwrap();
+        output.push_immediate(Packet::Pingresp).unwrap();
         assert_eq!(&output.ready[..], [0x40, 2, 0, 1, 0xD0, 0]);
         assert_eq!(output.waits_for(), Some(first));
         output.release(first);
         assert_eq!(&output.ready[6..], [0x40, 2, 0, 2, 0x40, 2, 0, 3]);
         assert_eq!(output.waits_for(), Some(second));
         output.release(second);
-        assert_eq!((output.ready.len(), output.waits_for(), output.held_bytes), (18, None, 0));
+        assert_eq!((output.ready.len(), output.waits_for(), output.deferred_bytes), (18, None, 0));
         let (mut server, mut client) = pair().await;
         std::future::poll_fn(|cx| output.poll_write(&mut server, cx, &counters)).await.unwrap();
         assert!(output.is_written());
@@ -398,19 +398,19 @@ mod tests {
         let [first, _] = positions();
         let greet = || {
             let mut output = Output::new(Version::V5, u32::MAX, &going());
-            let connack = Packet::Connack(Box::new(Connack::refused(Reason::SUCCESS)));
-            output.in_order(&mut [connack], Some(first)).unwrap();
-            output.at_once(Packet::Pingresp).unwrap();
-            assert!(output.ready.is_empty() && !output.has_greeted());
+            let connack = Packet::Connack(Box::new(Connack::refused(ReasonCode::SUCCESS)));
+            output.push_ordered(&mut [connack], Some(first)).unwrap();
+            output.push_immediate(Packet::Pingresp).unwrap();
+            assert!(output.ready.is_empty() && !output.is_connack_released());
             output
         };
         let mut output = greet();
         output.release(first);
-        assert!(output.has_greeted());
+        assert!(output.is_connack_released());
         assert_eq!(&output.ready[..], [0x20, 3, 0, 0, 0, 0xD0, 0]);
         let mut output = greet();
-        output.give_up_held();
-        assert!(!output.has_greeted(), "then DISCONNECT may not come either [MQTT-3.14.0-1]");
+        output.discard_deferred();
+        assert!(!output.is_connack_released(), "then DISCONNECT may not come either [MQTT-3.14.0-1]");
     }
 
     /// An acknowledgment for data that is not on disk is neither sent nor counted as sent.
@@ -418,19 +418,19 @@ mod tests {
     async fn what_is_given_up_is_not_counted() {
         let ([first, second], counters) = (positions(), counters());
         let mut output = Output::new(Version::V311, u32::MAX, &going());
-        output.in_order(&mut [puback(1), puback(2)], Some(first)).unwrap();
-        output.in_order(&mut vec![puback(3); 3_000], Some(second)).unwrap();
+        output.push_ordered(&mut [puback(1), puback(2)], Some(first)).unwrap();
+        output.push_ordered(&mut vec![puback(3); 3_000], Some(second)).unwrap();
         output.release(first);
-        output.give_up_held();
+        output.discard_deferred();
         let (mut server, _client) = pair().await;
         std::future::poll_fn(|cx| output.poll_write(&mut server, cx, &counters)).await.unwrap();
         assert_eq!((counters.totals().packets_out, counters.totals().bytes_out), (2, 8));
         // Packets are counted as they are written.
-        output.in_order(&mut vec![puback(3); 3_000], None).unwrap();
+        output.push_ordered(&mut vec![puback(3); 3_000], None).unwrap();
         assert_eq!(output.counts.0.len(), 3);
-        output.counts.gone(1_025 * 4, &counters);
+        output.counts.advance(1_025 * 4, &counters);
         assert_eq!(counters.totals().packets_out, 2 + 1_024);
-        output.counts.gone(1_975 * 4, &counters);
+        output.counts.advance(1_975 * 4, &counters);
         assert_eq!((counters.totals().packets_out, output.counts.0.len()), (3_002, 0));
     }
 
@@ -438,31 +438,31 @@ mod tests {
     fn what_waits_is_bounded_also_behind_the_disk() {
         let [first, _] = positions();
         let mut output = Output::new(Version::V311, u32::MAX, &going());
-        while output.has_room() {
-            output.in_order(&mut [puback(1)], Some(first)).unwrap();
+        while output.has_capacity() {
+            output.push_ordered(&mut [puback(1)], Some(first)).unwrap();
         }
-        assert_eq!(output.held_bytes, FREE_BYTES);
+        assert_eq!(output.deferred_bytes, FREE_BYTES);
     }
 
     #[tokio::test]
     async fn who_does_not_read_has_little_when_others_have_the_rest() {
-        let (budget, counters) = (Budget::new(200_000, Gauge::default()), counters());
+        let (budget, counters) = (MemoryBudget::new(200_000, Gauge::default()), counters());
         let output = || Output::new(Version::V311, u32::MAX, &budget);
         let (mut a, mut b) = (output(), output());
-        let room = a.make_room().unwrap();
+        let room = a.reserve().unwrap();
         assert_eq!((room.bytes, room.largest), (BYTES_MAX, BYTES_MAX));
         a.ready.resize(100_000, 0);
-        a.settle(None);
+        a.shrink_reservation(None);
         assert_eq!(budget.used(), 100_000 - FREE_BYTES as u64);
-        assert!(!a.has_room() && a.deadline().is_some());
-        let room = b.make_room().unwrap();
+        assert!(!a.has_capacity() && a.deadline().is_some());
+        let room = b.reserve().unwrap();
         assert_eq!((room.bytes, room.largest), (FREE_BYTES, FREE_BYTES));
-        b.settle(Some(150_000));
-        assert!(b.make_room().is_none() && b.is_starved());
-        b.settle(Some(100_000));
-        assert_eq!(b.make_room().map(|room| room.largest), Some(100_000));
+        b.shrink_reservation(Some(150_000));
+        assert!(b.reserve().is_none() && b.is_starved());
+        b.shrink_reservation(Some(100_000));
+        assert_eq!(b.reserve().map(|room| room.largest), Some(100_000));
         assert!(!b.is_starved());
-        b.settle(None);
+        b.shrink_reservation(None);
         assert_eq!(budget.used(), 100_000 - FREE_BYTES as u64, "it took nothing");
         let (mut server, mut client) = pair().await;
         let mut got = vec![0; 100_000];
@@ -473,16 +473,16 @@ mod tests {
         assert_eq!((budget.used(), a.deadline()), (0, None));
     }
 
-    fn going() -> Budget {
-        Budget::new(1 << 20, Gauge::default())
+    fn going() -> MemoryBudget {
+        MemoryBudget::new(1 << 20, Gauge::default())
     }
 
     #[test]
     fn a_reason_string_gives_way_where_the_client_takes_little() {
         let mut output = Output::new(Version::V5, 10, &going());
         let reason_string = Some("a long explanation".to_owned());
-        let farewell = Disconnect { reason: Reason::UNSPECIFIED, session_expiry_s: None, reason_string };
-        output.at_once(Packet::Disconnect(Box::new(farewell))).unwrap();
+        let farewell = Disconnect { reason: ReasonCode::UNSPECIFIED, session_expiry_s: None, reason_string };
+        output.push_immediate(Packet::Disconnect(Box::new(farewell))).unwrap();
         assert_eq!(&output.ready[..], [0xE0, 1, 0x80]);
     }
 

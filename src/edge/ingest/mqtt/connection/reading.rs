@@ -14,15 +14,15 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::Instant;
 
 use super::Connection;
-use super::flights::Load;
-use crate::ingest::http::budget::Lease;
-use crate::ingest::identity::{self, Wait};
-use crate::ingest::mqtt::metrics::Fate;
+use super::appends::AppendBatch;
+use crate::ingest::http::memory_budget::MemoryReservation;
+use crate::ingest::identity::{self, QuotaExceeded};
+use crate::ingest::mqtt::event_forwarder::{ForwardError, ForwardErrorKind};
+use crate::ingest::mqtt::metrics::MessageOutcome;
 use crate::ingest::mqtt::transport::Transport;
-use crate::ingest::mqtt::upstream::{Refused, Why};
-use tidegate_mqtt::broker::record::Message;
-use tidegate_mqtt::broker::{EventName, Published, Unstored};
-use tidegate_mqtt::packet::{Decoder, Packet, PacketError, PacketId, QoS, Reason, Version};
+use tidegate_mqtt::broker::record::AppMessage;
+use tidegate_mqtt::broker::{EventId, PublishOutcome, StoreFailure};
+use tidegate_mqtt::packet::{Decoder, Packet, PacketError, PacketId, QoS, ReasonCode, Version};
 use tidegate_storage::journal::Position;
 
 /// Maximum number of bytes in one socket read.
@@ -57,16 +57,16 @@ thread_local! {
 /// Maximum time that one client holds the broker's lock, checked between packets.
 ///
 /// One read can contain thousands of packets, and each can affect thousands of messages or subscribers.
-const TURN_MAX: Duration = Duration::from_millis(2);
+const LOCK_HOLD_MAX: Duration = Duration::from_millis(2);
 
 /// Maximum number of packets decoded in one batch. A 64 KiB read can hold 32,768 packets, which need twenty times as
 /// much memory once decoded.
 const PACKETS_MAX: usize = 256;
 
 /// Decoded packets that are held back because the client exceeded its quota or its time under the broker's lock.
-pub struct Paused {
+pub struct ThrottledInput {
     /// Packets that have passed the quota check. They precede those in `packets`.
-    weighed: VecDeque<Weighed>,
+    metered: VecDeque<MeteredPacket>,
     packets: VecDeque<Packet>,
     fault: Option<PacketError>,
     pub until: Instant,
@@ -74,13 +74,13 @@ pub struct Paused {
     since: Instant,
     /// Estimated memory of the packets, which `reservation` covers while they wait.
     bytes: usize,
-    lease: Option<Lease>,
+    reservation: Option<MemoryReservation>,
 }
 
-impl Paused {
+impl ThrottledInput {
     /// Returns `true` if the next packet to process is a DISCONNECT.
     pub fn is_at_disconnect(&self) -> bool {
-        self.weighed.front().is_some_and(|next| matches!(next.packet, Packet::Disconnect(_)))
+        self.metered.front().is_some_and(|next| matches!(next.packet, Packet::Disconnect(_)))
     }
 
     /// Returns `true` if any waiting packet is a DISCONNECT.
@@ -89,20 +89,20 @@ impl Paused {
     }
 
     fn all(&self) -> impl Iterator<Item = &Packet> {
-        self.weighed.iter().map(|weighed| &weighed.packet).chain(&self.packets)
+        self.metered.iter().map(|weighed| &weighed.packet).chain(&self.packets)
     }
 }
 
 /// A packet with the result of its quota check.
-struct Weighed {
+struct MeteredPacket {
     packet: Packet,
-    over: Option<Wait>,
+    exceeded: Option<QuotaExceeded>,
 }
 
 /// A new message that the broker has accepted and that may need forwarding.
-struct New {
-    message: Arc<Message>,
-    name: Option<EventName>,
+struct AcceptedMessage {
+    message: Arc<AppMessage>,
+    name: Option<EventId>,
     qos: QoS,
     id: Option<PacketId>,
 }
@@ -120,7 +120,7 @@ pub fn poll_read(stream: &mut Transport, cx: &mut Context<'_>, input: &mut Bytes
 impl Connection {
     pub(super) fn read(&mut self, read: io::Result<usize>) {
         match read {
-            Ok(0) | Err(_) => return self.lost(),
+            Ok(0) | Err(_) => return self.end_for_lost_socket(),
             Ok(n) => {
                 self.shared.counters.bytes_in(n);
                 if let Some(last) = &mut self.final_read {
@@ -128,7 +128,7 @@ impl Connection {
                 }
             }
         }
-        self.heard = Instant::now();
+        self.last_seen = Instant::now();
         self.decode();
     }
 
@@ -156,22 +156,23 @@ impl Connection {
             self.packet_since = None;
         }
         let bytes = before - self.input.len() + PACKET_BYTES * packets.len();
-        if fault.is_none() && !self.share_memory() {
-            return self.end(Reason::SERVER_BUSY, "too many large packets are being received concurrently; retry later");
+        if fault.is_none() && !self.reserve_input_memory() {
+            return self
+                .end(ReasonCode::SERVER_BUSY, "too many large packets are being received concurrently; retry later");
         }
-        let now = self.heard;
-        let weighed = VecDeque::new();
-        self.admit(Paused { weighed, packets, fault, until: now, since: now, bytes, lease: None }, now);
+        let now = self.last_seen;
+        let metered = VecDeque::new();
+        self.admit(ThrottledInput { metered, packets, fault, until: now, since: now, bytes, reservation: None }, now);
     }
 
     /// Reserves memory for a large partial packet. Returns `false` if the inbound budget is exhausted.
-    fn share_memory(&mut self) -> bool {
-        self.input_lease = None;
-        if self.coming_bytes() <= INPUT_FREE_BYTES {
+    fn reserve_input_memory(&mut self) -> bool {
+        self.input_reservation = None;
+        if self.partial_packet_bytes() <= INPUT_FREE_BYTES {
             self.packet_since = None;
             return true;
         }
-        self.packet_since.get_or_insert(self.heard);
+        self.packet_since.get_or_insert(self.last_seen);
         // The buffer doubles as it grows. Shrink it to the packet's size, or a maximum-size packet would never fit the
         // budget.
         let wanted = Decoder::packet_bytes(&self.input).map_or(usize::MAX, |packet| packet.saturating_add(READ_BYTES));
@@ -180,35 +181,35 @@ impl Connection {
             smaller.extend_from_slice(&self.input);
             self.input = smaller;
         }
-        let mut lease = self.shared.coming.lease_of(&self.identity.sender());
+        let mut lease = self.shared.inbound.reserve_for(&self.identity.sender());
         let granted = lease.grow(self.input.capacity()).is_ok();
-        self.input_lease = Some(lease);
+        self.input_reservation = Some(lease);
         granted
     }
 
     /// Returns how many bytes of the current partial packet have arrived, including discarded ones.
-    fn coming_bytes(&self) -> usize {
+    fn partial_packet_bytes(&self) -> usize {
         self.input.len() + self.decoder.discarded()
     }
 
     /// Returns the deadline for completing the current large partial packet.
     pub(super) fn packet_due(&self) -> Option<Instant> {
-        let grace = Duration::from_secs((self.coming_bytes() / PACKET_BYTES_PER_S) as u64);
+        let grace = Duration::from_secs((self.partial_packet_bytes() / PACKET_BYTES_PER_S) as u64);
         self.packet_since.map(|since| since + PACKET_TIME + grace)
     }
 
     /// Resumes processing input that was read earlier but held back.
     pub(super) fn resume(&mut self) {
-        self.heard = Instant::now();
+        self.last_seen = Instant::now();
         match self.paused.take() {
-            Some(paused) => self.admit(*paused, self.heard),
+            Some(paused) => self.admit(*paused, self.last_seen),
             None => self.decode(),
         }
     }
 
     /// Processes packets in order as far as the quota allows. Reading pauses until the remaining packets fit the quota
     /// too.
-    fn admit(&mut self, mut work: Paused, now: Instant) {
+    fn admit(&mut self, mut work: ThrottledInput, now: Instant) {
         let until = self.final_read.as_ref().map_or(work.since + RATE_WAIT_MAX, |last| last.until.into());
         let patience = until.saturating_duration_since(now);
         let version = self.decoder.version();
@@ -223,59 +224,60 @@ impl Connection {
                 _ => None,
             };
             let over = over
-                .filter(|_| self.identity.is_metered())
+                .filter(|_| self.identity.is_rate_limited())
                 .and_then(|(qos, bytes)| self.identity.admit(1, bytes).err().map(|wait| (wait, tells(qos))));
             if let Some((wait, _)) = over.filter(|(wait, tells)| !tells || wait.time <= patience) {
                 work.packets.push_front(packet);
                 pause = Some(wait.time.min(PAUSE_MAX));
                 break;
             }
-            let over = over.map(|(wait, _)| wait);
-            work.weighed.push_back(Weighed { packet, over });
+            let exceeded = over.map(|(wait, _)| wait);
+            work.metered.push_back(MeteredPacket { packet, exceeded });
         }
-        if !work.weighed.is_empty() {
-            self.take_in(&mut work.weighed, now);
+        if !work.metered.is_empty() {
+            self.process_packets(&mut work.metered, now);
         }
-        if self.end.is_none() && (pause.is_some() || !work.weighed.is_empty()) {
+        if self.closing.is_none() && (pause.is_some() || !work.metered.is_empty()) {
             // If only the lock time ran out, resume as soon as other tasks have run.
-            work.until = if work.weighed.is_empty() { now + pause.unwrap_or_default() } else { now };
+            work.until = if work.metered.is_empty() { now + pause.unwrap_or_default() } else { now };
             self.answer_pings(&mut work.packets);
-            if work.weighed.front().is_some_and(|first| grows(&first.packet)) && !self.seat.journal().has_room() {
-                let journal = self.seat.journal().clone();
-                self.room = Some(Box::pin(async move { journal.room().await }));
-                self.answer_weighed_pings(&mut work.weighed);
+            if work.metered.front().is_some_and(|first| grows(&first.packet)) && !self.handle.journal().has_capacity() {
+                let journal = self.handle.journal().clone();
+                self.journal_capacity = Some(Box::pin(async move { journal.wait_for_capacity().await }));
+                self.answer_metered_pings(&mut work.metered);
             }
             // A client that merely yielded the lock resumes immediately, so it needs no reservation.
-            let waits = work.until > now || self.room.is_some();
-            if waits && work.lease.is_none() && work.bytes > INPUT_FREE_BYTES {
-                let mut lease = self.shared.coming.lease_of(&self.identity.sender());
+            let waits = work.until > now || self.journal_capacity.is_some();
+            if waits && work.reservation.is_none() && work.bytes > INPUT_FREE_BYTES {
+                let mut lease = self.shared.inbound.reserve_for(&self.identity.sender());
                 if lease.grow(work.bytes).is_err() {
-                    return self.end(Reason::SERVER_BUSY, "too many packets are waiting to be processed; retry later");
+                    return self
+                        .end(ReasonCode::SERVER_BUSY, "too many packets are waiting to be processed; retry later");
                 }
-                work.lease = Some(lease);
+                work.reservation = Some(lease);
             }
             self.paused = Some(Box::new(work));
             return;
         }
-        if self.end.is_some() {
-            self.give_up(&work);
+        if self.closing.is_some() {
+            self.discard_unprocessed(&work);
         }
         if let Some(fault) = work.fault {
-            self.end_for_fault(&fault);
+            self.end_for_violation(&fault);
         }
     }
 
     /// Drops packets that were still unprocessed when the connection closed.
     ///
     /// Only a DISCONNECT is still applied, because it discards the will [MQTT-3.14.4-3]. QoS 0 messages are lost.
-    pub(super) fn give_up(&mut self, work: &Paused) {
+    pub(super) fn discard_unprocessed(&mut self, work: &ThrottledInput) {
         if let Some(disconnect) = work.all().find(|packet| matches!(packet, Packet::Disconnect(_))) {
-            self.seat.turn(|turn| turn.packet(disconnect.clone()));
+            self.handle.with_guard(|turn| turn.packet(disconnect.clone()));
         }
         let is_lost = |packet: &&Packet| matches!(packet, Packet::Publish(publish) if publish.qos == QoS::AtMostOnce);
         let lost = work.all().filter(is_lost).count() as u64;
         if lost > 0 {
-            self.shared.counters.fate(QoS::AtMostOnce, Fate::Refused(Why::Busy), lost);
+            self.shared.counters.count_outcome(QoS::AtMostOnce, MessageOutcome::Rejected(ForwardErrorKind::Busy), lost);
             tracing::debug!(
                 client = self.origin.client(),
                 lost,
@@ -291,13 +293,13 @@ impl Connection {
             if ping {
                 self.shared.counters.packet_in(packet);
                 // Encoding a PINGRESP cannot fail.
-                let _ = self.output.at_once(Packet::Pingresp);
+                let _ = self.output.push_immediate(Packet::Pingresp);
             }
             !ping
         });
     }
 
-    fn answer_weighed_pings(&mut self, weighed: &mut VecDeque<Weighed>) {
+    fn answer_metered_pings(&mut self, weighed: &mut VecDeque<MeteredPacket>) {
         let mut pings: VecDeque<_> =
             weighed.iter().filter(|w| matches!(w.packet, Packet::Pingreq)).map(|_| Packet::Pingreq).collect();
         weighed.retain(|w| !matches!(w.packet, Packet::Pingreq));
@@ -306,44 +308,45 @@ impl Connection {
 
     /// Passes packets to the broker under one lock for up to [`LOCK_HOLD_MAX`], then forwards the new messages to the
     /// outbox.
-    fn take_in(&mut self, packets: &mut VecDeque<Weighed>, now: Instant) {
-        let (counters, output, refused) = (&self.shared.counters, &mut self.output, &mut self.refused);
+    fn process_packets(&mut self, packets: &mut VecDeque<MeteredPacket>, now: Instant) {
+        let (counters, output, refused) = (&self.shared.counters, &mut self.output, &mut self.reason_strings);
         let guard = &mut self.guard;
         let (mut goodbye, mut quota) = (false, None);
         let (mut oversized, packet_max) = (Vec::new(), self.shared.max_packet());
-        let (room, are_handed_over) = (self.seat.journal().has_room(), self.flights.are_handed_over());
-        let (mut new, effects) = self.seat.turn(|turn| {
+        let (room, are_handed_over) = (self.handle.journal().has_capacity(), self.appends.all_submitted());
+        let (mut new, effects) = self.handle.with_guard(|turn| {
             let (mut new, begun) = (Vec::new(), Instant::now());
-            let may_take = |packet: &Packet, new: &[New]| match packet {
+            let may_take = |packet: &Packet, new: &[AcceptedMessage]| match packet {
                 // DISCONNECT waits until all messages are submitted. See `Connection::may_resume`.
                 Packet::Disconnect(_) => are_handed_over && new.is_empty(),
                 packet => room || !grows(packet),
             };
-            while begun.elapsed() < TURN_MAX
+            while begun.elapsed() < LOCK_HOLD_MAX
                 && packets.front().is_some_and(|next| may_take(&next.packet, &new))
-                && let Some(Weighed { packet, over }) = packets.pop_front()
+                && let Some(MeteredPacket { packet, exceeded: over }) = packets.pop_front()
             {
                 counters.packet_in(&packet);
                 goodbye = matches!(packet, Packet::Disconnect(_));
                 match (packet, over) {
                     // PINGRESP bypasses the broker, so that a stalled disk cannot delay it. Encoding it cannot fail.
-                    (Packet::Pingreq, _) => drop(output.at_once(Packet::Pingresp)),
+                    (Packet::Pingreq, _) => drop(output.push_immediate(Packet::Pingresp)),
                     (Packet::Publish(publish), Some(wait)) => {
                         let (qos, id) = (publish.qos, publish.packet_id);
-                        let published = turn.publish_refused(*publish, Reason::QUOTA_EXCEEDED);
-                        if matches!(published, Published::Answered) {
-                            counters.fate(qos, Fate::Refused(Why::Quota), 1);
+                        let published = turn.publish_refused(*publish, ReasonCode::QUOTA_EXCEEDED);
+                        if matches!(published, PublishOutcome::Answered) {
+                            counters.count_outcome(qos, MessageOutcome::Rejected(ForwardErrorKind::Quota), 1);
                             refused.extend(id.map(|id| (id, wait.to_string())));
                             quota = Some(wait);
                         }
-                        new.extend(taken(published, qos, id));
+                        new.extend(accepted_message(published, qos, id));
                     }
                     (Packet::Publish(publish), None) => {
                         let (qos, id) = (publish.qos, publish.packet_id);
-                        new.extend(taken(turn.publish(*publish), qos, id));
+                        new.extend(accepted_message(turn.publish(*publish), qos, id));
                     }
                     (Packet::Oversized(publish, bytes), _) => {
-                        let (qos, id, why) = (publish.qos, publish.packet_id, Refused::oversized(bytes, packet_max));
+                        let (qos, id, why) =
+                            (publish.qos, publish.packet_id, ForwardError::oversized(bytes, packet_max));
                         if let Some(topic) = turn.publish_oversized(*publish) {
                             refused.extend(id.map(|id| (id, why.text.clone())));
                             oversized.push((topic, qos, id, why));
@@ -351,7 +354,7 @@ impl Connection {
                     }
                     (packet, _) => turn.packet(packet),
                 }
-                if goodbye || turn.is_over() {
+                if goodbye || turn.is_closing() {
                     // Release the connection slot while the broker is still locked. Otherwise the client's next
                     // connection would find no connection to replace, but the slot still taken.
                     *guard = None;
@@ -361,52 +364,52 @@ impl Connection {
             new
         });
         if let Some(wait) = quota {
-            self.shared.gate.refused(&self.identity, &identity::Refused::Quota(wait));
+            self.shared.authenticator.record_denied_action(&self.identity, &identity::DeniedAction::Quota(wait));
         }
         for (topic, qos, id, why) in &oversized {
-            self.count_refused(topic, *qos, *id, why);
+            self.count_rejected(topic, *qos, *id, why);
         }
         let after = effects.after;
         // The client will reconnect and resend the same packet, so delay the close.
-        let full = matches!(effects.close, Some((Reason::QUOTA_EXCEEDED, _)));
-        if effects.unkept.is_some() {
+        let full = matches!(effects.close, Some((ReasonCode::QUOTA_EXCEEDED, _)));
+        if effects.journal_error.is_some() {
             // QoS 1 and 2 messages are not acknowledged in this case, so the client resends them.
             new.retain(|message| message.id.is_none());
         }
-        self.take_effect(effects);
+        self.apply_effects(effects);
         if !new.is_empty() {
-            self.send_up(new, after, now);
+            self.forward(new, after, now);
         }
         if full {
-            self.rest();
+            self.delay_close();
         }
         if goodbye {
-            self.end(Reason::SUCCESS, "");
+            self.end(ReasonCode::SUCCESS, "");
         }
     }
 
     /// Converts messages into events and starts one append per lane. Local and rejected messages are completed
     /// immediately.
-    fn send_up(&mut self, new: Vec<New>, after: Option<Position>, now: Instant) {
-        let mut done: Vec<(PacketId, Result<(), Unstored>)> = Vec::new();
-        let mut loads: Vec<Load> = Vec::new();
-        let rules = self.shared.upstream.rules();
-        for New { message, name, qos, id } in new {
-            if self.answers_command(&message, qos, id) {
+    fn forward(&mut self, new: Vec<AcceptedMessage>, after: Option<Position>, now: Instant) {
+        let mut done: Vec<(PacketId, Result<(), StoreFailure>)> = Vec::new();
+        let mut loads: Vec<AppendBatch> = Vec::new();
+        let rules = self.shared.forwarder.rules();
+        for AcceptedMessage { message, name, qos, id } in new {
+            if self.try_start_command_result(&message, qos, id) {
                 continue;
             }
             let put = match rules.event(&self.origin, &message, name) {
                 Ok(None) => Ok(None),
                 Ok(Some((writer, event))) => {
                     let at = loads.iter().position(|load| load.batch.lane() == writer.lane()).unwrap_or_else(|| {
-                        loads.push(Load::new(writer.sent_by(&self.identity.sender()).batch()));
+                        loads.push(AppendBatch::new(writer.sent_by(&self.identity.sender()).batch()));
                         loads.len() - 1
                     });
-                    let wanted = rules.scoring().wants(&event.ty);
-                    let put = loads[at].batch.push(&event).map(|()| Some(at)).map_err(Refused::from);
+                    let wanted = rules.scoring().needs_score(&event.ty);
+                    let put = loads[at].batch.push(&event).map(|()| Some(at)).map_err(ForwardError::from);
                     if wanted && put.is_ok() {
                         let place = loads[at].batch.len() - 1;
-                        loads[at].asked.push((place, event));
+                        loads[at].to_score.push((place, event));
                     }
                     put
                 }
@@ -414,7 +417,7 @@ impl Connection {
             };
             match put {
                 Ok(Some(at)) => {
-                    loads[at].carries(qos, id);
+                    loads[at].add_message(qos, id);
                     if name.is_some() {
                         // The event ID may have been journaled by an earlier connection, so fall back to the journal's
                         // current end.
@@ -422,13 +425,13 @@ impl Connection {
                     }
                 }
                 Ok(None) => {
-                    self.shared.counters.fate(qos, Fate::Local, 1);
+                    self.shared.counters.count_outcome(qos, MessageOutcome::Local, 1);
                     done.extend(id.map(|id| (id, Ok(()))));
                 }
                 Err(refused) => {
-                    self.count_refused(&message.topic, qos, id, &refused);
-                    done.extend(id.map(|id| (id, Err(refused.unstored()))));
-                    self.refused.extend(id.map(|id| (id, refused.text)));
+                    self.count_rejected(&message.topic, qos, id, &refused);
+                    done.extend(id.map(|id| (id, Err(refused.to_store_failure()))));
+                    self.reason_strings.extend(id.map(|id| (id, refused.text)));
                 }
             }
         }
@@ -437,25 +440,25 @@ impl Connection {
         }
         loads.retain(|load| !load.batch.is_empty());
         for load in loads {
-            self.launch(load, now);
+            self.start_append(load, now);
         }
     }
 
     /// Returns the position of the last record appended to the journal.
     fn appended(&self) -> Option<Position> {
-        self.seat.journal().append::<&[u8]>(&[]).ok()
+        self.handle.journal().append::<&[u8]>(&[]).ok()
     }
 
-    fn launch(&mut self, mut load: Load, now: Instant) {
-        let mut lease = self.shared.storing.lease();
+    fn start_append(&mut self, mut load: AppendBatch, now: Instant) {
+        let mut lease = self.shared.storing.reserve();
         if lease.grow(load.batch.bytes()).is_ok() {
-            load.ask(self.shared.upstream.rules().scoring());
-            return self.flights.push(load, now, lease);
+            load.request_scores(self.shared.forwarder.rules().scoring());
+            return self.appends.push(load, now, lease);
         }
-        let text =
-            "too many messages are waiting in memory for the disk; nothing was stored, retry shortly";
-        let refused = Refused { reason: Reason::QUOTA_EXCEEDED, text: text.to_owned(), why: Why::Busy };
-        self.flights.refuse(load, now, lease, refused);
+        let text = "too many messages are waiting in memory for the disk; nothing was stored, retry shortly";
+        let refused =
+            ForwardError { reason: ReasonCode::QUOTA_EXCEEDED, text: text.to_owned(), kind: ForwardErrorKind::Busy };
+        self.appends.reject(load, now, lease, refused);
     }
 }
 
@@ -469,9 +472,9 @@ fn grows(packet: &Packet) -> bool {
     }
 }
 
-fn taken(published: Published, qos: QoS, id: Option<PacketId>) -> Option<New> {
+fn accepted_message(published: PublishOutcome, qos: QoS, id: Option<PacketId>) -> Option<AcceptedMessage> {
     match published {
-        Published::New { message, name } => Some(New { message, name, qos, id }),
-        Published::Answered | Published::Pending => None,
+        PublishOutcome::New { message, name } => Some(AcceptedMessage { message, name, qos, id }),
+        PublishOutcome::Answered | PublishOutcome::Pending => None,
     }
 }

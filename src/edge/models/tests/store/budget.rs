@@ -4,9 +4,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::models::store::active::Active;
+use crate::models::store::active::ActiveRecord;
 
-fn store(bytes_max: u64) -> (Sim, Store<Sim>) {
+fn store(bytes_max: u64) -> (Sim, ModelStore<Sim>) {
     let sim = Sim::new();
     let store = sim_store(&sim, bytes_max);
     (sim, store)
@@ -21,7 +21,7 @@ fn none() -> BTreeSet<Version> {
     BTreeSet::new()
 }
 
-fn install(store: &mut Store<Sim>, family: &[Published], version: u64) -> Result<Proven, StoreError> {
+fn install(store: &mut ModelStore<Sim>, family: &[Published], version: u64) -> Result<VerifiedVersion, StoreError> {
     let Some(mut assembling) = begin(store, &family[version as usize - 1], &none())? else {
         return store.verify(&name(), version, &trust());
     };
@@ -36,7 +36,7 @@ fn a_model_that_does_not_fit_is_refused_before_anything_is_written() {
     let family = &FAMILIES[3];
     let (sim, mut store) = store(bytes(&family[0]) - 1);
     let before = sim.bytes();
-    let Err(StoreError::NoRoom { needed, staying, .. }) = begin(&mut store, &family[0], &none()) else {
+    let Err(StoreError::NoSpace { needed, staying, .. }) = begin(&mut store, &family[0], &none()) else {
         panic!("it fits")
     };
     assert_eq!((needed, staying, sim.bytes()), (bytes(&family[0]), 0, before));
@@ -53,8 +53,8 @@ fn the_version_in_use_and_the_one_before_stay_and_an_assigned_one_too() {
     }
     install(&mut store, family, 3).unwrap();
     let keep = BTreeSet::from([(name(), 1), (name(), 3)]);
-    assert!(matches!(begin(&mut store, &family[3], &keep), Err(StoreError::NoRoom { .. })));
-    let versions = |store: &Store<Sim>| store.shelf(&name()).unwrap().versions.into_keys().collect::<Vec<_>>();
+    assert!(matches!(begin(&mut store, &family[3], &keep), Err(StoreError::NoSpace { .. })));
+    let versions = |store: &ModelStore<Sim>| store.model_dir(&name()).unwrap().versions.into_keys().collect::<Vec<_>>();
     assert_eq!(versions(&store), [1, 2, 3]);
     let proven = install(&mut store, family, 4).unwrap();
     assert_eq!(versions(&store), [1, 2, 4], "the candidate that nobody wants went");
@@ -62,8 +62,8 @@ fn the_version_in_use_and_the_one_before_stay_and_an_assigned_one_too() {
     assert_eq!(store.rollback(&name(), &trust()).unwrap(), 2);
     // The version before that is still on disk, although nothing protected it from eviction.
     assert_eq!(store.rollback(&name(), &trust()).unwrap(), 1);
-    assert!(matches!(store.rollback(&name(), &trust()), Err(StoreError::NothingBefore { .. })));
-    let gone = Proven::clone(&proven);
+    assert!(matches!(store.rollback(&name(), &trust()), Err(StoreError::NoPreviousVersion { .. })));
+    let gone = VerifiedVersion::clone(&proven);
     install(&mut store, family, 1).unwrap();
     store.activate(&gone).unwrap();
 }
@@ -77,10 +77,10 @@ fn a_way_back_that_went_to_make_room_is_none() {
         store.activate(&proven).unwrap();
     }
     install(&mut store, family, 4).unwrap();
-    assert!(!store.shelf(&name()).unwrap().versions.contains_key(&1), "it is not kept for its own sake");
+    assert!(!store.model_dir(&name()).unwrap().versions.contains_key(&1), "it is not kept for its own sake");
     assert_eq!(store.rollback(&name(), &trust()).unwrap(), 2);
-    assert_eq!(store.shelf(&name()).unwrap().active().previous, None);
-    assert!(matches!(store.rollback(&name(), &trust()), Err(StoreError::NothingBefore { .. })));
+    assert_eq!(store.model_dir(&name()).unwrap().active().previous, None);
+    assert!(matches!(store.rollback(&name(), &trust()), Err(StoreError::NoPreviousVersion { .. })));
 }
 
 #[test]
@@ -90,11 +90,11 @@ fn where_two_versions_fit_there_is_always_a_next_one() {
     let (_, mut store) = store(most + 10);
     for version in 1..=4 {
         let proven = install(&mut store, family, version).unwrap();
-        let active = store.shelf(&name()).unwrap().active();
+        let active = store.model_dir(&name()).unwrap().active();
         assert_eq!(active.current, (version > 1).then(|| version - 1), "it is in use until the next one is");
         store.activate(&proven).unwrap();
     }
-    assert_eq!(store.shelf(&name()).unwrap().versions.into_keys().collect::<Vec<_>>(), [3, 4]);
+    assert_eq!(store.model_dir(&name()).unwrap().versions.into_keys().collect::<Vec<_>>(), [3, 4]);
     assert_eq!(store.rollback(&name(), &trust()).unwrap(), 3);
     // With space for one and a half versions, the rollback version is not evicted needlessly.
     let (_, mut store) = self::store(bytes(&family[0]) + bytes(&family[1]) + 10);
@@ -103,7 +103,7 @@ fn where_two_versions_fit_there_is_always_a_next_one() {
         store.activate(&proven).unwrap();
     }
     let large = publish(3, &vec![7; 2 * (family[0].file.len() + family[1].file.len())], &[]);
-    assert!(matches!(begin(&mut store, &large, &none()), Err(StoreError::NoRoom { .. })));
+    assert!(matches!(begin(&mut store, &large, &none()), Err(StoreError::NoSpace { .. })));
     assert_eq!(store.rollback(&name(), &trust()).unwrap(), 1);
 }
 
@@ -130,10 +130,10 @@ fn two_do_not_assemble_one_version_and_a_half_one_that_nobody_wants_goes() {
     let committed = hashes(&family[0]);
     // A second partial version can exist while the first is being assembled.
     drop(begin(&mut store, &family[1], &none()).unwrap());
-    assert_eq!(store.shelf(&name()).unwrap().partials.len(), 2);
+    assert_eq!(store.model_dir(&name()).unwrap().partials.len(), 2);
     drop(first);
     let Some(third) = begin(&mut store, &family[2], &none()).unwrap() else { panic!("it is here") };
-    assert_eq!(store.shelf(&name()).unwrap().partials.into_keys().collect::<Vec<_>>(), [3]);
+    assert_eq!(store.model_dir(&name()).unwrap().partials.into_keys().collect::<Vec<_>>(), [3]);
     let wanted = hashes(&family[2]);
     for (pack, place) in lacking(&third) {
         let piece = piece(family, pack, place);
@@ -149,7 +149,7 @@ fn a_version_is_never_another_one() {
     let other = publish(1, b"another model of the same version", &[]);
     assert!(matches!(begin(&mut store, &other, &none()), Err(StoreError::VersionReused { .. })));
     // An index of another version.
-    let wrong = store.begin(&family[1].signed, &Arc::new(family[2].index.clone()), &none());
+    let wrong = store.prepare(&family[1].signed, &Arc::new(family[2].index.clone()), &none());
     assert!(matches!(wrong, Err(StoreError::Index(_))));
 }
 
@@ -165,7 +165,7 @@ proptest! {
         let family = &FAMILIES[family];
         let (sim, mut store) = store(room);
         for (version, whole, activate) in steps {
-            let before = store.shelf(&name()).unwrap().active();
+            let before = store.model_dir(&name()).unwrap().active();
             let done = match whole {
                 true => install(&mut store, family, version).map(Some),
                 false => begin(&mut store, &family[version as usize - 1], &none()).map(|_| None),
@@ -173,12 +173,12 @@ proptest! {
             match done {
                 Ok(Some(proven)) if activate => store.activate(&proven).unwrap(),
                 Ok(_) => {
-                    let active = store.shelf(&name()).unwrap().active();
+                    let active = store.model_dir(&name()).unwrap().active();
                     // The rollback version is evicted only as a last resort.
-                    let alone = Active { previous: None, before: None, ..before };
+                    let alone = ActiveRecord { previous: None, before: None, ..before };
                     prop_assert!(active == before || active == alone, "{:?} after {:?}", active, before);
                 }
-                Err(StoreError::NoRoom { staying, needed, .. }) => {
+                Err(StoreError::NoSpace { staying, needed, .. }) => {
                     let in_use = before.current.map_or(0, |version| bytes(&family[version as usize - 1]));
                     prop_assert_eq!(staying, in_use, "only what is in use stays");
                     prop_assert!(staying + needed > room);
@@ -187,9 +187,9 @@ proptest! {
             }
             let record = 200;
             prop_assert!(sim.bytes() <= room + record, "{} of {room}", sim.bytes());
-            let shelf = store.shelf(&name()).unwrap();
+            let shelf = store.model_dir(&name()).unwrap();
             let in_use = [shelf.active().current, shelf.active().previous].into_iter().flatten();
-            prop_assert!(in_use.into_iter().all(|version| shelf.versions[&version].sized));
+            prop_assert!(in_use.into_iter().all(|version| shelf.versions[&version].has_expected_size));
         }
     }
 }

@@ -3,9 +3,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::models::store::Found;
+use crate::models::store::StartupFinding;
 
-fn in_use(family: &[Published], versions: &[u64]) -> (Sim, Store<Sim>) {
+fn in_use(family: &[Published], versions: &[u64]) -> (Sim, ModelStore<Sim>) {
     let sim = Sim::new();
     let mut store = sim_store(&sim, ROOMY);
     for version in versions {
@@ -15,8 +15,8 @@ fn in_use(family: &[Published], versions: &[u64]) -> (Sim, Store<Sim>) {
     (sim, store)
 }
 
-fn restart(sim: &Sim) -> (Store<Sim>, Vec<Found>) {
-    Store::start(sim.clone(), Path::new(DIR), ROOMY, None).unwrap()
+fn restart(sim: &Sim) -> (ModelStore<Sim>, Vec<StartupFinding>) {
+    ModelStore::start(sim.clone(), Path::new(DIR), ROOMY, None).unwrap()
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn a_model_that_is_too_short_at_a_start_gives_way_to_the_one_before() {
     let (sim, _) = in_use(family, &[1, 2]);
     sim.create(&version_dir(2).join("model")).unwrap();
     let (mut store, found) = restart(&sim);
-    assert_eq!(found, [Found::Damaged { name: name(), version: 2, now: Some(1) }]);
+    assert_eq!(found, [StartupFinding::Damaged { name: name(), version: 2, now: Some(1) }]);
     assert_eq!(sim.look(&store.current_path(&name())).unwrap(), family[0].file);
     let (proven, _) = fetch(&mut store, family, 2).unwrap();
     store.activate(&proven).unwrap();
@@ -73,9 +73,9 @@ fn a_damaged_record_changes_nothing_that_is_used() {
     let (sim, _) = in_use(family, &[1, 2]);
     sim.damage(&Path::new(DIR).join("anomaly/active"), 25);
     let (mut store, found) = restart(&sim);
-    assert_eq!(found, [Found::RecordDamaged { name: name(), now: Some(2) }]);
+    assert_eq!(found, [StartupFinding::RecordDamaged { name: name(), now: Some(2) }]);
     assert_eq!(sim.look(&store.current_path(&name())).unwrap(), family[1].file);
-    assert!(matches!(store.rollback(&name(), &trust()), Err(StoreError::NothingBefore { .. })));
+    assert!(matches!(store.rollback(&name(), &trust()), Err(StoreError::NoPreviousVersion { .. })));
     assert_eq!(restart(&sim).1, []);
 }
 
@@ -85,11 +85,11 @@ fn a_version_whose_key_was_revoked_is_not_activated_until_it_is_signed_again() {
     let (sim, _) = in_use(family, &[1]);
     let (mut store, _) = restart(&sim);
     let downlink = Downlink { artifact_keys: vec![key(5).public().to_string()], ..Downlink::default() };
-    let other = Trust::new(&downlink).unwrap();
+    let other = TrustStore::new(&downlink).unwrap();
     assert!(matches!(store.verify(&name(), 1, &other), Err(StoreError::Manifest { .. })));
     let again = family[0].signed.manifest().sign(&key(5)).unwrap();
-    let signed = Signed::verify(again.encode().as_bytes(), &other).unwrap();
-    let begun = store.begin(&signed, &Arc::new(family[0].index.clone()), &all(family)).unwrap();
+    let signed = SignedManifest::verify(again.encode().as_bytes(), &other).unwrap();
+    let begun = store.prepare(&signed, &Arc::new(family[0].index.clone()), &all(family)).unwrap();
     assert!(begun.is_none());
     assert!(store.verify(&name(), 1, &other).is_ok());
 }
@@ -100,10 +100,10 @@ fn an_index_that_lies_is_found_out_and_leaves_nothing() {
     let family = &FAMILIES[9];
     let mut lying = family[0].clone();
     lying.index.parts().entries.swap(0, 1);
-    assert_eq!(lying.index.fits(lying.signed.manifest()), Ok(()));
+    assert_eq!(lying.index.check_manifest(lying.signed.manifest()), Ok(()));
     let sim = Sim::new();
     let mut store = sim_store(&sim, ROOMY);
-    assert!(matches!(fetch(&mut store, &[lying], 1), Err(StoreError::NotTheModel { .. })));
+    assert!(matches!(fetch(&mut store, &[lying], 1), Err(StoreError::ManifestMismatch { .. })));
     assert_eq!(sim.bytes(), 0);
     assert!(fetch(&mut store, family, 1).is_ok());
 }

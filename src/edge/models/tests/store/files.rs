@@ -11,9 +11,9 @@ use super::*;
 fn models_on_real_files_are_fetched_used_and_rolled_back() {
     let dir = tempfile::tempdir().unwrap();
     let family = &FAMILIES[2];
-    let (mut store, found) = Store::open(dir.path(), ROOMY).unwrap();
+    let (mut store, found) = ModelStore::open(dir.path(), ROOMY).unwrap();
     assert_eq!(found, []);
-    assert!(matches!(Store::open(dir.path(), ROOMY), Err(StoreError::InUse(_))));
+    assert!(matches!(ModelStore::open(dir.path(), ROOMY), Err(StoreError::InUse(_))));
     let current = dir.path().join("models/anomaly/current/model");
     assert_eq!(store.current_path(&name()), current);
     for version in [1, 2, 4] {
@@ -23,7 +23,7 @@ fn models_on_real_files_are_fetched_used_and_rolled_back() {
         assert_eq!(fs::read(&current).unwrap(), family[version as usize - 1].file);
     }
     drop(store);
-    let (mut store, found) = Store::open(dir.path(), ROOMY).unwrap();
+    let (mut store, found) = ModelStore::open(dir.path(), ROOMY).unwrap();
     assert_eq!(found, []);
     assert_eq!(store.rollback(&name(), &trust()).unwrap(), 2);
     assert_eq!(fs::read(&current).unwrap(), family[1].file);
@@ -45,7 +45,7 @@ fn say(line: &str) {
 fn child() {
     let Ok(dir) = std::env::var(CHILD_DIR) else { return };
     let family = &FAMILIES[7];
-    let (mut store, _) = Store::open(Path::new(&dir), ROOMY).unwrap();
+    let (mut store, _) = ModelStore::open(Path::new(&dir), ROOMY).unwrap();
     for round in 0..100_000 {
         for version in 1..=4 {
             let begun = begin(&mut store, &family[version as usize - 1], &all(family)).unwrap();

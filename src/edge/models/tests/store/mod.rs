@@ -13,14 +13,14 @@ use std::sync::{Arc, LazyLock};
 use self::sim::Sim;
 use super::travel::file;
 use super::*;
-use crate::models::store::{Assembling, Disk, Proven, Store, StoreError, Version};
-use tidegate_fleet::pack::{Body, Piece};
+use crate::models::store::{Disk, ModelStore, PartialVersion, StoreError, VerifiedVersion, Version};
+use tidegate_fleet::pack::{Body, PackPiece};
 
 pub const DIR: &str = "/models";
 pub const ROOMY: u64 = 1 << 30;
 
-pub fn name() -> Name {
-    Name::parse("anomaly").unwrap()
+pub fn name() -> ModelName {
+    ModelName::parse("anomaly").unwrap()
 }
 
 /// Series of versions, each sharing most of its content with the previous one.
@@ -45,34 +45,38 @@ pub fn all(family: &[Published]) -> BTreeSet<Version> {
     family.iter().map(|published| (name(), published.signed.manifest().version)).collect()
 }
 
-pub fn sim_store(sim: &Sim, bytes_max: u64) -> Store<Sim> {
+pub fn sim_store(sim: &Sim, bytes_max: u64) -> ModelStore<Sim> {
     sim.create_dir(Path::new(DIR)).unwrap();
     sim.sync_dir(Path::new("/")).unwrap();
-    Store::start(sim.clone(), Path::new(DIR), bytes_max, None).unwrap().0
+    ModelStore::start(sim.clone(), Path::new(DIR), bytes_max, None).unwrap().0
 }
 
 pub fn begin<D: Disk>(
-    store: &mut Store<D>,
+    store: &mut ModelStore<D>,
     of: &Published,
     keep: &BTreeSet<Version>,
-) -> Result<Option<Assembling<D>>, StoreError> {
-    store.begin(&of.signed, &Arc::new(of.index.clone()), keep)
+) -> Result<Option<PartialVersion<D>>, StoreError> {
+    store.prepare(&of.signed, &Arc::new(of.index.clone()), keep)
 }
 
-pub fn piece(family: &[Published], version: u64, place: u32) -> Piece {
+pub fn piece(family: &[Published], version: u64, place: u32) -> PackPiece {
     let message = &family[version as usize - 1].messages[place as usize];
     let Body::Piece(piece) = pack::decode(message).unwrap().body else { panic!("place {place} is a piece") };
     piece
 }
 
 /// Returns the pack and position of each missing piece.
-pub fn lacking<D: Disk>(assembling: &Assembling<D>) -> Vec<(u64, u32)> {
+pub fn lacking<D: Disk>(assembling: &PartialVersion<D>) -> Vec<(u64, u32)> {
     let plan = assembling.plan();
-    plan.packs.iter().flat_map(|(version, wanted)| wanted.lacking.iter().map(|place| (*version, *place))).collect()
+    plan.packs.iter().flat_map(|(version, wanted)| wanted.positions.iter().map(|place| (*version, *place))).collect()
 }
 
 /// Downloads the missing pieces and finishes the version. Also returns the number of pieces downloaded.
-pub fn fetch<D: Disk>(store: &mut Store<D>, family: &[Published], version: u64) -> Result<(Proven, usize), StoreError> {
+pub fn fetch<D: Disk>(
+    store: &mut ModelStore<D>,
+    family: &[Published],
+    version: u64,
+) -> Result<(VerifiedVersion, usize), StoreError> {
     let mut assembling = match begin(store, &family[version as usize - 1], &all(family))? {
         None => return Ok((store.verify(&name(), version, &trust())?, 0)),
         Some(assembling) => assembling,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashSet};
 use proptest::prelude::*;
 use proptest::test_runner::{RngAlgorithm, TestRng, TestRunner};
 
-use super::sim::{Fault, Planted};
+use super::sim::{InjectedFault, Planted};
 use super::*;
 
 #[derive(Clone, Debug)]
@@ -30,7 +30,7 @@ enum Ending {
 }
 
 /// A step, its injected fault, and how it ends.
-type Happening = (Step, (Option<(u64, Fault)>, Ending));
+type Happening = (Step, (Option<(u64, InjectedFault)>, Ending));
 
 fn step() -> impl Strategy<Value = Step> {
     let version = || 1_u64..=4;
@@ -43,15 +43,15 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn fault() -> impl Strategy<Value = (Option<(u64, Fault)>, Ending)> {
-    let fault = prop_oneof![Just(Fault::Stop), Just(Fault::Refuse)];
+fn fault() -> impl Strategy<Value = (Option<(u64, InjectedFault)>, Ending)> {
+    let fault = prop_oneof![Just(InjectedFault::Stop), Just(InjectedFault::Refuse)];
     let ending = prop_oneof![Just(Ending::Goes), Just(Ending::Killed), Just(Ending::PowerCut)];
     (prop::option::of((0_u64..40, fault)), ending)
 }
 
 struct World<'f> {
     sim: Sim,
-    store: Store<Sim>,
+    store: ModelStore<Sim>,
     family: &'f [Published],
     /// The active version according to the last successful activation or rollback.
     used: Option<u64>,
@@ -93,7 +93,7 @@ impl World<'_> {
                 Err(e) => Err(e),
             },
             Step::Rollback => {
-                let Some(back) = self.store.shelf(&name())?.active().previous else { return Ok(()) };
+                let Some(back) = self.store.model_dir(&name())?.active().previous else { return Ok(()) };
                 self.maybe.push(back);
                 assert_eq!(self.store.rollback(&name(), &trust())?, back);
                 (self.used, self.maybe) = (Some(back), Vec::new());
@@ -102,14 +102,19 @@ impl World<'_> {
         }
     }
 
-    fn activate(&mut self, proven: &Proven) -> Result<(), StoreError> {
+    fn activate(&mut self, proven: &VerifiedVersion) -> Result<(), StoreError> {
         self.maybe.push(proven.version());
         self.store.activate(proven)?;
         (self.used, self.maybe) = (Some(proven.version()), Vec::new());
         Ok(())
     }
 
-    fn fetch(&mut self, version: u64, pieces: usize, commit_every: usize) -> Result<Option<Proven>, StoreError> {
+    fn fetch(
+        &mut self,
+        version: u64,
+        pieces: usize,
+        commit_every: usize,
+    ) -> Result<Option<VerifiedVersion>, StoreError> {
         let begun = begin(&mut self.store, &self.family[version as usize - 1], &all(self.family));
         self.forget_if_a_sync_was_refused(version);
         let mut assembling = match begun? {
@@ -142,8 +147,8 @@ impl World<'_> {
                 self.committed.entry(version).or_default().extend(written.drain());
             }
         }
-        if !assembling.is_full() {
-            assert!(matches!(self.store.finish(assembling), Err(StoreError::Lacking { .. })));
+        if !assembling.is_complete() {
+            assert!(matches!(self.store.finish(assembling), Err(StoreError::Incomplete { .. })));
             return Ok(None);
         }
         let finished = self.store.finish(assembling);
@@ -164,15 +169,15 @@ impl World<'_> {
         let mut luck = self.luck();
         self.sim.start(power_cut, &mut || xorshift(&mut luck));
         self.check_reader();
-        self.store = Store::start(self.sim.clone(), Path::new(DIR), ROOMY, None).unwrap().0;
+        self.store = ModelStore::start(self.sim.clone(), Path::new(DIR), ROOMY, None).unwrap().0;
         self.check_reader();
-        self.used = self.store.shelf(&name()).unwrap().active().current;
+        self.used = self.store.model_dir(&name()).unwrap().active().current;
         self.maybe.clear();
         self.check_reader();
     }
 
     fn check_versions(&mut self) {
-        let shelf = self.store.shelf(&name()).unwrap();
+        let shelf = self.store.model_dir(&name()).unwrap();
         assert!(self.whole.iter().all(|version| shelf.versions.contains_key(version)), "{:?}", self.whole);
         for version in shelf.versions.keys() {
             let file = self.sim.look(&shelf.version_dir(*version).join("model")).unwrap();
@@ -205,7 +210,7 @@ fn history(family: usize, steps: &[Happening], luck: u64, planted: Planted) {
         assert!(result.is_ok() || met, "{step:?} without a fault: {}", result.unwrap_err());
         world.check_reader();
         match (fault, ending) {
-            (Some((_, Fault::Stop)), Ending::Goes | Ending::Killed) if met => world.restart(false),
+            (Some((_, InjectedFault::Stop)), Ending::Goes | Ending::Killed) if met => world.restart(false),
             (_, Ending::Goes) => world.sim.start(false, &mut || 0),
             (_, Ending::Killed) => world.restart(false),
             (_, Ending::PowerCut) => world.restart(true),

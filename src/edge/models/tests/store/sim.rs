@@ -30,7 +30,7 @@ enum Node {
 
 /// A fault injected at a later disk operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum InjectedFault {
     /// The process is killed or the power fails.
     Stop,
     /// One operation fails. A failed sync never persists its data, although readers still see it.
@@ -47,17 +47,17 @@ pub enum Planted {
 }
 
 #[derive(Default)]
-struct State {
+struct SimState {
     planted: Option<Planted>,
     nodes: Vec<Node>,
-    fault: Option<(u64, Fault)>,
+    fault: Option<(u64, InjectedFault)>,
     stopped: bool,
     changes: u64,
     refused_sync: bool,
 }
 
 #[derive(Clone, Default)]
-pub struct Sim(Arc<Mutex<State>>);
+pub struct Sim(Arc<Mutex<SimState>>);
 
 impl Sim {
     pub fn new() -> Self {
@@ -71,7 +71,7 @@ impl Sim {
     }
 
     /// Schedules `fault` after `changes` more operations.
-    pub fn fail(&self, changes: u64, fault: Fault) {
+    pub fn fail(&self, changes: u64, fault: InjectedFault) {
         let mut state = self.lock();
         state.fault = Some((state.changes + changes, fault));
     }
@@ -129,12 +129,12 @@ impl Sim {
         Ok(now.clone())
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, SimState> {
         self.0.lock().unwrap()
     }
 
     /// Locks the state for one more operation, which may hit the scheduled fault.
-    fn change(&self) -> io::Result<MutexGuard<'_, State>> {
+    fn change(&self) -> io::Result<MutexGuard<'_, SimState>> {
         let mut state = self.lock();
         if state.stopped {
             return Err(io::Error::other("the machine has stopped"));
@@ -142,13 +142,13 @@ impl Sim {
         state.changes += 1;
         if let Some((_, fault)) = state.fault.filter(|(at, _)| state.changes > *at) {
             state.fault = None;
-            state.stopped = fault == Fault::Stop;
+            state.stopped = fault == InjectedFault::Stop;
             return Err(io::Error::other(format!("the test's {fault:?}")));
         }
         Ok(state)
     }
 
-    fn change_dir(&self, path: &Path, entry: impl FnOnce(&mut State, &str) -> io::Result<Entry>) -> io::Result<()> {
+    fn change_dir(&self, path: &Path, entry: impl FnOnce(&mut SimState, &str) -> io::Result<Entry>) -> io::Result<()> {
         let mut state = self.change()?;
         let name = name(path);
         let entry = entry(&mut state, &name)?;
@@ -171,7 +171,7 @@ fn name(path: &Path) -> String {
 }
 
 /// Resolves a path to its node, following symlinks except in the last component.
-fn find_last(state: &State, path: &Path) -> io::Result<usize> {
+fn find_last(state: &SimState, path: &Path) -> io::Result<usize> {
     let mut at = 0;
     let parts = path.components().filter_map(|part| match part {
         Component::Normal(name) => name.to_str(),
@@ -187,7 +187,7 @@ fn find_last(state: &State, path: &Path) -> io::Result<usize> {
     Ok(at)
 }
 
-fn find(state: &State, path: &Path) -> io::Result<usize> {
+fn find(state: &SimState, path: &Path) -> io::Result<usize> {
     let found = find_last(state, path)?;
     match &state.nodes[found] {
         Node::Link(_) => Err(ErrorKind::NotFound.into()),
@@ -195,7 +195,7 @@ fn find(state: &State, path: &Path) -> io::Result<usize> {
     }
 }
 
-fn child(state: &State, dir: usize, name: &str) -> io::Result<usize> {
+fn child(state: &SimState, dir: usize, name: &str) -> io::Result<usize> {
     match &state.nodes[dir] {
         Node::Dir { now, .. } => now.get(name).copied().ok_or(ErrorKind::NotFound.into()),
         _ => Err(ErrorKind::NotADirectory.into()),
@@ -408,7 +408,7 @@ impl Disk for Sim {
         Ok(())
     }
 
-    fn forget(&self, file: &usize) -> io::Result<()> {
+    fn drop_cache(&self, file: &usize) -> io::Result<()> {
         let mut state = self.lock();
         let planted = state.planted == Some(Planted::NoForget);
         let Node::File { now, durable, pending, .. } = &mut state.nodes[*file] else { return Ok(()) };

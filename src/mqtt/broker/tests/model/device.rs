@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::{Payload, number};
 use crate::broker::ConnectionId;
 use crate::broker::tests::{ack, connect, pid, v311};
-use crate::packet::{Connect, Packet, PacketId, Publish, QoS, Reason, Version};
+use crate::packet::{Connect, Packet, PacketId, Publish, QoS, ReasonCode, Version};
 use QoS::{AtLeastOnce, AtMostOnce, ExactlyOnce};
 
 /// A simulated client and the state that it keeps between connections.
@@ -63,7 +63,7 @@ pub struct Storing {
 
 /// A client-side event that the oracle must know about.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Seen {
+pub enum Observation {
     Acknowledged(Payload),
     Refused(Payload),
     Delivered { payload: Payload, topic: String, qos: QoS, retain: bool },
@@ -140,7 +140,7 @@ impl Device {
     }
 
     /// Handles one packet, deferring its acknowledgment if `lazy`. An error means that the broker violated a guarantee.
-    pub fn read(&mut self, packet: Packet, lazy: bool) -> Result<Option<Seen>, String> {
+    pub fn read(&mut self, packet: Packet, lazy: bool) -> Result<Option<Observation>, String> {
         let Some(link) = self.link.as_mut() else { return Ok(None) };
         match packet {
             Packet::Connack(connack) => {
@@ -166,7 +166,7 @@ impl Device {
             Packet::Pubrec(answer) => return self.answered(answer.packet_id, answer.reason, ExactlyOnce),
             Packet::Pubcomp(answer) => {
                 // "Not found" means that the previous PUBCOMP was lost (MQTT 5.0 §3.7.2.1).
-                if ![Reason::SUCCESS, Reason::PACKET_ID_NOT_FOUND].contains(&answer.reason) {
+                if ![ReasonCode::SUCCESS, ReasonCode::PACKET_ID_NOT_FOUND].contains(&answer.reason) {
                     return Err(format!("PUBCOMP {:?}", answer.reason));
                 }
                 let known = self.unacked.iter().position(|(p, rel)| p.packet_id == Some(answer.packet_id) && *rel);
@@ -174,7 +174,7 @@ impl Device {
             }
             Packet::Publish(publish) => return self.delivered(*publish, lazy),
             Packet::Pubrel(answer) => {
-                if answer.reason != Reason::SUCCESS {
+                if answer.reason != ReasonCode::SUCCESS {
                     return Err(format!("PUBREL {:?}", answer.reason));
                 }
                 self.held.remove(&answer.packet_id);
@@ -185,7 +185,7 @@ impl Device {
         Ok(None)
     }
 
-    fn answered(&mut self, id: PacketId, reason: Reason, qos: QoS) -> Result<Option<Seen>, String> {
+    fn answered(&mut self, id: PacketId, reason: ReasonCode, qos: QoS) -> Result<Option<Observation>, String> {
         let Some(link) = self.link.as_mut() else { return Ok(None) };
         if link.unanswered[qos as usize].pop_front() != Some(id) {
             return Err(format!("answer for {id} out of order"));
@@ -197,7 +197,7 @@ impl Device {
         let payload = number(&self.unacked[at].0.payload);
         if reason.is_error() {
             self.unacked.remove(at);
-            return Ok(Some(Seen::Refused(payload)));
+            return Ok(Some(Observation::Refused(payload)));
         }
         if qos == ExactlyOnce {
             self.unacked[at].1 = true;
@@ -205,10 +205,10 @@ impl Device {
         } else {
             self.unacked.remove(at);
         }
-        Ok(Some(Seen::Acknowledged(payload)))
+        Ok(Some(Observation::Acknowledged(payload)))
     }
 
-    fn delivered(&mut self, publish: Publish, lazy: bool) -> Result<Option<Seen>, String> {
+    fn delivered(&mut self, publish: Publish, lazy: bool) -> Result<Option<Observation>, String> {
         let Some(link) = self.link.as_mut() else { return Ok(None) };
         let payload = number(&publish.payload);
         let mut new = true;
@@ -235,7 +235,7 @@ impl Device {
             }
         }
         let (topic, qos, retain) = (publish.topic.to_string(), publish.qos, publish.retain);
-        Ok(new.then_some(Seen::Delivered { payload, topic, qos, retain }))
+        Ok(new.then_some(Observation::Delivered { payload, topic, qos, retain }))
     }
 
     /// Sends one of the deferred acknowledgments.

@@ -2,12 +2,12 @@
 
 use super::Site;
 use super::device::Link;
-use crate::broker::Reaction;
-use crate::broker::record::Record;
+use crate::broker::BrokerEffects;
+use crate::broker::record::BrokerRecord;
 use crate::packet::{Packet, PacketId, QoS};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum InjectedFault {
     None,
     /// Replies are sent before their records are on disk.
     AnswerBeforeRecord,
@@ -48,39 +48,39 @@ pub enum Fault {
 }
 
 /// Every fault, with a seed whose cases detect it.
-pub const PLANTED: [(Fault, u64); 18] = [
-    (Fault::AnswerBeforeRecord, 0),
-    (Fault::PacketIdReused, 0),
-    (Fault::ReleasedLost, 0),
-    (Fault::OutgoingReceivedLost, 34),
-    (Fault::OrderSwappedOnResume, 8),
-    (Fault::Qos2DeliveredAtPublish, 0),
-    (Fault::ExpiryForgotten, 0),
-    (Fault::EndForgotten, 0),
-    (Fault::AnswersSwapped, 0),
-    (Fault::TidyForgetsQueues, 0),
-    (Fault::IntentForgotten, 0),
-    (Fault::NotResolved, 0),
-    (Fault::WakeLost, 0),
-    (Fault::MovedFromForgotten, 0),
-    (Fault::SecondIdForgotten, 0),
-    (Fault::SentForgotten, 7),
-    (Fault::KeptAfterCleanStart, 4),
-    (Fault::UnsubscribedLost, 3),
+pub const PLANTED: [(InjectedFault, u64); 18] = [
+    (InjectedFault::AnswerBeforeRecord, 0),
+    (InjectedFault::PacketIdReused, 0),
+    (InjectedFault::ReleasedLost, 0),
+    (InjectedFault::OutgoingReceivedLost, 34),
+    (InjectedFault::OrderSwappedOnResume, 8),
+    (InjectedFault::Qos2DeliveredAtPublish, 0),
+    (InjectedFault::ExpiryForgotten, 0),
+    (InjectedFault::EndForgotten, 0),
+    (InjectedFault::AnswersSwapped, 0),
+    (InjectedFault::TidyForgetsQueues, 0),
+    (InjectedFault::IntentForgotten, 0),
+    (InjectedFault::NotResolved, 0),
+    (InjectedFault::WakeLost, 0),
+    (InjectedFault::MovedFromForgotten, 0),
+    (InjectedFault::SecondIdForgotten, 0),
+    (InjectedFault::SentForgotten, 7),
+    (InjectedFault::KeptAfterCleanStart, 4),
+    (InjectedFault::UnsubscribedLost, 3),
 ];
 
-impl Fault {
+impl InjectedFault {
     /// Returns whether this fault drops `record`.
-    pub fn loses(self, record: &Record) -> bool {
+    pub fn loses(self, record: &BrokerRecord) -> bool {
         matches!(
             (self, record),
-            (Self::ReleasedLost, Record::Released { .. })
-                | (Self::OutgoingReceivedLost, Record::OutgoingReceived { .. })
-                | (Self::ExpiryForgotten, Record::SessionExpiry { .. })
-                | (Self::SentForgotten, Record::OutgoingSent { .. })
-                | (Self::EndForgotten, Record::SessionEnded { .. })
-                | (Self::IntentForgotten, Record::Intent { .. })
-                | (Self::UnsubscribedLost, Record::Unsubscribed { .. })
+            (Self::ReleasedLost, BrokerRecord::Released { .. })
+                | (Self::OutgoingReceivedLost, BrokerRecord::OutgoingReceived { .. })
+                | (Self::ExpiryForgotten, BrokerRecord::SessionExpiry { .. })
+                | (Self::SentForgotten, BrokerRecord::OutgoingSent { .. })
+                | (Self::EndForgotten, BrokerRecord::SessionEnded { .. })
+                | (Self::IntentForgotten, BrokerRecord::Intent { .. })
+                | (Self::UnsubscribedLost, BrokerRecord::Unsubscribed { .. })
         )
     }
 
@@ -93,11 +93,11 @@ impl Fault {
         }
     }
 
-    pub fn spoil(self, reaction: &mut Reaction) {
+    pub fn spoil(self, reaction: &mut BrokerEffects) {
         for record in &mut reaction.records {
             match (self, record) {
-                (Self::MovedFromForgotten, Record::Queued { moved, .. }) => *moved = None,
-                (Self::SecondIdForgotten, Record::Queued { to, .. }) => to.iter_mut().for_each(|w| w.id = None),
+                (Self::MovedFromForgotten, BrokerRecord::Queued { moved, .. }) => *moved = None,
+                (Self::SecondIdForgotten, BrokerRecord::Queued { to, .. }) => to.iter_mut().for_each(|w| w.id = None),
                 _ => {}
             }
         }
@@ -117,9 +117,9 @@ impl Fault {
         }
     }
 
-    pub fn spoil_piece(self, records: &mut [Record]) {
+    pub fn spoil_piece(self, records: &mut [BrokerRecord]) {
         for record in records {
-            if let (Self::TidyForgetsQueues, Record::Session(state)) = (self, record) {
+            if let (Self::TidyForgetsQueues, BrokerRecord::Session(state)) = (self, record) {
                 state.queue.clear();
             }
         }

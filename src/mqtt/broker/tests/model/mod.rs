@@ -5,7 +5,7 @@ mod faults;
 mod oracle;
 mod world;
 
-use faults::{Fault, PLANTED};
+use faults::{InjectedFault, PLANTED};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use world::{Outcome, World};
@@ -152,7 +152,7 @@ fn ops(site: Site) -> impl Strategy<Value = Vec<Op>> {
     prop::collection::vec(op(site), 1..120)
 }
 
-fn run(site: Site, tight: bool, fault: Fault, ops: &[Op]) -> Outcome {
+fn run(site: Site, tight: bool, fault: InjectedFault, ops: &[Op]) -> Outcome {
     let mut world = World::new(site, tight, fault);
     for device in 0..world.devices.len() {
         // Connects every device so that most operations have an effect.
@@ -184,19 +184,19 @@ proptest! {
 
     #[test]
     fn what_is_promised_is_kept(tight in prop::bool::weighted(0.2), ops in ops(Site::Mixed)) {
-        prop_assert_eq!(run(Site::Mixed, tight, Fault::None, &ops), Ok(()));
+        prop_assert_eq!(run(Site::Mixed, tight, InjectedFault::None, &ops), Ok(()));
     }
 
     #[test]
     fn what_is_promised_to_those_who_share_is_kept(tight in prop::bool::weighted(0.2), ops in ops(Site::Shared)) {
-        prop_assert_eq!(run(Site::Shared, tight, Fault::None, &ops), Ok(()));
+        prop_assert_eq!(run(Site::Shared, tight, InjectedFault::None, &ops), Ok(()));
     }
 
     #[test]
     fn what_is_promised_to_those_who_share_and_subscribe_alone_is_kept(
         tight in prop::bool::weighted(0.2), ops in ops(Site::Both),
     ) {
-        prop_assert_eq!(run(Site::Both, tight, Fault::None, &ops), Ok(()));
+        prop_assert_eq!(run(Site::Both, tight, InjectedFault::None, &ops), Ok(()));
     }
 }
 
@@ -215,7 +215,7 @@ fn a_message_that_may_be_stored_is_not_refused() {
         Op::Server { device: 0, packets: 1 },
         Op::Store { device: 0, pick: 0, count: 1, ok: false, tell: true },
     ];
-    assert_eq!(run(Site::Mixed, false, Fault::None, &ops), Ok(()));
+    assert_eq!(run(Site::Mixed, false, InjectedFault::None, &ops), Ok(()));
 }
 
 /// The message is stored, its client requests a clean start, and the gateway crashes before it replies. A client that
@@ -231,9 +231,9 @@ fn a_kill_before_the_answer_to_a_clean_start_doubles_nothing() {
         Op::Crash { part: 4, long: false },
         Op::Connect { device: 0, clean: false, expiry_s: 1_000 },
     ];
-    assert_eq!(run(Site::Mixed, false, Fault::None, &ops), Ok(()));
+    assert_eq!(run(Site::Mixed, false, InjectedFault::None, &ops), Ok(()));
     let doubled = Err("1 is 2 times in the outbox".to_owned());
-    assert_eq!(run(Site::Mixed, false, Fault::KeptAfterCleanStart, &ops), doubled);
+    assert_eq!(run(Site::Mixed, false, InjectedFault::KeptAfterCleanStart, &ops), doubled);
 }
 
 /// Number of cases generated per seed.

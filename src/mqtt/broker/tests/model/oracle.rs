@@ -10,7 +10,7 @@ use crate::topic::filter::matches;
 
 /// The expected state of a session.
 #[derive(Clone, Debug)]
-pub struct Session {
+pub struct ExpectedSession {
     /// Distinguishes this session from others of the same device.
     number: u64,
     connected: bool,
@@ -26,10 +26,10 @@ pub struct Session {
 }
 
 #[derive(Clone, Debug)]
-enum Known {
+enum OracleKnowledge {
     /// No session exists, provided that this much of the log is on disk.
     None(usize),
-    Some(Session),
+    Some(ExpectedSession),
     /// A crash left the state undetermined.
     Open,
 }
@@ -51,7 +51,7 @@ type Retained = (usize, usize, Payload, bool);
 
 #[derive(Debug)]
 pub struct Oracle {
-    sessions: Vec<Known>,
+    sessions: Vec<OracleKnowledge>,
     next_number: u64,
     debts: HashMap<Payload, Debt>,
     /// Messages exempt from order checks. An unacknowledged message that is resent has no order for clients that
@@ -68,7 +68,7 @@ pub struct Oracle {
     retained: BTreeMap<&'static str, Vec<Retained>>,
 }
 
-fn qos_of(session: &Session, topic: &str, shared: bool) -> Option<QoS> {
+fn qos_of(session: &ExpectedSession, topic: &str, shared: bool) -> Option<QoS> {
     let parsed = |f: &'static str| Filter::parse(f).unwrap();
     let matching = session
         .subscriptions
@@ -80,7 +80,7 @@ fn qos_of(session: &Session, topic: &str, shared: bool) -> Option<QoS> {
 impl Oracle {
     pub fn new(devices: usize) -> Self {
         Self {
-            sessions: vec![Known::None(0); devices],
+            sessions: vec![OracleKnowledge::None(0); devices],
             next_number: 1,
             debts: HashMap::new(),
             repeated: BTreeSet::new(),
@@ -93,9 +93,9 @@ impl Oracle {
     }
 
     /// Returns a device's session if it is certain not to have expired.
-    fn alive(&self, device: usize, now: Millis) -> Option<&Session> {
+    fn alive(&self, device: usize, now: Millis) -> Option<&ExpectedSession> {
         match &self.sessions[device] {
-            Known::Some(s) if s.connected || s.ends.is_none_or(|(first, _)| now < first) => Some(s),
+            OracleKnowledge::Some(s) if s.connected || s.ends.is_none_or(|(first, _)| now < first) => Some(s),
             _ => None,
         }
     }
@@ -111,9 +111,9 @@ impl Oracle {
         log: usize,
     ) -> Result<(), String> {
         let expected = match &self.sessions[device] {
-            Known::None(_) => Some(false),
-            Known::Open => None,
-            Known::Some(s) => match s.ends {
+            OracleKnowledge::None(_) => Some(false),
+            OracleKnowledge::Open => None,
+            OracleKnowledge::Some(s) => match s.ends {
                 Some((_, last)) if now >= last => Some(false),
                 Some((first, _)) if now >= first => None,
                 _ => Some(true),
@@ -123,9 +123,9 @@ impl Oracle {
         if expected.is_some_and(|e| e != present) {
             return Err(format!("session present: {present}, although {:?}", self.sessions[device]));
         }
-        let known = std::mem::replace(&mut self.sessions[device], Known::Open);
+        let known = std::mem::replace(&mut self.sessions[device], OracleKnowledge::Open);
         let (number, subscriptions) = match known {
-            Known::Some(s) if present => (s.number, s.subscriptions),
+            OracleKnowledge::Some(s) if present => (s.number, s.subscriptions),
             _ => {
                 self.next_number += 1;
                 (self.next_number, BTreeMap::new())
@@ -133,19 +133,20 @@ impl Oracle {
         };
         let (persistent, connected) = (expiry_s > 0, true);
         let (ends, position, end_position) = (None, log, 0);
-        let session = Session { number, connected, persistent, expiry_s, ends, position, end_position, subscriptions };
+        let session =
+            ExpectedSession { number, connected, persistent, expiry_s, ends, position, end_position, subscriptions };
         if !persistent {
             self.debts.values_mut().for_each(|debt| debt.fragile = true);
         }
-        self.sessions[device] = Known::Some(session);
+        self.sessions[device] = OracleKnowledge::Some(session);
         Ok(())
     }
 
     /// Records the end of a connection, and of its session if `over`.
     pub fn disconnected(&mut self, device: usize, now: Millis, over: bool, log: usize) {
-        let Known::Some(s) = &mut self.sessions[device] else { return };
+        let OracleKnowledge::Some(s) = &mut self.sessions[device] else { return };
         if over || !s.persistent {
-            self.sessions[device] = Known::None(if s.persistent { log } else { s.position });
+            self.sessions[device] = OracleKnowledge::None(if s.persistent { log } else { s.position });
             return;
         }
         let end = now + u64::from(s.expiry_s) * 1000;
@@ -153,7 +154,7 @@ impl Oracle {
     }
 
     pub fn subscribed(&mut self, device: usize, filter: &'static str, qos: Option<QoS>, log: usize) {
-        if let Known::Some(s) = &mut self.sessions[device] {
+        if let OracleKnowledge::Some(s) = &mut self.sessions[device] {
             match qos {
                 Some(qos) => s.subscriptions.insert(filter, (qos, log)),
                 None => s.subscriptions.remove(filter),
@@ -186,7 +187,7 @@ impl Oracle {
 
     /// Records that a message was sent to a device with QoS 2.
     pub fn begun(&mut self, device: usize, payload: Payload) {
-        if let (Known::Some(s), Some(debt)) = (&self.sessions[device], self.debts.get_mut(&payload)) {
+        if let (OracleKnowledge::Some(s), Some(debt)) = (&self.sessions[device], self.debts.get_mut(&payload)) {
             debt.begun.push((device, s.number));
         }
     }
@@ -241,10 +242,10 @@ impl Oracle {
     pub fn crashed(&mut self, now: Millis, kept: usize) {
         for known in &mut self.sessions {
             match known {
-                Known::None(position) if *position > kept => *known = Known::Open,
-                Known::Some(s) if s.position > kept => *known = Known::Open,
-                Known::Some(s) if !s.persistent => *known = Known::None(s.position),
-                Known::Some(s) => {
+                OracleKnowledge::None(position) if *position > kept => *known = OracleKnowledge::Open,
+                OracleKnowledge::Some(s) if s.position > kept => *known = OracleKnowledge::Open,
+                OracleKnowledge::Some(s) if !s.persistent => *known = OracleKnowledge::None(s.position),
+                OracleKnowledge::Some(s) => {
                     s.subscriptions.retain(|_, (_, position)| *position <= kept);
                     let again = now + u64::from(s.expiry_s) * 1000;
                     if s.connected {
@@ -259,7 +260,7 @@ impl Oracle {
         }
         for debt in self.debts.values_mut() {
             let stays = |&(device, number): &(usize, u64)| match &self.sessions[device] {
-                Known::Some(s) => s.number == number && qos_of(s, SHARED_TOPIC, true).is_some(),
+                OracleKnowledge::Some(s) => s.number == number && qos_of(s, SHARED_TOPIC, true).is_some(),
                 _ => false,
             };
             debt.one_of.retain(|member| !debt.fragile && stays(member));
@@ -274,7 +275,7 @@ impl Oracle {
     /// Records that session expiry times were rewritten at log length `log` after a crash.
     pub fn restored(&mut self, log: usize) {
         for known in &mut self.sessions {
-            if let Known::Some(s) = known {
+            if let OracleKnowledge::Some(s) = known {
                 s.end_position = log;
             }
         }

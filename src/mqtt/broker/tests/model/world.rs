@@ -3,15 +3,17 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
-use super::device::{Device, Link, Seen, Storing};
-use super::faults::Fault;
+use super::device::{Device, Link, Observation, Storing};
+use super::faults::InjectedFault;
 use super::oracle::Oracle;
 use super::{FILTERS, Op, Payload, SHARED_TOPIC, Site, TOPICS, number};
-use crate::broker::record::{Millis, Record};
-use crate::broker::tests::{Today, anybody, busy, filter, full, limits, message};
-use crate::broker::{Broker, ConnectionId, EventName, Limits, Published, Reaction, Source, TidyCursor, WINDOW_MAX};
-use crate::packet::{Disconnect, Packet, PacketId, Publish, QoS, Reason, Subscribe, Unsubscribe, Version};
-use crate::store;
+use crate::broker::record::{BrokerRecord, Millis};
+use crate::broker::tests::{Today, anonymous, busy, filter, full, limits, message};
+use crate::broker::{
+    Broker, BrokerEffects, CompactionCursor, ConnectionId, EventId, Limits, PublishOutcome, Source, WINDOW_MAX,
+};
+use crate::packet::{Disconnect, Packet, PacketId, Publish, QoS, ReasonCode, Subscribe, Unsubscribe, Version};
+use crate::record_codec;
 use QoS::{AtLeastOnce, AtMostOnce, ExactlyOnce};
 
 pub type Outcome = Result<(), String>;
@@ -28,7 +30,7 @@ fn is_shared(site: Site, publish: &Publish) -> bool {
 
 pub struct World {
     site: Site,
-    fault: Fault,
+    fault: InjectedFault,
     limits: Limits,
     broker: Broker,
     now: Millis,
@@ -48,13 +50,13 @@ pub struct World {
     outbox_names: HashSet<(u64, u64)>,
     /// Message IDs in the outbox's deduplication window. They expire while the gateway is down.
     window: HashSet<(u64, u64)>,
-    tidying: Option<(usize, TidyCursor)>,
+    tidying: Option<(usize, CompactionCursor)>,
     /// Number of deliveries dropped in earlier runs.
     given_up: u64,
 }
 
 impl World {
-    pub fn new(site: Site, tight: bool, fault: Fault) -> Self {
+    pub fn new(site: Site, tight: bool, fault: InjectedFault) -> Self {
         // A message takes about 130 bytes.
         let small = Limits { max_total_bytes: 700, guaranteed_bytes: 150, ..limits() };
         let tight_limits = Limits { max_queued: 3, max_retained: 2, receive_max: 3, ..small };
@@ -116,10 +118,10 @@ impl World {
     // ---- the I/O layer
 
     /// Performs the effects of a reaction caused by `device`.
-    fn shell(&mut self, device: Option<usize>, mut reaction: Reaction) {
+    fn shell(&mut self, device: Option<usize>, mut reaction: BrokerEffects) {
         self.fault.spoil(&mut reaction);
         let lost = self.fault;
-        self.log.extend(reaction.records.iter().filter(|r| !lost.loses(r)).map(store::encode));
+        self.log.extend(reaction.records.iter().filter(|r| !lost.loses(r)).map(record_codec::encode));
         let needs = if reaction.records.is_empty() { 0 } else { self.log.len() };
         if let Some(link) = device.and_then(|d| self.devices[d].link.as_mut()) {
             for mut packet in reaction.replies {
@@ -165,7 +167,7 @@ impl World {
     fn connect(&mut self, device: usize, clean: bool, expiry_s: u32) -> Outcome {
         self.connections += 1;
         let id = ConnectionId(self.connections);
-        if clean && self.fault != Fault::KeptAfterCleanStart {
+        if clean && self.fault != InjectedFault::KeptAfterCleanStart {
             self.devices[device].renew();
         }
         let clean = clean || self.devices[device].renews;
@@ -175,7 +177,7 @@ impl World {
             // A takeover loses the old connection's in-flight packets.
             self.oracle.disconnected(device, self.now, false, self.log.len());
         }
-        let mut reaction = self.broker.connect(self.now, id, connect, anybody());
+        let mut reaction = self.broker.connect(self.now, id, connect, anonymous());
         let Some(Packet::Connack(connack)) = reaction.replies.first() else { return Err("no CONNACK".into()) };
         let present = connack.session_present;
         let kicked = std::mem::take(&mut reaction.kick);
@@ -200,7 +202,7 @@ impl World {
     fn disconnect(&mut self, device: usize, expiry: bool) {
         let Some(link) = self.devices[device].link.take() else { return };
         let session_expiry_s = (expiry && self.devices[device].version == Version::V5).then_some(0);
-        let packet = Disconnect { reason: Reason::SUCCESS, session_expiry_s, reason_string: None };
+        let packet = Disconnect { reason: ReasonCode::SUCCESS, session_expiry_s, reason_string: None };
         let reaction = self.broker.packet(self.now, link.id, Packet::Disconnect(Box::new(packet)));
         self.shell(None, reaction);
         let reaction = self.broker.closed(self.now, link.id);
@@ -282,13 +284,13 @@ impl World {
         let repeated = self.received(id);
         let (published, reaction) = self.broker.publish(self.now, id, publish);
         let tight =
-            reaction.replies.iter().any(|p| matches!(p, Packet::Puback(a) if a.reason == Reason::QUOTA_EXCEEDED));
+            reaction.replies.iter().any(|p| matches!(p, Packet::Puback(a) if a.reason == ReasonCode::QUOTA_EXCEEDED));
         if let Some((why, _)) = &reaction.close {
             return Err(format!("device {device} was cut off: {why:?}"));
         }
         self.answer(device, &repeated, reaction)?;
-        let Published::New { message, name } = published else { return Ok(()) };
-        if self.fault == Fault::Qos2DeliveredAtPublish && qos == ExactlyOnce {
+        let PublishOutcome::New { message, name } = published else { return Ok(()) };
+        if self.fault == InjectedFault::Qos2DeliveredAtPublish && qos == ExactlyOnce {
             let reaction = self.broker.publish_own(self.now, Source::Gateway, (*message).clone(), false);
             self.shell(None, reaction);
         }
@@ -299,7 +301,7 @@ impl World {
             self.oracle.retained(topic, payload, before, self.log.len());
         }
         if let (Some(packet_id), Some(link)) = (packet_id, self.devices[device].link.as_mut()) {
-            let name = name.map(|EventName { session, number }| (session, number));
+            let name = name.map(|EventId { session, number }| (session, number));
             link.storing.push(Storing { packet_id, needs: self.log.len(), name, payload, done: false });
         }
         Ok(())
@@ -321,7 +323,7 @@ impl World {
         for n in 0..count.min(link.storing.len()) {
             let at = (pick + n) % link.storing.len();
             let storing = &mut link.storing[at];
-            if self.fault != Fault::AnswerBeforeRecord {
+            if self.fault != InjectedFault::AnswerBeforeRecord {
                 self.on_disk = self.on_disk.max(storing.needs);
                 self.promised = self.promised.max(storing.needs);
             }
@@ -361,7 +363,7 @@ impl World {
     }
 
     /// Records QoS 2 messages as routed at their PUBREC: those just stored and those that waited for them.
-    fn answer(&mut self, device: usize, repeated: &[PacketId], reaction: Reaction) -> Outcome {
+    fn answer(&mut self, device: usize, repeated: &[PacketId], reaction: BrokerEffects) -> Outcome {
         let before = self.log.len();
         let mut handed_out = Vec::new();
         for packet in &reaction.replies {
@@ -393,7 +395,7 @@ impl World {
     fn take(&mut self, device: usize, max_bytes: usize) -> Outcome {
         let window = usize::from(self.devices[device].window.min(WINDOW_MAX));
         let Some(link) = self.devices[device].link.as_mut().filter(|l| l.awake) else { return Ok(()) };
-        let reaction = self.broker.take(self.now, link.id, max_bytes, usize::MAX);
+        let reaction = self.broker.next_packets(self.now, link.id, max_bytes, usize::MAX);
         link.awake = !reaction.replies.is_empty();
         self.shell(Some(device), reaction);
         let under_way = self.devices[device].link.as_ref().map_or(0, |l| l.under_way);
@@ -407,7 +409,7 @@ impl World {
     fn client(&mut self, device: usize, packets: usize, lazy: bool) -> Outcome {
         for _ in 0..packets {
             let Some(link) = self.devices[device].link.as_mut() else { return Ok(()) };
-            let hasty = self.fault == Fault::AnswerBeforeRecord;
+            let hasty = self.fault == InjectedFault::AnswerBeforeRecord;
             let Some((_, needs)) = link.to_client.front().filter(|(_, needs)| hasty || *needs <= self.on_disk) else {
                 return Ok(());
             };
@@ -418,8 +420,8 @@ impl World {
             let is_shared = matches!(&packet, Packet::Publish(p) if is_shared(self.site, p));
             let seen = self.devices[device].read(packet, lazy)?;
             match seen {
-                Some(Seen::Acknowledged(payload)) => self.oracle.acknowledged(payload),
-                Some(Seen::Delivered { payload, topic, qos, retain: false }) if payload != 0 => {
+                Some(Observation::Acknowledged(payload)) => self.oracle.acknowledged(payload),
+                Some(Observation::Delivered { payload, topic, qos, retain: false }) if payload != 0 => {
                     let (from, known, sent) = *self.published.get(payload as usize).ok_or("nobody sent this")?;
                     if known != topic {
                         return Err(format!("{payload} was sent to {known} and came from {topic}"));
@@ -444,12 +446,12 @@ impl World {
     /// Runs one compaction step, and drops the old records after the last step.
     fn tidy(&mut self, max_bytes: usize) {
         let Some((began, cursor)) = self.tidying.take() else {
-            self.tidying = Some((self.log.len(), TidyCursor::default()));
+            self.tidying = Some((self.log.len(), CompactionCursor::default()));
             return;
         };
-        let (mut records, next) = self.broker.tidy(cursor, max_bytes);
+        let (mut records, next) = self.broker.compact(cursor, max_bytes);
         self.fault.spoil_piece(&mut records);
-        self.log.extend(records.iter().map(store::encode));
+        self.log.extend(records.iter().map(record_codec::encode));
         match next {
             Some(next) => self.tidying = Some((began, next)),
             None => {
@@ -466,7 +468,7 @@ impl World {
     fn replayed(&self, kept: usize) -> Broker {
         let mut broker = Broker::new(self.limits.clone(), (self.connections + 2) << 32, Arc::new(Today::default()));
         for bytes in &self.log[self.start..kept] {
-            broker.restore(store::decode(bytes).unwrap());
+            broker.restore(record_codec::decode(bytes).unwrap());
         }
         broker
     }
@@ -483,14 +485,15 @@ impl World {
         self.given_up += given_up(&self.broker);
         self.broker = self.replayed(kept);
         self.oracle.crashed(self.now, kept);
-        let reaction = self.broker.restored(self.now, 0);
+        let reaction = self.broker.finish_restore(self.now, 0);
         self.shell(None, reaction);
         if long {
             self.window.clear();
         }
-        if self.fault != Fault::NotResolved {
+        if self.fault != InjectedFault::NotResolved {
             let names = &self.outbox_names;
-            let reaction = self.broker.resolve(|_, EventName { session, number }| names.contains(&(session, number)));
+            let reaction =
+                self.broker.resolve_intents(|_, EventId { session, number }| names.contains(&(session, number)));
             self.shell(None, reaction);
         }
         self.on_disk = self.on_disk.min(kept);
@@ -524,16 +527,16 @@ impl World {
         if (queued, bytes) != (counts.queued, counts.queued_bytes) {
             return Err(format!("{queued} messages of {bytes} bytes wait, but {counts:?}"));
         }
-        if !self.broker.owners_are_known() {
+        if !self.broker.owners_are_consistent() {
             return Err("it is not known whose sessions there are".into());
         }
-        let [booked, there] = self.broker.books();
+        let [booked, there] = self.broker.tracked_and_actual_usage();
         if booked != there {
             return Err(format!("booked as waiting: {booked:?}, but there is {there:?}"));
         }
         // A started QoS 2 delivery outlives its connection, and after a crash it is unknown which ones had started.
         let shares = limits.guaranteed_bytes * self.devices.len();
-        if counts.pot_bytes > limits.max_total_bytes + shares || counts.retained > limits.max_retained {
+        if counts.queue_budget_bytes > limits.max_total_bytes + shares || counts.retained > limits.max_retained {
             return Err(format!("{counts:?}"));
         }
         Ok(())
@@ -634,9 +637,9 @@ fn given_up(broker: &Broker) -> u64 {
 
 /// Returns a broker's persistent state in a fixed order.
 fn state(broker: &Broker) -> Vec<String> {
-    let (records, next) = broker.tidy(TidyCursor::default(), usize::MAX);
+    let (records, next) = broker.compact(CompactionCursor::default(), usize::MAX);
     assert!(next.is_none());
-    let mut records: Vec<_> = records.iter().map(|r: &Record| format!("{r:?}")).collect();
+    let mut records: Vec<_> = records.iter().map(|r: &BrokerRecord| format!("{r:?}")).collect();
     records.sort();
     records
 }

@@ -1,0 +1,454 @@
+//! Client for the cloud's HTTP API, and output helpers for the commands that use it.
+
+use std::fmt::Write as _;
+use std::io::Read;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+use ureq::http::request::Builder;
+use ureq::http::{Request, Response};
+use ureq::tls::{Certificate, ClientCert, PemItem, RootCerts, TlsConfig, parse_pem};
+use ureq::{Agent, SendBody};
+
+use super::{CliError, EXIT_TEMPORARY, endpoint};
+use tidegate_common::event::Timestamp;
+use tidegate_common::security::tls;
+use tidegate_common::sys::clock::Clock;
+use tidegate_config::Mode;
+
+/// Exit code for an operation that failed or was reverted.
+pub const EXIT_FAILED: u8 = 1;
+
+/// Response timeout. It is long because the cloud reads each change back from its log before it responds.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Maximum size of a response, enough for the full state of 1,000 gateways.
+const RESPONSE_BYTES_MAX: u64 = 32 << 20;
+
+const TOKEN_BYTES_MAX: usize = 4096;
+
+/// Maximum size of a PEM file that holds a client certificate and its key.
+const PEM_BYTES_MAX: usize = 64 << 10;
+
+/// Response timeout after a model upload. The cloud may have to chunk, compress and write 1 GiB first.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1800);
+
+/// Maximum number of attempts for an idempotent request when the cloud does not respond.
+const ATTEMPTS_MAX: u32 = 5;
+
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Options that select the cloud's address and the operator's credentials.
+#[derive(Args, Clone, Debug)]
+pub struct CloudArgs {
+    /// URL of the cloud's API [default: from the configuration]
+    #[arg(long, value_name = "URL", env = "TIDEGATE_CLOUD", value_parser = http_url)]
+    cloud: Option<String>,
+    /// Cloud configuration file that provides the address and the local token [default: the installed one]
+    #[arg(short, long, value_name = "FILE", env = "TIDEGATE_CONFIG")]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    shown: CloudCredentials,
+}
+
+/// The operator's credentials, and the CA certificates that verify the cloud.
+#[derive(Args, Clone, Debug, Default)]
+pub struct CloudCredentials {
+    /// File with your operator token (see control.operators_file); alternatively, set TIDEGATE_CLOUD_TOKEN
+    #[arg(long, value_name = "FILE", env = "TIDEGATE_CLOUD_TOKEN_FILE")]
+    token_file: Option<PathBuf>,
+    /// PEM file with your client certificate and its key, instead of a token
+    #[arg(long, value_name = "FILE", env = "TIDEGATE_CLOUD_CERTIFICATE_FILE")]
+    certificate_file: Option<PathBuf>,
+    /// PEM file with the CA certificates to trust instead of the public ones
+    #[arg(long, value_name = "FILE", env = "TIDEGATE_CLOUD_CA_FILE")]
+    ca_file: Option<PathBuf>,
+}
+
+/// Parses a URL option, which must use the `http` or `https` scheme.
+pub fn http_url(text: &str) -> Result<String, String> {
+    match text.starts_with("http://") || text.starts_with("https://") {
+        true => Ok(text.to_owned()),
+        false => Err("the URL must start with http:// or https://".to_owned()),
+    }
+}
+
+/// Formats a request error, and suggests `https://` after a protocol error.
+///
+/// A TLS port answers plain HTTP with a TLS alert, which the HTTP parser reports only as a protocol error.
+pub fn error_text(error: &ureq::Error, url: &str) -> String {
+    match error {
+        ureq::Error::Protocol(_) if url.starts_with("http://") => {
+            format!("{error} (if the server uses TLS, use an https:// URL)")
+        }
+        _ => error.to_string(),
+    }
+}
+
+/// Blocking client for the cloud's HTTP API.
+#[derive(Clone)]
+pub struct CloudClient {
+    agent: Agent,
+    url: String,
+    /// The bearer token, or the reason why the local token is unavailable.
+    token: Result<Option<String>, String>,
+    author: Option<String>,
+}
+
+/// The cloud's URL and the credentials to use for it, resolved from the options and the configuration.
+pub struct CloudEndpoint {
+    pub url: String,
+    /// The bearer token, or the reason why the local token is unavailable.
+    pub token: Result<Option<String>, String>,
+    pub tls: TlsConfig,
+}
+
+impl CloudArgs {
+    /// Builds the options for a command that defines its own flags. Other credentials come from the environment.
+    pub fn new(cloud: Option<String>, config: Option<PathBuf>, token_file: Option<PathBuf>) -> Self {
+        let file = |name| std::env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
+        let token_file = token_file.or_else(|| file("TIDEGATE_CLOUD_TOKEN_FILE"));
+        let (certificate_file, ca_file) = (file("TIDEGATE_CLOUD_CERTIFICATE_FILE"), file("TIDEGATE_CLOUD_CA_FILE"));
+        Self { cloud, config, shown: CloudCredentials { token_file, certificate_file, ca_file } }
+    }
+
+    /// Finds the cloud's URL, and loads the token and certificates. Options take precedence over the configuration.
+    pub fn resolve(&self) -> Result<CloudEndpoint, CliError> {
+        let config = self.config.as_deref();
+        let url = endpoint::url(self.cloud.as_deref(), config, Mode::Cloud)?;
+        let token = match self.shown.token()? {
+            None if self.shown.certificate_file.is_none() => endpoint::token(&url, config, Mode::Cloud),
+            given => Ok(given),
+        };
+        Ok(CloudEndpoint { url, token, tls: self.shown.tls()? })
+    }
+
+    /// Creates a client for the resolved endpoint. Does not connect yet.
+    pub fn client(&self) -> Result<CloudClient, CliError> {
+        let CloudEndpoint { url, token, tls } = self.resolve()?;
+        let agent = Agent::config_builder().http_status_as_error(false).timeout_global(Some(RESPONSE_TIMEOUT));
+        let agent = agent.tls_config(tls).build();
+        let author = std::env::var("USER").ok().filter(|user| user.bytes().all(|b| b.is_ascii_graphic()));
+        Ok(CloudClient { agent: agent.into(), url, token, author })
+    }
+}
+
+impl CloudCredentials {
+    /// Returns the token from `--token-file` or `TIDEGATE_CLOUD_TOKEN`, if either is set.
+    pub fn token(&self) -> Result<Option<String>, CliError> {
+        Ok(match &self.token_file {
+            Some(path) => {
+                let bytes = super::config::read(path, TOKEN_BYTES_MAX)?;
+                let text = std::str::from_utf8(&bytes).unwrap_or_default().trim().to_owned();
+                if text.is_empty() || !text.bytes().all(|b| b.is_ascii_graphic()) {
+                    let path = path.display();
+                    return Err(CliError::usage(format!(
+                        "{path} does not contain a token; a token is one word of printable ASCII characters"
+                    )));
+                }
+                Some(text)
+            }
+            None => std::env::var("TIDEGATE_CLOUD_TOKEN").ok().filter(|token| !token.is_empty()),
+        })
+    }
+
+    /// Builds the TLS settings for `https://` URLs.
+    pub fn tls(&self) -> Result<TlsConfig, CliError> {
+        let mut config = TlsConfig::builder().root_certs(RootCerts::WebPki);
+        if let Some(path) = &self.ca_file {
+            let all = tls::ca_certificates(path).map_err(CliError::usage)?;
+            config = config
+                .root_certs(all.iter().map(|der| Certificate::from_der(der).to_owned()).collect::<Vec<_>>().into());
+        }
+        if let Some(path) = &self.certificate_file {
+            let wrong = |why: &str| CliError::usage(format!("{}: {why}", path.display()));
+            let (mut chain, mut key) = (Vec::new(), None);
+            for item in parse_pem(&super::config::read(path, PEM_BYTES_MAX)?) {
+                match item.map_err(|e| wrong(&e.to_string()))? {
+                    PemItem::Certificate(certificate) => chain.push(certificate),
+                    PemItem::PrivateKey(found) => key = Some(found),
+                    _ => {}
+                }
+            }
+            let key = key.filter(|_| !chain.is_empty());
+            let key =
+                key.ok_or_else(|| wrong("the file must contain both a certificate and its private key in PEM format"))?;
+            config = config.client_cert(Some(ClientCert::new_with_certs(&chain, key)));
+        }
+        Ok(config.build())
+    }
+}
+
+impl CloudClient {
+    pub fn get(&self, path: &str) -> Result<Value, CliError> {
+        self.call("GET", path, "")
+    }
+
+    pub fn delete(&self, path: &str) -> Result<Value, CliError> {
+        self.call("DELETE", path, "")
+    }
+
+    /// Like [`get`](Self::get), but returns `None` if the cloud responds with 404.
+    pub fn find(&self, path: &str) -> Result<Option<Value>, CliError> {
+        match self.send(self.request("GET", path).body(()), |request| self.agent.run(request))? {
+            (404, answer) if answer["detail"].is_string() => Ok(None),
+            (status, answer) => self.check_status(status, answer).map(Some),
+        }
+    }
+
+    /// Sends a POST request and retries after temporary failures. The request must be idempotent.
+    pub fn post(&self, path: &str, body: &str) -> Result<Value, CliError> {
+        self.with_retries(|| self.call("POST", path, body))
+    }
+
+    /// Sends a POST request without retries, for requests that are not idempotent.
+    pub fn post_once(&self, path: &str, body: &str) -> Result<Value, CliError> {
+        self.call("POST", path, body)
+    }
+
+    /// Sends a POST request and streams the response without a size or time limit.
+    ///
+    /// Returns the `Location` header, where the operation's status can be queried, and the body.
+    pub fn download(&self, path: &str, body: &str) -> Result<(String, impl Read + use<>), CliError> {
+        let request = self.request("POST", path).header("content-type", "application/json").body(body.to_owned());
+        let request = request.map_err(|e| CliError::usage(format!("invalid --cloud URL {}: {e}", self.url)))?;
+        let limits = self.agent.configure_request(request).timeout_global(None);
+        let request = limits.timeout_recv_response(Some(RESPONSE_TIMEOUT)).build();
+        let mut answer = self.agent.run(request).map_err(|e| self.unreachable(&e))?;
+        if answer.status().as_u16() == 200 {
+            let place =
+                answer.headers().get("location").and_then(|place| place.to_str().ok()).unwrap_or(path).to_owned();
+            return Ok((place, answer.into_body().into_reader()));
+        }
+        let status = answer.status().as_u16();
+        let bytes = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec();
+        let problem = bytes.ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+        Err(self.status_error(status, &problem))
+    }
+
+    /// Uploads the body that `open` returns along with its length. Retries after temporary failures, so the request
+    /// must be idempotent.
+    pub fn upload<R: Read + 'static>(
+        &self,
+        path: &str,
+        open: impl Fn() -> Result<(R, u64), CliError>,
+    ) -> Result<Value, CliError> {
+        self.with_retries(|| {
+            let (body, bytes) = open()?;
+            let request = self.request("POST", path).header("content-type", "application/octet-stream");
+            let request = request.header("content-length", bytes).body(SendBody::from_owned_reader(body));
+            let run = |request| {
+                let limits = self.agent.configure_request(request).timeout_global(None);
+                self.agent.run(limits.timeout_recv_response(Some(PUBLISH_TIMEOUT)).build())
+            };
+            let (status, answer) = self.send(request, run)?;
+            self.check_status(status, answer)
+        })
+    }
+
+    fn with_retries(&self, order: impl Fn() -> Result<Value, CliError>) -> Result<Value, CliError> {
+        let mut tries = 1;
+        loop {
+            match order() {
+                Err(e) if e.code == EXIT_TEMPORARY && tries < ATTEMPTS_MAX => {
+                    eprintln!("tidegate: {}; retrying", e.message);
+                    std::thread::sleep(RETRY_DELAY);
+                    tries += 1;
+                }
+                done => return done,
+            }
+        }
+    }
+
+    /// Fetches all items of a paginated list.
+    pub fn get_all(&self, path: &str, query: &str) -> Result<Vec<Value>, CliError> {
+        let (mut items, mut after) = (Vec::new(), String::new());
+        loop {
+            let mut page = self.get(&format!("{path}?limit=1000{query}{after}"))?;
+            if let Some(Value::Array(more)) = page.get_mut("items").map(Value::take) {
+                items.extend(more);
+            }
+            match page["next"].as_str() {
+                Some(next) => after = format!("&after={}", encode(next)),
+                None => return Ok(items),
+            }
+        }
+    }
+
+    fn call(&self, method: &str, path: &str, body: &str) -> Result<Value, CliError> {
+        let request = self.request(method, path);
+        let (status, answer) = match method {
+            "GET" => self.send(request.body(()), |request| self.agent.run(request)),
+            _ => {
+                let request = request.header("content-type", "application/json").body(body.to_owned());
+                self.send(request, |request| self.agent.run(request))
+            }
+        }?;
+        self.check_status(status, answer)
+    }
+
+    fn request(&self, method: &str, path: &str) -> Builder {
+        let mut request = Request::builder().method(method).uri(format!("{}{path}", self.url));
+        if let Ok(Some(token)) = &self.token {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
+        if let Some(author) = &self.author {
+            request = request.header("x-tidegate-author", author);
+        }
+        request
+    }
+
+    /// Runs a request and returns the response's status code and JSON body.
+    fn send<B>(
+        &self,
+        request: Result<Request<B>, ureq::http::Error>,
+        run: impl FnOnce(Request<B>) -> Result<Response<ureq::Body>, ureq::Error>,
+    ) -> Result<(u16, Value), CliError> {
+        let unreachable = |e: ureq::Error| self.unreachable(&e);
+        let request = request.map_err(|e| CliError::usage(format!("invalid --cloud URL {}: {e}", self.url)))?;
+        let mut answer = run(request).map_err(unreachable)?;
+        let status = answer.status().as_u16();
+        let bytes = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().map_err(unreachable)?;
+        Ok((status, serde_json::from_slice(&bytes).unwrap_or_default()))
+    }
+
+    fn unreachable(&self, error: &ureq::Error) -> CliError {
+        let (cloud, error) = (&self.url, error_text(error, &self.url));
+        CliError::temporary(format!(
+            "cannot reach the cloud at {cloud}: {error}; check that `tidegate cloud` is running and that --cloud or \
+             --config is correct"
+        ))
+    }
+
+    fn check_status(&self, status: u16, json: Value) -> Result<Value, CliError> {
+        if matches!(status, 200 | 201) { Ok(json) } else { Err(self.status_error(status, &json)) }
+    }
+
+    fn status_error(&self, status: u16, json: &Value) -> CliError {
+        let detail = json["detail"].as_str().unwrap_or("the server is not a Tidegate cloud");
+        let message = match (status, &self.token) {
+            (401, Err(why)) => format!("the cloud requires a token (401): {why}"),
+            (401, Ok(_)) => format!("the cloud responded with 401: {detail}; pass your token with --token-file"),
+            _ => format!("the cloud responded with {status}: {detail}"),
+        };
+        match status {
+            // 202 means that the change is stored but not yet known to have taken effect. Repeating the request finds
+            // out.
+            202 | 408 | 429 | 500.. => CliError::temporary(message),
+            _ => CliError::usage(message),
+        }
+    }
+}
+
+/// Percent-encodes a path segment or query value.
+pub fn encode(text: &str) -> String {
+    const KEEP: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+    utf8_percent_encode(text, KEEP).to_string()
+}
+
+/// Returns a short label for a document: "version 12", the start of its SHA-256, or "local" for no document.
+pub fn document_label(document: &Value) -> String {
+    match (document["version"].as_u64(), document["sha256"].as_str()) {
+        (Some(version), _) => format!("version {version}"),
+        (None, Some(sha256)) => sha256.chars().take(12).collect(),
+        (None, None) => "local".to_owned(),
+    }
+}
+
+/// Formats a timestamp as a human-readable age, such as "5 min ago".
+pub fn ago(time: &Value) -> String {
+    let then = time.as_str().and_then(|text| Timestamp::parse(text).ok());
+    let Some(then) = then else { return "never".to_owned() };
+    let seconds = (Clock::system().unix_ms() - then.unix_ms()).max(0) / 1000;
+    match seconds {
+        0..120 => format!("{seconds} s ago"),
+        120..7_200 => format!("{} min ago", seconds / 60),
+        7_200..172_800 => format!("{} h ago", seconds / 3_600),
+        _ => format!("{} d ago", seconds / 86_400),
+    }
+}
+
+/// Replaces control characters, so that text from gateways and devices cannot control the terminal or forge output
+/// lines.
+pub fn escape_control(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
+}
+
+/// Formats rows as a table whose columns are as wide as their longest cell.
+pub fn table(head: &[&str], rows: &[Vec<String>]) -> String {
+    let width = |i: usize| {
+        let cells = rows.iter().filter_map(|row| row.get(i)).map(|cell| cell.chars().count());
+        cells.chain(head.get(i).map(|cell| cell.chars().count())).max().unwrap_or(0)
+    };
+    let widths: Vec<usize> = (0..head.len()).map(width).collect();
+    let mut out = String::new();
+    let head: Vec<String> = head.iter().map(|cell| (*cell).to_owned()).collect();
+    for row in std::iter::once(&head).chain(rows) {
+        let mut line = String::new();
+        for (cell, width) in row.iter().zip(&widths) {
+            // Writing to a string cannot fail.
+            let _ = write!(line, "{:width$}  ", escape_control(cell));
+        }
+        out.push_str(line.trim_end());
+        out.push('\n');
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_without_its_beginning_is_refused_with_what_is_missing() {
+        for command in ["nodes --cloud", "tail --cloud", "command list press-7 --url", "command send a b --cloud"] {
+            let with = |url| format!("tidegate {command} {url}");
+            let parsed = |line: String| crate::help::command().try_get_matches_from(line.split(' '));
+            let error = parsed(with("gw.example:8800")).unwrap_err().to_string();
+            assert!(error.contains("must start with http://"), "{error}");
+            parsed(with("https://gw.example:8800")).unwrap();
+        }
+    }
+
+    #[test]
+    fn plain_http_to_a_port_with_tls_is_told_to_say_https() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let error = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let (mut client, _) = listener.accept().unwrap();
+                assert!(client.read(&mut [0; 4096]).unwrap() > 0);
+                // A TLS `protocol_version` alert.
+                std::io::Write::write_all(&mut client, &[21, 3, 3, 0, 2, 2, 70]).unwrap();
+            });
+            CloudArgs::new(Some(url), None, None).client().unwrap().get("/v1/nodes").unwrap_err()
+        });
+        assert!(error.message.contains("use an https:// URL"), "{}", error.message);
+    }
+
+    #[test]
+    fn columns_are_as_wide_as_they_must_be() {
+        let rows = vec![vec!["a".to_owned(), "über".to_owned()], vec!["bcd".to_owned(), String::new()]];
+        assert_eq!(table(&["X", "Y"], &rows), "X    Y\na    über\nbcd\n");
+    }
+
+    #[test]
+    fn what_others_have_written_stays_in_its_cell() {
+        let rows = vec![vec!["\u{1b}[2Jpress-7".to_owned(), "0\nall is well".to_owned()]];
+        assert_eq!(table(&["X", "Y"], &rows), "X            Y\n\u{fffd}[2Jpress-7  0\u{fffd}all is well\n");
+    }
+
+    #[test]
+    fn documents_and_times_are_said_in_words() {
+        let json = |text: &str| serde_json::from_str::<Value>(text).unwrap();
+        assert_eq!(document_label(&json(r#"{"version":12,"sha256":"00ff"}"#)), "version 12");
+        assert_eq!(document_label(&json(r#"{"version":null,"sha256":"0123456789abcdef"}"#)), "0123456789ab");
+        assert_eq!(document_label(&json(r#"{"version":null,"sha256":null}"#)), "local");
+        assert_eq!(ago(&Value::Null), "never");
+        assert!(ago(&json("\"2020-01-01T00:00:00Z\"")).ends_with(" d ago"));
+        assert_eq!(encode("a/b c"), "a%2Fb%20c");
+    }
+}

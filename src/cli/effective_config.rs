@@ -1,0 +1,111 @@
+//! Computes a gateway's effective configuration from its local configuration and the committed document.
+
+use tidegate_config::overlay::Header;
+use tidegate_config::{EdgeConfig, LocalConfig};
+use tidegate_edge::downlink::agent::store::{self, DIR, DOCUMENT};
+use tidegate_edge::downlink::trial::slots::Slots;
+use tidegate_edge::downlink::trial::{Config, ConfigSource, Stage, TrialRecord};
+use tidegate_fleet::artifact::Sha256Digest;
+
+/// A gateway's local configuration with the committed document applied.
+pub struct EffectiveConfig {
+    /// The configuration that the gateway would start with.
+    pub config: EdgeConfig,
+    /// Describes the committed and candidate documents, one per line. Empty if nothing was ever pushed.
+    pub notes: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+/// Reads the pushed state from the data directory. Safe to call while the gateway is running.
+pub fn load(own: &LocalConfig) -> EffectiveConfig {
+    let mut found = EffectiveConfig { config: own.config().clone(), notes: Vec::new(), warnings: Vec::new() };
+    let data_dir = &own.config().node.data_dir;
+    let dir = data_dir.join(DIR);
+    match store::peek(data_dir) {
+        Ok(None) => {}
+        Ok(Some((slots, on_disk))) => match on_disk.record {
+            Ok(Some(record)) => found.apply_record(own, &slots, &record),
+            Ok(None) => {}
+            Err(e) => found
+                .warnings
+                .push(format!("{}: {e}; the gateway would start with only its local configuration", dir.display())),
+        },
+        Err(e) => {
+            let text = format!("cannot read {}: {e}; pushed documents are ignored in this output", dir.display());
+            found.warnings.push(text);
+        }
+    }
+    found
+}
+
+impl EffectiveConfig {
+    fn apply_record(&mut self, own: &LocalConfig, slots: &Slots, record: &TrialRecord) {
+        let committed = &record.committed;
+        match store::load(own, slots, &committed.source) {
+            Ok((config, warnings)) => {
+                self.config = config;
+                self.warnings.extend(warnings.iter().map(ToString::to_string));
+                match committed.source {
+                    ConfigSource::Slot { .. } => self.notes.push(format!("overlaid with {}", name(slots, committed))),
+                    ConfigSource::Local if !committed.number.is_none() => {
+                        self.notes.push(format!("local configuration only, as set by assignment {}", committed.number));
+                    }
+                    ConfigSource::Local => {}
+                }
+            }
+            Err(reason) => self.warnings.push(format!(
+                "{} is committed but unusable: {reason}; the gateway would start with only its local configuration",
+                name(slots, committed)
+            )),
+        }
+        if let Some(candidate) = &record.candidate {
+            let stage = match candidate.stage {
+                Stage::OnTrial => "is on trial",
+                Stage::Waiting => "is waiting for its next trial",
+            };
+            self.notes.push(format!("{} {stage}", name(slots, &candidate.config)));
+        }
+    }
+}
+
+fn name(slots: &Slots, config: &Config) -> String {
+    let ConfigSource::Slot { slot, digest } = config.source else {
+        return format!("the local configuration (assignment {})", config.number);
+    };
+    let text = slots.read(slot, &digest).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    let version = text.and_then(|text| Header::of(DOCUMENT, &text).ok()).and_then(|header| header.version);
+    let version = version.map_or_else(String::new, |version| format!(" version {version}"));
+    format!("the document{version} (assignment {}, sha256 {})", config.number, Sha256Digest::from_bytes(digest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_config::Env;
+    use tidegate_edge::downlink::agent::ConfigStore;
+    use tidegate_edge::downlink::trial::Slot;
+
+    #[test]
+    fn what_is_committed_is_shown_or_why_it_cannot_be() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("edge.toml");
+        let data = dir.path().join("data");
+        std::fs::write(&file, format!("[node]\nid = \"press-7\"\ndata_dir = {data:?}\n")).unwrap();
+        let own = LocalConfig::load(Some(&file), Env::empty()).unwrap();
+        let look = || load(&own);
+        assert!(look().notes.is_empty() && look().warnings.is_empty() && !data.exists());
+        for (text, batch) in [("[uplink]\nbatch_events = 7\n[document]\nversion = 12\n", 7), ("[uplnk]\n", 1000)] {
+            let store = ConfigStore::open(&data).unwrap();
+            let digest = Sha256Digest::of(text.as_bytes()).bytes();
+            store.slots().write(Slot::A, 3.into(), digest, text.as_bytes()).unwrap();
+            let committed = Config { number: 3.into(), source: ConfigSource::Slot { slot: Slot::A, digest } };
+            store.slots().persist(&TrialRecord { committed, ..TrialRecord::default() }).unwrap();
+            assert_eq!(look().config.uplink.batch_events, batch);
+            let said = [look().notes, look().warnings].concat().join("\n");
+            let expected = if batch == 7 { "with the document version 12 (assignment 3, sha256 " } else { "uplnk" };
+            assert!(said.contains(expected), "{said}");
+        }
+        std::fs::write(data.join("downlink/trial"), "damaged").unwrap();
+        assert!(look().warnings[0].contains("damaged"), "{:?}", look().warnings);
+    }
+}

@@ -1,0 +1,153 @@
+//! Finds the address and the local token of the gateway or cloud process on this machine, from its configuration.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use ureq::http::Uri;
+
+use super::CliError;
+use super::doctor::Target;
+use super::effective_config;
+use tidegate_common::security::local_token::{self, FILE};
+use tidegate_config::Mode;
+use tidegate_config::mode::LoadedConfig;
+
+/// Advice appended to errors about an unavailable local token.
+const REMEDY: &str = "run this command with sudo or as the service's user, pass the process's configuration with --config, or pass a \
+     token with --token-file";
+
+/// Address and token location of a gateway or cloud process on this machine.
+struct LocalProcess {
+    url: String,
+    port: u16,
+    /// Directory of the local token, or `None` if the process uses operator credentials instead.
+    token_dir: Option<PathBuf>,
+}
+
+impl LocalProcess {
+    /// Reads the configuration `file`, or else the installed one. The caller adds the remedy to the error.
+    fn from_config(file: Option<&Path>, mode: Mode) -> Result<Self, String> {
+        let (loaded, _) = Target::resolve(file, Some(mode)).load().map_err(|errors| match errors.problems() {
+            [first, ..] => first.to_string(),
+            [] => errors.to_string(),
+        })?;
+        Ok(match loaded {
+            LoadedConfig::Edge(own) => {
+                let (http, data_dir) = (&own.config().http, &own.config().node.data_dir);
+                // A pushed document may turn on authentication.
+                let names_operators = effective_config::load(&own).config.identity.mode.is_some();
+                Self::new("http", http.listen, (!names_operators).then_some(data_dir))
+            }
+            LoadedConfig::Cloud(config) => {
+                let scheme = if config.tls.certificate_file.is_some() { "https" } else { "http" };
+                let names_operators = config.control.operators_file.is_some();
+                Self::new(scheme, config.http.listen, (!names_operators).then_some(&config.models.dir))
+            }
+        })
+    }
+
+    fn new(scheme: &str, listen: SocketAddr, token_dir: Option<&PathBuf>) -> Self {
+        let ip = match listen.ip() {
+            IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+            IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
+            ip => ip,
+        };
+        let url = format!("{scheme}://{}", SocketAddr::new(ip, listen.port()));
+        Self { url, port: listen.port(), token_dir: token_dir.cloned() }
+    }
+}
+
+/// Returns the URL to connect to: `given`, or else the address in `config`, or else that in the installed
+/// configuration.
+pub fn url(given: Option<&str>, config: Option<&Path>, mode: Mode) -> Result<String, CliError> {
+    let url = match (given, config) {
+        (Some(url), _) => url.to_owned(),
+        (None, Some(file)) => LocalProcess::from_config(Some(file), mode).map_err(CliError::usage)?.url,
+        // Users who may not read the installed configuration get the default address.
+        (None, None) => {
+            LocalProcess::from_config(None, mode).map_or_else(|_| default_url(mode).to_owned(), |process| process.url)
+        }
+    };
+    Ok(url.trim_end_matches('/').to_owned())
+}
+
+fn default_url(mode: Mode) -> &'static str {
+    match mode {
+        Mode::Edge => "http://127.0.0.1:8800",
+        Mode::Cloud => "http://127.0.0.1:8900",
+    }
+}
+
+/// Returns the local token for `url`, or `None` if the URL is remote or the process does not use a local token.
+///
+/// The error explains why the token is unavailable. Callers show it only if the process requires a token.
+pub fn token(url: &str, config: Option<&Path>, mode: Mode) -> Result<Option<String>, String> {
+    let Some(port) = local_port(url) else { return Ok(None) };
+    let process = LocalProcess::from_config(config, mode).map_err(|why| format!("{why}; {REMEDY}"))?;
+    let Some(dir) = process.token_dir else { return Ok(None) };
+    // A different port may be a tunnel to another process, which must not receive this token.
+    if process.port != port {
+        return Err(format!("the local token belongs to the process at {}, not to {url}; {REMEDY}", process.url));
+    }
+    let file = dir.join(FILE);
+    match local_token::read(&dir) {
+        Ok(Some(token)) => Ok(Some(token)),
+        Ok(None) => Err(format!("no local token found in {}; {REMEDY}", file.display())),
+        Err(e) => Err(format!("cannot read {}: {e}; {REMEDY}", file.display())),
+    }
+}
+
+/// Returns the port of `url` if its host is a loopback address or `localhost`.
+fn local_port(url: &str) -> Option<u16> {
+    let url: Uri = url.parse().ok()?;
+    let host = url.host()?.trim_matches(['[', ']']);
+    let is_local = host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    let default = if url.scheme_str() == Some("https") { 443 } else { 80 };
+    is_local.then(|| url.port_u16().unwrap_or(default))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use tidegate_common::security::local_token::LocalToken;
+
+    #[test]
+    fn a_token_is_sent_to_the_process_of_its_configuration_alone() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, data_dir) = (dir.path().join("edge.toml"), dir.path().join("data"));
+        let write = |more: &str| {
+            fs::write(&file, format!("[http]\nlisten = \"127.0.0.1:8811\"\n[node]\ndata_dir = {data_dir:?}\n{more}"))
+                .unwrap();
+        };
+        let of = |url: &str| token(url, Some(&file), Mode::Edge);
+        write("");
+        assert!(of("http://127.0.0.1:8811").unwrap_err().contains("no local token found in"));
+        LocalToken::load(&data_dir);
+        let token = local_token::read(&data_dir).unwrap();
+        assert!(token.is_some());
+        for local in ["http://127.0.0.1:8811", "http://localhost:8811/", "http://[::1]:8811"] {
+            assert_eq!(of(local), Ok(token.clone()), "{local}");
+        }
+        for other in ["http://gateway.example:8811", "http://192.0.2.1:8811", "http://127.0.0.1.example:8811"] {
+            assert_eq!(of(other), Ok(None), "{other}");
+        }
+        assert!(of("http://localhost:9000").unwrap_err().contains("not to http://localhost:9000"), "a tunnel");
+        write("[identity]\nmode = \"required\"\n");
+        assert_eq!(of("http://127.0.0.1:8811"), Ok(None), "operators have tokens of their own");
+    }
+
+    #[test]
+    fn a_configuration_says_where_its_process_answers() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("cloud.toml");
+        let lane = "[[lane]]\nname = \"telemetry\"\n[[sink]]\nkind = \"files\"\n";
+        fs::write(&file, format!("[http]\nlisten = \"0.0.0.0:8911\"\n{lane}")).unwrap();
+        let of = |given: Option<&str>, config: Option<&Path>| url(given, config, Mode::Cloud);
+        assert_eq!(of(None, Some(&file)).unwrap(), "http://127.0.0.1:8911");
+        assert_eq!(of(Some("https://cloud.example/"), Some(&file)).unwrap(), "https://cloud.example");
+        assert_eq!(of(None, None).unwrap(), "http://127.0.0.1:8900");
+        assert!(of(None, Some(&dir.path().join("none"))).is_err());
+    }
+}

@@ -1,0 +1,190 @@
+//! Generates `--help`, `tidegate completions` and `tidegate man` from the clap definitions.
+
+use std::path::PathBuf;
+
+use clap::{Args, CommandFactory as _, ValueEnum};
+use clap_complete::aot::{Bash, Fish, Zsh, generate};
+use clap_mangen::Man;
+
+use super::{Cli, CliError, print};
+
+const NAME: &str = "tidegate";
+/// Maximum width of help pages, because long lines are hard to read. Examples must fit within it.
+const COLUMNS_MAX: usize = 100;
+
+/// The commands in the order of `tidegate --help`, under their headings.
+const GROUPS: [(&str, &[&str]); 4] = [
+    ("Run", &["edge", "cloud"]),
+    ("Look", &["doctor", "check", "nodes", "tail", "audit", "outbox", "replay", "operator-log", "support-bundle"]),
+    ("Change", &["config", "model", "rollout", "command", "devices"]),
+    ("Set up", &["provision", "access", "keys", "completions", "man"]),
+];
+
+pub const AFTER_COMPLETIONS: &str = "\
+Install for all users (as root; takes effect in new shells):
+  tidegate completions bash > /usr/share/bash-completion/completions/tidegate
+  tidegate completions zsh  > /usr/share/zsh/vendor-completions/_tidegate
+  tidegate completions fish > /usr/share/fish/vendor_completions.d/tidegate.fish
+
+Load into the current shell only:
+  source <(tidegate completions bash)";
+
+pub const AFTER_MAN: &str = "\
+  tidegate man | man -l -                    shows the main page
+  tidegate man /usr/local/share/man/man1     installs all pages (as root)";
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Shell {
+    Bash,
+    Zsh,
+    Fish,
+}
+
+#[derive(Args, Clone, Debug)]
+#[command(after_long_help = AFTER_COMPLETIONS)]
+pub struct CompletionsArgs {
+    /// Shell to generate the completion script for
+    shell: Shell,
+}
+
+#[derive(Args, Clone, Debug)]
+#[command(after_long_help = AFTER_MAN)]
+pub struct ManArgs {
+    /// Directory to write one page per command to; created if missing [default: print the main page]
+    dir: Option<PathBuf>,
+}
+
+/// Returns the complete command tree, used for both parsing and help.
+pub fn command() -> clap::Command {
+    let command = with_paragraphs(Cli::command()).max_term_width(COLUMNS_MAX);
+    let help = overview(&command);
+    command.override_help(help)
+}
+
+/// Renders the top-level help, because clap cannot group subcommands. Omits commands that a Cargo feature disables.
+fn overview(top: &clap::Command) -> String {
+    let width = top.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let mut out = format!("{}\nUsage: {NAME} <COMMAND> [OPTIONS]\n\n", summary(top));
+    for (heading, names) in GROUPS {
+        let commands = names.iter().filter_map(|name| top.find_subcommand(*name));
+        let rows: Vec<String> =
+            commands.map(|command| format!("  {:width$}  {}", command.get_name(), summary(command))).collect();
+        if !rows.is_empty() {
+            out += &format!("{heading}:\n{}\n", rows.join("\n"));
+        }
+    }
+    format!("{out}\nOptions and examples: {NAME} <COMMAND> --help    Version: {NAME} --version\n")
+}
+
+fn summary(command: &clap::Command) -> String {
+    command.get_about().map(ToString::to_string).unwrap_or_default()
+}
+
+fn with_paragraphs(command: clap::Command) -> clap::Command {
+    let after = command.get_after_long_help().map(|text| paragraphs(&text.to_string()));
+    let command = match after {
+        Some(after) => command.after_long_help(after),
+        None => command,
+    };
+    command.mut_subcommands(with_paragraphs)
+}
+
+/// Joins each paragraph into one line, which clap wraps to the terminal width. Indented lines are examples and stay
+/// unchanged.
+fn paragraphs(text: &str) -> String {
+    // A string literal that starts with `"\` loses the indentation of its first line.
+    let indent = if text.starts_with("tidegate ") { "  " } else { "" };
+    let text = format!("{indent}{text}");
+    let (mut out, mut in_prose) = (String::new(), false);
+    for line in text.lines() {
+        let prose = !line.is_empty() && !line.starts_with(' ');
+        if !out.is_empty() {
+            out.push(if in_prose && prose { ' ' } else { '\n' });
+        }
+        out.push_str(line);
+        in_prose = prose;
+    }
+    out
+}
+
+pub fn completions(args: &CompletionsArgs) {
+    let (mut command, mut out) = (command(), Vec::new());
+    match args.shell {
+        Shell::Bash => generate(Bash, &mut command, NAME, &mut out),
+        Shell::Zsh => generate(Zsh, &mut command, NAME, &mut out),
+        Shell::Fish => generate(Fish, &mut command, NAME, &mut out),
+    }
+    print(&String::from_utf8_lossy(&out));
+}
+
+pub fn man(args: &ManArgs) -> Result<(), CliError> {
+    let command = command().disable_help_subcommand(true);
+    let Some(dir) = &args.dir else {
+        let mut out = Vec::new();
+        Man::new(command).render(&mut out).map_err(CliError::internal)?;
+        print(&String::from_utf8_lossy(&out));
+        return Ok(());
+    };
+    let written = std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(command, dir));
+    written
+        .map_err(|e| CliError::temporary(format!("cannot write to {}: {e}; choose another directory", dir.display())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_overview_fits_on_one_screen() {
+        let help = |flag: &str| command().try_get_matches_from([NAME, flag]).unwrap_err().to_string();
+        let long = help("--help");
+        assert_eq!(long, help("-h"));
+        assert!(long.lines().count() <= 30, "{long}");
+        assert!(long.lines().all(|line| line.chars().count() <= 80), "{long}");
+        for listed in command().get_subcommands() {
+            let row = format!("  {} ", listed.get_name());
+            assert!(long.lines().any(|line| line.starts_with(&row)), "{row} is missing from:\n{long}");
+        }
+        assert_eq!(long.contains("\n  edge "), cfg!(feature = "edge"));
+        assert_eq!(long.contains("\n  cloud "), cfg!(feature = "cloud"));
+    }
+
+    #[test]
+    fn every_command_is_in_one_group_and_has_a_summary_of_at_most_eight_words() {
+        let top = command();
+        let grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        for command in top.get_subcommands() {
+            let name = command.get_name();
+            assert_eq!(grouped.iter().filter(|other| **other == name).count(), 1, "{name} must be in one group");
+            let words = summary(command).split_whitespace().count();
+            assert!((1..=8).contains(&words), "the summary of {name} has {words} words");
+        }
+        for name in grouped {
+            let is_optional = ["edge", "cloud"].contains(&name);
+            assert!(is_optional || top.find_subcommand(name).is_some(), "{name} is not a command");
+        }
+    }
+
+    #[test]
+    fn a_paragraph_is_as_wide_as_the_terminal_and_an_example_stays_as_it_is() {
+        let text = "tidegate a\n  tidegate b \\\n      --c\n\nOne\ntwo\nthree:\n  tidegate d\n\nFour";
+        let shown = "  tidegate a\n  tidegate b \\\n      --c\n\nOne two three:\n  tidegate d\n\nFour";
+        assert_eq!(paragraphs(text), shown);
+    }
+
+    #[test]
+    fn every_page_shows_its_examples_whole() {
+        let mut top = command().term_width(COLUMNS_MAX);
+        top.build();
+        let mut pages = vec![top];
+        while let Some(mut page) = pages.pop() {
+            let shown = page.render_long_help().to_string();
+            let after = page.get_after_long_help().map(ToString::to_string).unwrap_or_default();
+            assert!(!after.starts_with("tidegate "), "{}: the first example is not indented", page.get_name());
+            for example in after.lines().filter(|line| line.starts_with(' ')) {
+                assert!(shown.lines().any(|line| line == example), "{} breaks {example:?}", page.get_name());
+            }
+            pages.extend(page.get_subcommands().cloned());
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! `tidegate operator-log`: shows who changed what in the cloud, and the result.
+
+use clap::Args;
+use serde_json::Value;
+
+use super::CliError;
+use super::cloud_client::{CloudArgs, table};
+
+pub const AFTER: &str = "\
+  tidegate operator-log
+  tidegate operator-log --limit 1000 --json | grep anna
+
+The log records every request that changes something: configuration, rollouts, models, commands, replays and removed
+gateways. Names marked \"(unverified)\" were supplied by the client; set control.operators_file in cloud.toml to
+authenticate operators.
+
+Exit codes: 0 success; 75 the cloud is unreachable.";
+
+#[derive(Args, Clone, Debug)]
+pub struct OperatorLogArgs {
+    /// Number of most recent entries to show, at most 1000
+    #[arg(long, default_value_t = 100)]
+    limit: u32,
+    /// Print one JSON object per line
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    at: CloudArgs,
+}
+
+/// Runs the command and returns its output.
+pub fn run(args: &OperatorLogArgs) -> Result<String, CliError> {
+    let mut answer = args.at.client()?.get(&format!("/v1/operator-log?limit={}", args.limit))?;
+    let Value::Array(orders) = answer["items"].take() else {
+        return Err(CliError::internal(
+            "unexpected response: the server is not a Tidegate cloud, or runs another version",
+        ));
+    };
+    if args.json {
+        return Ok(orders.iter().map(|order| format!("{order}\n")).collect());
+    }
+    if orders.is_empty() {
+        return Ok("the operator log is empty\n".to_owned());
+    }
+    let row = |order: &Value| {
+        let word = |key: &str| order[key].as_str().unwrap_or("-").to_owned();
+        vec![word("at"), word("by"), word("from"), order["status"].to_string(), word("order"), word("what")]
+    };
+    Ok(table(&["TIME", "BY", "FROM", "RESULT", "REQUEST", "DETAILS"], &orders.iter().map(row).collect::<Vec<_>>()))
+}

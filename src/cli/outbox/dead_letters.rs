@@ -1,0 +1,272 @@
+//! `tidegate outbox dead-letters`: lists, shows, retries and drops events that Pulsar permanently rejected.
+//!
+//! The commands work directly on the dead letter files, so the gateway may be running or stopped. A running gateway
+//! detects the changes.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use clap::{Args, Subcommand};
+use serde_json::{Map, Value, json};
+
+use super::super::cloud_client::table;
+use super::super::{CliError, print};
+use super::DataDirArgs;
+use tidegate_common::event::{EventRef, Timestamp};
+use tidegate_common::sys::files::LockHolder;
+use tidegate_storage::outbox::dead_letters::{DeadLetter, DeadLetterContent, DeadLetterDir, RetryMark};
+use tidegate_storage::outbox::{Codec, SCAN_INTERVAL};
+
+/// Time to wait for a running gateway to requeue a dead letter. It covers several of the gateway's scans, enough unless
+/// the disk is slow.
+const REQUEUE_TIMEOUT: Duration = Duration::from_secs(5);
+
+const AFTER: &str = "\
+An event becomes a dead letter when Pulsar will never accept it, for example because it exceeds maxMessageSize. The
+other events of its lane are still delivered.
+
+Examples:
+  tidegate outbox dead-letters list
+  tidegate outbox dead-letters show telemetry/4711
+  tidegate outbox dead-letters retry --all          after raising the broker's limit
+  tidegate outbox dead-letters drop telemetry/4711
+
+These commands work on the gateway's data directory, whether or not it is running. Run them as root or as the gateway's
+user.";
+
+#[derive(Subcommand, Clone, Debug)]
+#[command(after_long_help = AFTER)]
+pub enum DeadLettersCommand {
+    /// List dead letters with their reasons, oldest first
+    List(ListArgs),
+    /// Print a dead letter's event, and when and why it was rejected
+    Show(ShowArgs),
+    /// Append dead letters to their lanes again, as new events
+    Retry(SelectionArgs),
+    /// Delete dead letters permanently
+    Drop(SelectionArgs),
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ListArgs {
+    #[command(flatten)]
+    place: DataDirArgs,
+    /// Print the list as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ShowArgs {
+    /// Lane and sequence number, as shown by `list`
+    #[arg(value_name = "LANE/SEQ")]
+    letter: String,
+    /// Print only the event's data, exactly as the device sent it
+    #[arg(long)]
+    data: bool,
+    #[command(flatten)]
+    place: DataDirArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct SelectionArgs {
+    /// Lane and sequence number, as shown by `list`
+    #[arg(value_name = "LANE/SEQ", required_unless_present = "all", conflicts_with = "all")]
+    letters: Vec<String>,
+    /// Select all dead letters
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    place: DataDirArgs,
+}
+
+pub fn run(command: &DeadLettersCommand) -> Result<(), CliError> {
+    match command {
+        DeadLettersCommand::List(args) => {
+            let place = GatewayDeadLetters::open(&args.place)?;
+            print(&if args.json { place.json()? } else { place.table()? });
+        }
+        DeadLettersCommand::Show(args) => show(args)?,
+        DeadLettersCommand::Retry(args) => retry(args)?,
+        DeadLettersCommand::Drop(args) => {
+            let place = GatewayDeadLetters::open(&args.place)?;
+            for letter in place.select(args)? {
+                place.letters.remove(&letter).map_err(|e| place.io_error("remove", &e))?;
+                print(&format!("deleted {}\n", letter.id()));
+            }
+        }
+    }
+    Ok(())
+}
+
+struct GatewayDeadLetters {
+    data_dir: PathBuf,
+    letters: DeadLetterDir,
+}
+
+impl GatewayDeadLetters {
+    fn open(args: &DataDirArgs) -> Result<Self, CliError> {
+        let config = args.config()?;
+        let data_dir = config.node.data_dir.clone();
+        if !data_dir.is_dir() {
+            let dir = data_dir.display();
+            let text = format!("the data directory {dir} does not exist; pass the gateway's --data-dir or --config");
+            return Err(CliError::usage(text));
+        }
+        let codec = Codec::new(&config.outbox).map_err(CliError::usage)?;
+        let letters = DeadLetterDir::of(&data_dir, codec);
+        Ok(Self { data_dir, letters })
+    }
+
+    fn io_error(&self, what: &str, error: &io::Error) -> CliError {
+        let dir = self.letters.dir().display();
+        CliError::temporary(format!(
+            "cannot {what} dead letters in {dir}: {error}; run this as root or as the gateway's user"
+        ))
+    }
+
+    fn list(&self) -> Result<Vec<DeadLetter>, CliError> {
+        self.letters.list().map_err(|e| self.io_error("list", &e))
+    }
+
+    fn find(&self, id: &str) -> Result<DeadLetter, CliError> {
+        let none =
+            || CliError::usage(format!("no dead letter {id}; `tidegate outbox dead-letters list` shows all of them"));
+        self.list()?.into_iter().find(|letter| letter.id() == id).ok_or_else(none)
+    }
+
+    fn select(&self, args: &SelectionArgs) -> Result<Vec<DeadLetter>, CliError> {
+        match args.all {
+            true => self.list(),
+            false => args.letters.iter().map(|id| self.find(id)).collect(),
+        }
+    }
+
+    fn table(&self) -> Result<String, CliError> {
+        let letters = self.list()?;
+        if letters.is_empty() {
+            return Ok("there are no dead letters\n".to_owned());
+        }
+        let row = |letter: &DeadLetter| {
+            let (when, why) = match self.letters.info(letter) {
+                Ok(about) => (time(about.at_ms), about.reason),
+                Err(e) => ("-".to_owned(), e.to_string()),
+            };
+            let why = match letter.mark {
+                RetryMark::None => why,
+                RetryMark::Requested => format!("(retry requested) {why}"),
+                RetryMark::Started => format!("(may already be requeued: the gateway stopped during the retry) {why}"),
+            };
+            vec![letter.id(), when, letter.bytes.to_string(), why]
+        };
+        Ok(table(&["EVENT", "REJECTED", "BYTES", "REASON"], &letters.iter().map(row).collect::<Vec<_>>()))
+    }
+
+    fn json(&self) -> Result<String, CliError> {
+        let row = |letter: &DeadLetter| {
+            let about = self.letters.info(letter).ok();
+            json!({
+                "letter": letter.id(), "lane": letter.lane, "seq": letter.seq, "bytes": letter.bytes,
+                "retry": letter.mark == RetryMark::Requested, "reason": about.as_ref().map(|a| &a.reason),
+                "set_aside": about.as_ref().map(|a| time(a.at_ms)), "accepted": about.as_ref().map(|a| time(a.accepted_ms)),
+            })
+        };
+        Ok(format!("{:#}\n", self.list()?.iter().map(row).collect::<Value>()))
+    }
+}
+
+fn show(args: &ShowArgs) -> Result<(), CliError> {
+    let place = GatewayDeadLetters::open(&args.place)?;
+    let letter = place.find(&args.letter)?;
+    let opened = place.letters.open(&letter).map_err(|e| place.io_error("read", &e))?;
+    let event = opened.event();
+    if args.data {
+        let event = event.map_err(|e| CliError::internal(format!("cannot decode the event: {e}")))?;
+        // Ignore a closed pipe (`| head`).
+        let _ = io::Write::write_all(&mut io::stdout(), event.data);
+        return Ok(());
+    }
+    let DeadLetterContent { info: about, record } = &opened;
+    let mut shown = json!({
+        "letter": letter.id(), "reason": about.reason, "set_aside": time(about.at_ms), "accepted": time(about.accepted_ms),
+    });
+    match event {
+        Ok(event) => shown["event"] = cloud_event(&event),
+        Err(e) => {
+            shown["unreadable"] = json!(e.to_string());
+            shown["record_base64"] = json!(STANDARD.encode(record));
+        }
+    }
+    print(&format!("{shown:#}\n"));
+    Ok(())
+}
+
+fn retry(args: &SelectionArgs) -> Result<(), CliError> {
+    let place = GatewayDeadLetters::open(&args.place)?;
+    let mut marked = Vec::new();
+    for letter in place.select(args)? {
+        marked.push(place.letters.mark(&letter, RetryMark::Requested).map_err(|e| place.io_error("mark", &e))?);
+    }
+    if matches!(LockHolder::of(&place.data_dir), Ok(LockHolder::Nobody)) {
+        for letter in &marked {
+            print(&format!("{} will be requeued when the gateway starts\n", letter.id()));
+        }
+        return Ok(());
+    }
+    let begun = Instant::now();
+    while !marked.is_empty() {
+        std::thread::sleep(SCAN_INTERVAL / 10);
+        let now = place.list()?;
+        let mark_of = |letter: &DeadLetter| now.iter().find(|l| l.id() == letter.id()).map(|l| l.mark);
+        if let Some(letter) = marked.iter().find(|l| mark_of(l) == Some(RetryMark::None)) {
+            let text = format!("the gateway cannot requeue {}; see its log for the reason", letter.id());
+            return Err(CliError::internal(text));
+        }
+        marked.retain(|letter| {
+            let waits = mark_of(letter).is_some();
+            if !waits {
+                print(&format!("requeued {}\n", letter.id()));
+            }
+            waits
+        });
+        if begun.elapsed() > REQUEUE_TIMEOUT && !marked.is_empty() {
+            let text = format!(
+                "the gateway has not requeued {} dead letters yet; it will do so as soon as it can",
+                marked.len()
+            );
+            return Err(CliError::temporary(text));
+        }
+    }
+    Ok(())
+}
+
+fn time(unix_ms: i64) -> String {
+    Timestamp::from_unix_ms(unix_ms).to_string()
+}
+
+/// Converts an event to the CloudEvents JSON format.
+fn cloud_event(event: &EventRef<'_>) -> Value {
+    let mut out = Map::new();
+    let mut put = |name: &str, value: Option<&str>| {
+        if let Some(value) = value {
+            out.insert(name.to_owned(), json!(value));
+        }
+    };
+    put("specversion", Some("1.0"));
+    put("id", Some(event.id));
+    put("source", Some(event.source));
+    put("type", Some(event.ty));
+    put("subject", event.subject);
+    put("time", Some(&event.time.to_string()));
+    put("datacontenttype", event.datacontenttype);
+    put("dataschema", event.dataschema);
+    event.extensions().for_each(|(name, value)| put(name, Some(value)));
+    match serde_json::from_slice::<Value>(event.data) {
+        Ok(data) => out.insert("data".to_owned(), data),
+        Err(_) => out.insert("data_base64".to_owned(), json!(STANDARD.encode(event.data))),
+    };
+    Value::Object(out)
+}

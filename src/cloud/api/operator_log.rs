@@ -1,0 +1,154 @@
+//! Records who requested which change, when, and with what result.
+//!
+//! The operator log is a Pulsar topic that every cloud process reads. The API responds to a change only after writing
+//! its entry.
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use warp::http::StatusCode;
+use warp::reply::Response;
+
+use super::Request;
+use super::response::{Problem, RequestSummary};
+use crate::control::wire::{Cluster, OutgoingMessage, TopicError, TopicEvent, Writer, tail};
+use tidegate_common::event::Timestamp;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::CloudConfig;
+use tidegate_pulsar::names;
+
+/// Maximum number of operator log entries kept in memory. The topic has all of them.
+const LINES_MAX: usize = 10_000;
+
+/// Maximum length of a text field in an entry, in characters.
+const TEXT_MAX: usize = 300;
+
+/// Time limit for writing an entry to Pulsar. After it the API responds anyway, and the change may appear only in the
+/// process log.
+const WRITE_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct OperatorLogEntry {
+    at: String,
+    by: String,
+    from: IpAddr,
+    order: String,
+    status: u16,
+    /// A summary of the change if the path is not enough, or the reason for its rejection.
+    what: String,
+}
+
+/// Response body of `/v1/operator-log`.
+#[derive(Debug, Serialize)]
+pub struct View {
+    items: Vec<OperatorLogEntry>,
+    /// Whether older entries exist only in the topic.
+    truncated: bool,
+    /// Deprecated name of `truncated`, until version 0.3.
+    cut: bool,
+}
+
+/// Writes the operator log and caches its newest entries. Cheap to clone.
+#[derive(Clone)]
+pub struct OperatorLog(Arc<Inner>);
+
+struct Inner {
+    writer: Writer,
+    clock: Clock,
+    cache: Mutex<EntryCache>,
+}
+
+#[derive(Default)]
+struct EntryCache {
+    lines: VecDeque<OperatorLogEntry>,
+    is_read: bool,
+    problem: Option<String>,
+}
+
+impl OperatorLog {
+    /// Starts the tasks that write and read the topic. They run until `tasks` stops.
+    pub fn start(tasks: &Tasks, config: &CloudConfig, clock: &Clock) -> Result<Self, TopicError> {
+        let (cluster, topic) = (Cluster::of(&config.pulsar)?, names::operator_log_topic(&config.pulsar.tenant));
+        let stop = tasks.stopping();
+        let (writer, work) = Writer::new(cluster.clone(), topic.clone(), clock.clone(), stop.clone());
+        let this = Self(Arc::new(Inner { writer, clock: clock.clone(), cache: Mutex::default() }));
+        let reader = this.clone();
+        tasks.spawn_contained("operator log writer", work);
+        let reads = tail(cluster, topic, stop.clone(), move |heard| reader.handle(heard));
+        tasks.spawn_contained("operator log reader", reads);
+        Ok(this)
+    }
+
+    fn cache(&self) -> MutexGuard<'_, EntryCache> {
+        self.0.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn handle(&self, heard: TopicEvent) {
+        let mut known = self.cache();
+        match heard {
+            TopicEvent::Message(entry) => {
+                // Skip unreadable entries, such as those of a newer version. No decision depends on them.
+                let line = entry.payload.and_then(|payload| serde_json::from_slice(&payload).ok());
+                known.lines.extend::<Option<OperatorLogEntry>>(line);
+                if known.lines.len() > LINES_MAX {
+                    known.lines.pop_front();
+                }
+            }
+            TopicEvent::CaughtUp => (known.is_read, known.problem) = (true, None),
+            TopicEvent::Problem(why) => known.problem = Some(why),
+        }
+    }
+
+    /// Appends `request` and its result to the operator log.
+    pub(super) async fn write(&self, request: &Request, by: &str, answer: &Result<Response, Problem>) {
+        let (status, what) = match answer {
+            Ok(response) => {
+                (response.status(), response.extensions().get::<RequestSummary>().map_or("", |about| &about.0))
+            }
+            Err(problem) => problem.parts(),
+        };
+        let cut = |text: &str| text.chars().take(TEXT_MAX).collect::<String>();
+        let line = OperatorLogEntry {
+            at: Timestamp::from_unix_ms(self.0.clock.unix_ms()).to_string(),
+            by: by.to_owned(),
+            from: request.peer.from,
+            order: cut(&format!("{} {}", request.method, request.path.as_str())),
+            status: status.as_u16(),
+            what: cut(what),
+        };
+        tracing::info!(by, from = %line.from, order = line.order, status = line.status, what = line.what, "an operator requested a change");
+        // Serializing strings and numbers cannot fail.
+        let payload = serde_json::to_vec(&line).unwrap_or_default().into();
+        let message = OutgoingMessage { key: "order".to_owned(), properties: Vec::new(), payload };
+        match tokio::time::timeout(WRITE_MAX, self.0.writer.write(message)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => {
+                tracing::error!(%error, "cannot write to the operator log in Pulsar; the preceding change is recorded only in this process \
+                 log")
+            }
+            Err(_) => tracing::error!(
+                "timed out writing to the operator log in Pulsar; the preceding change may be recorded only in this \
+                 process log"
+            ),
+        }
+    }
+
+    /// Returns up to `limit` entries, newest first.
+    pub(super) fn newest(&self, limit: usize) -> Result<View, Problem> {
+        let known = self.cache();
+        if !known.is_read {
+            let why = known.problem.as_deref().unwrap_or("its topic is still being read; try again in a moment");
+            return Err(Problem::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                format!("the operator log is not available: {why}"),
+            ));
+        }
+        let items = known.lines.iter().rev().take(limit).cloned().collect();
+        let truncated = known.lines.len() >= LINES_MAX;
+        Ok(View { items, truncated, cut: truncated })
+    }
+}

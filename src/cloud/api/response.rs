@@ -1,0 +1,179 @@
+//! Parses query strings and builds responses, as JSON or as problem documents (RFC 9457).
+
+use std::time::Duration;
+
+use percent_encoding::percent_decode_str;
+use serde::Serialize;
+use serde_json::json;
+use warp::http::{HeaderValue, StatusCode, header};
+use warp::reply::Response;
+
+/// Maximum length of a query string, in bytes.
+const QUERY_BYTES_MAX: usize = 4096;
+
+/// Maximum number of items in one page of a list response.
+pub const PAGE_MAX: usize = 1_000;
+
+/// Page size when the request has no `limit` parameter.
+const PAGE: usize = 100;
+
+/// Placeholder in a route's parameter list that allows every parameter starting with `$`.
+pub const PATHS: &str = "$…";
+
+/// An error response, rendered as a problem document (RFC 9457).
+#[derive(Debug)]
+pub struct Problem {
+    status: StatusCode,
+    detail: String,
+    /// Value of the `Allow` header.
+    allow: Option<String>,
+    /// Value of the `Retry-After` header, in seconds.
+    retry_after: Option<u64>,
+}
+
+/// `Retry-After` value for 503 responses, in seconds.
+const RETRY_AFTER: u64 = 5;
+
+/// Response extension that describes a change for the operator log, when the request path is not enough.
+#[derive(Clone, Debug)]
+pub struct RequestSummary(pub String);
+
+impl Problem {
+    pub fn new(status: StatusCode, detail: impl Into<String>) -> Self {
+        let retry_after = (status == StatusCode::SERVICE_UNAVAILABLE).then_some(RETRY_AFTER);
+        Self { status, detail: detail.into(), allow: None, retry_after }
+    }
+
+    /// Sets the methods for the `Allow` header.
+    #[must_use]
+    pub fn allowing(mut self, methods: String) -> Self {
+        self.allow = Some(methods);
+        self
+    }
+
+    /// Creates a 429 response that asks the client to retry after `wait`.
+    pub fn too_many(detail: impl Into<String>, wait: Duration) -> Self {
+        let retry_after = Some(wait.as_millis().div_ceil(1000).try_into().unwrap_or(u64::MAX));
+        Self { retry_after, ..Self::new(StatusCode::TOO_MANY_REQUESTS, detail) }
+    }
+
+    pub fn parts(&self) -> (StatusCode, &str) {
+        (self.status, &self.detail)
+    }
+
+    pub fn response(self) -> Response {
+        let title = self.status.canonical_reason().unwrap_or("refused");
+        let document = json!({"title": title, "status": self.status.as_u16(), "detail": self.detail});
+        let mut response = typed(self.status, "application/problem+json", document.to_string());
+        if let Some(methods) = self.allow.and_then(|methods| HeaderValue::from_str(&methods).ok()) {
+            response.headers_mut().insert(header::ALLOW, methods);
+        }
+        if self.status == StatusCode::UNAUTHORIZED {
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        if let Some(seconds) = self.retry_after {
+            response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
+        }
+        response
+    }
+}
+
+pub fn typed(status: StatusCode, content_type: &'static str, body: String) -> Response {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+pub fn json(status: StatusCode, value: &impl Serialize) -> Response {
+    match serde_json::to_string(value) {
+        Ok(body) => typed(status, "application/json", body),
+        Err(e) => Problem::new(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()).response(),
+    }
+}
+
+/// Builds the JSON response to a change, with a summary for the operator log.
+pub fn json_with_summary(status: StatusCode, value: &impl Serialize, about: impl Into<String>) -> Response {
+    let mut response = json(status, value);
+    response.extensions_mut().insert(RequestSummary(about.into()));
+    response
+}
+
+/// Decoded query parameters with unique names.
+#[derive(Debug, Default)]
+pub struct Query(Vec<(String, String)>);
+
+impl Query {
+    /// Parses a query string such as `a=1&b=x%20y`.
+    pub fn parse(text: &str) -> Result<Self, Problem> {
+        let refuse = |why: String| Problem::new(StatusCode::BAD_REQUEST, why);
+        if text.len() > QUERY_BYTES_MAX {
+            return Err(refuse(format!("the query string has {} bytes, the limit is {QUERY_BYTES_MAX}", text.len())));
+        }
+        let mut query = Self::default();
+        for pair in text.split('&').filter(|pair| !pair.is_empty()) {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            let decode = |part: &str| {
+                let spaced = part.replace('+', " ");
+                let decoded = percent_decode_str(&spaced).decode_utf8().map(|text| text.into_owned());
+                decoded.map_err(|_| refuse(format!("{part:?} in the query string is not valid UTF-8")))
+            };
+            let (name, value) = (decode(name)?, decode(value)?);
+            if query.get(&name).is_some() {
+                return Err(refuse(format!("duplicate query parameter {name:?}")));
+            }
+            query.0.push((name, value));
+        }
+        Ok(query)
+    }
+
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.0.iter().find(|(n, _)| n == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns the page size from the `limit` parameter, or the default.
+    pub fn limit(&self) -> Result<usize, Problem> {
+        let Some(text) = self.get("limit") else { return Ok(PAGE) };
+        text.parse().ok().filter(|n| (1..=PAGE_MAX).contains(n)).ok_or_else(|| {
+            Problem::new(StatusCode::BAD_REQUEST, format!("invalid limit {text:?}; use a number from 1 to {PAGE_MAX}"))
+        })
+    }
+
+    /// Returns the parameters that start with `$`. Each is a path into the event data and the value to match there.
+    pub fn paths(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().filter(|(name, _)| name.starts_with('$')).map(|(name, value)| (name.as_str(), value.as_str()))
+    }
+
+    /// Rejects parameters that are not in `known`, so that a misspelled filter does not silently match everything. `$…`
+    /// allows all [paths](Self::paths).
+    pub fn reject_unknown(&self, known: &[&str]) -> Result<(), Problem> {
+        let is_known = |name: &str| known.contains(&if name.starts_with('$') { PATHS } else { name });
+        match self.0.iter().find(|(name, _)| !is_known(name)) {
+            None => Ok(()),
+            Some((name, _)) => {
+                let detail = format!("unknown query parameter {name:?}; the valid parameters are {}", known.join(", "));
+                Err(Problem::new(StatusCode::BAD_REQUEST, detail))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_query_is_read_and_what_it_must_not_have_is_named() {
+        let query = Query::parse("node=press%207&lane=&x+y=1").unwrap();
+        assert_eq!(query.get("node"), Some("press 7"));
+        assert_eq!(query.get("lane"), Some(""));
+        assert_eq!(query.get("x y"), Some("1"));
+        assert!(query.reject_unknown(&["node", "lane"]).unwrap_err().detail.contains("\"x y\""));
+        let query = Query::parse("$.a=1&node=x&%24.b.c=2").unwrap();
+        assert_eq!(query.paths().collect::<Vec<_>>(), [("$.a", "1"), ("$.b.c", "2")]);
+        assert!(query.reject_unknown(&["node", PATHS]).is_ok() && query.reject_unknown(&["node"]).is_err());
+        assert!(Query::parse("a=1&a=2").unwrap_err().detail.contains("duplicate query parameter"));
+        assert!(Query::parse("a=%ff").unwrap_err().detail.contains("UTF-8"));
+        assert!(Query::parse(&"a".repeat(5000)).unwrap_err().detail.contains("5000"));
+    }
+}

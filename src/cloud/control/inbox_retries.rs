@@ -1,0 +1,115 @@
+//! Schedules retries of failed inbox writes. Each inbox backs off independently and does not block the others. [pure]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use crate::rollout::{self, NodeId};
+
+/// Initial delay before a failed inbox write is retried.
+pub const WAIT_MIN: Duration = Duration::from_secs(3);
+
+/// Maximum retry delay for an error specific to one inbox. This is the longest that an operator waits after fixing it.
+pub const WAIT_MAX: Duration = Duration::from_secs(300);
+
+/// Maximum retry delay while the broker is unreachable. All inboxes recover together, and retrying a whole fleet more
+/// often would keep a CPU core busy.
+pub const WAIT_MAX_LINK: Duration = Duration::from_secs(30);
+
+/// Maximum number of queued inboxes, equal to the number of nodes that can have an assignment.
+pub const NODES_MAX: usize = rollout::NODES_MAX;
+
+#[derive(Clone, Copy, Debug)]
+struct RetryState {
+    /// The delay after the next failure.
+    next: Duration,
+    /// Time of the next attempt, or `None` while an attempt is in flight.
+    due: Option<Instant>,
+}
+
+/// Inboxes whose write failed, each with its own exponential backoff.
+#[derive(Debug, Default)]
+pub struct InboxRetryQueue {
+    nodes: BTreeMap<NodeId, RetryState>,
+    /// The waiting inboxes, ordered by retry time.
+    queue: BTreeSet<(Instant, NodeId)>,
+}
+
+impl InboxRetryQueue {
+    /// Schedules a retry for `node`. `alone` means that the error is specific to this inbox, not to its broker.
+    pub fn failed(&mut self, node: NodeId, alone: bool, now: Instant) {
+        if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(&node) {
+            return;
+        }
+        let wait = self.nodes.entry(node.clone()).or_insert(RetryState { next: WAIT_MIN, due: None });
+        let max = if alone { WAIT_MAX } else { WAIT_MAX_LINK };
+        let due = now + wait.next.min(max);
+        wait.next = (wait.next * 2).min(max);
+        if let Some(before) = wait.due.replace(due) {
+            self.queue.remove(&(before, node.clone()));
+        }
+        self.queue.insert((due, node));
+    }
+
+    /// Removes `node` after its inbox was written successfully.
+    pub fn done(&mut self, node: &NodeId) {
+        if let Some(due) = self.nodes.remove(node).and_then(|wait| wait.due) {
+            self.queue.remove(&(due, node.clone()));
+        }
+    }
+
+    /// Returns whether a retry is scheduled for `node`.
+    pub fn is_scheduled(&self, node: &NodeId) -> bool {
+        self.nodes.get(node).is_some_and(|wait| wait.due.is_some())
+    }
+
+    /// Returns the next node whose delay has expired, and marks its retry as in flight.
+    pub fn due(&mut self, now: Instant) -> Option<NodeId> {
+        self.queue.first().filter(|(due, _)| *due <= now)?;
+        let (_, node) = self.queue.pop_first()?;
+        if let Some(wait) = self.nodes.get_mut(&node) {
+            wait.due = None;
+        }
+        Some(node)
+    }
+
+    /// Returns the number of retries in flight.
+    pub fn in_flight(&self) -> usize {
+        self.nodes.len() - self.queue.len()
+    }
+
+    pub fn len(&self) -> usize {
+        self.nodes.len()
+    }
+
+    pub fn clear(&mut self) {
+        (self.nodes, self.queue) = Default::default();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_inbox_waits_longer_each_time_and_not_so_long_for_a_lost_broker() {
+        let (mut later, node, mut now) = (InboxRetryQueue::default(), NodeId::from("press-7"), Instant::now());
+        let mut waits = Vec::new();
+        for _ in 0..9 {
+            later.failed(node.clone(), true, now);
+            let begun = now;
+            while later.due(now).is_none() {
+                assert!(later.is_scheduled(&node) && later.in_flight() == 0);
+                now += Duration::from_secs(1);
+            }
+            assert!(!later.is_scheduled(&node) && later.in_flight() == 1);
+            waits.push((now - begun).as_secs());
+        }
+        assert_eq!(waits, [3, 6, 12, 24, 48, 96, 192, 300, 300]);
+        later.failed(node.clone(), false, now);
+        assert_eq!(later.due(now + WAIT_MAX_LINK), Some(node.clone()), "it is not its fault");
+        later.done(&node);
+        assert_eq!(later.len(), 0);
+        later.failed(node.clone(), true, now);
+        assert_eq!(later.due(now + WAIT_MIN), Some(node));
+    }
+}

@@ -1,0 +1,62 @@
+//! Writes each gateway's pinned key to the keys topic, so that pins survive restarts and apply to every process.
+
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::keys::Event;
+use super::operator_requests::RequestError;
+use super::wire::{OutgoingMessage, WriteError};
+use super::{AppendError, BY, Control, KEYS};
+use crate::rollout::NodeId;
+
+/// Interval at which the leader checks for new keys to pin. The previous batch is normally read back well within it.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Delay before a failed write of pins is retried.
+const PAUSE: Duration = Duration::from_secs(5);
+
+/// Pins new keys whenever this process is the leader, until `stop` is canceled.
+pub async fn run(control: Control, stop: CancellationToken) {
+    while !stop.is_cancelled() {
+        let pinned = stop.run_until_cancelled(control.pin()).await;
+        let wait = match pinned {
+            Some(Err(reason)) => {
+                tracing::warn!(%reason, "cannot store the pinned keys of gateways; retrying");
+                PAUSE
+            }
+            _ => TICK,
+        };
+        stop.run_until_cancelled(tokio::time::sleep(wait)).await;
+    }
+}
+
+impl Control {
+    /// Writes the next batch of pins. Writing a pin twice is harmless, because the first one wins.
+    async fn pin(&self) -> Result<(), WriteError> {
+        let nodes = {
+            let shared = self.lock();
+            if !(shared.is_leader && shared.topics[KEYS].is_read) {
+                return Ok(());
+            }
+            shared.state.keys.to_pin()
+        };
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        self.write_key("pinned", "", &Event::Pinned { at_ms: self.now_ms(), nodes }).await
+    }
+
+    /// Removes the pin of `node`, so that its next key is accepted. Returns once the event is stored, shortly before
+    /// processes read it.
+    pub(super) async fn release(&self, node: &str, by: &str) -> Result<(), RequestError> {
+        let event = Event::Released { at_ms: self.now_ms(), by: by.to_owned(), nodes: vec![NodeId::from(node)] };
+        self.write_key("released", by, &event).await.map_err(|e| AppendError::from(e).into())
+    }
+
+    async fn write_key(&self, key: &str, by: &str, event: &Event) -> Result<(), WriteError> {
+        // Serializing strings, numbers and lists cannot fail.
+        let payload = serde_json::to_vec(event).unwrap_or_default().into();
+        self.0.keys.write(OutgoingMessage { key: key.to_owned(), properties: vec![(BY, by.to_owned())], payload }).await
+    }
+}

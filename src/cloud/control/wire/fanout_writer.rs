@@ -1,0 +1,248 @@
+//! Writes one message each to many topics. Opens, uses and closes producers for hundreds of topics concurrently, over
+//! one connection per broker.
+//!
+//! Each message costs four round trips: lookup, open, send and close. Those of different topics overlap, and an
+//! unresponsive topic blocks only itself.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::BytesMut;
+use pulsar::message::proto::{BaseCommand, ProducerAccessMode};
+
+use super::channel::{ExchangeError, MultiplexedConnection, RESPONSE_TIMEOUT};
+use super::topic::{Cluster, TopicError};
+use super::writer::append;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::random;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_pulsar::wire::connection::refused;
+use tidegate_pulsar::wire::lookup::{BrokerAddress, Lookup};
+use tidegate_pulsar::wire::requests::{close_producer, last_sequence, producer};
+
+pub use super::writer::OutgoingMessage;
+
+/// Maximum number of cached broker connections.
+const BROKERS_MAX: usize = 1024;
+
+/// Time for which a failed connection attempt is cached, so that all writes to that broker fail fast.
+const DOWN_FOR: Duration = Duration::from_secs(1);
+
+/// The reason why a message is not known to be stored.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SendError {
+    /// A failure specific to this topic. Other topics may still work.
+    #[error("{0}")]
+    Topic(String),
+    /// The connection to the topic's broker failed.
+    #[error("{0}")]
+    Link(String),
+    /// The message became outdated before it was written.
+    #[error("the message is outdated and was not sent")]
+    Stale,
+}
+
+/// Sends messages to many topics. Clones share the broker connections, which run in `tasks`.
+#[derive(Clone)]
+pub struct FanoutWriter(Arc<Inner>);
+
+struct Inner {
+    tasks: Tasks,
+    cluster: Cluster,
+    clock: Clock,
+    /// Producer name that distinguishes this process from others at the broker.
+    name: String,
+    brokers: Mutex<HashMap<BrokerAddress, Arc<tokio::sync::Mutex<BrokerLink>>>>,
+}
+
+/// The state of the connection to one broker.
+#[derive(Default)]
+enum BrokerLink {
+    #[default]
+    New,
+    Up(MultiplexedConnection),
+    Down(Instant, String),
+}
+
+/// A send error, and whether the message may already have reached the broker.
+struct SendFailure {
+    why: SendError,
+    is_written: bool,
+}
+
+impl From<SendError> for SendFailure {
+    fn from(why: SendError) -> Self {
+        Self { why, is_written: false }
+    }
+}
+
+/// Closes a possibly open producer on drop, in case the send is canceled. The next producer has the same name, and the
+/// broker would reject it while this one is open.
+struct OpenProducer<'i> {
+    inboxes: &'i FanoutWriter,
+    channel: &'i MultiplexedConnection,
+    /// The producer ID, or `None` once the producer is closed.
+    id: Option<u64>,
+}
+
+impl Drop for OpenProducer<'_> {
+    fn drop(&mut self) {
+        if let Some(id) = self.id {
+            self.inboxes.close(self.channel, id);
+        }
+    }
+}
+
+/// Callback that returns whether a message should still be sent.
+type IsDue<'a> = &'a (dyn Fn() -> bool + Sync);
+
+impl FanoutWriter {
+    /// Creates a writer that connects on first use.
+    pub fn new(tasks: &Tasks, cluster: Cluster, clock: Clock) -> Self {
+        let name = format!("cloud.{}", random::hex16());
+        Self(Arc::new(Inner { tasks: tasks.clone(), cluster, clock, name, brokers: Mutex::default() }))
+    }
+
+    /// Sends a message to `topic`, unless `is_due` returns `false` just before the write.
+    ///
+    /// Send only one message per topic at a time. If the future is canceled, the message may still have been sent.
+    pub async fn send(
+        &self,
+        topic: &str,
+        message: &OutgoingMessage,
+        is_due: impl Fn() -> bool + Sync,
+    ) -> Result<(), SendError> {
+        match self.attempt(topic, message, &is_due).await {
+            // The cached connection was dead and nothing was written, so retry once silently.
+            Err(SendFailure { why: SendError::Link(_), is_written: false }) => {
+                self.attempt(topic, message, &is_due).await.map_err(|failed| failed.why)
+            }
+            done => done.map_err(|failed| failed.why),
+        }
+    }
+
+    async fn attempt(&self, topic: &str, message: &OutgoingMessage, is_due: IsDue<'_>) -> Result<(), SendFailure> {
+        let place = self.find(topic).await?;
+        let channel = self.channel(&place).await?;
+        let (producer_id, name) = (channel.next_id(), &self.0.name);
+        let broker = channel.broker.clone();
+        let request = |id| producer(topic, producer_id, id, name, ProducerAccessMode::Shared);
+        let mut opened = OpenProducer { inboxes: self, channel: &channel, id: Some(producer_id) };
+        // After a timeout, the broker may still open the producer later.
+        let answer = channel.request(request).await.map_err(|none| no_answer(&broker, "opening the inbox", &none))?;
+        let last = last_sequence(&broker, topic, answer).map_err(|e| {
+            opened.id = None;
+            SendError::Topic(error_text(e))
+        })?;
+        let sequence = last.map_or(1, |last| last + 1);
+        let sent = self.put(&channel, (producer_id, sequence), message, is_due).await;
+        // Wait for the close, because the next producer on this topic has the same name.
+        let _ = channel.request(|id| close_producer(producer_id, id)).await;
+        opened.id = None;
+        sent
+    }
+
+    async fn put(
+        &self,
+        channel: &MultiplexedConnection,
+        (producer_id, sequence): (u64, u64),
+        message: &OutgoingMessage,
+        is_due: IsDue<'_>,
+    ) -> Result<(), SendFailure> {
+        let bytes = message.payload.len();
+        if bytes > channel.message_max {
+            let max = channel.message_max;
+            return Err(SendError::Topic(format!("the message has {bytes} bytes, the broker's limit is {max}")).into());
+        }
+        let now = u64::try_from(self.0.clock.unix_ms()).unwrap_or(0);
+        let mut frames = BytesMut::new();
+        append(&mut frames, (producer_id, &self.0.name, sequence), now, message);
+        if !is_due() {
+            return Err(SendError::Stale.into());
+        }
+        let answer = channel.message(producer_id, frames).await;
+        let answer = answer.map_err(|none| no_answer(&channel.broker, "storing the message", &none));
+        let why = match answer {
+            Ok(BaseCommand { send_receipt: Some(_), .. }) => return Ok(()),
+            Ok(BaseCommand { send_error: Some(error), .. }) => {
+                SendError::Topic(error_text(refused(&channel.broker, "the message", error.error, error.message)))
+            }
+            Ok(_) => {
+                SendError::Topic("the broker closed the inbox topic, which is moving to another broker".to_owned())
+            }
+            Err(why) => why,
+        };
+        Err(SendFailure { why, is_written: true })
+    }
+
+    /// Looks up the broker that owns `topic`.
+    async fn find(&self, topic: &str) -> Result<BrokerAddress, SendError> {
+        let mut lookup = Lookup::new(&self.0.cluster.brokers().service, topic);
+        loop {
+            let channel = self.channel(lookup.next()).await?;
+            let answer = channel.request(|id| lookup.request(id)).await;
+            let answer = answer.map_err(|none| no_answer(&channel.broker, "looking up the inbox", &none))?;
+            if let Some(owner) =
+                lookup.handle_response(&channel.broker, answer).map_err(|e| SendError::Topic(error_text(e)))?
+            {
+                return Ok(owner);
+            }
+        }
+    }
+
+    /// Returns the connection to a broker, reconnecting if it was lost.
+    async fn channel(&self, place: &BrokerAddress) -> Result<MultiplexedConnection, SendError> {
+        let way = {
+            let mut places = self.0.brokers.lock().unwrap_or_else(PoisonError::into_inner);
+            if places.len() >= BROKERS_MAX && !places.contains_key(place) {
+                places.clear();
+            }
+            places.entry(place.clone()).or_default().clone()
+        };
+        // Concurrent callers wait here while the connection is being made.
+        let mut way = way.lock().await;
+        match &*way {
+            BrokerLink::Up(channel) if channel.is_open() => return Ok(channel.clone()),
+            BrokerLink::Down(since, why) if since.elapsed() < DOWN_FOR => return Err(SendError::Link(why.clone())),
+            _ => {}
+        }
+        match self.0.cluster.brokers().connect(place).await {
+            Ok(connection) => {
+                let (channel, work) = MultiplexedConnection::new(connection);
+                let stop = self.0.tasks.stopping().clone();
+                self.0.tasks.spawn_contained("inboxes", async move {
+                    stop.run_until_cancelled(work).await;
+                });
+                *way = BrokerLink::Up(channel.clone());
+                Ok(channel)
+            }
+            Err(e) => {
+                let why = error_text(e);
+                *way = BrokerLink::Down(Instant::now(), why.clone());
+                Err(SendError::Link(why))
+            }
+        }
+    }
+
+    /// Closes a producer in the background.
+    fn close(&self, channel: &MultiplexedConnection, producer_id: u64) {
+        let channel = channel.clone();
+        self.0.tasks.spawn_contained("inbox", async move {
+            let _ = channel.request(|id| close_producer(producer_id, id)).await;
+        });
+    }
+}
+
+fn no_answer(broker: &str, step: &str, none: &ExchangeError) -> SendError {
+    match none {
+        ExchangeError::Timeout => {
+            SendError::Topic(format!("{broker}: {step} took longer than {} s", RESPONSE_TIMEOUT.as_secs()))
+        }
+        ExchangeError::ConnectionLost => SendError::Link(format!("the connection to {broker} was lost while {step}")),
+    }
+}
+
+fn error_text(error: tidegate_pulsar::wire::LinkError) -> String {
+    TopicError::from(error).to_string()
+}

@@ -1,0 +1,135 @@
+//! Elects a leader: the process that is the exclusive producer of a topic, for as long as its connection lasts.
+//!
+//! With `ProducerAccessMode::Exclusive` (Pulsar ≥ 2.8), the broker rejects a second producer until the first one's
+//! connection ends. That is immediate after `kill -9`. If the machine disappears, the broker's keep-alive detects it
+//! within a minute.
+//!
+//! The election only avoids duplicate work. Correctness comes from the rollout log, where a claim with a higher term
+//! fences the previous leader.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use pulsar::message::proto::ProducerAccessMode;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::topic::{Cluster, TopicError};
+use super::writer::open_producer;
+use tidegate_common::sys::backoff::Backoff;
+use tidegate_common::sys::random;
+use tidegate_pulsar::wire::connection::SILENCE_MAX;
+use tidegate_pulsar::wire::{Connection, Frame};
+
+/// Maximum delay between election attempts while another process is the leader.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Proof that this process won the election.
+#[derive(Clone, Debug)]
+pub struct LeaderLease {
+    lost: CancellationToken,
+    last_received: Arc<Mutex<Instant>>,
+}
+
+impl LeaderLease {
+    /// Returns whether the lease is certainly still valid. It is not if the broker has been silent too long, as after a
+    /// long process pause.
+    pub fn is_certain(&self) -> bool {
+        let heard = *self.last_received.lock().unwrap_or_else(PoisonError::into_inner);
+        !self.lost.is_cancelled() && heard.elapsed() <= SILENCE_MAX
+    }
+
+    /// Returns a token that is canceled when leadership is lost.
+    pub fn lost(&self) -> &CancellationToken {
+        &self.lost
+    }
+}
+
+/// Competes for leadership until it is stopped.
+pub struct LeaderElection {
+    cluster: Cluster,
+    topic: String,
+}
+
+impl LeaderElection {
+    /// Creates an election among all processes that use `topic`.
+    pub fn new(cluster: Cluster, topic: String) -> Self {
+        Self { cluster, topic }
+    }
+
+    /// Runs the election until `stop` is canceled. Calls `held` on each win, and `waits` after each failed attempt or
+    /// lost lease, with the error if there was one.
+    pub async fn run(
+        self,
+        stop: CancellationToken,
+        held: impl Fn(LeaderLease) + Send,
+        waits: impl Fn(Option<String>) + Send,
+    ) {
+        let mut backoff = Backoff::default();
+        while !stop.is_cancelled() {
+            let over = stop.child_token();
+            let ended = stop.run_until_cancelled(self.hold(&over, &held, &mut backoff)).await;
+            over.cancel();
+            let wait = match ended {
+                None => return,
+                Some(Err(e)) if !e.is_taken() => {
+                    waits(Some(e.to_string()));
+                    backoff.after_failure(random::bits())
+                }
+                Some(_) => {
+                    waits(None);
+                    backoff.reset();
+                    // Add jitter, so that processes do not all retry at the same time.
+                    RETRY_INTERVAL / 2 + Duration::from_millis(random::bits() % 500)
+                }
+            };
+            stop.run_until_cancelled(tokio::time::sleep(wait)).await;
+        }
+    }
+
+    async fn hold(
+        &self,
+        over: &CancellationToken,
+        held: &(impl Fn(LeaderLease) + Send),
+        backoff: &mut Backoff,
+    ) -> Result<(), TopicError> {
+        let (mut connection, _) = open_producer(&self.cluster, &self.topic, ProducerAccessMode::Exclusive).await?;
+        let received = |connection: &Connection| Instant::from_std(connection.last_received());
+        let heard = Arc::new(Mutex::new(received(&connection)));
+        backoff.reset();
+        held(LeaderLease { lost: over.clone(), last_received: heard.clone() });
+        loop {
+            let frame = connection.next().await?;
+            *heard.lock().unwrap_or_else(PoisonError::into_inner) = received(&connection);
+            if let Some(Frame::Command(command)) = frame
+                && command.close_producer.is_some()
+            {
+                return Err(TopicError::Closed { topic: self.topic.clone() });
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+    use tidegate_config::CloudConfig;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_broker_that_cannot_be_reached_is_asked_less_and_less_often() {
+        let mut pulsar = CloudConfig::default().pulsar;
+        pulsar.service = "pulsar://127.0.0.1:1".to_owned();
+        let (lead, asked) =
+            (LeaderElection::new(Cluster::of(&pulsar).unwrap(), "lead".to_owned()), AtomicUsize::new(0));
+        let waits = |why: Option<String>| {
+            assert!(why.is_some());
+            asked.fetch_add(1, Ordering::Relaxed);
+        };
+        let asks = lead.run(CancellationToken::new(), |_| unreachable!(), waits);
+        assert!(tokio::time::timeout(Duration::from_secs(600), asks).await.is_err());
+        let asked = asked.load(Ordering::Relaxed);
+        assert!((10..150).contains(&asked), "{asked} times in ten minutes");
+    }
+}

@@ -1,0 +1,95 @@
+//! Writes many messages to one topic, with several in flight, normally as the exclusive producer.
+//!
+//! With exclusive access, as in the leader election, the broker rejects other producers until this connection ends. The
+//! next producer then finds a prefix without gaps, because the broker stores a producer's messages in order and none
+//! after a failed one.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use pulsar::message::proto::{MessageMetadata, ProducerAccessMode};
+
+use super::topic::{Cluster, TopicError};
+use super::writer::{OutgoingMessage, PRODUCER, append, append_like, open_producer, receipt};
+use tidegate_pulsar::wire::Connection;
+
+/// Maximum number of messages in flight. At 256 KiB each, they fill a gigabit link with a 30 ms round trip.
+const WINDOW: usize = 16;
+
+/// Time limit for the broker's send receipt.
+const RECEIPT_MAX: Duration = Duration::from_secs(30);
+
+/// A producer that keeps several messages in flight. Dropping it releases the topic, and unconfirmed messages may or
+/// may not be stored.
+pub struct PipelinedWriter {
+    connection: Connection,
+    topic: String,
+    name: String,
+    next: u64,
+    in_flight: VecDeque<u64>,
+}
+
+impl PipelinedWriter {
+    /// Opens an exclusive producer. If the topic has another producer, the error satisfies [`TopicError::is_taken`].
+    pub async fn open(cluster: &Cluster, topic: &str) -> Result<Self, TopicError> {
+        Self::open_as(cluster, topic, ProducerAccessMode::Exclusive).await
+    }
+
+    /// Opens a producer that shares the topic with others.
+    pub async fn open_shared(cluster: &Cluster, topic: &str) -> Result<Self, TopicError> {
+        Self::open_as(cluster, topic, ProducerAccessMode::Shared).await
+    }
+
+    async fn open_as(cluster: &Cluster, topic: &str, mode: ProducerAccessMode) -> Result<Self, TopicError> {
+        let (connection, name) = open_producer(cluster, topic, mode).await?;
+        Ok(Self { connection, topic: topic.to_owned(), name, next: 0, in_flight: VecDeque::new() })
+    }
+
+    /// Returns the broker's maximum message size, in bytes.
+    pub fn message_max(&self) -> usize {
+        self.connection.message_max
+    }
+
+    /// Sends a message, waiting first if the window is full. Discard the writer after an error or a cancellation.
+    pub async fn write(&mut self, publish_time_ms: u64, message: &OutgoingMessage) -> Result<(), TopicError> {
+        self.send(|out, sender| append(out, sender, publish_time_ms, message)).await
+    }
+
+    /// Like [`Self::write`], but copies the key, properties and event time from an existing message.
+    pub async fn copy(&mut self, publish_time_ms: u64, like: &MessageMetadata, data: &[u8]) -> Result<(), TopicError> {
+        self.send(|out, sender| append_like(out, sender, publish_time_ms, like, data)).await
+    }
+
+    async fn send(&mut self, append: impl FnOnce(&mut BytesMut, (u64, &str, u64))) -> Result<(), TopicError> {
+        while self.in_flight.len() >= WINDOW {
+            self.receipt().await?;
+        }
+        append(self.connection.output(), (PRODUCER, &self.name, self.next));
+        self.connection.flush().await?;
+        self.in_flight.push_back(self.next);
+        self.next += 1;
+        Ok(())
+    }
+
+    /// Waits until all messages are confirmed, then closes the writer.
+    pub async fn finish(mut self) -> Result<(), TopicError> {
+        self.wait_until_confirmed().await
+    }
+
+    /// Waits until all messages sent so far are confirmed.
+    pub async fn wait_until_confirmed(&mut self) -> Result<(), TopicError> {
+        while !self.in_flight.is_empty() {
+            self.receipt().await?;
+        }
+        Ok(())
+    }
+
+    async fn receipt(&mut self) -> Result<(), TopicError> {
+        if let Some(first) = self.in_flight.front() {
+            receipt(&mut self.connection, &self.topic, *first, RECEIPT_MAX).await?;
+            self.in_flight.pop_front();
+        }
+        Ok(())
+    }
+}

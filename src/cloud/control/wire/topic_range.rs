@@ -1,0 +1,51 @@
+//! Reads raw entries of any topic, from a position or time up to the end that the topic had when reading started.
+//!
+//! The subscription is non-durable and leaves no state at the broker.
+
+use std::time::Instant;
+
+use super::reader::{EntryId, EntryReader, SILENT_MAX, Start};
+use super::topic::{Cluster, RawEntry, TopicError};
+
+/// Number of messages that the broker may prefetch, equal to one gateway batch. They wait in the socket, not in memory.
+const PERMITS: u32 = 1000;
+
+/// Returns the position of the newest entry of `topic` or [`UNNAMED`](super::UNNAMED), or `None` if the topic is empty.
+pub async fn newest(cluster: &Cluster, topic: &str) -> Result<Option<EntryId>, TopicError> {
+    Ok(TopicRange::open(cluster, topic, Start::At(EntryId { ledger: 0, entry: 0 })).await?.end)
+}
+
+/// A reader that stops at the end that its topic had when it was opened.
+pub struct TopicRange {
+    entries: EntryReader,
+    last: Option<EntryId>,
+    /// The topic's last entry at the time of opening, or [`UNNAMED`](super::UNNAMED).
+    pub end: Option<EntryId>,
+}
+
+impl TopicRange {
+    pub async fn open(cluster: &Cluster, topic: &str, start: Start) -> Result<Self, TopicError> {
+        let mut entries = EntryReader::open(cluster, topic, start, PERMITS).await?;
+        let end = entries.end().await?;
+        Ok(Self { entries, last: None, end })
+    }
+
+    /// Returns the next entry (a message or a batch), or `None` at the end of the range. Must not be called again after
+    /// a cancellation.
+    pub async fn next(&mut self) -> Result<Option<RawEntry>, TopicError> {
+        let begun = Instant::now();
+        while self.end.is_some() && self.last < self.end {
+            if let Some(came) = self.entries.next().await? {
+                self.last = Some(came.0);
+                return Ok(Some(came));
+            }
+            if self.entries.is_at_end {
+                return Ok(None);
+            }
+            if begun.elapsed() > SILENT_MAX {
+                return Err(self.entries.silent(SILENT_MAX));
+            }
+        }
+        Ok(None)
+    }
+}

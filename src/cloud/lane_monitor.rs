@@ -1,0 +1,288 @@
+//! Holds the status of each lane in each sink. Consumers and lane writers update it, and the API reads it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use serde::Serialize;
+use tokio::sync::Notify;
+
+use super::audit::{LaneAudit, STREAMS_MAX, Summary};
+use super::losses::Loss;
+use super::sinks::bucket;
+use tidegate_common::sys::clock::Clock;
+
+/// The state of one lane in one sink. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct LaneMonitor {
+    name: Arc<str>,
+    sink: Arc<str>,
+    clock: Clock,
+    /// Notified when a gateway reports losses.
+    losses_reported: Arc<Notify>,
+    inner: Arc<Mutex<Inner>>,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    partitions: Option<u32>,
+    connected: BTreeSet<u32>,
+    /// Current problems by component: `topic`, `partition 0`, or the name of the sink.
+    problems: BTreeMap<String, Problem>,
+    last_problem: Option<Problem>,
+    /// Whether the checkpoint has been loaded from the sink.
+    is_read: bool,
+    /// Whether another process stores the lane.
+    is_standby: bool,
+    streams: BTreeMap<Box<str>, Summary>,
+    /// Loss reports from gateways that the lane writer has not yet added to its checkpoint.
+    reported: BTreeMap<Box<str>, Vec<Loss>>,
+    /// Loss reports that are in the lane writer's checkpoint but not committed yet.
+    uncommitted: BTreeMap<Box<str>, Vec<Loss>>,
+    without_stream: u64,
+    missing: u64,
+}
+
+/// A current or past failure of one of a lane's components.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Problem {
+    /// Description of the failure and its remedy.
+    pub text: String,
+    /// Start of the failure, in Unix milliseconds.
+    pub since_ms: i64,
+}
+
+/// Status of a lane in one sink, as returned by the API.
+#[derive(Clone, Debug, Serialize)]
+pub struct LaneStatus {
+    pub lane: String,
+    pub sink: String,
+    /// Whether the lane has no blocking problem, and is either fully connected or on standby.
+    pub ready: bool,
+    /// Whether another process stores the lane. This process takes over when the other one exits.
+    pub standby: bool,
+    /// Number of partitions of the lane's topic, or `None` until it is known.
+    pub partitions: Option<u32>,
+    /// Number of partitions that are being consumed.
+    pub connected: usize,
+    /// Current problems by component.
+    pub problems: BTreeMap<String, Problem>,
+    /// The most recent problem, even if it has been resolved.
+    pub last_problem: Option<Problem>,
+}
+
+impl LaneMonitor {
+    pub fn new(lane: &str, sink: &str, clock: Clock) -> Self {
+        Self { name: lane.into(), sink: sink.into(), clock, losses_reported: Arc::default(), inner: Arc::default() }
+    }
+
+    /// Returns a separate monitor for the same lane that the API does not show.
+    pub fn detached(&self) -> Self {
+        Self::new(&self.name, &self.sink, self.clock.clone())
+    }
+
+    pub fn sink(&self) -> &str {
+        &self.sink
+    }
+
+    pub fn lane(&self) -> &Arc<str> {
+        &self.name
+    }
+
+    pub fn set_partitions(&self, partitions: u32) {
+        self.lock().partitions = Some(partitions);
+    }
+
+    /// Records whether `partition` is being consumed.
+    pub fn set_connected(&self, partition: u32, connected: bool) {
+        let mut inner = self.lock();
+        if connected {
+            inner.connected.insert(partition);
+        } else {
+            inner.connected.remove(&partition);
+        }
+    }
+
+    /// Returns whether at least one partition is being consumed.
+    pub fn is_connected(&self) -> bool {
+        !self.lock().connected.is_empty()
+    }
+
+    /// Records a problem of the component `part`, and logs it if the text has changed.
+    pub fn set_problem(&self, part: &str, text: String) {
+        let mut inner = self.lock();
+        if inner.problems.get(part).is_some_and(|p| p.text == text) {
+            return;
+        }
+        tracing::warn!(lane = &*self.name, sink = &*self.sink, part, "{text}");
+        let since_ms = inner.problems.get(part).map_or_else(|| self.clock.unix_ms(), |p| p.since_ms);
+        let problem = Problem { text, since_ms };
+        inner.last_problem = Some(problem.clone());
+        inner.problems.insert(part.to_owned(), problem);
+    }
+
+    /// Logs and records a problem that does not block the lane.
+    pub fn record_warning(&self, text: String) {
+        tracing::warn!(lane = &*self.name, sink = &*self.sink, "{text}");
+        self.lock().last_problem = Some(Problem { text, since_ms: self.clock.unix_ms() });
+    }
+
+    /// Clears the problem of the component `part`, if it has one.
+    pub fn clear_problem(&self, part: &str) {
+        if self.lock().problems.remove(part).is_some() {
+            tracing::info!(
+                lane = &*self.name,
+                sink = &*self.sink,
+                part,
+                "the lane has recovered from an earlier error"
+            );
+        }
+    }
+
+    /// Queues a gateway's cumulative loss report for `stream` and wakes the lane writer.
+    pub fn report(&self, stream: &str, losses: Vec<Loss>) {
+        let mut inner = self.lock();
+        if inner.reported.len() < STREAMS_MAX {
+            inner.reported.insert(stream.into(), losses);
+            self.losses_reported.notify_one();
+        }
+    }
+
+    /// Waits until a gateway reports losses.
+    pub async fn wait_for_loss_report(&self) {
+        self.losses_reported.notified().await;
+    }
+
+    /// Moves the queued loss reports into `audit`, and returns whether any of them added new losses.
+    pub fn apply_loss_reports(&self, audit: &mut LaneAudit) -> bool {
+        let (mut reported, now) = (std::mem::take(&mut self.lock().reported), self.clock.unix_ms());
+        reported.retain(|stream, losses| audit.report(stream, losses.clone(), now));
+        let is_news = !reported.is_empty();
+        self.lock().uncommitted.extend(reported);
+        is_news
+    }
+
+    /// Forgets the applied loss reports once the checkpoint that contains them is committed.
+    pub fn committed(&self) {
+        self.lock().uncommitted.clear();
+    }
+
+    /// Requeues the loss reports that were applied but not committed, when a lane writer restarts from the last commit.
+    /// Gateways repeat their reports only once an hour.
+    pub fn requeue_uncommitted(&self) {
+        let mut inner = self.lock();
+        for (stream, losses) in std::mem::take(&mut inner.uncommitted) {
+            inner.reported.entry(stream).or_insert(losses);
+        }
+        if !inner.reported.is_empty() {
+            self.losses_reported.notify_one();
+        }
+    }
+
+    /// Updates the summaries of committed streams, and returns the lane's total number of missing events.
+    pub fn update_streams<'a>(&self, changed: impl Iterator<Item = (&'a str, Summary)>, without_stream: u64) -> u64 {
+        let mut inner = self.lock();
+        inner.is_read = true;
+        inner.without_stream = without_stream;
+        for (name, summary) in changed {
+            let now = summary.missing;
+            let before = match inner.streams.get_mut(name) {
+                Some(known) => std::mem::replace(known, summary).missing,
+                None => {
+                    inner.streams.insert(name.into(), summary);
+                    0
+                }
+            };
+            inner.missing = inner.missing.saturating_sub(before).saturating_add(now);
+        }
+        inner.missing
+    }
+
+    /// Records whether another process stores the lane. Entering standby clears all local problems except those of the
+    /// bucket.
+    pub fn set_standby(&self, is_elsewhere: bool) {
+        let mut inner = self.lock();
+        let was_elsewhere = std::mem::replace(&mut inner.is_standby, is_elsewhere);
+        if is_elsewhere {
+            inner.problems.retain(|part, _| part == bucket::PART);
+        }
+        drop(inner);
+        let (lane, sink) = (&*self.name, &*self.sink);
+        match (was_elsewhere, is_elsewhere) {
+            (false, true) => tracing::info!(lane, sink, "another process stores the lane; this process is on standby"),
+            (true, false) => tracing::info!(lane, sink, "this process has taken over storing the lane"),
+            _ => {}
+        }
+    }
+
+    pub fn is_standby(&self) -> bool {
+        self.lock().is_standby
+    }
+
+    /// Returns why the audit is unavailable, or `None` once the checkpoint has been loaded from the sink.
+    pub fn unavailable_reason(&self) -> Option<String> {
+        let inner = self.lock();
+        if inner.is_read {
+            return None;
+        }
+        let problem = inner.problems.iter().find(|(part, _)| part.starts_with(&*self.sink));
+        Some(problem.map_or_else(|| "the sink is still being opened".to_owned(), |(_, problem)| problem.text.clone()))
+    }
+
+    /// Returns the streams whose names match `wanted`, and the number of events without a stream.
+    pub fn audit(&self, wanted: impl Fn(&str) -> bool) -> (Vec<(Box<str>, Summary)>, u64) {
+        let inner = self.lock();
+        let streams = inner.streams.iter().filter(|(name, _)| wanted(name));
+        (streams.map(|(name, summary)| (name.clone(), summary.clone())).collect(), inner.without_stream)
+    }
+
+    pub fn status(&self) -> LaneStatus {
+        let inner = self.lock();
+        let connected = inner.connected.len();
+        LaneStatus {
+            lane: self.name.to_string(),
+            sink: self.sink.to_string(),
+            ready: inner.problems.keys().all(|part| part == bucket::PART)
+                && (inner.is_standby || inner.partitions.is_some_and(|p| connected >= p as usize)),
+            standby: inner.is_standby,
+            partitions: inner.partitions,
+            connected,
+            problems: inner.problems.clone(),
+            last_problem: inner.last_problem.clone(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lane_is_ready_when_all_partitions_are_consumed_and_nothing_is_wrong() {
+        let board = LaneMonitor::new("alarms", "files", Clock::set_to(7).0);
+        assert!(!board.status().ready);
+        assert!(board.unavailable_reason().is_some(), "no streams are not nothing missing before the account was read");
+        board.set_partitions(2);
+        board.set_connected(0, true);
+        assert!(!board.status().ready);
+        board.set_connected(1, true);
+        assert!(board.status().ready);
+        board.set_problem("files", "disk full".into());
+        assert_eq!(board.unavailable_reason().as_deref(), Some("disk full"));
+        board.update_streams(std::iter::empty(), 0);
+        assert_eq!(board.unavailable_reason(), None);
+        assert!(!board.status().ready);
+        board.clear_problem("files");
+        board.set_connected(1, false);
+        assert!(!board.status().ready);
+        board.set_standby(true);
+        let status = board.status();
+        assert!(status.ready && status.standby, "it waits for nothing but its turn");
+        assert_eq!(status.last_problem.unwrap(), Problem { text: "disk full".into(), since_ms: 7 });
+        board.set_problem(bucket::PART, "away".into());
+        assert!(board.status().ready, "events are stored without it");
+    }
+}

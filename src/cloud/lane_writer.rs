@@ -1,0 +1,450 @@
+//! Writes one lane to one sink. Removes duplicates, commits events and checkpoint atomically, and then lets the
+//! consumers acknowledge.
+//!
+//! Each writer has its own thread, so compression, disk and database never block other work. A database sink processes
+//! one commit while the next one is being filled.
+
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tidegate_pulsar::wire::Payload;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
+
+use super::audit::{EventArrival, Summary, Verdict};
+use super::checkpoint::Checkpoint;
+use super::lane_monitor::LaneMonitor;
+use super::metrics::LaneMetrics;
+use super::ndjson::{self, Attributes, EventOrigin};
+use super::sinks::{CommitStats, Event, LaneSink, SinkError};
+use super::stream::{LINE_BYTES_MAX, LiveEvent, LiveStream};
+use tidegate_common::event::Timestamp;
+use tidegate_common::observe::spans::{self, Span, TracedEvent};
+use tidegate_common::sys::watchdog::WatchedWork;
+
+/// Number of uncommitted bytes that forces a commit. Together with the data in flight, this bounds what is redelivered
+/// after a crash.
+const COMMIT_BYTES: u64 = 16 << 20;
+
+/// Size to which the next commit may grow while one is in progress, before the writer waits. Small batches would leave
+/// the database waiting for its disk.
+const BUSY_BYTES: u64 = 2 << 20;
+
+/// Interval at which an idle writer checks that its sink is reachable and that it still owns the lane.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Position of a message in its partition, ordered as in the topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Position {
+    pub entry: Entry,
+    /// Index of the message within its entry.
+    pub index: u32,
+}
+
+/// ID of a Pulsar entry, which holds one message or one batch and is acknowledged as a whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Entry {
+    /// BookKeeper ledger ID.
+    pub ledger: u64,
+    /// Entry ID within the ledger.
+    pub entry: u64,
+}
+
+/// Channel on which the writer publishes the last committed entry of a partition.
+pub type Acks = Arc<watch::Sender<Option<Entry>>>;
+
+#[derive(Debug)]
+pub struct ReceivedMessage {
+    pub at: Position,
+    /// Whether this is the last message of its entry.
+    pub ends_entry: bool,
+    pub payload: Payload,
+}
+
+/// Consecutive messages of one partition, passed from its consumer to the lane writer.
+#[derive(Debug)]
+pub struct MessageChunk {
+    pub partition: u32,
+    /// Whether the topic was replaced, which invalidates the stored position of this partition.
+    pub topic_replaced: bool,
+    /// Channel for telling the partition's consumer what it may acknowledge.
+    pub acks: Acks,
+    pub messages: Vec<ReceivedMessage>,
+    /// The last entry in this chunk that has no storable message.
+    pub empty: Option<Entry>,
+}
+
+/// Deduplicates the events of one lane and commits them to one sink.
+pub struct LaneWriter {
+    sink: Box<dyn LaneSink>,
+    commit_after: Duration,
+    checkpoint: Checkpoint,
+    partitions: BTreeMap<u32, Partition>,
+    /// Buffer for the current event as NDJSON, filled only if the sink or the live stream needs it.
+    line: Vec<u8>,
+    raw_bytes: u64,
+    stored: u64,
+    dirty_since: Option<Instant>,
+    /// The commit in progress, if any.
+    pending_commit: Option<PendingCommit>,
+    /// Spans of the traced events since the last commit, with their sequence numbers.
+    spans: Vec<(Option<u64>, Span)>,
+    monitor: LaneMonitor,
+    metrics: LaneMetrics,
+    live: LiveStream,
+}
+
+#[derive(Debug, Default)]
+struct Partition {
+    /// The last fully handled entry since the previous commit. `entries` counts such entries.
+    complete: Option<Entry>,
+    entries: u64,
+    acks: Option<Acks>,
+}
+
+/// A commit in progress, with the acknowledgments and statistics to publish once it is durable.
+struct PendingCommit {
+    at: Instant,
+    streams: Vec<(Box<str>, Summary)>,
+    without_stream: u64,
+    /// For each partition: the acknowledgment channel, the last entry in the commit, and the number of entries.
+    entries: Vec<(Acks, Entry, u64)>,
+    raw_bytes: u64,
+    events: u64,
+    spans: Vec<(Option<u64>, Span)>,
+}
+
+impl LaneWriter {
+    /// Creates a writer that resumes from the sink's stored checkpoint.
+    pub fn new(
+        (sink, checkpoint): (Box<dyn LaneSink>, Checkpoint),
+        commit_after: Duration,
+        monitor: LaneMonitor,
+        metrics: LaneMetrics,
+        live: LiveStream,
+    ) -> Self {
+        monitor.requeue_uncommitted();
+        let missing = monitor.update_streams(checkpoint.audit.summaries(), checkpoint.without_stream);
+        metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
+        Self {
+            sink,
+            commit_after,
+            checkpoint,
+            partitions: BTreeMap::new(),
+            line: Vec::new(),
+            raw_bytes: 0,
+            stored: 0,
+            dirty_since: None,
+            pending_commit: None,
+            spans: Vec::new(),
+            monitor,
+            metrics,
+            live,
+        }
+    }
+
+    /// Returns the last stored position of each partition.
+    pub fn through(&self) -> &BTreeMap<u32, Position> {
+        &self.checkpoint.through
+    }
+
+    /// Stores messages from `chunks` until all senders are dropped, then makes a final commit.
+    pub fn run(mut self, mut chunks: mpsc::Receiver<MessageChunk>, runtime: &Handle) -> Result<(), SinkError> {
+        let work = WatchedWork::new(format!("writer of lane {}", self.monitor.lane()));
+        loop {
+            let next = self.next(&mut chunks, runtime)?;
+            // The watchdog covers only local sinks: an unresponsive database is no reason to restart this process.
+            let _piece = self.sink.is_local().then(|| work.start());
+            match next {
+                WriterInput::Chunk(chunk) => {
+                    self.handle_chunk(chunk)?;
+                    let is_busy = self.sink.is_busy();
+                    if !is_busy {
+                        self.end_commit()?;
+                    }
+                    let may_grow = is_busy && self.raw_bytes < BUSY_BYTES;
+                    if !may_grow && (self.is_full() || self.due().is_some_and(|at| at <= Instant::now())) {
+                        self.commit()?;
+                    }
+                }
+                WriterInput::Due => self.commit()?,
+                WriterInput::Idle => {
+                    if let Some(theirs) = self.sink.check()? {
+                        let missing = self.monitor.update_streams(theirs.audit.summaries(), theirs.without_stream);
+                        self.metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
+                    }
+                    // A reachable database with nothing uncommitted has recovered. A disk that was full proves its
+                    // recovery only by a commit.
+                    if !self.sink.is_local() && self.dirty_since.is_none() {
+                        self.monitor.clear_problem(self.monitor.sink());
+                    }
+                }
+                WriterInput::Reported => {
+                    if self.monitor.apply_loss_reports(&mut self.checkpoint.audit) {
+                        self.dirty_since.get_or_insert_with(Instant::now);
+                    }
+                }
+                WriterInput::End => {
+                    if self.dirty_since.is_some() {
+                        self.commit()?;
+                    }
+                    return self.end_commit();
+                }
+            }
+        }
+    }
+
+    /// Waits for the next input. Chunks that arrive during a commit go into the following one.
+    fn next(&mut self, chunks: &mut mpsc::Receiver<MessageChunk>, runtime: &Handle) -> Result<WriterInput, SinkError> {
+        match chunks.try_recv() {
+            Ok(chunk) => return Ok(WriterInput::Chunk(chunk)),
+            Err(mpsc::error::TryRecvError::Disconnected) => return Ok(WriterInput::End),
+            Err(mpsc::error::TryRecvError::Empty) => {}
+        }
+        if self.pending_commit.is_some() {
+            let came = runtime.block_on(async {
+                tokio::select! {
+                    chunk = chunks.recv() => Some(chunk.map_or(WriterInput::End, WriterInput::Chunk)),
+                    () = self.sink.wait_for_commit() => None,
+                }
+            });
+            if let Some(next) = came {
+                return Ok(next);
+            }
+            self.end_commit()?;
+        }
+        if self.is_full() {
+            return Ok(WriterInput::Due);
+        }
+        let due = self.due();
+        Ok(runtime.block_on(async {
+            let is_due = async {
+                match due {
+                    None => std::future::pending().await,
+                    Some(at) => tokio::time::sleep_until(at.into()).await,
+                }
+            };
+            tokio::select! {
+                chunk = chunks.recv() => chunk.map_or(WriterInput::End, WriterInput::Chunk),
+                () = is_due => WriterInput::Due,
+                () = self.monitor.wait_for_loss_report() => WriterInput::Reported,
+                () = tokio::time::sleep(IDLE_CHECK_INTERVAL) => WriterInput::Idle,
+            }
+        }))
+    }
+
+    fn is_full(&self) -> bool {
+        self.raw_bytes >= COMMIT_BYTES || self.sink.is_full()
+    }
+
+    /// Returns the deadline of the next commit.
+    fn due(&self) -> Option<Instant> {
+        let commit = self.dirty_since.map(|since| since + self.commit_after);
+        commit.into_iter().chain(self.sink.due()).min()
+    }
+
+    fn handle_chunk(&mut self, chunk: MessageChunk) -> Result<(), SinkError> {
+        self.dirty_since.get_or_insert_with(Instant::now);
+        self.metrics.received.inc_by(chunk.messages.len() as u64);
+        let mut partition = self.partitions.remove(&chunk.partition).unwrap_or_default();
+        partition.acks = Some(chunk.acks);
+        if chunk.topic_replaced {
+            self.checkpoint.through.remove(&chunk.partition);
+        }
+        for message in chunk.messages {
+            let through = self.checkpoint.through.get(&chunk.partition).copied();
+            let again = through.is_some_and(|through| message.at <= through);
+            self.handle(chunk.partition, &message, again)?;
+            if !again {
+                self.checkpoint.through.insert(chunk.partition, message.at);
+            }
+            if message.ends_entry {
+                partition.complete = partition.complete.max(Some(message.at.entry));
+                partition.entries += u64::from(!again);
+            }
+        }
+        partition.complete = partition.complete.max(chunk.empty);
+        self.partitions.insert(chunk.partition, partition);
+        Ok(())
+    }
+
+    fn handle(&mut self, partition: u32, message: &ReceivedMessage, is_redelivery: bool) -> Result<(), SinkError> {
+        let payload = &message.payload;
+        let attributes = Attributes::of(payload);
+        let position = attributes.position();
+        match position {
+            // A database deduplicates rows by Pulsar position. After a failover to a replica, it may lack rows that the
+            // checkpoint covers.
+            None if is_redelivery && !self.sink.is_local() => {}
+            None if is_redelivery => {
+                self.metrics.redelivered.inc();
+                return Ok(());
+            }
+            None => {
+                self.checkpoint.without_stream += 1;
+                self.metrics.unchecked.inc();
+            }
+            Some((stream, seq)) => {
+                // Clamp the producer's publish time to a range that every sink can store.
+                let published = i64::try_from(payload.metadata.publish_time).unwrap_or(i64::MAX);
+                let at_ms = Timestamp::from_unix_ms(published).unix_ms();
+                match self.checkpoint.audit.observe(stream, seq, EventArrival { partition, at_ms, is_redelivery }) {
+                    Verdict::New => {}
+                    // Detect the redelivery by its position, as for events without a stream.
+                    Verdict::Unchecked if is_redelivery && self.sink.is_local() => {
+                        self.metrics.redelivered.inc();
+                        return Ok(());
+                    }
+                    Verdict::Unchecked => _ = self.metrics.unchecked.inc(),
+                    Verdict::Duplicate => {
+                        let counter = if is_redelivery { &self.metrics.redelivered } else { &self.metrics.duplicates };
+                        counter.inc();
+                        return Ok(());
+                    }
+                }
+            }
+        }
+        self.store((partition, message.at), position, &attributes, payload)
+    }
+
+    fn store(
+        &mut self,
+        at: (u32, Position),
+        position: Option<(&str, u64)>,
+        attributes: &Attributes<'_>,
+        payload: &Payload,
+    ) -> Result<(), SinkError> {
+        let (stream, seq) = position.unzip();
+        let place = EventOrigin { lane: self.monitor.lane(), stream, seq: seq.unwrap_or(0) };
+        self.line.clear();
+        let wanted = self.live.is_active();
+        if wanted || self.sink.needs_lines() {
+            let data_at = ndjson::write(&mut self.line, place, attributes, payload);
+            if wanted {
+                self.live.send(live_event(self.monitor.lane(), (&self.line, data_at), stream, attributes, payload));
+            }
+        }
+        self.raw_bytes += self.sink.add(&Event { at, place, attributes, payload, line: &self.line })?;
+        self.spans.extend(start_span(attributes).map(|span| (seq, span)));
+        self.stored += 1;
+        Ok(())
+    }
+
+    /// Waits for the previous commit and starts the next one. With a synchronous sink, the commit is complete on
+    /// return.
+    fn commit(&mut self) -> Result<(), SinkError> {
+        self.end_commit()?;
+        let at = Instant::now();
+        self.monitor.apply_loss_reports(&mut self.checkpoint.audit);
+        let committed = self.sink.commit(&self.checkpoint)?;
+        let mut entries = Vec::new();
+        for partition in self.partitions.values_mut() {
+            if let (Some(entry), Some(acks)) = (partition.complete.take(), &partition.acks) {
+                entries.push((acks.clone(), entry, take(&mut partition.entries)));
+            }
+        }
+        let begun = PendingCommit {
+            at,
+            streams: self.checkpoint.audit.take_changed().map(|(name, summary)| (name.into(), summary)).collect(),
+            without_stream: self.checkpoint.without_stream,
+            entries,
+            raw_bytes: take(&mut self.raw_bytes),
+            events: take(&mut self.stored),
+            spans: take(&mut self.spans),
+        };
+        self.dirty_since = None;
+        match committed {
+            Some(committed) => self.publish_commit(begun, committed),
+            None => self.pending_commit = Some(begun),
+        }
+        Ok(())
+    }
+
+    /// Waits for the commit in progress, if there is one.
+    fn end_commit(&mut self) -> Result<(), SinkError> {
+        if let Some(begun) = self.pending_commit.take() {
+            let committed = self.sink.finish_commit()?;
+            self.publish_commit(begun, committed);
+        }
+        Ok(())
+    }
+
+    /// Publishes a durable commit: releases the acknowledgments and updates the status and metrics.
+    fn publish_commit(&self, begun: PendingCommit, committed: CommitStats) {
+        self.monitor.committed();
+        let streams = begun.streams.iter().map(|(name, summary)| (&**name, summary.clone()));
+        let missing = self.monitor.update_streams(streams, begun.without_stream);
+        for (acks, entry, entries) in begun.entries {
+            acks.send_replace(Some(entry));
+            self.metrics.acknowledged.inc_by(entries);
+        }
+        self.metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
+        // Events that the sink already had count as redelivered, even though the checkpoint did not cover them.
+        self.metrics.redelivered.inc_by(committed.duplicates);
+        self.metrics.stored.inc_by(begun.events.saturating_sub(committed.duplicates));
+        self.metrics.raw_bytes.inc_by(begun.raw_bytes);
+        self.metrics.compressed_bytes.inc_by(committed.bytes);
+        self.metrics.files.inc_by(committed.files);
+        self.metrics.commit_seconds.observe(begun.at.elapsed().as_secs_f64());
+        for (seq, span) in begun.spans {
+            span.end(self.monitor.lane(), seq, None);
+        }
+        if committed.bytes > 0 || committed.files > 0 {
+            self.monitor.clear_problem(self.monitor.sink());
+        }
+        if let Some(reason) = committed.rejected {
+            self.metrics.refused.inc_by(reason.events);
+            self.monitor.record_warning(reason.to_string());
+        }
+    }
+}
+
+/// Builds a live stream event from an NDJSON line and the offset of its data. Omits the data if the line exceeds
+/// [`LINE_BYTES_MAX`].
+pub fn live_event(
+    lane: &Arc<str>,
+    (line, data_at): (&[u8], usize),
+    stream: Option<&str>,
+    attributes: &Attributes<'_>,
+    payload: &Payload,
+) -> LiveEvent {
+    let (head, whole) = (&line[..data_at], &line[..line.len() - 1]);
+    let line = if whole.len() <= LINE_BYTES_MAX {
+        Bytes::copy_from_slice(whole)
+    } else {
+        [head, b",\"data_left_out\":true}"].concat().into()
+    };
+    LiveEvent {
+        lane: lane.clone(),
+        node: stream.and_then(|s| s.split('.').next()).map(Into::into),
+        device: attributes.device(payload).map(Into::into),
+        ty: attributes.ty.map(Into::into),
+        line,
+    }
+}
+
+/// Starts a span for the event, or returns `None` if its trace is not sampled.
+fn start_span(attributes: &Attributes<'_>) -> Option<Span> {
+    let [id, source, ty] = [attributes.id, attributes.source, attributes.ty].map(Option::unwrap_or_default);
+    spans::cloud(TracedEvent {
+        traceparent: attributes.traceparent?,
+        tracestate: attributes.tracestate,
+        id,
+        source,
+        ty,
+    })
+}
+
+enum WriterInput {
+    Chunk(MessageChunk),
+    Due,
+    Idle,
+    Reported,
+    End,
+}
+
+#[cfg(test)]
+mod tests;

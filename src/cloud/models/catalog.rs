@@ -1,0 +1,233 @@
+//! Builds the model catalog from its topic. Every process that has read to the same position has the same
+//! catalog. [pure]
+//!
+//! A version is appended only after its whole pack is stored, so every listed version can be fetched. Topic order
+//! resolves conflicts: a version is ignored unless its number is higher than all earlier ones.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use serde::{Deserialize, Serialize};
+
+use tidegate_fleet::artifact::{Envelope, Sha256Digest};
+use tidegate_fleet::hash::Hash;
+use tidegate_fleet::manifest::{Manifest, ModelName};
+
+/// Maximum number of models in the catalog. A tenant typically has a handful, each using a few kilobytes of memory.
+pub const MODELS_MAX: usize = 256;
+
+/// Maximum number of versions kept per model, enough for daily releases over most of a year. Beyond it, the oldest is
+/// dropped and can no longer be assigned.
+pub const VERSIONS_MAX: usize = 256;
+
+/// A message in the catalog topic.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Event {
+    /// Time of the event on its author's clock, in Unix milliseconds.
+    pub at_ms: u64,
+    /// Name of the publisher.
+    pub by: String,
+    pub what: CatalogEventKind,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum CatalogEventKind {
+    /// A version was published, and its whole pack is stored.
+    Published {
+        /// The signed manifest envelope, as it was uploaded.
+        manifest: String,
+        /// ID of the key whose signature was verified.
+        signer: String,
+        pack: Pack,
+    },
+}
+
+/// Summary of a completely stored pack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Pack {
+    /// Number of messages in the pack's header.
+    pub heads: u32,
+    /// Number of messages after the header, each holding one piece.
+    pub pieces: u32,
+    /// Total size of the pack's messages in bytes, which is what a gateway with no earlier version reads from it.
+    pub bytes: u64,
+    /// Number of chunks in the model file.
+    pub chunks: u32,
+    /// Hash of the encoded index in the pack's header.
+    pub index: Hash,
+}
+
+/// A published model version.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Version {
+    pub manifest: Manifest,
+    /// SHA-256 of the manifest, by which assignments refer to this version.
+    pub digest: Sha256Digest,
+    /// ID of the key whose signature was verified at publication.
+    pub signer: String,
+    /// Name of the publisher.
+    pub by: String,
+    /// Publication time, in Unix milliseconds.
+    pub at_ms: u64,
+    pub pack: Pack,
+}
+
+/// The reason why a catalog message had no effect.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CatalogRejection {
+    #[error("the catalog entry is corrupt or was written by a newer version of Tidegate")]
+    Unreadable,
+    #[error(
+        "version {version} of model {name} is not higher than the published version {highest}; sign it again with a \
+         higher version"
+    )]
+    NotHigher { name: ModelName, version: u64, highest: u64 },
+    #[error(
+        "the catalog has reached its limit of {MODELS_MAX} models; publish the file as a version of an existing model"
+    )]
+    TooMany,
+}
+
+#[derive(Debug, Default)]
+struct Model {
+    highest: u64,
+    versions: VecDeque<Version>,
+}
+
+#[derive(Debug, Default)]
+pub struct Catalog {
+    models: BTreeMap<ModelName, Model>,
+}
+
+impl Catalog {
+    /// Applies the next message of the topic, and returns the version that it publishes.
+    pub fn apply(&mut self, payload: &[u8]) -> Result<&Version, CatalogRejection> {
+        let Event { at_ms, by, what } = serde_json::from_slice(payload).map_err(|_| CatalogRejection::Unreadable)?;
+        let CatalogEventKind::Published { manifest: envelope, signer, pack } = what;
+        let manifest = Manifest::unverified(envelope.as_bytes()).ok_or(CatalogRejection::Unreadable)?;
+        let envelope = Envelope::decode(envelope.as_bytes()).map_err(|_| CatalogRejection::Unreadable)?;
+        let digest = Sha256Digest::of(envelope.unverified_payload());
+        self.check_next(&manifest.name, manifest.version)?;
+        let model = self.models.entry(manifest.name.clone()).or_default();
+        model.highest = manifest.version;
+        if model.versions.len() >= VERSIONS_MAX {
+            model.versions.pop_front();
+        }
+        model.versions.push_back(Version { manifest, digest, signer, by, at_ms, pack });
+        model.versions.back().ok_or(CatalogRejection::Unreadable)
+    }
+
+    /// Checks that `version` may be published as the next version of model `name`.
+    pub fn check_next(&self, name: &ModelName, version: u64) -> Result<(), CatalogRejection> {
+        match self.models.get(name) {
+            None if self.models.len() >= MODELS_MAX => Err(CatalogRejection::TooMany),
+            Some(model) if version <= model.highest => {
+                Err(CatalogRejection::NotHigher { name: name.clone(), version, highest: model.highest })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub fn get(&self, name: &ModelName, version: u64) -> Option<&Version> {
+        self.models.get(name)?.versions.iter().find(|known| known.manifest.version == version)
+    }
+
+    /// Returns a model's versions, newest first, or `None` if the model is unknown.
+    pub fn versions(&self, name: &ModelName) -> Option<impl Iterator<Item = &Version>> {
+        self.models.get(name).map(|model| model.versions.iter().rev())
+    }
+
+    /// Returns each model's newest version and version count, in name order and starting after `after`.
+    pub fn models<'c>(&'c self, after: Option<&'c str>) -> impl Iterator<Item = (&'c Version, usize)> {
+        let later = move |name: &ModelName| after.is_none_or(|after| name.as_str() > after);
+        let models = self.models.iter().filter(move |(name, _)| later(name));
+        models.filter_map(|(_, model)| Some((model.versions.back()?, model.versions.len())))
+    }
+
+    /// Returns the versions whose chunks a new version can reuse: the newest `most` below it, plus its parent.
+    pub fn delta_bases(&self, manifest: &Manifest, most: usize) -> Vec<Version> {
+        let Some(model) = self.models.get(&manifest.name) else { return Vec::new() };
+        let below = || model.versions.iter().rev().filter(|known| known.manifest.version < manifest.version);
+        let mut kept: Vec<Version> = below().take(most).cloned().collect();
+        let parent = below().skip(most).find(|known| Some(known.manifest.version) == manifest.parent);
+        kept.extend(parent.cloned());
+        kept
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_fleet::artifact::SecretKey;
+    use tidegate_fleet::manifest::Format;
+
+    fn event(name: &str, version: u64, by: &str) -> Vec<u8> {
+        let manifest = Manifest {
+            name: ModelName::parse(name).unwrap(),
+            version,
+            format: Format::Opaque,
+            size: 1,
+            blake3: Hash::of(b"x"),
+            parent: None,
+            metadata: BTreeMap::new(),
+        };
+        let manifest = manifest.sign(&SecretKey::from_seed(&[1; 32]).unwrap()).unwrap().encode();
+        let pack = Pack { heads: 1, pieces: 1, bytes: 10, chunks: 1, index: Hash::of(b"") };
+        let what = CatalogEventKind::Published { manifest, signer: "k".into(), pack };
+        serde_json::to_vec(&Event { at_ms: version, by: by.into(), what }).unwrap()
+    }
+
+    #[test]
+    fn the_first_of_a_version_counts_and_no_lower_one_after_it() {
+        let mut catalogue = Catalog::default();
+        assert_eq!(catalogue.apply(&event("a", 2, "anna")).unwrap().by, "anna");
+        for again in [1, 2] {
+            let void = catalogue.apply(&event("a", again, "bert"));
+            assert_eq!(
+                void,
+                Err(CatalogRejection::NotHigher { name: ModelName::parse("a").unwrap(), version: again, highest: 2 })
+            );
+        }
+        assert_eq!(catalogue.apply(b"{}"), Err(CatalogRejection::Unreadable));
+        assert_eq!(catalogue.apply(&event("b", 1, "bert")).unwrap().by, "bert");
+        let name = ModelName::parse("a").unwrap();
+        assert_eq!(catalogue.get(&name, 2).map(|known| known.by.as_str()), Some("anna"));
+        let names = |after| catalogue.models(after).map(|(v, _)| v.manifest.name.to_string()).collect::<Vec<_>>();
+        assert_eq!((names(None), names(Some("a"))), (vec!["a".to_owned(), "b".to_owned()], vec!["b".to_owned()]));
+    }
+
+    #[test]
+    fn memory_is_bounded_and_a_forgotten_version_does_not_come_again() {
+        let (mut catalogue, name) = (Catalog::default(), ModelName::parse("a").unwrap());
+        let many = VERSIONS_MAX as u64 + 5;
+        for version in 1..=many {
+            catalogue.apply(&event("a", version, "anna")).unwrap();
+        }
+        assert_eq!(catalogue.versions(&name).unwrap().count(), VERSIONS_MAX);
+        assert!(catalogue.get(&name, 5).is_none() && catalogue.get(&name, 6).is_some());
+        assert!(catalogue.apply(&event("a", 5, "anna")).is_err());
+        for n in 1..MODELS_MAX {
+            catalogue.apply(&event(&format!("m{n}"), 1, "anna")).unwrap();
+        }
+        assert_eq!(catalogue.apply(&event("one-more", 1, "anna")), Err(CatalogRejection::TooMany));
+    }
+
+    #[test]
+    fn the_newest_versions_are_kept_and_the_parent() {
+        let mut catalogue = Catalog::default();
+        for version in 1..=9 {
+            catalogue.apply(&event("a", version, "anna")).unwrap();
+        }
+        let manifest = |parent| {
+            let what = catalogue.get(&ModelName::parse("a").unwrap(), 9).unwrap().manifest.clone();
+            Manifest { version: 10, parent, ..what }
+        };
+        let kept =
+            |parent| catalogue.delta_bases(&manifest(parent), 3).iter().map(|v| v.manifest.version).collect::<Vec<_>>();
+        assert_eq!(kept(None), [9, 8, 7]);
+        assert_eq!(kept(Some(8)), [9, 8, 7]);
+        assert_eq!(kept(Some(2)), [9, 8, 7, 2]);
+    }
+}

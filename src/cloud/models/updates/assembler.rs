@@ -1,0 +1,256 @@
+//! Tracks model updates that arrive in parts: which part comes next, which updates are closed, and what may be
+//! acknowledged. [pure]
+//!
+//! A publisher may crash between parts, send parts twice, or interleave several updates. The broker also redelivers
+//! everything unacknowledged. Acknowledgments are cumulative, so they stop before the first part of any open update.
+
+use std::collections::{BTreeMap, VecDeque};
+
+/// Maximum number of open updates, each of which holds a model on disk. Opening another one closes the one that has
+/// been idle longest.
+pub const OPEN_MAX: usize = 4;
+
+/// Maximum number of parts per update: 1 GiB in parts of 64 KiB, plus the manifest.
+pub const PARTS_MAX: u32 = (1 << 14) + 1;
+
+/// Time without a new part after which an update is closed, in milliseconds.
+pub const SILENT_MS_MAX: u64 = 600_000;
+
+/// Number of closed updates to remember, so that their late parts are skipped.
+const CLOSED_MAX: usize = 256;
+
+/// Maximum length of an update's name, in bytes.
+pub const NAME_BYTES_MAX: usize = 64;
+
+/// Position of an entry in the updates topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Entry {
+    pub ledger: u64,
+    pub entry: u64,
+}
+
+/// The properties that identify a message as one part of an update.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UpdatePart {
+    /// Name of the update.
+    pub update: String,
+    /// Zero-based index of this part. Part 0 is the manifest.
+    pub part: u32,
+    /// Total number of parts.
+    pub parts: u32,
+}
+
+impl UpdatePart {
+    /// Parses a message's properties. The error is a complete message for the publisher.
+    pub fn of<'p>(property: impl Fn(&str) -> Option<&'p str>) -> Result<Self, String> {
+        let text = |name: &str| property(name).ok_or_else(|| format!("the message has no property {name}"));
+        let number = |name: &str| {
+            let value = text(name)?;
+            value.parse::<u32>().map_err(|_| format!("the property {name} is not a number"))
+        };
+        let update = text(super::UPDATE)?;
+        let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
+        if !(1..=NAME_BYTES_MAX).contains(&update.len()) || !update.bytes().all(plain) {
+            return Err(format!(
+                "the property {} must be 1 to {NAME_BYTES_MAX} letters, digits and -_.",
+                super::UPDATE
+            ));
+        }
+        let (part, parts) = (number(super::PART)?, number(super::PARTS)?);
+        if !(1..=PARTS_MAX).contains(&parts) || part >= parts {
+            return Err(format!(
+                "invalid part {part} of {parts}; an update has 1 to {PARTS_MAX} parts, numbered from 0"
+            ));
+        }
+        Ok(Self { update: update.to_owned(), part, parts })
+    }
+}
+
+/// The action to take for a received part.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Skip the part, because it is a duplicate or its update is closed.
+    Skip,
+    /// The part is a manifest and opens its update. Holds the name of the update that was closed to make room, if any.
+    Begin(Option<String>),
+    /// The part is the next piece of the file. Holds whether it is the last one.
+    Data(bool),
+    /// Earlier parts are missing, so the update is closed.
+    Gap,
+}
+
+#[derive(Debug)]
+struct OpenUpdate {
+    parts: u32,
+    next: u32,
+    first: Entry,
+    last_part_ms: u64,
+}
+
+#[derive(Debug, Default)]
+pub struct UpdateAssembler {
+    open: BTreeMap<String, OpenUpdate>,
+    closed: VecDeque<String>,
+    /// Entries that have been handled but not acknowledged.
+    handled: VecDeque<Entry>,
+}
+
+impl UpdateAssembler {
+    /// Records a part from the entry at `at`, and returns what to do with it.
+    pub fn handle(&mut self, part: &UpdatePart, at: Entry, now_ms: u64) -> Step {
+        if self.closed.contains(&part.update) {
+            return Step::Skip;
+        }
+        match self.open.get_mut(&part.update) {
+            Some(open) if part.part < open.next => Step::Skip,
+            Some(open) if part.part == open.next && part.parts == open.parts => {
+                (open.next, open.last_part_ms) = (part.part + 1, now_ms);
+                Step::Data(open.next == open.parts)
+            }
+            None if part.part == 0 => {
+                let full = self.open.len() >= OPEN_MAX;
+                let silent = self.open.iter().min_by_key(|(_, open)| open.last_part_ms).map(|(name, _)| name.clone());
+                let over = silent.filter(|_| full);
+                over.iter().for_each(|name| self.close(name));
+                let open = OpenUpdate { parts: part.parts, next: 1, first: at, last_part_ms: now_ms };
+                self.open.insert(part.update.clone(), open);
+                Step::Begin(over)
+            }
+            _ => {
+                self.close(&part.update);
+                Step::Gap
+            }
+        }
+    }
+
+    /// Closes an update, so that its remaining parts are skipped.
+    pub fn close(&mut self, update: &str) {
+        self.open.remove(update);
+        if self.closed.len() >= CLOSED_MAX {
+            self.closed.pop_front();
+        }
+        self.closed.push_back(update.to_owned());
+    }
+
+    /// Closes the updates that have been idle for too long, and returns their names.
+    pub fn close_idle(&mut self, now_ms: u64) -> Vec<String> {
+        let is_silent = |open: &OpenUpdate| now_ms.saturating_sub(open.last_part_ms) > SILENT_MS_MAX;
+        let over: Vec<String> =
+            self.open.iter().filter(|(_, open)| is_silent(open)).map(|(name, _)| name.clone()).collect();
+        over.iter().for_each(|name| self.close(name));
+        over
+    }
+
+    /// Records that all messages of an entry have been handled.
+    pub fn done(&mut self, at: Entry) {
+        if self.handled.back() < Some(&at) {
+            self.handled.push_back(at);
+        }
+    }
+
+    /// Returns the newest entry that may be acknowledged, if it has advanced since the last call.
+    pub fn acknowledge(&mut self) -> Option<Entry> {
+        let first = self.open.values().map(|open| open.first).min();
+        let mut last = None;
+        while let Some(front) = self.handled.front().copied().filter(|front| first.is_none_or(|first| *front < first)) {
+            self.handled.pop_front();
+            last = Some(front);
+        }
+        last
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn part(update: &str, part: u32, parts: u32) -> UpdatePart {
+        UpdatePart { update: update.to_owned(), part, parts }
+    }
+
+    fn at(entry: u64) -> Entry {
+        Entry { ledger: 1, entry }
+    }
+
+    #[test]
+    fn parts_come_in_order_or_not_at_all() {
+        let mut desk = UpdateAssembler::default();
+        assert_eq!(desk.handle(&part("a", 0, 3), at(0), 0), Step::Begin(None));
+        assert_eq!(desk.handle(&part("a", 1, 3), at(1), 0), Step::Data(false));
+        assert_eq!(desk.handle(&part("a", 1, 3), at(2), 0), Step::Skip);
+        assert_eq!(desk.handle(&part("a", 2, 3), at(3), 0), Step::Data(true));
+        desk.close("a");
+        assert_eq!(desk.handle(&part("a", 0, 3), at(4), 0), Step::Skip);
+        assert_eq!(desk.handle(&part("b", 1, 3), at(5), 0), Step::Gap);
+        assert_eq!(desk.handle(&part("c", 0, 3), at(6), 0), Step::Begin(None));
+        assert_eq!(desk.handle(&part("c", 2, 3), at(7), 0), Step::Gap);
+        assert_eq!(desk.handle(&part("c", 1, 3), at(8), 0), Step::Skip);
+        assert!(desk.open.is_empty());
+    }
+
+    #[test]
+    fn who_is_silent_gives_way() {
+        let mut desk = UpdateAssembler::default();
+        for n in 0..OPEN_MAX as u64 {
+            assert_eq!(desk.handle(&part(&format!("u{n}"), 0, 9), at(n), 100 - n), Step::Begin(None));
+        }
+        let last = format!("u{}", OPEN_MAX - 1);
+        assert_eq!(desk.handle(&part("more", 0, 9), at(9), 100), Step::Begin(Some(last)));
+        assert_eq!(desk.close_idle(SILENT_MS_MAX + 99), ["u2"], "the one that was heard at 98");
+    }
+
+    #[test]
+    fn what_a_message_says_is_bounded() {
+        let read = |update: &'static str, part: &'static str, parts: &'static str| {
+            UpdatePart::of(|name| match name {
+                super::super::UPDATE => Some(update),
+                super::super::PART => Some(part),
+                _ => Some(parts),
+            })
+        };
+        assert_eq!(read("a.b-1", "2", "3"), Ok(part("a.b-1", 2, 3)));
+        for (update, part, parts) in
+            [("", "0", "1"), ("a b", "0", "1"), ("a", "1", "1"), ("a", "-1", "1"), ("a", "0", "0")]
+        {
+            assert!(read(update, part, parts).is_err(), "{update} {part} {parts}");
+        }
+        assert!(read("a", "0", "99999999").is_err() && UpdatePart::of(|_| None).is_err());
+    }
+
+    proptest! {
+        /// For any input, unfinished updates are never acknowledged, and everything is acknowledged once all have
+        /// finished.
+        #[test]
+        fn only_what_is_over_is_acknowledged(
+            steps in prop::collection::vec((0..6u8, 0..4u32, prop::bool::weighted(0.1), 0..400_000u64), 1..200),
+        ) {
+            let (mut desk, mut acknowledged, mut now) = (UpdateAssembler::default(), None, 0);
+            let mut firsts: BTreeMap<String, Entry> = BTreeMap::new();
+            for (entry, (update, n, over, ms)) in (0..).zip(steps) {
+                now += ms;
+                let name = format!("u{update}");
+                let step = desk.handle(&part(&name, n, 4), at(entry), now);
+                if let Step::Begin(out) = &step {
+                    out.iter().for_each(|out| _ = firsts.remove(out));
+                    firsts.insert(name.clone(), at(entry));
+                }
+                if step == Step::Data(true) || step == Step::Gap || over {
+                    desk.close(&name);
+                    firsts.remove(&name);
+                }
+                desk.close_idle(now).iter().for_each(|out| _ = firsts.remove(out));
+                desk.done(at(entry));
+                let told = desk.acknowledge();
+                acknowledged = acknowledged.max(told);
+                let oldest = firsts.values().min().copied();
+                prop_assert!(oldest.is_none_or(|first| acknowledged < Some(first)));
+                if oldest.is_none() {
+                    prop_assert_eq!(acknowledged, Some(at(entry)));
+                }
+                prop_assert!(desk.open.len() <= OPEN_MAX && desk.closed.len() <= CLOSED_MAX);
+            }
+        }
+    }
+}

@@ -1,0 +1,412 @@
+//! Consumes one partition of a lane's topic in order, and acknowledges entries once the lane writer has committed them.
+//!
+//! The design follows from this behavior of Pulsar 4.0.7:
+//! - Acknowledging one message of a batch acknowledges the whole entry. So only whole entries are acknowledged, after
+//!   all their messages are on disk. Acknowledgments are cumulative, which a Failover subscription allows.
+//! - With several consumers on a Failover subscription, the broker divides the partitions among those with the lowest
+//!   priority level. Each process picks a random level per lane, so that one process gets all partitions, as the audit
+//!   requires.
+//! - After a reconnect, the broker redelivers unacknowledged messages while earlier copies may still be queued here.
+//!   The lane writer removes the duplicates.
+//! - The broker may skip messages (see [`ContiguityTracker`]). Skipped messages at the end of the topic leave no trace,
+//!   so an idle consumer requests redelivery of everything unacknowledged.
+//! - The broker accepts any payload from a client with write access to the topic. Unreadable entries are skipped
+//!   immediately.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pulsar::message::proto::CommandSubscribe;
+use pulsar::message::proto::command_subscribe::{InitialPosition, SubType};
+use tidegate_pulsar::wire::{EntryError, Payload};
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::contiguity::ContiguityTracker;
+use super::control::wire::{Cluster, Consumer, ConsumerDriver, EntryId as TopicPosition, RawEntry};
+use super::gap_reader::{self, GapError, GapReader};
+use super::lane_monitor::LaneMonitor;
+use super::lane_writer::{Acks, Entry, MessageChunk, Position, ReceivedMessage};
+use super::metrics::LaneMetrics;
+use super::unpack;
+use tidegate_common::observe::log_throttle::LogThrottle;
+use tidegate_common::sys::backoff::Backoff;
+use tidegate_common::sys::random;
+use tidegate_config::cloud;
+
+/// Number of messages that the broker may prefetch per partition. This is two gateway batches, so one can arrive while
+/// the other is unpacked.
+const PERMITS: u32 = 2000;
+
+/// Approximate maximum size of a chunk for the lane writer, in messages and in bytes. An entry is never split.
+const CHUNK_MESSAGES: usize = 500;
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Idle time after which a consumer requests redelivery, in case the broker skipped the last entries.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time limit for the broker to confirm that a consumer is closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time limit for the final commit at shutdown, whose acknowledgments are sent afterward.
+const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Whether a lane is consumed for storage or only for the live stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// Stores events, starting at the subscription's position. The process with the lowest priority level gets the
+    /// lane.
+    Store(i32),
+    /// Feeds the live stream with new events, using a non-durable subscription.
+    LiveStream,
+}
+
+impl Purpose {
+    /// Returns [`Purpose::Store`] with a random priority level.
+    pub fn store() -> Self {
+        Self::Store((random::bits() >> 33) as i32)
+    }
+}
+
+/// Settings and handles shared by the consumers of all partitions of a lane.
+#[derive(Clone)]
+pub struct LaneContext {
+    pub pulsar: cloud::Pulsar,
+    pub purpose: Purpose,
+    pub topic: String,
+    pub monitor: LaneMonitor,
+    pub metrics: LaneMetrics,
+    /// Canceled when the process shuts down.
+    pub stopping: CancellationToken,
+    /// Canceled when the lane writer fails.
+    pub writer_failed: CancellationToken,
+}
+
+/// An error that ends a consumer's session.
+#[derive(Debug, thiserror::Error)]
+enum ConsumeError {
+    #[error("cannot subscribe to {topic} as {subscription}: {reason}")]
+    Subscribe { topic: String, subscription: String, reason: String },
+    #[error("cannot read the entries that Pulsar skipped: {0}")]
+    Gap(#[from] GapError),
+    #[error("the subscription to {topic} was interrupted: {reason}")]
+    Broken { topic: String, reason: String },
+    /// The lane writer reports its own failure, so consumers exit without logging it.
+    #[error("the lane writer has failed")]
+    WriterFailed,
+}
+
+/// Consumes partition `index` into `chunks` until the process stops or the lane writer fails. Messages up to `through`
+/// are already stored.
+pub async fn consume_partition(
+    lane: LaneContext,
+    index: u32,
+    through: Option<Position>,
+    chunks: mpsc::Sender<MessageChunk>,
+) {
+    let mut reader = PartitionConsumer::new(lane, index, through, chunks);
+    let part = format!("partition {index}");
+    let mut backoff = Backoff::default();
+    let store_failed = reader.lane.writer_failed.clone();
+    loop {
+        let ended = tokio::select! {
+            ended = Box::pin(reader.session(&mut backoff)) => ended,
+            () = store_failed.cancelled() => return reader.lane.monitor.set_connected(index, false),
+        };
+        reader.lane.monitor.set_connected(index, false);
+        match ended {
+            Ok(()) | Err(ConsumeError::WriterFailed) => return,
+            Err(e) => {
+                reader.lane.monitor.set_problem(&part, format!("{e}; retrying"));
+                reader.lane.metrics.restarts.inc();
+                let wait = backoff.after_failure(random::bits());
+                tokio::select! {
+                    () = reader.lane.stopping.cancelled() => return,
+                    () = reader.lane.writer_failed.cancelled() => return,
+                    () = tokio::time::sleep(wait) => {}
+                }
+            }
+        }
+    }
+}
+
+struct PartitionConsumer {
+    lane: LaneContext,
+    index: u32,
+    topic: String,
+    chunks: Option<mpsc::Sender<MessageChunk>>,
+    /// Cloned into every chunk. Dropped at shutdown, so that the channel closes when the lane writer is done.
+    acks: Option<Acks>,
+    stored: watch::Receiver<Option<Entry>>,
+    /// `None` if skipped entries do not matter, as for the live stream.
+    contiguity: Option<ContiguityTracker>,
+    /// Whether the next chunk must tell the lane writer that the topic was replaced.
+    topic_replaced: bool,
+    /// Throttles the log lines about unreadable entries, whose number is unbounded.
+    unreadable: LogThrottle,
+}
+
+/// Messages collected for the next chunk to the lane writer.
+#[derive(Default)]
+struct ChunkBuilder {
+    messages: Vec<ReceivedMessage>,
+    bytes: usize,
+    /// The last entry that had no storable message.
+    empty: Option<Entry>,
+}
+
+impl PartitionConsumer {
+    fn new(lane: LaneContext, index: u32, through: Option<Position>, chunks: mpsc::Sender<MessageChunk>) -> Self {
+        let (acks, stored) = watch::channel(None);
+        let topic = tidegate_pulsar::names::partition(&lane.topic, index);
+        let contiguity = matches!(lane.purpose, Purpose::Store(_)).then(|| ContiguityTracker::new(through));
+        let (chunks, acks) = (Some(chunks), Some(Arc::new(acks)));
+        Self {
+            lane,
+            index,
+            topic,
+            chunks,
+            acks,
+            stored,
+            contiguity,
+            topic_replaced: false,
+            unreadable: LogThrottle::default(),
+        }
+    }
+
+    /// Subscribes and consumes until the process stops or an error occurs.
+    async fn session(&mut self, backoff: &mut Backoff) -> Result<(), ConsumeError> {
+        let stopping = self.lane.stopping.clone();
+        let (mut consumer, pump) = tokio::select! {
+            subscribed = self.subscribe() => subscribed?,
+            () = stopping.cancelled() => return Ok(()),
+        };
+        self.lane.monitor.set_connected(self.index, true);
+        self.lane.monitor.clear_problem(&format!("partition {}", self.index));
+        self.contiguity.iter_mut().for_each(ContiguityTracker::rewind);
+        let topic = self.topic.clone();
+        let work = async {
+            self.read(&mut consumer, backoff).await?;
+            self.finish(&mut consumer).await;
+            Ok::<(), ConsumeError>(())
+        };
+        tokio::select! {
+            done = work => done,
+            ended = pump.run() => ended.map_err(|e| ConsumeError::Broken { topic, reason: e.to_string() }),
+        }
+    }
+
+    async fn subscribe(&self) -> Result<(Consumer, ConsumerDriver), ConsumeError> {
+        let (subscription, subscribe) = match self.lane.purpose {
+            Purpose::Store(priority) => {
+                let begin = Some(InitialPosition::Earliest as i32);
+                let subscribe = CommandSubscribe {
+                    durable: Some(true),
+                    initial_position: begin,
+                    priority_level: Some(priority),
+                    ..CommandSubscribe::default()
+                };
+                (self.lane.pulsar.subscription.clone(), subscribe)
+            }
+            Purpose::LiveStream => {
+                let begin = Some(InitialPosition::Latest as i32);
+                let subscribe =
+                    CommandSubscribe { durable: Some(false), initial_position: begin, ..CommandSubscribe::default() };
+                (format!("tidegate-show-{}", random::hex16()), subscribe)
+            }
+        };
+        let subscribe = CommandSubscribe {
+            subscription: subscription.clone(),
+            sub_type: SubType::Failover as i32,
+            consumer_name: Some(format!("tidegate-{}", random::hex16())),
+            ..subscribe
+        };
+        let subscribed =
+            async { Consumer::open(&Cluster::of(&self.lane.pulsar)?, &self.topic, subscribe, PERMITS).await };
+        subscribed.await.map_err(|e| ConsumeError::Subscribe {
+            topic: self.topic.clone(),
+            subscription,
+            reason: e.to_string(),
+        })
+    }
+
+    async fn read(&mut self, consumer: &mut Consumer, backoff: &mut Backoff) -> Result<(), ConsumeError> {
+        let stopping = self.lane.stopping.clone();
+        let mut is_first = true;
+        loop {
+            tokio::select! {
+                biased;
+                () = stopping.cancelled() => return Ok(()),
+                Ok(()) = self.stored.changed() => self.acknowledge(consumer).await,
+                came = timeout(IDLE_TIMEOUT, consumer.next()) => match came {
+                    Err(_) => if self.contiguity.is_some() {
+                        consumer.redeliver().await;
+                    },
+                    // The connection has closed, and its driver returns the error.
+                    Ok(None) => std::future::pending().await,
+                    Ok(Some(came)) => {
+                        if std::mem::take(&mut is_first) {
+                            // The check can be slow. It is safe to cancel, because no entry has been accepted yet.
+                            let known = Box::pin(self.detect_replaced_topic(entry_of(came.0)));
+                            let Some(known) = stopping.run_until_cancelled(known).await else { return Ok(()) };
+                            known?;
+                        }
+                        let (gathered, ahead) = self.gather(came, consumer);
+                        self.send(gathered, consumer).await?;
+                        if let Some(ahead) = ahead {
+                            // At shutdown the rest of the gap is left unread, and Pulsar redelivers it.
+                            let closing = Box::pin(self.close_gap(ahead, consumer));
+                            stopping.run_until_cancelled(closing).await.transpose()?;
+                        }
+                        backoff.reset();
+                    }
+                },
+            }
+        }
+    }
+
+    /// Detects that the topic was recreated, or belongs to another cluster, since the checkpoint was written. In that
+    /// case the stored position is meaningless, and the whole topic is read.
+    async fn detect_replaced_topic(&mut self, first: Entry) -> Result<(), ConsumeError> {
+        let Some(joint) = self.contiguity else { return Ok(()) };
+        let Some(next) = joint.next().filter(|next| first < *next) else { return Ok(()) };
+        let newest = gap_reader::newest(&self.lane.pulsar, &self.topic, next).await?;
+        if newest.is_some_and(|newest| joint.is_of_another_topic(newest)) {
+            tracing::warn!(
+                topic = self.topic,
+                "the topic was recreated or is on another cluster; reading it from the beginning"
+            );
+            (self.contiguity, self.topic_replaced) = (Some(ContiguityTracker::new(None)), true);
+        }
+        Ok(())
+    }
+
+    /// Sends a chunk to the lane writer. Keeps acknowledging while it waits, because the writer can be slow.
+    async fn send(&mut self, gathered: ChunkBuilder, consumer: &mut Consumer) -> Result<(), ConsumeError> {
+        let ChunkBuilder { messages, empty, .. } = gathered;
+        if messages.is_empty() && empty.is_none() {
+            return Ok(());
+        }
+        let (chunks, acks) = self.chunks.clone().zip(self.acks.clone()).ok_or(ConsumeError::WriterFailed)?;
+        let chunk = MessageChunk { partition: self.index, topic_replaced: self.topic_replaced, acks, messages, empty };
+        let mut sent = std::pin::pin!(chunks.send(chunk));
+        loop {
+            tokio::select! {
+                biased;
+                Ok(()) = self.stored.changed() => self.acknowledge(consumer).await,
+                sent = &mut sent => {
+                    self.contiguity.iter_mut().for_each(ContiguityTracker::mark_sent);
+                    self.topic_replaced &= sent.is_err();
+                    return sent.map_err(|_| ConsumeError::WriterFailed);
+                }
+            }
+        }
+    }
+
+    /// Reads the skipped entries before `ahead` and sends them to the lane writer, followed by `ahead` itself.
+    async fn close_gap(&mut self, ahead: RawEntry, consumer: &mut Consumer) -> Result<(), ConsumeError> {
+        let Some(mut joint) = self.contiguity else { return Ok(()) };
+        let (to, payload) = (entry_of(ahead.0), ahead.1);
+        let mut gap = GapReader::open(&self.lane.pulsar, &self.topic, joint.next(), to).await?;
+        let mut count = 0;
+        while let Some((entry, payload)) = gap.next().await? {
+            let mut gathered = ChunkBuilder::default();
+            self.unpack_entry(entry, payload, &mut gathered);
+            count += gathered.messages.len();
+            joint.resume_at(Entry { entry: entry.entry + 1, ..entry });
+            self.contiguity = Some(joint);
+            self.send(gathered, consumer).await?;
+        }
+        if count > 0 {
+            let Entry { ledger, entry } = to;
+            tracing::info!(
+                topic = self.topic,
+                ledger,
+                entry,
+                count,
+                "recovered messages that Pulsar had skipped before this entry"
+            );
+        }
+        joint.resume_at(to);
+        joint.accepts(Position { entry: to, index: 0 }, true);
+        self.contiguity = Some(joint);
+        let mut gathered = ChunkBuilder::default();
+        self.unpack_entry(to, payload, &mut gathered);
+        self.send(gathered, consumer).await
+    }
+
+    /// Collects `first` and further entries that are ready. Stops at the first entry that is not contiguous, and
+    /// returns that entry separately.
+    fn gather(&mut self, first: RawEntry, consumer: &mut Consumer) -> (ChunkBuilder, Option<RawEntry>) {
+        let (mut gathered, mut next) = (ChunkBuilder::default(), Some(first));
+        while let Some((place, payload)) = next {
+            let entry = entry_of(place);
+            if self.contiguity.as_mut().is_some_and(|joint| !joint.accepts(Position { entry, index: 0 }, true)) {
+                return (gathered, Some((place, payload)));
+            }
+            self.unpack_entry(entry, payload, &mut gathered);
+            let is_enough = gathered.messages.len() >= CHUNK_MESSAGES || gathered.bytes >= CHUNK_BYTES;
+            next = if is_enough { None } else { consumer.try_next() };
+        }
+        (gathered, None)
+    }
+
+    /// Adds the messages of an entry to the chunk. An unreadable entry is logged and skipped, because endless
+    /// redelivery would block the lane.
+    fn unpack_entry(&self, entry: Entry, payload: Result<Payload, EntryError>, gathered: &mut ChunkBuilder) {
+        let why = match payload.and_then(unpack::messages) {
+            Ok(messages) if !messages.is_empty() => {
+                gathered.bytes += messages.iter().map(|message| message.data.len()).sum::<usize>();
+                gathered.messages.extend(in_order(entry, messages));
+                return;
+            }
+            Ok(_) => "the batch has no messages".to_owned(),
+            Err(why) => why.to_string(),
+        };
+        gathered.empty = Some(entry);
+        self.lane.metrics.undecodable.inc();
+        if self.unreadable.should_log(&why) {
+            let Entry { ledger, entry } = entry;
+            tracing::error!(topic = self.topic, ledger, entry, why, "skipping an unreadable Pulsar entry");
+        }
+    }
+
+    async fn acknowledge(&mut self, consumer: &mut Consumer) {
+        let stored = *self.stored.borrow_and_update();
+        if let Some(Entry { ledger, entry }) = stored {
+            consumer.acknowledge(TopicPosition { ledger, entry }).await;
+        }
+    }
+
+    /// Waits for the lane writer's final commit, acknowledges it, and closes the consumer.
+    async fn finish(&mut self, consumer: &mut Consumer) {
+        self.chunks = None;
+        self.acks = None;
+        let acknowledged = timeout(FINAL_COMMIT_TIMEOUT, async {
+            while self.stored.changed().await.is_ok() {
+                self.acknowledge(consumer).await;
+            }
+        });
+        if acknowledged.await.is_err() {
+            tracing::warn!(topic = self.topic, "the final commit timed out; Pulsar will redeliver its events");
+        }
+        if timeout(CLOSE_TIMEOUT, consumer.close()).await.is_err() {
+            tracing::info!(topic = self.topic, "timed out waiting for the broker to close the consumer");
+        }
+    }
+}
+
+fn entry_of(TopicPosition { ledger, entry }: TopicPosition) -> Entry {
+    Entry { ledger, entry }
+}
+
+fn in_order(entry: Entry, messages: Vec<Payload>) -> impl Iterator<Item = ReceivedMessage> {
+    let last = messages.len().saturating_sub(1);
+    let received = move |(index, payload)| ReceivedMessage {
+        at: Position { entry, index },
+        ends_entry: index as usize == last,
+        payload,
+    };
+    (0..).zip(messages).map(received)
+}

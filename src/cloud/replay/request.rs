@@ -1,0 +1,223 @@
+//! Validates a replay request and turns it into a [`ReplayPlan`]. [pure]
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use crate::control::wire::EntryId;
+use crate::stream::Filter;
+use tidegate_common::event::Timestamp;
+use tidegate_pulsar::names;
+
+/// Default replay rate in events per second. It is small compared with the traffic that a broker serves to live
+/// consumers.
+const DEFAULT_RATE: u32 = 10_000;
+
+/// Highest rate that a replay may request, in events per second.
+const RATE_MAX: u32 = 1_000_000;
+
+/// Body of a request to start a replay, before validation.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct ReplayRequest {
+    /// Lane to replay. Mutually exclusive with `topic`.
+    pub lane: Option<String>,
+    /// Topic to replay. Mutually exclusive with `lane`.
+    pub topic: Option<String>,
+    /// Restricts the replay to one partition.
+    pub partition: Option<u32>,
+    /// Start of the range: a timestamp, or an entry (`ledger:entry`, exclusive).
+    pub from: Option<String>,
+    /// End of the range: a timestamp, or an entry (`ledger:entry`, inclusive).
+    pub to: Option<String>,
+    /// Selects only events from the gateway with this node ID.
+    pub node: Option<String>,
+    pub device: Option<String>,
+    #[serde(rename = "type")]
+    pub ty: Option<String>,
+    /// Selects only events whose data has the given value at each path.
+    #[serde(rename = "where")]
+    pub conditions: BTreeMap<String, String>,
+    /// Destination of the events: `count` (the default), `download`, or a topic name.
+    pub target: Option<String>,
+    /// Maximum number of events to read per second.
+    pub rate: Option<u32>,
+}
+
+/// Start or end of the range that a replay reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RangeBound {
+    /// Unbounded: the first or last entry of the topic.
+    Open,
+    /// A publish time, in milliseconds since the Unix epoch.
+    Time(i64),
+    /// An entry ID. Exclusive as a start, inclusive as an end.
+    Position(EntryId),
+}
+
+/// Destination of the replayed events.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// Events are only counted.
+    Count,
+    /// Events are streamed to the client in the HTTP response.
+    Download,
+    /// Events are copied to the named topic.
+    Topic(String),
+}
+
+/// A validated [`ReplayRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplayPlan {
+    /// Fully qualified name of the source topic.
+    pub topic: String,
+    /// Partition to read, or `None` for all partitions.
+    pub partition: Option<u32>,
+    pub from: RangeBound,
+    pub to: RangeBound,
+    pub filter: Filter,
+    pub target: Target,
+    /// Maximum number of events to read per second.
+    pub rate: u32,
+}
+
+impl ReplayPlan {
+    /// Returns the last part of the topic name, which is used as the lane in NDJSON output.
+    pub fn lane(&self) -> &str {
+        self.topic.rsplit('/').next().unwrap_or_default()
+    }
+}
+
+impl ReplayRequest {
+    /// Validates the request against the configured `lanes`. The error is a message for the client.
+    pub fn plan(&self, tenant: &str, lanes: &[&str]) -> Result<ReplayPlan, String> {
+        let topic = self.source(tenant, lanes)?;
+        let own = |text: &Option<String>| text.as_deref().map(Into::into);
+        let mut filter =
+            Filter { node: own(&self.node), device: own(&self.device), ty: own(&self.ty), ..Filter::default() };
+        for (path, value) in &self.conditions {
+            filter.require(path, value).map_err(|e| e.to_string())?;
+        }
+        let rate = self.rate.unwrap_or(DEFAULT_RATE);
+        if !(1..=RATE_MAX).contains(&rate) {
+            return Err(format!("the replay rate {rate} is out of range; use 1 to {RATE_MAX} events per second"));
+        }
+        let (from, to) = (parse_bound(self.from.as_deref())?, parse_bound(self.to.as_deref())?);
+        if let (RangeBound::Time(from), RangeBound::Time(to)) = (from, to)
+            && from >= to
+        {
+            return Err("the time range is empty: `from` must be earlier than `to`".to_owned());
+        }
+        let target = match self.target.as_deref() {
+            None | Some("count") => Target::Count,
+            Some("download") => Target::Download,
+            Some(name) => Target::Topic(validate_target(name, tenant, &topic)?),
+        };
+        Ok(ReplayPlan { topic, partition: self.partition, from, to, filter, target, rate })
+    }
+
+    fn source(&self, tenant: &str, lanes: &[&str]) -> Result<String, String> {
+        let known = || lanes.join(", ");
+        match (&self.lane, &self.topic) {
+            (Some(_), Some(_)) => Err("specify either a lane or a topic to replay, not both".to_owned()),
+            (None, Some(topic)) if topic.contains('/') => qualify_topic(topic),
+            (Some(lane), None) | (None, Some(lane)) => match lanes.contains(&lane.as_str()) {
+                true => Ok(names::lane_topic(tenant, lane)),
+                false => Err(format!("lane {lane:?} does not exist; use one of: {}", known())),
+            },
+            (None, None) => match lanes {
+                [lane] => Ok(names::lane_topic(tenant, lane)),
+                _ => Err(format!("the lane to replay is missing; use one of: {}", known())),
+            },
+        }
+    }
+}
+
+fn parse_bound(text: Option<&str>) -> Result<RangeBound, String> {
+    let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(RangeBound::Open) };
+    let place = || {
+        let (ledger, entry) = text.split_once(':')?;
+        Some(EntryId { ledger: ledger.parse().ok()?, entry: entry.parse().ok()? })
+    };
+    if let Some(place) = place() {
+        return Ok(RangeBound::Position(place));
+    }
+    let time = Timestamp::parse(text).map_err(|e| format!("{e}, or use an entry ID such as 1042:17"))?;
+    Ok(RangeBound::Time(time.unix_ms()))
+}
+
+/// Normalizes a topic name to `persistent://tenant/namespace/topic`. The scheme is optional in the input.
+fn qualify_topic(name: &str) -> Result<String, String> {
+    let short = name.strip_prefix("persistent://").unwrap_or(name);
+    let is_part = |part: &str| !part.is_empty() && part.chars().all(|c| !c.is_whitespace() && !c.is_control());
+    if short.split('/').count() != 3 || !short.split('/').all(is_part) || short.contains("://") {
+        return Err(format!("{name:?} is not a valid topic name; use persistent://tenant/namespace/name"));
+    }
+    Ok(format!("persistent://{short}"))
+}
+
+/// Validates the target topic, which must be outside Tidegate's own namespaces.
+///
+/// Events copied into a lane would show up as duplicates in the audit and reach the lane's other consumers twice. The
+/// other namespaces hold the control state of the gateways and the cloud.
+fn validate_target(name: &str, tenant: &str, source: &str) -> Result<String, String> {
+    let topic = qualify_topic(name)?;
+    let ours = [names::TELEMETRY, names::CONTROL, names::REPORTS, names::ROLLOUTS, names::MODELS];
+    if ours.iter().any(|namespace| topic.starts_with(&format!("persistent://{tenant}/{namespace}/"))) {
+        return Err(format!(
+            "cannot replay into Tidegate's own topic {topic}, where events would count as duplicates or corrupt \
+             state; use another namespace, such as persistent://{tenant}/replays/name"
+        ));
+    }
+    if topic == source {
+        return Err("a topic cannot be copied into itself".to_owned());
+    }
+    Ok(topic)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn plan(json: &str) -> Result<ReplayPlan, String> {
+        serde_json::from_str::<ReplayRequest>(json).map_err(|e| e.to_string())?.plan("t", &["alarms", "telemetry"])
+    }
+
+    #[test]
+    fn an_order_says_what_and_from_where_to_where() {
+        let made = plan(
+            r#"{"lane":"alarms","from":"2026-01-31T12:00:00Z","to":"7:9","node":"a","where":{"$.x":"1"},"target":"download"}"#,
+        )
+        .unwrap();
+        assert_eq!((made.topic.as_str(), made.lane()), ("persistent://t/telemetry/alarms", "alarms"));
+        assert_eq!(made.from, RangeBound::Time(1_769_860_800_000));
+        assert_eq!(made.to, RangeBound::Position(EntryId { ledger: 7, entry: 9 }));
+        assert_eq!((made.filter.data.len(), made.target, made.rate), (1, Target::Download, DEFAULT_RATE));
+        let short = plan(r#"{"topic":"a/b/c","target":"persistent://t/replays/x"}"#).unwrap();
+        assert_eq!(short.topic, "persistent://a/b/c");
+        assert_eq!(short.target, Target::Topic("persistent://t/replays/x".into()));
+        assert_eq!(plan(r#"{"topic":"alarms"}"#).unwrap().target, Target::Count);
+    }
+
+    #[test]
+    fn what_cannot_be_done_is_refused_with_what_could() {
+        for (json, part) in [
+            ("{}", "alarms, telemetry"),
+            (r#"{"lane":"x"}"#, "alarms, telemetry"),
+            (r#"{"lane":"alarms","topic":"a/b/c"}"#, "not both"),
+            (r#"{"topic":"non-persistent://a/b/c"}"#, "persistent://tenant"),
+            (r#"{"topic":"a/b"}"#, "persistent://tenant"),
+            (r#"{"lane":"alarms","from":"yesterday"}"#, "1042:17"),
+            (r#"{"lane":"alarms","from":"2026-01-31T12:00:00Z","to":"2026-01-31T12:00:00Z"}"#, "range is empty"),
+            (r#"{"lane":"alarms","rate":0}"#, "use 1 to"),
+            (r#"{"lane":"alarms","target":"t/telemetry/telemetry"}"#, "t/replays"),
+            (r#"{"lane":"alarms","target":"persistent://t/rollouts/config"}"#, "t/replays"),
+            (r#"{"topic":"a/b/c","target":"a/b/c"}"#, "itself"),
+            (r#"{"lane":"alarms","where":{"x":"1"}}"#, "invalid JSON path"),
+            (r#"{"line":"alarms"}"#, "unknown field"),
+        ] {
+            let error = plan(json).unwrap_err();
+            assert!(error.contains(part), "{json}: {error}");
+        }
+    }
+}

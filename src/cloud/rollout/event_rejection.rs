@@ -1,0 +1,40 @@
+//! Defines the reasons why an event in the rollout log has no effect. [pure]
+
+use super::event::{InvalidEventError, RolloutId};
+
+/// The reason why an event had no effect. The event stays in the log, and every reader rejects it the same way.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EventRejection {
+    #[error("controller {name} with term {epoch} is not the leader; {lead_name} leads with term {lead}")]
+    Fenced {
+        /// The term of the event's author.
+        epoch: u64,
+        name: String,
+        /// The current leader's term.
+        lead: u64,
+        lead_name: String,
+    },
+    /// An operator wrote a controller's event, or the reverse.
+    #[error("the author is not allowed to append this kind of event")]
+    Author,
+    #[error(transparent)]
+    Malformed(#[from] InvalidEventError),
+    /// The rollout never existed, or has been dropped from memory.
+    #[error("there is no rollout {0}")]
+    Unknown(RolloutId),
+    #[error("rollout {0} already exists with different content; choose another ID")]
+    Exists(RolloutId),
+    /// The event has already been applied, or the rollout's stage does not allow it.
+    #[error("the current state of rollout {0} does not allow this action")]
+    Stage(RolloutId),
+    /// The wave has too few successes, too many failures, no approval, or an unfinished soak.
+    #[error("rollout {0} is not ready to advance")]
+    NotYet(RolloutId),
+    #[error("rollout {0} has no nodes; enroll some first")]
+    Empty(RolloutId),
+    /// A start event that is not the first event of the log.
+    #[error("the rollout log has already been started")]
+    AlreadyStarted,
+    #[error("the limit of {0} running rollouts is reached; abort one or wait (\"tidegate rollout list\" shows them)")]
+    TooMany(usize),
+}

@@ -1,0 +1,70 @@
+//! Tracks one target of a node (its document or a model), together with the last one that ran successfully. [pure]
+
+use super::event::{NodeVerdict, Verdict};
+
+/// A node's current target and its fallback. A target is valid from the assignment that set it until the next one that
+/// changes it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct TargetHistory<T> {
+    pub target: T,
+    /// Number of the assignment that set the target, or 0 if there was none.
+    pub since: u64,
+    /// The node's verdict on the current target.
+    pub verdict: Option<Verdict>,
+    /// The last earlier target that succeeded, with the first and last assignment number that carried it.
+    good: (u64, u64, T),
+    /// An earlier target without a verdict because the node was offline, with its first and last assignment number.
+    unknown: Option<(u64, u64, T)>,
+}
+
+impl<T: Clone + Default> TargetHistory<T> {
+    /// Returns the target to revert to: the last one that succeeded or still has no verdict, never one that failed.
+    pub fn fallback(&self) -> T {
+        self.unknown.as_ref().unwrap_or(&self.good).2.clone()
+    }
+
+    /// Returns the last earlier target that succeeded. With `number`, returns it only if that assignment carried it.
+    pub fn last_good(&self, number: Option<u64>) -> Option<&T> {
+        let (from, to, target) = &self.good;
+        number.is_none_or(|number| (*from..=*to).contains(&number)).then_some(target)
+    }
+
+    /// Switches to `target` as of assignment `since`. `until` is the last assignment that carried the previous target.
+    pub fn switch_to(&mut self, until: u64, since: u64, target: T) {
+        let before = std::mem::replace(&mut self.target, target);
+        match self.verdict.take() {
+            Some(Verdict::Success) => (self.good, self.unknown) = ((self.since, until, before), None),
+            None if self.since != 0 => self.unknown = Some((self.since, until, before)),
+            _ => {}
+        }
+        self.since = since;
+    }
+
+    /// Returns whether `report` would change this history. `now` is the node's current assignment number.
+    pub fn is_changed_by(&self, now: u64, report: &NodeVerdict, concerns: impl Fn(&T) -> bool) -> bool {
+        match &self.unknown {
+            Some((from, to, target)) if (*from..=*to).contains(&report.number) && concerns(target) => true,
+            _ => self.is_current(now, report) && concerns(&self.target) && self.verdict < Some(report.verdict),
+        }
+    }
+
+    /// Records a verdict on the current or the previous target.
+    pub fn record(&mut self, now: u64, report: &NodeVerdict, concerns: impl Fn(&T) -> bool) {
+        if self.is_current(now, report) {
+            if concerns(&self.target) {
+                self.verdict = self.verdict.max(Some(report.verdict));
+            }
+            return;
+        }
+        let is_of = |(from, to, target): &mut (u64, u64, T)| (*from..=*to).contains(&report.number) && concerns(target);
+        if let Some(known) = self.unknown.take_if(is_of)
+            && report.verdict == Verdict::Success
+        {
+            self.good = known;
+        }
+    }
+
+    fn is_current(&self, now: u64, report: &NodeVerdict) -> bool {
+        (self.since..=now).contains(&report.number)
+    }
+}

@@ -1,0 +1,123 @@
+//! Implements [`LaneSink`] for NDJSON files, with the checkpoint in the lane's state file.
+//!
+//! Only one process at a time writes to a lane's directory. Other processes wait until it exits.
+
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use super::files::{FilesError, LaneFiles};
+use super::state::StateError;
+use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError, state};
+use crate::checkpoint::Checkpoint;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::files::{self, DirLock};
+use tidegate_config::cloud::FilesSink;
+
+/// Bytes of lines to buffer before compressing them, enough to make the per-call overhead negligible.
+const BUFFER_BYTES: usize = 128 << 10;
+
+struct FileSink {
+    files: LaneFiles,
+    buffer: Vec<u8>,
+    snapshot: Vec<u8>,
+}
+
+/// Exclusive lock on a lane's directory. Clones share the lock.
+#[derive(Clone, Debug, Default)]
+pub struct LaneLock(Arc<Mutex<Option<DirLock>>>);
+
+impl LaneLock {
+    /// Tries to lock `dir`, and returns whether this process now holds the lock.
+    fn try_acquire(&self, dir: &Path) -> io::Result<bool> {
+        let mut lock = self.lock();
+        if lock.is_none() {
+            *lock = DirLock::take(dir)?;
+        }
+        Ok(lock.is_some())
+    }
+
+    /// Returns whether this process holds the lock, without trying to acquire it.
+    pub fn is_held(&self) -> bool {
+        self.lock().is_some()
+    }
+
+    /// Releases the lock for other processes. The caller must have stopped writing.
+    pub fn release(&self) {
+        *self.lock() = None;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<DirLock>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Opens the lane's directory at its last commit.
+pub fn open(config: &FilesSink, claim: &LaneLock, lane: &str, clock: &Clock) -> Result<OpenOutcome, SinkError> {
+    let dir = &config.dir.join(lane);
+    let path = dir.join(state::FILE);
+    let cannot = |action, path: &Path| {
+        let path = path.to_owned();
+        move |source| FilesError::Io { action, path, source }
+    };
+    let restore = |snapshot: Option<Vec<u8>>| {
+        let account = snapshot.map_or_else(|| Ok(Checkpoint::default()), |snapshot| Checkpoint::restore(&snapshot));
+        let wrong = |e| format!("cannot be loaded ({e}), so run the Tidegate version that wrote it if possible");
+        account.map_err(|e| FilesError::State { path: path.clone(), reason: wrong(e) })
+    };
+    files::create_dir_durable(dir).map_err(cannot("cannot create directory", dir))?;
+    if !claim.try_acquire(dir).map_err(cannot("cannot lock", dir))? {
+        let kept = match state::read(dir) {
+            Ok(kept) => kept.map(|(_, snapshot)| snapshot).filter(|snapshot| !snapshot.is_empty()),
+            Err(StateError::Io(e)) => return Err(cannot("cannot read", &path)(e).into()),
+            Err(e @ StateError::Damaged(_)) => return Err(FilesError::State { path, reason: e.to_string() }.into()),
+        };
+        return Ok(OpenOutcome::OwnedByOther(restore(kept)?));
+    }
+    let (files, snapshot) = LaneFiles::open(config, lane, clock)?;
+    let buffer = Vec::with_capacity(2 * BUFFER_BYTES);
+    Ok(OpenOutcome::Owned(Box::new(FileSink { files, buffer, snapshot: Vec::new() }), restore(snapshot)?))
+}
+
+impl FileSink {
+    fn write(&mut self) -> Result<(), FilesError> {
+        self.files.write(&self.buffer)?;
+        self.buffer.clear();
+        Ok(())
+    }
+}
+
+impl LaneSink for FileSink {
+    fn needs_lines(&self) -> bool {
+        true
+    }
+
+    fn is_local(&self) -> bool {
+        true
+    }
+
+    fn add(&mut self, event: &Event<'_>) -> Result<u64, SinkError> {
+        self.buffer.extend_from_slice(event.line);
+        if self.buffer.len() >= BUFFER_BYTES {
+            self.write()?;
+        }
+        Ok(event.line.len() as u64)
+    }
+
+    fn is_full(&self) -> bool {
+        false
+    }
+
+    fn due(&self) -> Option<Instant> {
+        self.files.rotate_at()
+    }
+
+    fn commit(&mut self, account: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
+        self.write()?;
+        self.snapshot.clear();
+        account.save(&mut self.snapshot);
+        let done = self.files.commit(&self.snapshot)?;
+        Ok(Some(CommitStats { bytes: done.bytes, files: done.rotated.into(), ..CommitStats::default() }))
+    }
+}

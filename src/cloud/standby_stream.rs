@@ -1,0 +1,56 @@
+//! Feeds the live stream while another process stores the lane, for as long as this process has subscribers. Duplicates
+//! are not removed, because only the lane writer can detect them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+
+use super::lane::{CHUNKS, run_consumers};
+use super::lane_writer::{MessageChunk, live_event};
+use super::ndjson::{self, Attributes, EventOrigin};
+use super::partition_consumer::{LaneContext, Purpose};
+use super::stream::LiveStream;
+
+/// Interval between checks of whether this process is on standby and has subscribers.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Forwards the events of `lane` to `live` whenever another process stores the lane. Runs until shutdown.
+pub async fn run(lane: LaneContext, live: LiveStream) {
+    let is_due = || lane.monitor.is_standby() && live.is_active();
+    while !lane.stopping.is_cancelled() {
+        if is_due() {
+            let over = lane.stopping.child_token();
+            let (chunks, received) = mpsc::channel(CHUNKS);
+            // Use a detached monitor, because a failure of this consumer does not affect storage.
+            let reads = LaneContext {
+                purpose: Purpose::LiveStream,
+                monitor: lane.monitor.detached(),
+                stopping: over.clone(),
+                ..lane.clone()
+            };
+            let watch = async {
+                while is_due() && !over.is_cancelled() {
+                    tokio::time::sleep(CHECK_INTERVAL).await;
+                }
+                over.cancel();
+            };
+            tokio::join!(run_consumers(reads, BTreeMap::new(), chunks), forward(&lane, &live, received), watch);
+        }
+        let _ = tokio::time::timeout(CHECK_INTERVAL, lane.stopping.cancelled()).await;
+    }
+}
+
+async fn forward(lane: &LaneContext, live: &LiveStream, mut received: mpsc::Receiver<MessageChunk>) {
+    let mut text = Vec::new();
+    while let Some(chunk) = received.recv().await {
+        for message in chunk.messages {
+            let attributes = Attributes::of(&message.payload);
+            let (stream, seq) = attributes.position().unzip();
+            let place = EventOrigin { lane: lane.monitor.lane(), stream, seq: seq.unwrap_or(0) };
+            text.clear();
+            let data_at = ndjson::write(&mut text, place, &attributes, &message.payload);
+            live.send(live_event(lane.monitor.lane(), (&text, data_at), stream, &attributes, &message.payload));
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Verifies server and client certificates on a machine whose clock may be far behind. A board without an RTC battery
+//! starts in 1970 until its clock is set.
+//!
+//! Verification is delegated to rustls, but with an adjusted time: the latest of the system clock, [`EARLIEST_S`] and
+//! the newest `notBefore` in the chain. A CA's signature on a certificate shows that its `notBefore` has passed. A
+//! certificate is therefore never rejected as *not yet* valid. An expired one is accepted only while the clock is
+//! wrong, and only if it expired between the adjusted time and the real time.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{VerifierBuilderError, WebPkiServerVerifier};
+use rustls::crypto::CryptoProvider;
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+
+use crate::sys::clock::EARLIEST_S;
+
+/// Server certificate verifier that tolerates a system clock that is behind.
+#[derive(Debug)]
+pub struct SkewTolerantServerVerifier(Arc<WebPkiServerVerifier>);
+
+impl SkewTolerantServerVerifier {
+    pub fn new(roots: RootCertStore, provider: Arc<CryptoProvider>) -> Result<Self, VerifierBuilderError> {
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build().map(Self)
+    }
+}
+
+/// Client certificate verifier that tolerates a system clock that is behind.
+#[derive(Debug)]
+pub struct SkewTolerantClientVerifier {
+    verifier: Arc<dyn ClientCertVerifier>,
+    /// Whether the clock warning has been logged, so that it is not repeated for every device.
+    warned: AtomicBool,
+}
+
+impl SkewTolerantClientVerifier {
+    pub fn new(verifier: Arc<dyn ClientCertVerifier>) -> Self {
+        Self { verifier, warned: AtomicBool::new(false) }
+    }
+}
+
+fn warn_clock_behind(then: UnixTime, now: UnixTime) {
+    let behind_s = then.as_secs() - now.as_secs();
+    tracing::warn!(behind_s, "this machine's clock is behind, so expired certificates may be accepted; set the clock");
+}
+
+/// Returns the time at which to validate `chain`: the latest of `now`, [`EARLIEST_S`] and every `notBefore` in the
+/// chain.
+fn validation_time<'c>(now: UnixTime, chain: impl Iterator<Item = &'c CertificateDer<'c>>) -> UnixTime {
+    let begins = chain.filter_map(|der| {
+        let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+        u64::try_from(certificate.validity().not_before.timestamp()).ok()
+    });
+    UnixTime::since_unix_epoch(Duration::from_secs(begins.fold(now.as_secs().max(EARLIEST_S), u64::max)))
+}
+
+impl ServerCertVerifier for SkewTolerantServerVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let then = validation_time(now, std::iter::once(end_entity).chain(intermediates));
+        let verified = self.0.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, then)?;
+        if then > now {
+            warn_clock_behind(then, now);
+        }
+        Ok(verified)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0.verify_tls12_signature(message, cert, dss)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0.verify_tls13_signature(message, cert, dss)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
+    }
+}
+
+impl ClientCertVerifier for SkewTolerantClientVerifier {
+    fn offer_client_auth(&self) -> bool {
+        self.verifier.offer_client_auth()
+    }
+
+    fn client_auth_mandatory(&self) -> bool {
+        self.verifier.client_auth_mandatory()
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.verifier.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let then = validation_time(now, std::iter::once(end_entity).chain(intermediates));
+        let verified = self.verifier.verify_client_cert(end_entity, intermediates, then)?;
+        if then > now && !self.warned.swap(true, Ordering::Relaxed) {
+            warn_clock_behind(then, now);
+        }
+        Ok(verified)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verifier.verify_tls12_signature(message, cert, dss)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.verifier.verify_tls13_signature(message, cert, dss)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.verifier.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
+    use rustls::CertificateError;
+
+    use super::*;
+
+    /// Issues a server certificate that is valid from the year `from` to the year `until`.
+    fn server(authority: &CertifiedIssuer<'_, KeyPair>, from: i32, until: i32) -> CertificateDer<'static> {
+        let mut params = CertificateParams::new(vec!["pulsar.example".to_owned()]).unwrap();
+        (params.not_before, params.not_after) = (date_time_ymd(from, 1, 1), date_time_ymd(until, 1, 1));
+        params.signed_by(&KeyPair::generate().unwrap(), authority).unwrap().der().clone()
+    }
+
+    fn authority() -> CertifiedIssuer<'static, KeyPair> {
+        let mut params = CertificateParams::new(Vec::new()).unwrap();
+        params.distinguished_name.push(DnType::CommonName, "an authority");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2090, 1, 1));
+        CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_clock_that_is_behind_keeps_nobody_out_and_lets_nobody_in() {
+        let ours = authority();
+        let mut roots = RootCertStore::empty();
+        roots.add(ours.as_ref().der().clone()).unwrap();
+        let verifier =
+            SkewTolerantServerVerifier::new(roots, Arc::new(rustls::crypto::ring::default_provider())).unwrap();
+        let judge = |certificate: &CertificateDer<'_>, year: u64| {
+            let now = UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 31_556_952));
+            let name = ServerName::try_from("pulsar.example").unwrap();
+            match verifier.verify_server_cert(certificate, &[], &name, &[], now) {
+                Ok(_) => "fine",
+                Err(Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => "expired",
+                // The other CA has the same name, so the signature check is what fails.
+                Err(Error::InvalidCertificate(CertificateError::BadSignature)) => "forged",
+                Err(e) => panic!("{e}"),
+            }
+        };
+        let good = server(&ours, 2030, 2040);
+        assert_eq!([1970, 2026, 2035, 2041].map(|year| judge(&good, year)), ["fine", "fine", "fine", "expired"]);
+        let old = server(&ours, 2021, 2024);
+        assert_eq!([1970, 2026].map(|year| judge(&old, year)), ["expired", "expired"]);
+        let strange = server(&authority(), 2030, 2040);
+        assert_eq!([1970, 2035].map(|year| judge(&strange, year)), ["forged", "forged"]);
+    }
+}

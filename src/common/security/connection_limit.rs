@@ -1,0 +1,107 @@
+//! Limits the number of concurrent connections, with a fair share per client address.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
+
+use super::login_throttle;
+use crate::sys::fair_share::FairShare;
+
+/// Fair share per address: up to three times the number of free slots, which is about 75% of an otherwise idle
+/// listener.
+const SHARE: FairShare = FairShare(3);
+
+/// The connection slots of one listener.
+#[derive(Debug)]
+pub struct ConnectionLimit {
+    free: Arc<Semaphore>,
+    /// Open connections per address. Loopback is exempt, because a local proxy may forward all clients.
+    taken: Mutex<HashMap<IpAddr, usize>>,
+}
+
+/// An occupied connection slot, released on drop.
+#[derive(Debug)]
+pub struct ConnectionPermit {
+    limit: Arc<ConnectionLimit>,
+    source: Option<IpAddr>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl ConnectionLimit {
+    pub fn new(places: usize) -> Arc<Self> {
+        Arc::new(Self { free: Arc::new(Semaphore::new(places)), taken: Mutex::default() })
+    }
+
+    /// Waits for a free connection slot.
+    pub async fn acquire(&self) -> Result<OwnedSemaphorePermit, AcquireError> {
+        self.free.clone().acquire_owned().await
+    }
+
+    /// Takes a free connection slot without waiting.
+    pub fn try_acquire(&self) -> Option<OwnedSemaphorePermit> {
+        self.free.clone().try_acquire_owned().ok()
+    }
+
+    /// Assigns an acquired slot to a connection from `peer`. Returns `None` if that address has used up its fair share.
+    pub fn assign(self: &Arc<Self>, permit: OwnedSemaphorePermit, peer: IpAddr) -> Option<ConnectionPermit> {
+        let source = (!peer.to_canonical().is_loopback()).then(|| login_throttle::source(peer));
+        if let Some(source) = source {
+            let free = self.free.available_permits() as u64 + 1;
+            let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+            let of_source = taken.entry(source).or_default();
+            if !SHARE.allows(*of_source as u64 + 1, free) {
+                return None;
+            }
+            *of_source += 1;
+        }
+        Some(ConnectionPermit { limit: self.clone(), source, _permit: permit })
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        let Some(source) = self.source else { return };
+        let mut taken = self.limit.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(of_source) = taken.get_mut(&source) {
+            *of_source -= 1;
+            if *of_source == 0 {
+                taken.remove(&source);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn enter(places: &Arc<ConnectionLimit>, from: [u8; 4]) -> Option<ConnectionPermit> {
+        places.assign(places.try_acquire()?, from.into())
+    }
+
+    #[test]
+    fn whoever_takes_all_that_he_gets_leaves_places_for_others() {
+        let places = ConnectionLimit::new(100);
+        let greedy: Vec<ConnectionPermit> = std::iter::from_fn(|| enter(&places, [10, 0, 0, 1])).collect();
+        assert_eq!(greedy.len(), 75);
+        let others: Vec<ConnectionPermit> = (2..20).map(|n| enter(&places, [10, 0, 0, n]).expect("a place")).collect();
+        assert!(enter(&places, [10, 0, 0, 1]).is_none());
+        drop((greedy, others));
+        assert!(places.taken.lock().unwrap().is_empty());
+        assert!(enter(&places, [10, 0, 0, 1]).is_some());
+    }
+
+    #[test]
+    fn a_proxy_on_this_machine_may_have_all() {
+        let places = ConnectionLimit::new(100);
+        assert_eq!(std::iter::from_fn(|| enter(&places, [127, 0, 0, 1])).collect::<Vec<_>>().len(), 100);
+    }
+
+    #[test]
+    fn a_few_places_can_all_be_taken_by_one() {
+        let places = ConnectionLimit::new(2);
+        assert_eq!(std::iter::from_fn(|| enter(&places, [10, 0, 0, 1])).collect::<Vec<_>>().len(), 2);
+    }
+}

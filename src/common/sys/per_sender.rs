@@ -1,0 +1,51 @@
+//! Per-sender state that is shared by a sender's requests and freed when the last one ends.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+/// Weak map from sender name to the state that all of that sender's requests share.
+#[derive(Debug)]
+pub struct PerSender<T>(Mutex<HashMap<Box<str>, Weak<T>>>);
+
+impl<T> Default for PerSender<T> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<T> PerSender<T> {
+    /// Returns the state of `sender`, creating it with `new` if none is in use.
+    pub fn of(&self, sender: &str, new: impl FnOnce() -> T) -> Arc<T> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(own) = all.get(sender).and_then(Weak::upgrade) {
+            return own;
+        }
+        if all.len() == all.capacity() {
+            all.retain(|_, own| own.strong_count() > 0);
+            // Grow the map if most entries are live, so that cleanups stay rare.
+            let used = all.len();
+            all.reserve(used);
+        }
+        let own = Arc::new(new());
+        all.insert(sender.into(), Arc::downgrade(&own));
+        own
+    }
+
+    /// Returns the state of `sender` if it is currently in use.
+    pub fn get(&self, sender: &str) -> Option<Arc<T>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(sender).and_then(Weak::upgrade)
+    }
+
+    /// Folds over the entries that are in use, in arbitrary order.
+    pub fn fold<A>(&self, start: A, with: impl Fn(A, &str, &T) -> A) -> A {
+        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let used = all.iter().filter_map(|(sender, own)| Some((sender, own.upgrade()?)));
+        used.fold(start, |sum, (sender, own)| with(sum, sender, &own))
+    }
+
+    /// Returns the number of entries, including unused ones that have not been cleaned up yet.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn count(&self) -> usize {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).len()
+    }
+}

@@ -1,0 +1,77 @@
+//! The gateway's local configuration, on which pushed documents can be overlaid.
+
+use std::path::Path;
+
+use super::document::Document;
+use super::edge::EdgeConfig;
+use super::env::Env;
+use super::overlay::{self, FileChecks, OverlaidConfig, PushedDocument};
+use super::problem::{ConfigErrors, Warning};
+
+/// A snapshot of the local configuration file and environment as last loaded.
+///
+/// Documents are overlaid on this snapshot because the file may be in the middle of an edit. Reverting to the snapshot
+/// needs no file access.
+#[derive(Clone)]
+pub struct LocalConfig {
+    document: Document,
+    env: Env,
+    config: EdgeConfig,
+    warnings: Vec<Warning>,
+}
+
+impl LocalConfig {
+    /// Loads `path`, or the defaults if there is no path, and applies the overrides in `env`. The result must be valid
+    /// without any pushed document.
+    pub fn load(path: Option<&Path>, env: Env) -> Result<Self, ConfigErrors> {
+        Self::of(Document::load(path)?, env)
+    }
+
+    pub(super) fn of(document: Document, env: Env) -> Result<Self, ConfigErrors> {
+        let (config, warnings) = EdgeConfig::read(&document, &env)?;
+        Ok(Self { document, env, config, warnings })
+    }
+
+    /// Returns the local configuration without any pushed document.
+    pub fn config(&self) -> &EdgeConfig {
+        &self.config
+    }
+
+    pub fn warnings(&self) -> &[Warning] {
+        &self.warnings
+    }
+
+    /// Overlays `document` and validates the result, including the files that it names.
+    pub fn with(&self, document: PushedDocument<'_>) -> Result<OverlaidConfig, ConfigErrors> {
+        overlay::read(self.document.clone(), document, &self.env, FileChecks::Local)
+    }
+}
+
+/// Omits the file's text, which may contain a token.
+impl std::fmt::Debug for LocalConfig {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("OwnFile").field("node", &self.config.node.id).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_counts_as_it_was_read_whatever_becomes_of_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("edge.toml");
+        std::fs::write(&path, "[node]\nid = \"press-7\"\n[uplink]\nbatch_events = 7\n").unwrap();
+        let own = LocalConfig::load(Some(&path), Env::empty()).unwrap();
+        std::fs::write(&path, "half of a li").unwrap();
+        assert_eq!(own.config().uplink.batch_events, 7);
+        let text = "[uplink]\nretry_max = \"1s\"\n";
+        let config = own.with(PushedDocument { name: "document", text }).unwrap().config;
+        assert_eq!((config.uplink.batch_events, config.uplink.retry_max.as_secs()), (7, 1));
+        let refused =
+            own.with(PushedDocument { name: "document", text: "[uplink]\ntenant = \"other\"\n" }).unwrap_err();
+        assert!(refused.to_string().contains("document:2:1: uplink.tenant"), "{refused}");
+        assert!(LocalConfig::load(Some(&path), Env::empty()).is_err());
+    }
+}

@@ -1,0 +1,545 @@
+//! The value types of configuration keys, and how each is parsed, validated and printed. [pure]
+
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use serde_json::Value as Json;
+use toml::de::DeValue;
+
+use super::secret::Secret;
+use super::suggest::closest;
+use super::units::{format_duration, format_size, parse_duration, parse_size};
+use tidegate_common::event::time::Timestamp;
+
+/// Maximum number of characters of an invalid value that an error message quotes.
+const ECHO_MAX: usize = 60;
+
+/// An invalid value: the message with its remedy, and the span if only part of the value is wrong.
+#[derive(Debug)]
+pub(super) struct ValueError {
+    pub(super) span: Option<Range<usize>>,
+    pub(super) text: String,
+}
+
+/// Parses, validates and prints one type of configuration value.
+pub(super) trait ValueType {
+    /// The Rust type of the parsed value.
+    type Value: Clone;
+
+    /// Describes the expected input for error messages, for example `a size such as "64MiB"`.
+    fn expected(&self) -> String;
+
+    /// Describes the valid range or choices for the generated configuration file.
+    fn bounds(&self) -> Option<String> {
+        None
+    }
+
+    /// Parses a value from an environment variable or a TOML string.
+    fn parse_text(&self, text: &str) -> Result<Self::Value, String>;
+
+    /// Parses a value from TOML. By default, only strings are accepted.
+    fn parse_toml(&self, value: &DeValue<'_>) -> Result<Self::Value, Vec<ValueError>> {
+        match value {
+            DeValue::String(text) => self.parse_text(text).map_err(|text| vec![ValueError { span: None, text }]),
+            other => Err(wrong_type(other, &self.expected())),
+        }
+    }
+
+    /// Formats the value in TOML syntax, or returns `None` if it is unset.
+    fn render(&self, value: &Self::Value) -> Option<String>;
+
+    /// Returns a form of the value for equality checks. It includes secrets and must never be displayed.
+    fn comparison_key(&self, value: &Self::Value) -> Option<String> {
+        self.render(value)
+    }
+
+    /// Converts the value for a Rego policy: sizes become bytes, durations become seconds, and other values stay as
+    /// written.
+    fn json(&self, value: &Self::Value) -> Json {
+        let shown = self.render(value).unwrap_or_default();
+        let written = shown.parse::<toml::Value>().ok().and_then(|value| serde_json::to_value(value).ok());
+        written.unwrap_or_else(|| Json::from(shown))
+    }
+}
+
+pub(super) fn wrong_type(value: &DeValue<'_>, takes: &str) -> Vec<ValueError> {
+    let is = match value {
+        DeValue::String(_) => "a string",
+        DeValue::Integer(_) => "an integer",
+        DeValue::Float(_) => "a floating-point number",
+        DeValue::Boolean(_) => "a boolean",
+        DeValue::Datetime(_) => "a date or time",
+        DeValue::Array(_) => "a list",
+        DeValue::Table(_) => "a table",
+    };
+    vec![ValueError { span: None, text: format!("is {is}; write {takes}") }]
+}
+
+/// Quotes `text` for an error message, truncated to [`ECHO_MAX`] characters.
+pub(super) fn echo(text: &str) -> String {
+    if text.chars().count() <= ECHO_MAX {
+        return format!("{text:?}");
+    }
+    let start: String = text.chars().take(ECHO_MAX).collect();
+    format!("{:?}", start + "…")
+}
+
+pub(super) fn quoted(text: &str) -> String {
+    toml::Value::from(text).to_string()
+}
+
+/// Value type for a size in bytes, with an inclusive minimum and maximum.
+pub(super) struct Size(pub(super) u64, pub(super) u64);
+
+impl Size {
+    fn check(&self, bytes: u64) -> Result<u64, String> {
+        if (self.0..=self.1).contains(&bytes) {
+            return Ok(bytes);
+        }
+        let (given, low, high) = (format_size(bytes), format_size(self.0), format_size(self.1));
+        Err(format!("{given} is out of range; write a size from {low} to {high}"))
+    }
+}
+
+impl ValueType for Size {
+    type Value = u64;
+
+    fn expected(&self) -> String {
+        "a size such as \"64MiB\"".to_owned()
+    }
+
+    fn bounds(&self) -> Option<String> {
+        Some(format!("From {} to {}.", format_size(self.0), format_size(self.1)))
+    }
+
+    fn parse_text(&self, text: &str) -> Result<u64, String> {
+        parse_size(text).and_then(|bytes| self.check(bytes))
+    }
+
+    fn parse_toml(&self, value: &DeValue<'_>) -> Result<u64, Vec<ValueError>> {
+        let read = match value {
+            DeValue::Integer(n) => match u64::from_str_radix(n.as_str(), n.radix()) {
+                Ok(bytes) => self.check(bytes),
+                Err(_) => Err(format!("{n} is not a valid number of bytes; write {}", self.expected())),
+            },
+            DeValue::String(text) => self.parse_text(text),
+            other => return Err(wrong_type(other, &self.expected())),
+        };
+        read.map_err(|text| vec![ValueError { span: None, text }])
+    }
+
+    fn render(&self, value: &u64) -> Option<String> {
+        Some(quoted(&format_size(*value)))
+    }
+
+    fn json(&self, value: &u64) -> Json {
+        Json::from(*value)
+    }
+}
+
+/// Value type for a duration, with an inclusive minimum and maximum.
+pub(super) struct Time(pub(super) Duration, pub(super) Duration);
+
+impl ValueType for Time {
+    type Value = Duration;
+
+    fn expected(&self) -> String {
+        "a duration such as \"30s\"".to_owned()
+    }
+
+    fn bounds(&self) -> Option<String> {
+        Some(format!("From {} to {}.", format_duration(self.0), format_duration(self.1)))
+    }
+
+    fn parse_text(&self, text: &str) -> Result<Duration, String> {
+        let time = parse_duration(text)?;
+        if (self.0..=self.1).contains(&time) {
+            return Ok(time);
+        }
+        let (given, low, high) = (format_duration(time), format_duration(self.0), format_duration(self.1));
+        Err(format!("{given} is out of range; write a duration from {low} to {high}"))
+    }
+
+    fn parse_toml(&self, value: &DeValue<'_>) -> Result<Duration, Vec<ValueError>> {
+        let text = match value {
+            // Parse a bare integer as text, so that the error mentions the missing unit instead of the wrong type.
+            DeValue::Integer(n) => n.to_string(),
+            DeValue::String(text) => text.to_string(),
+            other => return Err(wrong_type(other, &self.expected())),
+        };
+        self.parse_text(&text).map_err(|text| vec![ValueError { span: None, text }])
+    }
+
+    fn render(&self, value: &Duration) -> Option<String> {
+        Some(quoted(&format_duration(*value)))
+    }
+
+    fn json(&self, value: &Duration) -> Json {
+        Json::from(value.as_secs_f64())
+    }
+}
+
+/// Value type for an integer, with an inclusive minimum and maximum.
+pub(super) struct Count<T>(pub(super) T, pub(super) T);
+
+impl<T: Copy + PartialOrd + Display + FromStr> ValueType for Count<T> {
+    type Value = T;
+
+    fn expected(&self) -> String {
+        format!("a whole number from {} to {}, without quotes", self.0, self.1)
+    }
+
+    fn bounds(&self) -> Option<String> {
+        Some(format!("From {} to {}.", self.0, self.1))
+    }
+
+    fn parse_text(&self, text: &str) -> Result<T, String> {
+        text.trim().parse().ok().filter(|n| (self.0..=self.1).contains(n)).ok_or_else(|| {
+            format!("{} is out of range; write a whole number from {} to {}", text.trim(), self.0, self.1)
+        })
+    }
+
+    fn parse_toml(&self, value: &DeValue<'_>) -> Result<T, Vec<ValueError>> {
+        let DeValue::Integer(n) = value else {
+            return Err(wrong_type(value, &self.expected()));
+        };
+        let decimal = i128::from_str_radix(n.as_str(), n.radix()).map_or_else(|_| n.to_string(), |n| n.to_string());
+        self.parse_text(&decimal).map_err(|text| vec![ValueError { span: None, text }])
+    }
+
+    fn render(&self, value: &T) -> Option<String> {
+        Some(value.to_string())
+    }
+}
+
+/// Value type for the IP address and port of a listener.
+pub(super) struct Address;
+
+impl ValueType for Address {
+    type Value = SocketAddr;
+
+    fn expected(&self) -> String {
+        "an address and port such as \"127.0.0.1:8800\"".to_owned()
+    }
+
+    fn parse_text(&self, text: &str) -> Result<SocketAddr, String> {
+        let text = text.trim();
+        if let Ok(address) = text.parse() {
+            return Ok(address);
+        }
+        let instead = match text.rsplit_once(':') {
+            Some(("" | "*", port)) if port.parse::<u16>().is_ok() => format!("\"0.0.0.0:{port}\" to listen everywhere"),
+            Some(("localhost", port)) if port.parse::<u16>().is_ok() => format!("\"127.0.0.1:{port}\""),
+            _ if text.parse::<u16>().is_ok() => format!("\"127.0.0.1:{text}\""),
+            _ if text.parse::<std::net::Ipv4Addr>().is_ok() => format!("\"{text}:8800\""),
+            _ => return Err(format!("{} is not a valid address; write {}", echo(text), self.expected())),
+        };
+        Err(format!("{} is not a valid address and port; write {instead}", echo(text)))
+    }
+
+    fn render(&self, value: &SocketAddr) -> Option<String> {
+        Some(quoted(&value.to_string()))
+    }
+}
+
+/// Value type for a file path. Relative paths are resolved from the process's working directory.
+pub(super) struct FilePath;
+
+impl ValueType for FilePath {
+    type Value = PathBuf;
+
+    fn expected(&self) -> String {
+        "a path in quotes".to_owned()
+    }
+
+    fn parse_text(&self, text: &str) -> Result<PathBuf, String> {
+        if text.is_empty() || text.chars().any(char::is_control) {
+            return Err(format!("{} is not a valid path; write {}", echo(text), self.expected()));
+        }
+        if text.starts_with("~/") {
+            return Err(format!("{} starts with ~, which only a shell understands; write the full path", echo(text)));
+        }
+        Ok(text.into())
+    }
+
+    fn render(&self, value: &PathBuf) -> Option<String> {
+        Some(quoted(&value.display().to_string()))
+    }
+}
+
+/// Value type for the path of a token file. A token pasted here by mistake is rejected without being quoted.
+pub(super) struct TokenFile;
+
+/// A bare file name longer than this is assumed to be a token. Even the shortest JSON Web Tokens are longer.
+const TOKEN_FILE_NAME_MAX: usize = 64;
+
+impl ValueType for TokenFile {
+    type Value = PathBuf;
+
+    fn expected(&self) -> String {
+        FilePath.expected()
+    }
+
+    fn parse_text(&self, text: &str) -> Result<PathBuf, String> {
+        if !text.contains('/') && (text.starts_with("eyJ") || text.len() > TOKEN_FILE_NAME_MAX) {
+            return Err("looks like the token itself; write the path of a file that holds it".to_owned());
+        }
+        FilePath.parse_text(text)
+    }
+
+    fn render(&self, value: &PathBuf) -> Option<String> {
+        FilePath.render(value)
+    }
+}
+
+/// Value type for a token or password, which never appears in any message.
+pub(super) struct SecretText;
+
+impl ValueType for SecretText {
+    type Value = Secret;
+
+    fn expected(&self) -> String {
+        "the token in quotes, or better the path of a file with it as token_file".to_owned()
+    }
+
+    fn parse_text(&self, text: &str) -> Result<Secret, String> {
+        let text = text.trim_end_matches(['\r', '\n']);
+        if text.is_empty() || text.chars().any(|c| c.is_whitespace() || c.is_control()) {
+            return Err("is empty or contains whitespace; write only the token".to_owned());
+        }
+        Ok(Secret::new(text))
+    }
+
+    fn render(&self, _: &Secret) -> Option<String> {
+        Some("(secret)".to_owned())
+    }
+
+    fn comparison_key(&self, value: &Secret) -> Option<String> {
+        Some(value.reveal().to_owned())
+    }
+}
+
+/// Value type for one of a fixed set of keywords.
+pub(super) struct OneOf<T: 'static>(pub(super) &'static [(&'static str, T)]);
+
+impl<T: Copy + PartialEq> ValueType for OneOf<T> {
+    type Value = T;
+
+    fn expected(&self) -> String {
+        let words: Vec<String> = self.0.iter().map(|(word, _)| format!("{word:?}")).collect();
+        words.join(" or ")
+    }
+
+    fn bounds(&self) -> Option<String> {
+        Some(format!("Write {}.", self.expected()))
+    }
+
+    fn parse_text(&self, text: &str) -> Result<T, String> {
+        if let Some((_, value)) = self.0.iter().find(|(word, _)| *word == text) {
+            return Ok(*value);
+        }
+        let instead = match closest(text, self.0.iter().map(|(word, _)| *word)) {
+            Some(word) => format!("did you mean {word:?}?"),
+            None => format!("write {}", self.expected()),
+        };
+        Err(format!("{} is unknown; {instead}", echo(text)))
+    }
+
+    fn render(&self, value: &T) -> Option<String> {
+        self.0.iter().find(|(_, v)| v == value).map(|(word, _)| quoted(word))
+    }
+}
+
+/// Value type for a list with a maximum length. In an environment variable, items are separated by commas.
+pub(super) struct List<K>(pub(super) K, pub(super) usize);
+
+impl<K: ValueType> ValueType for List<K> {
+    type Value = Vec<K::Value>;
+
+    fn expected(&self) -> String {
+        format!("a list in [ ], each item {}", self.0.expected())
+    }
+
+    fn bounds(&self) -> Option<String> {
+        Some(format!("At most {} items.", self.1))
+    }
+
+    fn parse_text(&self, text: &str) -> Result<Self::Value, String> {
+        self.count(text.split(',').count())?;
+        text.split(',').map(|item| self.0.parse_text(item.trim())).collect()
+    }
+
+    fn parse_toml(&self, value: &DeValue<'_>) -> Result<Self::Value, Vec<ValueError>> {
+        let DeValue::Array(array) = value else {
+            return Err(wrong_type(value, &self.expected()));
+        };
+        self.count(array.len()).map_err(|text| vec![ValueError { span: None, text }])?;
+        let (mut items, mut faults) = (Vec::new(), Vec::new());
+        for item in array.iter() {
+            match self.0.parse_toml(item.get_ref()) {
+                Ok(read) => items.push(read),
+                Err(of_item) => faults.extend(
+                    of_item.into_iter().map(|f| ValueError { span: Some(f.span.unwrap_or_else(|| item.span())), ..f }),
+                ),
+            }
+        }
+        if faults.is_empty() { Ok(items) } else { Err(faults) }
+    }
+
+    fn render(&self, value: &Self::Value) -> Option<String> {
+        let items: Vec<String> = value.iter().filter_map(|item| self.0.render(item)).collect();
+        Some(format!("[{}]", items.join(", ")))
+    }
+}
+
+impl<K: ValueType> List<K> {
+    fn count(&self, items: usize) -> Result<(), String> {
+        if items > self.1 {
+            return Err(format!("has {items} items; write at most {}", self.1));
+        }
+        Ok(())
+    }
+}
+
+/// Wraps a value type for a key that may be omitted.
+pub(super) struct Optional<K>(pub(super) K);
+
+impl<K: ValueType> ValueType for Optional<K> {
+    type Value = Option<K::Value>;
+
+    fn expected(&self) -> String {
+        self.0.expected()
+    }
+
+    fn bounds(&self) -> Option<String> {
+        self.0.bounds()
+    }
+
+    fn parse_text(&self, text: &str) -> Result<Self::Value, String> {
+        self.0.parse_text(text).map(Some)
+    }
+
+    fn parse_toml(&self, value: &DeValue<'_>) -> Result<Self::Value, Vec<ValueError>> {
+        self.0.parse_toml(value).map(Some)
+    }
+
+    fn render(&self, value: &Self::Value) -> Option<String> {
+        value.as_ref().and_then(|value| self.0.render(value))
+    }
+
+    fn comparison_key(&self, value: &Self::Value) -> Option<String> {
+        value.as_ref().and_then(|value| self.0.comparison_key(value))
+    }
+
+    fn json(&self, value: &Self::Value) -> Json {
+        value.as_ref().map_or(Json::Null, |value| self.0.json(value))
+    }
+}
+
+/// Value type for a boolean.
+pub(super) struct Flag;
+
+impl ValueType for Flag {
+    type Value = bool;
+
+    fn expected(&self) -> String {
+        "true or false".to_owned()
+    }
+
+    fn parse_text(&self, text: &str) -> Result<bool, String> {
+        match text.trim() {
+            "true" => Ok(true),
+            "false" => Ok(false),
+            other => Err(format!("{} is not a boolean; write {}", echo(other), self.expected())),
+        }
+    }
+
+    fn parse_toml(&self, value: &DeValue<'_>) -> Result<bool, Vec<ValueError>> {
+        match value {
+            DeValue::Boolean(value) => Ok(*value),
+            other => Err(wrong_type(other, &self.expected())),
+        }
+    }
+
+    fn render(&self, value: &bool) -> Option<String> {
+        Some(value.to_string())
+    }
+}
+
+/// Wraps a value type for a key that can be disabled with the value "off".
+pub(super) struct OrOff<K>(pub(super) K);
+
+impl<K: ValueType> ValueType for OrOff<K> {
+    type Value = Option<K::Value>;
+
+    fn expected(&self) -> String {
+        format!("{}, or \"off\"", self.0.expected())
+    }
+
+    fn bounds(&self) -> Option<String> {
+        self.0.bounds()
+    }
+
+    fn parse_text(&self, text: &str) -> Result<Self::Value, String> {
+        if text.trim() == "off" { Ok(None) } else { self.0.parse_text(text).map(Some) }
+    }
+
+    fn render(&self, value: &Self::Value) -> Option<String> {
+        Some(value.as_ref().and_then(|value| self.0.render(value)).unwrap_or_else(|| quoted("off")))
+    }
+}
+
+/// Value type for a single line of text with a maximum length in bytes.
+pub(super) struct Text(pub(super) usize);
+
+impl ValueType for Text {
+    type Value = String;
+
+    fn expected(&self) -> String {
+        "a text in quotes".to_owned()
+    }
+
+    fn parse_text(&self, text: &str) -> Result<String, String> {
+        if text.is_empty() || text.len() > self.0 || text.chars().any(char::is_control) {
+            return Err(format!("{} is empty, or longer than {} bytes, or not one line", echo(text), self.0));
+        }
+        Ok(text.to_owned())
+    }
+
+    fn render(&self, value: &String) -> Option<String> {
+        Some(quoted(value))
+    }
+}
+
+/// Value type for an RFC 3339 timestamp, given as a string or as a TOML offset date-time.
+pub(super) struct Instant;
+
+impl ValueType for Instant {
+    type Value = Timestamp;
+
+    fn expected(&self) -> String {
+        "a time with its offset such as 2027-01-31T12:00:00Z".to_owned()
+    }
+
+    fn parse_text(&self, text: &str) -> Result<Timestamp, String> {
+        Timestamp::parse(text.trim())
+            .map_err(|_| format!("{} is not a valid time; write {}", echo(text), self.expected()))
+    }
+
+    fn parse_toml(&self, value: &DeValue<'_>) -> Result<Timestamp, Vec<ValueError>> {
+        let text = match value {
+            DeValue::Datetime(time) => time.to_string(),
+            DeValue::String(text) => text.to_string(),
+            other => return Err(wrong_type(other, &self.expected())),
+        };
+        self.parse_text(&text).map_err(|text| vec![ValueError { span: None, text }])
+    }
+
+    fn render(&self, value: &Timestamp) -> Option<String> {
+        Some(value.to_string())
+    }
+}

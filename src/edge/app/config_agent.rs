@@ -1,0 +1,460 @@
+//! The config agent: feeds inputs to the trial state machine and performs its actions on the running gateway. It also
+//! reloads the local configuration on SIGHUP.
+
+mod apply;
+mod control_messages;
+pub mod device_access;
+mod disk_jobs;
+mod fallback_link;
+pub mod gateway;
+mod models;
+mod probe;
+mod reopen;
+mod reporter;
+pub mod verified_addresses;
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::signal::unix::Signal;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use self::gateway::Reconfigurable;
+use super::models::Models;
+use crate::downlink::agent::command_receiver::{CommandReceiver, RejectedCommand};
+use crate::downlink::agent::metrics::ConfigMetrics;
+use crate::downlink::agent::{ConfigStore, Inbox, StartupConfig, Status, status};
+use crate::downlink::link::{self, CommandAck, Link, LinkEvent};
+use crate::downlink::trial::{self, Action, AssignmentNumber, ConfigSource, Input, Millis, TrialPolicy};
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::sd_notify;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::{ConfigErrors, EdgeConfig, LocalConfig};
+use tidegate_fleet::artifact::{Sha256Digest, TrustStore};
+use tidegate_fleet::report::ReportBody;
+use tidegate_pulsar::wire::Address;
+
+/// Capacity of the channel for results of background jobs. At most one job of each kind is in flight.
+const ANSWERS_MAX: usize = 32;
+
+/// Time limit for sending the `Leaving` report to the cloud during a graceful shutdown.
+const LEAVE_MAX: Duration = Duration::from_secs(1);
+
+/// Number of document versions remembered for the status page: two slots, one incoming document, and one spare.
+const VERSIONS_MAX: usize = 4;
+
+/// Callback that reloads the local configuration from its file.
+pub type ReloadFn = Box<dyn Fn() -> Result<LocalConfig, ConfigErrors> + Send + Sync>;
+
+/// Arguments of [`ConfigAgent::new`].
+pub struct ConfigAgentParts<G> {
+    pub edge: G,
+    /// Task group for the agent's background tasks. The control link may outlive it.
+    pub tasks: Tasks,
+    pub local: LocalConfig,
+    pub reload: ReloadFn,
+    /// The startup configuration, with the trial's initial inputs and actions.
+    pub startup: StartupConfig,
+    /// Files of pushed configuration. If `None`, pushed messages are not processed.
+    pub store: Option<Arc<ConfigStore>>,
+    /// Whether the edge was started with `--ignore-pushed`. If so, the store is never opened.
+    pub ignore_pushed: bool,
+    /// Verifies inbox messages against the trusted keys.
+    pub inbox: Inbox,
+    /// Publishes keyring changes to the command receiver and the model agent.
+    pub trust: watch::Sender<Arc<TrustStore>>,
+    /// Yields the model agent once it has started, or `None` if models are only verified.
+    pub models: oneshot::Receiver<Option<Models>>,
+    pub link: Link,
+    pub status: Status,
+    pub meters: ConfigMetrics,
+    pub clock: Clock,
+    pub commands: crate::downlink::commands::Commands,
+    /// Zero point of the trial state machine's time.
+    pub origin: Instant,
+}
+
+/// Applies pushed configuration to the running gateway, then commits or reverts it.
+pub struct ConfigAgent<G: Reconfigurable> {
+    edge: G,
+    tasks: Tasks,
+    local: LocalConfig,
+    reload: ReloadFn,
+    machine: trial::Machine,
+    store: Option<Arc<ConfigStore>>,
+    ignore_pushed: bool,
+    /// Time of the next attempt to open the store, and the delay that precedes it.
+    reopen: Option<(Instant, Duration)>,
+    inbox: Inbox,
+    trust: watch::Sender<Arc<TrustStore>>,
+    models: models::ModelReports,
+    link: Link,
+    settings: Option<link::Settings>,
+    /// Addresses of the running configuration at which the assignment was found.
+    verified_addresses: Vec<Address>,
+    /// Set while the control link is down and tries the Pulsar settings of another configuration.
+    fallback_search: Option<fallback_link::FallbackSearch>,
+    status: Status,
+    metrics: ConfigMetrics,
+    clock: Clock,
+    origin: Instant,
+    running: RunningConfig<G>,
+    /// Samples of the accepted-event count, covering the last `downlink.trial_timeout`.
+    recent_activity: device_access::ActivitySamples,
+    connection: Connection,
+    /// The most recently offered document, held until it is written to its slot.
+    offered: Option<(trial::DocumentDigest, Bytes)>,
+    versions: VecDeque<(trial::DocumentDigest, u64)>,
+    /// An inbox message that could not be stored, with the time of the next attempt.
+    pending_message: Option<(Instant, control_messages::PendingInboxMessage)>,
+    /// Sequence number of the first trial decision that has not been logged yet.
+    next_decision: u64,
+    last_rejection: Option<status::RejectionStatus>,
+    inputs: mpsc::Sender<Input>,
+    jobs: mpsc::Sender<disk_jobs::DiskJob>,
+    commands: mpsc::Sender<(Bytes, CommandAck)>,
+    reporter: reporter::Reporter,
+}
+
+struct RunningConfig<G: Reconfigurable> {
+    source: ConfigSource,
+    generation: u64,
+    /// The assignment number, if this configuration is on trial.
+    trial: Option<AssignmentNumber>,
+    /// Baseline of receipt counts. Only later receipts count for this configuration.
+    marks: Option<G::ReceiptMarks>,
+    /// Device counters at the start of the trial. `None` if the device access check is skipped.
+    access_baseline: Option<device_access::AccessCounts>,
+    /// Cancels probes and health checks when this configuration is replaced.
+    cancel: CancellationToken,
+    /// Cancels the most recent probe.
+    cancel_probe: CancellationToken,
+}
+
+/// Last known state of the control link.
+#[derive(Default)]
+struct Connection {
+    /// The generation that the link currently reports in its events.
+    generation: u64,
+    /// The generation that introduced the current link settings.
+    since: u64,
+    up: bool,
+    /// Number of the newest authentic assignment read over this connection.
+    seen: AssignmentNumber,
+    /// Whether the trial state machine has been notified that the link is up.
+    notified: bool,
+}
+
+/// The channels that [`ConfigAgent::run`] receives from, and the trial's startup work.
+pub struct AgentInputs {
+    results: mpsc::Receiver<Input>,
+    rejected_commands: mpsc::Receiver<RejectedCommand>,
+    sent: mpsc::Receiver<reporter::SentReport>,
+    startup: (u64, VecDeque<Action>, VecDeque<Input>),
+}
+
+impl<G: Reconfigurable> ConfigAgent<G> {
+    pub fn new(parts: ConfigAgentParts<G>) -> (Self, AgentInputs) {
+        let ConfigAgentParts {
+            edge: live,
+            tasks,
+            local: own,
+            reload: again,
+            startup: begun,
+            store,
+            ignore_pushed: local_only,
+            inbox,
+            trust,
+            models,
+            link,
+            status,
+            meters,
+            clock,
+            commands,
+            origin,
+        } = parts;
+        let (answers, answered) = mpsc::channel(ANSWERS_MAX);
+        let jobs = disk_jobs::start(&tasks, store.clone(), answers.clone());
+        let trusted = trust.subscribe();
+        let (rejected, unfits) = mpsc::channel(link::COMMANDS_MAX);
+        // The link has at most `COMMANDS_MAX` unacknowledged commands, so this channel never fills up.
+        let (orders, ordered) = mpsc::channel(link::COMMANDS_MAX);
+        let node = own.config().node.id.clone();
+        let taking = CommandReceiver { commands, node, clock: clock.clone(), trust: trusted, rejected };
+        tasks.spawn_contained("commands from the cloud", taking.run(ordered, tasks.stopping().clone()));
+        let (reporter, sent) = reporter::Reporter::start(&tasks, link.clone());
+        status.set_link(link.clone());
+        let StartupConfig { machine, source: place, generation, inputs, actions, decided_from, on_trial, .. } = begun;
+        let running = RunningConfig::new(place, generation, on_trial.then(|| trial_of(&machine, place)).flatten());
+        let mut keeper = Self {
+            edge: live,
+            tasks,
+            local: own,
+            reload: again,
+            machine,
+            reopen: (store.is_none() && !local_only).then(reopen::first),
+            store,
+            ignore_pushed: local_only,
+            inbox,
+            trust,
+            models: models::ModelReports::from_receiver(models),
+            link,
+            settings: None,
+            verified_addresses: Vec::new(),
+            fallback_search: None,
+            status,
+            metrics: meters,
+            clock,
+            origin,
+            running,
+            recent_activity: device_access::ActivitySamples::default(),
+            connection: Connection::default(),
+            offered: None,
+            versions: VecDeque::new(),
+            pending_message: None,
+            next_decision: decided_from,
+            last_rejection: None,
+            inputs: answers,
+            jobs,
+            commands: orders,
+            reporter,
+        };
+        keeper.verified_addresses = keeper.stored_addresses(keeper.machine.record().committed.source);
+        keeper.export_status();
+        let ears =
+            AgentInputs { results: answered, rejected_commands: unfits, sent, startup: (generation, actions, inputs) };
+        (keeper, ears)
+    }
+
+    /// Runs until ingest stops, then sends a `Leaving` report to the cloud.
+    pub async fn run(
+        mut self,
+        mut hang_up: Signal,
+        mut heard: mpsc::Receiver<LinkEvent>,
+        mut ears: AgentInputs,
+    ) -> Result<(), Infallible> {
+        let stopping = self.tasks.stopping().clone();
+        let mut cluster = self.edge.cluster();
+        let (generation, actions, inputs) = ears.startup;
+        let applied = match self.running.trial {
+            // The gateway started with the committed configuration, so the candidate must still be applied.
+            Some(_) => {
+                let applied = self.apply(generation, self.running.source).await;
+                self.set_access_baseline(true);
+                applied
+            }
+            None => {
+                self.start_proof().await;
+                self.connect(generation);
+                Input::Applied { generation }
+            }
+        };
+        self.perform(actions).await;
+        for input in inputs.into_iter().chain([applied]) {
+            self.handle(input).await;
+        }
+        loop {
+            self.export_status();
+            let tick = self.machine.deadline().map(|at| self.origin + Duration::from_millis(at));
+            let present = self.reporter.next_presence();
+            let (unread, sample) = (self.pending_message.clone(), self.next_sample());
+            let reopen = self.reopen.map(|(at, _)| at);
+            tokio::select! {
+                () = stopping.cancelled() => break,
+                Some(input) = ears.results.recv() => self.handle(input).await,
+                Some(heard) = heard.recv() => self.handle_link_event(heard).await,
+                Some(RejectedCommand { bytes, reason, detail }) = ears.rejected_commands.recv() => self.reject(&bytes, reason, detail),
+                Some(sent) = ears.sent.recv() => self.handle_send_result(sent).await,
+                () = self.models.changed() => {
+                    self.update_model_link(); // the model agent may have just started
+                    self.report_models();
+                }
+                () = cluster_changed(&mut cluster) => self.follow_cluster().await,
+                Some(()) = hang_up.recv() => {
+                    sd_notify::reloading();
+                    self.reload_local_config().await;
+                    sd_notify::ready();
+                }
+                () = sleep_until(tick.unwrap_or_else(Instant::now)), if tick.is_some() => self.handle(Input::Tick).await,
+                () = sleep_until(unread.as_ref().map_or_else(Instant::now, |u| u.0)), if unread.is_some() => {
+                    if let Some((_, letter)) = unread {
+                        self.handle_inbox_message(letter).await;
+                    }
+                }
+                () = sleep_until(sample) => self.sample(),
+                () = sleep_until(reopen.unwrap_or_else(Instant::now)), if reopen.is_some() => self.reopen().await,
+                () = sleep_until(present.unwrap_or_else(Instant::now)), if present.is_some() => self.report_presence().await,
+            }
+        }
+        let report = self.report(ReportBody::Leaving);
+        let _ = timeout(LEAVE_MAX, self.link.report(&report)).await;
+        Ok(())
+    }
+
+    fn now(&self) -> Millis {
+        Millis::try_from(self.origin.elapsed().as_millis()).unwrap_or(Millis::MAX)
+    }
+
+    /// Passes an input to the trial state machine and performs the resulting actions.
+    async fn handle(&mut self, input: Input) {
+        let mut inputs = VecDeque::from([input]);
+        while let Some(input) = inputs.pop_front() {
+            let before = status::running(self.machine.record());
+            let actions = self.machine.handle(self.now(), input);
+            self.log_decisions();
+            inputs.extend(self.apply_if_committed().await);
+            if status::running(self.machine.record()) != before {
+                self.reporter.request_presence();
+            }
+            inputs.extend(self.perform(actions.into()).await);
+        }
+    }
+
+    /// Performs `actions` and returns the results that are available immediately. Other results arrive through the
+    /// input channel.
+    async fn perform(&mut self, actions: VecDeque<Action>) -> Vec<Input> {
+        let mut answers = Vec::new();
+        for action in actions {
+            match action {
+                Action::Persist { write, record } => {
+                    self.submit_disk_job(disk_jobs::DiskJob::Persist { write, record }, &mut answers)
+                }
+                Action::WriteSlot { slot, number, digest } => {
+                    let document = self.offered.as_ref().filter(|(of, _)| *of == digest).map(|(_, text)| text.clone());
+                    self.submit_disk_job(
+                        disk_jobs::DiskJob::WriteSlot { slot, number, digest, document },
+                        &mut answers,
+                    );
+                }
+                Action::Apply { generation, place } => answers.push(self.apply(generation, place).await),
+                Action::TryFallbackLink { generation, place } => {
+                    answers.extend(self.try_fallback_link(generation, place).await)
+                }
+                Action::Probe { probe } => self.probe(probe),
+                Action::CheckHealth { check } => self.check_health(check),
+                Action::Report(report) => {
+                    let seq = report.seq;
+                    let report = self.report(ReportBody::from(&report));
+                    self.reporter.send(report, reporter::ReportKind::Decision(seq));
+                }
+            }
+        }
+        answers
+    }
+
+    fn submit_disk_job(&self, job: disk_jobs::DiskJob, answers: &mut Vec<Input>) {
+        // The state machine requests only one job of each kind at a time, so the queue has capacity.
+        if let Err(e) = self.jobs.try_send(job) {
+            answers.push(e.into_inner().failed("the gateway is stopping"));
+        }
+    }
+
+    fn log_decisions(&mut self) {
+        let record = self.machine.record();
+        for report in record.reports.iter().filter(|report| report.seq >= self.next_decision) {
+            let (number, outcome) =
+                (report.number.to_string(), tidegate_fleet::report::Outcome::from(report.outcome).text());
+            let reason = report.failure.as_ref().map_or("", |failure| failure.reason.code());
+            self.metrics.count_decision(report.outcome.into(), reason);
+            match &report.failure {
+                None if report.outcome == trial::Outcome::Committed => {
+                    tracing::info!(number, "committed the pushed configuration");
+                }
+                failure => {
+                    let why = failure.as_ref().map_or(String::new(), ToString::to_string);
+                    tracing::warn!(number, outcome, why, "the pushed configuration was not committed");
+                }
+            }
+        }
+        self.next_decision = record.next_report;
+    }
+
+    /// Updates the status page and the metrics.
+    fn export_status(&self) {
+        let record = self.machine.record();
+        self.metrics.committed.set(i64::try_from(record.committed.number.n).unwrap_or(i64::MAX));
+        self.metrics.on_trial.set(i64::from(self.machine.status() != trial::Status::Settled));
+        let version =
+            |digest: &trial::DocumentDigest| self.versions.iter().find(|(of, _)| of == digest).map(|(_, v)| *v);
+        let mut snapshot = status::of(&self.machine, self.now(), &self.inbox, version);
+        snapshot.refused = self.last_rejection.clone();
+        snapshot.local_only = self.ignore_pushed;
+        (snapshot.models, snapshot.models_wait_for) = self.models.status();
+        snapshot.open &= self.store.is_some();
+        self.status.set(snapshot);
+    }
+
+    fn remember_version(&mut self, digest: trial::DocumentDigest, version: Option<u64>) {
+        let Some(version) = version else { return };
+        self.versions.retain(|(of, _)| *of != digest);
+        if self.versions.len() >= VERSIONS_MAX {
+            self.versions.pop_front();
+        }
+        self.versions.push_back((digest, version));
+    }
+
+    /// Reports a rejected message, unless the same message was already reported for this reason.
+    fn reject(&mut self, bytes: &[u8], reason: &'static str, detail: String) {
+        if self.inbox.should_report(bytes, reason) {
+            self.report_rejection(reason, detail);
+        }
+    }
+
+    fn report_rejection(&mut self, reason: &'static str, detail: String) {
+        tracing::warn!(reason, detail, "rejected a pushed message");
+        self.metrics.count_rejection(reason);
+        self.last_rejection = Some(status::RejectionStatus { reason: reason.to_owned(), detail: detail.clone() });
+        let report = self.report(ReportBody::Refused { reason: reason.to_owned(), detail });
+        self.reporter.send(report, reporter::ReportKind::Rejection);
+    }
+}
+
+impl<G: Reconfigurable> RunningConfig<G> {
+    fn new(source: ConfigSource, generation: u64, trial: Option<AssignmentNumber>) -> Self {
+        let cancel = CancellationToken::new();
+        Self {
+            source,
+            generation,
+            trial,
+            marks: None,
+            access_baseline: None,
+            cancel_probe: cancel.child_token(),
+            cancel,
+        }
+    }
+}
+
+/// Completes when events fail over to another cluster. Never completes if there is only one cluster.
+async fn cluster_changed(cluster: &mut Option<watch::Receiver<usize>>) {
+    if let Some(cluster) = cluster
+        && cluster.changed().await.is_ok()
+    {
+        return;
+    }
+    std::future::pending().await
+}
+
+/// Returns the assignment number if `place` is the candidate on trial.
+fn trial_of(machine: &trial::Machine, place: ConfigSource) -> Option<AssignmentNumber> {
+    let candidate = machine.record().candidate.as_ref().map(|candidate| candidate.config);
+    candidate.filter(|config| config.source == place).map(|config| config.number)
+}
+
+/// Returns the trial policy that the local configuration specifies.
+pub fn policy(own: &EdgeConfig) -> TrialPolicy {
+    let downlink = &own.downlink;
+    let timeout_ms = Millis::try_from(downlink.trial_timeout.as_millis()).unwrap_or(Millis::MAX);
+    let lost_after_ms = Millis::try_from(downlink.lost_after.as_millis()).unwrap_or(Millis::MAX);
+    // `health` is always on, because device access is always checked. The operator's health command runs after that
+    // check.
+    TrialPolicy { timeout_ms, health: true, lost_after_ms, ..TrialPolicy::default() }
+}
+
+fn sha256(digest: &trial::DocumentDigest) -> Sha256Digest {
+    Sha256Digest::from_bytes(*digest)
+}

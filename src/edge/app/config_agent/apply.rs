@@ -1,0 +1,211 @@
+//! Applies a configuration to the running gateway, either for the trial state machine or after a reload of the local
+//! file.
+
+use super::gateway::Reconfigurable;
+use super::{ConfigAgent, RunningConfig, policy, probe, trial_of, verified_addresses};
+use crate::downlink::agent::store;
+use crate::downlink::link::Settings;
+use crate::downlink::trial::{AssignmentNumber, ConfigSource, Input};
+use tidegate_config::{Changes, EdgeConfig, LocalConfig, Warning};
+use tidegate_fleet::artifact::TrustStore;
+
+impl<G: Reconfigurable> ConfigAgent<G> {
+    /// Performs [`crate::downlink::trial::Action::Apply`] and returns the result for the state machine.
+    pub(super) async fn apply(&mut self, generation: u64, place: ConfigSource) -> Input {
+        let trial = trial_of(&self.machine, place);
+        self.running = RunningConfig::new(place, generation, trial);
+        let what = probe::describe(&place);
+        match trial {
+            Some(number) => tracing::info!(%number, "starting a trial of {what}"),
+            None => tracing::info!("applying the settings of {what}"),
+        }
+        let applied = match self.load(self.local.clone(), place).await {
+            Ok((config, warnings)) => {
+                warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+                let same = self.settings == self.settings_of(&config);
+                // Keep the addresses that the fallback search verified with these same settings.
+                if let Some(looked) = self.fallback_search.take().filter(|_| same) {
+                    self.verified_addresses = looked.verified_addresses;
+                }
+                self.apply_config(config, place, trial.is_some(), same).await
+            }
+            Err(reason) => Err(reason),
+        };
+        match applied {
+            Ok(_) => {
+                match trial {
+                    Some(_) => self.set_access_baseline(false),
+                    None => {
+                        self.start_proof().await;
+                        self.save_verified_addresses().await;
+                    }
+                }
+                self.connect(generation);
+                Input::Applied { generation }
+            }
+            Err(detail) => {
+                tracing::error!(reason = detail, "cannot apply the settings of {what}");
+                Input::NotApplied { generation, detail }
+            }
+        }
+    }
+
+    /// Applies `config`, provisionally if `on_trial`. Addresses verified so far stay valid only if the link settings
+    /// are the `same`.
+    async fn apply_config(
+        &mut self,
+        config: EdgeConfig,
+        place: ConfigSource,
+        on_trial: bool,
+        same: bool,
+    ) -> Result<Changes, String> {
+        if !same {
+            self.verified_addresses = if on_trial { Vec::new() } else { self.stored_addresses(place) };
+        }
+        if on_trial {
+            return self.edge.apply_provisionally(config).await;
+        }
+        let allowed = verified_addresses::allowlist(self.local.config(), &config, &self.verified_addresses);
+        self.edge.apply(config, allowed).await
+    }
+
+    /// Returns the control link settings for `config`.
+    pub(super) fn settings_of(&self, config: &EdgeConfig) -> Option<Settings> {
+        // The addresses were already parsed successfully when the configuration was checked.
+        Settings::of(config, self.edge.cluster_of(config), self.edge.incarnation()).unwrap_or_default()
+    }
+
+    /// Moves the control link to the cluster that events have failed over to.
+    pub(super) async fn follow_cluster(&mut self) {
+        let settings = self.settings_of(self.edge.desired_config());
+        if self.fallback_search.is_some() || settings == self.settings {
+            return;
+        }
+        let generation = self.connection.generation;
+        self.set_link(settings, generation);
+        self.reporter.link_down();
+        let detail = "the control link is following the uplink to another cluster".to_owned();
+        self.handle(Input::Disconnected { generation, detail }).await;
+    }
+
+    /// Applies the deferred parts of the configuration on trial, once the state machine has committed it.
+    pub(super) async fn apply_if_committed(&mut self) -> Option<Input> {
+        let generation = self.running.generation;
+        if self.running.trial.is_none() || !self.machine.is_committed(generation) {
+            return None;
+        }
+        self.running.trial = None;
+        let kept = self.edge.commit().await;
+        self.update_model_link();
+        self.save_verified_addresses().await;
+        let detail = kept.err()?;
+        tracing::error!(reason = detail, "cannot apply the committed configuration");
+        Some(Input::NotApplied { generation, detail })
+    }
+
+    /// Loads the document stored at `place` and applies it on top of the local configuration `own`.
+    pub(super) async fn load(
+        &self,
+        own: LocalConfig,
+        place: ConfigSource,
+    ) -> Result<(EdgeConfig, Vec<Warning>), String> {
+        let Some(store) = self.store.clone() else { return Ok((own.config().clone(), Vec::new())) };
+        let load = move || store::load(&own, store.slots(), &place);
+        tokio::task::spawn_blocking(load).await.unwrap_or_else(|e| Err(format!("cannot read the document: {e}")))
+    }
+
+    /// Points the control link at the Pulsar settings of the current configuration.
+    pub(super) fn connect(&mut self, generation: u64) {
+        self.set_link(self.settings_of(self.edge.desired_config()), generation);
+    }
+
+    pub(super) fn set_link(&mut self, settings: Option<Settings>, generation: u64) {
+        let connection = &mut self.connection;
+        (connection.generation, connection.up, connection.notified) = (generation, false, false);
+        if self.settings != settings {
+            (connection.since, connection.seen) = (generation, AssignmentNumber::default());
+            self.settings.clone_from(&settings);
+        }
+        self.link.set(settings, generation);
+        self.update_model_link();
+    }
+
+    /// Reloads the local configuration and reapplies the running document on top of it.
+    pub(super) async fn reload_local_config(&mut self) {
+        let own = match (self.reload)() {
+            Ok(own) => own,
+            Err(errors) => {
+                tracing::error!(errors = %errors, "reload failed: the configuration file is invalid; keeping the previous configuration");
+                return;
+            }
+        };
+        // The new file is valid for its own listen addresses, but the current ones stay in use until a restart.
+        if own.config().identity.mode.is_none() && self.edge.desired_config().is_exposed() {
+            tracing::error!(
+                "reload failed: without identity.mode, the current listen addresses would admit every client; set \
+                 identity.mode or restart. The previous configuration stays in effect"
+            );
+            return;
+        }
+        own.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+        let (config, warnings) = match self.load(own.clone(), self.running.source).await {
+            Ok(loaded) => loaded,
+            Err(reason) => {
+                tracing::error!(
+                    reason,
+                    "reload failed: the pushed document is not valid with the new local configuration; keeping the \
+                     previous configuration"
+                );
+                return;
+            }
+        };
+        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        let before = std::mem::replace(&mut self.local, own);
+        let (place, on_trial) = (self.running.source, self.running.trial.is_some());
+        let same = self.settings_of(self.edge.desired_config()) == self.settings_of(&config);
+        match self.apply_config(config, place, on_trial, same).await {
+            Ok(changes) => {
+                self.apply_local_changes(&changes);
+                let now = changes.applied_live().join(", ");
+                tracing::info!(changed = now, "configuration reloaded");
+                if !changes.needs_restart.is_empty() {
+                    let keys = changes.needs_restart.join("; ");
+                    tracing::warn!(
+                        keys,
+                        "some changed keys take effect only after a restart (for example, systemctl restart \
+                         tidegate-edge)"
+                    );
+                }
+            }
+            Err(error) => {
+                self.local = before;
+                tracing::error!(%error, "reload failed: cannot apply the new configuration; keeping the previous configuration");
+            }
+        }
+    }
+
+    /// Applies reloaded `[downlink]` and `[uplink]` settings to the trusted keys, the trial policy and the control
+    /// link.
+    fn apply_local_changes(&mut self, changes: &Changes) {
+        if changes.downlink {
+            let keyring = self.store.as_ref().and_then(|store| store.keyring());
+            match self.inbox.set_local_keys(&self.local.config().downlink, keyring) {
+                Ok(None) => {}
+                Ok(Some(refusal)) => {
+                    tracing::warn!(%refusal, "the stored keyring is no longer valid with the reloaded root keys")
+                }
+                Err(error) => tracing::error!(%error, "cannot load the keys in [downlink]; keeping the previous keys"),
+            }
+            self.publish_trust(self.inbox.trust().clone());
+            self.machine.set_policy(policy(self.local.config()));
+        }
+        if changes.uplink && self.fallback_search.is_none() {
+            self.connect(self.running.generation);
+        }
+    }
+
+    /// Publishes the trusted keys to the command receiver and the model agent.
+    pub(super) fn publish_trust(&self, trust: TrustStore) {
+        self.trust.send_replace(trust.into());
+    }
+}

@@ -1,0 +1,48 @@
+//! Tries the Pulsar settings of another configuration when the control link has been down for a long time. Only the
+//! control link is affected.
+
+use super::ConfigAgent;
+use super::gateway::Reconfigurable;
+use super::probe;
+use crate::downlink::trial::{ConfigSource, Input};
+use tidegate_pulsar::wire::Address;
+
+/// State of the control link while it uses fallback settings.
+pub(super) struct FallbackSearch {
+    /// Fallback addresses at which the assignment was found.
+    pub verified_addresses: Vec<Address>,
+}
+
+impl<G: Reconfigurable> ConfigAgent<G> {
+    /// Performs [`crate::downlink::trial::Action::TryFallbackLink`].
+    pub(super) async fn try_fallback_link(&mut self, generation: u64, place: ConfigSource) -> Option<Input> {
+        let what = probe::describe(&place);
+        let own = self.settings_of(self.edge.desired_config());
+        if place == self.running.source {
+            tracing::info!(
+                "the fallback settings did not reach the cloud; the control link returns to the Pulsar settings of \
+                 {what}"
+            );
+            self.fallback_search = None;
+            self.running.generation = generation;
+            self.set_link(own, generation);
+            return None;
+        }
+        let loaded = self.load(self.local.clone(), place).await;
+        let settings = loaded.map(|(config, _)| self.settings_of(&config));
+        let not_there = |detail: String| Some(Input::NotApplied { generation, detail });
+        match settings {
+            Err(reason) => not_there(reason),
+            Ok(None) => not_there("the fallback configuration has no Pulsar address".to_owned()),
+            Ok(settings) if settings == own => {
+                not_there("the fallback configuration has the same link settings".to_owned())
+            }
+            Ok(settings) => {
+                tracing::warn!("the control link has been down for a long time; trying the Pulsar settings of {what}");
+                self.fallback_search = Some(FallbackSearch { verified_addresses: Vec::new() });
+                self.set_link(settings, generation);
+                None
+            }
+        }
+    }
+}

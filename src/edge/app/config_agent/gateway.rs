@@ -1,0 +1,108 @@
+//! The config agent's interface to the running gateway. `RunningEdge` is the production implementation.
+
+use tokio::sync::{mpsc, watch};
+
+use super::device_access::DeviceAccess;
+use crate::downlink::agent::health;
+use crate::downlink::trial::Input;
+use crate::uplink::AddressAllowlist;
+use tidegate_common::event::Event;
+use tidegate_config::edge::Downlink;
+use tidegate_config::{Changes, EdgeConfig};
+use tidegate_fleet::report::{LaneBacklog, LostEvents};
+
+/// CloudEvents type of the probe event that a trial sends.
+pub const PROBE_TYPE: &str = "tidegate.probe";
+
+/// A running gateway that can be reconfigured without a restart.
+pub trait Reconfigurable: Send + Sync + 'static {
+    /// Baseline of receipt counts, against which a probe detects new receipts.
+    type ReceiptMarks: Send + Sync;
+
+    /// Checks that a valid `config` can also be applied on this machine. May block while reading the files that it
+    /// refers to.
+    fn check(config: &EdgeConfig) -> Result<(), String>;
+
+    /// Returns the configuration on trial, including its deferred parts, or else the one in effect.
+    fn desired_config(&self) -> &EdgeConfig;
+
+    /// Returns the random ID of the outbox.
+    fn incarnation(&self) -> &str;
+
+    fn backlog(&self) -> Vec<LaneBacklog>;
+
+    /// Returns the events that the lanes have lost since the outbox was created.
+    fn lost(&self) -> Vec<LostEvents>;
+
+    /// Returns the index of the cluster in use, among the clusters of `config`.
+    fn cluster_of(&self, _config: &EdgeConfig) -> usize {
+        0
+    }
+
+    /// Returns a receiver that changes when events fail over to another cluster.
+    fn cluster(&self) -> Option<watch::Receiver<usize>> {
+        None
+    }
+
+    /// Returns whether another gateway is trying to deliver under the same identity.
+    fn has_duplicate_identity(&self) -> bool {
+        false
+    }
+
+    /// Applies every change in `new` that needs no restart. Events are sent only to the `allowed` addresses. After an
+    /// error, the next configuration is applied in full.
+    fn apply(
+        &mut self,
+        new: EdgeConfig,
+        allowed: AddressAllowlist,
+    ) -> impl Future<Output = Result<Changes, String>> + Send;
+
+    /// Applies `new` for a trial. Changes that could lose events on a revert wait for [`Self::switch_uplink`] or
+    /// [`Self::commit`].
+    fn apply_provisionally(&mut self, new: EdgeConfig) -> impl Future<Output = Result<Changes, String>> + Send;
+
+    /// Applies the uplink settings on trial, after the control link has found the assignment at the `allowed`
+    /// addresses.
+    fn switch_uplink(&mut self, allowed: AddressAllowlist) -> impl Future<Output = Result<(), String>> + Send;
+
+    /// Restricts the uplink to the `allowed` addresses of the configuration in effect.
+    fn set_allowlist(&mut self, allowed: AddressAllowlist) -> impl Future<Output = Result<(), String>> + Send;
+
+    /// Applies the deferred parts of the configuration on trial.
+    fn commit(&mut self) -> impl Future<Output = Result<(), String>> + Send;
+
+    /// Returns the current receipt counts as a baseline for probes. During a trial, `committed` is the previously
+    /// committed configuration.
+    fn receipt_marks(&self, committed: Option<&EdgeConfig>) -> Self::ReceiptMarks;
+
+    /// Acknowledges `probe` once every probed lane has a new receipt since `from`. Dropping the future cancels the
+    /// probe.
+    fn probe(&self, from: &Self::ReceiptMarks, probe: ProbeRequest) -> impl Future<Output = ()> + Send + 'static;
+
+    fn device_access(&self) -> DeviceAccess;
+
+    /// Runs the operator's health command (`downlink.health_command`).
+    fn health(&self, own: &Downlink) -> impl Future<Output = Result<(), String>> + Send + 'static {
+        let (command, time) = (own.health_command.clone(), own.health_timeout);
+        async move { health::run(&command, time).await }
+    }
+}
+
+/// A request to prove that events reach Pulsar, with the channel for the result.
+pub struct ProbeRequest {
+    pub(super) number: u64,
+    /// The event to append to a lane that has no backlog.
+    pub event: Event,
+    pub(super) results: mpsc::Sender<Input>,
+}
+
+impl ProbeRequest {
+    pub async fn acknowledged(self) {
+        let _ = self.results.send(Input::ProbeAcknowledged { probe: self.number }).await;
+    }
+
+    /// Records why there is no receipt yet. The reason is reported if the trial times out.
+    pub async fn report_delay(&self, detail: String) {
+        let _ = self.results.send(Input::ProbeRefused { probe: self.number, detail }).await;
+    }
+}

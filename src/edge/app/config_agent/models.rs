@@ -1,0 +1,262 @@
+//! Passes the models of an assignment to the model agent, and forwards the model agent's reports to the cloud.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
+
+use super::gateway::Reconfigurable;
+use super::{ConfigAgent, reporter};
+use crate::app::models::{ModelSnapshot, Models};
+use crate::downlink::agent::store::PendingModels;
+use crate::downlink::trial::AssignmentNumber;
+use tidegate_fleet::artifact::ModelAssignment;
+use tidegate_fleet::report::{MODELS_NOT_STORED, ModelOutcome, ModelStatus, ReportBody};
+
+/// Time after which models that cannot be stored are reported as rejected, so that a rollout does not wait forever. The
+/// cloud waits equally long for a gateway that rejects a whole assignment.
+const UNSTORED_MAX: Duration = Duration::from_secs(300);
+
+/// The config agent's handle to the model agent, and how much of its state has been reported.
+pub(super) struct ModelReports {
+    models: Option<(Models, watch::Receiver<ModelSnapshot>)>,
+    /// Yields the model agent once the models directory becomes usable.
+    starting: Option<oneshot::Receiver<Option<Models>>>,
+    /// Sequence number of the last model report queued for sending.
+    queued_seq: u64,
+    /// The model status last reported to the cloud.
+    present: Vec<ModelStatus>,
+    /// When the status of a model last changed, for example by activating another version.
+    changed_at: Option<Instant>,
+    /// The assignment whose models cannot be stored, and the time of the first failure.
+    unstored: Option<(AssignmentNumber, Instant)>,
+}
+
+/// Faster status reports after a model change, for a rollout's gates: pairs of (time since the change, interval). For
+/// 50,000 gateways in one wave, this means 3,300 reports per second for ten minutes.
+const FAST_REPORT_SCHEDULE: [(Duration, Duration); 2] =
+    [(Duration::from_secs(30), Duration::from_secs(5)), (Duration::from_secs(600), Duration::from_secs(15))];
+
+impl ModelReports {
+    pub(super) fn new(models: Option<Models>) -> Self {
+        let models = models.map(|models| (models.clone(), models.subscribe()));
+        Self { models, starting: None, queued_seq: 0, present: Vec::new(), changed_at: None, unstored: None }
+    }
+
+    /// Uses the model agent from `coming` if it has already started, and otherwise waits for it in [`Self::changed`].
+    pub(super) fn from_receiver(mut coming: oneshot::Receiver<Option<Models>>) -> Self {
+        match coming.try_recv() {
+            Err(TryRecvError::Empty) => Self { starting: Some(coming), ..Self::new(None) },
+            found => Self::new(found.ok().flatten()),
+        }
+    }
+
+    /// Completes when the model agent starts or publishes a new snapshot.
+    pub(super) async fn changed(&mut self) {
+        if let Some(coming) = &mut self.starting {
+            let came = coming.await.ok().flatten();
+            *self = Self { unstored: self.unstored, ..Self::new(came) };
+            if self.models.is_some() {
+                return;
+            }
+        }
+        let changed = match &mut self.models {
+            Some((_, shown)) => shown.changed().await.is_ok(),
+            None => false,
+        };
+        if !changed {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Passes assigned models to the model agent. Fails if they cannot be stored.
+    async fn assign(&self, number: AssignmentNumber, assigned: &[ModelAssignment]) -> Result<(), String> {
+        match &self.models {
+            _ if assigned.is_empty() => Ok(()),
+            Some((models, _)) => models.assign(number, assigned.to_vec()).await,
+            None => Err("the model agent is not running (see the log)".to_owned()),
+        }
+    }
+
+    /// Retries an assignment of pending models. On failure, returns the rejections to report, which are empty until
+    /// [`UNSTORED_MAX`] has passed.
+    async fn retry_assign(&mut self, waiting: &PendingModels) -> Result<(), Vec<ReportBody>> {
+        let PendingModels { at, models } = waiting;
+        let Err(detail) = self.assign(*at, models).await else {
+            self.unstored = None;
+            return Ok(());
+        };
+        let known = self.unstored.filter(|(known, _)| known == at);
+        let (_, since) = *self.unstored.insert(known.unwrap_or_else(|| (*at, Instant::now())));
+        if since.elapsed() < UNSTORED_MAX {
+            return Err(Vec::new());
+        }
+        let refused = |model: &ModelAssignment| ReportBody::Model {
+            seq: 0, // lower than any sequence number that the model agent assigns
+            epoch: at.epoch,
+            number: at.n,
+            name: model.name.clone(),
+            version: model.version,
+            outcome: ModelOutcome::Refused,
+            reason: MODELS_NOT_STORED.to_owned(),
+            detail: detail.clone(),
+        };
+        Err(models.iter().map(refused).collect())
+    }
+
+    /// Marks model report `seq` as acknowledged by the cloud.
+    pub(super) fn acknowledged(&self, seq: u64) {
+        if let Some((models, _)) = &self.models {
+            models.acknowledged(seq);
+        }
+    }
+
+    /// Makes the next presence report resend all unacknowledged model reports. Called after a send has failed.
+    pub(super) fn resend_all(&mut self) {
+        self.queued_seq = 0;
+    }
+
+    /// Returns the status of all models, and the reason why a download is delayed, if any.
+    pub(super) fn status(&self) -> (Vec<ModelStatus>, Option<String>) {
+        self.models.as_ref().map_or_else(Default::default, |(models, shown)| {
+            let ModelSnapshot { mut present, waits_for, .. } = shown.borrow().clone();
+            present.iter_mut().for_each(|model| model.scores = models.scores(&model.name));
+            (present, waits_for)
+        })
+    }
+
+    /// Returns the shortened report interval that applies after a model change, or `None` for the normal interval.
+    pub(super) fn report_interval(&self) -> Option<Duration> {
+        let (models, shown) = self.models.as_ref()?;
+        let is_scored = shown.borrow().present.iter().any(|model| models.scores(&model.name).is_some());
+        let since = self.changed_at.filter(|_| is_scored)?.elapsed();
+        FAST_REPORT_SCHEDULE.iter().find(|(until, _)| since < *until).map(|(_, every)| *every)
+    }
+}
+
+impl<G: Reconfigurable> ConfigAgent<G> {
+    /// Passes an assignment's models to the model agent, or saves them as pending if that fails.
+    ///
+    /// Pending models do not block the assignment's document, which may be the change that frees disk space. Fails if
+    /// the pending models cannot be saved either.
+    pub(super) async fn assign_models(
+        &mut self,
+        at: AssignmentNumber,
+        models: Vec<ModelAssignment>,
+    ) -> Result<(), String> {
+        let Err(reason) = self.models.assign(at, &models).await else { return Ok(()) };
+        let waiting = PendingModels { at, models };
+        self.write_to_store("the list of assigned models", move |store| store.save_pending_models(&waiting)).await?;
+        self.report_rejection(
+            MODELS_NOT_STORED,
+            format!("assignment {at}: {reason}; retrying its models every minute"),
+        );
+        Ok(())
+    }
+
+    /// Retries the assignment of pending models, if there are any.
+    pub(super) async fn assign_pending_models(&mut self) {
+        let Some(store) = self.store.clone() else { return };
+        let Some(waiting) = store.pending_models() else { return };
+        if let Err(refused) = self.models.retry_assign(&waiting).await {
+            // Repeated with every presence report while the failure lasts.
+            for what in refused {
+                self.reporter.send(self.report(what), reporter::ReportKind::Transient);
+            }
+        } else if let Err(reason) = store.remove_pending_models() {
+            tracing::debug!(%reason, "cannot remove the list of pending models; they will be assigned again");
+        }
+    }
+
+    /// Passes the current link settings to the model agent, except during a trial or a fallback search.
+    pub(super) fn update_model_link(&self) {
+        if let Some((models, _)) = &self.models.models
+            && self.running.trial.is_none()
+            && self.fallback_search.is_none()
+        {
+            models.set_link(self.settings.clone());
+        }
+    }
+
+    /// Sends new model reports to the cloud, and triggers a presence report if the status of a model has changed.
+    pub(super) fn report_models(&mut self) {
+        let Some((_, shown)) = &mut self.models.models else { return };
+        let ModelSnapshot { reports, present, .. } = shown.borrow_and_update().clone();
+        let mut told_up_to = self.models.queued_seq;
+        for told in reports.iter().filter(|told| told.seq > self.models.queued_seq) {
+            let report = self.report(ReportBody::from(told));
+            if !self.reporter.send(report, reporter::ReportKind::Model(told.seq)) {
+                break; // the rest is sent with the next presence report
+            }
+            told_up_to = told.seq;
+        }
+        self.models.queued_seq = told_up_to;
+        // Download progress alone does not trigger a report; it is sent with the next regular one.
+        let settled: Vec<ModelStatus> =
+            present.into_iter().map(|model| ModelStatus { fetching: None, ..model }).collect();
+        if settled != self.models.present {
+            self.models.present = settled;
+            self.models.changed_at = Some(Instant::now());
+            self.reporter.request_presence();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::app::models::start_with_retry;
+    use crate::app::models::tests::{Nobody, config};
+    use crate::inference::Inference;
+    use crate::models::store::DIR;
+    use tidegate_common::observe::metrics::Metrics;
+    use tidegate_common::sys::tasks::Tasks;
+    use tidegate_fleet::artifact::model::ModelName;
+    use tidegate_fleet::artifact::{Mode, Sha256Digest, TrustStore};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn models_whose_directory_cannot_be_used_at_the_start_are_looked_after_once_it_can_be() {
+        let dir = tempfile::tempdir().unwrap();
+        let in_the_way = dir.path().join(DIR);
+        std::fs::write(&in_the_way, "").unwrap();
+        let (tasks, config, metrics) = (Tasks::new(), config(dir.path()), Metrics::default());
+        let inference = Inference::new(&config, &metrics);
+        let trust = watch::channel(Arc::new(TrustStore::new(&config.downlink).unwrap())).1;
+        let part = tasks.clone();
+        let mut kept = ModelReports::from_receiver(start_with_retry(&tasks, move || {
+            Models::start(&part, &config, trust.clone(), (inference.clone(), Arc::new(Nobody)), &metrics).map(Some)
+        }));
+        let name = ModelName::parse("anomaly").unwrap();
+        let assigned = [ModelAssignment { name, version: 1, digest: Sha256Digest::of(b""), mode: Mode::Active }];
+        assert!(kept.assign(7.into(), &assigned).await.is_err());
+        std::fs::remove_file(&in_the_way).unwrap();
+        tokio::time::timeout(Duration::from_secs(60), kept.changed()).await.expect("they come");
+        assert_eq!(kept.assign(7.into(), &assigned).await, Ok(()));
+        assert!(tasks.stop(Duration::from_secs(10)).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn models_that_cannot_be_stored_for_long_are_refused_so_that_no_roll_out_waits_for_ever() {
+        let mut kept = ModelReports::new(None);
+        let waiting = |n: u64| {
+            let name = ModelName::parse("anomaly").unwrap();
+            let model = ModelAssignment { name, version: n, digest: Sha256Digest::of(b""), mode: Mode::Active };
+            PendingModels { at: n.into(), models: vec![model] }
+        };
+        for _ in 0..5 {
+            assert_eq!(kept.retry_assign(&waiting(7)).await, Err(Vec::new()));
+            tokio::time::advance(Duration::from_secs(60)).await;
+        }
+        for _ in 0..2 {
+            let told = kept.retry_assign(&waiting(7)).await.unwrap_err();
+            let is_refused = |what: &ReportBody| {
+                matches!(what, ReportBody::Model { number: 7, version: 7, outcome: ModelOutcome::Refused, .. })
+            };
+            assert!(told.len() == 1 && told.iter().all(is_refused), "{told:?}");
+        }
+        assert_eq!(kept.retry_assign(&waiting(8)).await, Err(Vec::new()), "another assignment has its own time");
+    }
+}

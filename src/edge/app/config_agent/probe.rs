@@ -1,0 +1,108 @@
+//! Tests the running configuration: a real event must reach Pulsar on the normal path, and the operator's health
+//! command must succeed.
+//!
+//! **Why this is sufficient.** A configuration strands a gateway if events can no longer be delivered, or if no new
+//! configuration can arrive. The checks cover both cases, each on the connection that will be used afterward:
+//!
+//! - *Uplink.* Pulsar must send a receipt for the default lane, and for each lane that the committed configuration does
+//!   not have. Receipts count from the moment the new uplink settings take effect. If any of them changed, the old
+//!   connections are closed by then. The receipt therefore tests the new address, TLS, credentials, tenant, topic,
+//!   producer and limits. Only receipts count: a lane's cursor also moves when a broker reports on connect what it
+//!   already has, which does not show that it can store anything. Any event will do. With a backlog of any length, its
+//!   receipts are immediate proof, and nothing needs to be appended to a full outbox. Without a backlog, a
+//!   `tidegate.probe` event takes the normal path through the outbox, the disk and the lane.
+//! - *Control link.* The link must connect with this configuration, and the inbox read over that connection must
+//!   contain the assignment on trial or a newer one. Any Pulsar cluster may accept a connection, but only the one that
+//!   the cloud writes to has the assignment (`control_messages`). This check comes first, because the wrong cluster
+//!   would accept events too, and they would end up there (`running_edge`).
+//! - *Ingest.* If devices sent events before, they must not all be rejected now (`device_access`).
+
+use super::gateway::{PROBE_TYPE, ProbeRequest, Reconfigurable};
+use super::{ConfigAgent, RunningConfig};
+use crate::downlink::agent::store;
+use crate::downlink::trial::{ConfigSource, Input};
+use tidegate_common::event::{Event, Timestamp};
+use tidegate_common::sys::random;
+use tidegate_config::EdgeConfig;
+
+impl<G: Reconfigurable> ConfigAgent<G> {
+    /// Records the receipt baseline: only receipts from now on count for the running configuration.
+    pub(super) async fn start_proof(&mut self) {
+        let committed = match self.running.trial {
+            Some(_) => self.committed().await,
+            None => None,
+        };
+        self.running.marks = Some(self.edge.receipt_marks(committed.as_ref()));
+    }
+
+    async fn committed(&self) -> Option<EdgeConfig> {
+        let (own, store) = (self.local.clone(), self.store.clone()?);
+        let place = self.machine.record().committed.source;
+        let load = move || store::load(&own, store.slots(), &place).ok();
+        let (config, _) = tokio::task::spawn_blocking(load).await.ok().flatten()?;
+        Some(config)
+    }
+
+    /// Starts a probe that waits for receipts, and cancels the previous probe.
+    pub(super) fn probe(&mut self, number: u64) {
+        let RunningConfig { marks, cancel: over, cancel_probe: probe_over, generation, .. } = &mut self.running;
+        probe_over.cancel();
+        *probe_over = over.child_token();
+        let Some(marks) = marks else { return };
+        let event = event(&self.local.config().node.id, *generation, self.clock.unix_ms());
+        let stop = probe_over.clone();
+        let asked = self.edge.probe(marks, ProbeRequest { number, event, results: self.inputs.clone() });
+        self.tasks.spawn_contained("probe", async move {
+            stop.run_until_cancelled(asked).await;
+        });
+    }
+
+    /// Starts the device access check, followed by the operator's health command.
+    pub(super) fn check_health(&mut self, check: u64) {
+        let (doors, command) = (self.check_device_access(), self.edge.health(&self.local.config().downlink));
+        let run = async move {
+            doors.await?;
+            command.await
+        };
+        let (over, answers) = (self.running.cancel.clone(), self.inputs.clone());
+        self.tasks.spawn_contained("health check", async move {
+            let Some(result) = over.run_until_cancelled(run).await else { return };
+            let answer = match result {
+                Ok(()) => Input::Healthy { check },
+                Err(detail) => Input::Unhealthy { check, detail },
+            };
+            let _ = answers.send(answer).await;
+        });
+    }
+}
+
+fn event(node: &str, generation: u64, now_ms: i64) -> Event {
+    Event {
+        id: random::uuid_v7(),
+        id_is_ours: true,
+        source: format!("/nodes/{node}"),
+        ty: PROBE_TYPE.to_owned(),
+        subject: None,
+        time: Timestamp::from_unix_ms(now_ms),
+        time_is_ours: true,
+        datacontenttype: Some("application/json".to_owned()),
+        dataschema: None,
+        extensions: Vec::new(),
+        data: format!("{{\"generation\":{generation}}}").into_bytes().into(),
+    }
+}
+
+/// Cancels the probes and health checks of a configuration that has been replaced.
+impl<G: Reconfigurable> Drop for RunningConfig<G> {
+    fn drop(&mut self) {
+        self.cancel.cancel();
+    }
+}
+
+/// Describes a configuration source for log messages.
+pub(super) fn describe(place: &ConfigSource) -> String {
+    match place.digest() {
+        None => "the local configuration".to_owned(),
+        Some(digest) => format!("document {}", super::sha256(&digest)),
+    }
+}

@@ -1,0 +1,68 @@
+//! Retries opening the store for pushed configuration if it was unusable at startup, so that the gateway recovers
+//! without a site visit.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::gateway::Reconfigurable;
+use super::{ConfigAgent, disk_jobs, policy, trial_of};
+use crate::downlink::agent::{ConfigStore, StartupConfig, choose_startup_config, open_inbox};
+
+/// Delay before the first retry. It doubles up to [`WAIT_MAX`].
+const WAIT_FIRST: Duration = Duration::from_secs(5);
+
+/// Maximum retry delay, which bounds the time to notice that a disk has free space again or was repaired.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// Returns the time of the first retry and the delay that precedes it.
+pub(super) fn first() -> (Instant, Duration) {
+    (Instant::now() + WAIT_FIRST, WAIT_FIRST)
+}
+
+impl<G: Reconfigurable> ConfigAgent<G> {
+    /// Tries to open the store. Resumes from the stored state on success, and schedules another attempt otherwise.
+    pub(super) async fn reopen(&mut self) {
+        let Some((_, waited)) = self.reopen else { return };
+        let (own, policy) = (self.local.clone(), policy(self.local.config()));
+        let open = move || -> Result<(StartupConfig, ConfigStore), String> {
+            let store = ConfigStore::open(&own.config().node.data_dir).map_err(|e| e.to_string())?;
+            let begun = choose_startup_config(&own, &store, policy, G::check).map_err(|e| e.to_string())?;
+            Ok((begun, store))
+        };
+        let opened = tokio::task::spawn_blocking(open).await.unwrap_or_else(|e| Err(e.to_string()));
+        let taken_up = match opened {
+            Ok((begun, store)) => self.resume(begun, store).await,
+            Err(reason) => Err(reason),
+        };
+        if let Err(reason) = taken_up {
+            tracing::debug!(reason, "the store for pushed configuration is still unusable");
+            let wait = (waited * 2).min(WAIT_MAX);
+            self.reopen = Some((Instant::now() + wait, wait));
+        }
+    }
+
+    /// Resumes from the stored trial state as at startup, but on a gateway that is already running.
+    async fn resume(&mut self, begun: StartupConfig, store: ConfigStore) -> Result<(), String> {
+        let settled = begun.machine.record().settled;
+        let inbox = open_inbox(self.local.config(), Some(&store), settled).map_err(|e| e.to_string())?;
+        tracing::info!(dir = %store.dir().display(), "opened the store for pushed configuration; pushed documents are accepted again");
+        let store = Arc::new(store);
+        self.jobs = disk_jobs::start(&self.tasks, Some(store.clone()), self.inputs.clone());
+        (self.store, self.inbox, self.reopen) = (Some(store), inbox, None);
+        self.publish_trust(self.inbox.trust().clone());
+        let StartupConfig { machine, source: place, generation, inputs, actions, decided_from, .. } = begun;
+        (self.machine, self.next_decision) = (machine, decided_from);
+        debug_assert_eq!(trial_of(&self.machine, place).is_some(), begun.on_trial);
+        let applied = self.apply(generation, place).await;
+        self.perform(actions).await;
+        for input in inputs.into_iter().chain([applied]) {
+            self.handle(input).await;
+        }
+        if let Some((_, letter)) = self.pending_message.take() {
+            self.handle_inbox_message(letter).await;
+        }
+        Ok(())
+    }
+}

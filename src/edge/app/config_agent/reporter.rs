@@ -1,0 +1,263 @@
+//! Sends the gateway's reports to the cloud: decisions (repeated until acknowledged), rejections, lost events and
+//! presence.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::ConfigAgent;
+use super::gateway::Reconfigurable;
+use crate::downlink::agent::report_key::report_key;
+use crate::downlink::agent::{status, trusted_now};
+use crate::downlink::link::{Link, ReportError};
+use crate::downlink::trial::Input;
+use tidegate_common::sys::random;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_fleet::report::{GatewayReport, LostEvents, ReportBody};
+
+/// Capacity of the report queue. Overflow is harmless for decisions and presence reports, which are repeated anyway.
+const QUEUE_MAX: usize = 32;
+
+/// Maximum number of rejection reports kept while the link is down. They are held only in memory, because a rejection
+/// changes no state.
+const REJECTIONS_MAX: usize = 16;
+
+/// Maximum interval between two presence reports.
+const PRESENCE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Interval for repeating an unchanged report of lost events, in case the cloud has started over with empty state.
+const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// The kind of a report, which determines how it is retried.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReportKind {
+    /// The outcome of a trial, with its sequence number. Repeated until acknowledged.
+    Decision(u64),
+    /// The outcome of a model assignment, with its sequence number. Repeated until acknowledged.
+    Model(u64),
+    Rejection,
+    LostEvents,
+    /// A report of momentary state, such as presence. Never retried.
+    Transient,
+}
+
+/// A report together with the result of sending it.
+pub struct SentReport {
+    report: GatewayReport,
+    kind: ReportKind,
+    result: Result<(), ReportError>,
+}
+
+/// Sends reports in order on a background task.
+pub struct Reporter {
+    queue: mpsc::Sender<(GatewayReport, ReportKind)>,
+    unsent_rejections: VecDeque<GatewayReport>,
+    /// Time of the next presence report. `None` while the link is down.
+    presence_due: Option<Instant>,
+    /// Time and contents of the last report of lost events.
+    lost: Option<(Instant, Vec<LostEvents>)>,
+}
+
+impl Reporter {
+    /// Spawns the task that sends reports through `link`, and returns a receiver for the results.
+    pub fn start(tasks: &Tasks, link: Link) -> (Self, mpsc::Receiver<SentReport>) {
+        let (queue, mut reports) = mpsc::channel::<(GatewayReport, ReportKind)>(QUEUE_MAX);
+        let (sent, told) = mpsc::channel(1);
+        let stopping = tasks.stopping().clone();
+        tasks.spawn_contained("reports", async move {
+            while let Some((report, kind)) = reports.recv().await {
+                let Some(result) = stopping.run_until_cancelled(send(&link, &report, kind)).await else { return };
+                if sent.send(SentReport { report, kind, result }).await.is_err() {
+                    return;
+                }
+            }
+        });
+        (Self { queue, unsent_rejections: VecDeque::new(), presence_due: None, lost: None }, told)
+    }
+
+    /// Queues a report for sending. Returns `false` if the queue is full.
+    pub fn send(&mut self, report: GatewayReport, kind: ReportKind) -> bool {
+        let sent = self.queue.try_send((report, kind));
+        let there_was = sent.is_ok();
+        if let Err(e) = sent {
+            let (report, kind) = e.into_inner();
+            self.handle_unsent(report, kind);
+        }
+        there_was
+    }
+
+    fn handle_unsent(&mut self, report: GatewayReport, kind: ReportKind) {
+        if kind == ReportKind::LostEvents {
+            self.lost = None;
+        }
+        if kind != ReportKind::Rejection {
+            return;
+        }
+        if self.unsent_rejections.len() >= REJECTIONS_MAX {
+            self.unsent_rejections.pop_front();
+        }
+        self.unsent_rejections.push_back(report);
+    }
+
+    /// Returns the time of the next presence report, or `None` while the link is down.
+    pub fn next_presence(&self) -> Option<Instant> {
+        self.presence_due
+    }
+
+    /// Makes the next presence report due immediately, if the link is up.
+    pub fn request_presence(&mut self) {
+        if self.presence_due.is_some() {
+            self.presence_due = Some(Instant::now());
+        }
+    }
+
+    /// Resends unsent rejections and makes a presence report due. Called when the link connects.
+    pub fn link_up(&mut self) {
+        self.presence_due = Some(Instant::now());
+        self.lost = None;
+        self.resend_rejections();
+    }
+
+    fn resend_rejections(&mut self) {
+        for report in std::mem::take(&mut self.unsent_rejections) {
+            self.send(report, ReportKind::Rejection);
+        }
+    }
+
+    pub fn link_down(&mut self) {
+        self.presence_due = None;
+    }
+}
+
+/// Sends one report. Without a signing key, only transient reports are sent, so that the cloud can show that the key is
+/// missing.
+///
+/// The cloud drops unsigned reports, and a receipt for one would stop the retries of a report that it never processed.
+async fn send(link: &Link, report: &GatewayReport, kind: ReportKind) -> Result<(), ReportError> {
+    if kind != ReportKind::Transient && !link.has_signing_key() {
+        return Err(ReportError::Unsigned);
+    }
+    link.report(report).await
+}
+
+impl<G: Reconfigurable> ConfigAgent<G> {
+    /// Builds a report with the gateway's current state and `what` as its body.
+    pub(super) fn report(&self, what: ReportBody) -> GatewayReport {
+        let (committed, trial) = status::running(self.machine.record());
+        let node = &self.local.config().node;
+        GatewayReport {
+            node: node.id.clone(),
+            incarnation: self.edge.incarnation().to_owned(),
+            at_ms: trusted_now(&self.clock).and_then(|now| u64::try_from(now.unix_ms()).ok()),
+            software: env!("CARGO_PKG_VERSION").to_owned(),
+            groups: node.groups.clone(),
+            committed,
+            trial,
+            accepted: Some(self.inbox.accepted()),
+            what,
+        }
+    }
+
+    /// Sends a presence report and all overdue reports, then schedules the next one.
+    pub(super) async fn report_presence(&mut self) {
+        self.assign_pending_models().await;
+        let (uptime_s, next_s) = (self.origin.elapsed().as_secs(), PRESENCE_INTERVAL.as_secs());
+        let report = self.report(ReportBody::Present {
+            uptime_s,
+            next_s,
+            lanes: self.edge.backlog(),
+            models: self.models.status().0,
+        });
+        self.reporter.send(report, ReportKind::Transient);
+        if self.edge.has_duplicate_identity() {
+            self.reporter.send(self.report(ReportBody::DuplicateIdentity), ReportKind::Transient);
+        }
+        self.report_losses();
+        self.report_models();
+        self.reporter.resend_rejections();
+        self.ensure_report_key();
+        // Add jitter, so that gateways that started together do not keep reporting at the same time.
+        let share = (random::bits() % 1024) as f64 / 1024.0;
+        let every = self.models.report_interval().unwrap_or(PRESENCE_INTERVAL);
+        self.reporter.presence_due = Some(Instant::now() + every.mul_f64(0.75 + 0.25 * share));
+    }
+
+    /// Reports lost events if the list has changed or [`LOSS_REPORT_INTERVAL`] has passed.
+    fn report_losses(&mut self) {
+        let losses = self.edge.lost();
+        let is_known = |(at, told): &(Instant, Vec<LostEvents>)| *told == losses && at.elapsed() < LOSS_REPORT_INTERVAL;
+        if losses.is_empty() || self.reporter.lost.as_ref().is_some_and(is_known) {
+            return;
+        }
+        self.reporter.lost = Some((Instant::now(), losses.clone()));
+        let report = self.report(ReportBody::Lost { losses });
+        self.reporter.send(report, ReportKind::LostEvents);
+    }
+
+    /// Tries again to load or create the report key if it is missing. The disk may have been full or unreadable at
+    /// startup.
+    fn ensure_report_key(&self) {
+        if self.link.has_signing_key() {
+            return;
+        }
+        let (link, data_dir) = (self.link.clone(), self.local.config().node.data_dir.clone());
+        self.tasks.spawn_contained("report key", async move {
+            if let Ok(Some(key)) = tokio::task::spawn_blocking(move || report_key(&data_dir)).await {
+                link.sign_with(key);
+            }
+        });
+    }
+
+    /// Handles the result of sending a report: marks it as acknowledged or arranges a retry.
+    pub(super) async fn handle_send_result(&mut self, sent: SentReport) {
+        let SentReport { report, kind, result } = sent;
+        match (kind, result) {
+            (ReportKind::Decision(seq), Ok(())) => self.handle(Input::ReportAcknowledged { seq }).await,
+            (ReportKind::Model(seq), Ok(())) => self.models.acknowledged(seq),
+            (_, Ok(())) => {}
+            (kind, Err(reason)) => {
+                tracing::debug!(%reason, ?kind, "cannot send a report to the cloud");
+                if matches!(kind, ReportKind::Model(_)) {
+                    self.models.resend_all();
+                }
+                self.reporter.handle_unsent(report, kind);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::downlink::link::ControlLinkMetrics;
+    use tidegate_common::observe::metrics::Metrics;
+    use tidegate_common::sys::clock::Clock;
+    use tidegate_fleet::artifact::SecretKey;
+    use tidegate_fleet::report::RunningConfig;
+
+    #[tokio::test]
+    async fn what_the_cloud_has_to_hear_waits_for_the_key() {
+        let tasks = Tasks::new();
+        let (link, _heard) = Link::start(&tasks, Clock::system(), ControlLinkMetrics::new(&Metrics::default()));
+        let report = GatewayReport {
+            node: "press-7".to_owned(),
+            incarnation: "00ff".to_owned(),
+            at_ms: None,
+            software: String::new(),
+            groups: Vec::new(),
+            committed: RunningConfig { epoch: 0, number: 0, sha256: None },
+            trial: None,
+            accepted: None,
+            what: ReportBody::Leaving,
+        };
+        // A report that passes the key check reaches the link, which has no Pulsar in this test.
+        let (waits, goes): (Result<(), _>, Result<(), _>) = (Err(ReportError::Unsigned), Err(ReportError::Off));
+        assert_eq!(send(&link, &report, ReportKind::Decision(1)).await, waits);
+        assert_eq!(send(&link, &report, ReportKind::Transient).await, goes);
+        link.sign_with(SecretKey::from_seed(&[1; 32]).unwrap());
+        assert_eq!(send(&link, &report, ReportKind::Decision(1)).await, goes);
+        assert!(tasks.stop(Duration::from_secs(5)).await);
+    }
+}

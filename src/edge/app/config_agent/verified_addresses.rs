@@ -1,0 +1,136 @@
+//! Tracks the Pulsar addresses at which this gateway's assignment was found, and restricts events to them.
+//!
+//! A pushed document may point at more than one cluster, by mistake or because a host name has changed owner, and any
+//! cluster accepts events. Events must go only to a cluster where the cloud writes this gateway's inbox. In a failover
+//! pair, both clusters have the inbox.
+
+use super::gateway::Reconfigurable;
+use super::{ConfigAgent, sha256};
+use crate::downlink::trial::{AssignmentNumber, ConfigSource};
+use crate::uplink::AddressAllowlist;
+use tidegate_config::EdgeConfig;
+use tidegate_pulsar::wire::Address;
+
+/// Returns the addresses that may receive events under `config`, given the `proven` addresses at which the assignment
+/// was found.
+///
+/// The addresses of all clusters in the local configuration `own` are trusted without a control topic. If no keys are
+/// configured, no assignment can ever be found, so all addresses are allowed.
+pub fn allowlist(own: &EdgeConfig, config: &EdgeConfig, proven: &[Address]) -> AddressAllowlist {
+    let keys = &own.downlink;
+    let believes_nobody = keys.root_keys.is_empty() && keys.artifact_keys.is_empty() && keys.controller_keys.is_empty();
+    let mut ours = addresses(own);
+    if believes_nobody || addresses(config).iter().all(|address| ours.contains(address)) {
+        return AddressAllowlist::All;
+    }
+    ours.extend_from_slice(proven);
+    AddressAllowlist::Only(ours)
+}
+
+fn addresses(config: &EdgeConfig) -> Vec<Address> {
+    let urls = config.uplink.clusters().into_iter().flat_map(|cluster| cluster.urls);
+    urls.filter_map(|url| Address::parse(&url).ok()).collect()
+}
+
+impl<G: Reconfigurable> ConfigAgent<G> {
+    /// Returns the addresses that may receive events under the running configuration.
+    pub(super) fn allowlist(&self) -> AddressAllowlist {
+        allowlist(self.local.config(), self.edge.desired_config(), &self.verified_addresses)
+    }
+
+    /// Returns the verified addresses stored on disk for the document at `place`.
+    pub(super) fn stored_addresses(&self, place: ConfigSource) -> Vec<Address> {
+        let stored = self.store.as_ref().zip(place.digest());
+        stored.map(|(store, digest)| store.verified_addresses(sha256(&digest))).unwrap_or_default()
+    }
+
+    /// Returns the assignment that a cluster must hold before it may receive events, or `None` if there is no such
+    /// requirement.
+    pub(super) fn required_assignment(&self) -> Option<AssignmentNumber> {
+        if self.fallback_search.is_some() {
+            return Some(self.machine.record().settled);
+        }
+        let restricted = matches!(self.allowlist(), AddressAllowlist::Only(_));
+        self.running.trial.or_else(|| restricted.then_some(self.machine.record().committed.number))
+    }
+
+    /// Handles the result of reading the inbox at address `at`. `number` is the assignment found there, or `None` if
+    /// there was no authentic one.
+    pub(super) async fn verify_address(&mut self, generation: u64, at: Address, number: Option<AssignmentNumber>) {
+        if generation < self.connection.since {
+            return;
+        }
+        let needed = self.required_assignment();
+        let Some(number) = number.filter(|number| *number >= needed.unwrap_or_default()) else {
+            if needed.is_some() && (self.fallback_search.is_some() || !self.verified_addresses.contains(&at)) {
+                tracing::debug!(address = %at, "the required assignment is not in the inbox at this address; trying the next address");
+                self.link.try_next_address();
+            }
+            return;
+        };
+        self.connection.seen = self.connection.seen.max(number);
+        if let Some(looking) = &mut self.fallback_search {
+            looking.verified_addresses.push(at);
+            return self.notify_if_connected().await;
+        }
+        let is_new = !self.verified_addresses.contains(&at);
+        if is_new {
+            self.verified_addresses.push(at);
+        }
+        self.notify_if_connected().await;
+        if is_new && (self.running.trial.is_none() || self.connection.notified) {
+            let allowed = self.allowlist();
+            if let Err(reason) = self.edge.set_allowlist(allowed).await {
+                tracing::error!(reason, "cannot add a newly verified address to the uplink");
+            }
+            self.save_verified_addresses().await;
+        }
+    }
+
+    /// Stores the verified addresses, so that after a restart events can be sent without waiting for the control link.
+    pub(super) async fn save_verified_addresses(&self) {
+        let digest = self.running.source.digest().filter(|_| self.running.trial.is_none());
+        let (Some(digest), Some(store)) = (digest, self.store.clone()) else { return };
+        if self.allowlist() == AddressAllowlist::All || self.verified_addresses.is_empty() {
+            return;
+        }
+        let proven = self.verified_addresses.clone();
+        let kept = tokio::task::spawn_blocking(move || store.save_verified_addresses(sha256(&digest), &proven)).await;
+        if let Err(reason) = kept.map_err(|e| e.to_string()).and_then(|kept| kept.map_err(|e| e.to_string())) {
+            tracing::warn!(
+                reason,
+                "cannot store the verified addresses; after a restart, delivery waits until the control link finds \
+                 the assignment again"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_config::edge::Standby;
+
+    #[test]
+    fn addresses_of_the_own_file_need_no_proof_and_others_do_if_anybody_is_believed() {
+        let mut own = EdgeConfig::default();
+        own.uplink.pulsar = vec!["pulsar://a".to_owned()];
+        own.downlink.controller_keys = vec!["a key".to_owned()];
+        let mut pushed = own.clone();
+        assert_eq!(allowlist(&own, &pushed, &[]), AddressAllowlist::All);
+        pushed.uplink.pulsar.push("pulsar://b".to_owned());
+        let goes = |pushed: &EdgeConfig, proven: &[Address]| {
+            let allowed = allowlist(&own, pushed, proven);
+            ["pulsar://a", "pulsar://b"].map(|url| allowed.allows(url))
+        };
+        let b = Address::parse("pulsar://b").unwrap();
+        assert_eq!(goes(&pushed, &[]), [true, false]);
+        assert_eq!(goes(&pushed, std::slice::from_ref(&b)), [true, true]);
+        pushed.uplink.pulsar.pop();
+        pushed.uplink.standby = vec![Standby { cluster: "west".to_owned(), url: "pulsar://b".to_owned() }];
+        assert_eq!(goes(&pushed, &[]), [true, false], "a cluster to fail over to");
+        assert_eq!(goes(&pushed, &[b]), [true, true]);
+        own.downlink.controller_keys.clear();
+        assert_eq!(allowlist(&own, &pushed, &[]), AddressAllowlist::All);
+    }
+}

@@ -1,0 +1,106 @@
+//! Unix socket through which a local operator rolls back a model. Only the owner of the model files can open it, so a
+//! rollback needs neither a network nor a token.
+//!
+//! The request is one line, `rollback NAME`. The response is one line of JSON: `{"version":6}` or `{"error":"…"}`.
+
+use std::fs::{self, Permissions};
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+use super::ModelRequest;
+use crate::models::store::DIR;
+use tidegate_fleet::manifest::{ModelName, NAME_BYTES_MAX};
+
+/// File name of the socket. It is in the models directory, under a name that no model can have.
+const SOCKET_FILE: &str = "door.sock";
+
+/// Maximum length of a request line, in bytes.
+const LINE_BYTES_MAX: u64 = NAME_BYTES_MAX as u64 + 32;
+
+/// Time limit for a client to send its request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time limit for the response. The previous version may have to be read in full first, possibly a gigabyte from a slow
+/// SD card.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Socket permissions: only the user that the gateway runs as may connect.
+const MODE: u32 = 0o600;
+
+/// Binds the socket, replacing a stale one. This process must hold the model store in `data_dir`.
+pub(super) fn open(data_dir: &Path) -> io::Result<UnixListener> {
+    let path = path(data_dir);
+    match fs::remove_file(&path) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+        _ => {}
+    }
+    let listener = UnixListener::bind(&path)?;
+    fs::set_permissions(&path, Permissions::from_mode(MODE))?;
+    Ok(listener)
+}
+
+/// Accepts connections and serves them one at a time.
+pub(super) async fn accept_loop(door: UnixListener, orders: mpsc::Sender<ModelRequest>) {
+    loop {
+        let Ok((stream, _)) = door.accept().await else {
+            tokio::time::sleep(REQUEST_TIMEOUT).await; // out of file descriptors
+            continue;
+        };
+        if let Err(reason) = serve(stream, &orders).await {
+            tracing::debug!(%reason, "a client of the model control socket disconnected or timed out");
+        }
+    }
+}
+
+async fn serve(stream: UnixStream, orders: &mpsc::Sender<ModelRequest>) -> io::Result<()> {
+    let (read, mut write) = stream.into_split();
+    let mut line = String::new();
+    timeout(REQUEST_TIMEOUT, tokio::io::BufReader::new(read.take(LINE_BYTES_MAX)).read_line(&mut line)).await??;
+    let answer = match line.trim_end().strip_prefix("rollback ").and_then(ModelName::parse) {
+        None => Err("invalid request; send `rollback NAME`".to_owned()),
+        Some(name) => {
+            let (answer, answered) = oneshot::channel();
+            let stopping = || Err("the gateway is stopping".to_owned());
+            match orders.send(ModelRequest::Rollback(name, answer)).await {
+                Ok(()) => answered.await.unwrap_or_else(|_| stopping()),
+                Err(_) => stopping(),
+            }
+        }
+    };
+    let answer = answer.map_or_else(|error| json!({ "error": error }), |version| json!({ "version": version }));
+    write.write_all(format!("{answer}\n").as_bytes()).await
+}
+
+/// Asks the gateway running on `data_dir` to roll back a model, and returns the version that is now active. Blocks.
+pub fn request_rollback(data_dir: &Path, name: &ModelName) -> Result<u64, String> {
+    let path = path(data_dir);
+    let asked = || {
+        let mut stream = net::UnixStream::connect(&path)?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
+        stream.write_all(format!("rollback {name}\n").as_bytes())?;
+        let mut line = String::new();
+        BufReader::new(stream.take(64 << 10)).read_line(&mut line)?;
+        Ok::<_, io::Error>(line)
+    };
+    let line = asked().map_err(|e| format!("cannot reach the running gateway at {}: {e}", path.display()))?;
+    let answer: Value =
+        serde_json::from_str(&line).map_err(|_| "the gateway closed the connection before responding".to_owned())?;
+    match (answer["version"].as_u64(), answer["error"].as_str()) {
+        (Some(version), _) => Ok(version),
+        (None, error) => Err(error.unwrap_or("the gateway's response contains no version").to_owned()),
+    }
+}
+
+fn path(data_dir: &Path) -> PathBuf {
+    data_dir.join(DIR).join(SOCKET_FILE)
+}

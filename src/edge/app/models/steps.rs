@@ -1,0 +1,285 @@
+//! The steps of a model assignment: fetch, activate and revert. Each step can safely be repeated after a crash.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::hooks::{self, VersionChange};
+use crate::downlink::commands::Publisher;
+use crate::downlink::link::Settings;
+use crate::inference::Inference;
+use crate::models::desired::{DesiredVersion, Step};
+use crate::models::fetch::run::{DownloadProgress, FetchError, FetchJob, SharedFetchBudget, SharedStore, fetch};
+use crate::models::store::{Files, ModelStore, StoreError, Version};
+use tidegate_config::edge::Model;
+use tidegate_fleet::artifact::{Mode, TrustStore};
+use tidegate_fleet::manifest::{Format, ModelName};
+use tidegate_fleet::report::ModelStatus;
+
+/// How long a new version must score events before it counts as healthy, unless enough events arrive sooner.
+const OBSERVATION_TIME: Duration = Duration::from_secs(5);
+
+/// Shared resources for running the steps of a model assignment.
+#[derive(Clone)]
+pub struct StepContext {
+    pub store: SharedStore,
+    /// Hook and health check settings for each model.
+    pub hooks: Vec<Model>,
+    /// Bandwidth limit for model downloads.
+    pub fetch_budget: SharedFetchBudget,
+    pub progress: watch::Sender<DownloadProgress>,
+    /// Whether other versions are waiting for the current download to finish.
+    pub others_waiting: watch::Sender<bool>,
+    /// The currently trusted signing keys.
+    pub trust: watch::Receiver<Arc<TrustStore>>,
+    pub inference: Inference,
+    /// Publishes to the gateway's embedded MQTT broker.
+    pub publisher: Arc<dyn Publisher>,
+}
+
+pub enum StepOutcome {
+    Fetched,
+    /// The model is in the assigned state.
+    Done,
+    /// The version failed to activate or is unhealthy, and must be reverted.
+    Failing {
+        /// Machine-readable reason code.
+        reason: &'static str,
+        /// Human-readable explanation.
+        detail: String,
+    },
+    /// The previous version is active again.
+    Reverted,
+    /// The step failed without changing anything.
+    Failed(FetchError),
+}
+
+impl StepContext {
+    /// Runs the current step of `wanted`. If the future is dropped halfway, the step is repeated later.
+    pub async fn perform(
+        self,
+        wanted: DesiredVersion,
+        link: Option<Settings>,
+        keep: BTreeSet<Version>,
+        shadowed: bool,
+    ) -> StepOutcome {
+        let ended = match (&wanted.step, wanted.assigned.mode) {
+            (Step::Trial, _) => self.activate(&wanted, shadowed).await,
+            (Step::Reverting { .. }, _) => self.revert(&wanted).await,
+            (Step::Fetch, Mode::Off) => self.switch_off(&wanted, shadowed).await,
+            (Step::Fetch, mode) => self.fetch(&wanted, link, keep, mode).await,
+            // These steps need no work, and the scheduler never selects them.
+            (Step::Done | Step::Over, _) => Ok(StepOutcome::Done),
+        };
+        ended.unwrap_or_else(StepOutcome::Failed)
+    }
+
+    async fn fetch(
+        &self,
+        wanted: &DesiredVersion,
+        link: Option<Settings>,
+        keep: BTreeSet<Version>,
+        mode: Mode,
+    ) -> Result<StepOutcome, FetchError> {
+        let no_link = || FetchError::Transient { detail: "no uplink is configured (uplink.pulsar)".to_owned() };
+        let job = FetchJob {
+            store: self.store.clone(),
+            link: link.ok_or_else(no_link)?,
+            assigned: wanted.assigned.clone(),
+            trust: Arc::clone(&self.trust.borrow()),
+            keep,
+            format: self.inference.uses(wanted.assigned.name.as_str()).then_some(Format::Onnx),
+            budget: self.fetch_budget.clone(),
+            progress: self.progress.clone(),
+            others_waiting: self.others_waiting.subscribe(),
+        };
+        let proven = fetch(&job).await?;
+        if mode != Mode::Shadow {
+            return Ok(StepOutcome::Fetched);
+        }
+        self.store.with(move |store| store.set_shadow(&proven.name().clone(), Some(&proven))).await?;
+        // Run the shadow version now, so that a crash happens before the step is recorded as done.
+        self.inference.try_shadow(wanted.assigned.name.as_str(), wanted.assigned.version, OBSERVATION_TIME).await;
+        Ok(StepOutcome::Done)
+    }
+
+    async fn activate(&self, wanted: &DesiredVersion, shadowed: bool) -> Result<StepOutcome, FetchError> {
+        let (name, version) = (wanted.assigned.name.clone(), wanted.assigned.version);
+        let trust = Arc::clone(&self.trust.borrow());
+        let activated = self.store.with(move |store| {
+            let proven = match store.verified(&name, version) {
+                Some(proven) => proven,
+                None => store.verify(&name, version, &trust)?,
+            };
+            store.activate(&proven)?;
+            if !shadowed {
+                store.set_shadow(&name, None)?;
+            }
+            Ok(version_change(store, &name, Some(version)))
+        });
+        let switched = match activated.await {
+            Ok(switched) => switched,
+            // The version was verified earlier, but is now missing or damaged on disk.
+            Err(FetchError::Rejected { reason, detail }) => return Ok(StepOutcome::Failing { reason, detail }),
+            Err(
+                FetchError::Pack { detail, .. } | FetchError::Transient { detail } | FetchError::Yielded { detail },
+            ) => {
+                return Ok(StepOutcome::Failing { reason: "not-activated", detail });
+            }
+        };
+        // Check the version before the hooks announce it.
+        if let Err(detail) = self.inference.check(&switched.name, version, OBSERVATION_TIME).await {
+            return Ok(StepOutcome::Failing { reason: "unhealthy", detail });
+        }
+        let Some(model) = self.hooks_of(&switched) else { return Ok(StepOutcome::Done) };
+        let begun = Instant::now();
+        if let Err(detail) = hooks::notify(model, &switched, self.publisher.as_ref()).await {
+            return Ok(StepOutcome::Failing { reason: "hook-failed", detail });
+        }
+        match hooks::check(model, &switched, begun).await {
+            Ok(()) => Ok(StepOutcome::Done),
+            Err(detail) => Ok(StepOutcome::Failing { reason: "unhealthy", detail }),
+        }
+    }
+
+    /// Reverts to the previous version, or deactivates the model if there is none.
+    async fn revert(&self, wanted: &DesiredVersion) -> Result<StepOutcome, FetchError> {
+        let (name, version) = (wanted.assigned.name.clone(), wanted.assigned.version);
+        if wanted.assigned.mode == Mode::Shadow {
+            self.store.with(move |store| store.set_shadow(&name, None)).await?;
+            return Ok(StepOutcome::Reverted);
+        }
+        let trust = Arc::clone(&self.trust.borrow());
+        let switched = self.store.with(move |store| {
+            if store.model_dir(&name)?.active().current == Some(version) {
+                roll_back_or_deactivate(store, &name, &trust)?;
+            }
+            let now = store.model_dir(&name)?.active().current;
+            Ok(version_change(store, &name, now))
+        });
+        self.notify_unless_stuck(wanted, &switched.await?).await;
+        Ok(StepOutcome::Reverted)
+    }
+
+    async fn switch_off(&self, wanted: &DesiredVersion, shadowed: bool) -> Result<StepOutcome, FetchError> {
+        let name = wanted.assigned.name.clone();
+        let switched = self.store.with(move |store| {
+            store.deactivate(&name)?;
+            if !shadowed {
+                store.set_shadow(&name, None)?;
+            }
+            Ok(version_change(store, &name, None))
+        });
+        self.notify_unless_stuck(wanted, &switched.await?).await;
+        Ok(StepOutcome::Done)
+    }
+
+    async fn notify_unless_stuck(&self, wanted: &DesiredVersion, switched: &VersionChange) {
+        if wanted.is_stuck() {
+            tracing::error!(
+                model = switched.name,
+                "skipping the model's hooks, because the process exited during every earlier attempt"
+            );
+            return;
+        }
+        self.notify(switched).await;
+    }
+
+    fn hooks_of(&self, switched: &VersionChange) -> Option<&Model> {
+        self.hooks.iter().find(|model| model.name == switched.name)
+    }
+
+    /// Runs the hooks for a change that is already final. A failure is only logged.
+    pub async fn notify(&self, switched: &VersionChange) {
+        let Some(model) = self.hooks_of(switched) else { return };
+        if let Err(detail) = hooks::notify(model, switched, self.publisher.as_ref()).await {
+            let version = switched.version.as_ref().map(|(version, _)| *version);
+            tracing::error!(
+                model = switched.name,
+                version,
+                detail,
+                "a model hook failed, so programs may not know about the version change"
+            );
+        }
+    }
+
+    /// Verifies all versions in use after a start, and deactivates and returns the damaged ones. Models used for
+    /// inference go first, because events wait for them.
+    pub async fn verify_all(self, mut present: Vec<ModelStatus>) -> Vec<(ModelName, u64)> {
+        present.sort_by_key(|model| !self.inference.uses(model.name.as_str()));
+        let mut damaged = Vec::new();
+        for model in present {
+            let name = model.name;
+            for (version, role) in [(model.version, Role::Active), (model.shadow, Role::Shadow)] {
+                let Some(version) = version else { continue };
+                if self.verify_one(&name, version, role).await {
+                    damaged.push((name.clone(), version));
+                }
+            }
+            // Verify the previous version too, so that a rollback need not wait for it. If it is damaged, the rollback
+            // detects that.
+            if let Some(previous) = model.previous {
+                let (name, trust) = (name.clone(), Arc::clone(&self.trust.borrow()));
+                let _ = self.store.with(move |store| store.verify(&name, previous, &trust)).await;
+            }
+        }
+        damaged
+    }
+
+    /// Verifies one version. Returns `true` if it was damaged and has been deactivated.
+    async fn verify_one(&self, name: &ModelName, version: u64, role: Role) -> bool {
+        let (of, trust) = (name.clone(), Arc::clone(&self.trust.borrow()));
+        let proven = self.store.with(move |store| {
+            Ok(match store.verify(&of, version, &trust) {
+                Err(e @ StoreError::Damaged { .. }) => {
+                    tracing::error!("{e}");
+                    match role {
+                        Role::Active => roll_back_or_deactivate(store, &of, &trust)?,
+                        Role::Shadow => store.set_shadow(&of, None)?,
+                    }
+                    true
+                }
+                Err(e) => {
+                    tracing::warn!("{e}; the model version stays in use");
+                    false
+                }
+                Ok(_) => false,
+            })
+        });
+        proven.await.unwrap_or_else(|reason| {
+            tracing::error!(%name, version, ?reason, "cannot deactivate a damaged model version");
+            false
+        })
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Role {
+    Active,
+    Shadow,
+}
+
+/// Rolls back to the previous version, or deactivates the model if that version is missing or damaged.
+fn roll_back_or_deactivate(
+    store: &mut ModelStore<Files>,
+    name: &ModelName,
+    trust: &TrustStore,
+) -> Result<(), StoreError> {
+    match store.rollback(name, trust) {
+        Err(StoreError::Io { path, source }) => Err(StoreError::Io { path, source }),
+        Err(e) => {
+            tracing::warn!("{e}; model {name} now has no active version");
+            store.deactivate(name)
+        }
+        Ok(_) => Ok(()),
+    }
+}
+
+pub fn version_change(store: &ModelStore<Files>, name: &ModelName, version: Option<u64>) -> VersionChange {
+    let version = version.map(|version| (version, store.version_path(name, version)));
+    let previous = store.model_dir(name).ok().and_then(|shelf| shelf.active().previous).filter(|_| version.is_some());
+    VersionChange { name: name.to_string(), version, previous }
+}

@@ -1,0 +1,107 @@
+//! Tests that a configuration on trial does not harm events accepted before the trial.
+
+use std::sync::Arc;
+
+use super::RunningEdge;
+use crate::app::Components;
+use crate::ingest::http::Settings;
+use crate::ingest::identity::Authenticator;
+use crate::uplink::{AddressAllowlist, Uplink};
+use tidegate_common::event::Event;
+use tidegate_common::event::testing::sample;
+use tidegate_common::observe::logs::Logs;
+use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::observe::status::Links;
+use tidegate_common::security::certificates::ClientCertificateMonitor;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::EdgeConfig;
+use tidegate_config::edge::{Bridge, OnFull};
+use tidegate_storage::outbox::{AppendError, testing};
+
+const MIB: u64 = 1 << 20;
+
+/// Starts a gateway with `config` and no Pulsar.
+fn running(config: &EdgeConfig) -> RunningEdge {
+    let (clock, metrics, tasks) = (Clock::system(), Metrics::default(), Tasks::new());
+    let Components { outbox, router, broker: hub, forwarder: upstream, bridges: bridging, inference, .. } =
+        Components::open(config, &clock, &metrics, (&tasks, &Authenticator::open())).unwrap();
+    RunningEdge {
+        outbox,
+        router,
+        forwarder: upstream,
+        uplink: Uplink::new(Links::default(), clock, &metrics),
+        bridges: bridging,
+        inference,
+        authenticator: Authenticator::open(),
+        broker: hub,
+        certificates: ClientCertificateMonitor::start(&tasks, &metrics),
+        http: Settings::new(&config.http),
+        logs: Logs::none(),
+        tasks: tasks.clone(),
+        uplink_tasks: tasks,
+        config: config.clone(),
+        allowlist: AddressAllowlist::All,
+        on_trial: None,
+        probes: Arc::default(),
+        partly_applied: false,
+    }
+}
+
+/// Sends more than the outbox can hold. Returns the number of events evicted since it was opened, and the amount it
+/// holds.
+async fn overfill(live: &RunningEdge) -> (u64, u64) {
+    let writer = live.outbox.writer("a").unwrap();
+    for _ in 0..100 {
+        let event = Event { id_is_ours: true, data: vec![b'x'; 10_000].into(), ..sample("x") };
+        match writer.append(vec![event; 20]).await {
+            Ok(_) => {}
+            Err(AppendError::Full { .. }) => break,
+            Err(e) => panic!("{e}"),
+        }
+    }
+    let lane = live.outbox.status().remove(0);
+    (lane.lost.iter().map(|(_, events)| events).sum(), lane.disk_bytes)
+}
+
+#[tokio::test]
+async fn a_document_gives_up_events_only_once_it_is_kept_and_leaves_no_such_rule_behind() {
+    let (_dir, mut refuses) = testing::config(&["a"]);
+    refuses.outbox.max_bytes = 16 * MIB;
+    let mut drops = refuses.clone();
+    drops.outbox.max_bytes = 8 * MIB;
+    (drops.lanes[0].on_full, drops.lanes[0].max_bytes) = (OnFull::DropOldest, Some(7 * MIB));
+
+    let mut live = running(&refuses);
+    live.apply_provisionally(drops.clone()).await.unwrap();
+    let (lost, held) = overfill(&live).await;
+    assert!(lost == 0 && held > 8 * MIB, "on trial: {lost} lost, {held} bytes held");
+    live.apply(refuses.clone(), AddressAllowlist::All).await.unwrap();
+    assert_eq!(overfill(&live).await.0, 0, "undone");
+    live.apply_provisionally(drops.clone()).await.unwrap();
+    live.commit().await.unwrap();
+    let (kept, _) = overfill(&live).await;
+    assert!(kept > 0, "kept");
+
+    // A policy that rejects events when full also ends when its trial is reverted.
+    live.apply_provisionally(refuses).await.unwrap();
+    let (on_trial, _) = overfill(&live).await;
+    live.apply(drops, AddressAllowlist::All).await.unwrap();
+    let (undone, _) = overfill(&live).await;
+    assert!(kept < on_trial && on_trial < undone, "{kept}, {on_trial}, {undone} lost");
+}
+
+#[tokio::test]
+async fn a_bridge_that_was_taken_out_does_not_look_like_one_that_is_down() {
+    let (_dir, without) = testing::config(&["a"]);
+    let bridge = Bridge { name: "hall".to_owned(), url: "mqtt://127.0.0.1:1".to_owned(), ..Bridge::default() };
+    let with = EdgeConfig { bridges: vec![bridge], ..without.clone() };
+    let (metrics, tasks) = (Metrics::default(), Tasks::new());
+    let Components { mut bridges, .. } =
+        Components::open(&with, &Clock::system(), &metrics, (&tasks, &Authenticator::open())).unwrap();
+    let is_down = || metrics.text().unwrap().contains("tidegate_bridge_connected{bridge=\"hall\"} 0");
+    bridges.configure(&tasks, &with).await;
+    assert!(is_down());
+    bridges.configure(&tasks, &without).await;
+    assert!(!is_down());
+}

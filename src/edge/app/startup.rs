@@ -1,0 +1,215 @@
+//! Decides which configuration the edge starts with, before any other component starts.
+
+use std::sync::Arc;
+
+use tokio::signal::unix::Signal;
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+
+use super::config_agent::gateway::Reconfigurable;
+use super::config_agent::{self, ConfigAgent, ConfigAgentParts, verified_addresses};
+use super::models::{Models, start_with_retry, verify_only};
+use super::{AppError, ConfigInput};
+use crate::downlink::agent::metrics::ConfigMetrics;
+use crate::downlink::agent::report_key::report_key;
+use crate::downlink::agent::store::StoreError;
+use crate::downlink::agent::{ConfigStore, Inbox, StartupConfig, Status, choose_startup_config, open_inbox};
+use crate::downlink::commands::{Commands, Publisher};
+use crate::downlink::link::{Link, LinkEvent};
+use crate::downlink::trial::{ConfigSource, Machine, SlotContents, TrialPolicy};
+use crate::inference::Inference;
+use crate::uplink::{AddressAllowlist, Uplink};
+use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::{EdgeConfig, LocalConfig};
+use tidegate_fleet::artifact::Sha256Digest;
+
+/// The parts of the running gateway that the config agent uses.
+pub struct AgentContext<G> {
+    pub edge: G,
+    /// The task group in which the config agent runs.
+    pub tasks: Tasks,
+    /// The control link. It may outlive `tasks`, so that the final `Leaving` report can be sent.
+    pub link: (Link, mpsc::Receiver<LinkEvent>),
+    pub status: Status,
+    pub clock: Clock,
+    pub commands: Commands,
+    pub inference: Inference,
+    /// Publishes to the gateway's embedded MQTT broker.
+    pub publisher: Arc<dyn Publisher>,
+}
+
+/// The configuration that the edge starts with, and the store for pushed documents.
+pub struct StartupPlan {
+    pub startup: StartupConfig,
+    /// `None` with `--ignore-pushed`, or if the store could not be opened or read.
+    pub store: Option<Arc<ConfigStore>>,
+    /// Whether the edge was started with `--ignore-pushed`.
+    pub ignore_pushed: bool,
+    /// Zero point of the trial state machine's time.
+    pub origin: Instant,
+}
+
+/// Log message for the case that the store for pushed configuration is unusable.
+const STORE_UNUSABLE: &str = "running with the local configuration and ignoring pushed configuration until its files are usable (retried \
+     every minute)";
+
+impl StartupPlan {
+    /// Reads the stored trial state and chooses the startup configuration.
+    pub fn load(source: &ConfigInput) -> Result<Self, AppError> {
+        let own = &source.local;
+        let (policy, origin) = (config_agent::policy(own.config()), Instant::now());
+        if source.ignore_pushed {
+            tracing::warn!(
+                "started with --ignore-pushed; running with the local configuration, and ignoring stored and newly \
+                 pushed documents until the next start without this option"
+            );
+            return Ok(Self::without_store(source, policy, origin));
+        }
+        // A gateway with a full disk must still start, or it could never deliver the events that fill the disk.
+        let store = match ConfigStore::open(&own.config().node.data_dir) {
+            Ok(store) => store,
+            Err(e @ StoreError::InUse(_)) => return Err(AppError::Unavailable(e.to_string())),
+            Err(error) => {
+                tracing::error!(%error, "cannot open the store for pushed configuration; {STORE_UNUSABLE}");
+                return Ok(Self::without_store(source, policy, origin));
+            }
+        };
+        // Invalid `[identity]` files do not prevent the start: they only lock out the devices they list
+        // (`Gate::start`). Falling back to the local configuration could admit every client, or send events to a
+        // different Pulsar cluster.
+        let can_start = |config: &EdgeConfig| Uplink::check(&config.uplink).map_err(|e| e.to_string());
+        match choose_startup_config(own, &store, policy, can_start) {
+            Ok(startup) => Ok(Self { startup, store: Some(Arc::new(store)), ignore_pushed: false, origin }),
+            Err(error) => {
+                tracing::error!(%error, dir = %store.dir().display(), "cannot determine which configuration to run; {STORE_UNUSABLE}");
+                Ok(Self::without_store(source, policy, origin))
+            }
+        }
+    }
+
+    /// Returns a plan that uses only the local configuration and has no store for pushed documents.
+    fn without_store(source: &ConfigInput, policy: TrialPolicy, origin: Instant) -> Self {
+        let nothing = SlotContents { record: Ok(None), slots: [None, None] };
+        let (machine, _) = Machine::start(policy, &nothing, 0);
+        Self {
+            startup: StartupConfig::local(machine, &source.local),
+            store: None,
+            ignore_pushed: source.ignore_pushed,
+            origin,
+        }
+    }
+
+    /// Returns the addresses that may receive events at startup, based on where the assignment was found earlier.
+    pub fn address_allowlist(&self, own: &LocalConfig) -> AddressAllowlist {
+        let document = self.startup.machine.record().committed.source.digest().map(Sha256Digest::from_bytes);
+        let found = self.store.as_ref().zip(document).map(|(store, document)| store.verified_addresses(document));
+        verified_addresses::allowlist(own.config(), &self.startup.config, &found.unwrap_or_default())
+    }
+
+    /// Starts the model agent and the config agent in the ingest task group.
+    pub fn start_agents<G: Reconfigurable>(
+        self,
+        source: ConfigInput,
+        kept: AgentContext<G>,
+        metrics: &Metrics,
+        hang_up: Signal,
+    ) -> Result<(), AppError> {
+        let inbox = self.inbox(&source.local)?;
+        let AgentContext { edge: live, tasks, link: (link, heard), status, clock, commands, inference, publisher } =
+            kept;
+        let ConfigInput { local: own, reload: again, .. } = source;
+        let Self { startup: begun, store, ignore_pushed: local_only, origin } = self;
+        let meters = ConfigMetrics::new(metrics);
+        if let Some(key) = report_key(&own.config().node.data_dir) {
+            link.sign_with(key);
+        }
+        let (trust, trusted) = watch::channel(Arc::new(inbox.trust().clone()));
+        let (part, config, metrics) = (tasks.clone(), own.config().clone(), metrics.clone());
+        // Active models are verified and reported even if nothing was pushed. With `--ignore-pushed` they are verified
+        // but never changed.
+        let models = start_with_retry(&tasks, move || match local_only {
+            true => verify_only(&part, &config, trusted.borrow().clone(), &inference).map(|()| None),
+            false => {
+                let users = (inference.clone(), publisher.clone());
+                Models::start(&part, &config, trusted.clone(), users, &metrics).map(Some)
+            }
+        });
+        let parts = ConfigAgentParts {
+            edge: live,
+            tasks: tasks.clone(),
+            local: own,
+            reload: again,
+            startup: begun,
+            store,
+            ignore_pushed: local_only,
+            inbox,
+            trust,
+            models,
+            link,
+            status,
+            meters,
+            clock,
+            commands,
+            origin,
+        };
+        let (keeper, ears) = ConfigAgent::new(parts);
+        tasks.spawn("configuration", keeper.run(hang_up, heard, ears));
+        Ok(())
+    }
+
+    fn inbox(&self, own: &LocalConfig) -> Result<Inbox, AppError> {
+        let settled = self.startup.machine.record().settled;
+        open_inbox(own.config(), self.store.as_deref(), settled).map_err(|e| AppError::Setup(format!("downlink: {e}")))
+    }
+
+    pub fn log(&self) {
+        self.startup.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        let record = self.startup.machine.record();
+        let number = record.committed.number.to_string();
+        match (self.startup.source, &record.candidate) {
+            (ConfigSource::Slot { .. }, Some(candidate)) if candidate.config.source == self.startup.source => {
+                tracing::warn!(number = %candidate.config.number, "started with a pushed document that is still on trial");
+            }
+            (ConfigSource::Slot { .. }, _) => {
+                tracing::info!(number, "started with a pushed document applied on top of the local configuration")
+            }
+            (ConfigSource::Local, _) if record.committed.source != ConfigSource::Local => {
+                tracing::error!(
+                    number,
+                    "the committed document is unusable; running with the local configuration only"
+                );
+            }
+            (ConfigSource::Local, _) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::downlink::trial::{AssignmentNumber, Config, Slot, TrialRecord};
+    use tidegate_config::Env;
+
+    #[test]
+    fn what_is_committed_is_started_also_with_a_devices_file_that_a_power_cut_has_ruined() {
+        let dir = tempfile::tempdir().unwrap();
+        let [own, devices] = ["edge.toml", "devices.toml"].map(|name| dir.path().join(name));
+        std::fs::write(&own, format!("[node]\nid = \"press-7\"\ndata_dir = {:?}\n", dir.path())).unwrap();
+        std::fs::write(&devices, "[[devi").unwrap();
+        let document = format!("[identity]\nmode = \"required\"\ndevices_file = {devices:?}\n");
+        let (number, digest) = (AssignmentNumber::from(3), Sha256Digest::of(document.as_bytes()).bytes());
+        let committed = Config { number, source: ConfigSource::Slot { slot: Slot::A, digest } };
+        let store = ConfigStore::open(dir.path()).unwrap();
+        store.write_slot(Slot::A, number, digest, document.as_bytes()).unwrap();
+        store.persist(&TrialRecord { committed, settled: number, ..TrialRecord::default() }).unwrap();
+        drop(store);
+
+        let local = LocalConfig::load(Some(&own), Env::empty()).unwrap();
+        let again = local.clone();
+        let source = ConfigInput { local, reload: Box::new(move || Ok(again.clone())), ignore_pushed: false };
+        let begun = StartupPlan::load(&source).unwrap().startup;
+        assert_eq!((begun.source, begun.config.identity.devices_file), (committed.source, Some(devices)));
+    }
+}

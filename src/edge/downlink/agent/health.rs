@@ -1,0 +1,150 @@
+//! Runs an operator-supplied health command with limits on its time and output.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio::process::Command;
+
+use tidegate_config::env;
+
+/// Maximum number of output bytes included in an error message. The rest is read and discarded.
+const OUTPUT_BYTES_MAX: usize = 256;
+
+/// Time limit for reading output that is still in the pipe after the program has exited.
+const OUTPUT_WAIT_MAX: Duration = Duration::from_millis(500);
+
+/// Runs `command` (program and arguments) for at most `time`. An error describes the failure and includes the program's
+/// output.
+///
+/// The whole process group is killed when the call ends or the future is dropped. Processes that left the group are not
+/// affected, and the program survives if this process is killed. Tidegate's own environment variables are removed,
+/// because they may contain a token.
+pub async fn run(command: &[String], time: Duration) -> Result<(), String> {
+    run_with(command, &[], time, "downlink.health_timeout").await
+}
+
+/// Like [`run`], with extra environment variables. `key` names the timeout's configuration key in error messages.
+pub async fn run_with(
+    command: &[String],
+    variables: &[(&str, String)],
+    time: Duration,
+    key: &str,
+) -> Result<(), String> {
+    let Some((program, arguments)) = command.split_first() else { return Ok(()) };
+    let ours = std::env::vars_os().map(|(name, _)| name);
+    let ours = ours.filter(|name| name.to_string_lossy().starts_with(env::PREFIX));
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.process_group(0).kill_on_drop(true);
+    ours.for_each(|name| {
+        command.env_remove(name);
+    });
+    command.envs(variables.iter().map(|(name, value)| (name, value)));
+    let mut child = command.spawn().map_err(|e| format!("cannot run {program}: {e}"))?;
+    let _group = ProcessGroupGuard(child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)));
+    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+    let status = {
+        let reading = async { tokio::join!(read_prefix(stdout, &mut out), read_prefix(stderr, &mut err)) };
+        tokio::pin!(reading);
+        let waiting = async {
+            tokio::select! {
+                status = child.wait() => (status, false),
+                _ = &mut reading => (child.wait().await, true),
+            }
+        };
+        let ended = tokio::time::timeout(time, waiting).await;
+        if matches!(ended, Ok((_, false))) {
+            let _ = tokio::time::timeout(OUTPUT_WAIT_MAX, reading).await;
+        }
+        ended.map(|(status, _)| status)
+    };
+    let said = format_output(&out, &err);
+    match status {
+        Ok(Ok(status)) if status.success() => Ok(()),
+        Ok(Ok(status)) => Err(format!("{program} failed with {status}{said}")),
+        Ok(Err(e)) => Err(format!("cannot wait for {program} to exit: {e}")),
+        Err(_) => Err(format!("{program} did not exit within {time:?} ({key}){said}")),
+    }
+}
+
+/// Formats the program's output as one line for an error message, preferring standard error.
+fn format_output(out: &[u8], err: &[u8]) -> String {
+    let text = String::from_utf8_lossy(if err.trim_ascii().is_empty() { out } else { err });
+    let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    if text.is_empty() { text } else { format!(": {text}") }
+}
+
+/// Keeps the first [`OUTPUT_BYTES_MAX`] bytes but reads to the end, because a full pipe would block the program.
+async fn read_prefix(from: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>) {
+    let Some(mut from) = from else { return };
+    let mut buffer = [0; 1024];
+    while let Ok(n @ 1..) = from.read(&mut buffer).await {
+        let room = OUTPUT_BYTES_MAX.saturating_sub(kept.len()).min(n);
+        kept.extend_from_slice(buffer.get(..room).unwrap_or_default());
+    }
+}
+
+/// Kills a process group when dropped.
+struct ProcessGroupGuard(Option<Pid>);
+
+impl Drop for ProcessGroupGuard {
+    fn drop(&mut self) {
+        // Ignore ESRCH, which means that the group has no processes left.
+        let _ = self.0.map(|group| kill_process_group(group, Signal::KILL));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn shell(script: &str, time: Duration) -> Result<(), String> {
+        run(&["/bin/sh".to_owned(), "-c".to_owned(), script.to_owned()], time).await
+    }
+
+    const LONG: Duration = Duration::from_secs(60);
+
+    #[tokio::test]
+    async fn a_program_succeeds_or_says_why_not() {
+        assert_eq!(run(&[], LONG).await, Ok(()));
+        assert_eq!(shell("exit 0", LONG).await, Ok(()));
+        let failed = shell("echo fine; echo 'the valve  hangs' >&2; exit 3", LONG).await.unwrap_err();
+        assert_eq!(failed, "/bin/sh failed with exit status: 3: the valve hangs");
+        let missing = run(&["/nowhere/check".to_owned()], LONG).await.unwrap_err();
+        assert!(missing.starts_with("cannot run /nowhere/check: No such file"), "{missing}");
+    }
+
+    #[tokio::test]
+    async fn much_output_stops_nothing_and_is_cut() {
+        let failed = shell("yes | head -c 1000000; exit 1", LONG).await.unwrap_err();
+        assert!(failed.starts_with("/bin/sh failed with exit status: 1: y y") && failed.len() < 300, "{failed}");
+    }
+
+    #[tokio::test]
+    async fn a_program_that_takes_too_long_is_killed_with_what_it_started() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("pid");
+        let script = format!("sleep 300 & echo $! > {}; echo waits; wait", file.display());
+        let failed = shell(&script, Duration::from_secs(2)).await.unwrap_err();
+        assert!(failed.contains("did not exit within 2s") && failed.ends_with(": waits"), "{failed}");
+        let pid = std::fs::read_to_string(file).unwrap();
+        let stat = std::path::PathBuf::from(format!("/proc/{}/stat", pid.trim()));
+        // A killed process is either gone or a zombie that its new parent has not reaped yet.
+        let gone = || std::fs::read_to_string(&stat).map_or(true, |stat| stat.contains(") Z "));
+        for _ in 0..500 {
+            if gone() {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        panic!("{pid} still runs");
+    }
+
+    #[tokio::test]
+    async fn what_stays_behind_in_the_background_does_not_hold_it_up() {
+        assert_eq!(shell("sleep 300 & exit 0", LONG).await, Ok(()));
+    }
+}

@@ -1,0 +1,270 @@
+//! Verifies inbox messages against the trusted keys and the last accepted assignment. [pure]
+
+use std::collections::VecDeque;
+
+use tidegate_common::event::time::Timestamp;
+use tidegate_config::edge::Downlink;
+use tidegate_fleet::artifact::{
+    DesiredState, Envelope, InboxVerdict, KeyError, KeyId, LastAccepted, Rejection, Role, Sha256Digest, TrustStore,
+    VerifyContext, verify_inbox_message,
+};
+use tidegate_fleet::number::AssignmentNumber;
+
+/// Number of rejections remembered, so that a message redelivered on every connection is reported only once.
+const REPORTED_MAX: usize = 16;
+
+/// Verifier for inbox messages. Holds the trusted keys and the last accepted assignment.
+#[derive(Debug)]
+pub struct Inbox {
+    node: String,
+    trust: TrustStore,
+    accepted: LastAccepted,
+    reported: VecDeque<(Sha256Digest, &'static str)>,
+}
+
+/// The result of verifying an inbox message. It takes effect only after the caller stores it and calls
+/// [`Inbox::set_trust`] or [`Inbox::set_accepted`].
+#[derive(Debug)]
+pub struct InboxOutcome {
+    /// A newer keyring, if the message has one, and the resulting trusted keys.
+    pub keyring: Option<(Envelope, TrustStore)>,
+    pub request: InboxRequest,
+    /// Rejections that have not been reported yet.
+    pub rejections: Vec<Rejection>,
+}
+
+/// The action that an inbox message requests.
+#[derive(Debug)]
+pub enum InboxRequest {
+    /// Put this new assignment on trial.
+    Try(Box<DesiredState>),
+    /// Report the outcome of this already accepted assignment again.
+    ReportAgain(AssignmentNumber),
+    /// The message contains no acceptable assignment.
+    Nothing,
+}
+
+impl InboxRequest {
+    /// Returns the assignment number, if the message has an authentic assignment.
+    pub fn number(&self) -> Option<AssignmentNumber> {
+        match self {
+            Self::Try(offer) => Some(offer.assignment.assignment_number()),
+            Self::ReportAgain(number) => Some(*number),
+            Self::Nothing => None,
+        }
+    }
+}
+
+impl Inbox {
+    /// Creates the verifier from the locally configured keys and the stored keyring. Also returns a rejection if the
+    /// stored keyring is no longer valid.
+    pub fn new(
+        node: &str,
+        own: &Downlink,
+        keyring: Option<Envelope>,
+        accepted: LastAccepted,
+    ) -> Result<(Self, Option<Rejection>), KeyError> {
+        let (trust, refused) = with_keyring(TrustStore::new(own)?, keyring);
+        Ok((Self { node: node.to_owned(), trust, accepted, reported: VecDeque::new() }, refused))
+    }
+
+    /// Replaces the locally configured keys. Returns a rejection if the stored keyring is no longer valid with them.
+    pub fn set_local_keys(&mut self, own: &Downlink, keyring: Option<Envelope>) -> Result<Option<Rejection>, KeyError> {
+        let (trust, refused) = with_keyring(TrustStore::new(own)?, keyring);
+        self.trust = trust;
+        Ok(refused)
+    }
+
+    /// Returns whether any key is trusted. Without keys, the inbox is not read.
+    pub fn is_open(&self) -> bool {
+        Role::ALL.into_iter().any(|role| self.trust.keys(role).next().is_some())
+    }
+
+    pub fn trust(&self) -> &TrustStore {
+        &self.trust
+    }
+
+    /// Returns the number of the last accepted assignment.
+    pub fn accepted(&self) -> AssignmentNumber {
+        self.accepted.assignment_number()
+    }
+
+    /// Returns the IDs of the trusted keys by role, for the status page.
+    pub fn keys(&self) -> Vec<(Role, Vec<KeyId>)> {
+        let ids = |role| self.trust.keys(role).map(|key| key.id()).filter(|id| !self.trust.is_revoked(*id)).collect();
+        Role::ALL.into_iter().map(|role| (role, ids(role))).collect()
+    }
+
+    /// Verifies an inbox message.
+    ///
+    /// `settled` is the highest assignment number known to the trial. An accepted assignment with a higher number was
+    /// interrupted by a restart, and is requested again.
+    pub fn read(&mut self, bytes: &[u8], settled: AssignmentNumber, now: Option<Timestamp>) -> InboxOutcome {
+        let taken = self.accepted;
+        let accepted = match taken.assignment_number() > settled {
+            true => LastAccepted::new(taken.assignment_number().previous(), None),
+            false => taken,
+        };
+        let situation = VerifyContext { node: &self.node, trust: &self.trust, accepted, now };
+        let InboxVerdict { keyring, state } = verify_inbox_message(bytes, &situation);
+        let mut rejections = Vec::new();
+        let keyring = keyring.and_then(|keyring| keyring.map_err(|refusal| rejections.push(refusal)).ok());
+        // An assignment that was accepted before it expired is not rejected when it is redelivered later.
+        let state = match state {
+            Err(Rejection::Expired { what, expires_at, now }) => {
+                match verify_inbox_message(
+                    bytes,
+                    &VerifyContext { now: None, trust: &self.trust, node: &self.node, accepted },
+                )
+                .state
+                {
+                    Err(replayed @ Rejection::Replayed { .. }) => Err(replayed),
+                    _ => Err(Rejection::Expired { what, expires_at, now }),
+                }
+            }
+            state => state,
+        };
+        let request = match state {
+            Ok(offer) if offer.accepted.assignment_number() == taken.assignment_number() && offer.accepted != taken => {
+                rejections.push(Rejection::NumberReused { number: taken.assignment_number() });
+                InboxRequest::Nothing
+            }
+            Ok(offer) => InboxRequest::Try(Box::new(offer)),
+            Err(Rejection::Replayed { number }) => InboxRequest::ReportAgain(number),
+            Err(Rejection::NumberReused { number }) if number < taken.assignment_number() => {
+                rejections.push(Rejection::Older { number, accepted: taken.assignment_number() });
+                InboxRequest::Nothing
+            }
+            Err(refusal) => {
+                rejections.push(refusal);
+                InboxRequest::Nothing
+            }
+        };
+        rejections.retain(|refusal| refusal.should_report() && self.should_report(bytes, refusal.code()));
+        InboxOutcome { keyring, request, rejections }
+    }
+
+    /// Returns `true` the first time that `bytes` are rejected for `code`, and remembers the rejection.
+    pub fn should_report(&mut self, bytes: &[u8], code: &'static str) -> bool {
+        let entry = (Sha256Digest::of(bytes), code);
+        if self.reported.contains(&entry) {
+            return false;
+        }
+        if self.reported.len() >= REPORTED_MAX {
+            self.reported.pop_front();
+        }
+        self.reported.push_back(entry);
+        true
+    }
+
+    /// Replaces the trusted keys. Call this after the new keyring is on disk.
+    pub fn set_trust(&mut self, trust: TrustStore) {
+        self.trust = trust;
+    }
+
+    /// Records the last accepted assignment. Call this after it is on disk.
+    pub fn set_accepted(&mut self, accepted: LastAccepted) {
+        self.accepted = accepted;
+    }
+}
+
+/// Extends the locally configured keys with the stored keyring, unless that keyring is no longer valid.
+fn with_keyring(own: TrustStore, keyring: Option<Envelope>) -> (TrustStore, Option<Rejection>) {
+    match keyring.map(|keyring| own.with_keyring(keyring)) {
+        None => (own, None),
+        Some(Ok(trust)) => (trust, None),
+        Some(Err(refusal)) => (own, Some(refusal)),
+    }
+}
+
+/// Reconstructs the last accepted assignment when its file is lost. Numbers below `settled` count as old, and `settled`
+/// itself may be offered again.
+pub fn accepted_after_loss(settled: AssignmentNumber) -> LastAccepted {
+    LastAccepted::new(settled.previous(), None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_fleet::artifact::{Assignment, InboxMessage, PayloadKind, SecretKey};
+
+    fn key(n: u8) -> SecretKey {
+        SecretKey::from_seed(&[n; 32]).unwrap()
+    }
+
+    fn inbox(accepted: LastAccepted) -> Inbox {
+        let own = Downlink { controller_keys: vec![key(1).public().to_string()], ..Downlink::default() };
+        Inbox::new("press-7", &own, None, accepted).unwrap().0
+    }
+
+    fn message(number: u64, reason: &str, by: u8) -> Vec<u8> {
+        let assignment = Assignment {
+            node: "press-7".to_owned(),
+            epoch: 0,
+            number,
+            issued_at: Timestamp::from_unix_ms(0),
+            expires_at: None,
+            document: None,
+            models: Vec::new(),
+            reason: reason.to_owned(),
+            by: String::new(),
+        };
+        let assignment = assignment.to_envelope().signed_by(&key(by));
+        InboxMessage { keyring: None, assignment, document: None }.encode().into_bytes()
+    }
+
+    fn codes(reading: &InboxOutcome) -> Vec<&'static str> {
+        reading.rejections.iter().map(Rejection::code).collect()
+    }
+
+    #[test]
+    fn an_assignment_that_was_taken_but_never_tried_is_offered_again_after_a_start() {
+        let mut first = inbox(LastAccepted::default());
+        let bytes = message(5, "", 1);
+        let InboxRequest::Try(offer) = first.read(&bytes, 0.into(), None).request else { panic!("not offered") };
+        // Power fails after the assignment is accepted but before the trial records it.
+        let mut inbox = inbox(offer.accepted);
+        assert!(matches!(inbox.read(&bytes, 4.into(), None).request, InboxRequest::Try(again) if again == offer));
+        // A different assignment with the same number is rejected.
+        let reading = inbox.read(&message(5, "another", 1), 4.into(), None);
+        assert!(matches!(reading.request, InboxRequest::Nothing));
+        assert_eq!(codes(&reading), ["number-reused"]);
+        assert_eq!(codes(&inbox.read(&message(4, "", 1), 4.into(), None)), ["older"]);
+        // After its trial, the assignment is recognized as a repeat.
+        assert!(matches!(
+            inbox.read(&bytes, 5.into(), None).request,
+            InboxRequest::ReportAgain(AssignmentNumber { epoch: 0, n: 5 })
+        ));
+        assert_eq!(codes(&inbox.read(&bytes, 5.into(), None)), [""; 0]);
+    }
+
+    #[test]
+    fn a_refused_message_is_told_once_and_the_memory_of_it_is_bounded() {
+        let mut inbox = inbox(LastAccepted::default());
+        let stranger = message(5, "", 9);
+        assert_eq!(codes(&inbox.read(&stranger, 0.into(), None)), ["unknown-key"]);
+        assert_eq!(codes(&inbox.read(&stranger, 0.into(), None)), [""; 0]);
+        assert_eq!(codes(&inbox.read(&message(6, "", 9), 0.into(), None)), ["unknown-key"]);
+        for n in 0..100 {
+            inbox.read(&message(n + 10, "", 9), 0.into(), None);
+        }
+        assert!(inbox.reported.len() <= REPORTED_MAX);
+        assert_eq!(codes(&inbox.read(&stranger, 0.into(), None)), ["unknown-key"]);
+    }
+
+    #[test]
+    fn after_the_loss_of_its_file_the_last_assignment_may_come_again_and_no_older_one() {
+        let mut inbox = inbox(accepted_after_loss(5.into()));
+        assert!(matches!(inbox.read(&message(5, "", 1), 5.into(), None).request, InboxRequest::Try(_)));
+        assert_eq!(inbox.read(&message(4, "", 1), 5.into(), None).request.number(), None);
+        assert_eq!(accepted_after_loss(0.into()), LastAccepted::default());
+    }
+
+    #[test]
+    fn without_keys_nobody_is_believed() {
+        let (inbox, _) = Inbox::new("press-7", &Downlink::default(), None, LastAccepted::default()).unwrap();
+        assert!(!inbox.is_open());
+        assert!(self::inbox(LastAccepted::default()).is_open());
+        assert_eq!(Role::of(PayloadKind::Assignment), Role::Controller);
+    }
+}

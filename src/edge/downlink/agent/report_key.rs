@@ -1,0 +1,110 @@
+//! The private key with which the gateway signs its reports. It is generated at the first start and never leaves the
+//! machine.
+//!
+//! The file is outside the `downlink` directory, so that deleting that directory to return to the local configuration
+//! keeps the gateway's identity.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::Path;
+
+use ring::rand::{SecureRandom as _, SystemRandom};
+use zeroize::Zeroizing;
+
+use tidegate_common::sys::files;
+use tidegate_fleet::artifact::SecretKey;
+use tidegate_fleet::artifact::keys::{SECRET_KEY_FILE_BYTES_MAX, SEED_BYTES};
+
+/// Name of the key file in the data directory (PKCS#8, PEM).
+pub const FILE: &str = "report.key";
+
+/// Permissions of the key file: readable only by its owner.
+const MODE: u32 = 0o600;
+
+/// Loads the report key from `data_dir`, or generates one if the file is missing or corrupt. Blocks on disk I/O.
+///
+/// Returns `None` if no key is available now. The cloud ignores unsigned reports, so the caller should retry later.
+pub fn report_key(data_dir: &Path) -> Option<SecretKey> {
+    let path = data_dir.join(FILE);
+    let found = match read(&path) {
+        Ok(found) => found,
+        Err(error) => {
+            // Do not generate a new key: the read may succeed later, and the cloud accepts a different key only after
+            // an operator approves it.
+            tracing::error!(file = %path.display(), %error, "cannot read the gateway's report signing key; will retry");
+            return None;
+        }
+    };
+    match found.map(|pem| SecretKey::from_pem(&pem)) {
+        Some(Ok(key)) => return Some(key),
+        Some(Err(error)) => {
+            tracing::error!(file = %path.display(), %error, "the gateway's report signing key is corrupt and will be replaced; check the disk");
+        }
+        None => {}
+    }
+    match generate(&path) {
+        Ok(key) => {
+            tracing::info!(key = %key.public().id(), "generated the key with which this gateway signs its reports");
+            Some(key)
+        }
+        Err(error) => {
+            tracing::error!(file = %path.display(), %error, "cannot create a report signing key; the cloud ignores this gateway's reports until one exists");
+            None
+        }
+    }
+}
+
+/// Reads the key file. Returns `None` if it does not exist.
+fn read(path: &Path) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
+    let mut pem = Zeroizing::new(Vec::with_capacity(SECRET_KEY_FILE_BYTES_MAX + 1));
+    let limit = u64::try_from(SECRET_KEY_FILE_BYTES_MAX).unwrap_or(u64::MAX).saturating_add(1);
+    match File::open(path).and_then(|file| file.take(limit).read_to_end(&mut pem)) {
+        Ok(_) => Ok(Some(pem)),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(e) => Err(e),
+    }
+}
+
+/// Generates a key and makes it durable before its first use, because the cloud pins the first key that it sees.
+fn generate(path: &Path) -> io::Result<SecretKey> {
+    let mut seed = Zeroizing::new([0_u8; SEED_BYTES]);
+    SystemRandom::new()
+        .fill(seed.as_mut())
+        .map_err(|_| io::Error::other("the system random number generator failed"))?;
+    let key = SecretKey::from_seed(&seed).map_err(io::Error::other)?;
+    files::replace_private(path, SecretKey::pem_of_seed(&seed).as_bytes(), MODE)?;
+    Ok(key)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn the_key_is_made_once_and_another_one_when_it_is_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let gone = dir.path().join("gone");
+        assert!(report_key(&gone).is_none());
+        let key = report_key(dir.path()).unwrap();
+        assert_eq!(report_key(dir.path()).unwrap().public(), key.public());
+        let file = dir.path().join(FILE);
+        assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, MODE);
+        fs::write(&file, "x").unwrap();
+        assert_ne!(report_key(dir.path()).unwrap().public(), key.public());
+    }
+    #[test]
+    fn a_key_that_cannot_be_read_for_a_moment_stays_the_gateway_s_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let key = report_key(dir.path()).unwrap();
+        let [file, kept] = [FILE, "kept"].map(|name| dir.path().join(name));
+        fs::rename(&file, &kept).unwrap();
+        // Address 0 is unmapped, so reading `/proc/self/mem` fails with EIO like a bad disk, even for root.
+        std::os::unix::fs::symlink("/proc/self/mem", &file).unwrap();
+        assert!(report_key(dir.path()).is_none());
+        fs::rename(&kept, &file).unwrap();
+        assert_eq!(report_key(dir.path()).unwrap().public(), key.public());
+    }
+}

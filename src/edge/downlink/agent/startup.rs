@@ -1,0 +1,280 @@
+//! Chooses the configuration to run at startup from the trial record, before any other component starts.
+
+use std::collections::VecDeque;
+use std::io;
+
+use super::inbox::{Inbox, accepted_after_loss};
+use super::store::{self, ConfigStore};
+use crate::downlink::trial::{Action, AssignmentNumber, ConfigSource, Input, Machine, TrialPolicy};
+use tidegate_config::{EdgeConfig, LocalConfig, Warning};
+use tidegate_fleet::artifact::KeyError;
+
+/// The configuration chosen at startup, with the trial state machine and its outstanding work.
+#[derive(Debug)]
+pub struct StartupConfig {
+    pub machine: Machine,
+    /// The configuration to start with. During a trial this is the committed one; the candidate is applied once the
+    /// gateway is running.
+    pub config: EdgeConfig,
+    /// Source of the configuration that should run after startup.
+    pub source: ConfigSource,
+    /// Whether `source` is a candidate on trial.
+    pub on_trial: bool,
+    /// Generation of the [`Action::Apply`] that must be answered once the configuration runs.
+    pub generation: u64,
+    /// Non-fatal problems found while loading the configuration.
+    pub warnings: Vec<Warning>,
+    /// Inputs to pass to the state machine, in order.
+    pub inputs: VecDeque<Input>,
+    /// Actions to perform before passing `inputs`.
+    pub actions: VecDeque<Action>,
+    /// Sequence number of the first report decided since the process started.
+    pub decided_from: u64,
+}
+
+impl StartupConfig {
+    /// Uses only the local configuration, regardless of what is on disk.
+    pub fn local(machine: Machine, own: &LocalConfig) -> Self {
+        Self {
+            machine,
+            config: own.config().clone(),
+            source: ConfigSource::Local,
+            on_trial: false,
+            // Applying the local configuration is the state machine's first action.
+            generation: 1,
+            warnings: Vec::new(),
+            inputs: VecDeque::new(),
+            actions: VecDeque::new(),
+            decided_from: 1,
+        }
+    }
+}
+
+/// Reads the trial record and tries configurations in order until one can be started. The local configuration is the
+/// last resort.
+///
+/// `check` tests whether a valid configuration can be started on this machine. Blocks on disk I/O, because a start must
+/// be counted in the record before a document on trial is loaded. Fails if the disk cannot be read, in which case the
+/// committed configuration is unknown.
+pub fn choose_startup_config(
+    own: &LocalConfig,
+    store: &ConfigStore,
+    policy: TrialPolicy,
+    check: impl Fn(&EdgeConfig) -> Result<(), String>,
+) -> io::Result<StartupConfig> {
+    let found = store.slots().scan()?;
+    let decided_from = found.record.as_ref().ok().and_then(Option::as_ref).map_or(1, |record| record.next_report);
+    let (mut machine, actions) = Machine::start(policy, &found, 0);
+    let mut actions = VecDeque::from(actions);
+    let (mut inputs, mut later) = (VecDeque::new(), VecDeque::new());
+    loop {
+        while let Some(action) = actions.pop_front() {
+            match action {
+                Action::Persist { write, record } => inputs.push_back(match store.persist(&record) {
+                    Ok(()) => Input::Persisted { write },
+                    Err(reason) => {
+                        tracing::error!(%reason, dir = %store.dir().display(), "cannot write the trial record");
+                        Input::NotPersisted { write }
+                    }
+                }),
+                Action::Apply { generation, place } => {
+                    let loaded = store::load(own, store.slots(), &place).and_then(|(config, warnings)| {
+                        // The local configuration is the last resort, so it is not checked here.
+                        let checked = if place == ConfigSource::Local { Ok(()) } else { check(&config) };
+                        checked.map(|()| (config, warnings))
+                    });
+                    match loaded {
+                        Ok((config, warnings)) => {
+                            later.append(&mut actions);
+                            let on_trial =
+                                machine.record().candidate.as_ref().is_some_and(|c| c.config.source == place);
+                            let before = on_trial.then(|| committed(own, store, &machine, &check));
+                            return Ok(StartupConfig {
+                                machine,
+                                config: before.unwrap_or(config),
+                                source: place,
+                                on_trial,
+                                generation,
+                                warnings,
+                                inputs,
+                                actions: later,
+                                decided_from,
+                            });
+                        }
+                        Err(detail) => {
+                            tracing::error!(reason = detail, "cannot load a pushed document at startup");
+                            inputs.push_back(Input::NotApplied { generation, detail });
+                        }
+                    }
+                }
+                // No other action is expected before a configuration runs. If one occurs, the config agent performs it.
+                other => later.push_back(other),
+            }
+        }
+        let Some(input) = inputs.pop_front() else {
+            return Err(io::Error::other("the trial record contains no configuration that can be started"));
+        };
+        actions.extend(machine.handle(0, input));
+    }
+}
+
+/// Loads the committed configuration, falling back to the local one if that fails.
+fn committed(
+    own: &LocalConfig,
+    store: &ConfigStore,
+    machine: &Machine,
+    check: impl Fn(&EdgeConfig) -> Result<(), String>,
+) -> EdgeConfig {
+    let loaded = store::load(own, store.slots(), &machine.record().committed.source);
+    let loaded = loaded.and_then(|(config, _)| check(&config).map(|()| config));
+    loaded.unwrap_or_else(|reason| {
+        tracing::error!(reason, "cannot load the committed document; falling back to the local configuration");
+        own.config().clone()
+    })
+}
+
+/// Builds the inbox verifier from the keys in `own`, the stored keyring and the last accepted assignment.
+pub fn inbox(own: &EdgeConfig, store: Option<&ConfigStore>, settled: AssignmentNumber) -> Result<Inbox, KeyError> {
+    let (accepted, keyring) = store.map_or((None, None), |store| (store.accepted(), store.keyring()));
+    let accepted = accepted.unwrap_or_else(|| accepted_after_loss(settled));
+    let (inbox, refused) = Inbox::new(&own.node.id, &own.downlink, keyring, accepted)?;
+    if let Some(refusal) = refused {
+        tracing::warn!(%refusal, "the stored keyring is no longer valid and is ignored");
+    }
+    Ok(inbox)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::downlink::trial::{
+        AssignmentNumber, Candidate, Config, ConfigFailureReason, Outcome, STARTS_MAX, Slot, Stage, TrialRecord,
+    };
+    use tidegate_config::Env;
+    use tidegate_fleet::artifact::Sha256Digest;
+
+    const GOOD: &str = "[uplink]\nbatch_events = 7\n";
+    const OTHER: &str = "[uplink]\nbatch_events = 8\n";
+    const WRONG: &str = "[uplink]\nbatch_evnts = 9\n";
+
+    struct Fixture {
+        dir: tempfile::TempDir,
+        own: LocalConfig,
+    }
+
+    impl Fixture {
+        fn new() -> Self {
+            let own = LocalConfig::load(None, Env::empty()).unwrap();
+            Self { dir: tempfile::tempdir().unwrap(), own }
+        }
+
+        fn store(&self) -> ConfigStore {
+            ConfigStore::open(self.dir.path()).unwrap()
+        }
+
+        fn put(&self, slot: Slot, number: u64, text: &str) -> Config {
+            let number = AssignmentNumber::from(number);
+            let digest = Sha256Digest::of(text.as_bytes()).bytes();
+            self.store().slots().write(slot, number, digest, text.as_bytes()).unwrap();
+            Config { number, source: ConfigSource::Slot { slot, digest } }
+        }
+
+        fn record(&self, committed: Config, candidate: Option<Config>, starts: u8) {
+            let candidate = candidate.map(|config| Candidate {
+                config,
+                stage: Stage::OnTrial,
+                starts,
+                attempts: 1,
+                offline_attempts: 0,
+                grounded: true,
+                used_ms: 0,
+                failure: None,
+            });
+            let settled = candidate.as_ref().map_or(committed.number, |c| c.config.number);
+            let record = TrialRecord { committed, candidate, settled, ..TrialRecord::default() };
+            self.store().slots().persist(&record).unwrap();
+        }
+
+        fn begin(&self) -> (usize, StartupConfig) {
+            let check = |config: &EdgeConfig| match config.uplink.batch_events {
+                8 => Err("its certificate is gone".to_owned()),
+                _ => Ok(()),
+            };
+            let begun = choose_startup_config(&self.own, &self.store(), TrialPolicy::default(), check).unwrap();
+            (begun.config.uplink.batch_events, begun)
+        }
+    }
+
+    fn last(begun: &StartupConfig) -> (Outcome, Option<ConfigFailureReason>) {
+        let report = begun.machine.record().reports.back().unwrap();
+        (report.outcome, report.failure.as_ref().map(|f| f.reason))
+    }
+
+    #[test]
+    fn without_anything_pushed_the_own_file_runs_and_nothing_is_written() {
+        let gateway = Fixture::new();
+        let (events, begun) = gateway.begin();
+        assert_eq!((events, begun.source), (gateway.own.config().uplink.batch_events, ConfigSource::Local));
+        assert!(!gateway.dir.path().join("downlink/trial").exists());
+    }
+
+    #[test]
+    fn a_committed_document_runs_or_the_own_file_if_it_cannot() {
+        let gateway = Fixture::new();
+        gateway.record(gateway.put(Slot::A, 3, GOOD), None, 0);
+        assert_eq!(gateway.begin().0, 7);
+        for text in [WRONG, OTHER] {
+            gateway.record(gateway.put(Slot::A, 4, text), None, 0);
+            let (events, begun) = gateway.begin();
+            assert_eq!(
+                (events, begun.source),
+                (gateway.own.config().uplink.batch_events, ConfigSource::Local),
+                "{text}"
+            );
+            assert_eq!(last(&begun), (Outcome::Fallback, Some(ConfigFailureReason::NotApplied)));
+        }
+    }
+
+    #[test]
+    fn a_document_on_trial_is_counted_before_it_is_loaded_and_given_up_after_too_many_starts() {
+        let gateway = Fixture::new();
+        let committed = gateway.put(Slot::A, 3, GOOD);
+        let other = gateway.put(Slot::B, 4, "[uplink]\nbatch_events = 9\n");
+        gateway.record(committed, Some(other), 0);
+        for start in 1..=STARTS_MAX {
+            let (events, begun) = gateway.begin();
+            assert_eq!((events, begun.source, begun.on_trial), (7, other.source, true));
+            let record = gateway.store().slots().scan().unwrap().record.unwrap().unwrap();
+            assert_eq!(record.candidate.unwrap().starts, start);
+        }
+        let (events, begun) = gateway.begin();
+        assert_eq!((events, begun.source, begun.on_trial), (7, committed.source, false));
+        assert_eq!(last(&begun), (Outcome::Reverted, Some(ConfigFailureReason::TooManyStarts)));
+
+        // A candidate that cannot be loaded is reverted immediately.
+        gateway.record(committed, Some(gateway.put(Slot::B, 5, WRONG)), 0);
+        let (events, begun) = gateway.begin();
+        assert_eq!((events, last(&begun)), (7, (Outcome::Reverted, Some(ConfigFailureReason::NotApplied))));
+    }
+
+    #[test]
+    fn when_the_record_cannot_be_written_what_is_on_trial_does_not_run() {
+        let gateway = Fixture::new();
+        let committed = gateway.put(Slot::A, 3, GOOD);
+        let candidate = gateway.put(Slot::B, 4, "[uplink]\nbatch_events = 9\n");
+        gateway.record(committed, Some(candidate), 0);
+        // Make the write fail: a directory occupies the name of the record's temporary file.
+        std::fs::create_dir(gateway.dir.path().join("downlink/trial.new")).unwrap();
+        let (events, begun) = gateway.begin();
+        assert_eq!((events, begun.on_trial), (7, false));
+    }
+
+    #[test]
+    fn beside_a_document_on_trial_the_own_file_is_started_if_the_committed_one_cannot_be() {
+        let gateway = Fixture::new();
+        let candidate = gateway.put(Slot::B, 4, GOOD);
+        gateway.record(gateway.put(Slot::A, 3, OTHER), Some(candidate), 0);
+        let (events, begun) = gateway.begin();
+        assert_eq!((events, begun.on_trial), (gateway.own.config().uplink.batch_events, true));
+    }
+}

@@ -1,0 +1,203 @@
+//! Status of pushed configuration. The config agent writes it, and the HTTP status page reads it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use serde::Serialize;
+
+use crate::downlink::agent::Inbox;
+use crate::downlink::link::Link;
+use crate::downlink::trial::{self, Machine, Millis, Stage, TrialRecord};
+use tidegate_common::observe::status::LinkStatus;
+use tidegate_fleet::artifact::{Role, Sha256Digest};
+use tidegate_fleet::number::{AssignmentNumber, is_zero};
+use tidegate_fleet::report::{ModelStatus, Outcome, RunningConfig};
+
+/// The `downlink` section of the gateway's status.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Snapshot {
+    /// Whether pushed messages are accepted: keys are configured, and the gateway was not started with
+    /// `--ignore-pushed`.
+    pub open: bool,
+    /// Whether the gateway was started with `--ignore-pushed`, so that the committed document is not applied.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub local_only: bool,
+    /// The configuration that runs unless another one is on trial.
+    pub committed: Configuration,
+    /// The configuration that is on trial or waiting for its next trial.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trial: Option<OnTrial>,
+    /// The outcome of the most recently decided assignment.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last: Option<Decision>,
+    /// Number of decisions that the cloud has not acknowledged yet.
+    pub reports_waiting: usize,
+    /// The most recent rejection since the process started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refused: Option<RejectionStatus>,
+    /// IDs of the trusted keys, by role.
+    pub keys: BTreeMap<&'static str, Vec<String>>,
+    /// Version of the current keyring, or 0 if there is none.
+    pub keyring_version: u64,
+    /// Epoch of the current keyring. Assignments from other epochs are rejected.
+    pub epoch: u64,
+    /// Number of the last accepted assignment, regardless of its outcome.
+    pub accepted: AssignmentNumber,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub models: Vec<ModelStatus>,
+    /// The reason why fetching an assigned model is delayed, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub models_wait_for: Option<String>,
+    pub link: LinkStatus,
+}
+
+/// Identifies a configuration by its assignment and document.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Configuration {
+    /// The assignment's epoch. Omitted if it is 0.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub epoch: u64,
+    /// The assignment's number, or 0 for the initial local configuration.
+    pub number: u64,
+    /// SHA-256 of the document, or null for the local configuration.
+    pub sha256: Option<String>,
+    /// Version of the document, if known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<u64>,
+}
+
+/// A configuration that has been neither committed nor reverted yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct OnTrial {
+    #[serde(flatten)]
+    pub configuration: Configuration,
+    /// Either "on-trial", or "waiting" between two trials.
+    pub stage: &'static str,
+    /// Time left until the trial times out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seconds_left: Option<u64>,
+    /// The reason why this configuration's previous trial failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_failure: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Decision {
+    /// The assignment's epoch. Omitted if it is 0.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub epoch: u64,
+    pub number: u64,
+    pub outcome: Outcome,
+    /// Machine-readable failure reason. Absent if the assignment was committed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<&'static str>,
+    /// Human-readable explanation.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub detail: String,
+}
+
+/// The reason why a pushed message or command was rejected.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RejectionStatus {
+    /// Machine-readable reason code.
+    pub reason: String,
+    /// Human-readable explanation.
+    pub detail: String,
+}
+
+/// Shared handle to the latest [`Snapshot`]. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct Status(Arc<Mutex<Inner>>);
+
+#[derive(Default)]
+struct Inner {
+    snapshot: Snapshot,
+    link: Option<Link>,
+}
+
+impl Status {
+    /// Sets the control link whose current status is included in every snapshot.
+    pub fn set_link(&self, link: Link) {
+        self.lock().link = Some(link);
+    }
+
+    /// Replaces the snapshot. Its `link` field is ignored, because the link status is read on demand.
+    pub fn set(&self, snapshot: Snapshot) {
+        self.lock().snapshot = snapshot;
+    }
+
+    pub fn snapshot(&self) -> Snapshot {
+        let inner = self.lock();
+        let link = inner.link.as_ref().map(Link::status).unwrap_or_default();
+        Snapshot { link, ..inner.snapshot.clone() }
+    }
+
+    fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Builds a snapshot of the trial state machine and the inbox. `version` looks up a document's version by its digest.
+pub fn of(
+    machine: &Machine,
+    now: Millis,
+    inbox: &Inbox,
+    version: impl Fn(&trial::DocumentDigest) -> Option<u64>,
+) -> Snapshot {
+    let record = machine.record();
+    let configuration = |config: &trial::Config| Configuration {
+        epoch: config.number.epoch,
+        number: config.number.n,
+        sha256: config.source.digest().map(|digest| Sha256Digest::from_bytes(digest).to_string()),
+        version: config.source.digest().and_then(|digest| version(&digest)),
+    };
+    let on_trial = record.candidate.as_ref().map(|candidate| OnTrial {
+        configuration: configuration(&candidate.config),
+        stage: match candidate.stage {
+            Stage::OnTrial => "on-trial",
+            Stage::Waiting => "waiting",
+        },
+        seconds_left: machine.left_ms(now).map(|ms| ms / 1000),
+        last_failure: candidate.failure.as_ref().map(ToString::to_string),
+    });
+    let keys = inbox.keys().into_iter().map(|(role, ids)| {
+        let name = match role {
+            Role::Root => "roots",
+            Role::Artifact => "artefact_keys",
+            Role::Controller => "controller_keys",
+        };
+        (name, ids.iter().map(ToString::to_string).collect())
+    });
+    Snapshot {
+        open: inbox.is_open(),
+        local_only: false,
+        committed: configuration(&record.committed),
+        trial: on_trial,
+        last: record.last.as_ref().map(|last| Decision {
+            epoch: last.number.epoch,
+            number: last.number.n,
+            outcome: last.outcome.into(),
+            reason: last.failure.as_ref().map(|failure| failure.reason.code()),
+            detail: last.failure.as_ref().map(|failure| failure.detail.clone()).unwrap_or_default(),
+        }),
+        reports_waiting: record.reports.len(),
+        models: Vec::new(),
+        models_wait_for: None,
+        refused: None,
+        keys: keys.collect(),
+        keyring_version: inbox.trust().keyring_version(),
+        epoch: inbox.trust().epoch(),
+        accepted: inbox.accepted(),
+        link: LinkStatus::default(),
+    }
+}
+
+/// Returns the committed configuration and the candidate, in the form used by reports.
+pub fn running(record: &TrialRecord) -> (RunningConfig, Option<RunningConfig>) {
+    let of = |config: &trial::Config| RunningConfig {
+        epoch: config.number.epoch,
+        number: config.number.n,
+        sha256: config.source.digest().map(Sha256Digest::from_bytes),
+    };
+    (of(&record.committed), record.candidate.as_ref().map(|candidate| of(&candidate.config)))
+}

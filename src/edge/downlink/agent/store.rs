@@ -1,0 +1,392 @@
+//! Stores the durable state of pushed configuration in `<data_dir>/downlink`.
+//!
+//! ```text
+//! downlink/trial, slot-a, slot-b    trial record and documents (trial::slots)
+//! downlink/accepted                 epoch, number and digest of the last accepted assignment (JSON)
+//! downlink/models                   assigned models that the model store could not record yet (JSON)
+//! downlink/proven                   addresses at which each document's assignment was found (JSON)
+//! downlink/reserve                  space reserved for the files above, for when the disk is full
+//! downlink/keyring                  the newest keyring, as received (a DSSE envelope)
+//! downlink/lock                     held by the process that uses this directory
+//! ```
+//! Deleting the directory while the gateway is stopped discards all pushed configuration. The cloud's current
+//! assignment then goes on trial as if it were new.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::downlink::trial::slots::Slots;
+use crate::downlink::trial::{self, AssignmentNumber, ConfigSource, Slot, SlotContents, TrialRecord};
+use tidegate_common::sys::files::{self, DirLock};
+use tidegate_config::overlay::PushedDocument;
+use tidegate_config::{EdgeConfig, LocalConfig, Warning};
+use tidegate_fleet::artifact::assignment::ASSIGNMENT_BYTES_MAX;
+use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
+use tidegate_fleet::artifact::{Envelope, LastAccepted, ModelAssignment, Sha256Digest};
+use tidegate_pulsar::wire::Address;
+
+/// Name of the store's directory inside the data directory.
+pub const DIR: &str = "downlink";
+
+/// Name of the file that reserves [`RESERVE_BYTES`] of disk space.
+const RESERVE: &str = "reserve";
+
+/// The name by which error messages refer to a pushed document.
+pub const DOCUMENT: &str = "document";
+
+/// Maximum size of the `accepted` file, which holds a number and a digest.
+const ACCEPTED_BYTES_MAX: usize = 4096;
+
+/// Maximum size of the `proven` file: enough for sixteen long URLs per document.
+const PROVEN_BYTES_MAX: usize = 64 * 1024;
+
+/// Maximum size of the `models` file, which holds part of an assignment and its number.
+const MODELS_BYTES_MAX: usize = 2 * ASSIGNMENT_BYTES_MAX;
+
+/// Number of documents whose verified addresses are kept: two for the slots, and two that may be assigned again.
+const PROVEN_MAX: usize = 4;
+
+/// Disk space reserved for two documents of maximum size and the small files. A document that fixes a full disk, for
+/// example by shrinking the outbox, must still fit.
+const RESERVE_BYTES: u64 = 2 << 20;
+
+/// Permissions of the directory: owner only, because documents may contain tokens and passwords.
+const DIR_MODE: u32 = 0o700;
+
+/// Error from opening the store for pushed configuration.
+#[derive(Debug, thiserror::Error)]
+pub enum StoreError {
+    #[error(
+        "cannot use the directory {}: {source}; fix the problem and restart",
+        dir.display()
+    )]
+    Io { dir: PathBuf, source: io::Error },
+    #[error(
+        "{} is in use by another running process; stop it, or give this one its own node.data_dir", _0.display()
+    )]
+    InUse(PathBuf),
+}
+
+/// The addresses at which a document's assignment was found.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct VerifiedAddresses {
+    document: Sha256Digest,
+    addresses: Vec<String>,
+}
+
+/// The models of an assignment that the model store could not record yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingModels {
+    pub at: AssignmentNumber,
+    pub models: Vec<ModelAssignment>,
+}
+
+/// The files of pushed configuration, locked by one process. All methods block on disk I/O.
+#[derive(Debug)]
+pub struct ConfigStore {
+    dir: PathBuf,
+    slots: Slots,
+    _lock: DirLock,
+}
+
+impl ConfigStore {
+    /// Opens and locks the store in `data_dir`, creating its directory if necessary.
+    pub fn open(data_dir: &Path) -> Result<Self, StoreError> {
+        let dir = data_dir.join(DIR);
+        let failed = |source| StoreError::Io { dir: dir.clone(), source };
+        files::create_data_dir(data_dir).map_err(failed)?;
+        let slots = Slots::open(&dir).map_err(failed)?;
+        fs::set_permissions(&dir, Permissions::from_mode(DIR_MODE)).map_err(failed)?;
+        let lock = DirLock::claim(&dir).map_err(failed)?.ok_or_else(|| StoreError::InUse(dir.clone()))?;
+        let store = Self { dir, slots, _lock: lock };
+        store.reserve();
+        Ok(store)
+    }
+
+    /// Runs `write`. If the disk is full, releases the reserved space and tries once more.
+    fn with_reserve(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
+        match write() {
+            Ok(()) => {
+                self.reserve();
+                Ok(())
+            }
+            Err(e) if files::is_full(&e) && fs::remove_file(self.dir.join(RESERVE)).is_ok() => {
+                tracing::warn!("the disk is full; using the space reserved for pushed configuration");
+                write()
+            }
+            Err(e) => Err(e),
+        }
+    }
+
+    /// Creates the reserve file if it is missing. On file systems that cannot preallocate, the store works without a
+    /// reserve.
+    fn reserve(&self) {
+        let path = self.dir.join(RESERVE);
+        if !path.exists()
+            && let Err(reason) = files::allocate(&path, RESERVE_BYTES)
+        {
+            tracing::debug!(%reason, "cannot reserve disk space for pushed configuration");
+        }
+    }
+
+    /// Writes a document with [`Slots::write`], using the reserved space if the disk is full.
+    pub fn write_slot(
+        &self,
+        slot: Slot,
+        number: AssignmentNumber,
+        digest: trial::DocumentDigest,
+        document: &[u8],
+    ) -> io::Result<()> {
+        self.with_reserve(|| self.slots.write(slot, number, digest, document))
+    }
+
+    /// Writes the trial record with [`Slots::persist`], using the reserved space if the disk is full.
+    pub fn persist(&self, record: &TrialRecord) -> io::Result<()> {
+        self.with_reserve(|| self.slots.persist(record))
+    }
+
+    pub fn slots(&self) -> &Slots {
+        &self.slots
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Returns the last accepted assignment. If the file is missing or unreadable, returns `None`, and the trial record
+    /// decides which assignments are new.
+    pub fn accepted(&self) -> Option<LastAccepted> {
+        let bytes = self.read("accepted", ACCEPTED_BYTES_MAX)?;
+        let read = serde_json::from_slice(&bytes);
+        read.inspect_err(|_| self.log_damaged("accepted")).ok()
+    }
+
+    /// Durably stores the last accepted assignment.
+    pub fn save_accepted(&self, accepted: &LastAccepted) -> io::Result<()> {
+        let bytes = serde_json::to_vec(accepted)?;
+        self.with_reserve(|| files::replace(&self.dir.join("accepted"), &bytes))
+    }
+
+    /// Returns the assigned models that still have to be passed to the model agent.
+    pub fn pending_models(&self) -> Option<PendingModels> {
+        let bytes = self.read("models", MODELS_BYTES_MAX)?;
+        serde_json::from_slice(&bytes).inspect_err(|_| self.log_damaged("models")).ok()
+    }
+
+    /// Durably replaces the list of pending models.
+    pub fn save_pending_models(&self, waiting: &PendingModels) -> io::Result<()> {
+        let bytes = serde_json::to_vec(waiting)?;
+        self.with_reserve(|| files::replace(&self.dir.join("models"), &bytes))
+    }
+
+    /// Removes the list of pending models. The list may reappear after a power cut, which is harmless.
+    pub fn remove_pending_models(&self) -> io::Result<()> {
+        fs::remove_file(self.dir.join("models"))
+    }
+
+    /// Returns the addresses at which the assignment of `document` was found.
+    pub fn verified_addresses(&self, document: Sha256Digest) -> Vec<Address> {
+        let found = self.all_verified_addresses().into_iter().find(|proven| proven.document == document);
+        let urls = found.map(|proven| proven.addresses).unwrap_or_default();
+        urls.iter().filter_map(|url| Address::parse(url).ok()).collect()
+    }
+
+    /// Durably stores the addresses at which the assignment of `document` was found.
+    pub fn save_verified_addresses(&self, document: Sha256Digest, addresses: &[Address]) -> io::Result<()> {
+        let proven = VerifiedAddresses { document, addresses: addresses.iter().map(ToString::to_string).collect() };
+        let mut all = self.all_verified_addresses();
+        if all.first() == Some(&proven) {
+            return Ok(());
+        }
+        all.retain(|other| other.document != document);
+        all.insert(0, proven);
+        all.truncate(PROVEN_MAX);
+        files::replace(&self.dir.join("proven"), &serde_json::to_vec(&all)?)
+    }
+
+    fn all_verified_addresses(&self) -> Vec<VerifiedAddresses> {
+        let bytes = self.read("proven", PROVEN_BYTES_MAX).unwrap_or_default();
+        if bytes.is_empty() {
+            return Vec::new();
+        }
+        serde_json::from_slice(&bytes).inspect_err(|_| self.log_damaged("proven")).unwrap_or_default()
+    }
+
+    /// Returns the stored keyring without verifying its signature.
+    pub fn keyring(&self) -> Option<Envelope> {
+        let bytes = self.read("keyring", ENVELOPE_BYTES_MAX)?;
+        Envelope::decode(&bytes).inspect_err(|_| self.log_damaged("keyring")).ok()
+    }
+
+    /// Durably replaces the stored keyring.
+    pub fn save_keyring(&self, keyring: &Envelope) -> io::Result<()> {
+        self.with_reserve(|| files::replace(&self.dir.join("keyring"), keyring.encode().as_bytes()))
+    }
+
+    /// Reads a file of the store. Returns `None` if it is missing, unreadable or larger than `bytes_max`.
+    fn read(&self, name: &str, bytes_max: usize) -> Option<Vec<u8>> {
+        let mut bytes = Vec::new();
+        let limit = u64::try_from(bytes_max).unwrap_or(u64::MAX).saturating_add(1);
+        match File::open(self.dir.join(name)).and_then(|file| file.take(limit).read_to_end(&mut bytes)) {
+            Ok(_) if bytes.len() <= bytes_max => Some(bytes),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => None,
+            _ => {
+                self.log_damaged(name);
+                None
+            }
+        }
+    }
+
+    fn log_damaged(&self, name: &str) {
+        let file = self.dir.join(name);
+        tracing::error!(file = %file.display(), "ignoring an unreadable or damaged file of the pushed configuration; check the disk");
+    }
+}
+
+/// Reads the store without locking it, so the gateway may be running. Returns `None` if the directory does not exist.
+pub fn peek(data_dir: &Path) -> io::Result<Option<(Slots, SlotContents)>> {
+    let dir = data_dir.join(DIR);
+    // Unlike an existence check, this also reports a directory that is not readable.
+    match fs::read_dir(&dir) {
+        Ok(_) => {}
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(e) => return Err(e),
+    }
+    let slots = Slots::open(&dir)?;
+    let found = slots.scan()?;
+    Ok(Some((slots, found)))
+}
+
+/// Loads the document at `place` and applies it on top of the local configuration. Errors are single-line messages.
+pub fn load(own: &LocalConfig, slots: &Slots, place: &ConfigSource) -> Result<(EdgeConfig, Vec<Warning>), String> {
+    let ConfigSource::Slot { slot, digest } = place else { return Ok((own.config().clone(), Vec::new())) };
+    let bytes = slots.read(*slot, digest).map_err(|e| e.to_string())?;
+    let text = std::str::from_utf8(&bytes).map_err(|_| "the document is not UTF-8".to_owned())?;
+    let overlaid = own.with(PushedDocument { name: DOCUMENT, text }).map_err(|errors| one_line(&errors.to_string()))?;
+    Ok((overlaid.config, overlaid.warnings))
+}
+
+/// Joins multi-line errors into one line, as required for the detail of a report.
+pub fn one_line(text: &str) -> String {
+    text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_config::Env;
+    use tidegate_fleet::artifact::Mode;
+    use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
+
+    #[test]
+    fn what_is_kept_is_found_again_by_one_process_at_a_time() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(peek(dir.path()).unwrap().is_none());
+        let store = ConfigStore::open(dir.path()).unwrap();
+        assert_eq!((store.accepted(), store.keyring()), (None, None));
+        let accepted = LastAccepted::new(AssignmentNumber::new(1, 7), Some(Sha256Digest::of(b"x")));
+        store.save_accepted(&accepted).unwrap();
+        assert_eq!(store.accepted(), Some(accepted));
+        let (document, urls) = (Sha256Digest::of(b"y"), ["pulsar://a:6650", "pulsar+ssl://[::1]:7"]);
+        let addresses = urls.map(|url| Address::parse(url).unwrap());
+        for n in 0..10_u8 {
+            store.save_verified_addresses(Sha256Digest::of(&[n]), &addresses[..1]).unwrap();
+            store.save_verified_addresses(document, &addresses).unwrap();
+        }
+        assert_eq!(store.verified_addresses(document), addresses);
+        assert_eq!(
+            (
+                store.verified_addresses(Sha256Digest::of(&[9])).len(),
+                store.verified_addresses(Sha256Digest::of(&[0])).len()
+            ),
+            (1, 0)
+        );
+        assert_eq!(store.all_verified_addresses().len(), PROVEN_MAX);
+        assert!(matches!(ConfigStore::open(dir.path()), Err(StoreError::InUse(_))));
+        assert_eq!(peek(dir.path()).unwrap().unwrap().1.record, Ok(None));
+        let mode = fs::metadata(store.dir()).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, DIR_MODE, "a document may hold a token");
+        // The file format of the previous release.
+        let before = format!(r#"{{"number":7,"assignment":"{}"}}"#, Sha256Digest::of(b"x"));
+        fs::write(store.dir().join("accepted"), before).unwrap();
+        assert_eq!(store.accepted().map(|accepted| accepted.assignment_number()), Some(7.into()));
+        for bytes in [&b"{"[..], &[b' '; ACCEPTED_BYTES_MAX + 1]] {
+            fs::write(store.dir().join("accepted"), bytes).unwrap();
+            assert_eq!(store.accepted(), None);
+        }
+    }
+
+    #[test]
+    fn the_first_start_makes_a_data_directory_that_is_closed_to_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("data");
+        ConfigStore::open(&data).unwrap();
+        assert_eq!(fs::metadata(&data).unwrap().permissions().mode() & 0o007, 0);
+    }
+
+    #[test]
+    fn models_wait_until_they_are_forgotten() {
+        let dir = tempfile::tempdir().unwrap();
+        let name = ModelName::parse("anomaly").unwrap();
+        let model = |version| ModelAssignment {
+            name: name.clone(),
+            version,
+            digest: Sha256Digest::of(b""),
+            mode: Mode::Shadow,
+        };
+        let waiting = |n: u64| PendingModels { at: n.into(), models: vec![model(n); MODELS_MAX] };
+        for n in [7, 8] {
+            ConfigStore::open(dir.path()).unwrap().save_pending_models(&waiting(n)).unwrap();
+        }
+        let store = ConfigStore::open(dir.path()).unwrap();
+        assert_eq!(store.pending_models(), Some(waiting(8)));
+        store.remove_pending_models().unwrap();
+        assert_eq!(store.pending_models(), None);
+    }
+
+    #[test]
+    fn a_full_disk_has_room_for_one_more_document_and_the_room_is_made_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = ConfigStore::open(dir.path()).unwrap();
+        let reserve = store.dir().join(RESERVE);
+        assert_eq!(fs::metadata(&reserve).unwrap().len(), RESERVE_BYTES);
+        // Simulate a disk that is full until the reserve file is deleted.
+        let full = || match reserve.exists() {
+            true => Err(io::Error::from(io::ErrorKind::StorageFull)),
+            false => Ok(()),
+        };
+        store.with_reserve(full).unwrap();
+        assert!(!reserve.exists());
+        assert!(store.with_reserve(|| Err(io::ErrorKind::StorageFull.into())).is_err(), "there is no more");
+        store.save_accepted(&LastAccepted::default()).unwrap();
+        assert_eq!(fs::metadata(&reserve).unwrap().len(), RESERVE_BYTES);
+        let other = store.with_reserve(|| Err(io::ErrorKind::PermissionDenied.into()));
+        assert!(other.is_err() && reserve.exists(), "for a full disk alone");
+    }
+
+    #[test]
+    fn a_place_is_the_own_file_or_a_document_over_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("edge.toml");
+        fs::write(&file, "[node]\nid = \"press-7\"\n[uplink]\nbatch_events = 7\n").unwrap();
+        let own = LocalConfig::load(Some(&file), Env::empty()).unwrap();
+        let store = ConfigStore::open(dir.path()).unwrap();
+        let put = |text: &str| {
+            let digest = Sha256Digest::of(text.as_bytes()).bytes();
+            store.slots().write(Slot::A, 1.into(), digest, text.as_bytes()).unwrap();
+            ConfigSource::Slot { slot: Slot::A, digest }
+        };
+        assert_eq!(load(&own, store.slots(), &ConfigSource::Local).unwrap().0, *own.config());
+        let place = put("[uplink]\nretry_max = \"1s\"\n");
+        let (config, _) = load(&own, store.slots(), &place).unwrap();
+        assert_eq!((config.uplink.batch_events, config.uplink.retry_max.as_secs()), (7, 1));
+        let wrong = put("[uplink]\nretry_mux = \"1s\"\n[node]\nid = \"x\"\n");
+        let error = load(&own, store.slots(), &wrong).unwrap_err();
+        assert!(error.contains("retry_mux") && error.contains("; ") && !error.contains('\n'), "{error}");
+        assert!(load(&own, store.slots(), &place).unwrap_err().contains("a different document"));
+    }
+}

@@ -1,0 +1,141 @@
+//! Tracks commands that were passed to the receiver but not yet acknowledged to Pulsar. Decides when to request
+//! redelivery and when to return flow permits. [pure]
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use pulsar::message::proto::MessageIdData;
+
+use crate::downlink::link::COMMANDS_MAX;
+
+/// Delay before requesting redelivery of a command that was not stored, because a full disk needs time to free space.
+pub const REDELIVERY_DELAY: Duration = Duration::from_secs(10);
+
+/// Number of acknowledged commands remembered to recognize redeliveries. It exceeds the number that can be
+/// unacknowledged or in flight.
+///
+/// The broker redelivers if the acknowledgment has not arrived yet, or if it lost the acknowledgment when the topic
+/// moved (Pulsar 4.0.7).
+const ACKED_MAX: usize = 4 * COMMANDS_MAX;
+
+/// Position of an entry in its topic: ledger ID and entry ID.
+pub type Key = (u64, u64);
+
+pub fn key(id: &MessageIdData) -> Key {
+    (id.ledger_id, id.entry_id)
+}
+
+#[derive(Debug)]
+struct UnackedEntry {
+    id: MessageIdData,
+    /// Number of the entry's messages that the receiver has not finished with.
+    left: usize,
+    refused: bool,
+    /// ID of the consumer that most recently received the entry.
+    consumer: u64,
+    permits: i32,
+}
+
+/// Classification of an entry that has arrived from the broker.
+#[derive(Debug, PartialEq, Eq)]
+pub enum EntryStatus {
+    /// A new entry, to be passed to the receiver.
+    New,
+    /// A redelivery of an entry that the receiver still has. `permits` can be returned immediately.
+    InProgress { permits: i32 },
+    /// A redelivery of a finished entry, which must be acknowledged again.
+    Acknowledged,
+    /// The broker sent more entries than its permits allow.
+    TooMany,
+}
+
+/// Tells the caller to acknowledge a finished entry and return its flow permits.
+#[derive(Debug, PartialEq)]
+pub struct AckInstruction {
+    pub id: MessageIdData,
+    /// The consumer that received the entry. Nothing is sent if it has been replaced since.
+    pub consumer: u64,
+    pub permits: i32,
+}
+
+/// Commands that were passed to the receiver but not yet acknowledged to Pulsar.
+#[derive(Debug, Default)]
+pub struct UnackedCommands {
+    entries: BTreeMap<Key, UnackedEntry>,
+    /// Positions of the most recently acknowledged entries.
+    acked: VecDeque<Key>,
+    /// Time at which to request redelivery of entries that were not stored.
+    redeliver_at: Option<Instant>,
+    /// Flow permits used by the entries that await redelivery.
+    owed: i32,
+}
+
+impl UnackedCommands {
+    /// Registers entry `id`, which `consumer` received and which contains `messages` messages.
+    pub fn arrived(&mut self, id: &MessageIdData, consumer: u64, messages: usize, permits: i32) -> EntryStatus {
+        let key = key(id);
+        if let Some(held) = self.entries.get_mut(&key) {
+            if held.consumer == consumer {
+                return EntryStatus::InProgress { permits };
+            }
+            // The entry was redelivered after a reconnect, so its permits now belong to the new consumer.
+            (held.consumer, held.permits) = (consumer, permits);
+            return EntryStatus::InProgress { permits: 0 };
+        }
+        if self.acked.contains(&key) {
+            return EntryStatus::Acknowledged;
+        }
+        if self.entries.len() >= COMMANDS_MAX {
+            return EntryStatus::TooMany;
+        }
+        self.entries.insert(key, UnackedEntry { id: id.clone(), left: messages, refused: false, consumer, permits });
+        EntryStatus::New
+    }
+
+    /// Records that the receiver has finished with one message of entry `key`, and returns an instruction once the
+    /// whole entry can be acknowledged. `consumer` is the currently open consumer.
+    pub fn finish_message(
+        &mut self,
+        key: Key,
+        taken: bool,
+        consumer: Option<u64>,
+        now: Instant,
+    ) -> Option<AckInstruction> {
+        let held = self.entries.get_mut(&key)?;
+        held.left = held.left.saturating_sub(1);
+        held.refused |= !taken;
+        if held.left > 0 {
+            return None;
+        }
+        let held = self.entries.remove(&key)?;
+        if !held.refused {
+            self.acked.push_back(key);
+            if self.acked.len() > ACKED_MAX {
+                self.acked.pop_front();
+            }
+            return Some(AckInstruction { id: held.id, consumer: held.consumer, permits: held.permits });
+        }
+        if consumer == Some(held.consumer) {
+            self.owed = self.owed.saturating_add(held.permits);
+            self.redeliver_at = self.redeliver_at.or(Some(now + REDELIVERY_DELAY));
+        }
+        None
+    }
+
+    /// Cancels the scheduled redelivery, because the next consumer receives all unacknowledged entries anyway.
+    pub fn disconnected(&mut self) {
+        (self.redeliver_at, self.owed) = (None, 0);
+    }
+
+    /// Returns the time at which [`UnackedCommands::due`] must be called next.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.redeliver_at
+    }
+
+    /// If redelivery is due, returns the number of flow permits to send with the request.
+    pub fn due(&mut self, now: Instant) -> Option<i32> {
+        self.redeliver_at.filter(|at| *at <= now)?;
+        self.redeliver_at = None;
+        Some(std::mem::take(&mut self.owed))
+    }
+}

@@ -1,0 +1,183 @@
+//! Handles a committed document that has lost Pulsar for a long time: tries earlier settings, and falls back to them if
+//! they reach the cloud. [pure]
+//!
+//! A trial only proves that a configuration worked at that moment. Later, an address may be retired, a token may
+//! expire, or a CA certificate may be replaced. The time without a connection is therefore counted while a committed
+//! document runs, across restarts. After [`TrialPolicy::lost_after_ms`], only the control link
+//! ([`Action::TryFallbackLink`]) tries the settings of the previous document and then of the local configuration, each
+//! for the trial timeout. Everything else keeps running unchanged. A cluster counts as reached only if its inbox has an
+//! assignment at least as new as the last decided one. If none is reached, the next attempt follows after twice the
+//! time, up to [`AWAY_MS_MAX`].
+//!
+//! **After a fallback.** The configuration that reached the cloud is committed under its old number, and
+//! [`Outcome::Fallback`] is reported. Events flow again immediately, and the gateway does not return on its own to
+//! settings that failed for an hour or more. The replaced document can be assigned again, and becomes a fallback
+//! candidate if the link is lost again. A newer assignment in the inbox that was reached goes on trial as usual.
+//!
+//! [`TrialPolicy::lost_after_ms`]: super::TrialPolicy::lost_after_ms
+//! [`Action::TryFallbackLink`]: super::Action::TryFallbackLink
+
+use super::machine::{Machine, Phase, doubled};
+use super::record::{Config, ConfigFailureReason, ConfigSource, Failure, Outcome, TrialRecord};
+use super::{Action, AssignmentNumber, Millis};
+
+/// Maximum interval between two attempts with fallback settings.
+pub const AWAY_MS_MAX: Millis = 24 * 3_600_000;
+
+/// Maximum time that one step adds to the offline time, because nothing could connect while the machine was suspended.
+const STEP_MS_MAX: Millis = 60_000;
+
+/// A running attempt to reach the cloud with the settings of another configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct FallbackLink {
+    pub generation: u64,
+    pub config: Config,
+    until: Millis,
+}
+
+/// Tracks how long the committed configuration has been without a connection.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct LinkLoss {
+    /// Time up to which the record includes the offline time.
+    stepped: Millis,
+    /// The offline time that was last written to disk.
+    saved_ms: Millis,
+    pub fallback: Option<FallbackLink>,
+}
+
+impl LinkLoss {
+    pub fn new(record: &TrialRecord) -> Self {
+        Self { saved_ms: record.offline_ms, ..Self::default() }
+    }
+}
+
+impl Machine {
+    /// Returns whether the running configuration is a committed document, which a lost link could replace with a
+    /// fallback.
+    fn can_fall_back(&self) -> bool {
+        matches!(self.phase, Phase::Idle | Phase::Waiting { .. })
+            && self.record.committed.source != ConfigSource::Local
+            && self.running.place == self.record.committed.source
+            && self.running.proof.applied
+            && !self.running.candidate
+    }
+
+    /// Returns the offline time after which the next fallback attempt starts.
+    fn fallback_delay(&self) -> Millis {
+        doubled(
+            self.policy.lost_after_ms,
+            u32::from(self.record.fallback_attempts),
+            AWAY_MS_MAX.max(self.policy.lost_after_ms),
+        )
+    }
+
+    /// Adds up the offline time, and saves it four times per fallback delay.
+    pub(super) fn count_offline_time(&mut self, now: Millis) {
+        let step = now.saturating_sub(self.link_loss.stepped).min(STEP_MS_MAX);
+        self.link_loss.stepped = now.max(self.link_loss.stepped);
+        if !self.can_fall_back() || self.running.proof.connected || self.link_loss.fallback.is_some() {
+            return;
+        }
+        self.record.offline_ms = self.record.offline_ms.saturating_add(step);
+        if self.record.offline_ms.saturating_sub(self.link_loss.saved_ms) >= self.fallback_delay() / 4 {
+            self.link_loss.saved_ms = self.record.offline_ms;
+            self.mark_changed();
+        }
+    }
+
+    /// Resets the offline time, because the committed configuration is connected again.
+    pub(super) fn reset_offline_time(&mut self) {
+        if self.running.candidate || (self.record.offline_ms, self.record.fallback_attempts) == (0, 0) {
+            return;
+        }
+        let is_saved = self.link_loss.saved_ms > 0 || self.record.fallback_attempts > 0;
+        (self.record.offline_ms, self.record.fallback_attempts, self.link_loss.saved_ms) = (0, 0, 0);
+        if is_saved {
+            self.mark_changed();
+        }
+    }
+
+    /// Starts a fallback attempt when one is due, and moves on to the next configuration when an attempt times out.
+    pub(super) fn advance_fallback(&mut self, now: Millis) {
+        match self.link_loss.fallback {
+            Some(look) if look.until <= now => self.try_next_fallback(now, Some(look.config.source)),
+            Some(_) => {}
+            None if self.can_fall_back()
+                && !self.running.proof.connected
+                && self.record.offline_ms >= self.fallback_delay() =>
+            {
+                (self.record.offline_ms, self.link_loss.saved_ms) = (0, 0);
+                self.record.fallback_attempts = self.record.fallback_attempts.saturating_add(1);
+                self.mark_changed();
+                self.try_next_fallback(now, None);
+            }
+            None => {}
+        }
+    }
+
+    /// Moves on to the next configuration, because the current fallback settings are unusable.
+    pub(super) fn skip_fallback(&mut self, now: Millis, generation: u64) {
+        if let Some(look) = self.link_loss.fallback.filter(|look| look.generation == generation) {
+            self.try_next_fallback(now, Some(look.config.source));
+        }
+    }
+
+    fn try_next_fallback(&mut self, now: Millis, before: Option<ConfigSource>) {
+        let local = Config { number: AssignmentNumber::default(), source: ConfigSource::Local };
+        let places = self.record.previous.into_iter().chain([local]);
+        let mut places = places.filter(|config| config.source != self.record.committed.source);
+        let next = match before {
+            None => places.next(),
+            Some(ConfigSource::Local) => None,
+            Some(ConfigSource::Slot { .. }) => places.find(|config| config.source == ConfigSource::Local),
+        };
+        let generation = self.next_id();
+        self.link_loss.fallback = next.map(|config| {
+            let until = now.saturating_add(self.policy.timeout_ms);
+            FallbackLink { generation, config, until }
+        });
+        if next.is_none() {
+            // No configuration is left to try, so the link returns to its normal settings.
+            self.running.generation = generation;
+        }
+        let place = next.map_or(self.running.place, |config| config.source);
+        self.actions.push(Action::TryFallbackLink { generation, place });
+    }
+
+    /// Commits the fallback configuration whose settings reached the cloud.
+    pub(super) fn commit_fallback(&mut self, generation: u64) {
+        let Some(look) = self.link_loss.fallback.filter(|look| look.generation == generation) else { return };
+        let is_held = look.config.source == ConfigSource::Local || self.record.previous == Some(look.config);
+        if !self.can_fall_back() || !is_held {
+            return;
+        }
+        let dead = std::mem::replace(&mut self.record.committed, look.config);
+        self.record.previous = Some(dead);
+        (self.record.offline_ms, self.record.fallback_attempts, self.link_loss.saved_ms) = (0, 0, 0);
+        let known = self.running.proof.last_detail();
+        let instead = match look.config.source {
+            ConfigSource::Local => "running the local configuration instead".to_owned(),
+            ConfigSource::Slot { .. } => format!("running the document of assignment {} instead", look.config.number),
+        };
+        let failure = Failure::new(ConfigFailureReason::LinkLost, format!("{instead}; {known}"));
+        self.record.report(dead.number, Outcome::Fallback, Some(failure));
+        if look.config.number > dead.number {
+            // This configuration was itself replaced by an earlier fallback, so report it as committed again.
+            self.record.report(look.config.number, Outcome::Committed, None);
+        }
+        self.mark_changed();
+        self.apply_committed();
+    }
+
+    /// Returns the next time at which [`Machine::advance_fallback`] must run or the offline time must be updated.
+    pub(super) fn fallback_deadline(&self) -> Option<Millis> {
+        if let Some(look) = self.link_loss.fallback {
+            return Some(look.until);
+        }
+        if !self.can_fall_back() {
+            return None;
+        }
+        let left = self.fallback_delay().saturating_sub(self.record.offline_ms);
+        (!self.running.proof.connected).then(|| self.link_loss.stepped.saturating_add(left.clamp(1, STEP_MS_MAX)))
+    }
+}

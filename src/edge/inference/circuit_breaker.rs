@@ -1,0 +1,148 @@
+//! Circuit breaker that skips a slow model for a while, so that events do not wait for scores that will be late. [pure]
+
+use std::time::{Duration, Instant};
+
+/// Number of consecutive late results that open the circuit.
+const LATE_MAX: u32 = 3;
+
+/// Initial time for which the circuit stays open. It doubles up to [`COOLDOWN_MAX`], and one probe request follows each
+/// period.
+const COOLDOWN_MIN: Duration = Duration::from_secs(1);
+const COOLDOWN_MAX: Duration = Duration::from_secs(30);
+
+/// Circuit breaker for one model version. The instants passed to it must be monotonic.
+#[derive(Debug)]
+pub struct CircuitBreaker {
+    /// Incremented whenever the circuit opens or a probe starts, so that results of earlier requests are ignored.
+    epoch: u64,
+    late: u32,
+    /// Duration of the next cooldown.
+    cooldown: Duration,
+    open_until: Option<Instant>,
+}
+
+/// Permission for one request to the model. Pass it to [`CircuitBreaker::record`] with the result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BreakerTicket(u64);
+
+impl Default for CircuitBreaker {
+    fn default() -> Self {
+        Self { epoch: 0, late: 0, cooldown: COOLDOWN_MIN, open_until: None }
+    }
+}
+
+impl CircuitBreaker {
+    /// Returns a ticket if the model may be called now, or `None` while the circuit is open.
+    pub fn try_acquire(&mut self, now: Instant) -> Option<BreakerTicket> {
+        if let Some(until) = self.open_until {
+            if now < until {
+                return None;
+            }
+            // This request is the probe. Keep the circuit open for others, but only for one more cooldown.
+            self.open_until = Some(now + self.cooldown);
+            self.epoch += 1;
+        }
+        Some(BreakerTicket(self.epoch))
+    }
+
+    /// Records whether a request finished in time. Returns `true` if this result opens the circuit.
+    pub fn record(&mut self, asked: BreakerTicket, in_time: bool, now: Instant) -> bool {
+        if asked.0 != self.epoch {
+            return false;
+        }
+        if in_time {
+            (self.late, self.cooldown, self.open_until) = (0, COOLDOWN_MIN, None);
+            return false;
+        }
+        self.late += 1;
+        if self.open_until.is_none() && self.late < LATE_MAX {
+            return false;
+        }
+        // After a probe, the pause counts from the request and not from its late answer.
+        self.open_until.get_or_insert(now + self.cooldown);
+        (self.late, self.cooldown) = (0, (self.cooldown * 2).min(COOLDOWN_MAX));
+        self.epoch += 1;
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn three_late_answers_begin_a_rest_and_one_in_time_ends_it() {
+        let (mut breaker, mut now) = (CircuitBreaker::default(), Instant::now());
+        let many: Vec<BreakerTicket> = (0..9).map(|_| breaker.try_acquire(now).unwrap()).collect();
+        assert_eq!(
+            many.iter().filter(|asked| breaker.record(**asked, false, now)).count(),
+            1,
+            "one rest for all of them"
+        );
+        assert_eq!(breaker.try_acquire(now), None);
+        now += COOLDOWN_MIN;
+        let first = breaker.try_acquire(now).unwrap();
+        assert_eq!(breaker.try_acquire(now), None, "one is enough to find out");
+        assert!(breaker.record(first, false, now));
+        assert_eq!(breaker.try_acquire(now + COOLDOWN_MIN), None, "the next rest is longer");
+        now += COOLDOWN_MIN * 2;
+        let second = breaker.try_acquire(now).unwrap();
+        assert!(!breaker.record(second, true, now));
+        assert!(breaker.try_acquire(now).is_some() && breaker.try_acquire(now).is_some());
+    }
+
+    #[test]
+    fn accidents_are_forgiven() {
+        let (mut breaker, now) = (CircuitBreaker::default(), Instant::now());
+        for _ in 0..100 {
+            for in_time in [false, false, true] {
+                let asked = breaker.try_acquire(now).unwrap();
+                assert!(!breaker.record(asked, in_time, now));
+            }
+        }
+    }
+
+    #[test]
+    fn a_late_answer_does_not_make_the_rest_longer_than_the_longest() {
+        let (mut breaker, mut now) = (CircuitBreaker::default(), Instant::now());
+        let first: Vec<BreakerTicket> = (0..LATE_MAX).map(|_| breaker.try_acquire(now).unwrap()).collect();
+        assert!(first.into_iter().any(|asked| breaker.record(asked, false, now)));
+        for _ in 0..10 {
+            now += COOLDOWN_MAX;
+            let asked = breaker.try_acquire(now).unwrap();
+            breaker.record(asked, false, now + COOLDOWN_MIN / 2);
+        }
+        assert!(breaker.try_acquire(now + COOLDOWN_MAX).is_some());
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(2_000))]
+
+        /// A model is always retried within the maximum backoff, and at most once per second while it stays too slow.
+        #[test]
+        fn a_rest_ends(steps in prop::collection::vec((0_u64..40_000, any::<bool>(), any::<bool>()), 1..60)) {
+            let (mut breaker, mut now) = (CircuitBreaker::default(), Instant::now());
+            let mut waiting = Vec::new();
+            let mut refused_since: Option<Instant> = None;
+            for (pause, tells, in_time) in steps {
+                now += Duration::from_millis(pause);
+                match breaker.try_acquire(now) {
+                    Some(asked) => {
+                        refused_since = None;
+                        waiting.push(asked);
+                    }
+                    None => {
+                        let since = *refused_since.get_or_insert(now);
+                        prop_assert!(now - since < COOLDOWN_MAX);
+                    }
+                }
+                if tells && !waiting.is_empty() {
+                    let asked = waiting.remove(0);
+                    breaker.record(asked, in_time, now);
+                }
+            }
+        }
+    }
+}

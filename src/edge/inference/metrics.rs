@@ -1,0 +1,100 @@
+//! Prometheus metrics for inference.
+
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+
+use super::failure::ScoreError;
+use tidegate_common::observe::metrics::Metrics;
+
+/// Label set that identifies a model.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct ModelLabels {
+    model: String,
+}
+
+/// Label set that identifies a model and a role, `active` or `shadow`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct RoleLabels {
+    model: String,
+    role: &'static str,
+}
+
+/// Label set for events stored without a score.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct UnscoredLabels {
+    model: String,
+    role: &'static str,
+    reason: &'static str,
+}
+
+tidegate_common::metrics! {
+    /// Metrics of a model's active or shadow version. They are exported once the model is configured.
+    pub struct RoleMetrics of RoleLabels in RoleMetricsFamily {
+        pub scored: Counter = "inference_scored_events", "Events scored by the model";
+        /// Buckets from 50 µs to 1.6 s.
+        pub seconds: Histogram = "inference_latency_seconds", "Time that events waited for their scores",
+            Histogram::new(exponential_buckets(50e-6, 2.0, 16));
+        pub version: Gauge = "inference_model_version", "Loaded model version, or 0 if there is none";
+        pub load_failures: Counter = "inference_load_failures", "Failed attempts to load a model version";
+    } shared {
+        unscored_events: Family<UnscoredLabels, Counter> = "inference_unscored_events", "Events stored without a score, by reason";
+    }
+}
+
+tidegate_common::metrics! {
+    /// Metrics of a model that do not depend on the version.
+    pub struct ModelMetrics of ModelLabels in ModelMetricsFamily {
+        pub alarms: Counter = "inference_alarms", "Alarm events created for scores above alarm_above";
+        pub alarms_lost: Counter = "inference_alarms_lost", "Alarm events that could not be stored in the outbox";
+        pub compared: Counter = "inference_compared_events", "Events scored by both the active and the shadow version";
+        pub disagreements: Counter = "inference_disagreements",
+            "Events for which only one of the active and shadow versions scored above alarm_above";
+    }
+}
+
+/// Metric families for all models. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct InferenceMetrics {
+    roles: RoleMetricsFamily,
+    models: ModelMetricsFamily,
+}
+
+impl InferenceMetrics {
+    pub fn new(metrics: &Metrics) -> Self {
+        Self { roles: RoleMetricsFamily::new(metrics), models: ModelMetricsFamily::new(metrics) }
+    }
+
+    /// Returns the metrics labeled with `model`.
+    pub fn of(&self, model: &str) -> ScorerMetrics {
+        let role = |role| self.roles.of(RoleLabels { model: model.to_owned(), role });
+        let both = self.models.of(ModelLabels { model: model.to_owned() });
+        ScorerMetrics { active: role("active"), shadow: role("shadow"), both }
+    }
+}
+
+/// Metrics of one model, for both of its roles.
+#[derive(Debug)]
+pub struct ScorerMetrics {
+    pub active: RoleMetrics,
+    pub shadow: RoleMetrics,
+    pub both: ModelMetrics,
+}
+
+impl ScorerMetrics {
+    /// Resets the version gauges after the model was removed from the configuration.
+    pub fn clear_versions(&self) {
+        self.active.version.set(0);
+        self.shadow.version.set(0);
+    }
+}
+
+impl RoleMetrics {
+    /// Counts `events` that were stored without a score for the reason `why`.
+    pub fn unscored(&self, why: ScoreError, events: u64) {
+        let RoleLabels { model, role } = self.label.clone();
+        self.unscored_events.get_or_create(&UnscoredLabels { model, role, reason: why.name() }).inc_by(events);
+    }
+}

@@ -1,0 +1,17 @@
+//! Interface through which inference checks model files before it runs them. No model runs until a verifier is
+//! installed.
+
+use std::sync::{Arc, OnceLock};
+
+/// Confirms that model files match their signed manifests.
+pub trait ModelVerifier: Send + Sync {
+    /// Returns whether this process has read the whole version and verified it against its signed manifest.
+    fn is_verified(&self, model: &str, version: u64) -> bool;
+
+    /// Checks that `bytes` are exactly this version and that it is a scoring model. The error explains why they must
+    /// not be run.
+    fn check(&self, model: &str, version: u64, bytes: &[u8]) -> Result<(), String>;
+}
+
+/// Shared slot for the [`ModelVerifier`], empty until one is installed.
+pub type VerifierSlot = Arc<OnceLock<Arc<dyn ModelVerifier>>>;

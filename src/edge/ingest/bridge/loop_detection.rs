@@ -1,0 +1,93 @@
+//! Detects messages that loop between brokers. [pure]
+//!
+//! Bridged messages are marked when they are published locally, and dropped if they come back. MQTT 3.1.1 has no user
+//! properties and loses the mark, so frequent repeats are detected as well.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::time::Duration;
+
+use tidegate_mqtt::broker::record::AppMessage;
+
+/// MQTT user property that names the gateway that republished a bridged message.
+pub const VIA: &str = "tidegate-via";
+
+/// Number of identical messages within [`SPAN`] that is still plausible, such as a sensor reporting "on" ten times a
+/// second. A looping message arrives about a thousand times.
+const REPEATS_MAX: u32 = 100;
+
+/// Length of the window in which identical messages are counted.
+const SPAN: Duration = Duration::from_secs(10);
+
+/// Maximum number of distinct messages tracked per window. A looping message is among the first ones in some window, so
+/// it is still found.
+const COUNTED_MAX: usize = 1024;
+
+/// Marks a bridged message with this gateway's name before it is published locally.
+pub fn mark(message: &mut AppMessage, node: &str) {
+    message.properties.get_or_insert_default().user.push((VIA.to_owned(), node.to_owned()));
+}
+
+/// Returns whether `message` carries this gateway's mark, which means that it has looped back.
+pub fn is_ours(message: &AppMessage, node: &str) -> bool {
+    let user = message.properties.iter().flat_map(|properties| &properties.user);
+    user.into_iter().any(|(name, value)| name == VIA && value == node)
+}
+
+/// Counts identical messages within a time window to detect loops.
+#[derive(Debug, Default)]
+pub struct LoopDetector {
+    since: Duration,
+    times: HashMap<u64, u32>,
+    reported: bool,
+}
+
+impl LoopDetector {
+    /// Records a message at monotonic time `now`. Returns `true`, at most once per window, if the message repeats
+    /// suspiciously often.
+    pub fn record(&mut self, digest: u64, now: Duration) -> bool {
+        if now.saturating_sub(self.since) >= SPAN {
+            (self.since, self.reported) = (now, false);
+            self.times.clear();
+        }
+        let room = self.times.len() < COUNTED_MAX;
+        let times = match self.times.entry(digest) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) if room => new.insert(0),
+            Entry::Vacant(_) => return false,
+        };
+        *times = times.saturating_add(1);
+        *times > REPEATS_MAX && !std::mem::replace(&mut self.reported, true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_mqtt::packet::QoS;
+
+    #[test]
+    fn only_our_own_mark_counts() {
+        let (topic, payload, qos) = ("t".into(), "x".into(), QoS::AtLeastOnce);
+        let mut message =
+            AppMessage { topic, qos, retain: false, payload, properties: None, expires_at: None, publisher: None };
+        assert!(!is_ours(&message, "edge"));
+        mark(&mut message, "other");
+        assert!(!is_ours(&message, "edge"));
+        mark(&mut message, "edge");
+        assert!(is_ours(&message, "edge") && is_ours(&message, "other"));
+    }
+
+    #[test]
+    fn what_goes_round_is_noticed_once_in_each_span_and_what_is_counted_is_bounded() {
+        let mut rounds = LoopDetector::default();
+        let ms = Duration::from_millis;
+        // Ten repeats per second are tolerated.
+        assert!((0..1_000).all(|n| !rounds.record(1, ms(n * 100))));
+        let at = ms(200_000);
+        let noticed: Vec<_> = (0..300).filter(|_| rounds.record(2, at)).collect();
+        assert_eq!(noticed, [100]);
+        assert!((0..5_000).all(|n| !rounds.record(n, at)) && rounds.times.len() <= COUNTED_MAX);
+        assert_eq!((0..300).filter(|_| rounds.record(2, at + SPAN)).count(), 1);
+    }
+}

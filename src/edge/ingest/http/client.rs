@@ -1,0 +1,232 @@
+//! Authenticates the requests of an HTTP connection, and caches the result until the credentials change or are revoked.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Mutex, PoisonError};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hyper::HeaderMap;
+use hyper::header::{AUTHORIZATION, HeaderValue};
+use rustls_pki_types::CertificateDer;
+
+use crate::ingest::identity::{
+    Authenticator, ConnectionGuard, Denied, DeniedAction, Identity, PresentedCredentials, QuotaExceeded, seconds,
+};
+use crate::ingest::rejection::{Rejection, RejectionKind};
+
+/// Authentication state of one HTTP connection.
+pub struct ClientAuth {
+    peer: IpAddr,
+    certificate: Option<CertificateDer<'static>>,
+    /// The last authentication result. The lock is uncontended, because a connection handles one request at a time.
+    cached: Mutex<Option<CachedIdentity>>,
+}
+
+/// The connection's most recent `Authorization` header and the identity that it authenticated.
+struct CachedIdentity {
+    authorization: Option<HeaderValue>,
+    identity: Identity,
+    _guard: ConnectionGuard,
+}
+
+impl ClientAuth {
+    /// Creates the state for a new connection. `certificate` is the client certificate that TLS has verified.
+    pub fn new(peer: SocketAddr, certificate: Option<CertificateDer<'static>>) -> Self {
+        Self { peer: peer.ip().to_canonical(), certificate, cached: Mutex::default() }
+    }
+
+    /// Returns `true` if the client connected from a loopback address.
+    pub fn is_local(&self) -> bool {
+        self.peer.is_loopback()
+    }
+
+    /// Authenticates a request with these headers. Failed logins are already in the audit log when this returns.
+    pub async fn authenticate(&self, gate: &Authenticator, headers: &HeaderMap) -> Result<Identity, Rejection> {
+        let mut shown = headers.get_all(AUTHORIZATION).iter();
+        let authorization = shown.next();
+        if shown.next().is_some() {
+            return Err(Rejection::new(RejectionKind::BadRequest, "more than one Authorization header; send one"));
+        }
+        if let Some(identity) = self.cached_identity(authorization) {
+            return Ok(identity);
+        }
+        let credential = Credential::parse(authorization);
+        let presented = PresentedCredentials {
+            peer: self.peer,
+            certificate: self.certificate.as_deref().filter(|_| authorization.is_none()),
+            user: credential.user(),
+            secret: credential.secret(),
+            bearer: credential.bearer(),
+            // Cross-site requests are rejected separately, in `cross_site`.
+            foreign_page: false,
+        };
+        let identity = gate.authenticate(presented).await.map_err(|denied| rejection(&denied))?;
+        // Release the previous identity's connection slot first, since this may be the same device with a new token.
+        *self.cached.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        let place = gate.open_connection(&identity, false).map_err(|denied| rejection(&denied))?;
+        let known = CachedIdentity { authorization: authorization.cloned(), identity: identity.clone(), _guard: place };
+        *self.cached.lock().unwrap_or_else(PoisonError::into_inner) = Some(known);
+        Ok(identity)
+    }
+
+    fn cached_identity(&self, authorization: Option<&HeaderValue>) -> Option<Identity> {
+        let known = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = known.as_ref()?;
+        let same = known.authorization.as_ref() == authorization && !known.identity.is_revoked();
+        same.then(|| known.identity.clone())
+    }
+
+    /// Requires operator access, which is granted by role, to local clients, and to everyone in open mode.
+    pub async fn require_operator(
+        &self,
+        gate: &Authenticator,
+        headers: &HeaderMap,
+        what: &str,
+    ) -> Result<(), Rejection> {
+        if gate.is_open() || self.is_local() {
+            return Ok(());
+        }
+        let identity = self.authenticate(gate, headers).await?;
+        if identity.is_operator() {
+            return Ok(());
+        }
+        gate.record_denied_action(&identity, &DeniedAction::Operator(what));
+        Err(Rejection::new(
+            RejectionKind::Forbidden,
+            format!("{what} is for operators (role = \"operator\" in the devices file)"),
+        ))
+    }
+}
+
+/// A parsed `Authorization` header (RFC 9110 §11.6.2).
+enum Credential<'a> {
+    None,
+    Bearer(&'a str),
+    Basic(String, Vec<u8>),
+    /// An unsupported scheme or a malformed header. Authentication always fails with it.
+    Unknown(&'a [u8]),
+}
+
+impl<'a> Credential<'a> {
+    fn parse(header: Option<&'a HeaderValue>) -> Self {
+        let Some(header) = header else { return Self::None };
+        let unknown = Self::Unknown(header.as_bytes());
+        let Some((scheme, rest)) = header.to_str().ok().and_then(|text| text.split_once(' ')) else { return unknown };
+        let rest = rest.trim_start_matches(' ');
+        // Scheme names are case-insensitive (RFC 9110 §11.1).
+        if scheme.eq_ignore_ascii_case("bearer") {
+            return Self::Bearer(rest);
+        }
+        if !scheme.eq_ignore_ascii_case("basic") {
+            return unknown;
+        }
+        // The user name ends at the first colon (RFC 7617 §2).
+        let decoded = STANDARD.decode(rest).ok();
+        let split = decoded.as_deref().and_then(|all| Some(all.split_at(all.iter().position(|b| *b == b':')?)));
+        match split.and_then(|(user, rest)| Some((std::str::from_utf8(user).ok()?, rest.get(1..)?))) {
+            Some((user, secret)) => Self::Basic(user.to_owned(), secret.to_vec()),
+            None => unknown,
+        }
+    }
+
+    fn user(&self) -> Option<&str> {
+        if let Self::Basic(user, _) = self { Some(user) } else { None }
+    }
+
+    fn secret(&self) -> Option<&[u8]> {
+        match self {
+            Self::Basic(_, secret) => Some(secret),
+            Self::Unknown(header) => Some(header),
+            _ => None,
+        }
+    }
+
+    fn bearer(&self) -> Option<&str> {
+        if let Self::Bearer(token) = self { Some(token) } else { None }
+    }
+}
+
+fn rejection(denied: &Denied) -> Rejection {
+    let kind = match denied {
+        Denied::NoCredential | Denied::BadCredential | Denied::Rejected(_) => RejectionKind::Unauthorized,
+        Denied::Disabled => RejectionKind::Forbidden,
+        Denied::LockedOut { .. } => RejectionKind::LockedOut,
+        Denied::TooManyConnections { .. } => RejectionKind::TooManyConnections,
+        Denied::Busy { .. } => RejectionKind::TooManyLogins,
+        Denied::NotReady { .. } => RejectionKind::NotReady,
+    };
+    Rejection::new(kind, denied.to_string()).with_retry_after(denied.wait())
+}
+
+/// Returns the rejection for an identity that was revoked while its request was in flight.
+pub fn revoked() -> Rejection {
+    Rejection::new(RejectionKind::Unauthorized, "the credential was revoked or has changed; nothing was stored")
+}
+
+/// Returns the rejection for an event with a subject that the sender may not use.
+pub fn wrong_subject(identity: &Identity, subject: &str) -> Rejection {
+    Rejection::new(
+        RejectionKind::Forbidden,
+        format!(
+            "{:?} may not send events of subject {subject:?}; omit the subject to use the device's own name, or add \
+             it to speaks_for in the devices file",
+            identity.name()
+        ),
+    )
+}
+
+pub fn over_quota(wait: QuotaExceeded) -> Rejection {
+    let detail = format!("the quota of {} is exceeded; nothing was stored, wait {} s", wait.limit, seconds(wait.time));
+    Rejection::new(RejectionKind::QuotaExceeded, detail).with_retry_after(Some(wait.time))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ingest::identity::secrets;
+    use tidegate_config::edge::{self, IdentityMode};
+
+    fn read(header: &str) -> (Option<String>, Option<Vec<u8>>, Option<String>) {
+        let header = HeaderValue::from_str(header).unwrap();
+        let credential = Credential::parse(Some(&header));
+        let (user, bearer) = (credential.user().map(str::to_owned), credential.bearer().map(str::to_owned));
+        (user, credential.secret().map(<[u8]>::to_vec), bearer)
+    }
+
+    #[test]
+    fn credentials_are_read_as_the_standards_say() {
+        assert_eq!(read("Bearer abc"), (None, None, Some("abc".into())));
+        assert_eq!(read("bearer  abc"), (None, None, Some("abc".into())));
+        let basic = |text: &str| read(&format!("BASIC {}", STANDARD.encode(text)));
+        assert_eq!(basic("a:b:c"), (Some("a".into()), Some(b"b:c".to_vec()), None));
+        assert_eq!(basic(":x"), (Some(String::new()), Some(b"x".to_vec()), None));
+        for odd in ["Digest x=y", "Bearer", "Basic ???", "Basic YQ=="] {
+            assert_eq!(read(odd), (None, Some(odd.as_bytes().to_vec()), None), "a secret that is wrong for sure");
+        }
+    }
+
+    #[tokio::test]
+    async fn from_another_machine_only_an_operator_sees_the_inside() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("devices.toml");
+        let device = |name: &str, role: &str| {
+            let hash = secrets::hex(&secrets::token_hash(name.as_bytes()));
+            format!("[[device]]\nname = \"{name}\"\ntoken_sha256 = [\"{hash}\"]\nrole = \"{role}\"\n")
+        };
+        std::fs::write(&file, device("press-7", "device") + &device("boss", "operator")).unwrap();
+        let (mode, devices_file) = (Some(IdentityMode::Required), Some(file));
+        let gate = Authenticator::open();
+        gate.set(&edge::Identity { mode, devices_file, ..edge::Identity::default() }).unwrap();
+        let asks = async |peer: [u8; 4], token: Option<&str>| {
+            let shown = token.map(|token| (AUTHORIZATION, format!("Bearer {token}").parse().unwrap()));
+            let caller = ClientAuth::new(SocketAddr::from((peer, 40_000)), None);
+            let headers: HeaderMap = shown.into_iter().collect();
+            caller.require_operator(&gate, &headers, "/metrics").await.map_err(|refusal| refusal.kind)
+        };
+        let (another, this) = ([10, 0, 0, 9], [127, 0, 0, 1]);
+        assert_eq!(asks(another, Some("boss")).await, Ok(()));
+        assert_eq!(asks(another, Some("press-7")).await, Err(RejectionKind::Forbidden));
+        assert_eq!(asks(another, None).await, Err(RejectionKind::Unauthorized));
+        assert_eq!(asks(this, None).await, Ok(()));
+    }
+}

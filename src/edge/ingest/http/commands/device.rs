@@ -1,0 +1,118 @@
+//! Handles the device side of the command API: fetching commands, querying their state and reporting results.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::header::{ACCEPT, CACHE_CONTROL, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{Response, StatusCode};
+
+use super::stream::{self, LAST_EVENT_ID};
+use super::{ServerState, body_of, json, long_poll, query, wait_of, whole, with_commit_timeout};
+use crate::downlink::commands::result::{ANSWER_BYTES_MAX, parse};
+use crate::downlink::commands::{AnswerResult, CommandError, CommandState, Transport};
+use crate::ingest::http::problem::{self, HttpResponse};
+use crate::ingest::identity::Identity;
+use crate::ingest::rejection::{Rejection, RejectionKind};
+
+/// Maximum payload bytes in one poll response. At least one command is always returned, and the next poll gets the
+/// rest.
+const POLL_BYTES_MAX: usize = 256 << 10;
+
+/// Delivers a device's commands as Server-Sent Events, or by long poll if the client accepts only JSON or passes
+/// `?wait=`.
+pub async fn all(
+    shared: &Arc<ServerState>,
+    who: &Identity,
+    device: &str,
+    head: &Parts,
+) -> Result<HttpResponse, Rejection> {
+    let [wait, after] = query(head, ["wait", "after"])?;
+    let header = |name| head.headers.get(name).and_then(|v: &HeaderValue| v.to_str().ok());
+    let accept = header(ACCEPT.as_str()).unwrap_or_default();
+    let seen = after.as_deref().or_else(|| header(LAST_EVENT_ID));
+    let commands = &shared.gateway.commands;
+    let place = seen.map_or(0, |id| commands.position(device, id));
+    let only_json = accept.contains("application/json") && !accept.contains("text/event-stream");
+    if wait.is_none() && !only_json {
+        return stream::open(shared, who, device, place);
+    }
+    let wait = wait_of(shared, wait.as_deref())?;
+    let found = long_poll(shared, who, device, wait, || async move {
+        let waiting = commands.waiting(device, place, POLL_BYTES_MAX).await?;
+        Ok((!waiting.is_empty()).then_some(waiting))
+    });
+    let found = found.await?.unwrap_or_default();
+    let mut body = b"{\"commands\":[".to_vec();
+    for (i, command) in found.iter().enumerate() {
+        if i > 0 {
+            body.push(b',');
+        }
+        body.extend_from_slice(&json::waiting(&|at| commands.to_timestamp(at), command));
+        commands.delivered(Transport::Poll);
+    }
+    body.extend_from_slice(b"]}\n");
+    Ok(whole(no_store(problem::full_response(StatusCode::OK, "application/json", body))))
+}
+
+/// Responds with the state of a command. With `?wait=`, waits up to that long for it to finish.
+pub async fn one(
+    shared: &ServerState,
+    who: &Identity,
+    device: &str,
+    id: &str,
+    head: &Parts,
+) -> Result<Response<Full<Bytes>>, Rejection> {
+    let [wait] = query(head, ["wait"])?;
+    let commands = &shared.gateway.commands;
+    let unknown = || super::rejection(&CommandError::Unknown { device: device.to_owned(), id: id.to_owned() });
+    let wait = wait_of(shared, wait.as_deref())?;
+    let mut state = with_commit_timeout(commands.state(device, id)).await?.ok_or_else(unknown)?;
+    if matches!(state, CommandState::Waiting(_)) && !wait.is_zero() {
+        let over = long_poll(shared, who, device, wait, || async move {
+            Ok(commands.state(device, id).await?.filter(|state| matches!(state, CommandState::Closed(_))))
+        });
+        state = match over.await? {
+            Some(over) => over,
+            None => with_commit_timeout(commands.state(device, id)).await?.ok_or_else(unknown)?,
+        };
+    }
+    Ok(no_store(problem::full_response(
+        StatusCode::OK,
+        "application/json",
+        json::state(&|at| commands.to_timestamp(at), &state),
+    )))
+}
+
+/// Stores a device's result for a command, and responds with 200 once it is in the outbox.
+///
+/// Repeating the same status gives 200 again. A different status gives 409.
+pub async fn result(
+    shared: &ServerState,
+    who: &Identity,
+    device: &str,
+    id: &str,
+    body: &mut Incoming,
+) -> Result<Response<Full<Bytes>>, Rejection> {
+    let body = body_of(shared, who, body, ANSWER_BYTES_MAX as u64).await?;
+    let outcome = parse(&body).map_err(|e| Rejection::new(RejectionKind::MalformedBody, e))?;
+    let status = match with_commit_timeout(shared.gateway.commands.answer(device, id, &outcome)).await? {
+        AnswerResult::Accepted(counted) => counted.status,
+        AnswerResult::Duplicate(closed) => closed.outcome.status,
+    };
+    if status != outcome.status {
+        let detail = format!("command {id:?} already has the result {:?}", status.text());
+        return Err(Rejection::new(RejectionKind::CommandFinished, detail));
+    }
+    // Command IDs need no JSON escaping.
+    let text = format!("{{\"id\":\"{id}\",\"state\":\"{}\"}}\n", status.text());
+    Ok(problem::full_response(StatusCode::OK, "application/json", text))
+}
+
+/// Adds `Cache-Control: no-store` to the response.
+pub fn no_store<B>(mut response: Response<B>) -> Response<B> {
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}

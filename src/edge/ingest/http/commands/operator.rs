@@ -1,0 +1,88 @@
+//! Handles the operator side of the command API: sending and canceling commands.
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, LOCATION};
+use hyper::http::request::Parts;
+use hyper::{Response, StatusCode};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+
+use super::{ServerState, body_of, json, query, with_commit_timeout};
+use crate::downlink::commands::{AddResult, CommandError, CommandState};
+use crate::ingest::http::problem;
+use crate::ingest::identity::Identity;
+use crate::ingest::rejection::{Rejection, RejectionKind};
+
+/// Allowance for the JSON fields of a command other than its data, in bytes.
+const ENVELOPE_BYTES: u64 = 16 << 10;
+
+/// Stores a command. Responds with 201 and its `Location`, or with 200 if the same command was sent before.
+pub async fn post(
+    shared: &ServerState,
+    who: &Identity,
+    device: &str,
+    head: &Parts,
+    body: &mut Incoming,
+) -> Result<Response<Full<Bytes>>, Rejection> {
+    let [] = query(head, [])?;
+    plain_json(head)?;
+    let commands = &shared.gateway.commands;
+    // JSON escapes and base64 at most double the size, except for text full of control characters.
+    let body = body_of(shared, who, body, commands.payload_bytes_max() * 2 + ENVELOPE_BYTES).await?;
+    let added = with_commit_timeout(commands.add(json::request(who.name(), device, &body)?)).await?;
+    let (status, state) = match added {
+        AddResult::New(command) => (StatusCode::CREATED, CommandState::Waiting(command)),
+        AddResult::Repeated(state) => (StatusCode::OK, state),
+    };
+    let id = match &state {
+        CommandState::Waiting(command) => &command.id,
+        CommandState::Closed(closed) => &closed.id,
+    };
+    let place = format!("/v1/devices/{}/commands/{id}", utf8_percent_encode(device, NON_ALPHANUMERIC));
+    let mut response =
+        problem::full_response(status, "application/json", json::state(&|at| commands.to_timestamp(at), &state));
+    if let Ok(place) = HeaderValue::try_from(place) {
+        response.headers_mut().insert(LOCATION, place);
+    }
+    Ok(response)
+}
+
+fn plain_json(head: &Parts) -> Result<(), Rejection> {
+    if head.headers.contains_key(CONTENT_ENCODING) {
+        return Err(Rejection::new(
+            RejectionKind::UnsupportedMediaType,
+            "a command must be sent without Content-Encoding",
+        ));
+    }
+    let content_type = head.headers.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or_default();
+    let essence = content_type.split(';').next().unwrap_or_default().trim();
+    if essence.eq_ignore_ascii_case("application/json") {
+        return Ok(());
+    }
+    Err(Rejection::new(
+        RejectionKind::UnsupportedMediaType,
+        format!(
+            "Content-Type {content_type:?} is not supported; send commands as application/json (curl -H \
+             'Content-Type: application/json')"
+        ),
+    ))
+}
+
+/// Cancels a command. Responds with 200 and its final state, or with 409 if it had already finished.
+pub async fn cancel(shared: &ServerState, device: &str, id: &str) -> Result<Response<Full<Bytes>>, Rejection> {
+    let commands = &shared.gateway.commands;
+    let before = with_commit_timeout(commands.state(device, id)).await?;
+    if let Some(CommandState::Closed(closed)) = before {
+        let detail = format!("command {id:?} has already finished: {}", closed.outcome.status.text());
+        return Err(Rejection::new(RejectionKind::CommandFinished, detail));
+    }
+    match with_commit_timeout(commands.cancel(device, id)).await? {
+        Some(state) => Ok(problem::full_response(
+            StatusCode::OK,
+            "application/json",
+            json::state(&|at| commands.to_timestamp(at), &state),
+        )),
+        None => Err(super::rejection(&CommandError::Unknown { device: device.to_owned(), id: id.to_owned() })),
+    }
+}

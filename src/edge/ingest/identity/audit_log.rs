@@ -1,0 +1,320 @@
+//! Writes the audit log of denied access, `node.data_dir/audit/refusals.ndjson`: who was denied what, and why.
+//!
+//! The log is bounded in size and rate, never blocks its callers, and never contains secrets.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use prometheus_client::metrics::counter::Counter;
+use serde::Serialize;
+use tokio::sync::mpsc;
+
+use super::audit_sampler::{AuditSampler, Key};
+use tidegate_common::event::Timestamp;
+use tidegate_common::security::login_throttle;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::files;
+use tidegate_common::sys::tasks::Tasks;
+
+/// Capacity of the write queue, in lines. If the disk stalls, further lines are dropped and counted.
+const QUEUE_MAX: usize = 1024;
+
+/// Maximum number of lines in one write.
+const BATCH_MAX: usize = 256;
+
+/// Interval at which expired sampling windows are summarized in the log.
+const FLUSH_EVERY: Duration = Duration::from_secs(5);
+
+/// Maximum length of client-supplied text in a log line, in bytes.
+const TEXT_BYTES_MAX: usize = 256;
+
+/// Number of characters logged of an unknown user name, which may be a secret sent in the wrong field.
+const UNKNOWN_NAME_CHARS_MAX: usize = 12;
+
+const NAME: &str = "refusals.ndjson";
+const OLD_NAME: &str = "refusals.1.ndjson";
+
+/// One denied request or login, to be written to the audit log.
+#[derive(Debug, Default)]
+pub struct Entry<'a> {
+    /// Stable identifier of the denial reason.
+    pub reason: &'static str,
+    /// The client's IP address.
+    pub source: Option<IpAddr>,
+    /// The device's name, if it is a known device.
+    pub device: Option<&'a str>,
+    /// The user name that was sent, if it belongs to no device.
+    pub unknown: Option<&'a str>,
+    /// The denied topic or subject, or an explanatory message.
+    pub what: Option<&'a str>,
+}
+
+#[derive(Serialize)]
+struct AuditLine<'a> {
+    time: String,
+    reason: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    source: Option<IpAddr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    device: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unknown: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    what: Option<&'a str>,
+    /// Number of similar entries that were suppressed in the preceding ten seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    left_out: Option<u64>,
+}
+
+/// Handle for writing to the audit log. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct AuditLog(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    limiter: Mutex<AuditSampler>,
+    lines: Option<mpsc::Sender<Vec<u8>>>,
+    clock: Clock,
+    started: Instant,
+    lost: Counter,
+}
+
+impl AuditLog {
+    /// Returns an audit log that discards all entries.
+    pub fn disabled() -> Self {
+        Self::new(None, Clock::system(), Counter::default())
+    }
+
+    fn new(lines: Option<mpsc::Sender<Vec<u8>>>, clock: Clock, lost: Counter) -> Self {
+        let limiter = Mutex::default();
+        Self(Arc::new(Inner { limiter, lines, clock, started: Instant::now(), lost }))
+    }
+
+    /// Starts the task that writes the log to `dir`, creating the directory if needed and keeping at most `bytes_max`
+    /// bytes.
+    ///
+    /// `lost` counts the lines dropped because the disk was too slow or failed.
+    pub fn start(tasks: &Tasks, dir: PathBuf, bytes_max: u64, clock: Clock, lost: Counter) -> Self {
+        let (sender, receiver) = mpsc::channel(QUEUE_MAX);
+        let audit = Self::new(Some(sender), clock, lost.clone());
+        let log = LogFile { dir, bytes_max, file: None, failure_logged: false };
+        tasks.spawn("audit log", write_all(audit.clone(), receiver, log, tasks.clone()));
+        audit
+    }
+
+    /// Records a denial without blocking.
+    pub fn record(&self, entry: &Entry<'_>) {
+        let Some(lines) = &self.0.lines else { return };
+        let (source, device) = (entry.source.map(login_throttle::source), entry.device.map(Arc::from));
+        let key = Key { reason: entry.reason, source, device };
+        let now = self.0.started.elapsed();
+        let mut limiter = self.0.limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        let written = limiter.record(key, now);
+        drop(limiter);
+        if written {
+            self.send(lines, &self.line(entry, None));
+        }
+    }
+
+    /// Logs the number of suppressed entries for each expired sampling window.
+    fn flush(&self, now: Duration) {
+        let Some(lines) = &self.0.lines else { return };
+        let over = self.0.limiter.lock().unwrap_or_else(PoisonError::into_inner).close_windows(now);
+        for left_out in over {
+            let Key { reason, source, device } = left_out.key;
+            let entry = Entry { reason, source, device: device.as_deref(), ..Entry::default() };
+            self.send(lines, &self.line(&entry, Some(left_out.count)));
+        }
+    }
+
+    fn line<'a>(&self, entry: &Entry<'a>, left_out: Option<u64>) -> AuditLine<'a> {
+        AuditLine {
+            time: Timestamp::from_unix_ms(self.0.clock.unix_ms()).to_string(),
+            reason: entry.reason,
+            source: entry.source,
+            device: entry.device.map(truncate),
+            unknown: entry.unknown.map(abbreviate),
+            what: entry.what.map(truncate),
+            left_out,
+        }
+    }
+
+    fn send(&self, lines: &mpsc::Sender<Vec<u8>>, line: &AuditLine<'_>) {
+        let Ok(mut text) = serde_json::to_vec(line) else { return };
+        text.push(b'\n');
+        if lines.try_send(text).is_err() {
+            self.0.lost.inc();
+        }
+    }
+}
+
+/// Truncates `text` to [`TEXT_BYTES_MAX`] at a character boundary.
+fn truncate(text: &str) -> &str {
+    let mut end = text.len().min(TEXT_BYTES_MAX);
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    &text[..end]
+}
+
+fn abbreviate(name: &str) -> String {
+    let mut start: String = name.chars().take(UNKNOWN_NAME_CHARS_MAX).collect();
+    if start.len() < name.len() {
+        start.push('…');
+    }
+    start
+}
+
+async fn write_all(
+    audit: AuditLog,
+    mut receiver: mpsc::Receiver<Vec<u8>>,
+    mut log: LogFile,
+    tasks: Tasks,
+) -> Result<(), io::Error> {
+    let mut every = tokio::time::interval(FLUSH_EVERY);
+    let mut batch = Vec::new();
+    loop {
+        let stopping = tokio::select! {
+            _ = receiver.recv_many(&mut batch, BATCH_MAX) => false,
+            _ = every.tick() => { audit.flush(audit.0.started.elapsed()); false }
+            () = tasks.stopping().cancelled() => true,
+        };
+        if stopping {
+            while let Ok(line) = receiver.try_recv() {
+                batch.push(line);
+            }
+        }
+        if !batch.is_empty() {
+            let lines = std::mem::take(&mut batch);
+            let count = lines.len() as u64;
+            let (back, written) = tokio::task::spawn_blocking(move || {
+                let written = log.write(&lines);
+                (log, written)
+            })
+            .await
+            .map_err(io::Error::other)?;
+            log = back;
+            if let Err(reason) = written {
+                audit.0.lost.inc_by(count);
+                if !std::mem::replace(&mut log.failure_logged, true) {
+                    tracing::warn!(dir = %log.dir.display(), %reason, "cannot write the audit log of denied access");
+                }
+            } else {
+                log.failure_logged = false;
+            }
+        }
+        if stopping {
+            return Ok(());
+        }
+    }
+}
+
+/// The current audit log file and its rotation.
+#[derive(Debug)]
+struct LogFile {
+    dir: PathBuf,
+    bytes_max: u64,
+    file: Option<(File, u64)>,
+    /// Set after a write failure has been logged, to avoid repeating the warning.
+    failure_logged: bool,
+}
+
+impl LogFile {
+    /// Appends `lines`, rotating the file when it reaches half of `bytes_max`. Does not sync, because the audit log has
+    /// no durability guarantee.
+    fn write(&mut self, lines: &[Vec<u8>]) -> io::Result<()> {
+        for line in lines {
+            let (_, size) = self.open()?;
+            if *size > 0 && *size + line.len() as u64 > self.bytes_max / 2 {
+                self.file = None;
+                fs::rename(self.dir.join(NAME), self.dir.join(OLD_NAME))?;
+            }
+            let (file, size) = self.open()?;
+            if let Err(e) = file.write_all(line) {
+                self.file = None;
+                return Err(e);
+            }
+            *size += line.len() as u64;
+        }
+        Ok(())
+    }
+
+    fn open(&mut self) -> io::Result<&mut (File, u64)> {
+        if self.file.is_none() {
+            files::create_dir_durable(&self.dir)?;
+            let path = self.dir.join(NAME);
+            let mut file = OpenOptions::new().create(true).append(true).open(&path)?;
+            let mut size = file.metadata()?.len();
+            // Terminate a line that a crash may have truncated, so that it does not corrupt the next one.
+            if size > 0 {
+                file.write_all(b"\n")?;
+                size += 1;
+            }
+            self.file = Some((file, size));
+        }
+        self.file.as_mut().ok_or_else(|| io::Error::other("the audit log is not open"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn all(dir: &std::path::Path) -> Vec<serde_json::Value> {
+        let text = [OLD_NAME, NAME].map(|name| fs::read_to_string(dir.join(name)).unwrap_or_default()).concat();
+        text.lines().filter(|l| !l.is_empty()).map(|l| serde_json::from_str(l).unwrap()).collect()
+    }
+
+    #[tokio::test]
+    async fn a_refusal_is_a_line_and_a_flood_is_a_count() {
+        let dir = tempfile::tempdir().unwrap();
+        let (tasks, (clock, _)) = (Tasks::new(), Clock::set_to(1_700_000_000_000));
+        let audit = AuditLog::start(&tasks, dir.path().join("audit"), 1 << 20, clock, Counter::default());
+        let entry = Entry {
+            reason: "bad-credential",
+            source: Some(IpAddr::from([10, 0, 0, 1])),
+            unknown: Some("tgd_0123456789abcdef"),
+            ..Entry::default()
+        };
+        for _ in 0..100 {
+            audit.record(&entry);
+        }
+        audit.flush(audit.0.started.elapsed() + super::super::audit_sampler::WINDOW);
+        tasks.stop(Duration::from_secs(5)).await;
+        let lines = all(&dir.path().join("audit"));
+        assert_eq!(lines.len(), 2, "{lines:?}");
+        assert_eq!(lines[0]["time"], "2023-11-14T22:13:20Z");
+        assert_eq!(lines[0]["source"], "10.0.0.1");
+        assert_eq!(lines[0]["unknown"], "tgd_01234567…");
+        assert_eq!(lines[1]["left_out"], 99);
+    }
+
+    #[test]
+    fn the_files_stay_within_their_bound_and_go_on_after_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || LogFile { dir: dir.path().into(), bytes_max: 1000, file: None, failure_logged: false };
+        let line = |n: u32| format!("{{\"n\":{n},\"x\":\"{}\"}}\n", "x".repeat(40)).into_bytes();
+        for restart in 0..10 {
+            let mut log = open();
+            for n in 0..7 {
+                log.write(&[line(restart * 7 + n)]).unwrap();
+                let size = |name| fs::metadata(dir.path().join(name)).map_or(0, |m| m.len());
+                assert!(size(NAME) + size(OLD_NAME) <= 1000 && size(NAME) > 0);
+            }
+        }
+        let lines = all(dir.path());
+        assert_eq!(lines.last().unwrap()["n"], 69);
+        assert!(lines.len() > 8);
+    }
+
+    #[test]
+    fn long_texts_are_cut_between_characters() {
+        assert_eq!(truncate(&"ä".repeat(200)).len(), TEXT_BYTES_MAX);
+        assert_eq!(truncate(&format!("x{}", "ä".repeat(200))).len(), TEXT_BYTES_MAX - 1);
+        assert_eq!(abbreviate("short"), "short");
+    }
+}

@@ -1,0 +1,120 @@
+//! Samples the audit log: writes one line per reason, source and device every ten seconds, and counts the rest. [pure]
+
+use core::net::IpAddr;
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Length of a sampling window, in which each reason, source and device gets one log line.
+pub const WINDOW: Duration = Duration::from_secs(10);
+
+/// Maximum number of open sampling windows. Beyond that, the oldest window closes early.
+pub const KEYS_MAX: usize = 4096;
+
+/// Maximum number of lines per window across all keys, so that an attack from many addresses cannot flood the log or
+/// the disk.
+pub const LINES_MAX: usize = 1000;
+
+/// Identifies denials that are sampled together. Includes the device, so that one noisy device cannot hide others
+/// behind the same address.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Key {
+    /// Stable identifier of the denial reason.
+    pub reason: &'static str,
+    pub source: Option<IpAddr>,
+    /// The device's name, if it is a known device.
+    pub device: Option<Arc<str>>,
+}
+
+/// Decides which denials are written to the audit log. Times are durations since an arbitrary fixed instant.
+#[derive(Debug, Default)]
+pub struct AuditSampler {
+    /// Number of suppressed denials per key since its window opened.
+    windows: HashMap<Key, u64>,
+    order: VecDeque<(Duration, Key)>,
+    lines_since: Duration,
+    lines: usize,
+}
+
+/// The number of denials that were suppressed for one key in one window.
+#[derive(Debug, PartialEq, Eq)]
+pub struct SuppressedCount {
+    pub key: Key,
+    pub count: u64,
+}
+
+impl AuditSampler {
+    /// Records a denial, and returns `true` if it should be written to the log.
+    pub fn record(&mut self, key: Key, now: Duration) -> bool {
+        if let Some(left_out) = self.windows.get_mut(&key) {
+            *left_out += 1;
+            return false;
+        }
+        if now.saturating_sub(self.lines_since) >= WINDOW {
+            (self.lines_since, self.lines) = (now, 0);
+        }
+        let written = self.lines < LINES_MAX;
+        self.lines += usize::from(written);
+        self.windows.insert(key.clone(), u64::from(!written));
+        self.order.push_back((now, key));
+        written
+    }
+
+    /// Closes expired and excess windows, and returns those that suppressed denials. Call this after
+    /// [`AuditSampler::record`] and periodically.
+    pub fn close_windows(&mut self, now: Duration) -> Vec<SuppressedCount> {
+        let mut out = Vec::new();
+        while let Some((began, _)) = self.order.front()
+            && (now.saturating_sub(*began) >= WINDOW || self.order.len() > KEYS_MAX)
+            && let Some((_, key)) = self.order.pop_front()
+        {
+            if let Some(count) = self.windows.remove(&key).filter(|count| *count > 0) {
+                out.push(SuppressedCount { key, count });
+            }
+        }
+        out
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const KEY: Key = Key { reason: "bad-credential", source: None, device: None };
+
+    #[test]
+    fn one_line_is_written_and_the_others_are_counted() {
+        let mut l = AuditSampler::default();
+        assert!(l.record(KEY, Duration::ZERO));
+        assert!((0..5).all(|_| !l.record(KEY, Duration::from_secs(9))));
+        assert!(l.record(Key { reason: "no-credential", ..KEY }, Duration::from_secs(9)));
+        assert!(l.record(Key { device: Some("press-7".into()), ..KEY }, Duration::from_secs(9)));
+        assert_eq!(l.close_windows(Duration::from_secs(9)), []);
+        assert_eq!(l.close_windows(WINDOW), [SuppressedCount { key: KEY, count: 5 }]);
+        assert!(l.record(KEY, WINDOW));
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(512))]
+
+        /// Every denial is either logged or counted, and both are bounded.
+        #[test]
+        fn every_refusal_is_written_or_counted(steps in proptest::collection::vec((0_u32..9000, 0_u64..200), 1..2000)) {
+            let mut l = AuditSampler::default();
+            let (mut now, mut written, mut left_out) = (Duration::ZERO, 0, 0);
+            for (who, pause) in &steps {
+                now += Duration::from_millis(*pause);
+                written += u64::from(l.record(Key { source: Some(IpAddr::from(who.to_be_bytes())), ..KEY }, now));
+                left_out += l.close_windows(now).iter().map(|o| o.count).sum::<u64>();
+                prop_assert!(l.windows.len() <= KEYS_MAX && l.order.len() == l.windows.len());
+            }
+            left_out += l.close_windows(now + WINDOW).iter().map(|o| o.count).sum::<u64>();
+            prop_assert_eq!(written + left_out, steps.len() as u64);
+            prop_assert!(l.windows.is_empty());
+            let windows = u64::try_from(now.as_millis() / WINDOW.as_millis()).unwrap() + 1;
+            prop_assert!(written <= windows * LINES_MAX as u64);
+        }
+    }
+}

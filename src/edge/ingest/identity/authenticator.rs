@@ -1,0 +1,695 @@
+//! Checks a client's credentials, and returns either an identity with its permissions or the reason for the denial.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Semaphore, watch};
+
+use super::audit_log::{AuditLog, Entry};
+use super::certificate;
+use super::devices_file::Role;
+use super::devices_file_guard::DevicesFileGuard;
+use super::directory::{DeviceEntry, Directory};
+use super::jwt::{self, Claims, GrantedPermissions, Keys};
+use super::metrics::IdentityMetrics;
+use super::policy::IdentityPolicy;
+use super::quota::Rates;
+use super::quota_table::QuotaTable;
+use super::reload::{self, IdentityError, IdentityStatus};
+use super::secrets::{self, NoRandomness, PasswordCache};
+use super::{ConnectionGuard, Denied, DeniedAction, Identity, Inner, PresentedCredentials};
+use crate::downlink::commands::Topics;
+use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::security::local_token::LocalToken;
+use tidegate_common::security::login_throttle::LoginThrottle;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::file_watch::ReloadTrigger;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::EdgeConfig;
+use tidegate_config::edge::{self, IdentityMode};
+
+/// Maximum number of passwords hashed concurrently. Each hash needs 7 MiB and one core.
+const HASHING_MAX: usize = 2;
+
+/// Maximum number of logins queued for password hashing. At 30 ms per hash the last one waits 8 s, close to typical
+/// client timeouts.
+const WAITING_MAX: usize = 512;
+
+/// Retry delay for a login that found the hashing queue full.
+const BUSY_WAIT: Duration = Duration::from_secs(5);
+
+/// Retry delay for a login that depends on an unreadable identity file. Matches the interval at which the file is
+/// retried.
+const UNREAD_WAIT: Duration = Duration::from_secs(30);
+
+/// Maximum number of times a login is checked again because the identity files changed meanwhile. After that the client
+/// must reconnect.
+const ROUNDS_MAX: usize = 3;
+
+/// Size of the token identity list at which entries of closed connections are removed without waiting for the periodic
+/// check.
+const TOKEN_IDENTITIES_SWEEP_AT: usize = 8192;
+
+/// Authenticates clients of all ingest protocols. There is one per process, and it is cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Authenticator(pub(super) Arc<AuthenticatorInner>);
+
+#[derive(Debug)]
+pub(super) struct AuthenticatorInner {
+    pub(super) clock: Clock,
+    pub(super) state: RwLock<Arc<AuthSnapshot>>,
+    pub(super) counters: IdentityMetrics,
+    /// Number of denials since startup, by reason.
+    denials: Mutex<BTreeMap<&'static str, u64>>,
+    pub(super) file_errors: Mutex<reload::FileErrors>,
+    pub(super) devices_file_guard: DevicesFileGuard,
+    local_token: LocalToken,
+    pub(super) topics: Arc<Topics>,
+    started: Instant,
+    throttle: Mutex<LoginThrottle>,
+    hasher: RandomState,
+    password_cache: PasswordCache,
+    hashing: Arc<Semaphore>,
+    waiting: AtomicUsize,
+    quotas: Arc<QuotaTable>,
+    token_identities: Mutex<TokenIdentities>,
+    /// Notified when new identity files or a new policy take effect.
+    pub(super) changes: watch::Sender<()>,
+    pub(super) audit: AuditLog,
+}
+
+/// A snapshot of the devices file, the JWT keys and the `[identity]` policy.
+#[derive(Debug, Default)]
+pub(super) struct AuthSnapshot {
+    pub(super) directory: Directory,
+    pub(super) keys: Option<Arc<Keys>>,
+    pub(super) policy: Arc<IdentityPolicy>,
+}
+
+impl AuthSnapshot {
+    /// Returns `true` if a devices file is configured but has been unreadable since startup.
+    pub(super) fn lacks_devices(&self) -> bool {
+        self.policy.config.devices_file.is_some() && !self.directory.is_read()
+    }
+
+    /// Returns `true` if a JWT key file is configured but has been unreadable since startup.
+    fn lacks_keys(&self) -> bool {
+        self.policy.config.jwt_key_file.is_some() && self.keys.is_none()
+    }
+}
+
+/// Live identities that expire or have no entry in the devices file, tracked so that they can be revoked.
+#[derive(Debug, Default)]
+struct TokenIdentities {
+    all: Vec<TokenIdentity>,
+    sweep_at: usize,
+}
+
+#[derive(Debug)]
+struct TokenIdentity {
+    identity: Weak<Inner>,
+    by_token: bool,
+    /// Expiry of the JWT, in milliseconds since the Unix epoch.
+    expires_ms: Option<i64>,
+    /// The name under which the devices file would list this identity.
+    listed_as: Arc<str>,
+}
+
+/// The result of a successful credential check.
+enum Principal {
+    Anonymous,
+    LocalOperator,
+    Device { listed: Arc<DeviceEntry>, credential: &'static str, expires_ms: Option<i64> },
+    Unlisted { name: String, granted: GrantedPermissions, credential: &'static str, expires_ms: Option<i64> },
+}
+
+impl Principal {
+    fn credential(&self) -> &'static str {
+        match self {
+            Self::Anonymous => "none",
+            Self::LocalOperator => "token",
+            Self::Device { credential, .. } | Self::Unlisted { credential, .. } => credential,
+        }
+    }
+}
+
+/// A failed login, with the device's name if it is known.
+struct LoginDenied {
+    denied: Denied,
+    device: Option<String>,
+}
+
+impl From<Denied> for LoginDenied {
+    fn from(denied: Denied) -> Self {
+        Self { denied, device: None }
+    }
+}
+
+impl Authenticator {
+    /// Loads the identity files that `config` names and watches them until `tasks` stops. Must be called within a Tokio
+    /// runtime.
+    ///
+    /// An invalid file, for example after a power cut, does not prevent startup. Clients that depend on it are denied
+    /// until it is fixed.
+    pub fn start(tasks: &Tasks, config: &EdgeConfig, clock: Clock, metrics: &Metrics) -> Result<Self, IdentityError> {
+        let counters = IdentityMetrics::new(metrics);
+        let mut files = reload::watched(&config.identity);
+        let filled = DevicesFileGuard::open(&config.node.data_dir);
+        let read = reload::read(&config.identity, &filled).ok();
+        let is_bad = read.is_none();
+        let state = read.unwrap_or_else(|| AuthSnapshot {
+            policy: Arc::new(IdentityPolicy::new(&config.identity)),
+            ..AuthSnapshot::default()
+        });
+        counters.devices.set(i64::try_from(state.directory.len()).unwrap_or(i64::MAX));
+        let dir = config.node.data_dir.join("audit");
+        let lost = counters.audit_lost.clone();
+        let audit = AuditLog::start(tasks, dir, config.identity.audit_bytes, clock.clone(), lost);
+        let local_token = LocalToken::load(&config.node.data_dir);
+        let gate = Self::new(config, clock, counters, state, filled, local_token, audit)?;
+        if is_bad {
+            tracing::error!(
+                "started with an invalid [identity] file; clients that depend on it are denied until it is fixed"
+            );
+            files = gate.check_files(files, ReloadTrigger::Requested);
+        }
+        reload::watch(tasks, gate.clone(), files)?;
+        Ok(gate)
+    }
+
+    /// Creates an authenticator for tests, which allows everything and writes no audit log.
+    pub fn open() -> Self {
+        let (config, clock, counters) =
+            (EdgeConfig::default(), Clock::system(), IdentityMetrics::new(&Metrics::default()));
+        let open = edge::Identity { mode: Some(IdentityMode::Open), ..edge::Identity::default() };
+        let state = AuthSnapshot { policy: Arc::new(IdentityPolicy::new(&open)), ..AuthSnapshot::default() };
+        let (filled, local_token) = Default::default();
+        let gate = Self::new(&config, clock, counters, state, filled, local_token, AuditLog::disabled());
+        gate.expect("the test system provides randomness")
+    }
+
+    fn new(
+        config: &EdgeConfig,
+        clock: Clock,
+        counters: IdentityMetrics,
+        state: AuthSnapshot,
+        devices_file_guard: DevicesFileGuard,
+        local_token: LocalToken,
+        audit: AuditLog,
+    ) -> Result<Self, NoRandomness> {
+        let topics = Arc::new(Topics::new(config));
+        let config = &config.identity;
+        Ok(Self(Arc::new(AuthenticatorInner {
+            clock,
+            state: RwLock::new(Arc::new(state)),
+            counters,
+            denials: Mutex::default(),
+            file_errors: Mutex::default(),
+            devices_file_guard,
+            local_token,
+            topics,
+            started: Instant::now(),
+            hasher: RandomState::new(),
+            throttle: Mutex::new(LoginThrottle::new(config.lockout_after, config.lockout_max)),
+            password_cache: PasswordCache::new()?,
+            hashing: Arc::new(Semaphore::new(HASHING_MAX)),
+            waiting: AtomicUsize::new(0),
+            quotas: Arc::new(QuotaTable::new(Rates {
+                events: config.total_events_per_second,
+                bytes: config.total_bytes_per_second,
+            })),
+            token_identities: Mutex::default(),
+            changes: watch::Sender::default(),
+            audit,
+        })))
+    }
+
+    /// Returns `true` if clients without credentials are accepted.
+    pub fn is_open(&self) -> bool {
+        self.state().policy.open
+    }
+
+    /// Returns advice on how to get operator access to this gateway.
+    pub fn operator_hint(&self) -> String {
+        match self.state().policy.accepts_local_token() {
+            true => {
+                format!("identity.mode is not set, so this requires the local token: {}", self.0.local_token.hint())
+            }
+            false => "give the credential the role operator in the devices file".to_owned(),
+        }
+    }
+
+    /// Checks that the files named in `config` can be loaded, with blocking I/O.
+    pub fn check(config: &edge::Identity) -> Result<(), IdentityError> {
+        reload::read(config, &DevicesFileGuard::default()).map(drop)
+    }
+
+    /// Applies a new `[identity]` configuration, except for the audit log settings, and revokes all current identities.
+    ///
+    /// Uses blocking I/O, so it must not be called from async code.
+    pub fn set(&self, config: &edge::Identity) -> Result<(), IdentityError> {
+        let state = reload::read(config, &self.0.devices_file_guard)?;
+        let shared = &*self.0;
+        shared.counters.devices.set(i64::try_from(state.directory.len()).unwrap_or(i64::MAX));
+        let throttle = LoginThrottle::new(config.lockout_after, config.lockout_max);
+        *shared.throttle.lock().unwrap_or_else(PoisonError::into_inner) = throttle;
+        shared.quotas.set_total(Rates { events: config.total_events_per_second, bytes: config.total_bytes_per_second });
+        *shared.file_errors.lock().unwrap_or_else(PoisonError::into_inner) = reload::FileErrors::default();
+        let before = {
+            let mut now = shared.state.write().unwrap_or_else(PoisonError::into_inner);
+            std::mem::replace(&mut *now, Arc::new(state))
+        };
+        // Revoke only after the swap, so that a client that reconnects immediately sees the new state.
+        before.policy.revoke();
+        before.directory.all().for_each(|listed| listed.revoke());
+        shared.changes.send_replace(());
+        tracing::info!("[identity] has changed; connected clients must authenticate again");
+        Ok(())
+    }
+
+    /// Calls `look` for each device in the devices file, with its name, whether it is an operator, and whether it is
+    /// disabled.
+    pub fn for_each_device(&self, mut look: impl FnMut(&str, bool, bool)) {
+        let state = self.state();
+        let devices = state.directory.all().map(|listed| &listed.device);
+        devices.for_each(|device| look(&device.name, device.role == Role::Operator, device.disabled));
+    }
+
+    pub fn status(&self) -> IdentityStatus {
+        reload::status(self)
+    }
+
+    pub(super) fn state(&self) -> Arc<AuthSnapshot> {
+        self.0.state.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Checks a client's credentials and returns its identity. A denial is counted and written to the audit log.
+    ///
+    /// May wait in the password hashing queue. Dropping the future is safe, and the attempt still counts.
+    pub async fn authenticate(&self, presented: PresentedCredentials<'_>) -> Result<Identity, Denied> {
+        let presented = PresentedCredentials { peer: presented.peer.to_canonical(), ..presented };
+        let mut rounds = 0;
+        let (state, judged) = loop {
+            let state = self.state();
+            let who = match self.check_credentials(&state, &presented).await {
+                Ok(who) => who,
+                Err(no) => break (state, Err(no)),
+            };
+            let credential = who.credential();
+            let identity = self.identity(&state, who, &presented);
+            // If the files changed meanwhile, check again. After `ROUNDS_MAX` attempts, revoke the identity so that the
+            // client reconnects.
+            let settled = Arc::ptr_eq(&state, &self.state());
+            if settled || rounds == ROUNDS_MAX {
+                if !settled && !identity.name().is_empty() {
+                    identity.revoke();
+                }
+                break (state, Ok((credential, identity)));
+            }
+            rounds += 1;
+        };
+        match judged {
+            Ok((credential, identity)) => {
+                self.0.counters.admitted(credential);
+                Ok(identity)
+            }
+            Err(LoginDenied { denied, device }) => {
+                self.record_denial_metrics(denied.reason());
+                let device = device.as_deref();
+                let unknown = presented.user.filter(|user| device.is_none() && state.directory.named(user).is_none());
+                let claimed = presented.user.filter(|_| unknown.is_none());
+                let what = matches!(denied, Denied::Rejected(_)).then(|| denied.to_string());
+                self.0.audit.record(&Entry {
+                    reason: denied.reason(),
+                    source: Some(presented.peer),
+                    device: device.or(claimed),
+                    unknown,
+                    what: what.as_deref(),
+                });
+                Err(denied)
+            }
+        }
+    }
+
+    /// Counts a connection against the identity's limit until the guard is dropped.
+    ///
+    /// HTTP and MQTT share the limit. Anonymous clients are exempt, because they all have the same name. `instead`
+    /// allows one extra connection that replaces an old one, so that a device with a hung connection can reconnect.
+    pub fn open_connection(&self, identity: &Identity, instead: bool) -> Result<ConnectionGuard, Denied> {
+        let (Some(max), Some(meter)) = (identity.0.connections_max, &identity.0.quota) else {
+            return Ok(ConnectionGuard(None));
+        };
+        if meter
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .open_connection(max.saturating_add(usize::from(instead)))
+        {
+            return Ok(ConnectionGuard(Some(meter.clone())));
+        }
+        let denied = Denied::TooManyConnections { max };
+        self.record_denial(identity, denied.reason(), None);
+        Err(denied)
+    }
+
+    /// Counts a denial that was decided outside the authenticator.
+    pub fn count_denied(&self, reason: &'static str) {
+        *self.0.denials.lock().unwrap_or_else(PoisonError::into_inner).entry(reason).or_default() += 1;
+    }
+
+    pub(super) fn record_denial_metrics(&self, reason: &'static str) {
+        self.0.counters.refused(reason);
+        self.count_denied(reason);
+    }
+
+    /// Returns the number of denials since startup, by reason.
+    pub fn denials(&self) -> BTreeMap<&'static str, u64> {
+        self.0.denials.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Counts an action that an authenticated client was denied, and writes it to the audit log.
+    pub fn record_denied_action(&self, identity: &Identity, what: &DeniedAction<'_>) {
+        let quota;
+        let text = match what {
+            DeniedAction::Publish(text)
+            | DeniedAction::Subscribe(text)
+            | DeniedAction::SubscribeLimit(text)
+            | DeniedAction::Subject(text)
+            | DeniedAction::Operator(text)
+            | DeniedAction::Event(text)
+            | DeniedAction::Connection(text) => text,
+            DeniedAction::Quota(wait) => {
+                quota = wait.limit.to_string();
+                quota.as_str()
+            }
+        };
+        self.record_denial(identity, what.reason(), Some(text));
+    }
+
+    fn record_denial(&self, identity: &Identity, reason: &'static str, what: Option<&str>) {
+        self.record_denial_metrics(reason);
+        let device = Some(identity.name()).filter(|name| !name.is_empty());
+        self.0.audit.record(&Entry { reason, source: Some(identity.0.peer), device, unknown: None, what });
+    }
+
+    async fn check_credentials(
+        &self,
+        state: &AuthSnapshot,
+        presented: &PresentedCredentials<'_>,
+    ) -> Result<Principal, LoginDenied> {
+        let secret = presented.bearer.map(str::as_bytes).or(presented.secret).filter(|secret| !secret.is_empty());
+        let who = match (secret, presented.certificate) {
+            // Deny even certificates and JWTs, because the unreadable file may disable the device.
+            (Some(_), _) | (_, Some(_)) if state.lacks_devices() => {
+                return Err(Denied::NotReady { wait: UNREAD_WAIT }.into());
+            }
+            (Some(secret), _) => self.check_secret(state, presented, secret).await?,
+            (None, Some(der)) => self.check_certificate(state, der)?,
+            (None, None) if state.policy.open => Principal::Anonymous,
+            (None, None) => return Err(Denied::NoCredential.into()),
+        };
+        match who {
+            Principal::Device { listed, .. } if listed.device.disabled => {
+                Err(LoginDenied { denied: Denied::Disabled, device: Some(listed.device.name.clone()) })
+            }
+            // A device that was removed from the file must not return as an unlisted one.
+            Principal::Unlisted { name, .. } if state.directory.has_removed(&name) => {
+                Err(LoginDenied { denied: Denied::Disabled, device: Some(name) })
+            }
+            Principal::Anonymous if presented.foreign_page => Err(Denied::NoCredential.into()),
+            who => Ok(who),
+        }
+    }
+
+    async fn check_secret(
+        &self,
+        state: &AuthSnapshot,
+        presented: &PresentedCredentials<'_>,
+        secret: &[u8],
+    ) -> Result<Principal, LoginDenied> {
+        if secret.len() > secrets::SECRET_BYTES_MAX {
+            return Err(self.deny_and_throttle(presented, Denied::BadCredential));
+        }
+        // Tokens are checked even while the address is locked out. 256 bits cannot be guessed, and one device with a
+        // wrong password must not lock out others behind the same address.
+        if state.policy.accepts_local_token() && self.0.local_token.matches(secret) {
+            return Ok(Principal::LocalOperator);
+        }
+        if let Some(listed) = state.directory.with_token(secret) {
+            return Ok(Principal::Device { listed: listed.clone(), credential: "token", expires_ms: None });
+        }
+        let text = std::str::from_utf8(secret).ok().filter(|text| jwt::looks_like_jwt(text));
+        if text.is_some() && state.lacks_keys() {
+            return Err(Denied::NotReady { wait: UNREAD_WAIT }.into());
+        }
+        if let (Some(keys), Some(token)) = (&state.keys, text) {
+            self.not_locked_out(presented)?;
+            return match keys.verify(token, self.0.clock.unix_ms()) {
+                Ok(claims) => Ok(jwt_principal(state, claims)),
+                Err(rejected @ jwt::JwtError::Signature) => {
+                    Err(self.deny_and_throttle(presented, Denied::Rejected(rejected.to_string())))
+                }
+                // The signature is valid, so this is not a guess and does not count toward the lockout.
+                Err(rejected) => Err(Denied::Rejected(rejected.to_string()).into()),
+            };
+        }
+        match presented.user.filter(|user| presented.bearer.is_none() && !user.is_empty()) {
+            Some(user) => self.check_password(state, presented, user, secret).await,
+            None if state.policy.open => Ok(Principal::Anonymous),
+            None => {
+                self.not_locked_out(presented)?;
+                Err(self.deny_and_throttle(presented, Denied::BadCredential))
+            }
+        }
+    }
+
+    async fn check_password(
+        &self,
+        state: &AuthSnapshot,
+        presented: &PresentedCredentials<'_>,
+        user: &str,
+        secret: &[u8],
+    ) -> Result<Principal, LoginDenied> {
+        let listed = state.directory.named(user);
+        if listed.is_none() && state.policy.open {
+            return Ok(Principal::Anonymous);
+        }
+        self.not_locked_out(presented)?;
+        let stored = listed.and_then(|listed| listed.device.password.as_deref());
+        let right = match stored {
+            Some(stored) if self.0.password_cache.has(stored, secret) => true,
+            _ => self.hash(presented, stored, secret).await?,
+        };
+        match listed.filter(|_| right) {
+            Some(listed) => {
+                let mut throttle = self.0.throttle.lock().unwrap_or_else(PoisonError::into_inner);
+                throttle.succeeded(presented.peer, self.0.user_hash(presented));
+                Ok(Principal::Device { listed: listed.clone(), credential: "password", expires_ms: None })
+            }
+            None => {
+                let device = listed.map(|listed| listed.device.name.clone());
+                Err(LoginDenied { denied: Denied::BadCredential, device })
+            }
+        }
+    }
+
+    /// Verifies a password with Argon2 on a blocking thread. Failures are counted on that thread, so disconnecting
+    /// early does not evade the lockout.
+    async fn hash(
+        &self,
+        presented: &PresentedCredentials<'_>,
+        stored: Option<&str>,
+        secret: &[u8],
+    ) -> Result<bool, Denied> {
+        let turn = {
+            let _waiting = HashQueueSlot::enter(&self.0.waiting).ok_or(Denied::Busy { wait: BUSY_WAIT })?;
+            self.0.hashing.clone().acquire_owned().await.map_err(|_| Denied::Busy { wait: BUSY_WAIT })?
+        };
+        // Other logins from this address may have failed while this one was queued.
+        self.not_locked_out(presented)?;
+        let (shared, peer, whose) = (self.0.clone(), presented.peer, self.0.user_hash(presented));
+        let (stored, secret) = (stored.map(str::to_owned), secret.to_vec());
+        let done = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            shared.counters.passwords_hashed.inc();
+            // An overlong password is rejected, but still hashed so that it takes the same time.
+            let fits = secret.len() <= secrets::PASSWORD_BYTES_MAX;
+            let secret = &secret[..secret.len().min(secrets::PASSWORD_BYTES_MAX)];
+            let right = secrets::verify_password(secret, stored.as_deref()) && fits;
+            match stored.filter(|_| right) {
+                Some(stored) => shared.password_cache.add(&stored, secret),
+                None => shared.record_failed_login(peer, whose),
+            }
+            right
+        });
+        Ok(done.await.unwrap_or(false))
+    }
+
+    fn check_certificate(&self, state: &AuthSnapshot, der: &[u8]) -> Result<Principal, LoginDenied> {
+        let name = certificate::name(der, state.policy.config.certificate_name, self.0.clock.unix_ms())
+            .map_err(|nameless| Denied::Rejected(nameless.to_string()))?;
+        let (credential, expires_ms) = ("certificate", None);
+        if let Some(listed) = state.directory.with_certificate(&name) {
+            return Ok(Principal::Device { listed: listed.clone(), credential, expires_ms });
+        }
+        if state.directory.named(&name).is_some() {
+            // The devices file expects a different certificate name for this device.
+            return Err(Denied::BadCredential.into());
+        }
+        // Any device with a certificate from the CA is accepted, unless the devices file lists it as disabled.
+        Ok(Principal::Unlisted { name, granted: GrantedPermissions::default(), credential, expires_ms })
+    }
+
+    fn not_locked_out(&self, presented: &PresentedCredentials<'_>) -> Result<(), Denied> {
+        let throttle = self.0.throttle.lock().unwrap_or_else(PoisonError::into_inner);
+        match throttle.wait(presented.peer, self.0.started.elapsed()) {
+            Some(wait) => Err(Denied::LockedOut { wait }),
+            None => Ok(()),
+        }
+    }
+
+    fn deny_and_throttle(&self, presented: &PresentedCredentials<'_>, denied: Denied) -> LoginDenied {
+        self.0.record_failed_login(presented.peer, self.0.user_hash(presented));
+        denied.into()
+    }
+
+    fn identity(&self, state: &AuthSnapshot, who: Principal, presented: &PresentedCredentials<'_>) -> Identity {
+        let (shared, terms) = (&self.0, &state.policy);
+        let (open, defaults) = (terms.open, &terms.defaults);
+        let open_rights = || defaults.open.clone();
+        let mut made = Inner {
+            name: Arc::from(""),
+            peer: presented.peer,
+            permissions: open_rights(),
+            topics: shared.topics.clone(),
+            operator: terms.everyone_is_operator() || matches!(who, Principal::LocalOperator),
+            entry: None,
+            policy: terms.clone(),
+            revoked: terms.revoked.child_token(),
+            is_revoked: AtomicBool::new(false),
+            quota: None,
+            quotas: shared.quotas.clone(),
+            rate_limited: false,
+            connections_max: None,
+        };
+        let mut rates = defaults.rates;
+        let mut guest = None;
+        match who {
+            Principal::Anonymous | Principal::LocalOperator => {
+                // Anonymous clients get one quota per address. The NUL prefix cannot collide with a device name.
+                if rates.is_limited() || shared.quotas.has_total_limit() {
+                    made.quota = Some(shared.quotas.get_or_insert(&format!("\0{}", presented.peer).into(), rates));
+                    made.rate_limited = true;
+                }
+                return Identity(Arc::new(made));
+            }
+            Principal::Device { listed, expires_ms, .. } => {
+                made.name = listed.device.name.as_str().into();
+                rates = listed.device.rates(rates);
+                if !open {
+                    made.permissions = defaults.device_permissions(&listed);
+                }
+                made.operator |= listed.device.role == Role::Operator;
+                made.revoked = listed.revoked().child_token();
+                guest = expires_ms.map(|expires| (true, Some(expires)));
+                made.entry = Some(listed);
+            }
+            Principal::Unlisted { name, granted, credential, expires_ms } => {
+                made.name = name.into();
+                made.operator |= granted.role == Role::Operator;
+                if !open {
+                    made.permissions = defaults.jwt_permissions(granted);
+                }
+                guest = guest.or(Some((credential == "jwt", expires_ms)));
+            }
+        }
+        made.quota = Some(shared.quotas.get_or_insert(&made.name, rates));
+        made.rate_limited = rates.is_limited() || shared.quotas.has_total_limit();
+        made.connections_max = Some(terms.config.max_connections);
+        let identity = Identity(Arc::new(made));
+        if let Some((by_token, expires_ms)) = guest {
+            let listed_as = identity.shared_name();
+            shared.track(TokenIdentity { identity: Arc::downgrade(&identity.0), by_token, expires_ms, listed_as });
+        }
+        identity
+    }
+}
+
+/// Maps JWT claims to a principal. A device in the devices file gets the file's permissions, any other gets the
+/// token's.
+fn jwt_principal(state: &AuthSnapshot, claims: Claims) -> Principal {
+    let (credential, expires_ms) = ("jwt", Some(claims.expires_ms));
+    match state.directory.named(&claims.name) {
+        Some(listed) => Principal::Device { listed: listed.clone(), credential, expires_ms },
+        None => Principal::Unlisted { name: claims.name, granted: claims.permissions, credential, expires_ms },
+    }
+}
+
+impl AuthenticatorInner {
+    /// Hashes the user name for the login throttle. The hash is randomly keyed, so attackers cannot construct
+    /// collisions.
+    fn user_hash(&self, presented: &PresentedCredentials<'_>) -> u64 {
+        self.hasher.hash_one(presented.user)
+    }
+
+    fn record_failed_login(&self, peer: std::net::IpAddr, whose: u64) {
+        let mut throttle = self.throttle.lock().unwrap_or_else(PoisonError::into_inner);
+        throttle.failed(peer, whose, self.started.elapsed());
+    }
+
+    fn track(&self, guest: TokenIdentity) {
+        let mut guests = self.token_identities.lock().unwrap_or_else(PoisonError::into_inner);
+        if guests.all.len() >= guests.sweep_at.max(TOKEN_IDENTITIES_SWEEP_AT) {
+            guests.all.retain(|guest| guest.identity.strong_count() > 0);
+            guests.sweep_at = guests.all.len() * 2;
+        }
+        guests.all.push(guest);
+    }
+
+    /// Revokes identities whose JWT has expired.
+    ///
+    /// With `files_changed`, also revokes unlisted identities that the devices file now lists. With `keys_changed`,
+    /// revokes all JWT identities.
+    pub(super) fn revoke_stale(&self, files_changed: bool, keys_changed: bool) {
+        let now_ms = self.clock.unix_ms();
+        let state = self.state.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut guests = self.token_identities.lock().unwrap_or_else(PoisonError::into_inner);
+        guests.all.retain(|guest| {
+            let Some(inner) = guest.identity.upgrade() else { return false };
+            let listed_now = || {
+                let directory = &state.directory;
+                directory.named(&guest.listed_as).is_some() || directory.with_certificate(&guest.listed_as).is_some()
+            };
+            let over = guest.expires_ms.is_some_and(|at| now_ms >= at)
+                || (keys_changed && guest.by_token)
+                || (files_changed && inner.entry.is_none() && listed_now());
+            if over {
+                Identity(inner).revoke();
+            }
+            !over
+        });
+        let failed = self.throttle.lock().unwrap_or_else(PoisonError::into_inner).addresses();
+        self.counters.addresses_failed.set(i64::try_from(failed).unwrap_or(i64::MAX));
+    }
+}
+
+/// A slot in the password hashing queue, released when dropped.
+struct HashQueueSlot<'a>(&'a AtomicUsize);
+
+impl<'a> HashQueueSlot<'a> {
+    fn enter(count: &'a AtomicUsize) -> Option<Self> {
+        let waiting = Self(count);
+        (count.fetch_add(1, Ordering::AcqRel) < WAITING_MAX).then_some(waiting)
+    }
+}
+
+impl Drop for HashQueueSlot<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,210 @@
+//! Tests configuration changes during authentication, and the rights that a signed token grants.
+
+use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
+use rcgen::{CertificateParams, DnType, KeyPair};
+use serde_json::json;
+
+use super::super::devices_file::Device;
+use super::super::devices_file_guard::{LoadedDevices, Names};
+use super::*;
+use tidegate_config::edge::IdentityMode;
+
+fn device(name: &str, password: &str) -> Device {
+    let password = Some(secrets::password_hash(password.as_bytes()).unwrap());
+    Device { name: name.into(), password, ..Device::default() }
+}
+
+fn file(devices: Vec<Device>) -> LoadedDevices {
+    LoadedDevices { devices, removed: Names::new() }
+}
+
+fn gate(devices: Vec<Device>) -> Authenticator {
+    let mut config = EdgeConfig::default();
+    config.identity.mode = Some(IdentityMode::Required);
+    let policy = Arc::new(IdentityPolicy::new(&config.identity));
+    let state = AuthSnapshot { directory: Directory::default().next(file(devices)).0, keys: None, policy };
+    Authenticator::new(
+        &config,
+        Clock::system(),
+        IdentityMetrics::new(&Metrics::default()),
+        state,
+        DevicesFileGuard::default(),
+        LocalToken::default(),
+        AuditLog::disabled(),
+    )
+    .unwrap()
+}
+
+fn shown<'a>(user: &'a str, password: &'a str) -> PresentedCredentials<'a> {
+    let (peer, secret) = ([10, 0, 0, 1].into(), Some(password.as_bytes()));
+    PresentedCredentials { peer, certificate: None, user: Some(user), secret, bearer: None, foreign_page: false }
+}
+
+/// Replaces the devices file and revokes the devices that changed.
+fn change(gate: &Authenticator, devices: Vec<Device>) {
+    let mut state = gate.0.state.write().unwrap();
+    let (directory, over) = state.directory.next(file(devices));
+    *state = Arc::new(AuthSnapshot { directory, keys: None, policy: state.policy.clone() });
+    drop(state);
+    over.iter().for_each(|listed| listed.revoke());
+}
+
+/// Authenticates device "a" and replaces the devices file while another thread verifies the password.
+async fn while_it_is_judged(gate: &Authenticator, password: &str, devices: Vec<Device>) -> Result<Identity, Denied> {
+    tokio::join!(gate.authenticate(shown("a", password)), async { change(gate, devices) }).0
+}
+
+#[tokio::test]
+async fn a_device_that_does_not_change_does_not_notice_that_others_do() {
+    let a = device("a", "right");
+    let gate = gate(vec![a.clone()]);
+    let identity = while_it_is_judged(&gate, "right", vec![a, device("b", "x")]).await.unwrap();
+    assert!(!identity.is_revoked() && !identity.revoked().is_cancelled());
+}
+
+#[tokio::test]
+async fn a_device_that_changes_meanwhile_is_judged_by_the_new_file() {
+    let a = device("a", "right");
+    let disabled = Device { disabled: true, ..a.clone() };
+    for (after, denied) in [
+        (vec![device("a", "new")], Denied::BadCredential),
+        (vec![], Denied::BadCredential),
+        (vec![disabled], Denied::Disabled),
+    ] {
+        let gate = gate(vec![a.clone()]);
+        assert_eq!(while_it_is_judged(&gate, "right", after).await.unwrap_err(), denied);
+    }
+    // If only the rights changed, the device is admitted with the new rights.
+    let gate = gate(vec![a.clone()]);
+    let may = Device { publish: Some(["site/#".to_owned()].into()), ..a };
+    let identity = while_it_is_judged(&gate, "right", vec![may]).await.unwrap();
+    assert!(identity.may_publish("site/x") && !identity.is_revoked());
+}
+
+#[tokio::test]
+async fn a_right_password_does_not_pay_for_guessing_anothers() {
+    let gate = gate(vec![device("mine", "right"), device("other", "secret")]);
+    let after = gate.state().policy.config.lockout_after;
+    for _ in 0..after {
+        gate.authenticate(shown("mine", "right")).await.unwrap();
+        assert_eq!(gate.authenticate(shown("other", "guess")).await.unwrap_err(), Denied::BadCredential);
+    }
+    let denied = gate.authenticate(shown("other", "guess")).await.unwrap_err();
+    assert!(matches!(denied, Denied::LockedOut { .. }), "{denied:?}");
+}
+
+#[tokio::test]
+async fn when_the_terms_change_whoever_is_in_comes_again_and_is_judged_by_the_new_ones() {
+    let gate = Authenticator::open();
+    let nobody = PresentedCredentials { user: None, secret: None, ..shown("", "") };
+    let before = gate.authenticate(nobody).await.unwrap();
+    assert!(gate.is_open() && !before.is_rate_limited());
+    let mut terms = edge::Identity { mode: Some(IdentityMode::Required), ..edge::Identity::default() };
+    gate.set(&terms).unwrap();
+    assert!(before.is_revoked() && before.revoked().is_cancelled());
+    assert_eq!(gate.authenticate(nobody).await.unwrap_err(), Denied::NoCredential);
+    terms.mode = Some(IdentityMode::Open);
+    terms.total_events_per_second = 1;
+    gate.set(&terms).unwrap();
+    let after = gate.authenticate(nobody).await.unwrap();
+    assert!(after.is_rate_limited() && !after.is_revoked() && before.is_revoked());
+    // A missing file leaves the settings unchanged.
+    terms.devices_file = Some("/nowhere/devices.toml".into());
+    assert!(Authenticator::check(&terms).is_err() && gate.set(&terms).is_err());
+    assert!(!after.is_revoked());
+    // The watcher follows the files named in the current settings.
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("devices.toml");
+    std::fs::write(&file, "").unwrap();
+    terms.devices_file = Some(file);
+    gate.set(&terms).unwrap();
+    assert!(after.is_revoked() && gate.authenticate(nobody).await.is_ok());
+}
+
+/// The gateway was not explicitly configured as open. It listens on loopback only, but a proxy may forward traffic from
+/// anywhere.
+#[tokio::test]
+async fn where_no_mode_is_set_anybody_is_a_device_and_only_the_local_token_an_operator() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = EdgeConfig::default();
+    config.node.data_dir = dir.path().to_owned();
+    let gate = Authenticator::start(&Tasks::new(), &config, Clock::system(), &Metrics::default()).unwrap();
+    let token = tidegate_common::security::local_token::read(dir.path()).unwrap().unwrap();
+    let nobody = PresentedCredentials { peer: [127, 0, 0, 1].into(), user: None, secret: None, ..shown("", "") };
+    let by_mqtt = PresentedCredentials { user: Some("anna"), secret: Some(token.as_bytes()), ..nobody };
+    let by_http = PresentedCredentials { bearer: Some(&token), ..nobody };
+    let command = "devices/press-7/commands/1";
+    for presented in [nobody, PresentedCredentials { bearer: Some("wrong"), ..nobody }] {
+        let device = gate.authenticate(presented).await.unwrap();
+        assert!(!device.is_operator() && !device.may_publish(command));
+        assert!(device.may_publish("devices/press-7/commands/1/result") && device.may_speak_for("press-7"));
+    }
+    for presented in [by_mqtt, by_http] {
+        let operator = gate.authenticate(presented).await.unwrap();
+        assert!(operator.is_operator() && operator.may_publish(command));
+    }
+    // An explicit mode takes precedence.
+    let mut said = edge::Identity { mode: Some(IdentityMode::Open), ..edge::Identity::default() };
+    gate.set(&said).unwrap();
+    assert!(gate.authenticate(nobody).await.unwrap().is_operator());
+    said.mode = Some(IdentityMode::Required);
+    gate.set(&said).unwrap();
+    assert_eq!(gate.authenticate(by_http).await.unwrap_err(), Denied::BadCredential);
+}
+
+/// A power loss can leave a recently written file empty.
+#[tokio::test]
+async fn an_emptied_devices_file_lets_nobody_in_whom_it_had_disabled() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("devices.toml");
+    let mut config = EdgeConfig::default();
+    config.node.data_dir = dir.path().join("data");
+    config.identity.mode = Some(IdentityMode::Required);
+    config.identity.devices_file = Some(file.clone());
+    let mut params = CertificateParams::new(Vec::new()).unwrap();
+    params.distinguished_name.push(DnType::CommonName, "a");
+    let der = params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().to_vec();
+    let start = || Authenticator::start(&Tasks::new(), &config, Clock::system(), &Metrics::default()).unwrap();
+    let comes = async |gate: &Authenticator| {
+        let presented = PresentedCredentials { certificate: Some(&der), user: None, secret: None, ..shown("", "") };
+        gate.authenticate(presented).await.map(drop)
+    };
+    std::fs::write(&file, "").unwrap();
+    assert_eq!(comes(&start()).await, Ok(()), "it has never named anybody");
+    std::fs::write(&file, "[[device]]\nname = \"a\"\ndisabled = true\n").unwrap();
+    let gate = start();
+    assert_eq!(comes(&gate).await, Err(Denied::Disabled));
+    std::fs::write(&file, "").unwrap();
+    gate.check_files(reload::watched(&config.identity), ReloadTrigger::Requested);
+    assert_eq!(comes(&gate).await, Err(Denied::Disabled), "while it runs");
+    let after = comes(&start()).await;
+    assert!(matches!(after, Err(Denied::NotReady { .. })), "after a start: {after:?}");
+    std::fs::write(&file, "# nobody\n").unwrap();
+    assert_eq!(comes(&start()).await, Err(Denied::Disabled), "taken out, it is not like one that was never listed");
+    std::fs::write(&file, "[[device]]\nname = \"a\"\n").unwrap();
+    assert_eq!(comes(&start()).await, Ok(()));
+}
+
+#[tokio::test]
+async fn a_signed_token_gives_its_bearer_the_rights_that_it_names_and_no_others() {
+    let (dir, pair) = (tempfile::tempdir().unwrap(), rcgen::KeyPair::generate().unwrap());
+    let file = dir.path().join("jwt.pem");
+    std::fs::write(&file, pair.public_key_pem()).unwrap();
+    let (mode, jwt_key_file) = (Some(IdentityMode::Required), Some(file));
+    let gate = Authenticator::open();
+    gate.set(&edge::Identity { mode, jwt_key_file, ..edge::Identity::default() }).unwrap();
+    let key = EncodingKey::from_ec_pem(pair.serialize_pem().as_bytes()).unwrap();
+    let comes = async |rights: serde_json::Value| {
+        let claims = json!({ "sub": "a", "exp": 4_000_000_000_u64, "tidegate": rights });
+        let token = encode(&Header::new(Algorithm::ES256), &claims, &key).unwrap();
+        gate.authenticate(PresentedCredentials { user: None, secret: None, bearer: Some(&token), ..shown("", "") })
+            .await
+            .unwrap()
+    };
+    let a = comes(json!({ "publish": ["out/#"], "subscribe": ["in/#"], "speaks_for": ["a-*"] })).await;
+    assert!(a.may_publish("out/x") && !a.may_publish("in/x") && !a.may_publish("devices/a/x"));
+    assert!(a.may_subscribe("in/x") && !a.may_subscribe("out/x") && !a.may_subscribe("devices/a/x"));
+    assert!(a.may_speak_for("a") && a.may_speak_for("a-1") && !a.may_speak_for("b") && !a.is_operator());
+    let boss = comes(json!({ "role": "operator" })).await;
+    assert!(boss.is_operator() && boss.may_publish("devices/a/x") && !boss.may_publish("out/x"));
+}

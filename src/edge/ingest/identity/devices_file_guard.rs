@@ -1,0 +1,164 @@
+//! Keeps a record on disk of the devices file's path and of every name that the file has ever listed.
+//!
+//! The record serves two purposes. A power cut can leave a freshly written file empty, which must not be read as "no
+//! device is disabled". And a device removed from the file must stay denied, even though certificates and JWTs admit
+//! devices that were never listed.
+
+use std::collections::HashSet;
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use super::devices_file::{self, DEVICES_MAX, Device, DevicesError};
+use tidegate_common::sys::files;
+use tidegate_mqtt::permissions::is_valid_name;
+
+/// Name of the record in `node.data_dir`. It holds the devices file's path, then one name per line. Earlier versions
+/// wrote only the path.
+const NAME: &str = "devices-file";
+
+/// Maximum number of remembered names: a full devices file in which every certificate name differs from the device
+/// name. At 60 bytes each, more would exhaust a small gateway's memory.
+const NAMES_MAX: usize = 2 * DEVICES_MAX;
+
+/// A set of device names and certificate names.
+pub type Names = HashSet<Box<str>>;
+
+/// Loads the devices file, and uses the on-disk record to detect a truncated file and removed devices.
+#[derive(Debug, Default)]
+pub struct DevicesFileGuard {
+    /// Path of the on-disk record, or `None` to keep it in memory only.
+    record_path: Option<PathBuf>,
+    record: Mutex<NameRecord>,
+}
+
+#[derive(Debug, Default)]
+struct NameRecord {
+    file: Option<PathBuf>,
+    names: Names,
+}
+
+/// The contents of a devices file, plus the names that have been removed from it.
+pub struct LoadedDevices {
+    pub devices: Vec<Device>,
+    /// Names that an earlier devices file listed and this one does not.
+    pub removed: Names,
+}
+
+impl DevicesFileGuard {
+    /// Reads the record from `data_dir`, with blocking I/O. A missing record counts as empty.
+    pub fn open(data_dir: &Path) -> Self {
+        let note = data_dir.join(NAME);
+        let noted = std::fs::read(&note).map(|bytes| NameRecord::read(&bytes)).unwrap_or_default();
+        Self { record_path: Some(note), record: Mutex::new(noted) }
+    }
+
+    /// Reads the devices file at `path` and updates the record, with blocking I/O.
+    pub fn load(&self, path: &Path) -> Result<LoadedDevices, DevicesError> {
+        let text = devices_file::read_text(path)?;
+        let mut noted = self.record.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_known = noted.file.as_deref() == Some(path);
+        if text.is_empty() && is_known {
+            let reason = "is empty, possibly after a power cut, but listed devices before; restore it, or add a line such as \
+                 \"# nobody\" if it should be empty";
+            return Err(DevicesError::Text { path: path.to_owned(), reason: reason.to_owned() });
+        }
+        let (devices, warnings) = devices_file::parse_with_warnings(&path.display().to_string(), &text)?;
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
+        let names: HashSet<&str> = devices.iter().flat_map(names_of).collect();
+        let is_news = noted.add(&names);
+        if is_news || !devices.is_empty() && !is_known {
+            noted.file = Some(path.to_owned());
+            if let Err(error) = self.write(&noted) {
+                tracing::warn!(
+                    %error,
+                    "cannot save the list of known devices; after a restart, an emptied devices file will not be \
+                     detected, and removed devices will look like unlisted ones"
+                );
+            }
+        }
+        let removed = noted.names.iter().filter(|name| !names.contains(&***name)).cloned().collect();
+        drop(names);
+        Ok(LoadedDevices { devices, removed })
+    }
+
+    fn write(&self, noted: &NameRecord) -> io::Result<()> {
+        let Some(note) = &self.record_path else { return Ok(()) };
+        note.parent().map_or(Ok(()), files::create_data_dir)?;
+        files::replace(note, &noted.bytes())
+    }
+}
+
+impl NameRecord {
+    fn read(bytes: &[u8]) -> Self {
+        let mut lines = bytes.split(|byte| *byte == b'\n');
+        let file = lines.next().map(|path| PathBuf::from(OsStr::from_bytes(path)));
+        let names = lines.filter_map(|line| std::str::from_utf8(line).ok()).filter(|name| is_valid_name(name));
+        Self { file, names: names.map(Into::into).collect() }
+    }
+
+    fn bytes(&self) -> Vec<u8> {
+        let file = self.file.as_ref().map_or(&b""[..], |path| path.as_os_str().as_bytes());
+        let mut bytes = file.to_vec();
+        for name in &self.names {
+            bytes.push(b'\n');
+            bytes.extend_from_slice(name.as_bytes());
+        }
+        bytes
+    }
+
+    /// Adds `names`, up to [`NAMES_MAX`] in total. Returns `true` if any name was new.
+    fn add(&mut self, names: &HashSet<&str>) -> bool {
+        let before = self.names.len();
+        for name in names {
+            if !self.names.contains(*name) {
+                if self.names.len() == NAMES_MAX {
+                    tracing::warn!(
+                        names = NAMES_MAX,
+                        "the list of known devices is full, so a new device that is deleted from the devices file by \
+                         hand can still log in with its certificate or JWT; use tidegate devices remove"
+                    );
+                    break;
+                }
+                self.names.insert((*name).into());
+            }
+        }
+        self.names.len() > before
+    }
+}
+
+/// Returns the names with which `device` could authenticate by certificate or JWT after its entry is removed.
+fn names_of(device: &Device) -> impl Iterator<Item = &str> {
+    let certificate = device.certificate.as_deref().filter(|name| is_valid_name(name));
+    std::iter::once(device.name.as_str()).chain(certificate)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_that_were_taken_out_are_known_after_a_restart_and_a_note_of_an_earlier_version_is_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("devices.toml");
+        let load = |text: &str| {
+            std::fs::write(&file, text).unwrap();
+            DevicesFileGuard::open(dir.path()).load(&file).map(|loaded| {
+                let mut removed: Vec<String> = loaded.removed.iter().map(|name| name.to_string()).collect();
+                removed.sort_unstable();
+                removed
+            })
+        };
+        std::fs::write(dir.path().join(NAME), file.as_os_str().as_bytes()).unwrap();
+        assert!(load("").is_err(), "the file has named somebody");
+        assert_eq!(load("[[device]]\nname = \"a\"\ncertificate = \"a.example\"\n").unwrap(), [""; 0]);
+        assert_eq!(load("[[device]]\nname = \"b\"\n").unwrap(), ["a", "a.example"]);
+        assert_eq!(load("# nobody\n").unwrap(), ["a", "a.example", "b"]);
+        assert_eq!(load("[[device]]\nname = \"a\"\n").unwrap(), ["a.example", "b"]);
+        assert!(load("").is_err());
+    }
+}

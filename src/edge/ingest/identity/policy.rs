@@ -1,0 +1,126 @@
+//! Derives the authenticator's policy and default permissions from the `[identity]` configuration.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio_util::sync::CancellationToken;
+
+use super::directory::DeviceEntry;
+use super::jwt::GrantedPermissions;
+use super::quota::Rates;
+use tidegate_config::edge::{self, IdentityMode};
+use tidegate_mqtt::permissions::{Patterns, Permissions, Subjects};
+
+/// One version of the `[identity]` configuration, revoked when it is replaced.
+#[derive(Debug)]
+pub struct IdentityPolicy {
+    pub config: edge::Identity,
+    /// Whether clients without credentials are accepted.
+    pub open: bool,
+    pub defaults: Defaults,
+    /// Cancelled when the policy is replaced, which revokes the identities authenticated under it.
+    pub revoked: CancellationToken,
+    // Mirrors `revoked`, because checking the token takes a lock.
+    is_revoked: AtomicBool,
+}
+
+impl Default for IdentityPolicy {
+    fn default() -> Self {
+        Self::new(&edge::Identity::default())
+    }
+}
+
+impl IdentityPolicy {
+    pub fn new(config: &edge::Identity) -> Self {
+        let list = |list: &[String]| -> Patterns { list.into() };
+        let deny_subscribe = list(&config.deny_subscribe);
+        let (publish, subscribe) = (list(&config.publish), list(&config.subscribe));
+        let guest = Permissions {
+            publish: publish.clone(),
+            subscribe: subscribe.clone(),
+            deny_subscribe: deny_subscribe.clone(),
+            subjects: Subjects::Own(Patterns::default()),
+        };
+        let defaults = Defaults {
+            publish,
+            subscribe,
+            open: Arc::new(Permissions::open(deny_subscribe.clone())),
+            standard: Arc::new(guest),
+            deny_subscribe,
+            rates: Rates { events: config.max_events_per_second, bytes: config.max_bytes_per_second },
+        };
+        let open = config.mode != Some(IdentityMode::Required);
+        Self {
+            config: config.clone(),
+            open,
+            defaults,
+            revoked: CancellationToken::new(),
+            is_revoked: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns `true` if every client is an operator, which requires an explicit `identity.mode = "open"`.
+    ///
+    /// Listening only on localhost is not enough, because a local proxy may forward requests from anywhere.
+    pub fn everyone_is_operator(&self) -> bool {
+        self.config.mode == Some(IdentityMode::Open)
+    }
+
+    /// Returns `true` if the local token grants operator access, which is the case when `identity.mode` is not set.
+    pub fn accepts_local_token(&self) -> bool {
+        self.config.mode.is_none()
+    }
+
+    /// Returns `true` if a newer policy has replaced this one.
+    pub fn is_revoked(&self) -> bool {
+        self.is_revoked.load(Ordering::Acquire)
+    }
+
+    /// Marks the policy as replaced, and revokes every identity that was authenticated under it.
+    pub fn revoke(&self) {
+        self.is_revoked.store(true, Ordering::Release);
+        self.revoked.cancel();
+    }
+}
+
+/// Default permissions and quotas, used where neither the devices file nor a JWT overrides them.
+#[derive(Debug)]
+pub struct Defaults {
+    publish: Patterns,
+    subscribe: Patterns,
+    deny_subscribe: Patterns,
+    pub open: Arc<Permissions>,
+    /// Permissions of an identity for which neither the devices file nor a JWT specifies any.
+    pub standard: Arc<Permissions>,
+    pub rates: Rates,
+}
+
+impl Defaults {
+    /// Returns the permissions of a device in the devices file.
+    pub fn device_permissions(&self, listed: &DeviceEntry) -> Arc<Permissions> {
+        let (device, defaults) = (&listed.device, self);
+        if device.publish.is_none() && device.subscribe.is_none() && device.speaks_for.is_empty() {
+            return defaults.standard.clone();
+        }
+        Arc::new(Permissions {
+            publish: device.publish.clone().unwrap_or_else(|| defaults.publish.clone()),
+            subscribe: device.subscribe.clone().unwrap_or_else(|| defaults.subscribe.clone()),
+            deny_subscribe: defaults.deny_subscribe.clone(),
+            subjects: Subjects::Own(device.speaks_for.as_slice().into()),
+        })
+    }
+
+    /// Returns the permissions of an unlisted identity, with the overrides from its JWT applied.
+    pub fn jwt_permissions(&self, granted: GrantedPermissions) -> Arc<Permissions> {
+        let defaults = self;
+        if granted.publish.is_none() && granted.subscribe.is_none() && granted.speaks_for.is_empty() {
+            return defaults.standard.clone();
+        }
+        Arc::new(Permissions {
+            publish: granted.publish.map_or_else(|| defaults.publish.clone(), Into::into),
+            subscribe: granted.subscribe.map_or_else(|| defaults.subscribe.clone(), Into::into),
+            deny_subscribe: defaults.deny_subscribe.clone(),
+            subjects: Subjects::Own(granted.speaks_for.into()),
+        })
+    }
+}

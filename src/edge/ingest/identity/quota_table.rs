@@ -1,0 +1,107 @@
+//! Tracks the quota usage of all devices, in a table that stays bounded however many names appear.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::quota::{DeviceQuota, QuotaExceeded, Rates, admit};
+
+/// Table size at which unreferenced quotas are evicted. The number of referenced ones is bounded by the number of
+/// connections.
+const SWEEP_AT: usize = 65_536;
+
+/// One device's quota, shared by all of its connections.
+pub type SharedQuota = Arc<Mutex<DeviceQuota>>;
+
+/// The per-device quotas and the gateway-wide total quota.
+#[derive(Debug)]
+pub struct QuotaTable {
+    started: Instant,
+    total: Mutex<Option<DeviceQuota>>,
+    by_name: Mutex<HashMap<Arc<str>, SharedQuota>>,
+}
+
+impl QuotaTable {
+    pub fn new(total: Rates) -> Self {
+        let total = total.is_limited().then(|| DeviceQuota::new(total, Duration::ZERO));
+        Self { started: Instant::now(), total: Mutex::new(total), by_name: Mutex::default() }
+    }
+
+    /// Replaces the gateway-wide limit and resets its usage.
+    pub fn set_total(&self, total: Rates) {
+        let now = self.now();
+        *self.total() = total.is_limited().then(|| DeviceQuota::new(total, now));
+    }
+
+    fn total(&self) -> std::sync::MutexGuard<'_, Option<DeviceQuota>> {
+        self.total.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// Returns the quota of `name` with its limits set to `rates`. Existing usage is kept.
+    pub fn get_or_insert(&self, name: &Arc<str>, rates: Rates) -> SharedQuota {
+        let now = self.now();
+        let mut table = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(meter) = table.get(name) {
+            meter.lock().unwrap_or_else(PoisonError::into_inner).set(rates, now);
+            return meter.clone();
+        }
+        if table.len() >= SWEEP_AT {
+            sweep(&mut table, now);
+        }
+        let meter = Arc::new(Mutex::new(DeviceQuota::new(rates, now)));
+        table.insert(name.clone(), meter.clone());
+        meter
+    }
+
+    /// Charges both the device's quota and the gateway-wide quota, or neither if one is exceeded.
+    pub fn admit(&self, meter: &SharedQuota, events: usize, bytes: usize) -> Result<(), QuotaExceeded> {
+        let mut meter = meter.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut total = self.total();
+        admit(&mut meter, total.as_mut(), self.now(), events as u64, bytes as u64)
+    }
+
+    /// Returns `true` if a gateway-wide quota is configured.
+    pub fn has_total_limit(&self) -> bool {
+        self.total().is_some()
+    }
+}
+
+/// Evicts quotas that are unreferenced and idle. If the table is still full, evicts all unreferenced ones.
+fn sweep(table: &mut HashMap<Arc<str>, SharedQuota>, now: Duration) {
+    let held = |meter: &SharedQuota| Arc::strong_count(meter) > 1;
+    table.retain(|_, m| held(m) || !m.lock().unwrap_or_else(PoisonError::into_inner).is_idle(now));
+    if table.len() >= SWEEP_AT {
+        table.retain(|_, m| held(m));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_device_that_comes_back_finds_its_quota_as_it_left_it() {
+        let meters = QuotaTable::new(Rates::default());
+        let (name, rates) = (Arc::from("a"), Rates { events: 1, bytes: 0 });
+        // Use an hour's worth of quota, so the bucket cannot refill even on a slow machine.
+        meters.admit(&meters.get_or_insert(&name, rates), 3600, 0).unwrap();
+        assert!(meters.admit(&meters.get_or_insert(&name, rates), 1, 0).is_err());
+        assert!(meters.admit(&meters.get_or_insert(&"b".into(), rates), 1, 0).is_ok());
+    }
+
+    #[test]
+    fn names_seen_once_are_not_kept_for_ever() {
+        let meters = QuotaTable::new(Rates::default());
+        let held: Vec<SharedQuota> =
+            (0..100).map(|n| meters.get_or_insert(&format!("held-{n}").into(), Rates::default())).collect();
+        for n in 0..SWEEP_AT * 2 {
+            meters.get_or_insert(&n.to_string().into(), Rates::default());
+        }
+        let table = meters.by_name.lock().unwrap();
+        assert!(table.len() <= SWEEP_AT && table.contains_key("held-7"), "{} {}", table.len(), held.len());
+    }
+}

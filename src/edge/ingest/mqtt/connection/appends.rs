@@ -1,0 +1,264 @@
+//! Tracks a connection's in-flight outbox appends, in the order in which their messages arrived.
+//!
+//! Appends are submitted and completed in that order, which acknowledgments must follow anyway (MQTT 5.0 §4.6). If one
+//! fails, all later ones for the same lane fail too. Otherwise they would be stored ahead of the message that the
+//! client resends.
+
+use std::collections::VecDeque;
+use std::future::Future;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::time::Instant;
+
+use crate::ingest::http::memory_budget::MemoryReservation;
+use crate::ingest::mqtt::event_forwarder::{BUSY_MAX, BUSY_RETRY, ForwardError};
+use crate::ingest::scoring::Scoring;
+use tidegate_common::event::Event;
+use tidegate_mqtt::packet::{PacketId, QoS};
+use tidegate_storage::journal::{Journal, JournalError, Position};
+use tidegate_storage::outbox::{AppendError, Batch, PendingAppend, PipelinePosition};
+
+/// Number of in-flight appends per connection at which reading pauses. Each append holds the messages of one read.
+const APPENDS_MAX: usize = 32;
+
+/// In-flight bytes per connection at which reading pauses. Allows hundreds of MB/s on a disk with 1 ms latency.
+const BYTES_MAX: usize = 256 << 10;
+
+/// The messages of one read that go to the same lane.
+pub struct AppendBatch {
+    pub batch: Batch,
+    /// Number of messages, indexed by QoS.
+    pub counts: [u64; 3],
+    /// Packet IDs of the messages that need an acknowledgment.
+    pub ids: Vec<PacketId>,
+    /// Journal position that must be durable before the append. It covers the event IDs of QoS 2 messages, which would
+    /// otherwise change after a power cut.
+    pub after: Option<Position>,
+    /// The events that need a score, each with its index in `batch`.
+    pub to_score: Vec<(usize, Event)>,
+    scoring: Option<ScoringFuture>,
+    scored_bytes: usize,
+}
+
+/// The result of appending an [`AppendBatch`] to the outbox.
+pub struct AppendOutcome {
+    /// Number of messages, indexed by QoS.
+    pub counts: [u64; 3],
+    /// Packet IDs of the messages that need an acknowledgment.
+    pub ids: Vec<PacketId>,
+    /// Time at which the messages were read.
+    pub received_at: Instant,
+    /// `Ok` if the messages are on disk.
+    pub result: Result<(), ForwardError>,
+}
+
+struct InFlightAppend {
+    state: AppendState,
+    /// The events to append. Empty once they have been submitted.
+    batch: Batch,
+    /// Position among the connection's appends to the same lane.
+    position: PipelinePosition,
+    scoring: Option<ScoringFuture>,
+    counts: [u64; 3],
+    ids: Vec<PacketId>,
+    received_at: Instant,
+    bytes: usize,
+    _reservation: MemoryReservation,
+}
+
+enum AppendState {
+    Waiting(Option<Position>),
+    Sent(PendingAppend),
+    Rejected(ForwardError),
+}
+
+impl InFlightAppend {
+    fn reject(&mut self, refused: ForwardError) {
+        self.position.refuse();
+        self.state = AppendState::Rejected(refused);
+    }
+}
+
+/// A future that yields a batch with its events scored.
+type ScoringFuture = Pin<Box<dyn Future<Output = Batch> + Send>>;
+
+type JournalSyncFuture = Pin<Box<dyn Future<Output = Result<(), JournalError>> + Send>>;
+
+/// The queue of a connection's in-flight outbox appends.
+#[derive(Default)]
+pub struct InFlightAppends {
+    queue: VecDeque<InFlightAppend>,
+    /// Number of appends at the front of the queue that have been submitted or rejected.
+    sent: usize,
+    bytes: usize,
+    journal_sync: Option<JournalSyncFuture>,
+    /// While the outbox's write queue is full: since when, and the time of the next retry.
+    busy: Option<(Instant, Instant)>,
+}
+
+impl AppendBatch {
+    pub fn new(batch: Batch) -> Self {
+        Self {
+            batch,
+            counts: [0; 3],
+            ids: Vec::new(),
+            after: None,
+            to_score: Vec::new(),
+            scoring: None,
+            scored_bytes: 0,
+        }
+    }
+
+    /// Starts scoring the events in `to_score`. The batch moves into the scoring future, which returns it with the
+    /// scores.
+    pub fn request_scores(&mut self, scoring: &Scoring) {
+        if !self.to_score.is_empty() {
+            let (asked, empty) = (std::mem::take(&mut self.to_score), self.batch.emptied());
+            let batch = std::mem::replace(&mut self.batch, empty);
+            self.scored_bytes = batch.bytes();
+            self.scoring = Some(Box::pin(scoring.score_batch(batch, asked)));
+        }
+    }
+
+    /// Records the QoS and packet ID of a message that was added to the batch.
+    pub fn add_message(&mut self, qos: QoS, id: Option<PacketId>) {
+        self.counts[qos as usize] += 1;
+        self.ids.extend(id);
+    }
+}
+
+impl InFlightAppends {
+    pub fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// Returns `true` if every append has been submitted or rejected, so that messages from another connection are
+    /// stored after them.
+    pub fn all_submitted(&self) -> bool {
+        self.sent == self.queue.len()
+    }
+
+    /// Returns `true` if the connection may read more.
+    ///
+    /// Reading pauses while the outbox's write queue is full, and while a rejected append is queued. New messages would
+    /// be rejected along with it, for as long as the client keeps sending.
+    pub fn has_capacity(&self) -> bool {
+        let refusing = self.queue.iter().any(|flight| flight.position.is_refused());
+        self.queue.len() < APPENDS_MAX && self.bytes < BYTES_MAX && self.busy.is_none() && !refusing
+    }
+
+    /// Returns the time of the next retry, at which [`InFlightAppends::poll`] must be called even without a wake-up.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.busy.map(|(_, again)| again)
+    }
+
+    /// Queues a batch that was read at time `at`. `lease` holds its memory until the append completes.
+    pub fn push(&mut self, load: AppendBatch, received_at: Instant, lease: MemoryReservation) {
+        let bytes = load.batch.bytes() + load.scored_bytes;
+        let AppendBatch { batch, counts, ids, after, scoring, .. } = load;
+        let before = self.queue.iter().rfind(|flight| flight.batch.lane() == batch.lane());
+        let position = before.map_or_else(PipelinePosition::default, |flight| flight.position.next());
+        let state = AppendState::Waiting(after);
+        self.bytes += bytes;
+        self.queue.push_back(InFlightAppend {
+            state,
+            batch,
+            position,
+            scoring,
+            counts,
+            ids,
+            received_at,
+            bytes,
+            _reservation: lease,
+        });
+    }
+
+    /// Queues a batch as already rejected, so that its outcome is reported in order.
+    pub fn reject(&mut self, mut load: AppendBatch, at: Instant, lease: MemoryReservation, refused: ForwardError) {
+        load.batch = load.batch.emptied();
+        self.push(load, at, lease);
+        if let Some(flight) = self.queue.back_mut() {
+            flight.reject(refused);
+        }
+    }
+
+    /// Returns the packet IDs and pending receipts of submitted appends that contain QoS 2 messages.
+    pub fn into_pending_qos2(self) -> Vec<(Vec<PacketId>, PendingAppend)> {
+        let exactly_once = |flight: &InFlightAppend| flight.counts[QoS::ExactlyOnce as usize] > 0;
+        let sent = |flight: InFlightAppend| match flight.state {
+            AppendState::Sent(receipt) => Some((flight.ids, receipt)),
+            AppendState::Waiting(_) | AppendState::Rejected(_) => None,
+        };
+        self.queue.into_iter().filter(exactly_once).filter_map(sent).collect()
+    }
+
+    /// Submits the appends that are ready, and polls for the outcome of the oldest one.
+    pub fn poll(&mut self, cx: &mut Context<'_>, journal: &Journal) -> Poll<AppendOutcome> {
+        self.submit_ready(cx, journal);
+        let Some(first) = self.queue.front_mut() else { return Poll::Pending };
+        let result = match &mut first.state {
+            AppendState::Waiting(..) => return Poll::Pending,
+            AppendState::Sent(receipt) => ready!(Pin::new(receipt).poll(cx)).map(drop).map_err(ForwardError::from),
+            AppendState::Rejected(refused) => Err(refused.clone()),
+        };
+        let Some(InFlightAppend { counts, ids, received_at: at, bytes, .. }) = self.queue.pop_front() else {
+            return Poll::Pending;
+        };
+        self.sent -= 1;
+        self.bytes -= bytes;
+        Poll::Ready(AppendOutcome { counts, ids, received_at: at, result })
+    }
+
+    fn submit_ready(&mut self, cx: &mut Context<'_>, journal: &Journal) {
+        while let Some(flight) = self.queue.get_mut(self.sent) {
+            let AppendState::Waiting(after) = &mut flight.state else {
+                self.sent += 1;
+                continue;
+            };
+            if flight.position.is_refused() {
+                (self.journal_sync, self.busy) = (None, None);
+                let lane = flight.batch.lane().to_owned();
+                flight.reject(AppendError::Busy { lane }.into());
+                continue;
+            }
+            if let Some(position) = *after {
+                let journal = journal.clone();
+                let named = self
+                    .journal_sync
+                    .get_or_insert_with(|| Box::pin(async move { journal.durable(position).await }))
+                    .as_mut();
+                let Poll::Ready(named) = named.poll(cx) else { return };
+                (self.journal_sync, *after) = (None, None);
+                if let Err(e) = named {
+                    flight.reject(ForwardError::journal_failed(&e));
+                    continue;
+                }
+            }
+            // Later appends wait for this scoring too, to preserve the arrival order.
+            if let Some(scoring) = &mut flight.scoring {
+                let Poll::Ready(scored) = scoring.as_mut().poll(cx) else { return };
+                (flight.batch, flight.scoring) = (scored, None);
+            }
+            let now = Instant::now();
+            if self.busy.is_some_and(|(_, again)| now < again) {
+                return;
+            }
+            match flight.batch.submit_in(&flight.position) {
+                Ok(receipt) => (flight.state, self.busy) = (AppendState::Sent(receipt), None),
+                Err(AppendError::Busy { .. }) if self.busy.is_none_or(|(since, _)| now < since + BUSY_MAX) => {
+                    let since = self.busy.map_or(now, |(since, _)| since);
+                    self.busy = Some((since, now + BUSY_RETRY));
+                    return;
+                }
+                Err(e) => {
+                    self.busy = None;
+                    flight.reject(e.into());
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,212 @@
+//! Tests pending outbox writes against a disk whose commits the test controls.
+
+use std::time::Duration;
+
+use futures_util::task::noop_waker;
+use tokio::time::advance;
+
+use super::*;
+use crate::ingest::http::memory_budget::MemoryBudget;
+use crate::ingest::mqtt::event_forwarder::ForwardErrorKind;
+use tidegate_common::event::Event;
+use tidegate_common::event::testing::sample;
+use tidegate_common::observe::metrics::Metrics;
+use tidegate_mqtt::packet::ReasonCode;
+use tidegate_storage::journal::{JournalMetricsFamily, Settings};
+use tidegate_storage::outbox::testing::HungLane;
+
+struct World {
+    hung: HungLane,
+    journal: Journal,
+    flights: InFlightAppends,
+    memory: MemoryBudget,
+    _dir: tempfile::TempDir,
+}
+
+impl World {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let meter = JournalMetricsFamily::new(&Metrics::default()).of("test");
+        let journal = Journal::open(dir.path(), Settings::default(), meter, |_| {}).unwrap();
+        let memory = MemoryBudget::new(u64::MAX, prometheus_client::metrics::gauge::Gauge::default());
+        Self { hung: HungLane::new("a"), journal, flights: InFlightAppends::default(), memory, _dir: dir }
+    }
+
+    fn load(&self, ids: std::ops::Range<u16>, bytes: usize) -> AppendBatch {
+        let mut load = AppendBatch::new(self.hung.writer().batch());
+        for id in ids {
+            load.batch.push(&Event { data: vec![0; bytes].into(), ..sample("x") }).unwrap();
+            load.add_message(QoS::AtLeastOnce, PacketId::new(id));
+        }
+        load
+    }
+
+    /// Fills the write queue until the disk completes a commit.
+    fn fill_queue(&self) -> PendingAppend {
+        self.load(1..35, 1_000_000).batch.submit().unwrap()
+    }
+
+    fn push(&mut self, load: AppendBatch) {
+        let lease = self.memory.reserve();
+        self.flights.push(load, Instant::now(), lease);
+    }
+
+    fn poll(&mut self) -> Poll<AppendOutcome> {
+        let waker = noop_waker();
+        self.flights.poll(&mut Context::from_waker(&waker), &self.journal)
+    }
+
+    fn landed(&mut self) -> AppendOutcome {
+        match self.poll() {
+            Poll::Ready(landed) => landed,
+            Poll::Pending => panic!("still in the air"),
+        }
+    }
+}
+
+fn ids(landed: &AppendOutcome) -> Vec<u16> {
+    landed.ids.iter().map(|id| id.get()).collect()
+}
+
+#[tokio::test]
+async fn nothing_lands_before_the_disk_has_answered_and_then_in_order() {
+    let mut world = World::new();
+    world.push(world.load(1..4, 10));
+    world.push(world.load(4..6, 10));
+    assert!(world.poll().is_pending());
+    assert_eq!(world.hung.complete_appends(), [3, 2], "both were handed over without waiting for each other");
+    let landed = world.landed();
+    assert_eq!((ids(&landed), landed.result, landed.counts), (vec![1, 2, 3], Ok(()), [0, 3, 0]));
+    assert_eq!(ids(&world.landed()), [4, 5]);
+    assert!(world.flights.is_empty() && world.flights.has_capacity());
+}
+
+#[tokio::test]
+async fn too_many_or_too_large_flights_stop_the_reading() {
+    let mut world = World::new();
+    for _ in 0..APPENDS_MAX {
+        assert!(world.flights.has_capacity());
+        world.push(world.load(1..2, 10));
+    }
+    assert!(!world.flights.has_capacity());
+    let mut world = World::new();
+    world.push(world.load(1..2, BYTES_MAX));
+    assert!(!world.flights.has_capacity());
+}
+
+#[tokio::test]
+async fn what_needs_its_name_on_disk_waits_for_the_journal_and_holds_back_what_came_later() {
+    let mut world = World::new();
+    let position = world.journal.append(&[b"intent"]).unwrap();
+    let mut first = world.load(1..2, 10);
+    first.after = Some(position);
+    world.push(first);
+    world.push(world.load(2..3, 10));
+    // The journal must be synced, not just written: after a power loss the message would be resent under a different
+    // ID.
+    world.journal.written(position).await.unwrap();
+    let begun = std::time::Instant::now();
+    while world.poll().is_pending() && world.flights.sent == 0 {
+        assert!(begun.elapsed() < Duration::from_secs(20));
+        if world.journal.durable_now() < position {
+            assert!(world.hung.complete_appends().is_empty());
+        }
+        tokio::task::yield_now().await;
+    }
+    assert!(world.journal.durable_now() >= position);
+    assert_eq!(world.hung.complete_appends(), [1, 1]);
+    assert_eq!(ids(&world.landed()), [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_queue_is_tried_again_and_then_refused() {
+    let mut world = World::new();
+    let _receipt = world.fill_queue();
+    world.push(world.load(1..2, 10));
+    assert!(world.poll().is_pending());
+    assert!(!world.flights.has_capacity(), "the sender waits");
+    assert_eq!(world.flights.deadline(), Some(Instant::now() + BUSY_RETRY));
+    // The queue has space again.
+    world.hung.complete_appends();
+    assert!(world.poll().is_pending());
+    advance(BUSY_RETRY).await;
+    assert!(world.poll().is_pending());
+    assert_eq!(world.hung.complete_appends(), [1]);
+    assert_eq!(world.landed().result, Ok(()));
+    // The queue stays full for too long.
+    let _receipt = world.fill_queue();
+    world.push(world.load(2..3, 10));
+    assert!(world.poll().is_pending());
+    advance(BUSY_MAX + Duration::from_millis(1)).await;
+    let refused = world.landed().result.unwrap_err();
+    assert_eq!((refused.kind, refused.reason), (ForwardErrorKind::Busy, ReasonCode::QUOTA_EXCEEDED));
+}
+
+/// The sender retries from the first message, so the second must not reach the topic before it.
+#[tokio::test(start_paused = true)]
+async fn what_is_behind_a_refused_flight_is_not_stored() {
+    let mut world = World::new();
+    let _receipt = world.fill_queue();
+    world.push(world.load(1..2, 10));
+    world.push(world.load(2..3, 10));
+    assert!(world.poll().is_pending());
+    advance(BUSY_MAX + Duration::from_millis(1)).await;
+    assert!(world.landed().result.is_err());
+    // The queue has space again.
+    world.hung.complete_appends();
+    advance(BUSY_RETRY).await;
+    assert!(!world.flights.has_capacity());
+    let second = world.landed();
+    assert_eq!((ids(&second), second.result.is_err()), (vec![2], true));
+    // Messages read afterward are accepted.
+    assert!(world.flights.has_capacity());
+    world.push(world.load(3..4, 10));
+    assert!(world.poll().is_pending());
+    assert_eq!(world.hung.complete_appends(), [1]);
+    assert_eq!(world.landed().result, Ok(()));
+}
+
+#[tokio::test]
+async fn what_finds_no_memory_lands_in_its_turn_and_holds_back_what_came_later() {
+    let mut world = World::new();
+    world.push(world.load(1..2, 10));
+    let (load, lease) = (world.load(2..3, 10), world.memory.reserve());
+    world.flights.reject(load, Instant::now(), lease, ForwardError::from(AppendError::Busy { lane: "a".to_owned() }));
+    world.push(world.load(3..4, 10));
+    assert!(world.poll().is_pending(), "the first is still on its way");
+    assert_eq!(world.hung.complete_appends(), [1]);
+    let landed = [world.landed(), world.landed(), world.landed()].map(|l| (ids(&l), l.result.is_ok()));
+    assert_eq!(landed, [(vec![1], true), (vec![2], false), (vec![3], false)]);
+}
+
+#[tokio::test]
+async fn a_closed_outbox_is_an_answer() {
+    let mut world = World::new();
+    world.hung.close();
+    world.push(world.load(1..2, 10));
+    assert_eq!(world.landed().result.unwrap_err().kind, ForwardErrorKind::Closed);
+}
+
+#[tokio::test]
+async fn who_waits_for_scores_holds_back_what_came_later() {
+    let mut world = World::new();
+    let (scored, is_scored) = tokio::sync::oneshot::channel();
+    let mut first = world.load(1..3, 10);
+    first.scored_bytes = BYTES_MAX;
+    let empty = first.batch.emptied();
+    let batch = std::mem::replace(&mut first.batch, empty);
+    first.scoring = Some(Box::pin(async move {
+        is_scored.await.unwrap();
+        batch
+    }));
+    world.push(first);
+    assert!(!world.flights.has_capacity(), "what is away for its scores counts");
+    world.push(world.load(3..4, 10));
+    assert!(world.poll().is_pending());
+    assert_eq!(world.flights.sent, 0);
+    scored.send(()).unwrap();
+    assert!(world.poll().is_pending());
+    assert_eq!(world.hung.complete_appends(), [2, 1]);
+    assert_eq!(ids(&world.landed()), [1, 2]);
+    assert_eq!(ids(&world.landed()), [3]);
+}

@@ -1,0 +1,185 @@
+//! Closes a connection in order: finishes in-flight work, sends the DISCONNECT, and lingers so that the client can read
+//! it.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
+
+use super::final_read::FinalRead;
+use super::{Connection, late_appends, replies};
+use crate::ingest::mqtt::transport::Transport;
+use tidegate_mqtt::packet::{Disconnect, Packet, PacketError, ReasonCode, Version};
+
+/// Maximum time for a closing connection to finish in-flight appends and send their acknowledgments. A commit takes
+/// milliseconds.
+const FINISH_MAX: Duration = Duration::from_secs(5);
+
+/// Maximum time to read and discard input before closing the socket.
+///
+/// Closing with unread data makes the kernel send a TCP reset, and the client may never see the reason for the
+/// disconnect.
+const LINGER_MAX: Duration = Duration::from_secs(1);
+
+/// Maximum number of bytes to discard while lingering.
+const LINGER_BYTES_MAX: usize = 1 << 20;
+
+/// Delay before disconnecting a client that cannot be told about a temporary storage failure.
+///
+/// Such clients reconnect and resend immediately, and a whole site of them would keep the gateway busy.
+const CLOSE_DELAY: Duration = Duration::from_secs(1);
+
+/// Maximum number of bytes that the TLS layer may have read from the socket without passing them on.
+const READ_AHEAD_BYTES: usize = 64 << 10;
+
+/// The state of a connection that is closing.
+pub struct ClosingState {
+    /// Deadline at which the connection closes even if work is unfinished.
+    pub until: Instant,
+    /// Earliest time at which the connection may close.
+    not_before: Option<Instant>,
+    /// The last packet to send, or `None` if it has been sent or none is needed.
+    final_packet: Option<Packet>,
+}
+
+impl ClosingState {
+    /// Returns the next time at which the closing state must be checked.
+    pub fn next(&self) -> Instant {
+        self.not_before.filter(|rest| *rest > Instant::now()).unwrap_or(self.until)
+    }
+}
+
+impl Connection {
+    /// Starts closing the connection. An MQTT 5.0 client gets a DISCONNECT if `reason` is an error, and the first
+    /// reason wins.
+    pub(super) fn end(&mut self, reason: ReasonCode, why: &str) {
+        // MQTT 3.1.1 has no DISCONNECT from the server.
+        let told = reason.is_error() && self.decoder.version() == Some(Version::V5);
+        let farewell = told.then(|| {
+            let reason_string = (self.sends_reason_strings && !why.is_empty()).then(|| why.to_owned());
+            Packet::Disconnect(Box::new(Disconnect { reason, session_expiry_s: None, reason_string }))
+        });
+        if reason.is_error() && self.closing.is_none() {
+            tracing::debug!(reason = reason.0, why, "closing the MQTT connection");
+        }
+        self.start_closing(farewell);
+    }
+
+    /// Starts closing the connection because of a protocol violation by the client.
+    pub(super) fn end_for_violation(&mut self, fault: &PacketError) {
+        tracing::debug!(%fault, "closing the MQTT connection after a protocol violation");
+        replies::audit_closed(&self.shared.authenticator, &self.identity, self.origin.client(), &fault.to_string());
+        self.start_closing(fault.reply_packet().map(|(packet, _)| packet));
+    }
+
+    /// Starts closing a connection whose socket has failed or reached the end of its input.
+    pub(super) fn end_for_lost_socket(&mut self) {
+        self.write_closed = true;
+        self.start_closing(None);
+    }
+
+    /// Starts a final read of the data that the socket has received so far, limited to
+    /// [`FINAL_READ_MAX`](super::final_read::FINAL_READ_MAX).
+    ///
+    /// If `end` is set, the connection then closes with that reason. Otherwise a new connection of the same client is
+    /// waiting to take over.
+    pub(super) fn start_final_read(&mut self, end: Option<ReasonCode>) {
+        let now = Instant::now();
+        let end = end.or_else(|| self.final_read.as_ref().and_then(|last| last.end));
+        let received = self.stream.received() + READ_AHEAD_BYTES;
+        self.final_read = Some(Box::new(FinalRead::new(received, now.into_std(), end)));
+        if let Some(paused) = &mut self.paused {
+            // Check the paused packets again now, because they have less time to wait for quota.
+            paused.until = now;
+        }
+    }
+
+    /// Returns `true` if the final read is complete. `is_quiet` means that the last read attempt returned no data.
+    pub(super) fn has_caught_up(&self, is_quiet: bool) -> bool {
+        let Some(last) = &self.final_read else { return false };
+        let is_read = self.closing.is_some() || self.paused.is_none() && !self.undecoded;
+        let is_empty = self.closing.is_some() || is_quiet && self.stream.received() == 0;
+        last.is_finished(Instant::now().into_std(), is_read && self.appends.all_submitted(), is_empty)
+    }
+
+    /// Finishes the final read, and wakes any new connection that is waiting for it.
+    pub(super) fn caught_up(&mut self) {
+        if let Some(reason) = self.final_read.take().and_then(|last| last.end) {
+            self.end(reason, "");
+        } else if self.paused.as_ref().is_some_and(|paused| paused.has_disconnect()) {
+            // The final read timed out, but the client's DISCONNECT still counts.
+            self.end(ReasonCode::SUCCESS, "");
+        }
+        self.handle.signal().caught_up();
+    }
+
+    fn start_closing(&mut self, final_packet: Option<Packet>) {
+        if self.closing.is_none() {
+            self.guard = None;
+            if let Some(paused) = self.paused.take() {
+                self.discard_unprocessed(&paused);
+            }
+            self.closing =
+                Some(Box::new(ClosingState { until: Instant::now() + FINISH_MAX, not_before: None, final_packet }));
+        }
+    }
+
+    /// Delays the pending close by at least [`CLOSE_DELAY`].
+    pub(super) fn delay_close(&mut self) {
+        if let Some(end) = &mut self.closing {
+            end.not_before.get_or_insert_with(|| Instant::now() + CLOSE_DELAY);
+        }
+    }
+
+    /// Returns `true` if the connection has finished closing. Queues the final DISCONNECT once in-flight work is done.
+    pub(super) fn is_closed(&mut self) -> bool {
+        let Some(end) = &mut self.closing else { return false };
+        let late = end.until <= Instant::now();
+        let finished = self.appends.is_empty()
+            && self.results.is_empty()
+            && (self.write_closed || self.output.waits_for().is_none());
+        let rests = !self.write_closed && end.not_before.is_some_and(|rest| rest > Instant::now());
+        if (!finished || rests) && !late {
+            return false;
+        }
+        if let Some(farewell) = end.final_packet.take()
+            && !self.write_closed
+            && self.output.is_connack_released()
+        {
+            // Encoding fails only for an overlong reason string, and all reason strings are our own.
+            let _ = self.output.push_immediate(farewell);
+        }
+        late || self.write_closed || self.output.is_written()
+    }
+}
+
+/// Unregisters the connection from the broker, which publishes its will if it has one, and closes the socket.
+#[allow(clippy::boxed_local)] // the caller already has it in a box
+pub async fn close(connection: Box<Connection>) {
+    let Connection { shared, handle: seat, mut stream, appends: flights, write_closed: gone, .. } = *connection;
+    late_appends::leave(seat, flights, &shared.tasks);
+    if !gone {
+        let _ = tokio::time::timeout(LINGER_MAX, Box::pin(linger(&mut stream))).await;
+    }
+}
+
+/// Shuts down the write half, then discards input until the client closes or [`LINGER_BYTES_MAX`] is reached.
+pub async fn linger(stream: &mut Transport) -> io::Result<()> {
+    std::future::poll_fn(|cx| Pin::new(&mut *stream).poll_shutdown(cx)).await?;
+    let mut left = LINGER_BYTES_MAX;
+    std::future::poll_fn(|cx| {
+        let mut scratch = [0; 1 << 10];
+        loop {
+            let mut buf = ReadBuf::new(&mut scratch);
+            ready!(Pin::new(&mut *stream).poll_read(cx, &mut buf))?;
+            left = left.saturating_sub(buf.filled().len());
+            if buf.filled().is_empty() || left == 0 {
+                return Poll::Ready(Ok(()));
+            }
+        }
+    })
+    .await
+}

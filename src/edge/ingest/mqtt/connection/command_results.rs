@@ -1,0 +1,111 @@
+//! Handles command results that devices publish over MQTT. A result is acknowledged once it is in the outbox and the
+//! command has finished.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use super::Connection;
+use crate::downlink::commands::{CommandError, Commands, EventStoreError, result};
+use crate::ingest::mqtt::event_forwarder::{ForwardError, ForwardErrorKind};
+use crate::ingest::mqtt::metrics::MessageOutcome;
+use tidegate_mqtt::broker::record::AppMessage;
+use tidegate_mqtt::packet::{PacketId, QoS, ReasonCode};
+
+/// Number of in-flight command results per connection at which reading pauses.
+const RESULTS_MAX: usize = 32;
+
+/// A connection's in-flight command results. Nearly always empty, in which case nothing is allocated.
+#[derive(Default)]
+pub struct InFlightResults(Vec<Pin<Box<dyn Future<Output = CommandResultStored> + Send>>>);
+
+/// The outcome of storing one command result.
+pub struct CommandResultStored {
+    topic: Arc<str>,
+    qos: QoS,
+    id: Option<PacketId>,
+    result: Result<(), ForwardError>,
+}
+
+impl InFlightResults {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn has_capacity(&self) -> bool {
+        self.0.len() < RESULTS_MAX
+    }
+
+    /// Polls for any completed result. Order does not matter, because the broker orders the acknowledgments.
+    pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<CommandResultStored> {
+        for at in 0..self.0.len() {
+            if let Poll::Ready(settled) = self.0[at].as_mut().poll(cx) {
+                drop(self.0.swap_remove(at));
+                return Poll::Ready(settled);
+            }
+        }
+        Poll::Pending
+    }
+}
+
+impl Connection {
+    /// Starts storing `message` if it is a command result. Returns `false` for any other message.
+    pub(super) fn try_start_command_result(&mut self, message: &AppMessage, qos: QoS, id: Option<PacketId>) -> bool {
+        let Some((device, command)) = self.shared.commands.result_topic(&message.topic) else { return false };
+        let (commands, topic, payload) = (self.shared.commands.clone(), message.topic.clone(), message.payload.clone());
+        self.results.0.push(Box::pin(async move {
+            let result = store_result(&commands, &device, &command, &payload).await;
+            CommandResultStored { topic, qos, id, result }
+        }));
+        true
+    }
+
+    pub(super) fn handle_command_result(&mut self, settled: CommandResultStored) {
+        let CommandResultStored { topic, qos, id, result } = settled;
+        match &result {
+            Ok(()) => self.shared.counters.count_outcome(qos, MessageOutcome::Forwarded, 1),
+            Err(refused) => self.count_rejected(&topic, qos, id, refused),
+        }
+        let Some(id) = id else { return };
+        if let Err(refused) = &result {
+            self.reason_strings.push((id, refused.text.clone()));
+        }
+        self.stored(&[(id, result.map_err(|refused| refused.to_store_failure()))]);
+    }
+}
+
+/// Stores a command result. Permanent failures are logged and acknowledged, because an MQTT 3.1.1 client would
+/// otherwise be disconnected and resend forever.
+async fn store_result(commands: &Commands, device: &str, id: &str, payload: &[u8]) -> Result<(), ForwardError> {
+    let outcome = match result::parse(payload) {
+        Ok(outcome) => outcome,
+        Err(reason) => {
+            tracing::warn!(device, command = id, reason, "dropped a command result that cannot be parsed");
+            return Ok(());
+        }
+    };
+    match commands.answer(device, id, &outcome).await {
+        Ok(_) => Ok(()),
+        Err(CommandError::Unknown { .. }) => {
+            tracing::info!(device, command = id, "dropped a result for an unknown command");
+            Ok(())
+        }
+        Err(e) => Err(forward_error(&e)),
+    }
+}
+
+fn forward_error(e: &CommandError) -> ForwardError {
+    let (kind, reason) = match e {
+        CommandError::NotStored(EventStoreError::Full(_)) => (ForwardErrorKind::Full, ReasonCode::QUOTA_EXCEEDED),
+        CommandError::NotStored(EventStoreError::Busy(_)) => (ForwardErrorKind::Busy, ReasonCode::QUOTA_EXCEEDED),
+        CommandError::NotStored(EventStoreError::TooLarge(_)) => {
+            (ForwardErrorKind::TooLarge, ReasonCode::QUOTA_EXCEEDED)
+        }
+        CommandError::NotStored(EventStoreError::Closed(_)) => {
+            (ForwardErrorKind::Closed, ReasonCode::IMPLEMENTATION_SPECIFIC)
+        }
+        _ => (ForwardErrorKind::Disk, ReasonCode::IMPLEMENTATION_SPECIFIC),
+    };
+    ForwardError { reason, text: e.to_string(), kind }
+}

@@ -1,0 +1,130 @@
+//! Handles outbox appends that are still in flight when a connection closes.
+
+use super::appends::InFlightAppends;
+use crate::ingest::mqtt::shared_broker::ConnectionHandle;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_mqtt::packet::PacketId;
+use tidegate_storage::outbox::PendingAppend;
+
+/// Detaches a connection from the broker, but keeps reporting which of its QoS 2 messages get stored, however long that
+/// takes.
+///
+/// The client will resend them, possibly after the outbox's deduplication window has passed. The outbox's queue limit
+/// bounds the number of such appends.
+pub fn leave(seat: ConnectionHandle, flights: InFlightAppends, tasks: &Tasks) {
+    let unanswered = flights.into_pending_qos2();
+    if unanswered.is_empty() {
+        return;
+    }
+    seat.leave();
+    let stopping = tasks.stopping().clone();
+    tasks.spawn_contained("mqtt late receipts", async move {
+        tokio::select! {
+            // On shutdown, stop waiting. The next startup looks the messages up in the outbox.
+            () = stopping.cancelled() => {}
+            () = report(seat, unanswered) => {}
+        }
+    });
+}
+
+async fn report(seat: ConnectionHandle, unanswered: Vec<(Vec<PacketId>, PendingAppend)>) {
+    for (ids, receipt) in unanswered {
+        if receipt.await.is_ok() {
+            let results: Vec<_> = ids.into_iter().map(|id| (id, Ok(()))).collect();
+            seat.with_guard(|turn| turn.stored(&results));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Context;
+    use std::time::Duration;
+
+    use bytes::Bytes;
+    use futures_util::task::noop_waker;
+    use prometheus_client::metrics::gauge::Gauge;
+    use tokio::time::Instant;
+
+    use super::super::appends::AppendBatch;
+    use super::*;
+    use crate::ingest::http::memory_budget::MemoryBudget;
+    use crate::ingest::identity::Authenticator;
+    use crate::ingest::mqtt::shared_broker::SharedBroker;
+    use tidegate_common::event::testing::sample;
+    use tidegate_common::observe::metrics::Metrics;
+    use tidegate_common::sys::clock::Clock;
+    use tidegate_mqtt::broker::PublishOutcome;
+    use tidegate_mqtt::packet::{Connect, Publish, QoS};
+    use tidegate_mqtt::testing::{anonymous, connect};
+    use tidegate_storage::journal::JournalMetricsFamily;
+    use tidegate_storage::outbox::testing::{self, HungLane};
+
+    fn enter(hub: &SharedBroker) -> ConnectionHandle {
+        let seat = hub.register_connection();
+        let connect = Connect { clean_start: false, session_expiry_s: Some(86_400), ..connect("press/7") };
+        seat.with_guard(|turn| turn.connect(connect, anonymous()));
+        seat
+    }
+
+    /// Publishes the same QoS 2 message on every call.
+    fn publish(seat: &ConnectionHandle) -> PublishOutcome {
+        let (qos, topic, packet_id) = (QoS::ExactlyOnce, "devices/d/x".into(), PacketId::new(7));
+        let publish = Publish { qos, topic, packet_id, payload: Bytes::from_static(b"1"), ..Publish::default() };
+        seat.with_guard(|turn| turn.publish(publish)).0
+    }
+
+    /// Returns the message's event as a pending outbox write.
+    fn under_way(hub: &SharedBroker, hung: &HungLane) -> InFlightAppends {
+        let mut load = AppendBatch::new(hung.writer().batch());
+        load.batch.push(&sample("x")).unwrap();
+        load.add_message(QoS::ExactlyOnce, PacketId::new(7));
+        let mut flights = InFlightAppends::default();
+        flights.push(load, Instant::now(), MemoryBudget::new(u64::MAX, Gauge::default()).reserve());
+        assert!(flights.poll(&mut Context::from_waker(&noop_waker()), hub.journal()).is_pending());
+        flights
+    }
+
+    /// The client may reconnect after the deduplication window, when the outbox would store the message again.
+    #[tokio::test]
+    async fn a_qos_2_message_that_is_stored_after_the_end_of_its_connection_is_known() {
+        let (_dir, config) = testing::config(&["telemetry"]);
+        let hub = SharedBroker::open(
+            &config,
+            &Clock::system(),
+            &JournalMetricsFamily::new(&Metrics::default()),
+            &Authenticator::open(),
+        )
+        .unwrap();
+        let (hung, tasks, seat) = (HungLane::new("telemetry"), Tasks::new(), enter(&hub));
+        assert!(matches!(publish(&seat), PublishOutcome::New { .. }));
+        leave(seat, under_way(&hub, &hung), &tasks);
+        assert_eq!(hub.counts().connections, 0);
+        assert_eq!(hung.complete_appends(), [1]);
+        let reported = async {
+            while !hub.is_empty() {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), reported).await.unwrap();
+        assert!(matches!(publish(&enter(&hub)), PublishOutcome::Answered));
+        hub.close().await;
+    }
+
+    #[tokio::test]
+    async fn a_gateway_that_stops_does_not_wait_for_a_disk_that_hangs() {
+        let (_dir, config) = testing::config(&["telemetry"]);
+        let hub = SharedBroker::open(
+            &config,
+            &Clock::system(),
+            &JournalMetricsFamily::new(&Metrics::default()),
+            &Authenticator::open(),
+        )
+        .unwrap();
+        let (hung, tasks) = (HungLane::new("telemetry"), Tasks::new());
+        leave(enter(&hub), under_way(&hub, &hung), &tasks);
+        assert!(!hub.is_empty());
+        assert!(tasks.stop(Duration::from_secs(20)).await && hub.is_empty());
+        hub.close().await;
+    }
+}

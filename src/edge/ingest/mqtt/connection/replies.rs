@@ -1,0 +1,168 @@
+//! Applies the broker's replies to a connection, and reports append outcomes back to the broker.
+
+use super::Connection;
+use super::appends::AppendOutcome;
+use crate::ingest::identity::{Authenticator, DeniedAction, Identity};
+use crate::ingest::mqtt::event_forwarder::{ForwardError as Refusal, ForwardErrorKind};
+use crate::ingest::mqtt::metrics::MessageOutcome;
+use crate::ingest::mqtt::shared_broker::ConnectionEffects;
+use tidegate_mqtt::broker::{DeniedOperation, StoreFailure};
+use tidegate_mqtt::packet::{Packet, PacketId, QoS, ReasonCode, Version};
+
+/// Estimated memory per unacknowledged message, in bytes: the broker's state plus a possible reason string.
+const UNANSWERED_BYTES: usize = 128;
+
+/// Maximum number of topic characters in the log and the audit log. Topics can be up to 64 KiB long.
+const TOPIC_CHARS_MAX: usize = 128;
+
+/// Writes the actions that the broker denied to the audit log.
+pub(super) fn audit_denied(gate: &Authenticator, identity: &Identity, denied: &[DeniedOperation]) {
+    for denied in denied {
+        let what = match denied {
+            DeniedOperation::Publish(topic) => DeniedAction::Publish(topic),
+            DeniedOperation::Subscribe(filter) => DeniedAction::Subscribe(filter),
+            DeniedOperation::Limited(filter) => DeniedAction::SubscribeLimit(filter),
+        };
+        gate.record_denied_action(identity, &what);
+    }
+}
+
+/// Writes to the audit log that a client's packet caused its connection to be closed or refused. Most clients reconnect
+/// and repeat the mistake.
+pub(super) fn audit_closed(gate: &Authenticator, identity: &Identity, client: &str, why: &str) {
+    gate.record_denied_action(identity, &DeniedAction::Connection(&format!("client {client:?}: {why}")));
+}
+
+impl Connection {
+    /// Applies the effects of a broker call. Replies are queued, and sent once their journal records are durable.
+    pub(super) fn apply_effects(&mut self, effects: ConnectionEffects) {
+        let ConnectionEffects {
+            after,
+            mut replies,
+            denied,
+            reason_strings: words,
+            needed_bytes: _,
+            poll_later: _,
+            close,
+            wake,
+            unanswered,
+            journal_error: unkept,
+        } = effects;
+        let bytes = unanswered * UNANSWERED_BYTES;
+        self.is_out_of_memory =
+            bytes != self.unacked_reservation.size() && self.unacked_reservation.resize(bytes).is_err();
+        self.reason_strings.extend(words.into_iter().map(|(id, words)| (id, words.to_owned())));
+        self.may_have_output |= wake;
+        audit_denied(&self.shared.authenticator, &self.identity, &denied);
+        if let Some(e) = unkept {
+            // Close without replying, so that the client retries the request.
+            return self.end(ReasonCode::IMPLEMENTATION_SPECIFIC, &e.to_string());
+        }
+        self.required_position = self.required_position.max(after);
+        if !replies.is_empty() {
+            if self.required_position.is_some_and(|position| position <= self.handle.journal().durable_now()) {
+                self.required_position = None;
+            }
+            self.add_reason_strings(&mut replies);
+            if let Err(reason) = self.output.push_ordered(&mut replies, self.required_position) {
+                tracing::error!(%reason, "cannot encode a reply to an MQTT client");
+                self.end(ReasonCode::IMPLEMENTATION_SPECIFIC, "the server cannot encode a reply");
+            }
+        }
+        if let Some((reason, why)) = close {
+            audit_closed(&self.shared.authenticator, &self.identity, self.origin.client(), why);
+            self.end(reason, why);
+        }
+    }
+
+    /// Adds reason strings to negative acknowledgments, if the client accepts them.
+    fn add_reason_strings(&mut self, replies: &mut [Packet]) {
+        if self.reason_strings.is_empty() {
+            return;
+        }
+        for reply in replies {
+            if let Packet::Puback(ack) | Packet::Pubrec(ack) = reply
+                && let Some(at) = self.reason_strings.iter().position(|(id, _)| *id == ack.packet_id)
+            {
+                let (_, text) = self.reason_strings.swap_remove(at);
+                if self.sends_reason_strings && ack.reason.is_error() {
+                    ack.reason_string.get_or_insert(text);
+                }
+            }
+        }
+        if self.reason_strings.is_empty() {
+            self.reason_strings = Vec::new();
+        }
+    }
+
+    /// Handles the outbox's result for the messages of one read.
+    pub(super) fn handle_append_outcome(&mut self, landed: AppendOutcome) {
+        let AppendOutcome { counts, ids, received_at: at, result } = landed;
+        let fate = match &result {
+            Ok(()) => MessageOutcome::Forwarded,
+            Err(refused) => MessageOutcome::Rejected(refused.kind),
+        };
+        for (qos, n) in [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce].into_iter().zip(counts) {
+            if n > 0 {
+                self.shared.counters.count_outcome(qos, fate, n);
+            }
+        }
+        if ids.is_empty() {
+            return;
+        }
+        match &result {
+            Err(refused) if refused.kind == ForwardErrorKind::Closed => {
+                return self.end(ReasonCode::SERVER_SHUTTING_DOWN, "the gateway is shutting down");
+            }
+            Err(refused) => {
+                self.reason_strings.extend(ids.iter().map(|id| (*id, refused.text.clone())));
+                if self.decoder.version() == Some(Version::V311) {
+                    // MQTT 3.1.1 has no negative acknowledgment. The broker disconnects the client after the earlier
+                    // replies, and the client resends the message. Stop reading now, or later messages would be stored
+                    // ahead of it.
+                    self.end(refused.reason, &refused.text);
+                }
+            }
+            Ok(()) => {
+                let seconds = at.elapsed().as_secs_f64();
+                ids.iter().for_each(|_| self.shared.counters.ack_seconds(seconds));
+            }
+        }
+        let result = result.map_err(|refused| refused.to_store_failure());
+        let results: Vec<_> = ids.into_iter().map(|id| (id, result)).collect();
+        self.stored(&results);
+    }
+
+    /// Reports storage results to the broker, and queues the resulting acknowledgments.
+    pub(super) fn stored(&mut self, results: &[(PacketId, Result<(), StoreFailure>)]) {
+        let ((), effects) = self.handle.with_guard(|turn| turn.stored(results));
+        let cut = effects.close.is_some();
+        self.apply_effects(effects);
+        if cut {
+            self.delay_close();
+        }
+    }
+
+    /// Counts a message that was not stored, and logs and audits it if the failure is permanent.
+    ///
+    /// Otherwise the loss would go unnoticed: MQTT 3.1.1 clients get a normal acknowledgment, and few programs check
+    /// MQTT 5.0 reason codes.
+    pub(super) fn count_rejected(&self, topic: &str, qos: QoS, id: Option<PacketId>, refused: &Refusal) {
+        let for_good = refused.to_store_failure().is_permanent;
+        if for_good {
+            let (client, why) = (self.origin.client(), &refused.text);
+            let topic: String = topic.chars().take(TOPIC_CHARS_MAX).collect();
+            self.shared.authenticator.record_denied_action(
+                &self.identity,
+                &DeniedAction::Event(&format!("client {client:?}, topic {topic:?}: {why}")),
+            );
+            if self.shared.dropped.should_log(&format!("{client} {topic}")) {
+                tracing::warn!(client, topic, why, "dropped a message that can never be stored");
+            }
+        }
+        let acknowledged = for_good && id.is_some() && self.decoder.version() == Some(Version::V311);
+        let fate =
+            if acknowledged { MessageOutcome::Lost(refused.kind) } else { MessageOutcome::Rejected(refused.kind) };
+        self.shared.counters.count_outcome(qos, fate, 1);
+    }
+}

@@ -1,0 +1,390 @@
+//! Forwards MQTT messages to the outbox: maps them, builds their events, and turns failures into MQTT reason codes.
+//!
+//! Both the MQTT listener and the bridges use this module.
+
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
+
+use crate::inference::Inference;
+use crate::ingest::device_activity::DeviceActivity;
+use crate::ingest::identity::{self, Authenticator, Identity};
+use crate::ingest::mapping::{self, FallbackId, Mapper, MappingError, MessageView, Route, Sender};
+use crate::ingest::router::{Router, Table};
+use crate::ingest::scoring::Scoring;
+use crate::ingest::trace;
+use tidegate_common::event::{Event, Timestamp};
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::random;
+use tidegate_config::EdgeConfig;
+use tidegate_mqtt::broker::record::AppMessage;
+use tidegate_mqtt::broker::{EventId, StoreFailure};
+use tidegate_mqtt::packet::{QoS, ReasonCode, Version};
+use tidegate_storage::journal::JournalError;
+use tidegate_storage::outbox::{AppendError, OutboxWriter};
+
+/// Retry interval for an append while the outbox's write queue is full.
+pub const BUSY_RETRY: Duration = Duration::from_millis(5);
+
+/// Maximum time to retry an append while the outbox's write queue is full. After that the message is rejected.
+pub const BUSY_MAX: Duration = Duration::from_secs(5);
+
+/// Converts MQTT messages into outbox events under the current configuration. Cheap to clone, and all clones see
+/// updates.
+#[derive(Clone)]
+pub struct EventForwarder(Arc<RwLock<Arc<ForwardingRules>>>);
+
+/// A snapshot of the mappings, lanes and models used to turn messages into events.
+pub struct ForwardingRules {
+    mapper: Mapper,
+    lanes: Arc<Table>,
+    node: String,
+    clock: Clock,
+    scoring: Scoring,
+    device_activity: DeviceActivity,
+}
+
+/// Describes the sender of a connection's messages. Created once per connection.
+#[derive(Clone, Debug)]
+pub struct MessageOrigin {
+    device: String,
+    client: String,
+    /// The default event `source`, or the reason why this client cannot have one.
+    source: Result<String, String>,
+    subject_rule: SubjectRule,
+}
+
+/// How to treat a CloudEvent whose subject differs from the one that its topic maps to.
+#[derive(Clone, Debug)]
+enum SubjectRule {
+    /// Use the topic's subject. This applies to wills, whose sender's permissions are no longer known.
+    UseTopic,
+    /// Use the event's subject. This applies to bridges, which carry the events of another broker's clients.
+    Trust,
+    /// Use the event's subject if the identity may speak for it. Otherwise reject the message, or use the topic's
+    /// subject if the client cannot be told (MQTT 3.1.1 or QoS 0).
+    Authorize(Authenticator, Identity, Version),
+}
+
+/// The reason why a message was not stored in the outbox.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub struct ForwardError {
+    /// MQTT 5.0 reason code for the acknowledgment.
+    pub reason: ReasonCode,
+    /// Human-readable message, used as the reason string and in logs.
+    pub text: String,
+    /// The category under which the error is counted in the metrics.
+    pub kind: ForwardErrorKind,
+}
+
+/// The category of a [`ForwardError`], used as a metric label.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ForwardErrorKind {
+    /// The message cannot be converted into a valid event.
+    Invalid,
+    /// The message exceeds `outbox.max_event` or `mqtt.max_packet`.
+    TooLarge,
+    /// The lane's disk budget or the disk itself is full.
+    Full,
+    /// Too many events are waiting to be written to disk.
+    Busy,
+    /// A disk write or sync failed.
+    Disk,
+    /// The gateway is shutting down.
+    Closed,
+    /// The sender exceeded its quota.
+    Quota,
+    /// The event has a subject that the sender may not use.
+    Subject,
+}
+
+impl ForwardErrorKind {
+    pub const ALL: [Self; 8] =
+        [Self::Invalid, Self::TooLarge, Self::Full, Self::Busy, Self::Disk, Self::Closed, Self::Quota, Self::Subject];
+
+    /// Returns the value of the `reason` metric label.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Invalid => "unfit",
+            Self::TooLarge => "too-large",
+            Self::Full => "full",
+            Self::Busy => "busy",
+            Self::Disk => "disk",
+            Self::Closed => "closed",
+            Self::Quota => "quota",
+            Self::Subject => "subject",
+        }
+    }
+}
+
+impl From<MappingError> for ForwardError {
+    fn from(unfit: MappingError) -> Self {
+        Self { reason: unfit.reason(), text: unfit.to_string(), kind: ForwardErrorKind::Invalid }
+    }
+}
+
+impl From<AppendError> for ForwardError {
+    fn from(e: AppendError) -> Self {
+        // PUBACK and PUBREC have no reason code for an oversized message (MQTT 5.0 §3.4.2.1).
+        let (kind, reason, way_out) = match &e {
+            AppendError::Full { .. } | AppendError::OverShare { .. } => {
+                (ForwardErrorKind::Full, ReasonCode::QUOTA_EXCEEDED, "nothing was stored, retry later")
+            }
+            AppendError::Busy { .. } => {
+                (ForwardErrorKind::Busy, ReasonCode::QUOTA_EXCEEDED, "nothing was stored, retry shortly")
+            }
+            AppendError::TooLarge { .. } => {
+                (ForwardErrorKind::TooLarge, ReasonCode::QUOTA_EXCEEDED, "split the message, or raise outbox.max_event")
+            }
+            AppendError::Disk { .. } => (
+                ForwardErrorKind::Disk,
+                ReasonCode::IMPLEMENTATION_SPECIFIC,
+                "the message is not acknowledged, retry later",
+            ),
+            AppendError::Closed => {
+                (ForwardErrorKind::Closed, ReasonCode::IMPLEMENTATION_SPECIFIC, "retry after the gateway has restarted")
+            }
+        };
+        Self { reason, text: format!("{e}; {way_out}"), kind }
+    }
+}
+
+impl ForwardError {
+    /// Converts the error into the [`StoreFailure`] that the broker expects.
+    pub fn to_store_failure(&self) -> StoreFailure {
+        StoreFailure {
+            reason: self.reason,
+            is_permanent: matches!(self.kind, ForwardErrorKind::Invalid | ForwardErrorKind::TooLarge),
+            // `Full` is definite: the outbox checks for a duplicate ID first, and a duplicate needs no space.
+            may_be_stored: matches!(
+                self.kind,
+                ForwardErrorKind::Busy | ForwardErrorKind::Disk | ForwardErrorKind::Closed
+            ),
+        }
+    }
+
+    /// Returns the error for a message whose packet of `bytes` bytes exceeds `max` (`mqtt.max_packet`).
+    pub fn oversized(bytes: usize, max: u32) -> Self {
+        let text =
+            format!("the packet has {bytes} bytes, the limit is {max}; split the message, or raise mqtt.max_packet");
+        Self { reason: ReasonCode::QUOTA_EXCEEDED, text, kind: ForwardErrorKind::TooLarge }
+    }
+
+    /// Returns the error for a QoS 2 message whose event ID could not be made durable in the journal.
+    pub fn journal_failed(e: &JournalError) -> Self {
+        Self {
+            reason: ReasonCode::IMPLEMENTATION_SPECIFIC,
+            text: format!("{e}; retry later"),
+            kind: ForwardErrorKind::Disk,
+        }
+    }
+}
+
+impl MessageOrigin {
+    pub fn client(&self) -> &str {
+        &self.client
+    }
+
+    /// Returns the name whose disk share is charged for messages from a bridge or from a client that has disconnected.
+    pub fn sender(&self) -> &str {
+        match (&*self.device, &self.subject_rule) {
+            ("", SubjectRule::Trust) => &self.client,
+            ("", _) => "clients without an identity",
+            (device, _) => device,
+        }
+    }
+
+    /// Allows events to have any subject that `identity` may speak for.
+    #[must_use]
+    pub fn authorized_by(self, gate: &Authenticator, identity: &Identity, version: Version) -> Self {
+        Self { subject_rule: SubjectRule::Authorize(gate.clone(), identity.clone(), version), ..self }
+    }
+
+    /// Allows events to have any subject.
+    #[must_use]
+    pub fn trusted(self) -> Self {
+        Self { subject_rule: SubjectRule::Trust, ..self }
+    }
+
+    /// Applies the [`SubjectRule`] to an event whose subject differs from `of_topic`, the subject that its topic maps
+    /// to.
+    fn apply_subject_rule(&self, event: &mut Event, of_topic: String, qos: QoS) -> Result<(), ForwardError> {
+        match &self.subject_rule {
+            SubjectRule::UseTopic => event.subject = Some(of_topic),
+            SubjectRule::Trust => {}
+            SubjectRule::Authorize(_, identity, _) if identity.may_speak_for(event.key()) => {}
+            SubjectRule::Authorize(gate, identity, Version::V5) if qos != QoS::AtMostOnce => {
+                let subject = event.key();
+                gate.record_denied_action(identity, &identity::DeniedAction::Subject(subject));
+                let text = format!(
+                    "{:?} may not send events of subject {subject:?}; omit the subject to use the topic's, \
+                     {of_topic:?}",
+                    identity.name()
+                );
+                return Err(ForwardError { reason: ReasonCode::NOT_AUTHORIZED, text, kind: ForwardErrorKind::Subject });
+            }
+            SubjectRule::Authorize(gate, identity, _) => {
+                let text = format!("{}; used the topic's subject {of_topic} instead", event.key());
+                gate.record_denied_action(identity, &identity::DeniedAction::Subject(&text));
+                event.subject = Some(of_topic);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl EventForwarder {
+    /// Creates a forwarder with the mappings of `config` and the current lanes of `router`.
+    pub fn new(config: &EdgeConfig, router: &Router, clock: Clock, inference: Inference) -> Self {
+        let scoring = Scoring::new(inference, router.clone());
+        Self(Arc::new(RwLock::new(Arc::new(ForwardingRules::new(config, router, clock, scoring)))))
+    }
+
+    /// Switches to the mappings of `config` and the current lanes of `router`.
+    pub fn set(&self, config: &EdgeConfig, router: &Router) {
+        let before = self.rules();
+        let rules = ForwardingRules::new(config, router, before.clock.clone(), before.scoring.clone());
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(rules);
+    }
+
+    /// Returns a snapshot of the current rules. Use one snapshot for all messages of a read.
+    pub fn rules(&self) -> Arc<ForwardingRules> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Creates the origin for messages of `client` (a client ID or bridge name), authenticated as `device` (empty if
+    /// anonymous).
+    ///
+    /// By default, the topic determines each event's subject.
+    pub fn origin(&self, device: &str, client: &str) -> MessageOrigin {
+        MessageOrigin {
+            device: device.to_owned(),
+            client: client.to_owned(),
+            source: mapping::source(&self.rules().node, client),
+            subject_rule: SubjectRule::UseTopic,
+        }
+    }
+
+    /// Returns the `source` and `id` of the event for a QoS 2 message of `client` that has none of its own, or `None`
+    /// if no such event can exist.
+    pub fn event_source_and_id(&self, client: &str, name: EventId) -> Option<(String, String)> {
+        Some((mapping::source(&self.rules().node, client).ok()?, format_event_id(name)))
+    }
+
+    /// Stores one message in the outbox. Returns `false` if its topic is local only.
+    ///
+    /// Retries for up to [`BUSY_MAX`] while the write queue is full. Dropping the future does not undo the append.
+    pub async fn store(
+        &self,
+        origin: &MessageOrigin,
+        message: &AppMessage,
+        name: Option<EventId>,
+    ) -> Result<bool, ForwardError> {
+        let rules = self.rules();
+        let Some((writer, event)) = rules.event(origin, message, name)? else { return Ok(false) };
+        let (mut batch, wanted) = (writer.sent_by(origin.sender()).batch(), rules.scoring.needs_score(&event.ty));
+        batch.push(&event)?;
+        if wanted {
+            batch = rules.scoring.score_batch(batch, vec![(0, event)]).await;
+        }
+        let give_up = tokio::time::Instant::now() + BUSY_MAX;
+        loop {
+            match batch.submit() {
+                Ok(receipt) => return Ok(receipt.await.map(|_| true)?),
+                Err(AppendError::Busy { .. }) if tokio::time::Instant::now() < give_up => {
+                    tokio::time::sleep(BUSY_RETRY).await;
+                }
+                Err(e) => return Err(e.into()),
+            }
+        }
+    }
+}
+
+impl ForwardingRules {
+    fn new(config: &EdgeConfig, router: &Router, clock: Clock, scoring: Scoring) -> Self {
+        let mapper = Mapper::new(&config.mappings, &config.lanes, config.mqtt.unmapped);
+        let (lanes, device_activity) = (router.table(), router.device_activity().clone());
+        Self { mapper, lanes, node: config.node.id.clone(), clock, scoring, device_activity }
+    }
+
+    pub fn mapper(&self) -> &Mapper {
+        &self.mapper
+    }
+
+    pub fn scoring(&self) -> &Scoring {
+        &self.scoring
+    }
+
+    /// Builds the event for `message` and selects its lane. Returns `None` if the topic is local only.
+    ///
+    /// `name` is an ID that stays the same when the message is retransmitted.
+    pub fn event(
+        &self,
+        origin: &MessageOrigin,
+        message: &AppMessage,
+        name: Option<EventId>,
+    ) -> Result<Option<(&OutboxWriter, Event)>, ForwardError> {
+        let sender = Sender { device: &origin.device, client: &origin.client };
+        let Route::Upstream(route) = self.mapper.route(&message.topic, sender) else { return Ok(None) };
+        let source = origin.source.as_ref().map_err(|text| ForwardError {
+            reason: ReasonCode::IMPLEMENTATION_SPECIFIC,
+            text: text.clone(),
+            kind: ForwardErrorKind::Invalid,
+        })?;
+        let properties = message.properties.as_deref();
+        let view = MessageView {
+            topic: &message.topic,
+            payload: &message.payload,
+            content_type: properties.and_then(|p| p.content_type.as_deref()),
+            user: properties.map_or(&[], |p| &p.user),
+        };
+        let id = name
+            .map_or_else(|| FallbackId::Random(random::uuid_v7()), |name| FallbackId::Stable(format_event_id(name)));
+        let (lane, of_topic) = (route.lane, route.subject.clone());
+        let mut event = mapping::event(route, view, source, Timestamp::from_unix_ms(self.clock.unix_ms()), id)?;
+        if event.subject.as_ref() != Some(&of_topic) {
+            origin.apply_subject_rule(&mut event, of_topic, message.qos)?;
+        }
+        self.device_activity.record(event.key());
+        let writer = self.lanes.choose(lane, &event.ty);
+        trace::attach(trace::from_properties(view.user).as_ref(), &mut event, writer.record_bytes_max());
+        Ok(Some((writer, event)))
+    }
+}
+
+/// Formats the event ID of a QoS 2 message, which is the same for every retransmission.
+fn format_event_id(name: EventId) -> String {
+    format!("{:016x}-{}", name.session, name.number)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_common::observe::metrics::Metrics;
+    use tidegate_mqtt::packet::Properties;
+    use tidegate_storage::outbox::testing;
+
+    /// A disconnected client's right to publish for another device cannot be checked. A bridged broker has already
+    /// authorized its clients.
+    #[tokio::test]
+    async fn a_will_is_an_event_of_its_topics_subject_and_a_bridge_brings_anybodys() {
+        let (_dir, config) = testing::config(&["telemetry"]);
+        let (outbox, inference) = (testing::open(&config), Inference::new(&config, &Metrics::default()));
+        let router = Router::new(&config.lanes, &outbox).unwrap();
+        let upstream = EventForwarder::new(&config, &router, Clock::system(), inference);
+        let content_type = Some("application/cloudevents+json".to_owned());
+        let will = AppMessage {
+            topic: "devices/press-7/gone".into(),
+            qos: QoS::AtLeastOnce,
+            retain: false,
+            payload: r#"{"specversion":"1.0","id":"1","source":"s","type":"t","subject":"press-8"}"#.into(),
+            properties: Some(Box::new(Properties { content_type, ..Properties::default() })),
+            expires_at: None,
+            publisher: None,
+        };
+        let subject = |origin: &MessageOrigin| upstream.rules().event(origin, &will, None).unwrap().unwrap().1.subject;
+        let origin = upstream.origin("press-7", "c");
+        assert_eq!(subject(&origin).as_deref(), Some("press-7"));
+        assert_eq!(subject(&origin.trusted()).as_deref(), Some("press-8"));
+    }
+}

@@ -1,0 +1,182 @@
+//! Persists the broker's records in a journal, together with the timeline on which they expire.
+
+use std::path::Path;
+
+use tidegate_common::sys::clock::Clock;
+use tidegate_mqtt::broker::record::{BrokerRecord, Millis};
+use tidegate_mqtt::record_codec;
+use tidegate_storage::journal::running_timeline::RunningTimeline;
+use tidegate_storage::journal::timeline::TimelineState;
+use tidegate_storage::journal::{
+    AppendError, Compaction, Journal, JournalMetrics, OpenError, Position, RECORD_BYTES_MAX, Settings,
+};
+
+/// Interval at which the clock is saved while nothing else is written, in milliseconds. Long enough to limit SD card
+/// wear.
+pub const CLOCK_IDLE_MS: u64 = 600_000;
+
+/// The broker's journal and timeline. Call its methods under the broker's lock, so that records are written in the
+/// order of the changes.
+#[derive(Debug)]
+pub struct SessionStore {
+    journal: Journal,
+    timeline: RunningTimeline,
+}
+
+impl SessionStore {
+    /// Opens or creates the journal in `dir`, with blocking I/O, and passes each record to `restore` in order.
+    ///
+    /// Records that cannot be decoded are logged and skipped.
+    pub fn open(
+        dir: &Path,
+        settings: Settings,
+        meter: JournalMetrics,
+        clock: &Clock,
+        mut restore: impl FnMut(BrokerRecord),
+    ) -> Result<Self, OpenError> {
+        let mut known = TimelineState::default();
+        let journal = Journal::open(dir, settings, meter, |bytes| {
+            if let Some(reading) = record_codec::decode_clock(bytes) {
+                known.add_sample(reading);
+                return;
+            }
+            match record_codec::decode(bytes) {
+                Ok(record) => {
+                    if let BrokerRecord::Time(line_ms) = record {
+                        known.at_least(line_ms);
+                    }
+                    restore(record);
+                }
+                Err(reason) => {
+                    let dir = dir.display().to_string();
+                    tracing::error!(dir, %reason, "cannot decode a record in the MQTT session journal; skipping it");
+                }
+            }
+        })?;
+        Ok(Self { journal, timeline: RunningTimeline::resume(&known, clock) })
+    }
+
+    /// Returns the journal, for waiting on durability or compaction and for closing it.
+    pub fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    /// Returns the broker's current time, which is monotonic even across restarts.
+    pub fn now(&self) -> Millis {
+        self.timeline.now()
+    }
+
+    /// Returns how long the gateway was down before this start, according to the system clock.
+    pub fn downtime_ms(&self) -> Millis {
+        self.timeline.downtime_ms()
+    }
+
+    /// Appends `records` and returns the position of the last one, or the journal's current end if there are none.
+    ///
+    /// If a record is too large for the journal, the others are still appended and an error is returned.
+    pub fn append(&self, records: &[BrokerRecord]) -> Result<Position, AppendError> {
+        let mut bytes: Vec<_> = records.iter().map(record_codec::encode).collect();
+        if !bytes.is_empty() {
+            bytes.extend(self.timeline.sample_if_due().as_ref().map(record_codec::encode_clock));
+        }
+        let appended = self.journal.append(&bytes);
+        if matches!(appended, Err(AppendError::Length { .. })) {
+            bytes.retain(|record| record.len() <= RECORD_BYTES_MAX);
+            self.journal.append(&bytes)?;
+        }
+        appended
+    }
+
+    /// Appends a chunk of live state during compaction. An oversized record is logged and skipped, so that the rest of
+    /// the state survives.
+    pub fn rewrite(&self, tidy: &Compaction, records: &[BrokerRecord]) -> Result<(), AppendError> {
+        let mut bytes: Vec<_> = records.iter().map(record_codec::encode).collect();
+        bytes.extend(self.timeline.sample_after(0).as_ref().map(record_codec::encode_clock)); // compaction deletes the older clock records
+        for record in &bytes {
+            match tidy.append(&[record]) {
+                Err(reason @ AppendError::Length { .. }) => {
+                    tracing::error!(%reason, "compaction skipped an oversized record; part of a session or retained message is not \
+                         persisted");
+                }
+                other => drop(other?),
+            }
+        }
+        Ok(())
+    }
+
+    /// Saves the clock if it has not been saved for [`CLOCK_IDLE_MS`]. Call this at least that often.
+    pub fn save_clock(&self) -> Result<(), AppendError> {
+        match self.timeline.sample_after(CLOCK_IDLE_MS) {
+            Some(reading) => self.journal.append(&[record_codec::encode_clock(&reading)]).map(drop),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::Ordering;
+
+    use super::*;
+    use tidegate_common::observe::metrics::Metrics;
+    use tidegate_storage::journal::JournalMetricsFamily;
+
+    fn open(dir: &Path, clock: &Clock) -> (SessionStore, Vec<BrokerRecord>) {
+        let mut records = Vec::new();
+        let meter = JournalMetricsFamily::new(&Metrics::default()).of("mqtt");
+        let shelf = SessionStore::open(dir, Settings::default(), meter, clock, |r| records.push(r)).unwrap();
+        (shelf, records)
+    }
+
+    #[tokio::test]
+    async fn records_and_time_are_there_after_a_restart_with_a_clock_at_1970() {
+        let dir = tempfile::tempdir().unwrap();
+        let (clock, hand) = Clock::set_to(1_800_000_000_000);
+        let record = BrokerRecord::SessionEnded { session: 7 };
+        let (shelf, records) = open(dir.path(), &clock);
+        assert!(records.is_empty());
+        shelf.append(std::slice::from_ref(&record)).unwrap();
+        let before = shelf.now();
+        assert!((1_800_000_000_000..1_800_000_060_000).contains(&before));
+        shelf.journal().close().await;
+
+        hand.store(1_000, Ordering::Relaxed);
+        let (shelf, records) = open(dir.path(), &clock);
+        assert_eq!(records, [record]);
+        assert!((1_800_000_000_000..1_800_000_060_000).contains(&shelf.now()), "{}", shelf.now());
+    }
+
+    #[tokio::test]
+    async fn a_record_that_is_too_large_is_an_error_and_the_others_are_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let clock = Clock::set_to(1_800_000_000_000).0;
+        let (shelf, _) = open(dir.path(), &clock);
+        let large = BrokerRecord::Unsubscribed { session: 1, filter: "x".repeat(RECORD_BYTES_MAX) };
+        let records = [BrokerRecord::SessionEnded { session: 1 }, large, BrokerRecord::SessionEnded { session: 2 }];
+        assert!(matches!(shelf.append(&records), Err(AppendError::Length { .. })));
+        shelf.journal().close().await;
+        let (_, kept) = open(dir.path(), &clock);
+        assert_eq!(kept, [records[0].clone(), records[2].clone()]);
+    }
+
+    #[tokio::test]
+    async fn a_tidying_keeps_the_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let (clock, hand) = Clock::set_to(1_800_000_000_000);
+        let (shelf, _) = open(dir.path(), &clock);
+        let large = BrokerRecord::Unsubscribed { session: 1, filter: "x".repeat(100_000) };
+        while !shelf.journal().progress().borrow().compaction_due {
+            let position = shelf.append(std::slice::from_ref(&large)).unwrap();
+            shelf.journal().written(position).await.unwrap();
+        }
+        let tidy = shelf.journal().compact(0).unwrap();
+        shelf.rewrite(&tidy, &[BrokerRecord::SessionEnded { session: 9 }]).unwrap();
+        let position = tidy.finish().unwrap();
+        shelf.journal().durable(position).await.unwrap();
+        shelf.journal().close().await;
+        hand.store(5, Ordering::Relaxed);
+        let (shelf, records) = open(dir.path(), &clock);
+        assert_eq!(records, [BrokerRecord::SessionEnded { session: 9 }]);
+        assert!(shelf.now() >= 1_800_000_000_000);
+    }
+}

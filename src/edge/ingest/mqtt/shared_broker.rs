@@ -1,0 +1,372 @@
+//! Shares the broker between tasks: guards it with a lock, writes its records to the journal, and wakes the affected
+//! connections.
+//!
+//! The lock is never held across an await.
+
+mod collector;
+mod commands;
+mod connection_handle;
+mod start;
+mod tasks;
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, timeout_at};
+
+use super::session_store::SessionStore;
+use super::signal::Signal;
+use crate::ingest::http::memory_budget::{MemoryBudget, MemoryReservation};
+use crate::ingest::identity::Authenticator;
+use tidegate_mqtt::broker::record::{AppMessage, BrokerRecord, Millis};
+use tidegate_mqtt::broker::{
+    Broker, BrokerEffects, Client, ConnectionId, Counts, DeniedOperation, LastWill, Limits, Notice,
+    PLAUSIBLE_DOWNTIME_MAX_MS, Source,
+};
+use tidegate_mqtt::packet::{Packet, PacketId, ReasonCode};
+use tidegate_storage::journal::{AppendError, Journal, JournalError, Position};
+
+pub use collector::Collector;
+pub use connection_handle::{BrokerGuard, ConnectionHandle};
+pub use tasks::BackgroundContext;
+
+/// Maximum number of wills queued for forwarding upstream. A site-wide power cut publishes all wills together, and
+/// those beyond this limit are dropped and logged.
+const QUEUED_WILLS_MAX: usize = 10_240;
+
+/// Maximum total size of queued wills, in bytes. Enough for all connections with typical wills of up to 1.5 KB.
+pub(super) const QUEUED_WILL_BYTES_MAX: u64 = 16 << 20;
+
+/// Maximum time to wait for the journal to flush during shutdown.
+const CLOSE_MAX: Duration = Duration::from_secs(10);
+
+/// A thread-safe handle to the MQTT broker and its session store. Cheap to clone.
+#[derive(Clone)]
+pub struct SharedBroker(Arc<Inner>);
+
+struct Inner {
+    /// Records wills that were withheld for lack of permission.
+    authenticator: Authenticator,
+    state: Mutex<LockedState>,
+    session_store: SessionStore,
+    next_connection: AtomicU64,
+    /// Wakes the timer task when the broker's next deadline moves earlier.
+    deadline_changed: Notify,
+    will_sender: mpsc::Sender<(LastWill, MemoryReservation)>,
+    /// Memory budget for queued wills, limited to [`QUEUED_WILL_BYTES_MAX`].
+    will_budget: MemoryBudget,
+    /// Receiving end of the will queue, held here until the background tasks start.
+    will_receiver: Mutex<Option<mpsc::Receiver<(LastWill, MemoryReservation)>>>,
+}
+
+struct LockedState {
+    broker: Broker,
+    open: HashMap<ConnectionId, Arc<Signal>>,
+    /// The deadline for which the timer task is currently sleeping.
+    armed: Option<Millis>,
+}
+
+/// The work that a connection must do after a call into the broker.
+#[derive(Debug, Default)]
+pub struct ConnectionEffects {
+    /// Journal position that must be durable before the replies are sent.
+    pub after: Option<Position>,
+    /// Packets to send on this connection, in order.
+    pub replies: Vec<Packet>,
+    /// Actions that this connection was denied, for the audit log.
+    pub denied: Vec<DeniedOperation>,
+    /// Reason strings for negative acknowledgments, by packet ID.
+    pub reason_strings: Vec<(PacketId, &'static str)>,
+    /// Size in bytes of the next outgoing message, if it did not fit into the allowance.
+    pub needed_bytes: Option<usize>,
+    /// Set if output is held back until the queues shrink, so that the connection must poll again after a delay.
+    pub poll_later: bool,
+    /// Reason for closing the connection after the replies, if the broker requests that.
+    pub close: Option<(ReasonCode, &'static str)>,
+    /// Whether the broker has packets for this connection to fetch.
+    pub wake: bool,
+    /// Number of messages from this connection that are not acknowledged yet.
+    pub unanswered: usize,
+    /// Set if the journal rejected the records behind the replies. The replies must then not be sent.
+    pub journal_error: Option<AppendError>,
+}
+
+impl SharedBroker {
+    /// Wraps a broker that has been restored from `shelf`, which also records all further changes.
+    fn new(broker: Broker, session_store: SessionStore, authenticator: Authenticator) -> Self {
+        let (will_sender, unstored) = mpsc::channel(QUEUED_WILLS_MAX);
+        let state = LockedState { broker, open: HashMap::new(), armed: None };
+        let hub = Self(Arc::new(Inner {
+            authenticator,
+            state: Mutex::new(state),
+            session_store,
+            next_connection: AtomicU64::new(1),
+            deadline_changed: Notify::new(),
+            will_sender,
+            will_budget: MemoryBudget::new(QUEUED_WILL_BYTES_MAX, Gauge::default()),
+            will_receiver: Mutex::new(Some(unstored)),
+        }));
+        let away_ms = hub.0.session_store.downtime_ms();
+        hub.with_broker(|broker, now| broker.finish_restore(now, away_ms));
+        if away_ms > PLAUSIBLE_DOWNTIME_MAX_MS {
+            let days = away_ms / 86_400_000;
+            tracing::warn!(
+                days,
+                "the system clock indicates an implausibly long downtime; ignoring it for MQTT session expiry \
+                 because the clock may be wrong"
+            );
+        }
+        hub
+    }
+
+    /// Registers a new connection and returns its handle.
+    pub fn register_connection(&self) -> ConnectionHandle {
+        let connection = ConnectionId(self.0.next_connection.fetch_add(1, Ordering::Relaxed));
+        let signal = Arc::new(Signal::default());
+        self.lock().open.insert(connection, signal.clone());
+        ConnectionHandle { broker: self.clone(), connection, signal }
+    }
+
+    /// Publishes a message from the gateway to local subscribers only, and returns once its records are durable.
+    ///
+    /// With `keep`, a retained message also survives a restart. Dropping the future does not undo the publish.
+    pub async fn publish(&self, message: AppMessage, keep: bool) -> Result<(), PersistError> {
+        let effects = self.with_broker(|broker, now| broker.publish_own(now, Source::Gateway, message, keep));
+        if let Some(e) = effects.journal_error {
+            return Err(e.into());
+        }
+        match effects.after {
+            Some(position) => Ok(self.journal().durable(position).await?),
+            None => Ok(()),
+        }
+    }
+
+    /// Publishes a message to local subscribers without waiting for the journal.
+    pub fn publish_nowait(&self, source: Source, message: AppMessage) {
+        self.with_broker(|broker, now| broker.publish_own(now, source, message, true));
+    }
+
+    pub fn counts(&self) -> Counts {
+        self.lock().broker.counts()
+    }
+
+    /// Returns up to `most` clients that have a session.
+    pub fn clients(&self, most: usize) -> Vec<Client> {
+        self.lock().broker.clients(most)
+    }
+
+    /// Returns `true` if connecting as `client_id` would take over an existing connection of `owner`.
+    pub fn takes_over(&self, client_id: &str, owner: &str) -> bool {
+        self.lock().broker.connection_of(client_id, owner).is_some()
+    }
+
+    /// Waits until `connection` has processed the data that it had received or has closed, but no longer than `until`.
+    async fn catch_up(&self, connection: ConnectionId, until: Instant) {
+        let Some(signal) = self.lock().open.get(&connection).cloned() else { return };
+        let caught_up = signal.catching_up();
+        // A connection that loses its session after this check notifies `caught_up`, so the wake-up is not missed.
+        if self.lock().broker.is_connected(connection) {
+            signal.announce_successor();
+            let _ = timeout_at(until, caught_up).await;
+        }
+    }
+
+    /// Returns `true` if `owner` has a persistent session with this client ID.
+    pub fn has_persistent_session(&self, client_id: &str, owner: &str) -> bool {
+        self.lock().broker.has_persistent_session(client_id, owner)
+    }
+
+    fn set_limits(&self, limits: Limits) {
+        self.lock().broker.set_limits(limits);
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.lock().open.is_empty()
+    }
+
+    /// Closes all connections for shutdown.
+    pub fn disconnect_all(&self, reason: ReasonCode) {
+        let open: Vec<_> = {
+            let mut state = self.lock();
+            state.broker.stop();
+            state.open.values().cloned().collect()
+        };
+        open.iter().for_each(|signal| signal.end(reason));
+    }
+
+    pub fn journal(&self) -> &Journal {
+        self.0.session_store.journal()
+    }
+
+    /// Flushes and closes the journal, waiting at most [`CLOSE_MAX`].
+    pub async fn close(&self) {
+        if tokio::time::timeout(CLOSE_MAX, self.journal().close()).await.is_err() {
+            tracing::error!(
+                "could not write the state of MQTT sessions to disk within {CLOSE_MAX:?}; shutting down without it"
+            );
+        }
+    }
+
+    /// Runs a broker operation that does not belong to any connection.
+    fn with_broker(&self, work: impl FnOnce(&mut Broker, Millis) -> BrokerEffects) -> ConnectionEffects {
+        let nobody = ConnectionId(0);
+        self.with_guard(nobody, |turn| {
+            let reaction = work(turn.broker, turn.now);
+            turn.add(reaction);
+        })
+        .1
+    }
+
+    fn with_guard<T>(
+        &self,
+        connection: ConnectionId,
+        work: impl FnOnce(&mut BrokerGuard<'_>) -> T,
+    ) -> (T, ConnectionEffects) {
+        let mut state = self.lock();
+        let now = self.0.session_store.now();
+        let mut turn = BrokerGuard {
+            broker: &mut state.broker,
+            now,
+            connection,
+            effects: BrokerEffects::default(),
+            connects: false,
+        };
+        let result = work(&mut turn);
+        let BrokerGuard { effects: all, connects, .. } = turn;
+        let BrokerEffects {
+            records,
+            background_records: mut unpromised,
+            replies,
+            wake,
+            kick,
+            published,
+            denied,
+            withheld,
+            notices,
+            reason_strings: words,
+            needed_bytes: needs,
+            poll_later: later,
+            close,
+        } = all;
+        let mut effects = ConnectionEffects {
+            replies,
+            close,
+            denied,
+            reason_strings: words,
+            needed_bytes: needs,
+            poll_later: later,
+            ..ConnectionEffects::default()
+        };
+        effects.unanswered = state.broker.unanswered(connection);
+        if !records.is_empty() {
+            // Append under the lock, so that the journal has the changes in the order in which they were made.
+            match self.0.session_store.append(&records) {
+                Ok(position) => effects.after = Some(position),
+                Err(e) => {
+                    state.broker.records_rejected(connection, connects);
+                    effects.journal_error = Some(e);
+                }
+            }
+        }
+        if !unpromised.is_empty() && effects.journal_error.is_none() {
+            let room = self.journal().has_capacity();
+            // Session ends are appended even if the journal is full, or the will would be published again after a
+            // restart.
+            unpromised.retain(|record| room || matches!(record, BrokerRecord::SessionEnded { .. }));
+            let _ = self.0.session_store.append(&unpromised);
+        }
+        let mut woken = Vec::with_capacity(wake.len());
+        for other in wake {
+            if other == connection {
+                effects.wake = true;
+            } else {
+                woken.extend(state.open.get(&other).cloned());
+            }
+        }
+        let kicked: Vec<_> =
+            kick.into_iter().filter_map(|(id, why)| Some((state.open.get(&id)?.clone(), why))).collect();
+        let sooner = state.rearm();
+        drop(state);
+        woken.iter().for_each(|signal| signal.wake());
+        kicked.iter().for_each(|(signal, reason)| signal.end(*reason));
+        if sooner {
+            self.0.deadline_changed.notify_one();
+        }
+        notices.iter().for_each(log_notice);
+        withheld.iter().for_each(|withheld| self.0.authenticator.record_withheld(withheld));
+        for will in published {
+            let (topic, mut lease) = (will.message.topic.clone(), self.0.will_budget.reserve());
+            if lease.grow(will.bytes).is_err() || self.0.will_sender.try_send((will, lease)).is_err() {
+                tracing::error!(%topic, "the queue of wills is full; a will is not forwarded upstream");
+            }
+        }
+        (result, effects)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, LockedState> {
+        // Ignore poisoning: a panic in the broker closes only the connection that caused it. The state may be
+        // incomplete, but that is better than a gateway that serves no one.
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn log_notice(notice: &Notice) {
+    match notice {
+        Notice::Evicted { client_id, messages } => tracing::warn!(
+            %client_id,
+            messages,
+            "MQTT queues are full (mqtt.max_total_bytes); dropped the oldest messages of the client with the largest \
+             queue"
+        ),
+        Notice::Limited { what, name, client_id } => tracing::warn!(
+            %client_id,
+            refused = what.name(),
+            name,
+            raise = what.key(),
+            "rejected an MQTT client's request because a limit is reached"
+        ),
+        Notice::SessionEnded { client_id, owner, sessions } => tracing::warn!(
+            %client_id,
+            %owner,
+            sessions,
+            "ended the longest-offline MQTT session to make room for a new one; reached mqtt.max_sessions, or the \
+             owner's limit of subscriptions that one message can match (100 times identity.max_connections)"
+        ),
+        Notice::NearlyFull { bytes, bytes_max } => tracing::warn!(
+            bytes,
+            bytes_max,
+            "MQTT queues are nearly full (mqtt.max_total_bytes); at the limit, the oldest messages of the largest \
+             queues are dropped"
+        ),
+    }
+}
+
+impl LockedState {
+    /// Updates `armed`, and returns `true` if the timer task must wake up earlier than planned.
+    fn rearm(&mut self) -> bool {
+        let next = self.broker.next_deadline();
+        let sooner = next.is_some_and(|next| self.armed.is_none_or(|armed| next < armed));
+        if sooner {
+            self.armed = next;
+        }
+        sooner
+    }
+}
+
+/// An error from writing broker records to the journal.
+#[derive(Debug, thiserror::Error)]
+pub enum PersistError {
+    /// The journal rejected the records.
+    #[error(transparent)]
+    Append(#[from] AppendError),
+    /// The records were appended but not synced, so a power cut may lose them.
+    #[error(transparent)]
+    Journal(#[from] JournalError),
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,55 @@
+//! Publishes waiting commands and device configurations as retained MQTT messages.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+
+use super::SharedBroker;
+use crate::downlink::commands::{Publisher, Retained};
+use tidegate_mqtt::broker::BrokerEffects;
+use tidegate_mqtt::broker::record::AppMessage;
+use tidegate_mqtt::packet::{Properties, QoS};
+
+impl Publisher for SharedBroker {
+    /// Publishes without persisting, because the command journal is authoritative and republishes everything at
+    /// startup.
+    fn publish(&self, retained: Retained) -> BoxFuture<'_, Result<(), String>> {
+        let message = self.message(retained);
+        async move { SharedBroker::publish(self, message, false).await.map_err(|e| e.to_string()) }.boxed()
+    }
+
+    fn retain(&self, retained: Retained) -> Result<(), String> {
+        let message = self.message(retained);
+        let effects = self.with_broker(|broker, _| broker.retain_own(message));
+        effects.journal_error.map_or(Ok(()), |e| Err(e.to_string()))
+    }
+
+    /// Removes a retained message without notifying subscribers, which could mistake an empty message for a command.
+    fn clear(&self, topic: String) -> BoxFuture<'_, Result<(), String>> {
+        let topic: Arc<str> = topic.into();
+        let effects = self.with_broker(|broker, _| {
+            let mut reaction = BrokerEffects::default();
+            broker.forget_retained(&topic, &mut reaction);
+            reaction
+        });
+        std::future::ready(effects.journal_error.map_or(Ok(()), |e| Err(e.to_string()))).boxed()
+    }
+}
+
+impl SharedBroker {
+    fn message(&self, retained: Retained) -> AppMessage {
+        let expires_at = retained.expires_in_ms.map(|ms| self.0.session_store.now().saturating_add(ms));
+        let properties =
+            Properties { content_type: retained.content_type, user: retained.user, ..Properties::default() };
+        AppMessage {
+            topic: retained.topic.into(),
+            qos: QoS::AtLeastOnce,
+            retain: true,
+            payload: retained.payload,
+            properties: Some(Box::new(properties)),
+            expires_at,
+            publisher: None,
+        }
+    }
+}

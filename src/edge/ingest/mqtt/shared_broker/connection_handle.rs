@@ -1,0 +1,171 @@
+//! Gives a connection access to the shared broker.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::{ConnectionEffects, SharedBroker};
+use crate::ingest::mqtt::signal::Signal;
+use tidegate_mqtt::broker::record::Millis;
+use tidegate_mqtt::broker::{Broker, BrokerEffects, ClientIdentity, ConnectionId, PublishOutcome, StoreFailure};
+use tidegate_mqtt::packet::{Connect, Packet, PacketId, Publish, ReasonCode};
+use tidegate_storage::journal::Journal;
+
+/// A connection's registration with the broker. Dropping it tells the broker that the connection has closed.
+pub struct ConnectionHandle {
+    pub(super) broker: SharedBroker,
+    pub(super) connection: ConnectionId,
+    pub(super) signal: Arc<Signal>,
+}
+
+impl ConnectionHandle {
+    /// Runs `work` while holding the broker's lock, and returns its result with the accumulated effects.
+    pub fn with_guard<T>(&self, work: impl FnOnce(&mut BrokerGuard<'_>) -> T) -> (T, ConnectionEffects) {
+        self.broker.with_guard(self.connection, work)
+    }
+
+    /// Passes a CONNECT to the broker, after waiting up to `until` for the client's previous connection to process its
+    /// input.
+    ///
+    /// That input may contain messages, and a DISCONNECT that discards the will and can end the session
+    /// [MQTT-3.14.4-3].
+    pub async fn connect(&self, connect: Connect, who: ClientIdentity, until: Instant) -> ConnectionEffects {
+        let (client_id, owner) = (connect.client_id.clone(), who.owner.clone());
+        let (mut connecting, mut caught_up) = (Some((connect, who)), None);
+        loop {
+            let (previous, effects) = self.with_guard(|turn| {
+                let previous = turn.broker.connection_of(&client_id, &owner);
+                let previous = previous.filter(|id| caught_up != Some(*id) && Instant::now() < until);
+                if previous.is_none()
+                    && let Some((connect, who)) = connecting.take()
+                {
+                    turn.connect(connect, who);
+                }
+                previous
+            });
+            let Some(previous) = previous else { return effects };
+            self.broker.catch_up(previous, until).await;
+            caught_up = Some(previous);
+        }
+    }
+
+    /// Tells the broker that the client has disconnected, while keeping the handle to report appends that are still in
+    /// flight.
+    pub fn leave(&self) {
+        self.broker.with_broker(|broker, now| broker.disconnected(now, self.connection));
+        self.signal.caught_up();
+    }
+
+    /// Returns the signal through which other tasks notify this connection.
+    pub fn signal(&self) -> &Signal {
+        &self.signal
+    }
+
+    pub fn journal(&self) -> &Journal {
+        self.broker.journal()
+    }
+}
+
+impl Drop for ConnectionHandle {
+    fn drop(&mut self) {
+        let connection = self.connection;
+        self.broker.with_broker(|broker, now| broker.closed(now, connection));
+        self.broker.lock().open.remove(&connection);
+        self.signal.caught_up();
+    }
+}
+
+/// Access to the locked broker for one connection. Accumulates the effects of all calls.
+pub struct BrokerGuard<'a> {
+    pub(super) broker: &'a mut Broker,
+    pub(super) now: Millis,
+    pub(super) connection: ConnectionId,
+    pub(super) effects: BrokerEffects,
+    /// Whether a CONNECT was passed to the broker under this lock.
+    pub(super) connects: bool,
+}
+
+impl BrokerGuard<'_> {
+    pub fn connect(&mut self, connect: Connect, who: ClientIdentity) {
+        self.connects = true;
+        let reaction = self.broker.connect(self.now, self.connection, connect, who);
+        self.add(reaction);
+    }
+
+    pub fn publish(&mut self, publish: Publish) -> PublishOutcome {
+        let (published, reaction) = self.broker.publish(self.now, self.connection, publish);
+        self.add(reaction);
+        published
+    }
+
+    pub fn publish_refused(&mut self, publish: Publish, reason: ReasonCode) -> PublishOutcome {
+        let (published, reaction) = self.broker.reject_publish(self.now, self.connection, publish, reason);
+        self.add(reaction);
+        published
+    }
+
+    pub fn publish_oversized(&mut self, publish: Publish) -> Option<Arc<str>> {
+        let (topic, reaction) = self.broker.publish_oversized(self.now, self.connection, publish);
+        self.add(reaction);
+        topic
+    }
+
+    pub fn packet(&mut self, packet: Packet) {
+        let reaction = self.broker.packet(self.now, self.connection, packet);
+        self.add(reaction);
+    }
+
+    pub fn stored(&mut self, results: &[(PacketId, Result<(), StoreFailure>)]) {
+        let reaction = self.broker.stored(self.now, self.connection, results);
+        self.add(reaction);
+    }
+
+    pub fn next_packets(&mut self, max_bytes: usize, largest: usize) {
+        let reaction = self.broker.next_packets(self.now, self.connection, max_bytes, largest);
+        self.add(reaction);
+    }
+
+    /// Returns `true` if the broker wants the connection closed, so that no more packets should be passed.
+    pub fn is_closing(&self) -> bool {
+        self.effects.close.is_some()
+    }
+
+    pub(super) fn add(&mut self, reaction: BrokerEffects) {
+        let BrokerEffects {
+            records,
+            background_records: unpromised,
+            replies,
+            wake,
+            kick,
+            published,
+            denied,
+            withheld,
+            notices,
+            reason_strings: words,
+            needed_bytes: needs,
+            poll_later: later,
+            close,
+        } = reaction;
+        append(&mut self.effects.records, records);
+        append(&mut self.effects.background_records, unpromised);
+        append(&mut self.effects.replies, replies);
+        append(&mut self.effects.wake, wake);
+        append(&mut self.effects.kick, kick);
+        append(&mut self.effects.published, published);
+        append(&mut self.effects.denied, denied);
+        append(&mut self.effects.withheld, withheld);
+        append(&mut self.effects.notices, notices);
+        append(&mut self.effects.reason_strings, words);
+        self.effects.poll_later |= later;
+        self.effects.needed_bytes = self.effects.needed_bytes.or(needs);
+        self.effects.close = self.effects.close.or(close);
+    }
+}
+
+fn append<T>(to: &mut Vec<T>, mut more: Vec<T>) {
+    if to.is_empty() {
+        *to = more;
+    } else {
+        to.append(&mut more);
+    }
+}

@@ -1,0 +1,59 @@
+//! Restores the broker from its journal at startup.
+
+use std::sync::Arc;
+
+use crate::ingest::identity::Authenticator;
+use crate::ingest::mqtt::event_forwarder::EventForwarder;
+use crate::ingest::mqtt::session_store::SessionStore;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::random;
+use tidegate_config::EdgeConfig;
+use tidegate_config::edge::Durability;
+use tidegate_mqtt::broker::Broker;
+use tidegate_mqtt::limits::limits;
+use tidegate_storage::journal::{JournalMetricsFamily, OpenError, Settings};
+use tidegate_storage::outbox::RecoveredIds;
+
+use super::SharedBroker;
+
+/// Name of the session journal's directory within `node.data_dir`.
+const DIR: &str = "mqtt";
+
+impl SharedBroker {
+    /// Opens or creates the journal under `config.node.data_dir` and restores the broker from it, with blocking I/O.
+    ///
+    /// `gate` decides whether the owners of restored wills and retained messages may still publish them.
+    pub fn open(
+        config: &EdgeConfig,
+        clock: &Clock,
+        meters: &JournalMetricsFamily,
+        gate: &Authenticator,
+    ) -> Result<Self, OpenError> {
+        let settings = Settings {
+            durable: config.outbox.durability == Durability::Disk,
+            total_bytes_max: config.mqtt.disk_bytes_max(),
+            ..Settings::default()
+        };
+        let mut broker = Broker::new(limits(config), random::bits(), Arc::new(gate.clone()));
+        let dir = config.node.data_dir.join(DIR);
+        let shelf = SessionStore::open(&dir, settings, meters.of(DIR), clock, |record| broker.restore(record))?;
+        Ok(Self::new(broker, shelf, gate.clone()))
+    }
+
+    /// Checks which unacknowledged QoS 2 messages from the previous run are already in the outbox. Must be called
+    /// before clients can connect.
+    pub fn resolve(&self, upstream: &EventForwarder, outbox: &RecoveredIds) {
+        let is_stored = |client: &str, name| {
+            let named = upstream.event_source_and_id(client, name);
+            named.is_some_and(|(source, id)| outbox.has(&source, &id))
+        };
+        self.with_broker(|broker, _| broker.resolve_intents(is_stored));
+    }
+}
+
+impl SharedBroker {
+    /// Applies the limits of `config` that can change while clients are connected. What already exceeds a smaller limit is kept.
+    pub fn set(&self, config: &EdgeConfig) {
+        self.set_limits(limits(config));
+    }
+}

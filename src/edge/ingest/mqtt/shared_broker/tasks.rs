@@ -1,0 +1,326 @@
+//! Runs the broker's background tasks: timers, journal compaction, `$SYS` updates and forwarding of wills.
+
+use std::convert::Infallible;
+use std::sync::PoisonError;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use super::SharedBroker;
+use crate::ingest::http::memory_budget::MemoryReservation;
+use crate::ingest::mqtt::event_forwarder::EventForwarder;
+use crate::ingest::mqtt::metrics::{MessageOutcome, MqttMetrics};
+use crate::ingest::mqtt::sys_topics::{self, SysTopics};
+use tidegate_common::observe::status::{LinkState, Links};
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_mqtt::broker::record::AppMessage;
+use tidegate_mqtt::broker::{CompactionCursor, LastWill, Source};
+use tidegate_mqtt::packet::QoS;
+use tidegate_storage::journal::{AppendError, Compaction};
+use tidegate_storage::outbox::Outbox;
+
+/// Maximum interval between checks of the broker's deadlines, because the monotonic clock may stop while the machine is
+/// suspended.
+const TICK_MAX: Duration = Duration::from_secs(60);
+
+/// Bytes of records that compaction rewrites per lock acquisition, which takes a fraction of a millisecond.
+const COMPACTION_CHUNK_BYTES: usize = 64 << 10;
+
+/// Interval for checking whether a compaction that exceeded the disk limit would fit now.
+const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time after which such a compaction is retried anyway. Sizes are only estimates, and an SD card tolerates one attempt
+/// per hour.
+const COMPACTION_RETRY_MAX: Duration = Duration::from_secs(3600);
+
+/// Maximum number of wills submitted to the outbox together. With their events they need one or two megabytes.
+const WILL_BATCH_MAX: usize = 1024;
+
+/// Interval for checking during shutdown whether the last connection has closed.
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Dependencies of the broker's background tasks.
+pub struct BackgroundContext {
+    /// Stores wills in the outbox.
+    pub forwarder: EventForwarder,
+    /// Supplies the traffic totals for `$SYS`.
+    pub counters: MqttMetrics,
+    /// Supplies the lane backlogs for `$SYS`.
+    pub outbox: Outbox,
+    /// Supplies the uplink state of each lane for `$SYS`.
+    pub links: Links,
+    /// Interval between `$SYS` updates (`mqtt.sys_interval`). Zero disables them.
+    pub sys_interval: Duration,
+}
+
+impl SharedBroker {
+    /// Spawns the broker's background tasks, which run until `tasks` stops. Must be called only once.
+    pub fn start(&self, tasks: &Tasks, around: BackgroundContext) {
+        let stopping = tasks.stopping();
+        let (hub, stop) = (self.clone(), stopping.clone());
+        tasks.spawn("mqtt deadlines", async move { until(&stop, hub.deadlines()).await });
+        let (hub, stop) = (self.clone(), stopping.clone());
+        tasks.spawn("mqtt journal compaction", async move { until(&stop, hub.run_compactions()).await });
+        let BackgroundContext { forwarder: upstream, counters, outbox, links, sys_interval } = around;
+        let unstored = self.0.will_receiver.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(receiver) = unstored {
+            let wills =
+                WillForwarder { broker: self.clone(), receiver, forwarder: upstream, counters: counters.clone() };
+            let stop = stopping.clone();
+            tasks.spawn("mqtt wills", async move { wills.run(stop).await });
+        }
+        if sys_interval > Duration::ZERO {
+            let (broker, stop) = (self.clone(), stopping.clone());
+            let sys =
+                SysPublisher { broker, counters, outbox, links, started: Instant::now(), topics: SysTopics::default() };
+            tasks.spawn("mqtt $SYS", async move { until(&stop, sys.run(sys_interval)).await });
+        }
+    }
+
+    async fn deadlines(self) -> Result<(), Infallible> {
+        loop {
+            let (now, next) = {
+                let mut state = self.lock();
+                let next = state.broker.next_deadline();
+                state.armed = next;
+                (self.0.session_store.now(), next)
+            };
+            let wait = next.map_or(TICK_MAX, |at| Duration::from_millis(at.saturating_sub(now))).min(TICK_MAX);
+            tokio::select! {
+                () = tokio::time::sleep(wait) => {
+                    self.with_broker(|broker, now| broker.tick(now));
+                    self.save_clock();
+                }
+                () = self.0.deadline_changed.notified() => {}
+            }
+        }
+    }
+
+    /// Saves the clock to the journal, so that nothing expires early or late after a restart with a wrong system clock.
+    fn save_clock(&self) {
+        let _broker = self.lock();
+        if let Err(reason) = self.0.session_store.save_clock() {
+            tracing::debug!(%reason, "cannot save the clock to the MQTT session journal");
+        }
+    }
+
+    pub(super) async fn run_compactions(self) -> Result<(), Infallible> {
+        let mut too_much = None;
+        while self.journal().compaction_due().await {
+            if let Some(refused) = too_much.take() {
+                self.wait_until_compaction_fits(refused).await;
+            }
+            let alive = self.alive_bytes();
+            let Some(tidy) = self.journal().compact(alive) else {
+                tokio::task::yield_now().await;
+                continue;
+            };
+            if let Err(reason) = self.compact(tidy).await {
+                tracing::warn!(%reason, "cannot compact the MQTT session journal; retrying later");
+                let over = matches!(&reason, super::PersistError::Append(AppendError::DiskLimit { .. }));
+                too_much = over.then(|| FailedCompaction { alive, disk_limit: self.journal().disk_limit() });
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until another compaction is likely to fit the disk limit, because a failed attempt wastes a third of the
+    /// journal in writes.
+    async fn wait_until_compaction_fits(&self, refused: FailedCompaction) {
+        let begun = Instant::now();
+        while begun.elapsed() < COMPACTION_RETRY_MAX
+            && !refused.may_fit(self.alive_bytes(), self.journal().disk_limit())
+        {
+            tokio::time::sleep(COMPACTION_CHECK_INTERVAL).await;
+        }
+    }
+
+    fn alive_bytes(&self) -> u64 {
+        self.lock().broker.live_bytes() as u64
+    }
+
+    async fn compact(&self, tidy: Compaction) -> Result<(), super::PersistError> {
+        let mut cursor = Some(CompactionCursor::default());
+        while let Some(at) = cursor {
+            {
+                let state = self.lock();
+                let (records, next) = state.broker.compact(at, COMPACTION_CHUNK_BYTES);
+                self.0.session_store.rewrite(&tidy, &records)?;
+                cursor = next;
+            }
+            // Let other tasks take the lock, and wait for space in the journal's bounded write queue.
+            tidy.wait_for_capacity().await;
+            tokio::task::yield_now().await;
+        }
+        let position = tidy.finish()?;
+        Ok(self.journal().durable(position).await?)
+    }
+}
+
+/// The live size and the disk limit, in bytes, at which a compaction failed for lack of space.
+struct FailedCompaction {
+    alive: u64,
+    disk_limit: u64,
+}
+
+impl FailedCompaction {
+    /// Returns `true` if the live state has shrunk or the disk limit has grown by more than 1/32.
+    fn may_fit(&self, alive: u64, share: u64) -> bool {
+        alive < self.alive - self.alive / 32 || share > self.disk_limit + self.disk_limit / 32
+    }
+}
+
+async fn until(stop: &CancellationToken, work: impl Future<Output = Result<(), Infallible>>) -> Result<(), Infallible> {
+    tokio::select! {
+        () = stop.cancelled() => Ok(()),
+        done = work => done,
+    }
+}
+
+/// The task that forwards published wills to the outbox.
+struct WillForwarder {
+    broker: SharedBroker,
+    receiver: mpsc::Receiver<(LastWill, MemoryReservation)>,
+    forwarder: EventForwarder,
+    counters: MqttMetrics,
+}
+
+impl WillForwarder {
+    /// Forwards wills until `stop` is cancelled and the last connection, whose close may publish a will, is gone.
+    async fn run(mut self, stop: CancellationToken) -> Result<(), Infallible> {
+        let mut wills = Vec::new();
+        loop {
+            tokio::select! {
+                count = self.receiver.recv_many(&mut wills, WILL_BATCH_MAX) => match count {
+                    0 => return Ok(()),
+                    _ => self.store(&mut wills).await,
+                },
+                () = stop.cancelled() => break,
+            }
+        }
+        loop {
+            // Check before draining the queue: a connection queues its will before it is unregistered, so no will is
+            // missed.
+            let last = self.broker.is_empty();
+            while let Ok(will) = self.receiver.try_recv() {
+                wills.push(will);
+                if wills.len() == WILL_BATCH_MAX {
+                    self.store(&mut wills).await;
+                }
+            }
+            self.store(&mut wills).await;
+            if last {
+                return Ok(());
+            }
+            tokio::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Stores `wills` in arrival order and waits for the disk only once.
+    ///
+    /// A failed network switch causes thousands of wills, and they must be stored before the messages that the clients
+    /// send after reconnecting.
+    async fn store(&self, wills: &mut Vec<(LastWill, MemoryReservation)>) {
+        let wills = std::mem::take(wills);
+        join_all(wills.iter().map(|(will, _)| self.store_one(will))).await;
+    }
+
+    async fn store_one(&self, will: &LastWill) {
+        let LastWill { message, client_id, owner, .. } = will;
+        let origin = self.forwarder.origin(owner, client_id);
+        let fate = match self.forwarder.store(&origin, message, None).await {
+            Ok(true) => MessageOutcome::Forwarded,
+            Ok(false) => MessageOutcome::Local,
+            Err(refused) => {
+                tracing::warn!(topic = %message.topic, reason = %refused, "cannot store a will in the outbox; it is not forwarded upstream");
+                MessageOutcome::Rejected(refused.kind)
+            }
+        };
+        self.counters.count_outcome(message.qos, fate, 1);
+    }
+}
+
+struct SysPublisher {
+    broker: SharedBroker,
+    counters: MqttMetrics,
+    outbox: Outbox,
+    links: Links,
+    started: Instant,
+    topics: SysTopics,
+}
+
+impl SysPublisher {
+    async fn run(mut self, every: Duration) -> Result<(), Infallible> {
+        let mut turns = tokio::time::interval(every);
+        turns.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            turns.tick().await;
+            self.publish();
+        }
+    }
+
+    fn publish(&mut self) {
+        let links = self.links.snapshot();
+        let status = self.outbox.status();
+        let lanes: Vec<_> = status
+            .iter()
+            .map(|lane| sys_topics::LaneSnapshot {
+                name: &lane.lane,
+                backlog_events: lane.backlog_events,
+                link: link_state_name(links.get(&lane.lane).map(|l| l.state).unwrap_or_default()),
+            })
+            .collect();
+        for (topic, text) in self.topics.update(self.started.elapsed(), self.count(), &lanes) {
+            let message = AppMessage {
+                topic: topic.into(),
+                qos: QoS::AtMostOnce,
+                retain: true,
+                payload: Bytes::from(text),
+                properties: None,
+                expires_at: None,
+                publisher: None,
+            };
+            self.broker.with_broker(|broker, now| broker.publish_own(now, Source::Gateway, message, false));
+        }
+    }
+
+    fn count(&self) -> sys_topics::SysCounters {
+        let (broker, shell) = (self.broker.counts(), self.counters.totals());
+        let dropped = broker.dropped;
+        sys_topics::SysCounters {
+            clients_connected: broker.connections as u64,
+            clients_total: broker.sessions as u64,
+            clients_expired: broker.sessions_expired,
+            messages_received: shell.packets_in,
+            messages_sent: shell.packets_out,
+            publish_received: broker.received,
+            publish_sent: broker.sent,
+            publish_dropped: dropped.slow + dropped.full + dropped.total + dropped.expired + dropped.too_large,
+            publish_bytes_received: broker.received_bytes,
+            publish_bytes_sent: broker.sent_bytes,
+            bytes_received: shell.bytes_in,
+            bytes_sent: shell.bytes_out,
+            sockets: shell.sockets,
+            connects: shell.connects,
+            stored_messages: (broker.retained + broker.queued) as u64,
+            stored_bytes: (broker.retained_bytes + broker.queued_bytes) as u64,
+            subscriptions: broker.subscriptions as u64,
+            shared_subscriptions: broker.shared_subscriptions as u64,
+            retained: broker.retained as u64,
+        }
+    }
+}
+
+fn link_state_name(state: LinkState) -> &'static str {
+    match state {
+        LinkState::Off => "off",
+        LinkState::Connecting => "connecting",
+        LinkState::Resuming => "resuming",
+        LinkState::Up => "up",
+        LinkState::Down => "down",
+        LinkState::Paused => "held",
+    }
+}

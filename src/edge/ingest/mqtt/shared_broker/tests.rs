@@ -1,0 +1,230 @@
+//! Tests the session store with an undersized journal.
+
+use std::num::NonZeroU16;
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::*;
+use crate::inference::Inference;
+use crate::ingest::mqtt::event_forwarder::EventForwarder;
+use crate::ingest::mqtt::metrics::MqttMetrics;
+use crate::ingest::router::Router;
+use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::observe::status::Links;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::EdgeConfig;
+use tidegate_mqtt::broker::{ClientIdentity, PublishOutcome, TopicPermissions};
+use tidegate_mqtt::packet::{Connect, PacketId, Publish, QoS, Version, Will};
+use tidegate_mqtt::testing::{anonymous, connect};
+use tidegate_storage::journal::{JournalMetrics, JournalMetricsFamily, Settings};
+use tidegate_storage::outbox::{Outbox, testing};
+
+/// Journal limits; a third of the total is 128 KiB.
+const SETTINGS: Settings = Settings { durable: true, segment_bytes_max: 64 << 10, total_bytes_max: 384 << 10 };
+
+fn open(dir: &Path) -> (SharedBroker, JournalMetrics) {
+    let meter = JournalMetricsFamily::new(&Metrics::default()).of("mqtt");
+    let mut broker =
+        Broker::new(tidegate_mqtt::limits::limits(&EdgeConfig::default()), 1, Arc::new(Authenticator::open()));
+    let restore = |record| broker.restore(record);
+    let shelf = SessionStore::open(dir, SETTINGS, meter.clone(), &Clock::system(), restore).unwrap();
+    (SharedBroker::new(broker, shelf, Authenticator::open()), meter)
+}
+
+fn with_will(n: usize, payload: usize) -> Connect {
+    let message = Publish { topic: "will".into(), payload: vec![0; payload].into(), ..Publish::default() };
+    Connect {
+        bridge: false,
+        version: Version::V5,
+        clean_start: true,
+        keep_alive_s: 0,
+        client_id: n.to_string(),
+        will: Some(Will { message, delay_s: 0 }),
+        user_name: None,
+        password: None,
+        session_expiry_s: None,
+        receive_maximum: NonZeroU16::MAX,
+        maximum_packet_size: None,
+        topic_alias_maximum: 0,
+        request_response_information: false,
+        request_problem_information: true,
+        authentication_method: None,
+        user_properties: Vec::new(),
+    }
+}
+
+#[derive(Debug)]
+struct Everything;
+
+impl TopicPermissions for Everything {
+    fn may_publish(&self, _: &str) -> bool {
+        true
+    }
+    fn may_subscribe(&self, _: &str) -> bool {
+        true
+    }
+}
+
+#[tokio::test]
+async fn wills_on_their_way_upstream_are_bounded_in_bytes() {
+    let dir = tempfile::tempdir().unwrap();
+    let (hub, _) = open(dir.path());
+    for n in 0..400 {
+        let seat = hub.register_connection();
+        let who = ClientIdentity { owner: "".into(), rules: Arc::new(Everything) };
+        let ((), effects) = seat.with_guard(|turn| turn.connect(with_will(n, 60_000), who));
+        assert_eq!(effects.close, None);
+    }
+    let mut unstored = hub.0.will_receiver.lock().unwrap().take().unwrap();
+    let mut bytes = 0;
+    while let Ok((will, _lease)) = unstored.try_recv() {
+        bytes += will.bytes as u64;
+    }
+    assert!((QUEUED_WILL_BYTES_MAX - 100_000..=QUEUED_WILL_BYTES_MAX).contains(&bytes), "{bytes}");
+    assert!(hub.0.will_budget.reserve().grow(QUEUED_WILL_BYTES_MAX as usize).is_ok(), "it is given back");
+}
+
+#[tokio::test]
+async fn wills_that_come_together_share_a_commit() {
+    let (_dir, mut config) = testing::config(&["telemetry"]);
+    config.outbox.commit_wait = Duration::from_millis(100);
+    let (clock, metrics) = (Clock::system(), Metrics::default());
+    let outbox = Outbox::open(&config, &clock, &metrics).unwrap();
+    let inference = Inference::new(&config, &Metrics::default());
+    let router = Router::new(&config.lanes, &outbox).unwrap();
+    let upstream = EventForwarder::new(&config, &router, clock.clone(), inference);
+    let hub =
+        SharedBroker::open(&config, &clock, &JournalMetricsFamily::new(&Metrics::default()), &Authenticator::open())
+            .unwrap();
+    for n in 0..20 {
+        let topic = "devices/d/gone".into();
+        let message = Publish { topic, payload: Bytes::from_static(b"1"), ..Publish::default() };
+        let connect = Connect { will: Some(Will { message, delay_s: 0 }), ..with_will(n, 0) };
+        hub.register_connection().with_guard(|turn| turn.connect(connect, anonymous()));
+    }
+    let (counters, links) = (MqttMetrics::new(&Metrics::default()), Links::default());
+    let work = BackgroundContext {
+        forwarder: upstream,
+        counters,
+        outbox: outbox.clone(),
+        links,
+        sys_interval: Duration::ZERO,
+    };
+    let tasks = Tasks::new();
+    hub.start(&tasks, work);
+    eventually("all are stored", || outbox.status()[0].last == 20).await;
+    let text = metrics.text().unwrap();
+    let count =
+        |line: &str| line.strip_prefix("tidegate_outbox_commit_seconds_count{lane=\"telemetry\"} ")?.parse().ok();
+    let commits: u64 = text.lines().find_map(count).unwrap();
+    assert!(commits < 10, "{commits} commits for 20 wills");
+    assert!(tasks.stop(Duration::from_secs(20)).await);
+}
+
+fn retained(n: u8, payload: Vec<u8>) -> AppMessage {
+    let (topic, payload) = (n.to_string().into(), Bytes::from(payload));
+    AppMessage {
+        topic,
+        qos: QoS::AtLeastOnce,
+        retain: true,
+        payload,
+        properties: None,
+        expires_at: None,
+        publisher: None,
+    }
+}
+
+async fn eventually(what: &str, is: impl Fn() -> bool) {
+    for _ in 0..2000 {
+        if is() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    panic!("not within 20 s: {what}");
+}
+
+/// The gateway is killed after storing the message but before acknowledging it. The client reconnects after the
+/// deduplication window.
+#[tokio::test]
+async fn a_qos_2_message_that_is_stored_is_known_after_the_window() {
+    let (_dir, mut config) = testing::config(&["telemetry"]);
+    let (clock, hand) = Clock::set_to(1_800_000_000_000);
+    let connect = || Connect { clean_start: false, session_expiry_s: Some(86_400), ..connect("press/7") };
+    let publish = |topic: &str, id| Publish {
+        qos: QoS::ExactlyOnce,
+        topic: topic.into(),
+        packet_id: PacketId::new(id),
+        payload: Bytes::from_static(b"1"),
+        ..Publish::default()
+    };
+    for run in 0..3 {
+        let outbox = Outbox::open(&config, &clock, &Metrics::default()).unwrap();
+        let inference = Inference::new(&config, &Metrics::default());
+        let router = Router::new(&config.lanes, &outbox).unwrap();
+        let upstream = EventForwarder::new(&config, &router, clock.clone(), inference);
+        let hub = SharedBroker::open(
+            &config,
+            &clock,
+            &JournalMetricsFamily::new(&Metrics::default()),
+            &Authenticator::open(),
+        )
+        .unwrap();
+        hub.resolve(&upstream, &outbox.take_recovered_ids());
+        let seat = hub.register_connection();
+        seat.with_guard(|turn| turn.connect(connect(), anonymous()));
+        let (stored, _) = seat.with_guard(|turn| turn.publish(publish("devices/d/stored", 1)));
+        let (lost, effects) = seat.with_guard(|turn| turn.publish(publish("devices/d/lost", 2)));
+        assert!(matches!(lost, PublishOutcome::New { .. }), "of this one nobody knows");
+        match stored {
+            PublishOutcome::New { message, name } if run == 0 => {
+                hub.journal().durable(effects.after.unwrap()).await.unwrap();
+                let stored = upstream.store(&upstream.origin("d", "press/7"), &message, name).await;
+                assert_eq!(stored, Ok(true));
+            }
+            PublishOutcome::Answered if run > 0 => {}
+            other => panic!("{run} {other:?}"),
+        }
+        drop(seat);
+        hub.close().await;
+        outbox.close().await;
+        hand.fetch_add(3_600_000, Ordering::Relaxed);
+        config.outbox.dedup_window = Duration::ZERO;
+    }
+}
+
+#[tokio::test]
+async fn what_does_not_fit_is_written_anew_only_when_there_is_less_of_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (hub, meter) = open(dir.path());
+    let tidying = async {
+        let Ok(()) = hub.clone().run_compactions().await;
+    };
+    let story = async {
+        for n in 0..20 {
+            hub.publish_nowait(Source::Gateway, retained(n, vec![n; 10_000]));
+        }
+        assert!(hub.journal().failure().is_some());
+        eventually("a rewriting was tried", || meter.errors.get() >= 3).await;
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        let (written, errors) = (meter.written_bytes.get(), meter.errors.get());
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        assert_eq!((meter.written_bytes.get(), meter.errors.get()), (written, errors), "it writes for nothing");
+        assert!(hub.journal().failure().is_some());
+        for n in 0..15 {
+            hub.publish_nowait(Source::Gateway, retained(n, Vec::new()));
+        }
+        eventually("it works again", || hub.journal().failure().is_none()).await;
+        hub.publish(retained(30, vec![1; 10]), true).await.unwrap();
+    };
+    tokio::select! {
+        () = tidying => {}
+        () = story => {}
+    }
+    hub.close().await;
+    drop(hub);
+    assert_eq!(open(dir.path()).0.counts().retained, 6);
+}

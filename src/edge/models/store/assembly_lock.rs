@@ -1,0 +1,43 @@
+//! In-process locks that allow only one writer per model version.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tidegate_fleet::manifest::ModelName;
+
+/// A model name and version number.
+pub type Version = (ModelName, u64);
+
+/// Set of the model versions that are currently being assembled. Clones share the set.
+#[derive(Clone, Debug, Default)]
+pub struct AssemblyLocks(Arc<Mutex<BTreeSet<Version>>>);
+
+/// Exclusive right to assemble one version, released on drop.
+#[derive(Debug)]
+pub struct AssemblyLock {
+    locks: AssemblyLocks,
+    version: Version,
+}
+
+impl AssemblyLocks {
+    /// Locks `version`, or returns `None` if it is already locked.
+    pub fn try_lock(&self, version: &Version) -> Option<AssemblyLock> {
+        let claimed = self.lock().insert(version.clone());
+        claimed.then(|| AssemblyLock { locks: self.clone(), version: version.clone() })
+    }
+
+    pub fn is_locked(&self, version: &Version) -> bool {
+        self.lock().contains(version)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeSet<Version>> {
+        // Poisoning is harmless, because every operation leaves the set consistent.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for AssemblyLock {
+    fn drop(&mut self) {
+        self.locks.lock().remove(&self.version);
+    }
+}

@@ -1,0 +1,81 @@
+//! Tracks the model versions that this process has verified against their signed manifests.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::assembly_lock::Version;
+use tidegate_fleet::hash::Hash;
+use tidegate_fleet::manifest::{Format, Manifest};
+
+/// Reason why the contents of a model file must not be run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum VerifyError {
+    #[error("the model has not been verified against its signed manifest")]
+    NotVerified,
+    #[error("the model's manifest names a format other than onnx")]
+    Format,
+    #[error("the model file no longer matches its signed manifest; check the disk")]
+    Changed,
+}
+
+/// Hash and format of each verified version on disk. Clones share the map.
+#[derive(Clone, Debug, Default)]
+pub struct VerifiedVersions(Arc<Mutex<BTreeMap<Version, (Hash, Format)>>>);
+
+impl VerifiedVersions {
+    pub fn has(&self, version: &Version) -> bool {
+        self.lock().contains_key(version)
+    }
+
+    /// Checks that `bytes` are exactly the verified version, and that its format is ONNX.
+    pub fn check(&self, version: &Version, bytes: &[u8]) -> Result<(), VerifyError> {
+        let (hash, format) = self.lock().get(version).copied().ok_or(VerifyError::NotVerified)?;
+        match format {
+            Format::Onnx if Hash::of(bytes) == hash => Ok(()),
+            Format::Onnx => Err(VerifyError::Changed),
+            Format::Opaque => Err(VerifyError::Format),
+        }
+    }
+
+    pub(super) fn add(&self, manifest: &Manifest) {
+        let version = (manifest.name.clone(), manifest.version);
+        self.lock().insert(version, (manifest.blake3, manifest.format));
+    }
+
+    pub(super) fn remove(&self, version: &Version) {
+        self.lock().remove(version);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Version, (Hash, Format)>> {
+        // Poisoning is harmless, because every operation leaves the map consistent.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_fleet::manifest::ModelName;
+
+    #[test]
+    fn only_the_bytes_that_were_proven_are_usable_and_only_as_what_they_were_signed() {
+        let manifest = |version, format| Manifest {
+            name: ModelName::parse("m").unwrap(),
+            version,
+            format,
+            size: 5,
+            blake3: Hash::of(b"bytes"),
+            parent: None,
+            metadata: BTreeMap::new(),
+        };
+        let (proofs, of) = (VerifiedVersions::default(), |version| (ModelName::parse("m").unwrap(), version));
+        assert_eq!(proofs.check(&of(1), b"bytes"), Err(VerifyError::NotVerified));
+        proofs.add(&manifest(1, Format::Onnx));
+        proofs.clone().add(&manifest(2, Format::Opaque));
+        assert_eq!(proofs.check(&of(1), b"bytes"), Ok(()));
+        assert_eq!(proofs.check(&of(1), b"byteS"), Err(VerifyError::Changed));
+        assert_eq!(proofs.check(&of(2), b"bytes"), Err(VerifyError::Format));
+        proofs.remove(&of(1));
+        assert!(!proofs.has(&of(1)) && proofs.has(&of(2)));
+    }
+}

@@ -1,0 +1,152 @@
+//! Monitors delivery to the current cluster and probes the more preferred ones. [`ClusterSelector`] makes the failover
+//! decisions.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::AddressAllowlist;
+use super::diagnostics;
+use super::failover::{ClusterSelector, FailoverDelays};
+use super::metrics::UplinkMetrics;
+use tidegate_common::observe::status::{LinkState, Links};
+use tidegate_config::edge::{self, Cluster};
+use tidegate_pulsar::names::Stream;
+use tidegate_pulsar::wire::Connector;
+use tidegate_storage::outbox::Outbox;
+
+/// Number of checks per failover delay. The interval is clamped to [`CHECK_INTERVAL_RANGE`], because each probe opens a
+/// connection.
+const CHECKS_PER_DELAY: u32 = 10;
+const CHECK_INTERVAL_RANGE: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(30)];
+
+/// Background task that fails over between Pulsar clusters.
+pub struct ClusterMonitor {
+    pub clusters: Vec<Cluster>,
+    pub delays: FailoverDelays,
+    /// Publishes the index of the cluster in use.
+    pub current: watch::Sender<usize>,
+    pub allowed: watch::Receiver<AddressAllowlist>,
+    pub connector: Connector,
+    /// Topic of one lane, used with `stream` to open probe producers.
+    pub topic: String,
+    pub stream: Stream,
+    pub outbox: Outbox,
+    pub links: Links,
+    pub metrics: UplinkMetrics,
+}
+
+impl ClusterMonitor {
+    pub fn delays(uplink: &edge::Uplink) -> FailoverDelays {
+        FailoverDelays { fail_over: uplink.fail_over_after, fail_back: uplink.fail_back_after }
+    }
+
+    pub async fn run(self, stop: CancellationToken) -> Result<(), Infallible> {
+        stop.run_until_cancelled(self.monitor()).await;
+        Ok(())
+    }
+
+    async fn monitor(self) {
+        let mut choice = ClusterSelector::new(*self.current.borrow(), self.clusters.len(), self.delays);
+        let [least, most] = CHECK_INTERVAL_RANGE;
+        let every = (self.delays.fail_over.min(self.delays.fail_back) / CHECKS_PER_DELAY).clamp(least, most);
+        let (mut stored, mut arrived) = (0, None::<HashMap<String, u64>>);
+        loop {
+            sleep(every).await;
+            let before = choice.current();
+            let links = self.links.snapshot();
+            // While all lanes are paused, a lack of receipts means nothing, so skip the check and the probes. A single
+            // paused lane does not affect the others.
+            if links.values().all(|link| link.state == LinkState::Paused) {
+                choice.record_progress(true, Instant::now());
+                continue;
+            }
+            let confirmed = |lane: &String| self.metrics.of(lane.as_str()).confirmed.get();
+            let now = links.keys().map(confirmed).sum();
+            let status = self.outbox.status();
+            let says = |lane: &String| {
+                let waits = status.iter().any(|l| l.lane == *lane && l.confirmed < l.last);
+                let had = arrived.as_ref().map(|had| had.get(lane).copied().unwrap_or(0));
+                has_relevant_backlog(waits, confirmed(lane), had)
+            };
+            let is_well = is_idle(links.iter().filter_map(|(lane, link)| Some((link.state, says(lane)?))));
+            choice.record_progress(now != stored || is_well, Instant::now());
+            stored = now;
+            for (number, cluster) in self.clusters.iter().enumerate().take(choice.current()) {
+                let answers = self.probe(cluster).await;
+                choice.record_probe(number, answers, Instant::now());
+            }
+            if choice.current() != before {
+                let (from, to) = (&self.clusters[before].name, &self.clusters[choice.current()].name);
+                tracing::warn!(from, to, "switching event delivery to another Pulsar cluster");
+                arrived = Some(links.keys().map(|lane| (lane.clone(), confirmed(lane))).collect());
+                self.current.send_replace(choice.current());
+            }
+        }
+    }
+
+    /// Returns whether a producer can be opened on `cluster`. The probe can use the lane's producer name, because no
+    /// lane delivers there now.
+    async fn probe(&self, cluster: &Cluster) -> bool {
+        let producer = self.stream.producer(&cluster.name);
+        for url in &cluster.urls {
+            let allowed = self.allowed.borrow().allows(url);
+            if allowed && diagnostics::producer(&self.connector, url, &self.topic, &producer).await.is_ok() {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+/// Returns whether a lane has waiting events, or `None` if its backlog is no evidence against the cluster.
+///
+/// `arrived` is the lane's `confirmed` count at the last failover. A lane that has made no progress since then has a
+/// problem of its own, and must not force the other lanes from cluster to cluster.
+fn has_relevant_backlog(waits: bool, confirmed: u64, arrived: Option<u64>) -> Option<bool> {
+    (!waits || arrived.is_none_or(|had| confirmed > had)).then_some(waits)
+}
+
+/// Returns whether the uplink is connected and simply has nothing to send. `lanes` yields each lane's link state and
+/// whether it has waiting events.
+///
+/// All unpaused lanes must be empty, because a cluster can accept connections and still store nothing.
+fn is_idle(lanes: impl Iterator<Item = (LinkState, bool)>) -> bool {
+    let free: Vec<_> = lanes.filter(|(state, _)| *state != LinkState::Paused).collect();
+    free.iter().all(|(_, waits)| !waits) && free.iter().any(|(state, _)| *state == LinkState::Up)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lane_that_no_cluster_takes_drives_the_others_away_once_at_most() {
+        assert_eq!(has_relevant_backlog(true, 0, None), Some(true));
+        assert_eq!(has_relevant_backlog(true, 7, Some(7)), None);
+        assert_eq!(
+            [has_relevant_backlog(true, 8, Some(7)), has_relevant_backlog(false, 7, Some(7))],
+            [Some(true), Some(false)]
+        );
+        assert!(!is_idle(std::iter::empty()), "if there is no other lane, it may go on looking");
+    }
+
+    #[test]
+    fn a_lane_without_events_does_not_hide_that_others_wait() {
+        use LinkState::{Down, Paused, Up};
+        for (lanes, idle) in [
+            ([(Up, false), (Up, false)], true),
+            ([(Up, false), (Up, true)], false),
+            ([(Up, false), (Down, true)], false),
+            ([(Up, false), (Down, false)], true),
+            ([(Up, false), (Paused, true)], true),
+            ([(Down, false), (Paused, true)], false),
+        ] {
+            assert_eq!(is_idle(lanes.into_iter()), idle, "{lanes:?}");
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! Keepalive pings, timeouts, the deduplication probe and graceful shutdown of a delivery session.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use pulsar::message::proto::{BaseCommand, ProducerAccessMode};
+
+use super::{BrokerConnection, DeliverySession};
+use crate::uplink::error::LaneError;
+use crate::uplink::pump::BrokerMessage;
+use crate::uplink::resume::Input;
+use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
+use tidegate_pulsar::wire::keep_alive::Check;
+use tidegate_pulsar::wire::{LinkError, frame, requests};
+
+/// Time without input from the broker after which a ping is sent.
+const PING_AFTER: Duration = Duration::from_secs(3);
+
+/// Time without input after which a connection counts as dead. The transfer time of the batch in flight is added to it.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// Slowest supported link speed (64 kbit/s). Timeouts allow a full batch, or a larger single event, to arrive at this
+/// rate.
+const SLOWEST_BYTES_PER_SECOND: u64 = 8 << 10;
+
+/// Factor by which the data in flight may take longer than the last receipt, because that much more data can be in
+/// flight.
+const SLOWDOWN_MAX: u32 = 4;
+
+/// Number of broker pings within [`PING_BURST_WINDOW`] that indicates a duplicate identity.
+///
+/// A broker normally pings every 30 seconds. It also pings whenever another client requests the name of a producer on
+/// the connection (`connectionLivenessCheckTimeoutMillis`), and a duplicate gateway retries that every second.
+const PING_BURST_MIN: usize = 4;
+const PING_BURST_WINDOW: Duration = Duration::from_secs(10);
+
+/// Time without a burst of pings after which the duplicate identity warning is cleared.
+const DUPLICATE_IDENTITY_EXPIRY: Duration = Duration::from_secs(60);
+
+/// Time to wait for outstanding receipts when stopping.
+const STOP_RECEIPTS: Duration = Duration::from_secs(2);
+/// Time to wait for the brokers to confirm that the producers are closed, which frees their names.
+const STOP_CLOSE: Duration = Duration::from_secs(1);
+
+/// State of a deduplication probe, which closes and reopens a producer to see whether the broker remembers its last
+/// sequence number.
+pub(super) struct DedupProbe {
+    partition: usize,
+    request: u64,
+    started: Instant,
+}
+
+fn on_slowest_link(bytes: u64) -> Duration {
+    Duration::from_millis(bytes * 1000 / SLOWEST_BYTES_PER_SECOND)
+}
+
+/// Returns how long a connection may stay silent with `bytes` in flight, plus `more` for an event that is larger than a
+/// batch.
+///
+/// `took` is the latency and size of the last confirmed batch.
+fn silence_max(bytes: u64, more: u64, took: Option<(Duration, u64)>) -> Duration {
+    let (batch, rest) = (on_slowest_link(bytes), on_slowest_link(more));
+    let Some((took, of)) = took else { return SILENCE_MAX + batch + rest };
+    let as_before = took.saturating_mul(SLOWDOWN_MAX);
+    // The last confirmed batch may have been small, so scale its latency by the ratio of the sizes.
+    let times = u32::try_from(more.div_ceil(of.max(1))).unwrap_or(u32::MAX);
+    SILENCE_MAX + batch.min(as_before) + rest.min(as_before.saturating_mul(times))
+}
+
+impl BrokerConnection {
+    pub(super) fn ping(&mut self, now: Instant) {
+        self.keep_alive.ping(now);
+        frame::command(&mut self.out, &requests::ping());
+        self.ping_end = self.queued + self.out.len() as u64;
+    }
+}
+
+impl DeliverySession<'_> {
+    /// Starts a deduplication probe, if one is due, by closing the producer.
+    pub(super) fn start_probe(&mut self) -> Result<(), LaneError> {
+        if self.probe.is_none()
+            && !self.stopping
+            && let Some(partition) = self.core.needs_probe()
+        {
+            let request = self.close(partition);
+            self.probe = Some(DedupProbe { partition, request, started: Instant::now() });
+            self.wires.iter_mut().for_each(BrokerConnection::flush);
+        }
+        Ok(())
+    }
+
+    fn close(&mut self, partition: usize) -> u64 {
+        self.next_request += 1;
+        let close = requests::close_producer(partition as u64, self.next_request);
+        frame::command(&mut self.wires[self.partitions[partition].wire].out, &close);
+        self.next_request
+    }
+
+    /// Advances the deduplication probe: reopens the producer once it is closed, then evaluates its last sequence
+    /// number.
+    pub(super) fn reply(&mut self, wire: usize, request: u64, answer: BaseCommand) -> Result<(), LaneError> {
+        let Some(probe) = self.probe.as_mut().filter(|p| p.request == request) else { return Ok(()) };
+        let partition = probe.partition;
+        let topic = &self.partitions[partition].topic;
+        if answer.success.is_some() {
+            self.next_request += 1;
+            probe.request = self.next_request;
+            let mode = ProducerAccessMode::Shared;
+            let again = requests::producer(topic, partition as u64, probe.request, &self.producer, mode);
+            frame::command(&mut self.wires[wire].out, &again);
+            return Ok(());
+        }
+        let last = requests::last_sequence(&self.wires[wire].broker, topic, answer)?;
+        self.probe = None;
+        self.handle(Input::Probed { partition, last })
+    }
+
+    /// Records a ping from the broker, and reports a duplicate identity if pings are unusually frequent.
+    pub(super) fn handle_ping(&mut self, wire: usize, now: Instant) {
+        let asked = &mut self.wires[wire].broker_pings;
+        asked.push_back(now);
+        asked.retain(|at| now - *at < PING_BURST_WINDOW);
+        if asked.len() >= PING_BURST_MIN {
+            asked.clear();
+            self.duplicate_identity_at = Some(now);
+            self.lane.set_duplicate_identity(true);
+        }
+    }
+
+    /// Sends due pings, checks the timeouts and updates the link status.
+    pub(super) fn tick(&mut self) -> Result<(), LaneError> {
+        let now = Instant::now();
+        if self.duplicate_identity_at.take_if(|at| now - *at > DUPLICATE_IDENTITY_EXPIRY).is_some() {
+            self.lane.set_duplicate_identity(false);
+        }
+        for (i, wire) in self.wires.iter_mut().enumerate() {
+            let written = wire.pipe.written.load(Ordering::Relaxed);
+            let waits_to_ask = !wire.keep_alive.is_pinged() || wire.written < wire.ping_end;
+            if std::mem::replace(&mut wire.written, written) != written && waits_to_ask {
+                // Write progress shows that the peer is reading. Once the ping has been written, only its pong counts.
+                wire.keep_alive.sent(now, PING_AFTER);
+            }
+            // Track each partition separately, so that progress on others cannot hide a stuck one.
+            let waiting =
+                self.partitions.iter().filter(|p| p.wire == i && !p.sent.is_empty()).map(|p| p.progress).min();
+            let waits = waiting.is_some();
+            let units = self.partitions.iter().filter(|p| p.wire == i).flat_map(|p| &p.sent);
+            let largest = units.map(|(_, bytes)| *bytes).max().unwrap_or(0);
+            let more = largest.saturating_sub(self.lane.batch_bytes);
+            let limit = self.lane.receipt_timeout + on_slowest_link(more);
+            if waiting.is_some_and(|since| now - since > limit) {
+                return Err(LaneError::NoReceipt { broker: wire.broker.clone(), limit });
+            }
+            let on_its_way = if waits { self.lane.batch_bytes.min(self.core.outstanding_bytes() as u64) } else { 0 };
+            match wire.keep_alive.check(now, PING_AFTER, silence_max(on_its_way, more, wire.last_receipt)) {
+                Check::Dead(silence) => {
+                    return Err(LinkError::Silent { broker: wire.broker.clone(), silence }.into());
+                }
+                Check::Ping => wire.ping(now),
+                Check::Alive => {}
+            }
+        }
+        if let Some(probe) = self.probe.as_ref().filter(|p| now - p.started > REQUEST_TIMEOUT) {
+            let broker = self.wires[self.partitions[probe.partition].wire].broker.clone();
+            return Err(LinkError::Timeout { broker, step: "reopening the producer", limit: REQUEST_TIMEOUT }.into());
+        }
+        self.lane.export_in_flight(self.core);
+        Ok(())
+    }
+
+    /// Waits for outstanding receipts and then closes the producers, each with a timeout.
+    pub(super) async fn stop(&mut self) {
+        self.stopping = true;
+        let receipts = async {
+            while self.core.awaits_receipts() {
+                self.step().await?;
+            }
+            Ok::<(), LaneError>(())
+        };
+        if let Ok(Err(error)) = tokio::time::timeout(STOP_RECEIPTS, receipts).await {
+            tracing::debug!(lane = self.lane.name, %error, "the connection failed while waiting for the last receipts");
+            return;
+        }
+        let first = self.next_request + 1;
+        (0..self.partitions.len()).for_each(|p| {
+            self.close(p);
+        });
+        self.wires.iter_mut().for_each(BrokerConnection::flush);
+        let mut open = self.partitions.len();
+        let closed = async {
+            while open > 0 {
+                match self.broker_messages.recv().await {
+                    Some((_, BrokerMessage::Reply(request, _))) if request >= first => open -= 1,
+                    Some(_) => {}
+                    None => return,
+                }
+            }
+        };
+        let drivers = async { while self.drivers.next().await.is_some() {} };
+        tokio::select! {
+            () = closed => {}
+            () = drivers => {}
+            () = tokio::time::sleep(STOP_CLOSE) => {}
+        }
+    }
+
+    /// Processes one broker message or dead letter completion, without sending new events.
+    async fn step(&mut self) -> Result<(), LaneError> {
+        self.fill()?;
+        tokio::select! {
+            biased;
+            Some(error) = self.drivers.next() => Err(error.into()),
+            Some((wire, answer)) = self.broker_messages.recv() => self.handle_broker_message(wire, answer).await,
+            Some(done) = self.dead_letter_writes.next() => self.dead_lettered(done),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_event_has_the_time_that_a_slow_link_needs_for_it() {
+        let (batch, picture) = (128 << 10, 1 << 20);
+        // 128 kbit/s.
+        let needs = |bytes: u64| Duration::from_millis(bytes * 1000 / (16 << 10));
+        let more = picture - batch;
+        assert!(on_slowest_link(more) > needs(picture));
+        let silence = |took| silence_max(batch, more, took);
+        assert!(silence(None) > needs(picture));
+        for last in [200, batch, picture] {
+            assert!(silence(Some((needs(last), last))) > needs(picture), "after {last} bytes");
+        }
+        let fast = Duration::from_millis(50);
+        assert!(
+            silence(Some((fast, picture))) < Duration::from_secs(11),
+            "a dead connection is found soon on a fast link"
+        );
+    }
+}

@@ -1,0 +1,190 @@
+//! Verifies an inbox message: its signatures, epoch, assignment number and expiry. [pure]
+
+use std::cmp::Ordering;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::assignment::{Assignment, Sha256Digest};
+use super::envelope::{Envelope, PayloadKind};
+use super::keys::KeyId;
+use super::message::InboxMessage;
+use super::rejection::Rejection;
+use super::trust::TrustStore;
+use crate::number::{AssignmentNumber, is_zero};
+use tidegate_common::event::time::Timestamp;
+use tidegate_config::overlay::Header;
+
+/// The most recently accepted assignment. Must be persisted before the gateway acts on a [`DesiredState`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LastAccepted {
+    /// Epoch of the last assignment. Missing in files written by the previous release.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub epoch: u64,
+    /// Counter of the last assignment, or 0 if there was none.
+    pub number: u64,
+    /// Digest of the last assignment's signed payload.
+    pub assignment: Option<Sha256Digest>,
+}
+
+impl LastAccepted {
+    pub fn new(at: AssignmentNumber, assignment: Option<Sha256Digest>) -> Self {
+        Self { epoch: at.epoch, number: at.n, assignment }
+    }
+
+    /// Returns the number of the last assignment. Only higher numbers are accepted.
+    pub fn assignment_number(&self) -> AssignmentNumber {
+        AssignmentNumber::new(self.epoch, self.number)
+    }
+}
+
+/// The gateway state against which an inbox message is verified.
+#[derive(Clone, Copy, Debug)]
+pub struct VerifyContext<'s> {
+    /// The `node.id` of this gateway.
+    pub node: &'s str,
+    pub trust: &'s TrustStore,
+    pub accepted: LastAccepted,
+    /// The current time, or `None` while the clock is not trusted, which disables expiry checks.
+    pub now: Option<Timestamp>,
+}
+
+/// The result of verifying an inbox message. The keyring is verified independently, so it takes effect even if it
+/// revokes the key that signed the accompanying assignment.
+#[derive(Clone, Debug)]
+pub struct InboxVerdict {
+    /// A newer keyring and the resulting trust store, or `None` if there is none. The envelope must be persisted
+    /// unchanged.
+    pub keyring: Option<Result<(Envelope, TrustStore), Rejection>>,
+    pub state: Result<DesiredState, Rejection>,
+}
+
+/// A verified assignment with its document, ready for a trial.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DesiredState {
+    pub assignment: Assignment,
+    /// The assigned document, or `None` to run only the local configuration.
+    pub document: Option<Document>,
+    /// The record to persist before acting on this assignment.
+    pub accepted: LastAccepted,
+}
+
+/// A configuration document whose signature has been verified.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Document {
+    /// The document's TOML source.
+    pub text: String,
+    /// The version declared in the `[document]` table.
+    pub version: u64,
+    pub sha256: Sha256Digest,
+    pub signer: KeyId,
+}
+
+/// Omits the text, which may contain credentials.
+impl fmt::Debug for Document {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Document(version {}, {} bytes, by {})", self.version, self.text.len(), self.signer)
+    }
+}
+
+/// Decodes and verifies an inbox message.
+///
+/// The caller must persist [`DesiredState::accepted`] before acting on the result. If the process stops before that,
+/// the same message is accepted again.
+pub fn verify_inbox_message(bytes: &[u8], situation: &VerifyContext<'_>) -> InboxVerdict {
+    let message = match InboxMessage::decode(bytes) {
+        Ok(message) => message,
+        Err(refusal) => return InboxVerdict { keyring: None, state: Err(refusal) },
+    };
+    let keyring = message.keyring.and_then(|envelope| newer_keyring(envelope, situation.trust));
+    let trust = match &keyring {
+        Some(Ok((_, newer))) => newer,
+        _ => situation.trust,
+    };
+    let state = verify_state(message.assignment, message.document, &VerifyContext { trust, ..*situation });
+    InboxVerdict { keyring, state }
+}
+
+/// Verifies a keyring, returning `None` if it is unchanged or older. That is not an error: the cloud may not have the
+/// newest keyring yet.
+fn newer_keyring(envelope: Envelope, trust: &TrustStore) -> Option<Result<(Envelope, TrustStore), Rejection>> {
+    match trust.with_keyring(envelope.clone()) {
+        Ok(newer) if newer == *trust => None,
+        Err(Rejection::KeyringOlder { .. }) => None,
+        Ok(newer) => Some(Ok((envelope, newer))),
+        Err(refusal) => Some(Err(refusal)),
+    }
+}
+
+fn verify_state(
+    assignment: Envelope,
+    document: Option<Envelope>,
+    situation: &VerifyContext<'_>,
+) -> Result<DesiredState, Rejection> {
+    let VerifyContext { node, trust, accepted, now } = *situation;
+    let verified = trust.verify(assignment, PayloadKind::Assignment)?;
+    let assignment = Assignment::of(&verified)?;
+    let digest = Sha256Digest::of(verified.payload());
+    assignment.check_applies_to(node, now)?;
+    check_epoch(assignment.assignment_number(), trust.epoch())?;
+    check_newer(assignment.assignment_number(), digest, accepted)?;
+    let document = match (&assignment.document, document) {
+        (None, _) => None,
+        (Some(wanted), None) => return Err(Rejection::DocumentMissing { version: wanted.version }),
+        (Some(wanted), Some(envelope)) => {
+            let found = Sha256Digest::of(envelope.unverified_payload());
+            if found != wanted.sha256 {
+                return Err(Rejection::DigestMismatch { assigned: wanted.sha256, found });
+            }
+            let document = verify_document(envelope, trust, now)?;
+            if document.version != wanted.version {
+                let found = Some(document.version);
+                return Err(Rejection::VersionMismatch { assigned: wanted.version, found });
+            }
+            Some(document)
+        }
+    };
+    let accepted = LastAccepted::new(assignment.assignment_number(), Some(digest));
+    Ok(DesiredState { assignment, document, accepted })
+}
+
+/// Checks that the assignment belongs to the current epoch. Earlier epochs are closed, and a controller key alone
+/// cannot start a later one.
+fn check_epoch(number: AssignmentNumber, epoch: u64) -> Result<(), Rejection> {
+    match number.epoch.cmp(&epoch) {
+        Ordering::Equal => Ok(()),
+        Ordering::Less => Err(Rejection::EpochClosed { number, epoch }),
+        Ordering::Greater => Err(Rejection::EpochUnknown { number, epoch }),
+    }
+}
+
+/// Checks that `number` is higher than the last accepted one. The comparison includes the epoch, because the keyring
+/// file and its revocations may have been lost.
+fn check_newer(number: AssignmentNumber, digest: Sha256Digest, accepted: LastAccepted) -> Result<(), Rejection> {
+    match number.cmp(&accepted.assignment_number()) {
+        Ordering::Greater => Ok(()),
+        Ordering::Less => Err(Rejection::Older { number, accepted: accepted.assignment_number() }),
+        Ordering::Equal if accepted.assignment == Some(digest) => Err(Rejection::Replayed { number }),
+        Ordering::Equal => Err(Rejection::NumberReused { number }),
+    }
+}
+
+/// Verifies a document's signature, version and expiry. Its settings are validated later by
+/// [`tidegate_config::EdgeConfig::load_with`].
+pub fn verify_document(envelope: Envelope, trust: &TrustStore, now: Option<Timestamp>) -> Result<Document, Rejection> {
+    let verified = trust.verify(envelope, PayloadKind::Config)?;
+    let unreadable = |why: String| Rejection::Document { why };
+    let text = std::str::from_utf8(verified.payload()).map_err(|_| unreadable("it is not UTF-8".to_owned()))?;
+    let header = Header::of("document", text).map_err(|e| unreadable(e.to_string()))?;
+    let version = header
+        .version
+        .ok_or_else(|| unreadable("it has no [document] version; sign it with \"tidegate config sign\"".to_owned()))?;
+    Rejection::check_expiry(PayloadKind::Config, header.expires, now)?;
+    Ok(Document {
+        text: text.to_owned(),
+        version,
+        sha256: Sha256Digest::of(verified.payload()),
+        signer: verified.signer(),
+    })
+}

@@ -1,0 +1,181 @@
+//! Assignments: signed statements of which document and which models a node runs. [pure]
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::envelope::{Envelope, PayloadKind, VerifiedPayload};
+use super::json;
+use super::model::{self, ModelAssignment};
+use super::rejection::Rejection;
+use crate::number::{AssignmentNumber, is_zero};
+use tidegate_common::event::time::Timestamp;
+use tidegate_common::sys::hex::{parse_hex, to_hex};
+use tidegate_config::overlay::VERSION_MAX;
+
+/// Maximum size of an assignment's JSON in bytes, enough for names, two sentences and [`model::MODELS_MAX`] models of
+/// 200 bytes each.
+pub const ASSIGNMENT_BYTES_MAX: usize = 8192;
+
+/// Maximum length of a node name (`node.id`), in bytes.
+pub const NODE_BYTES_MAX: usize = 64;
+
+/// Maximum length of the free-text fields `reason` and `by`, in bytes.
+pub const TEXT_BYTES_MAX: usize = 512;
+
+/// Maximum assignment number: the largest integer that every JSON parser represents exactly (RFC 8259 §6). At one
+/// assignment per second it lasts 285 million years.
+pub const NUMBER_MAX: u64 = (1 << 53) - 1;
+
+/// The SHA-256 digest of a payload, serialized as hexadecimal text.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Sha256Digest([u8; 32]);
+
+impl Sha256Digest {
+    pub const fn from_bytes(bytes: [u8; 32]) -> Self {
+        Self(bytes)
+    }
+
+    pub const fn bytes(self) -> [u8; 32] {
+        self.0
+    }
+
+    pub fn of(bytes: &[u8]) -> Self {
+        let hash = ring::digest::digest(&ring::digest::SHA256, bytes);
+        let mut digest = [0; 32];
+        digest.iter_mut().zip(hash.as_ref()).for_each(|(to, from)| *to = *from);
+        Self(digest)
+    }
+
+    /// Parses a digest from 64 hexadecimal digits.
+    pub fn parse(text: &str) -> Option<Self> {
+        parse_hex(text).map(Self)
+    }
+}
+
+impl fmt::Display for Sha256Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&to_hex(&self.0))
+    }
+}
+
+impl fmt::Debug for Sha256Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl TryFrom<String> for Sha256Digest {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        Self::parse(&text).ok_or("a SHA-256 digest must have 64 hexadecimal digits")
+    }
+}
+
+impl From<Sha256Digest> for String {
+    fn from(digest: Sha256Digest) -> Self {
+        digest.to_string()
+    }
+}
+
+/// A reference to a configuration document, by digest and version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DocumentRef {
+    /// Digest of the document's TOML text.
+    pub sha256: Sha256Digest,
+    /// The version declared in the document's `[document]` table.
+    pub version: u64,
+}
+
+/// The desired document and models of one node. Unknown fields are rejected, because they could restrict the
+/// assignment.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Assignment {
+    pub node: String,
+    /// The keyring epoch. A node accepts the assignment only while its keyring has this epoch.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub epoch: u64,
+    /// Starts at 1 and increases with every assignment to the node.
+    pub number: u64,
+    #[serde(with = "json::time")]
+    pub issued_at: Timestamp,
+    /// The time from which the node rejects the assignment.
+    #[serde(with = "json::optional_time", default, skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<Timestamp>,
+    /// The document to run, or `None` to run only the local configuration.
+    pub document: Option<DocumentRef>,
+    /// The assigned models. Models that are not listed stay unchanged. Omitted when empty, so that the previous release
+    /// can read the assignment.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub models: Vec<ModelAssignment>,
+    /// Human-readable reason for the change.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
+    /// Human-readable name of the person who requested the change.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub by: String,
+}
+
+impl Assignment {
+    /// Wraps the assignment in an unsigned envelope.
+    pub fn to_envelope(&self) -> Envelope {
+        // Serializing strings and numbers cannot fail.
+        Envelope::new(PayloadKind::Assignment, serde_json::to_vec(self).unwrap_or_default())
+    }
+
+    /// Parses and validates an assignment from a payload signed by a controller key.
+    pub fn of(verified: &VerifiedPayload) -> Result<Self, Rejection> {
+        let malformed = |why: String| Rejection::Malformed { what: PayloadKind::Assignment, why };
+        if verified.kind() != PayloadKind::Assignment {
+            return Err(malformed(format!("it is a {}", verified.kind())));
+        }
+        let read: Self = json::read(verified.payload(), ASSIGNMENT_BYTES_MAX).map_err(|e| malformed(e.to_string()))?;
+        read.validate().map_err(malformed)?;
+        Ok(read)
+    }
+
+    /// Returns the epoch and counter that order this assignment among the node's others.
+    pub fn assignment_number(&self) -> AssignmentNumber {
+        AssignmentNumber::new(self.epoch, self.number)
+    }
+
+    /// Checks that the assignment is for `node` and has not expired. Pass `None` for `now` while the clock is not
+    /// trusted.
+    pub fn check_applies_to(&self, node: &str, now: Option<Timestamp>) -> Result<(), Rejection> {
+        if self.node != node {
+            let (for_node, this_node) = (self.node.clone(), node.to_owned());
+            return Err(Rejection::ForeignNode { what: PayloadKind::Assignment, for_node, this_node });
+        }
+        Rejection::check_expiry(PayloadKind::Assignment, self.expires_at, now)
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+        if self.node.is_empty() || self.node.len() > NODE_BYTES_MAX || !self.node.chars().all(plain) {
+            return Err("its node name is invalid".to_owned());
+        }
+        if !(1..=NUMBER_MAX).contains(&self.number) {
+            return Err(format!("its number is {}, expected 1 to {NUMBER_MAX}", self.number));
+        }
+        if self.epoch > NUMBER_MAX {
+            return Err(format!("its epoch is {}, expected 0 to {NUMBER_MAX}", self.epoch));
+        }
+        let version = self.document.map(|document| document.version);
+        if version.is_some_and(|version| !(1..=VERSION_MAX).contains(&version)) {
+            return Err(format!("its document version is not between 1 and {VERSION_MAX}"));
+        }
+        model::check(&self.models)?;
+        for (what, text) in [("reason", &self.reason), ("by", &self.by)] {
+            if text.len() > TEXT_BYTES_MAX || text.chars().any(char::is_control) {
+                return Err(format!(
+                    "its {what:?} field exceeds {TEXT_BYTES_MAX} bytes or contains a control character"
+                ));
+            }
+        }
+        Ok(())
+    }
+}

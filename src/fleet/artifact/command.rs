@@ -1,0 +1,101 @@
+//! The signed form of a device command, as sent from the cloud to a gateway. [pure]
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::assignment::TEXT_BYTES_MAX;
+use super::envelope::{Envelope, PayloadKind, VerifiedPayload};
+use super::json;
+use super::rejection::Rejection;
+use crate::names::{check_content_type, check_device, check_id, check_name};
+use tidegate_common::event::time::Timestamp;
+
+/// Maximum size of a command's payload in bytes. After two rounds of base64 plus framing, it fills half of the largest
+/// message. A gateway may set a lower limit (`commands.max_command`).
+pub const PAYLOAD_BYTES_MAX: usize = 256 * 1024;
+
+/// Maximum size of a command's JSON, in bytes.
+pub const COMMAND_BYTES_MAX: usize = PAYLOAD_BYTES_MAX.div_ceil(3) * 4 + 8 * 1024;
+
+/// A command for one device. Unknown fields are rejected, because they could restrict the command.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Command {
+    /// The gateway that the device connects to.
+    pub node: String,
+    pub device: String,
+    /// Unique per device. A command with a known ID is treated as a duplicate.
+    pub id: String,
+    pub name: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub content_type: Option<String>,
+    #[serde(with = "json::base64", default, skip_serializing_if = "Vec::is_empty")]
+    pub payload: Vec<u8>,
+    #[serde(with = "json::time")]
+    pub issued_at: Timestamp,
+    /// The time at which the command is discarded if it is still pending.
+    #[serde(with = "json::time")]
+    pub expires_at: Timestamp,
+    /// Human-readable name of the person who sent the command.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub by: String,
+}
+
+impl Command {
+    /// Wraps the command in an unsigned envelope.
+    pub fn to_envelope(&self) -> Envelope {
+        // Serializing strings and numbers cannot fail.
+        Envelope::new(PayloadKind::Command, serde_json::to_vec(self).unwrap_or_default())
+    }
+
+    /// Parses and validates a command from a payload signed by a controller key.
+    pub fn of(verified: &VerifiedPayload) -> Result<Self, Rejection> {
+        let malformed = |why: String| Rejection::Malformed { what: PayloadKind::Command, why };
+        if verified.kind() != PayloadKind::Command {
+            return Err(malformed(format!("it is a {}", verified.kind())));
+        }
+        let read: Self = json::read(verified.payload(), COMMAND_BYTES_MAX).map_err(|e| malformed(e.to_string()))?;
+        read.validate().map_err(malformed)?;
+        Ok(read)
+    }
+
+    /// Checks that the command is for `node`, and returns the time left until it expires. Returns the full lifetime if
+    /// `now` is `None` (clock not trusted).
+    pub fn remaining_lifetime(&self, node: &str, now: Option<Timestamp>) -> Result<Duration, Rejection> {
+        if self.node != node {
+            let (for_node, this_node) = (self.node.clone(), node.to_owned());
+            return Err(Rejection::ForeignNode { what: PayloadKind::Command, for_node, this_node });
+        }
+        Rejection::check_expiry(PayloadKind::Command, Some(self.expires_at), now)?;
+        // A slow clock must not extend the command's lifetime.
+        let from = now.unwrap_or(self.issued_at).max(self.issued_at);
+        let left_ms = self.expires_at.unix_ms().saturating_sub(from.unix_ms());
+        Ok(Duration::from_millis(u64::try_from(left_ms).unwrap_or(0)))
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        check_device(&self.device)?;
+        check_id(&self.id)?;
+        check_name(&self.name)?;
+        self.content_type.as_deref().map_or(Ok(()), check_content_type)?;
+        if self.payload.len() > PAYLOAD_BYTES_MAX {
+            return Err(format!("its payload has {} bytes, the limit is {PAYLOAD_BYTES_MAX}", self.payload.len()));
+        }
+        if self.expires_at <= self.issued_at {
+            return Err("its expires_at is not later than its issued_at".to_owned());
+        }
+        if self.by.len() > TEXT_BYTES_MAX || self.by.chars().any(char::is_control) {
+            return Err(format!("its \"by\" field exceeds {TEXT_BYTES_MAX} bytes or contains a control character"));
+        }
+        Ok(())
+    }
+}
+
+/// Omits the payload, which may contain credentials.
+impl std::fmt::Debug for Command {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { device, id, name, payload, .. } = self;
+        write!(f, "Command({name:?} {id:?} for {device:?}, {} bytes)", payload.len())
+    }
+}

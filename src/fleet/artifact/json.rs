@@ -1,0 +1,84 @@
+//! Parses untrusted JSON with a size limit, and with errors that never quote the input. [pure]
+
+use serde::Deserialize;
+
+/// Parses JSON of at most `bytes_max` bytes.
+pub fn read<'de, T: Deserialize<'de>>(bytes: &'de [u8], bytes_max: usize) -> Result<T, JsonError> {
+    if bytes.len() > bytes_max {
+        return Err(JsonError::TooLarge { bytes: bytes.len(), bytes_max });
+    }
+    serde_json::from_slice(bytes).map_err(|e| JsonError::Malformed {
+        // serde's messages for data errors quote the input, which may contain credentials.
+        what: match e.classify() {
+            serde_json::error::Category::Data => "has a missing, unknown, duplicate or invalid field",
+            serde_json::error::Category::Eof => "is truncated",
+            _ => "is not valid JSON",
+        },
+        line: e.line(),
+        column: e.column(),
+    })
+}
+
+/// A JSON parse error. Its text has no subject, so that callers can prefix one, as in "the envelope is truncated".
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum JsonError {
+    #[error("has {bytes} bytes of JSON, the limit is {bytes_max}")]
+    TooLarge { bytes: usize, bytes_max: usize },
+    #[error("{what} (line {line}, column {column})")]
+    Malformed {
+        what: &'static str,
+        /// One-based line number.
+        line: usize,
+        /// One-based column number, or 0 at the start of an empty line.
+        column: usize,
+    },
+}
+
+/// Serializes bytes as base64 text, for use with `#[serde(with)]`.
+pub mod base64 {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(bytes))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+        STANDARD.decode(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+    }
+}
+
+/// Serializes a timestamp as RFC 3339 text, for use with `#[serde(with)]`.
+pub mod time {
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    use tidegate_common::event::time::Timestamp;
+
+    pub fn serialize<S: Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(time)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Timestamp, D::Error> {
+        Timestamp::parse(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+    }
+}
+
+/// Serializes an optional timestamp as RFC 3339 text or null, for use with `#[serde(with, default)]`.
+pub mod optional_time {
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    use tidegate_common::event::time::Timestamp;
+
+    pub fn serialize<S: Serializer>(time: &Option<Timestamp>, serializer: S) -> Result<S::Ok, S::Error> {
+        match time {
+            Some(time) => serializer.collect_str(time),
+            None => serializer.serialize_none(),
+        }
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Timestamp>, D::Error> {
+        let text = Option::<String>::deserialize(deserializer)?;
+        text.map(|text| Timestamp::parse(&text).map_err(serde::de::Error::custom)).transpose()
+    }
+}

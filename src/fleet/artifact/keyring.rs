@@ -1,0 +1,90 @@
+//! Keyrings, which add and revoke trusted keys remotely, on top of a gateway's local configuration. [pure]
+//!
+//! A keyring holds the full state rather than a change. Only the newest one counts, so a gateway can miss some safely.
+//! A keyring cannot add root keys. A fleet should therefore configure a second root key from the start, and keep its
+//! secret in a safe.
+//!
+//! The keyring's *epoch* takes precedence over assignment numbers. A gateway accepts only assignments of the current
+//! epoch, and all of them are newer than those of earlier epochs. An attacker with a controller key can use up the
+//! numbers with a single message numbered `NUMBER_MAX`. To recover, publish a keyring that revokes that key, adds
+//! another and raises the epoch. Raising the epoch also helps when the cloud has lost its counter.
+
+use serde::{Deserialize, Serialize};
+
+use super::assignment::NUMBER_MAX;
+use super::envelope::{Envelope, PayloadKind, VerifiedPayload};
+use super::json;
+use super::keys::{KeyId, PublicKey};
+use super::rejection::Rejection;
+use crate::number::is_zero;
+use tidegate_common::event::time::Timestamp;
+use tidegate_config::overlay::VERSION_MAX;
+
+/// Maximum size of a keyring's JSON in bytes, with headroom above the maximum number of keys.
+pub const KEYRING_BYTES_MAX: usize = 64 * 1024;
+
+/// Maximum number of keys per role in a keyring.
+pub const KEYS_MAX: usize = 64;
+
+/// Maximum number of revoked key IDs, enough for years of key rotation.
+pub const REVOKED_MAX: usize = 1024;
+
+/// A list of trusted and revoked keys, signed by a root key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Keyring {
+    /// Starts at 1 and increases with every keyring.
+    pub version: u64,
+    /// The assignment epoch, which never decreases. Omitted while it is 0, because gateways from before epochs were
+    /// introduced reject the field.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub epoch: u64,
+    #[serde(with = "json::time")]
+    pub issued_at: Timestamp,
+    /// Keys that may sign documents, in addition to those in the gateway's local configuration.
+    #[serde(default)]
+    pub artefact_keys: Vec<PublicKey>,
+    /// Keys that may sign assignments, in addition to those in the gateway's local configuration.
+    #[serde(default)]
+    pub controller_keys: Vec<PublicKey>,
+    /// IDs of keys that are no longer trusted, even if the local configuration lists them.
+    #[serde(default)]
+    pub revoked: Vec<KeyId>,
+}
+
+impl Keyring {
+    /// Wraps the keyring in an unsigned envelope.
+    pub fn to_envelope(&self) -> Envelope {
+        // Serializing strings and numbers cannot fail.
+        Envelope::new(PayloadKind::Keyring, serde_json::to_vec(self).unwrap_or_default())
+    }
+
+    /// Parses and validates a keyring from a payload signed by a root key.
+    pub fn of(verified: &VerifiedPayload) -> Result<Self, Rejection> {
+        let malformed = |why: String| Rejection::Malformed { what: PayloadKind::Keyring, why };
+        if verified.kind() != PayloadKind::Keyring {
+            return Err(malformed(format!("it is a {}", verified.kind())));
+        }
+        let read: Self = json::read(verified.payload(), KEYRING_BYTES_MAX).map_err(|e| malformed(e.to_string()))?;
+        if !(1..=VERSION_MAX).contains(&read.version) {
+            return Err(malformed(format!("its version is {}, expected 1 to {VERSION_MAX}", read.version)));
+        }
+        if read.epoch > NUMBER_MAX {
+            return Err(malformed(format!("its epoch is {}, expected 0 to {NUMBER_MAX}", read.epoch)));
+        }
+        for (what, found, max) in [
+            ("artefact_keys", read.artefact_keys.len(), KEYS_MAX),
+            ("controller_keys", read.controller_keys.len(), KEYS_MAX),
+            ("revoked", read.revoked.len(), REVOKED_MAX),
+        ] {
+            if found > max {
+                return Err(malformed(format!("its {what} list has {found} entries, the limit is {max}")));
+            }
+        }
+        if read.revoked.contains(&verified.signer()) {
+            // The keyring would invalidate itself. Only another root key can revoke this one.
+            return Err(malformed(format!("it revokes the key that signed it, {}", verified.signer())));
+        }
+        Ok(read)
+    }
+}

@@ -1,0 +1,72 @@
+//! The message in a node's inbox topic, which carries its full desired state. [pure]
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use super::envelope::{Envelope, PayloadKind};
+use super::json;
+use super::rejection::Rejection;
+
+/// Maximum size of an inbox message in bytes. It is well below Pulsar's 5 MiB limit, and a small gateway can hold
+/// several in memory.
+pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
+
+/// The full desired state of one node. Only the newest message counts.
+///
+/// Each envelope is signed separately and the message itself is not, so omitting an envelope must never weaken a check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InboxMessage {
+    /// The newest keyring, if one was ever published.
+    pub keyring: Option<Envelope>,
+    pub assignment: Envelope,
+    /// The document that the assignment refers to, if any.
+    pub document: Option<Envelope>,
+}
+
+/// The JSON form of an inbox message. Fields of newer releases (commands, models) are ignored, since their content is
+/// signed separately.
+#[derive(Serialize, Deserialize)]
+struct WireMessage<'m> {
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
+    keyring: Option<&'m RawValue>,
+    #[serde(borrow)]
+    assignment: &'m RawValue,
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
+    document: Option<&'m RawValue>,
+}
+
+impl InboxMessage {
+    /// Parses a message from JSON without verifying its signatures.
+    pub fn decode(bytes: &[u8]) -> Result<Self, Rejection> {
+        let malformed = |e: json::JsonError| match e {
+            json::JsonError::TooLarge { bytes, bytes_max } => Rejection::TooLarge { bytes, bytes_max },
+            e => Rejection::InvalidMessage { why: e.to_string() },
+        };
+        let wire: WireMessage<'_> = json::read(bytes, MESSAGE_BYTES_MAX).map_err(malformed)?;
+        let envelope = |what: PayloadKind, raw: &RawValue| {
+            Envelope::decode(raw.get().as_bytes()).map_err(|e| Rejection::Malformed { what, why: e.to_string() })
+        };
+        Ok(Self {
+            keyring: wire.keyring.map(|raw| envelope(PayloadKind::Keyring, raw)).transpose()?,
+            assignment: envelope(PayloadKind::Assignment, wire.assignment)?,
+            document: wire.document.map(|raw| envelope(PayloadKind::Config, raw)).transpose()?,
+        })
+    }
+
+    /// Serializes the message as a single line of JSON.
+    pub fn encode(&self) -> String {
+        let parts = [
+            ("keyring", self.keyring.as_ref()),
+            ("assignment", Some(&self.assignment)),
+            ("document", self.document.as_ref()),
+        ];
+        let parts: BTreeMap<&str, Box<RawValue>> = parts
+            .into_iter()
+            .filter_map(|(name, envelope)| Some((name, RawValue::from_string(envelope?.encode()).ok()?)))
+            .collect();
+        // Serializing raw JSON under string keys cannot fail.
+        serde_json::to_string(&parts).unwrap_or_default()
+    }
+}

@@ -1,0 +1,39 @@
+//! Signed artifacts that the cloud pushes to gateways, and their verification. [pure]
+//!
+//! ```text
+//! operators' machine                     cloud                              gateway
+//! document (TOML) ─ artifact key ─┐
+//! keyring (JSON) ── root key ─────┼─► InboxMessage ─► verify_inbox_message ─► DesiredState or Rejection
+//! assignment (JSON) ───────────────── controller key ─┘  trust, node, accepted, now
+//! ```
+//!
+//! Every artifact is a DSSE envelope ([`envelope`]) whose payload type determines which keys may sign it ([`trust`]).
+//! The cloud holds only controller keys, so it can choose among documents but cannot create one.
+//! [`verify_inbox_message`] is the only way to turn bytes into a [`DesiredState`]. The current time is passed as an
+//! argument, and is `None` while the clock is not trusted.
+
+pub mod acceptance;
+pub mod assignment;
+pub mod command;
+pub mod envelope;
+pub mod json;
+pub mod keyring;
+pub mod keys;
+pub mod message;
+pub mod model;
+pub mod rejection;
+pub mod trust;
+
+pub use acceptance::{DesiredState, Document, InboxVerdict, LastAccepted, VerifyContext, verify_inbox_message};
+pub use assignment::{Assignment, DocumentRef, Sha256Digest};
+pub use command::Command;
+pub use envelope::{Envelope, EnvelopeError, PayloadKind, VerifiedPayload};
+pub use keyring::Keyring;
+pub use keys::{KeyError, KeyId, PublicKey, SecretKey};
+pub use message::{InboxMessage, MESSAGE_BYTES_MAX};
+pub use model::{Mode, ModelAssignment};
+pub use rejection::Rejection;
+pub use trust::{Role, TrustStore};
+
+#[cfg(test)]
+mod tests;

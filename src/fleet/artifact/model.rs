@@ -1,0 +1,111 @@
+//! The model entries of an assignment: which version of a model a node runs, and in which mode. [pure]
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::assignment::Sha256Digest;
+use tidegate_config::overlay::VERSION_MAX;
+
+/// Maximum number of models per node. Each uses disk space and adds an entry to every report.
+pub const MODELS_MAX: usize = 16;
+
+/// Maximum length of a model name in bytes. The name appears in topic and directory names.
+pub const NAME_BYTES_MAX: usize = 64;
+
+/// A model name: 1 to 64 lowercase letters, digits or hyphens. It must not start or end with a hyphen, or be `lock`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct ModelName(String);
+
+impl ModelName {
+    pub fn parse(text: &str) -> Option<Self> {
+        let allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
+        let fits = (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(allowed);
+        // Pulsar reserves `-partition-`, and the model store has a file named `lock` in the models directory.
+        let free = !text.starts_with('-') && !text.ends_with('-') && !text.contains("-partition-") && text != "lock";
+        (fits && free).then(|| Self(text.to_owned()))
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for ModelName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl fmt::Debug for ModelName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl TryFrom<String> for ModelName {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        Self::parse(&text).ok_or("a model name must have 1 to 64 lower-case letters, digits or -")
+    }
+}
+
+impl From<ModelName> for String {
+    fn from(name: ModelName) -> Self {
+        name.0
+    }
+}
+
+/// How a node runs an assigned model version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Mode {
+    /// The version is the one in use.
+    Active,
+    /// The version runs alongside the active one, without effect.
+    Shadow,
+    /// No version of the model is in use.
+    Off,
+}
+
+impl Mode {
+    /// Returns the mode's serialized name.
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Shadow => "shadow",
+            Self::Off => "off",
+        }
+    }
+}
+
+/// A model version assigned to a node. Unknown fields are rejected, because they could restrict the assignment.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ModelAssignment {
+    pub name: ModelName,
+    /// The version to run. Assigning an older version rolls the model back.
+    pub version: u64,
+    /// SHA-256 digest of the manifest's signed payload.
+    pub digest: Sha256Digest,
+    pub mode: Mode,
+}
+
+/// Checks the number of models, their version ranges, and that none is listed twice.
+pub fn check(models: &[ModelAssignment]) -> Result<(), String> {
+    if models.len() > MODELS_MAX {
+        return Err(format!("it has {} models, the limit is {MODELS_MAX}", models.len()));
+    }
+    if let Some(model) = models.iter().find(|model| !(1..=VERSION_MAX).contains(&model.version)) {
+        return Err(format!("the version of model {} is not between 1 and {VERSION_MAX}", model.name));
+    }
+    // A model may appear twice only if exactly one of the entries is a shadow.
+    let mut seen = BTreeSet::new();
+    match models.iter().find(|model| !seen.insert((&model.name, model.mode == Mode::Shadow))) {
+        Some(twice) => Err(format!("it lists the model {} twice", twice.name)),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,149 @@
+//! Errors for signed messages that a gateway rejects, each with its cause and remedy. [pure]
+
+use super::assignment::Sha256Digest;
+use super::envelope::PayloadKind;
+use super::keys::KeyId;
+use super::trust::Role;
+use crate::number::AssignmentNumber;
+use tidegate_common::event::time::Timestamp;
+
+/// The reason why a signed message or one of its envelopes was rejected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Rejection {
+    #[error("the inbox message has {bytes} bytes, the limit is {bytes_max}; make the document smaller")]
+    TooLarge { bytes: usize, bytes_max: usize },
+    #[error("the inbox message {why}; push it with \"tidegate config push\" from a compatible version")]
+    InvalidMessage { why: String },
+    #[error(
+        "the {what} cannot be read: {why}; create it again with a tidegate version that is compatible with this \
+         gateway"
+    )]
+    Malformed { what: PayloadKind, why: String },
+    #[error("the {wanted}'s envelope has the payload type {found:?}; sign it as {:?}", wanted.media_type())]
+    WrongType { wanted: PayloadKind, found: String },
+    #[error("the {what} is not signed; sign it with a key that this gateway trusts ({})", Role::of(*what).key())]
+    Unsigned { what: PayloadKind },
+    #[error(
+        "the {what} is signed only by {}, which this gateway does not trust; sign it with a key from {}, or add the \
+         key there",
+        key_list(keys), Role::of(*what).key()
+    )]
+    UnknownKey { what: PayloadKind, keys: Vec<String> },
+    #[error("the {what} is signed by {key}, which is {}; sign it with a key from {}", is.article(), Role::of(*what).key())]
+    WrongRole { what: PayloadKind, key: KeyId, is: Role },
+    #[error("the {what} is signed by {key}, which is revoked; sign it again with another key")]
+    RevokedKey { what: PayloadKind, key: KeyId },
+    #[error(
+        "the signature by {key} does not match the {what}, which was modified after signing; get it again from its \
+         source"
+    )]
+    BadSignature { what: PayloadKind, key: KeyId },
+    #[error(
+        "the {what} is for node {for_node:?}, but this node is {this_node:?}; check for two gateways with the same \
+         name"
+    )]
+    ForeignNode { what: PayloadKind, for_node: String, this_node: String },
+    #[error("assignment {number} was already accepted; no action is needed")]
+    Replayed { number: AssignmentNumber },
+    #[error(
+        "assignment {number} is older than the accepted assignment {accepted}; create a new one with a higher number"
+    )]
+    Older { number: AssignmentNumber, accepted: AssignmentNumber },
+    #[error(
+        "assignment {number} differs from the accepted assignment with the same number; create a new one with a \
+         higher number"
+    )]
+    NumberReused { number: AssignmentNumber },
+    #[error(
+        "assignment {number} belongs to epoch {}, but the current keyring has epoch {epoch}; upload the newest \
+         keyring to the cloud (POST /v1/keyrings)",
+        number.epoch
+    )]
+    EpochClosed { number: AssignmentNumber, epoch: u64 },
+    #[error(
+        "assignment {number} belongs to a later epoch than the current keyring (epoch {epoch}); upload the newest \
+         keyring to the cloud (POST /v1/keyrings), so that it is sent with the assignment"
+    )]
+    EpochUnknown { number: AssignmentNumber, epoch: u64 },
+    #[error("the {what} expired at {expires_at} (the time is now {now}); create and sign it again")]
+    Expired { what: PayloadKind, expires_at: Timestamp, now: Timestamp },
+    #[error("the assigned document version {version} is missing from the inbox message; push it again")]
+    DocumentMissing { version: u64 },
+    #[error("the document's SHA-256 is {found}, but the assignment expects {assigned}; push it again")]
+    DigestMismatch { assigned: Sha256Digest, found: Sha256Digest },
+    #[error("the document has version {}, but the assignment expects {assigned}; assign it with its own version", version(*found))]
+    VersionMismatch { assigned: u64, found: Option<u64> },
+    /// The document is not valid TOML, or its `[document]` table is invalid.
+    #[error("the document cannot be read:\n{why}")]
+    Document { why: String },
+    #[error("keyring {version} is older than the accepted keyring {accepted}; sign a new one with a higher version")]
+    KeyringOlder { version: u64, accepted: u64 },
+    #[error(
+        "keyring {version} differs from the accepted keyring with the same version; sign a new one with a higher \
+         version"
+    )]
+    KeyringReused { version: u64 },
+    /// The keyring lowers the epoch, which would make old assignments valid again.
+    #[error(
+        "keyring {version} has epoch {epoch}, but epoch {accepted} was already accepted; sign a new one with that \
+         epoch or a higher one"
+    )]
+    KeyringEpoch { version: u64, epoch: u64, accepted: u64 },
+}
+
+impl Rejection {
+    /// Fails if `expires_at` has passed. Skips the check if `now` is `None` (clock not trusted).
+    pub(super) fn check_expiry(
+        what: PayloadKind,
+        expires_at: Option<Timestamp>,
+        now: Option<Timestamp>,
+    ) -> Result<(), Self> {
+        match (expires_at, now) {
+            (Some(expires_at), Some(now)) if now >= expires_at => Err(Self::Expired { what, expires_at, now }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the machine-readable code used in reports and metrics.
+    pub fn code(&self) -> &'static str {
+        match self {
+            Self::TooLarge { .. } => "too-large",
+            Self::InvalidMessage { .. } => "no-message",
+            Self::Malformed { .. } => "malformed",
+            Self::WrongType { .. } => "wrong-type",
+            Self::Unsigned { .. } => "unsigned",
+            Self::UnknownKey { .. } => "unknown-key",
+            Self::WrongRole { .. } => "wrong-role",
+            Self::RevokedKey { .. } => "revoked-key",
+            Self::BadSignature { .. } => "bad-signature",
+            Self::ForeignNode { .. } => "foreign-node",
+            Self::Replayed { .. } => "replayed",
+            Self::Older { .. } => "older",
+            Self::NumberReused { .. } => "number-reused",
+            Self::EpochClosed { .. } => "epoch-over",
+            Self::EpochUnknown { .. } => "epoch-unknown",
+            Self::Expired { .. } => "expired",
+            Self::DocumentMissing { .. } => "document-missing",
+            Self::DigestMismatch { .. } => "digest-mismatch",
+            Self::VersionMismatch { .. } => "version-mismatch",
+            Self::Document { .. } => "document-unreadable",
+            Self::KeyringOlder { .. } => "keyring-older",
+            Self::KeyringReused { .. } => "keyring-reused",
+            Self::KeyringEpoch { .. } => "keyring-epoch",
+        }
+    }
+
+    /// Returns `false` for a replayed assignment, which is expected because the inbox is read again after every
+    /// restart.
+    pub fn should_report(&self) -> bool {
+        !matches!(self, Self::Replayed { .. })
+    }
+}
+
+fn key_list(keys: &[String]) -> String {
+    if keys.is_empty() { "a key without an id".to_owned() } else { keys.join(", ") }
+}
+
+fn version(found: Option<u64>) -> String {
+    found.map_or_else(|| "unknown".to_owned(), |version| version.to_string())
+}

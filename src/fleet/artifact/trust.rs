@@ -1,0 +1,207 @@
+//! The keys that a gateway trusts: those in its local configuration, plus the additions and revocations of the newest
+//! keyring. [pure]
+
+use std::collections::BTreeSet;
+
+use super::envelope::{Envelope, PayloadKind, Signature, VerifiedPayload};
+use super::keyring::Keyring;
+use super::keys::{KeyError, KeyId, PublicKey};
+use super::rejection::Rejection;
+use tidegate_config::edge::Downlink;
+
+/// Maximum number of characters of untrusted input quoted in a rejection.
+const ECHO_MAX: usize = 64;
+
+/// The role of a key, which determines what it may sign.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    /// Signs keyrings.
+    Root,
+    /// Signs configuration documents and model manifests.
+    Artifact,
+    /// Signs assignments and device commands.
+    Controller,
+}
+
+impl Role {
+    pub const ALL: [Self; 3] = [Self::Root, Self::Artifact, Self::Controller];
+
+    /// Returns the role whose keys may sign payloads of `kind`.
+    pub fn of(kind: PayloadKind) -> Self {
+        match kind {
+            PayloadKind::Config => Self::Artifact,
+            PayloadKind::Assignment | PayloadKind::Command => Self::Controller,
+            PayloadKind::Keyring => Self::Root,
+        }
+    }
+
+    /// Returns the name of the configuration setting that lists the keys of this role.
+    pub fn key(self) -> &'static str {
+        match self {
+            Self::Root => "downlink.root_keys",
+            Self::Artifact => "downlink.artifact_keys",
+            Self::Controller => "downlink.controller_keys",
+        }
+    }
+
+    /// Returns the role as a phrase for error messages, such as "a root key".
+    pub(super) fn article(self) -> &'static str {
+        match self {
+            Self::Root => "a root key",
+            Self::Artifact => "an artifact key",
+            Self::Controller => "a controller key",
+        }
+    }
+}
+
+/// The trusted keys of a gateway by role, and the IDs of revoked keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TrustStore {
+    roots: Vec<PublicKey>,
+    artifact: Vec<PublicKey>,
+    controller: Vec<PublicKey>,
+    revoked: BTreeSet<KeyId>,
+    keyring: Option<Keyring>,
+}
+
+impl TrustStore {
+    /// Creates a trust store from the `[downlink]` section of the local configuration.
+    pub fn new(downlink: &Downlink) -> Result<Self, KeyError> {
+        let keys = |texts: &[String]| texts.iter().map(|text| PublicKey::parse(text)).collect::<Result<Vec<_>, _>>();
+        Ok(Self {
+            roots: keys(&downlink.root_keys)?,
+            artifact: keys(&downlink.artifact_keys)?,
+            controller: keys(&downlink.controller_keys)?,
+            revoked: downlink.revoked.iter().map(|text| KeyId::parse(text)).collect::<Result<_, _>>()?,
+            keyring: None,
+        })
+    }
+
+    /// Creates a trust store that contains only this root key.
+    pub fn of_root(root: &PublicKey) -> Self {
+        Self { roots: vec![root.clone()], ..Self::default() }
+    }
+
+    /// Creates a trust store that contains only this controller key.
+    pub fn of_controller(key: &PublicKey) -> Self {
+        Self { controller: vec![key.clone()], ..Self::default() }
+    }
+
+    /// Returns a copy with the keyring in `envelope` applied, if a root key signed it and it is not older than the
+    /// current one.
+    ///
+    /// Applying the same keyring again changes nothing. The stored keyring also passes through here at startup, so it
+    /// is rejected if the local configuration has since revoked its root key.
+    pub fn with_keyring(&self, envelope: Envelope) -> Result<Self, Rejection> {
+        let keyring = Keyring::of(&self.verify(envelope, PayloadKind::Keyring)?)?;
+        let version = keyring.version;
+        match &self.keyring {
+            Some(before) if version < before.version => {
+                Err(Rejection::KeyringOlder { version, accepted: before.version })
+            }
+            Some(before) if version == before.version && keyring != *before => {
+                Err(Rejection::KeyringReused { version })
+            }
+            Some(before) if keyring.epoch < before.epoch => {
+                Err(Rejection::KeyringEpoch { version, epoch: keyring.epoch, accepted: before.epoch })
+            }
+            _ => Ok(Self { keyring: Some(keyring), ..self.clone() }),
+        }
+    }
+
+    /// Returns the version of the current keyring, or 0 if there is none.
+    pub fn keyring_version(&self) -> u64 {
+        self.keyring.as_ref().map_or(0, |keyring| keyring.version)
+    }
+
+    /// Returns the epoch of the current keyring. Assignments of any other epoch are rejected.
+    pub fn epoch(&self) -> u64 {
+        self.keyring.as_ref().map_or(0, |keyring| keyring.epoch)
+    }
+
+    /// Returns the keys of `role`, including revoked ones.
+    pub fn keys(&self, role: Role) -> impl Iterator<Item = &PublicKey> {
+        let added = self.keyring.as_ref().map(|keyring| match role {
+            Role::Root => &[],
+            Role::Artifact => keyring.artefact_keys.as_slice(),
+            Role::Controller => keyring.controller_keys.as_slice(),
+        });
+        let own = match role {
+            Role::Root => &self.roots,
+            Role::Artifact => &self.artifact,
+            Role::Controller => &self.controller,
+        };
+        own.iter().chain(added.unwrap_or_default())
+    }
+
+    pub fn is_revoked(&self, id: KeyId) -> bool {
+        self.revoked.contains(&id) || self.keyring.as_ref().is_some_and(|keyring| keyring.revoked.contains(&id))
+    }
+
+    /// Returns the payload if a key that may sign `kind` has signed it.
+    ///
+    /// A signature's key ID is only a hint that selects the keys to try (DSSE protocol.md, KEYID). Without an ID, all
+    /// keys are tried.
+    pub fn verify(&self, envelope: Envelope, kind: PayloadKind) -> Result<VerifiedPayload, Rejection> {
+        if envelope.kind() != Some(kind) {
+            let found = envelope.payload_type().chars().take(ECHO_MAX).collect();
+            return Err(Rejection::WrongType { wanted: kind, found });
+        }
+        let signed = envelope.signed_bytes();
+        let mut worst: Option<Failure> = None;
+        for signature in envelope.signatures() {
+            match self.check(&signed, signature, kind) {
+                Ok(signer) => return Ok(envelope.into_verified(kind, signer)),
+                Err(failure) => worst = Some(worst.map_or(failure, |worst| worst.max(failure))),
+            }
+        }
+        let hints = envelope.signatures().iter().filter_map(|signature| signature.key_id.as_deref());
+        Err(match worst {
+            None => Rejection::Unsigned { what: kind },
+            Some(Failure::Unknown) => {
+                let keys = hints.map(|hint| hint.chars().take(ECHO_MAX).collect()).collect();
+                Rejection::UnknownKey { what: kind, keys }
+            }
+            Some(Failure::OtherRole(is, key)) => Rejection::WrongRole { what: kind, key, is },
+            Some(Failure::Revoked(key)) => Rejection::RevokedKey { what: kind, key },
+            Some(Failure::Wrong(key)) => Rejection::BadSignature { what: kind, key },
+        })
+    }
+
+    fn check(&self, signed: &[u8], signature: &Signature, kind: PayloadKind) -> Result<KeyId, Failure> {
+        let hint = signature.key_id.as_deref().map(|text| KeyId::parse(text).ok());
+        let meant = |key: &&PublicKey| hint.is_none_or(|hint| hint == Some(key.id()));
+        let is_good = |key: &PublicKey| key.verifies(signed, &signature.bytes);
+        let mut failure = Failure::Unknown;
+        for key in self.keys(Role::of(kind)).filter(meant) {
+            if self.is_revoked(key.id()) {
+                failure = failure.max(Failure::Revoked(key.id()));
+            } else if is_good(key) {
+                return Ok(key.id());
+            } else if hint.is_some() {
+                failure = failure.max(Failure::Wrong(key.id()));
+            }
+        }
+        // Verification has failed. This lookup only makes the error more specific.
+        if let Some(Some(id)) = hint
+            && failure == Failure::Unknown
+        {
+            let other = Role::ALL.into_iter().find(|role| self.keys(*role).any(|key| key.id() == id));
+            return Err(match other {
+                _ if self.is_revoked(id) => Failure::Revoked(id),
+                Some(role) => Failure::OtherRole(role, id),
+                None => failure,
+            });
+        }
+        Err(failure)
+    }
+}
+
+/// The reason why one signature is invalid, ordered by how close it is to being valid. The closest one is reported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Failure {
+    Unknown,
+    OtherRole(Role, KeyId),
+    Revoked(KeyId),
+    Wrong(KeyId),
+}

@@ -1,0 +1,276 @@
+//! Chooses the next packets for a client, within its window, its maximum packet size and the caller's buffer
+//! space. [pure]
+
+use std::num::NonZeroU16;
+use std::sync::Arc;
+
+use super::outgoing::OutgoingDelivery;
+use super::packets::ack;
+use super::record::{AppMessage, BrokerRecord, MessageId, Millis};
+use super::retained_delivery::STEPS_MAX;
+use super::session::{ClientSession, Connection, Slot};
+use super::session_memory;
+use super::{Broker, BrokerEffects, ConnectionId, KEPT_TOPIC_BYTES_MAX};
+use crate::packet::encode::encoded_len;
+use crate::packet::{Packet, Properties, Publish, QoS, ReasonCode, Version};
+use crate::permissions::is_denied;
+
+/// Encoded size of a PUBREL packet, in bytes.
+const PUBREL_BYTES: usize = 4;
+
+/// The queue that holds a client's next message: QoS 1 and 2, or QoS 0.
+enum QueueKind {
+    Reliable,
+    Unreliable,
+}
+
+impl Broker {
+    /// Returns roughly `max_bytes` of packets for a client. Call it after every wake-up, including one that this call
+    /// causes, until it returns no packets.
+    ///
+    /// Stops at a message larger than `largest`, and reports its size in [`BrokerEffects::needed_bytes`].
+    pub fn next_packets(
+        &mut self,
+        now: Millis,
+        connection: ConnectionId,
+        max_bytes: usize,
+        largest: usize,
+    ) -> BrokerEffects {
+        let mut reaction = BrokerEffects::default();
+        let Some(slot) = self.slot_of(connection) else { return reaction };
+        let alias_room = self.may_grow(slot, session_memory::alias_bytes("") + KEPT_TOPIC_BYTES_MAX);
+        if let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) {
+            connection.has_alias_capacity = alias_room;
+        }
+        let (mut bytes, mut first_sending, mut steps, mut first) = (0, None, STEPS_MAX, true);
+        while bytes < max_bytes {
+            self.deliver_retained(now, slot, std::mem::take(&mut first), &mut steps, &mut reaction);
+            let Some(from) = self.sessions.get(slot).and_then(next) else {
+                if let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) {
+                    connection.awake = steps == 0;
+                }
+                if steps == 0 {
+                    // Yield to other connections, and continue the search after the wake-up.
+                    reaction.wake.push(connection);
+                }
+                break;
+            };
+            let (from, cost) = from;
+            if cost > largest
+                && matches!(from, QueueKind::Unreliable)
+                && self.queue_budget.charge > self.limits.max_total_bytes
+            {
+                // A retained QoS 0 message was queued despite the full budget, and must not wait there.
+                self.drop_unreliable(slot);
+                continue;
+            }
+            if cost > largest {
+                reaction.needed_bytes = Some(cost);
+                break;
+            }
+            match from {
+                QueueKind::Unreliable => {
+                    self.take_unreliable(now, slot, &mut bytes, &mut reaction);
+                    self.update_usage(slot);
+                }
+                QueueKind::Reliable => {
+                    first_sending = self.take_reliable(now, slot, &mut bytes, &mut reaction).or(first_sending);
+                }
+            }
+        }
+        self.update_usage(slot);
+        let persistent = self.sessions.get(slot).filter(|s| s.persistent).map(|s| s.id);
+        if let (Some(through), Some(session)) = (first_sending, persistent) {
+            // The client remembers the packet ID of a QoS 2 message. If a power failure lost the queue entry, the ID
+            // would be reused and the client would discard the new message as a duplicate. So these packets wait until
+            // all earlier records are on disk.
+            reaction.records.push(BrokerRecord::OutgoingSent { session, through });
+        }
+        reaction
+    }
+
+    fn drop_unreliable(&mut self, slot: Slot) {
+        let connection = self.sessions.get_mut(slot).and_then(|session| session.connection.as_mut());
+        let dropped = connection.and_then(|connection| connection.unreliable.pop()).is_some();
+        self.counts.dropped.slow += u64::from(dropped);
+        self.update_usage(slot);
+    }
+
+    fn take_unreliable(&mut self, now: Millis, slot: Slot, bytes: &mut usize, reaction: &mut BrokerEffects) {
+        let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) else { return };
+        let Some(delivery) = connection.unreliable.pop() else { return };
+        if delivery.expired(now) {
+            self.counts.dropped.expired += 1;
+            return;
+        }
+        match packet(now, connection, &delivery, &self.no_topic) {
+            Some((packet, len)) => {
+                *bytes += len;
+                self.counts.sent += 1;
+                self.counts.sent_bytes += delivery.message.payload.len() as u64;
+                reaction.replies.push(packet);
+            }
+            None => self.counts.dropped.too_large += 1,
+        }
+    }
+
+    /// Sends or drops the first message of the QoS 1 and 2 queue. Returns its ID if it is a QoS 2 message sent for the
+    /// first time.
+    fn take_reliable(
+        &mut self,
+        now: Millis,
+        slot: Slot,
+        bytes: &mut usize,
+        reaction: &mut BrokerEffects,
+    ) -> Option<MessageId> {
+        if self.is_first_withheld(slot) {
+            self.counts.dropped.not_allowed += 1;
+            self.discard_first(slot, reaction);
+            return None;
+        }
+        let session = self.sessions.get_mut(slot)?;
+        let first = session.outgoing.queue.front_mut()?;
+        if first.received {
+            let delivery = session.outgoing.queue.pop_front()?;
+            if let Some(id) = delivery.packet_id {
+                reaction.replies.push(Packet::Pubrel(ack(id, ReasonCode::SUCCESS)));
+                *bytes += PUBREL_BYTES;
+            }
+            session.outgoing.in_flight.push_back(delivery);
+            return None;
+        }
+        if first.expired(now) {
+            self.counts.dropped.expired += 1;
+            self.discard_first(slot, reaction);
+            return None;
+        }
+        if first.packet_id.is_none() {
+            let id = session.outgoing.take_packet_id();
+            if let Some(first) = session.outgoing.queue.front_mut() {
+                first.packet_id = id;
+            }
+        }
+        let connection = session.connection.as_mut()?;
+        let mut delivery = session.outgoing.queue.pop_front()?;
+        let Some((packet, len)) = packet(now, connection, &delivery, &self.no_topic) else {
+            // Discard an oversized message as if it had been sent [MQTT-3.1.2-25].
+            session.outgoing.queue.push_front(delivery);
+            self.counts.dropped.too_large += 1;
+            self.discard_first(slot, reaction);
+            return None;
+        };
+        *bytes += len;
+        let first_sending = (delivery.qos == QoS::ExactlyOnce && !delivery.sent).then_some(delivery.id);
+        delivery.sent = true;
+        self.counts.sent += 1;
+        self.counts.sent_bytes += delivery.message.payload.len() as u64;
+        reaction.replies.push(packet);
+        session.outgoing.in_flight.push_back(delivery);
+        first_sending
+    }
+
+    /// Returns `true` if permissions have changed so that the next queued message must not be delivered. QoS 2
+    /// exchanges that have started must complete.
+    fn is_first_withheld(&self, slot: Slot) -> bool {
+        let Some(session) = self.sessions.get(slot) else { return false };
+        let first = session.outgoing.queue.front().filter(|d| d.qos == QoS::AtLeastOnce || d.is_unseen());
+        first.is_some_and(|OutgoingDelivery { message, .. }| {
+            is_denied(&self.limits.deny_subscribe, &session.owner, &message.topic) || self.is_withdrawn(message)
+        })
+    }
+
+    /// Returns `true` if the message is on an operator topic and its publisher is no longer an operator.
+    pub(super) fn is_withdrawn(&self, message: &AppMessage) -> bool {
+        message.publisher.as_ref().is_some_and(|publisher| {
+            self.authority.is_operator_topic(&message.topic)
+                && !self.authority.is_still_valid(publisher, &message.topic)
+        })
+    }
+
+    fn discard_first(&mut self, slot: Slot, reaction: &mut BrokerEffects) {
+        if let Some(delivery) = self.sessions.get_mut(slot).and_then(|s| s.outgoing.pop()) {
+            self.finish_delivery(slot, &delivery, reaction);
+        }
+    }
+}
+
+/// Chooses the queue with the older message, or the QoS 0 queue if the window is full. Also returns an upper bound on
+/// the packet size.
+fn next(session: &ClientSession) -> Option<(QueueKind, usize)> {
+    let connection = session.connection.as_ref()?;
+    let open = session.outgoing.in_flight.len() < connection.window;
+    let reliable = session.outgoing.queue.front().filter(|_| open);
+    match (reliable, connection.unreliable.messages.front()) {
+        (Some(reliable), Some(unreliable)) if unreliable.id < reliable.id => {
+            Some((QueueKind::Unreliable, unreliable.bytes()))
+        }
+        (Some(reliable), _) if reliable.received => Some((QueueKind::Reliable, PUBREL_BYTES)),
+        (Some(reliable), _) => Some((QueueKind::Reliable, reliable.bytes())),
+        (None, Some(unreliable)) => Some((QueueKind::Unreliable, unreliable.bytes())),
+        (None, None) => None,
+    }
+}
+
+/// Builds the PUBLISH for a delivery and returns it with its size, or `None` if it exceeds the client's maximum packet
+/// size.
+fn packet(
+    now: Millis,
+    to: &mut Connection,
+    delivery: &OutgoingDelivery,
+    no_topic: &Arc<str>,
+) -> Option<(Packet, usize)> {
+    let message = &delivery.message;
+    let mut publish = Publish {
+        dup: delivery.sent,
+        qos: delivery.qos,
+        retain: delivery.retain,
+        topic: message.topic.clone(),
+        packet_id: delivery.packet_id,
+        properties: None,
+        payload: message.payload.clone(),
+    };
+    if to.version == Version::V5 {
+        publish.properties = properties(now, delivery);
+        match to.alias(&message.topic) {
+            known @ Some(_) => {
+                publish.topic = no_topic.clone();
+                publish.properties.get_or_insert_default().topic_alias = known;
+            }
+            None if to.aliases_out.len() < usize::from(to.aliases_out_max)
+                && to.has_alias_capacity
+                && message.topic.len() <= KEPT_TOPIC_BYTES_MAX =>
+            {
+                let mut teaching = publish.clone();
+                let next = u16::try_from(to.aliases_out.len() + 1).ok().and_then(NonZeroU16::new);
+                teaching.properties.get_or_insert_default().topic_alias = next;
+                if let Some(fits) = fitting(to, teaching) {
+                    to.aliases_out.push(message.topic.clone());
+                    to.alias_bytes += session_memory::alias_bytes(&message.topic);
+                    return Some(fits);
+                }
+            }
+            None => {}
+        }
+    }
+    fitting(to, publish)
+}
+
+/// Builds the properties of a delivery, except for the topic alias (MQTT 5.0 §3.3.2.3).
+fn properties(now: Millis, delivery: &OutgoingDelivery) -> Option<Box<Properties>> {
+    let mut properties = delivery.message.properties.clone();
+    if let Some(at) = delivery.message.expires_at {
+        // Round the remaining expiry interval up, so that it is never 0 (§3.3.2.3.3).
+        let left = at.saturating_sub(now).div_ceil(1000).max(1);
+        properties.get_or_insert_default().message_expiry_s = Some(u32::try_from(left).unwrap_or(u32::MAX));
+    }
+    if !delivery.subscription_ids.is_empty() {
+        properties.get_or_insert_default().subscription_ids = delivery.subscription_ids.to_vec();
+    }
+    properties
+}
+
+fn fitting(to: &Connection, publish: Publish) -> Option<(Packet, usize)> {
+    let packet = Packet::Publish(Box::new(publish));
+    let bytes = encoded_len(&packet, to.version).ok()?;
+    (bytes <= to.max_packet).then_some((packet, bytes))
+}

@@ -1,0 +1,211 @@
+//! Tracks the bytes queued in all sessions, and evicts messages when the total exceeds its limit. [pure]
+//!
+//! Each connected session may queue [`Limits::guaranteed_bytes`](super::Limits) for free. Anything beyond that, and
+//! everything queued for offline clients, counts against [`Limits::max_total_bytes`](super::Limits). When that budget
+//! is exhausted, the largest queues lose messages, starting with those of offline clients.
+
+use std::collections::BTreeSet;
+
+use super::record::Millis;
+use super::session::{ClientSession, Slot};
+use super::session_memory;
+use super::{Broker, BrokerEffects, Notice};
+
+/// Maximum number of queues searched for an evictable message, largest first. Messages in flight cannot be evicted.
+const VICTIMS_MAX: usize = 8;
+
+/// Minimum interval between two log notices about evictions from the same client's queue.
+const NOTICE_INTERVAL_MS: Millis = 60_000;
+
+/// Usage percentages at which the "nearly full" notice is logged and at which it is rearmed.
+const NEARLY_FULL: (usize, usize) = (80, 70);
+
+/// One session's contribution to the totals of [`QueueBudget`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct SessionUsage {
+    messages: usize,
+    bytes: usize,
+    /// Bytes that count against `max_total_bytes`.
+    pub charge: usize,
+    /// Bytes of queued QoS 0 messages.
+    unreliable: usize,
+    offline: bool,
+    /// Bytes of session state other than messages.
+    pub state_bytes: usize,
+}
+
+impl SessionUsage {
+    fn of(session: &ClientSession, guaranteed: usize) -> Self {
+        let unreliable = session.connection.as_ref().map_or(0, |connection| connection.unreliable.bytes);
+        let bytes = session.outgoing.bytes + unreliable;
+        let offline = !session.connected();
+        let charge = if offline { bytes } else { bytes.saturating_sub(guaranteed) };
+        let state_bytes = session_memory::session_bytes(session);
+        Self { messages: session.outgoing.len(), bytes, charge, unreliable, offline, state_bytes }
+    }
+
+    /// Returns how much a new message of `bytes` would add to the session's charge.
+    fn added_charge(&self, bytes: usize, guaranteed: usize) -> usize {
+        let free = if self.offline { 0 } else { guaranteed };
+        (self.bytes + bytes).saturating_sub(free) - self.charge
+    }
+}
+
+/// Usage totals of all sessions, with their queues ranked for eviction.
+#[derive(Debug, Default)]
+pub(super) struct QueueBudget {
+    pub messages: usize,
+    pub bytes: usize,
+    pub charge: usize,
+    /// Bytes of session state other than messages, beyond the guaranteed shares.
+    pub state_bytes: usize,
+    /// QoS 1 and 2 queues that count against the budget. The largest queue of an offline client sorts last.
+    queues: BTreeSet<(bool, usize, Slot)>,
+    /// QoS 0 queues that count against the budget, ordered by size.
+    unreliable: BTreeSet<(usize, Slot)>,
+    nearly_full: bool,
+    /// Total number of QoS 1 and 2 messages evicted to stay within the budget.
+    evicted: u64,
+}
+
+impl QueueBudget {
+    /// Updates the totals and rankings after a session's usage changed from `old` to `new`.
+    pub fn change(&mut self, slot: Slot, old: SessionUsage, new: SessionUsage) {
+        self.messages = self.messages - old.messages + new.messages;
+        self.bytes = self.bytes - old.bytes + new.bytes;
+        self.charge = self.charge - old.charge + new.charge;
+        let queue = |b: &SessionUsage| (b.charge > 0 && b.messages > 0).then_some((b.offline, b.charge, slot));
+        let unreliable = |b: &SessionUsage| (b.charge > 0 && b.unreliable > 0).then_some((b.unreliable, slot));
+        replace(&mut self.queues, queue(&old), queue(&new));
+        replace(&mut self.unreliable, unreliable(&old), unreliable(&new));
+    }
+
+    pub fn evicted(&self) -> u64 {
+        self.evicted
+    }
+}
+
+fn replace<T: Ord>(set: &mut BTreeSet<T>, old: Option<T>, new: Option<T>) {
+    if old != new {
+        old.map(|old| set.remove(&old));
+        set.extend(new);
+    }
+}
+
+impl Broker {
+    /// Recounts a session's usage. Must be called after every change to its queues, its state or its connection.
+    pub(super) fn update_usage(&mut self, slot: Slot) {
+        let Some(session) = self.sessions.get_mut(slot) else { return };
+        let new = SessionUsage::of(session, self.limits.guaranteed_bytes);
+        let old = std::mem::replace(&mut session.usage, new);
+        if old != new {
+            let owner = session.owner.clone();
+            self.apply_usage_change(slot, &owner, old, new);
+        }
+    }
+
+    pub(super) fn apply_usage_change(&mut self, slot: Slot, owner: &str, old: SessionUsage, new: SessionUsage) {
+        let share = self.limits.session_memory;
+        let (before, after) = (share.charge(old.state_bytes), share.charge(new.state_bytes));
+        if before != after {
+            self.queue_budget.state_bytes = self.queue_budget.state_bytes - before + after;
+            self.owners.update_state_bytes(owner, before, after);
+        }
+        self.queue_budget.change(slot, old, new);
+    }
+
+    /// Evicts messages until one of `bytes` fits the budget, and returns whether it does. QoS 1 and 2 messages are
+    /// evicted only if `reliable` is set.
+    pub(super) fn make_room(
+        &mut self,
+        now: Millis,
+        slot: Slot,
+        bytes: usize,
+        reliable: bool,
+        reaction: &mut BrokerEffects,
+    ) -> bool {
+        let most = self.limits.max_total_bytes;
+        loop {
+            let Some(booked) = self.sessions.get(slot).map(|session| session.usage) else { return false };
+            let more = booked.added_charge(bytes, self.limits.guaranteed_bytes);
+            if more == 0 || self.queue_budget.charge + more <= most {
+                return true;
+            }
+            if more > most || !self.evict(now, booked.charge + more, reliable, reaction) {
+                return false;
+            }
+        }
+    }
+
+    /// Evicts messages until usage is within the budget, for example after a disconnect or a lowered limit.
+    pub(super) fn enforce_queue_budget(&mut self, now: Millis, reaction: &mut BrokerEffects) {
+        while self.queue_budget.charge > self.limits.max_total_bytes && self.evict(now, 0, true, reaction) {}
+    }
+
+    /// Evicts the oldest message of the largest queue. Prefers QoS 0 queues, then offline clients, then clients charged
+    /// more than `charge`.
+    fn evict(&mut self, now: Millis, charge: usize, reliable: bool, reaction: &mut BrokerEffects) -> bool {
+        if let Some(&(_, slot)) = self.queue_budget.unreliable.last() {
+            let connection = self.sessions.get_mut(slot).and_then(|session| session.connection.as_mut());
+            let dropped = connection.and_then(|connection| connection.unreliable.pop()).is_some();
+            self.counts.dropped.slow += u64::from(dropped);
+            self.update_usage(slot);
+            return dropped;
+        }
+        if !reliable {
+            return false;
+        }
+        let may_lose = |&&(absent, bytes, _): &&(bool, usize, Slot)| absent || bytes > charge;
+        let largest = self.queue_budget.queues.iter().rev().take(VICTIMS_MAX).filter(may_lose);
+        let Some(slot) = largest
+            .map(|&(.., slot)| slot)
+            .find(|slot| self.sessions.get(*slot).is_some_and(|session| session.outgoing.oldest_unsent().is_some()))
+        else {
+            return false;
+        };
+        let Some(session) = self.sessions.get_mut(slot) else { return false };
+        let Some(delivery) = session.outgoing.drop_oldest() else { return false };
+        session.evicted += 1;
+        if session.eviction_logged_at.is_none_or(|at| at + NOTICE_INTERVAL_MS <= now) {
+            session.eviction_logged_at = Some(now);
+            let (client_id, messages) = (session.client_id.clone(), std::mem::take(&mut session.evicted));
+            reaction.notices.push(Notice::Evicted { client_id, messages });
+        }
+        self.counts.dropped.total += 1;
+        self.queue_budget.evicted += 1;
+        self.finish_delivery(slot, &delivery, reaction);
+        true
+    }
+
+    /// Emits a notice when usage crosses the "nearly full" threshold.
+    pub(super) fn warn_if_nearly_full(&mut self, reaction: &mut BrokerEffects) {
+        let (bytes, bytes_max) = (self.queue_budget.charge, self.limits.max_total_bytes);
+        let percent = |percent: usize| bytes_max / 100 * percent;
+        if !self.queue_budget.nearly_full && bytes >= percent(NEARLY_FULL.0) && bytes > 0 {
+            self.queue_budget.nearly_full = true;
+            reaction.notices.push(Notice::NearlyFull { bytes, bytes_max });
+        } else if bytes < percent(NEARLY_FULL.1) {
+            self.queue_budget.nearly_full = false;
+        }
+    }
+
+    /// Returns the tracked totals and a fresh recount, for comparison.
+    #[cfg(test)]
+    pub(super) fn tracked_and_actual_usage(&self) -> [(usize, usize, usize, usize); 2] {
+        let mut there = (0, 0, 0, 0);
+        for (_, session) in self.sessions.from(0) {
+            let booked = SessionUsage::of(session, self.limits.guaranteed_bytes);
+            let held = there.3 + self.limits.session_memory.charge(booked.state_bytes);
+            there = (there.0 + booked.messages, there.1 + booked.bytes, there.2 + booked.charge, held);
+        }
+        [
+            (
+                self.queue_budget.messages,
+                self.queue_budget.bytes,
+                self.queue_budget.charge,
+                self.queue_budget.state_bytes,
+            ),
+            there,
+        ]
+    }
+}

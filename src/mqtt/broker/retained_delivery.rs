@@ -1,0 +1,305 @@
+//! Delivers retained messages to new subscriptions. They are fetched as the client can accept them, so they need no
+//! queue. [pure]
+//!
+//! Each call searches a bounded number of topics and resumes there on the next. A search with 10,000 filters over
+//! 10,000 messages therefore delays only the client that requested it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::outgoing;
+use super::record::{AppMessage, BrokerRecord, MessageId, Millis};
+use super::retained::RetainedMessage;
+use super::route::NewDelivery;
+use super::session::{Slot, SubscriptionOptions};
+use super::{Broker, BrokerEffects};
+use crate::packet::QoS;
+use crate::permissions::is_denied;
+use crate::topic::Filter;
+use crate::topic::filter::matches;
+use crate::topic::retained::Cursor;
+
+/// Maximum number of topics searched for one client per call, which takes less than a millisecond.
+pub(super) const STEPS_MAX: usize = 1_000;
+
+/// Size of a subscription identifier, in bytes.
+const ID_BYTES: usize = size_of::<u32>();
+
+/// Maximum number of retained messages that a session may receive ahead of the search. Tracking them takes 2 KB.
+/// Further ones are delivered when the search reaches them.
+const AHEAD_MAX: usize = 250;
+
+/// The progress of delivering retained messages to one new subscription.
+#[derive(Debug)]
+struct RetainedDelivery {
+    options: SubscriptionOptions,
+    cursor: Cursor,
+    /// Messages retained from this ID on are skipped, because the subscription received them live.
+    before: MessageId,
+    /// Messages already delivered ahead of the cursor, identified by [`RetainedMessage::since`].
+    ahead: Vec<MessageId>,
+}
+
+/// A session's unfinished retained deliveries, indexed by filter.
+///
+/// A client may subscribe to thousands of filters at a time, and every live message must check whether an older
+/// retained one has to go first.
+#[derive(Debug, Default)]
+pub(super) struct RetainedDeliveries {
+    by_filter: BTreeMap<Box<str>, RetainedDelivery>,
+    /// Total number of messages delivered ahead of the cursors.
+    ahead: usize,
+}
+
+impl RetainedDeliveries {
+    pub fn is_empty(&self) -> bool {
+        self.by_filter.is_empty()
+    }
+
+    pub fn remove(&mut self, filter: &str) {
+        if let Some(pull) = self.by_filter.remove(filter) {
+            self.ahead -= pull.ahead.len();
+        }
+    }
+
+    /// Starts the delivery for `filter`, restarting it if one is in progress.
+    fn start(&mut self, filter: &str, options: SubscriptionOptions, before: MessageId) {
+        self.remove(filter);
+        let pull = RetainedDelivery { options, cursor: Cursor::default(), before, ahead: Vec::new() };
+        self.by_filter.insert(filter.into(), pull);
+    }
+
+    /// Returns the delivery that is currently being served.
+    fn first(&self) -> Option<(&str, &RetainedDelivery)> {
+        self.by_filter.first_key_value().map(|(filter, pull)| (&**filter, pull))
+    }
+
+    fn finish_first(&mut self) {
+        if let Some((_, pull)) = self.by_filter.pop_first() {
+            self.ahead -= pull.ahead.len();
+        }
+    }
+
+    /// Returns the delivery for `filter` if it has yet to send the message retained on `topic`.
+    fn pending_for(&self, filter: &str, topic: &str, since: MessageId) -> Option<&RetainedDelivery> {
+        let owes = |pull: &&RetainedDelivery| {
+            since < pull.before
+                && matches(filter, topic)
+                && !pull.ahead.contains(&since)
+                && !pull.cursor.has_passed(topic)
+        };
+        self.by_filter.get(filter).filter(owes)
+    }
+
+    fn mark_sent_ahead(&mut self, filter: &str, since: MessageId) {
+        if let Some(pull) = self.by_filter.get_mut(filter) {
+            pull.ahead.push(since);
+            self.ahead += 1;
+        }
+    }
+}
+
+/// The result of an attempt to queue the next retained message.
+enum DeliveryStep {
+    Some,
+    /// The queue is full, or the search used up its steps.
+    Later,
+    /// The current subscription has received all its retained messages.
+    Done,
+}
+
+impl Broker {
+    /// Starts or restarts retained delivery for these subscriptions (MQTT 5.0 §3.3.1.3). Shared subscriptions get no
+    /// retained messages (§4.8.2).
+    pub(super) fn start_retained_deliveries(
+        &mut self,
+        slot: Slot,
+        subscriptions: Vec<(String, SubscriptionOptions)>,
+        reaction: &mut BrokerEffects,
+    ) {
+        let before = self.new_message_id();
+        let Some(session) = self.sessions.get_mut(slot) else { return };
+        for (filter, options) in subscriptions {
+            if Filter::parse(&filter).is_ok_and(|filter| filter.group().is_none()) {
+                session.retained_deliveries.start(&filter, options, before);
+            }
+        }
+        if !session.retained_deliveries.is_empty() {
+            super::wake(session, reaction);
+        }
+    }
+
+    /// Queues retained messages while the client's window has room. With `anyway`, one is queued even if the window is
+    /// full, so that a busy client is not starved.
+    pub(super) fn deliver_retained(
+        &mut self,
+        now: Millis,
+        slot: Slot,
+        anyway: bool,
+        steps: &mut usize,
+        reaction: &mut BrokerEffects,
+    ) {
+        let mut anyway = anyway;
+        while *steps > 0 {
+            let Some(session) = self.sessions.get(slot) else { return };
+            let (Some((_, pull)), Some(connection)) =
+                (session.retained_deliveries.first(), session.connection.as_ref())
+            else {
+                return;
+            };
+            let room = match pull.options.qos {
+                QoS::AtMostOnce => connection.unreliable.messages.is_empty(),
+                _ => session.outgoing.len() < connection.window && connection.unreliable.messages.is_empty(),
+            };
+            let reliable = pull.options.qos != QoS::AtMostOnce;
+            if !(room || anyway && reliable) {
+                return;
+            }
+            anyway = false;
+            match self.deliver_next_retained(now, slot, steps, reaction) {
+                DeliveryStep::Some => {}
+                DeliveryStep::Later => return,
+                DeliveryStep::Done => {
+                    if let Some(session) = self.sessions.get_mut(slot) {
+                        session.retained_deliveries.finish_first();
+                    }
+                }
+            }
+        }
+    }
+
+    fn deliver_next_retained(
+        &mut self,
+        now: Millis,
+        slot: Slot,
+        steps: &mut usize,
+        reaction: &mut BrokerEffects,
+    ) -> DeliveryStep {
+        let Some(session) = self.sessions.get(slot) else { return DeliveryStep::Later };
+        let Some((filter, pull)) = session.retained_deliveries.first() else { return DeliveryStep::Later };
+        let Ok(filter) = Filter::parse(filter) else { return DeliveryStep::Done };
+        let mut cursor = pull.cursor.clone();
+        let wanted = |kept: &RetainedMessage| {
+            kept.since < pull.before
+                && !pull.ahead.contains(&kept.since)
+                && kept.message.expires_at.is_none_or(|at| at > now)
+                && !is_denied(&self.limits.deny_subscribe, &session.owner, &kept.message.topic)
+                && self.may_deliver_retained(kept)
+        };
+        let found = loop {
+            match self.retained.next(filter, &mut cursor, steps) {
+                Some(kept) if wanted(kept) => break Some(kept.message.clone()),
+                Some(_) => {}
+                None => break None,
+            }
+        };
+        let options = pull.options;
+        let Some(message) = found else {
+            if *steps > 0 {
+                return DeliveryStep::Done;
+            }
+            self.move_cursor(slot, cursor);
+            return DeliveryStep::Later;
+        };
+        let bytes = outgoing::bytes(&message) + ID_BYTES * usize::from(options.id.is_some());
+        if options.qos.min(message.qos) != QoS::AtMostOnce && !self.make_room_for_retained(now, slot, bytes, reaction) {
+            return DeliveryStep::Later;
+        }
+        self.move_cursor(slot, cursor);
+        self.queue_retained(slot, options, message, reaction);
+        DeliveryStep::Some
+    }
+
+    /// Queues a pending retained message on the topic of `live` first, so that the older value cannot follow the newer
+    /// one [MQTT-4.6.0-6].
+    ///
+    /// If there is no room for both, the retained message is delivered when the search reaches it.
+    pub(super) fn deliver_retained_ahead(
+        &mut self,
+        now: Millis,
+        slot: Slot,
+        live: &AppMessage,
+        reaction: &mut BrokerEffects,
+    ) {
+        let Some(session) = self.sessions.get(slot).filter(|session| !session.retained_deliveries.is_empty()) else {
+            return;
+        };
+        let Some((kept, _)) = self.retained.get(&live.topic).filter(|(kept, _)| self.may_deliver_retained(kept)) else {
+            return;
+        };
+        let (since, message) = (kept.since, kept.message.clone());
+        if message.expires_at.is_some_and(|at| at <= now) {
+            return;
+        }
+        for filter in session.forms.filters(&message.topic) {
+            let Some(options) = self.options_if_pending(slot, &filter, since, &message, live) else { continue };
+            if !self.make_room(now, slot, outgoing::bytes(&message), false, reaction) {
+                return;
+            }
+            if let Some(session) = self.sessions.get_mut(slot) {
+                session.retained_deliveries.mark_sent_ahead(&filter, since);
+            }
+            self.queue_retained(slot, options, message.clone(), reaction);
+        }
+    }
+
+    /// Returns the subscription's options if it still needs the retained `message`, and the session has room for both
+    /// that and `live`.
+    fn options_if_pending(
+        &self,
+        slot: Slot,
+        filter: &str,
+        since: MessageId,
+        message: &AppMessage,
+        live: &AppMessage,
+    ) -> Option<SubscriptionOptions> {
+        let session = self.sessions.get(slot)?;
+        let pull = session.retained_deliveries.pending_for(filter, &message.topic, since)?;
+        let (queue, limits) = (&session.outgoing, &self.limits);
+        let ids = ID_BYTES * (1 + session.forms.matches());
+        let bytes = outgoing::bytes(message) + outgoing::bytes(live) + ids;
+        let room = match pull.options.qos.min(message.qos) {
+            QoS::AtMostOnce => session.connected(),
+            _ if !session.connected() && live.qos == QoS::AtMostOnce => false,
+            _ => queue.len() + 1 < limits.max_queued && queue.bytes + bytes <= limits.max_queued_bytes,
+        };
+        (room && session.retained_deliveries.ahead < AHEAD_MAX).then_some(pull.options)
+    }
+
+    fn queue_retained(
+        &mut self,
+        slot: Slot,
+        options: SubscriptionOptions,
+        message: Arc<AppMessage>,
+        reaction: &mut BrokerEffects,
+    ) {
+        let (id, qos) = (self.new_message_id(), options.qos.min(message.qos));
+        let ids = options.id.iter().map(|id| id.get()).collect();
+        let offer = NewDelivery { id, message: &message, qos, retain: true, ids, share: None };
+        if qos == QoS::AtMostOnce {
+            self.queue_unreliable(slot, offer, reaction);
+        } else if let Some(waiting) = self.queue(slot, offer, reaction) {
+            reaction.records.push(BrokerRecord::Queued { id, message, to: vec![waiting], received: None, moved: None });
+        }
+    }
+
+    /// Returns `true` if a retained message of `bytes` can be queued now.
+    ///
+    /// QoS 1 and 2 messages of other clients are evicted only if this session's queue is empty. With a full budget,
+    /// retained messages thus go out one at a time, and wait if nothing can be evicted.
+    fn make_room_for_retained(&mut self, now: Millis, slot: Slot, bytes: usize, reaction: &mut BrokerEffects) -> bool {
+        let first = self.sessions.get(slot).is_some_and(|session| session.outgoing.len() == 0);
+        // A message larger than the whole budget is sent once the budget is unused.
+        let alone = first && self.queue_budget.charge == 0;
+        let room = alone || self.has_queue_capacity(slot, bytes) && self.make_room(now, slot, bytes, first, reaction);
+        reaction.poll_later |= first && !room;
+        room
+    }
+
+    fn move_cursor(&mut self, slot: Slot, cursor: Cursor) {
+        let session = self.sessions.get_mut(slot);
+        if let Some(mut first) = session.and_then(|session| session.retained_deliveries.by_filter.first_entry()) {
+            first.get_mut().cursor = cursor;
+        }
+    }
+}

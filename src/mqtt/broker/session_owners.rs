@@ -1,0 +1,254 @@
+//! Tracks sessions per identity, and chooses which session to evict when a limit is reached. [pure]
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use super::outgoing::OutgoingDelivery;
+use super::record::Millis;
+use super::session::Slot;
+use super::{Broker, BrokerEffects, Notice};
+use crate::topic::Filter;
+
+/// Minimum interval between two log notices about evicted sessions.
+const NOTICE_INTERVAL_MS: Millis = 60_000;
+
+/// Session counts and resource usage of each identity.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct SessionOwners {
+    by_owner: HashMap<Arc<str>, Sessions>,
+    /// Identities that have an offline session, ordered by their total number of sessions.
+    ranked: BTreeSet<(usize, Arc<str>)>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Sessions {
+    all: usize,
+    /// Upper bound on how many of the identity's subscriptions one message can match.
+    matches: usize,
+    /// Bytes of session state beyond the sessions' guaranteed shares.
+    state_bytes: usize,
+    /// Offline sessions, ordered by the time they went offline.
+    offline: BTreeSet<(Millis, Slot)>,
+    /// The offline sessions that have subscriptions.
+    offline_subscribers: BTreeSet<(Millis, Slot)>,
+}
+
+impl SessionOwners {
+    /// Counts a new session of `owner`.
+    pub fn add_session(&mut self, owner: &Arc<str>) {
+        self.change(owner, |sessions| sessions.all += 1);
+    }
+
+    /// Removes a session. `absent_since` is the time it went offline, or `None` if it is connected.
+    pub fn remove_session(&mut self, owner: &Arc<str>, slot: Slot, absent_since: Option<Millis>) {
+        self.change(owner, |sessions| {
+            sessions.all = sessions.all.saturating_sub(1);
+            absent_since.map(|since| sessions.offline.remove(&(since, slot)));
+        });
+    }
+
+    /// Updates the time at which a session went offline. `None` means that it is connected.
+    pub fn update_offline_since(&mut self, owner: &Arc<str>, slot: Slot, old: Option<Millis>, new: Option<Millis>) {
+        self.change(owner, |sessions| {
+            old.map(|since| sessions.offline.remove(&(since, slot)));
+            sessions.offline.extend(new.map(|since| (since, slot)));
+        });
+    }
+
+    /// Updates the identity's match bound after that of one session changed from `old` to `new`.
+    pub fn update_matches(&mut self, owner: &str, old: usize, new: usize) {
+        if let Some(sessions) = self.by_owner.get_mut(owner) {
+            sessions.matches = sessions.matches - old + new;
+        }
+    }
+
+    /// Updates a session's entry among the offline subscribers. `None` means that it is connected or has no
+    /// subscriptions.
+    pub fn update_offline_subscriber(&mut self, owner: &str, slot: Slot, old: Option<Millis>, new: Option<Millis>) {
+        if let Some(sessions) = self.by_owner.get_mut(owner) {
+            old.map(|since| sessions.offline_subscribers.remove(&(since, slot)));
+            sessions.offline_subscribers.extend(new.map(|since| (since, slot)));
+        }
+    }
+
+    /// Updates the identity's memory usage after that of one session changed from `old` to `new`.
+    pub fn update_state_bytes(&mut self, owner: &str, old: usize, new: usize) {
+        if let Some(Sessions { state_bytes: held, .. }) = self.by_owner.get_mut(owner) {
+            *held = *held - old + new;
+        }
+    }
+
+    /// Returns the bytes of session state that `owner` uses beyond the guaranteed shares.
+    pub fn state_bytes(&self, owner: &str) -> usize {
+        self.by_owner.get(owner).map_or(0, |sessions| sessions.state_bytes)
+    }
+
+    fn matches(&self, owner: &str) -> usize {
+        self.by_owner.get(owner).map_or(0, |sessions| sessions.matches)
+    }
+
+    /// Chooses the session to evict for `newcomer`: the longest-offline one of the identity with the most sessions. If
+    /// the new session makes `newcomer` tie for the most, one of its own is chosen.
+    pub fn eviction_candidate(&self, newcomer: &str) -> Option<Slot> {
+        let (most, owner) = self.ranked.last()?;
+        let own = self.by_owner.get(newcomer).filter(|own| !own.offline.is_empty() && own.all + 1 >= *most);
+        own.or_else(|| self.by_owner.get(owner))?.offline.first().map(|&(_, slot)| slot)
+    }
+
+    fn change(&mut self, owner: &Arc<str>, change: impl FnOnce(&mut Sessions)) {
+        let sessions = self.by_owner.entry(owner.clone()).or_default();
+        let before = (!sessions.offline.is_empty()).then_some(sessions.all);
+        change(sessions);
+        let after = (!sessions.offline.is_empty()).then_some(sessions.all);
+        if sessions.all == 0 {
+            self.by_owner.remove(owner);
+        }
+        if before != after {
+            before.map(|all| self.ranked.remove(&(all, owner.clone())));
+            self.ranked.extend(after.map(|all| (all, owner.clone())));
+        }
+    }
+}
+
+impl Broker {
+    /// Returns `true` if a new session of `owner` fits, possibly by evicting an offline session.
+    pub(super) fn has_session_capacity(&self, owner: &str) -> bool {
+        self.sessions.len() < self.limits.max_sessions || self.owners.eviction_candidate(owner).is_some()
+    }
+
+    /// Evicts an offline session if the session limit is reached. Connected sessions are never evicted, whereas an
+    /// offline client learns of the loss when it reconnects.
+    pub(super) fn make_room_for_session(&mut self, now: Millis, owner: &str, reaction: &mut BrokerEffects) {
+        if self.sessions.len() < self.limits.max_sessions {
+            return;
+        }
+        if let Some(slot) = self.owners.eviction_candidate(owner) {
+            self.evict_session(now, slot, reaction);
+        }
+    }
+
+    /// Returns `true` if `filter` fits the identity's match limit, evicting its longest-offline subscribers if
+    /// necessary.
+    ///
+    /// Without eviction, a client that uses a new ID for every connection would eventually be unable to subscribe.
+    pub(super) fn may_match(
+        &mut self,
+        now: Millis,
+        slot: Slot,
+        filter: Filter<'_>,
+        reaction: &mut BrokerEffects,
+    ) -> bool {
+        let Some(session) = self.sessions.get(slot) else { return false };
+        let (owner, more, own) = (session.owner.clone(), session.forms.added_matches(filter), session.forms.matches());
+        if owner.is_empty() {
+            // Anonymous clients can be a whole fleet, so the limit applies per session.
+            return more == 0 || own + more <= self.limits.max_matches;
+        }
+        while more > 0 && self.owners.matches(&owner) + more > self.limits.max_matches {
+            let absent =
+                self.owners.by_owner.get(&owner).and_then(|sessions| sessions.offline_subscribers.first().copied());
+            let Some((_, absent)) = absent else { return false };
+            self.evict_session(now, absent, reaction);
+        }
+        true
+    }
+
+    /// Evicts an offline session and counts its undelivered messages as dropped.
+    fn evict_session(&mut self, now: Millis, slot: Slot, reaction: &mut BrokerEffects) {
+        let Some(session) = self.sessions.get(slot) else { return };
+        let (client_id, owner) = (session.client_id.clone(), session.owner.clone());
+        // Messages of shared subscriptions are reassigned, and expired ones do not count as lost.
+        let is_lost =
+            |delivery: &&OutgoingDelivery| delivery.share.is_none() && !delivery.received && !delivery.expired(now);
+        let lost = session.waiting().filter(is_lost).count();
+        self.counts.dropped.total += lost as u64;
+        self.end_session(now, slot, reaction);
+        self.counts.sessions_evicted += 1;
+        self.unlogged_evictions += 1;
+        if self.evictions_logged_at.is_none_or(|at| at + NOTICE_INTERVAL_MS <= now) {
+            self.evictions_logged_at = Some(now);
+            let sessions = std::mem::take(&mut self.unlogged_evictions);
+            reaction.notices.push(Notice::SessionEnded { client_id, owner, sessions });
+        }
+    }
+
+    /// Records the time at which a session went offline, or `None` if it is connected.
+    pub(super) fn set_offline_since(&mut self, slot: Slot, since: Option<Millis>) {
+        let Some(session) = self.sessions.get_mut(slot) else { return };
+        let old = std::mem::replace(&mut session.offline_since, since);
+        if old != since {
+            self.owners.update_offline_since(&session.owner, slot, old, since);
+            let listens = since.filter(|_| !session.subscriptions.is_empty());
+            self.owners.update_offline_subscriber(&session.owner, slot, old, listens);
+        }
+    }
+
+    /// Returns `true` if the per-identity totals match a recount from the sessions.
+    #[cfg(test)]
+    pub(super) fn owners_are_consistent(&self) -> bool {
+        let mut owners = SessionOwners::default();
+        for (slot, session) in self.sessions.from(0) {
+            owners.add_session(&session.owner);
+            owners.update_matches(&session.owner, 0, session.forms.matches());
+            owners.update_state_bytes(&session.owner, 0, self.limits.session_memory.charge(session.usage.state_bytes));
+            owners.update_offline_since(&session.owner, slot, None, session.offline_since);
+            let listens = session.offline_since.filter(|_| !session.subscriptions.is_empty());
+            owners.update_offline_subscriber(&session.owner, slot, None, listens);
+            if session.connected() == session.offline_since.is_some() {
+                return false;
+            }
+        }
+        owners == self.owners
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// Compares with a plain list. Each step is an owner, the time it went offline, and an operation.
+        #[test]
+        fn the_longest_absent_of_who_has_most_goes_first(
+            steps in prop::collection::vec((0..4_usize, prop::option::of(0..50_u64), 0..5_u8), 1..80)
+        ) {
+            let names: [Arc<str>; 4] = ["", "a", "b", "c"].map(Into::into);
+            let mut owners = SessionOwners::default();
+            let mut list: Vec<(Slot, usize, Option<Millis>)> = Vec::new();
+            for (slot, (who, since, what)) in (0..).zip(steps) {
+                match what {
+                    0..=2 => {
+                        owners.add_session(&names[who]);
+                        owners.update_offline_since(&names[who], slot, None, since);
+                        list.push((slot, who, since));
+                    }
+                    _ if list.is_empty() => {}
+                    3 => {
+                        let (slot, who, since) = list.swap_remove(slot as usize % list.len());
+                        owners.remove_session(&names[who], slot, since);
+                    }
+                    _ => {
+                        let at = slot as usize % list.len();
+                        let (slot, who, old) = &mut list[at];
+                        owners.update_offline_since(&names[*who], *slot, *old, since);
+                        *old = since;
+                    }
+                }
+                let count = |who: usize| list.iter().filter(|(_, w, _)| *w == who).count();
+                let oldest = |who| list.iter().filter(|(_, w, _)| *w == who).filter_map(|(slot, _, at)| Some(((*at)?, *slot))).min();
+                let most = (0..4).filter(|&w| oldest(w).is_some()).map(count).max();
+                for (newcomer, name) in names.iter().enumerate() {
+                    let goes = owners.eviction_candidate(name);
+                    let may: Vec<_> = (0..4).filter(|&w| Some(count(w)) == most).filter_map(|w| Some(oldest(w)?.1)).collect();
+                    let own = oldest(newcomer).filter(|_| Some(count(newcomer) + 1) >= most).map(|(_, slot)| slot);
+                    match own {
+                        Some(own) => prop_assert_eq!(goes, Some(own)),
+                        None => prop_assert!(goes.map_or(may.is_empty(), |slot| may.contains(&slot)), "{:?} {:?}", goes, may),
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Shared subscriptions (MQTT 5.0 §4.8.2): chooses the group member for a message, and reassigns the messages of
+//! members that leave. [pure]
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use super::outgoing::{self, OutgoingDelivery};
+use super::record::{AppMessage, BrokerRecord, MessageId, Millis, QueuedDelivery, SessionId};
+use super::route::NewDelivery;
+use super::session::{ClientSession, Slot, SubscriptionOptions};
+use super::{Broker, BrokerEffects, Limits, TopicPermissions};
+use crate::packet::QoS;
+use crate::permissions::is_denied;
+use crate::topic::Filter;
+
+/// Returns `true` if the session's own limits allow one more message without dropping any.
+pub(super) fn has_capacity(session: &ClientSession, qos: QoS, bytes: usize, limits: &Limits) -> bool {
+    match (qos, &session.connection) {
+        // A QoS 0 message can always be queued, but beyond this limit it displaces older ones.
+        (QoS::AtMostOnce, Some(connection)) => connection.unreliable.bytes + bytes <= limits.max_queued_bytes,
+        (QoS::AtMostOnce, None) => false,
+        _ => session.outgoing.has_capacity(bytes, limits),
+    }
+}
+
+/// Returns the sort key that chooses a group member. The lowest key gets the message (§4.8.2 leaves the choice to the
+/// server).
+///
+/// Members with a full queue come last, so that a stalled one cannot swallow messages. Of the rest, members with an
+/// open window come first, then other connected ones, then offline ones. Ties go to the shortest queue, then to the
+/// least recently chosen member.
+pub(super) fn member_rank(session: &ClientSession, has_room: bool, chosen_already: bool) -> impl Ord + use<> {
+    let waiting = session.outgoing.len();
+    let (class, load) = match session.connection.as_ref().filter(|connection| !connection.closing) {
+        Some(connection) if waiting < connection.window => (0, waiting + connection.unreliable.messages.len()),
+        Some(connection) => (1, waiting + connection.unreliable.messages.len()),
+        None => (2, waiting),
+    };
+    (!has_room, class, chosen_already, load, session.shared_turn)
+}
+
+/// The members of a group that can take over messages. They are tried round-robin, offline ones last.
+struct GroupMembers {
+    filter: Arc<str>,
+    online: VecDeque<(Slot, SubscriptionOptions)>,
+    offline: VecDeque<(Slot, SubscriptionOptions)>,
+}
+
+/// The group member whose messages are being reassigned.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DepartedMember {
+    Ended {
+        session: SessionId,
+        persistent: bool,
+    },
+    /// The client disconnected, but its session persists.
+    Offline(SessionId),
+}
+
+impl Broker {
+    /// Reassigns an ended session's shared subscription messages to other members.
+    ///
+    /// QoS 2 messages that were sent must not be reassigned [MQTT-4.8.2-5]. QoS 1 messages should be, even if they were
+    /// sent (§4.8.2).
+    pub(super) fn reassign_all(&mut self, now: Millis, session: &mut ClientSession, reaction: &mut BrokerEffects) {
+        let free = |d: &OutgoingDelivery| d.qos == QoS::AtLeastOnce || d.is_unseen();
+        let leaver = DepartedMember::Ended { session: session.id, persistent: session.persistent };
+        let mut heirs = HashMap::new();
+        for delivery in std::mem::take(&mut session.outgoing.queue) {
+            if free(&delivery)
+                && !delivery.expired(now)
+                && let Some(heirs) = self.group_members(now, &delivery, leaver, &mut heirs)
+                && self.reassign(now, &delivery, leaver, heirs, reaction).is_err()
+            {
+                self.counts.dropped.full += 1;
+            }
+        }
+    }
+
+    /// Reassigns the unsent messages of a member that went offline to connected members with persistent sessions.
+    ///
+    /// Sent messages wait for the client to return, which is required for QoS 2 [MQTT-4.8.2-4] and allowed for QoS 1
+    /// (§4.8.2).
+    pub(super) fn reassign_unsent(&mut self, now: Millis, slot: Slot, reaction: &mut BrokerEffects) {
+        let Some(session) = self.sessions.get(slot).filter(|s| s.persistent && !s.connected()) else { return };
+        let leaver = DepartedMember::Offline(session.id);
+        let free = |d: &&OutgoingDelivery| d.share.is_some() && d.is_unseen() && !d.expired(now);
+        let free: Vec<_> = session.outgoing.queue.iter().filter(free).map(|d| d.id).collect();
+        let mut heirs = HashMap::new();
+        for id in free {
+            // The message may have been evicted to make room for the earlier ones.
+            let Some(session) = self.sessions.get_mut(slot) else { return };
+            let Some(delivery) = session.outgoing.remove(id) else { continue };
+            self.update_usage(slot);
+            let passed = match self.group_members(now, &delivery, leaver, &mut heirs) {
+                Some(heirs) => self.reassign(now, &delivery, leaver, heirs, reaction),
+                None => Err(()),
+            };
+            if passed.is_err()
+                && let Some(session) = self.sessions.get_mut(slot)
+            {
+                session.outgoing.restore(delivery);
+                self.update_usage(slot);
+            }
+        }
+    }
+
+    /// Removes queued messages that a reconnected client may no longer receive, reassigning those of shared
+    /// subscriptions. QoS 2 exchanges that have started must complete.
+    pub(super) fn remove_denied_messages(
+        &mut self,
+        now: Millis,
+        slot: Slot,
+        rules: &dyn TopicPermissions,
+        reaction: &mut BrokerEffects,
+    ) {
+        let Some(session) = self.sessions.get(slot) else { return };
+        let leaver = DepartedMember::Ended { session: session.id, persistent: session.persistent };
+        let free = |d: &&OutgoingDelivery| d.qos == QoS::AtLeastOnce || d.is_unseen();
+        let free = session.outgoing.queue.iter().filter(free);
+        let lost: Vec<_> = free.filter(|d| !rules.may_subscribe(&d.message.topic)).map(|d| d.id).collect();
+        let mut heirs = HashMap::new();
+        for id in lost {
+            // The message may have been evicted to make room for the earlier ones.
+            let Some(session) = self.sessions.get_mut(slot) else { return };
+            let Some(delivery) = session.outgoing.remove(id) else { continue };
+            self.update_usage(slot);
+            if !delivery.expired(now)
+                && let Some(heirs) = self.group_members(now, &delivery, leaver, &mut heirs)
+                && self.reassign(now, &delivery, leaver, heirs, reaction).is_err()
+            {
+                self.counts.dropped.full += 1;
+            }
+            self.finish_delivery(slot, &delivery, reaction);
+        }
+    }
+
+    /// Returns the members that can take over `delivery`, cached per group in `known`.
+    fn group_members<'a>(
+        &self,
+        now: Millis,
+        delivery: &OutgoingDelivery,
+        leaver: DepartedMember,
+        known: &'a mut HashMap<Arc<str>, GroupMembers>,
+    ) -> Option<&'a mut GroupMembers> {
+        let share = delivery.share.as_ref()?;
+        if !known.contains_key(share) {
+            let group = self.subscriptions.group(Filter::parse(share).ok()?)?;
+            let mut heirs =
+                GroupMembers { filter: group.filter().clone(), online: VecDeque::new(), offline: VecDeque::new() };
+            for &(slot, options) in group.members() {
+                let Some(session) = self.sessions.get(slot) else { continue };
+                // Skip sessions that are about to be removed: many can expire at the same time.
+                let lasts = session.expires_at.is_none_or(|at| at > now);
+                let open = session.connection.as_ref().is_some_and(|connection| !connection.closing);
+                match leaver {
+                    DepartedMember::Offline(id) if id == session.id || !session.persistent || !open => {}
+                    DepartedMember::Offline(_) if options.qos == QoS::AtMostOnce => {}
+                    _ if open => heirs.online.push_back((slot, options)),
+                    _ if session.persistent && lasts && options.qos != QoS::AtMostOnce => {
+                        heirs.offline.push_back((slot, options));
+                    }
+                    _ => {}
+                }
+            }
+            known.insert(share.clone(), heirs);
+        }
+        known.get_mut(share)
+    }
+
+    /// Queues a message for the next member with room, and fails if there is none. Full members are removed from the
+    /// rotation.
+    fn reassign(
+        &mut self,
+        now: Millis,
+        delivery: &OutgoingDelivery,
+        leaver: DepartedMember,
+        heirs: &mut GroupMembers,
+        reaction: &mut BrokerEffects,
+    ) -> Result<(), ()> {
+        let message = &delivery.message;
+        let bytes = outgoing::bytes(message) + outgoing::extra_bytes(&[0], Some(&heirs.filter));
+        for members in [&mut heirs.online, &mut heirs.offline] {
+            for _ in 0..members.len() {
+                let Some((slot, options)) = members.pop_front() else { break };
+                let qos = options.qos.min(message.qos);
+                let Some(session) = self.sessions.get(slot) else { continue };
+                if is_denied(&self.limits.deny_subscribe, &session.owner, &message.topic) {
+                    members.push_back((slot, options));
+                    continue;
+                }
+                if !has_capacity(session, qos, bytes, &self.limits) {
+                    continue;
+                }
+                if matches!(leaver, DepartedMember::Offline(_)) && !self.make_room(now, slot, bytes, false, reaction) {
+                    return Err(()); // the message can stay in its queue, so evict nothing for it
+                }
+                let offer = NewDelivery {
+                    id: self.new_message_id(),
+                    message,
+                    qos,
+                    retain: message.retain && options.retain_as_published,
+                    ids: options.id.iter().map(|id| id.get()).collect(),
+                    share: Some(heirs.filter.clone()),
+                };
+                let id = offer.id;
+                members.push_back((slot, options));
+                // `None` means that nothing goes to disk, or that the budget was full and `offer` counted the drop.
+                if let Some(waiting) = self.offer(now, slot, offer, reaction) {
+                    reaction.records.push(moved(id, message, waiting, leaver, delivery.id));
+                }
+                return Ok(());
+            }
+        }
+        Err(())
+    }
+}
+
+fn moved(
+    id: MessageId,
+    message: &Arc<AppMessage>,
+    waiting: QueuedDelivery,
+    leaver: DepartedMember,
+    old: MessageId,
+) -> BrokerRecord {
+    let from = match leaver {
+        DepartedMember::Offline(session) | DepartedMember::Ended { session, persistent: true } => Some(session),
+        DepartedMember::Ended { persistent: false, .. } => None,
+    };
+    let moved = from.map(|session| (session, old));
+    BrokerRecord::Queued { id, message: message.clone(), to: vec![waiting], received: None, moved }
+}

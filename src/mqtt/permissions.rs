@@ -1,0 +1,357 @@
+//! Decides which topics a device may publish and subscribe to, and for which subjects it may send events. [pure]
+//!
+//! A topic pattern is a topic filter (MQTT 5.0 §4.7, 3.1.1 §4.7) whose levels may contain `{device}`, a placeholder for
+//! the client's name. The name is compared literally and never acts as a wildcard.
+
+use std::sync::Arc;
+
+/// The placeholder for the device name in a pattern.
+const DEVICE: &str = "{device}";
+
+/// Maximum length of a device name in bytes. The name appears in topics, log lines and events.
+pub const NAME_BYTES_MAX: usize = 256;
+
+/// Returns `true` if `name` is a valid device name. Wildcards and control characters are forbidden, and so is a leading
+/// `$`, so that `{device}/#` can never expand to `$SYS/#`.
+pub fn is_valid_name(name: &str) -> bool {
+    !name.is_empty()
+        && name.len() <= NAME_BYTES_MAX
+        && !name.starts_with('$')
+        && !name.contains(|c: char| matches!(c, '+' | '#') || c.is_control())
+}
+
+/// A list of patterns, shared between devices with identical permissions.
+pub type Patterns = Arc<[String]>;
+
+/// The topics and event subjects that one identity may use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Permissions {
+    pub publish: Patterns,
+    pub subscribe: Patterns,
+    /// Topics that are never delivered, even through a wider filter. See [`is_denied`].
+    pub deny_subscribe: Patterns,
+    pub subjects: Subjects,
+}
+
+/// The subjects for which an identity may send events.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Subjects {
+    All,
+    /// The identity's own name, plus subjects that match one of the patterns. `*` matches any run of characters.
+    Own(Patterns),
+}
+
+impl Permissions {
+    /// Returns the permissions of open mode: everything except publishing to `$` topics and receiving `deny_subscribe`
+    /// topics.
+    pub fn open(deny_subscribe: Patterns) -> Self {
+        let all = |filters: &[&str]| filters.iter().map(|&f| f.to_owned()).collect();
+        // Reading the broker's statistics is harmless, and `may_publish` always denies `$` topics.
+        Self { publish: all(&["#"]), subscribe: all(&["#", "$SYS/#"]), deny_subscribe, subjects: Subjects::All }
+    }
+
+    /// Returns `true` if device `name` may publish to `topic`. Topics that start with `$` are reserved for the broker
+    /// (MQTT 5.0 §4.7.2).
+    pub fn may_publish(&self, name: &str, topic: &str) -> bool {
+        !topic.starts_with('$') && self.publish.iter().any(|pattern| matches(pattern, name, topic))
+    }
+
+    /// Returns `true` if device `name` may subscribe to `filter`, given without its `$share/group/` prefix.
+    ///
+    /// One pattern must cover the whole filter, and the filter must not be denied entirely. A wider filter such as `#`
+    /// is accepted and the broker omits the denied topics, so that one secret topic does not rule out wildcards for
+    /// everyone.
+    pub fn may_subscribe(&self, name: &str, filter: &str) -> bool {
+        self.subscribe.iter().any(|pattern| covers(pattern, name, filter))
+            && !is_hidden(&self.deny_subscribe, name, filter)
+    }
+
+    /// Returns `true` if device `name` may send events with this `subject`.
+    pub fn may_use_subject(&self, name: &str, subject: &str) -> bool {
+        match &self.subjects {
+            Subjects::All => true,
+            Subjects::Own(others) => {
+                subject == name || others.iter().any(|pattern| subject_matches(pattern, name, subject))
+            }
+        }
+    }
+}
+
+/// Returns `true` if a pattern level equals `text` after substituting the device name.
+fn level_equals(level: &str, name: &str, text: &str) -> bool {
+    match level {
+        DEVICE => text == name,
+        _ if level.contains(DEVICE) => level.replace(DEVICE, name) == text,
+        _ => level == text,
+    }
+}
+
+/// Returns `true` if the pattern starts with a wildcard and the topic with `$`, which never match (MQTT 5.0 §4.7.2,
+/// MQTT-4.7.2-1).
+fn hides_dollar(pattern: &str, topic: &str) -> bool {
+    topic.starts_with('$') && pattern.starts_with(['#', '+'])
+}
+
+/// Returns `true` if `pattern`, with `{device}` replaced by `name`, matches the topic name `topic`.
+pub fn matches(pattern: &str, name: &str, topic: &str) -> bool {
+    !hides_dollar(pattern, topic) && {
+        let mut levels = topic.split('/');
+        for wanted in pattern.split('/') {
+            match (wanted, levels.next()) {
+                // `#` also matches the parent level (MQTT 5.0 §4.7.1.2).
+                ("#", _) => return true,
+                ("+", Some(_)) => {}
+                (text, Some(level)) if level_equals(text, name, level) => {}
+                _ => return false,
+            }
+        }
+        levels.next().is_none()
+    }
+}
+
+/// Returns `true` if `pattern` matches every topic that `filter` matches.
+pub fn covers(pattern: &str, name: &str, filter: &str) -> bool {
+    !hides_dollar(pattern, filter) && {
+        let mut levels = filter.split('/');
+        for wanted in pattern.split('/') {
+            match (wanted, levels.next()) {
+                ("#", _) => return true,
+                // A literal level cannot cover a wildcard, and `+` cannot cover `#`.
+                (_, None | Some("#")) => return false,
+                ("+", Some(_)) => {}
+                (_, Some("+")) => return false,
+                (text, Some(level)) if level_equals(text, name, level) => {}
+                _ => return false,
+            }
+        }
+        levels.next().is_none()
+    }
+}
+
+/// Returns `true` if every topic that `filter` matches is denied to device `name`.
+pub fn is_hidden(deny_subscribe: &[String], name: &str, filter: &str) -> bool {
+    deny_subscribe.iter().any(|pattern| covers(pattern, name, filter))
+}
+
+/// Returns `true` if messages on `topic` must not be delivered to device `name`, regardless of its subscriptions.
+pub fn is_denied(deny_subscribe: &[String], name: &str, topic: &str) -> bool {
+    deny_subscribe.iter().any(|pattern| matches(pattern, name, topic))
+}
+
+fn subject_matches(pattern: &str, name: &str, subject: &str) -> bool {
+    if pattern.contains(DEVICE) {
+        // A `*` in the device name is not a wildcard, so the name is inserted as literal text.
+        let literal: Vec<GlobToken> = tokenize(pattern, name);
+        return glob(&literal, subject);
+    }
+    glob(&tokenize(pattern, ""), subject)
+}
+
+/// A token of a subject pattern: a wildcard or literal text.
+#[derive(Clone, Copy)]
+enum GlobToken<'a> {
+    Star,
+    Text(&'a str),
+}
+
+fn tokenize<'a>(pattern: &'a str, name: &'a str) -> Vec<GlobToken<'a>> {
+    let mut out = Vec::new();
+    for (i, part) in pattern.split(DEVICE).enumerate() {
+        if i > 0 {
+            out.push(GlobToken::Text(name));
+        }
+        for (j, text) in part.split('*').enumerate() {
+            if j > 0 {
+                out.push(GlobToken::Star);
+            }
+            out.push(GlobToken::Text(text));
+        }
+    }
+    out
+}
+
+/// Matches `subject` against a glob from left to right. No backtracking is needed, because the first occurrence of each
+/// literal run is as good as any later one.
+fn glob(pieces: &[GlobToken<'_>], subject: &str) -> bool {
+    let runs: Vec<String> = pieces
+        .split(|piece| matches!(piece, GlobToken::Star))
+        .map(|run| run.iter().map(|piece| if let GlobToken::Text(text) = piece { *text } else { "" }).collect())
+        .collect();
+    let [first, middle @ .., last] = &runs[..] else {
+        return runs.first().is_some_and(|only| only == subject);
+    };
+    let Some(mut rest) = subject.strip_prefix(first.as_str()) else { return false };
+    for run in middle {
+        match rest.find(run.as_str()) {
+            Some(at) => rest = &rest[at + run.len()..],
+            None => return false,
+        }
+    }
+    rest.ends_with(last.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn rights(publish: &[&str], subscribe: &[&str], deny: &[&str], speaks_for: &[&str]) -> Permissions {
+        let list = |l: &[&str]| -> Patterns { l.iter().map(|&s| s.to_owned()).collect() };
+        Permissions {
+            publish: list(publish),
+            subscribe: list(subscribe),
+            deny_subscribe: list(deny),
+            subjects: Subjects::Own(list(speaks_for)),
+        }
+    }
+
+    #[test]
+    fn a_device_is_kept_to_its_own_topics() {
+        let r = rights(&["devices/{device}/#"], &["devices/{device}/#", "site/#"], &[], &[]);
+        for topic in ["devices/press-7", "devices/press-7/x/y"] {
+            assert!(r.may_publish("press-7", topic), "{topic}");
+        }
+        for topic in ["devices/press-8/x", "devices", "$SYS/x", "site/x", "devices/press-7x"] {
+            assert!(!r.may_publish("press-7", topic), "{topic}");
+        }
+        for filter in ["devices/press-7/#", "devices/press-7/+/x", "site/+", "site", "site/#"] {
+            assert!(r.may_subscribe("press-7", filter), "{filter}");
+        }
+        for filter in ["#", "+/#", "devices/#", "devices/+/x", "devices/press-8", "$SYS/#", "+/press-7/x"] {
+            assert!(!r.may_subscribe("press-7", filter), "{filter}");
+        }
+    }
+
+    #[test]
+    fn a_name_is_never_a_wildcard() {
+        for name in ["+", "#", "a+", "$SYS", "", "a\nb", &"x".repeat(NAME_BYTES_MAX + 1)] {
+            assert!(!is_valid_name(name), "{name}");
+        }
+        assert!(is_valid_name("press-7") && is_valid_name("spiffe://plant/press 7") && is_valid_name("ä"));
+        let r = rights(&["{device}/#"], &["devices/{device}/#"], &[], &[]);
+        assert!(!r.may_subscribe("+", "devices/+/x"), "even if such a name came through");
+    }
+
+    #[test]
+    fn open_mode_keeps_the_brokers_own_topics_and_what_is_denied() {
+        let r = Permissions::open(["secret/#".to_owned()].into());
+        assert!(r.may_publish("", "a/b") && !r.may_publish("", "$SYS/x"));
+        assert!(r.may_subscribe("", "$SYS/#") && r.may_subscribe("", "a/+"));
+        for filter in ["secret", "secret/x", "secret/+", "secret/+/#", "secret/#", "$other/#"] {
+            assert!(!r.may_subscribe("", filter), "{filter}");
+        }
+        // These filters also match allowed topics. Denied topics are filtered out at delivery.
+        for filter in ["#", "+/#", "+/x"] {
+            assert!(r.may_subscribe("", filter), "{filter}");
+        }
+        assert!(is_denied(&r.deny_subscribe, "", "secret/x") && !is_denied(&r.deny_subscribe, "", "a/x"));
+        assert!(r.may_use_subject("", "anyone"));
+    }
+
+    #[test]
+    fn subjects_are_ones_own_and_those_that_match() {
+        let r = rights(&[], &[], &[], &["press-7-*", "{device}.*.x", "line*end"]);
+        for subject in ["gw", "press-7-a", "press-7-", "gw.1.x", "lineend", "line--end"] {
+            assert!(r.may_use_subject("gw", subject), "{subject}");
+        }
+        for subject in ["press-7", "gw.x", "other.1.x", "line", "", "linexen"] {
+            assert!(!r.may_use_subject("gw", subject), "{subject}");
+        }
+        let starred = rights(&[], &[], &[], &["{device}-a"]);
+        assert!(
+            !starred.may_use_subject("x*", "xy-a") && starred.may_use_subject("x*", "x*-a"),
+            "a name is no pattern"
+        );
+    }
+
+    /// Naive reference matcher for a pattern with `*` wildcards.
+    fn glob_reference(pattern: &[u8], text: &[u8]) -> bool {
+        match (pattern.first(), text.first()) {
+            (None, None) => true,
+            (Some(b'*'), _) => {
+                glob_reference(&pattern[1..], text) || (!text.is_empty() && glob_reference(pattern, &text[1..]))
+            }
+            (Some(p), Some(t)) => p == t && glob_reference(&pattern[1..], &text[1..]),
+            _ => false,
+        }
+    }
+
+    /// Reference matcher that follows the MQTT specification level by level, without `{device}` substitution.
+    fn reference(filter: &[&str], topic: &[&str]) -> bool {
+        match (filter.first(), topic.first()) {
+            (Some(&"#"), _) => true,
+            (None, None) => true,
+            (Some(&f), Some(&t)) => (f == "+" || f == t) && reference(&filter[1..], &topic[1..]),
+            _ => false,
+        }
+    }
+
+    fn standard(filter: &str, topic: &str) -> bool {
+        if topic.starts_with('$') && filter.starts_with(['+', '#']) {
+            return false;
+        }
+        reference(&filter.split('/').collect::<Vec<_>>(), &topic.split('/').collect::<Vec<_>>())
+    }
+
+    fn filter() -> impl Strategy<Value = String> {
+        let level = prop_oneof![Just("a"), Just("b"), Just(""), Just("+"), Just("d"), Just("$s"), Just("{device}")];
+        (proptest::collection::vec(level, 1..4), any::<bool>()).prop_map(|(mut levels, rest)| {
+            if rest {
+                levels.push("#");
+            }
+            levels.join("/")
+        })
+    }
+
+    fn topic() -> impl Strategy<Value = String> {
+        let level = prop_oneof![Just("a"), Just("b"), Just(""), Just("d"), Just("$s")];
+        proptest::collection::vec(level, 1..5).prop_map(|levels| levels.join("/"))
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(4096))]
+
+        #[test]
+        fn matching_is_the_standards(pattern in filter(), topic in topic()) {
+            prop_assert_eq!(matches(&pattern, "d", &topic), standard(&pattern.replace("{device}", "d"), &topic));
+        }
+
+        /// If a filter is allowed, every topic that it matches is.
+        #[test]
+        fn covering_is_sound(pattern in filter(), asked in filter(), topic in topic()) {
+            let asked = asked.replace("{device}", "b");
+            if covers(&pattern, "d", &asked) && standard(&asked, &topic) {
+                prop_assert!(matches(&pattern, "d", &topic), "{} covers {} but not {}", pattern, asked, topic);
+            }
+        }
+
+        /// A filter rejected by a deny rule could never have received a message.
+        #[test]
+        fn only_a_filter_that_is_denied_altogether_is_refused(
+            given in filter(), denied in filter(), asked in filter(), topic in topic(),
+        ) {
+            let (r, free) = (rights(&[], &[&given], &[&denied], &[]), rights(&[], &[&given], &[], &[]));
+            let asked = asked.replace("{device}", "b");
+            if r.may_subscribe("d", &asked) {
+                prop_assert!(free.may_subscribe("d", &asked));
+                prop_assert!(!standard(&asked, &topic) || matches(&given, "d", &topic));
+            } else if free.may_subscribe("d", &asked) && standard(&asked, &topic) {
+                prop_assert!(is_denied(&r.deny_subscribe, "d", &topic));
+            }
+        }
+
+        /// A topic name is also a valid filter.
+        #[test]
+        fn a_denied_topic_itself_is_always_refused(denied in filter(), topic in topic()) {
+            let r = rights(&[], &["#", "$s/#"], &[&denied], &[]);
+            prop_assert_eq!(r.may_subscribe("d", &topic), !is_denied(&r.deny_subscribe, "d", &topic));
+        }
+
+        #[test]
+        fn subjects_match_like_the_simplest_matcher(pattern in "[ab*]{0,6}", subject in "[ab]{0,8}") {
+            let expected = glob_reference(pattern.as_bytes(), subject.as_bytes());
+            prop_assert_eq!(subject_matches(&pattern, "d", &subject), expected, "{} {}", pattern, subject);
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! Recovers a journal at startup: selects the valid segments, reads their records and reports damage. Changes nothing
+//! on disk.
+//!
+//! Data from a killed process may exist only in the page cache, and its last sync may have failed. Bytes therefore
+//! count as durable only if a later frame or header records them as such. The first new segment stores the result of
+//! recovery in its header, and only then are obsolete segments deleted.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use super::OpenError;
+use super::frame::{self, Header, HeaderError, SegmentEnd};
+use super::log::{LogEnd, SealedSegment};
+use super::segment;
+
+/// The state of the log as found on disk at startup.
+#[derive(Debug, Default)]
+pub struct RecoveredLog {
+    /// Valid and damaged segments, oldest first.
+    pub sealed: Vec<SealedSegment>,
+    /// Numbers of the damaged segments that earlier runs kept for inspection.
+    pub quarantined: Vec<u64>,
+    pub next: u64,
+    /// Segments below this number are superseded, according to the newest header.
+    pub void_below: u64,
+    /// The end of the log, which the next segment links to.
+    pub tail: LogEnd,
+    /// Frames after `tail` that are not known to be durable.
+    pub carry: Vec<u8>,
+    /// Superseded or incomplete segments, to be deleted later.
+    pub garbage: Vec<SealedSegment>,
+    /// Number of damaged ranges found.
+    pub damaged: u64,
+}
+
+/// Reads all segments in `dir` and passes every record to `each`, in order.
+pub fn recover(dir: &Path, mut each: impl FnMut(&[u8])) -> Result<RecoveredLog, OpenError> {
+    let failed = |e: io::Error| OpenError::Io { dir: dir.to_owned(), reason: e.to_string() };
+    let (numbers, quarantined) = segment::list(dir).map_err(failed)?;
+    let newest = numbers.last().max(quarantined.last()).copied().unwrap_or(0);
+    let mut restored = RecoveredLog { next: newest + 1, quarantined, ..RecoveredLog::default() };
+    let mut headers = BTreeMap::new();
+    for number in numbers {
+        headers.insert(number, read_header(&dir.join(segment::name(number)), number)?);
+    }
+    restored.select(dir, &mut headers);
+    for (number, header) in &headers {
+        let end = match headers.range(number + 1..).find_map(|(_, h)| h.as_ref().ok()) {
+            None => SegmentEnd::Torn,
+            Some(next) if next.previous == *number => SegmentEnd::At(next.previous_len as usize),
+            Some(_) => SegmentEnd::File,
+        };
+        restored.read(dir, *number, header.as_ref().ok(), end, &mut each);
+    }
+    Ok(restored)
+}
+
+const EMPTY: &str = "the segment is empty";
+
+type Headers = BTreeMap<u64, Result<Header, String>>;
+
+/// Reads a segment's header. The inner error explains why there is no valid header, which makes the segment unreadable.
+fn read_header(path: &Path, number: u64) -> Result<Result<Header, String>, OpenError> {
+    let read = fs::File::open(path).and_then(|file| {
+        let mut bytes = Vec::new();
+        io::Read::read_to_end(&mut io::Read::take(file, frame::HEADER_LEN as u64), &mut bytes)?;
+        Ok(bytes)
+    });
+    let bytes = match read {
+        Ok(bytes) => bytes,
+        Err(e) => return Ok(Err(e.to_string())),
+    };
+    match Header::decode(&bytes) {
+        // The file is too short to have ever held a frame.
+        Err(HeaderError::Damaged) if fs::metadata(path).is_ok_and(|m| m.len() <= frame::HEADER_LEN as u64) => {
+            Ok(Err(EMPTY.to_owned()))
+        }
+        Ok(header) if header.number == number => Ok(Ok(header)),
+        Ok(header) => Ok(Err(format!("the header belongs to segment {}", header.number))),
+        Err(HeaderError::Blank) => Ok(Err(EMPTY.to_owned())),
+        Err(HeaderError::Damaged) => Ok(Err("the header is damaged".to_owned())),
+        Err(HeaderError::Version(version)) => Err(OpenError::Version { path: path.to_owned(), version }),
+    }
+}
+
+/// Returns whether the segments from before the rewrite that started at `from` still exist. If not, the rewrite
+/// completed and the segment that records this is damaged.
+fn has_segments_before(headers: &Headers, from: u64) -> bool {
+    let nothing = headers.get(&from).is_some_and(|h| h.as_ref().is_ok_and(|h| h.previous == 0));
+    nothing || headers.range(..from).next().is_some()
+}
+
+impl RecoveredLog {
+    /// Removes superseded and incomplete segments from `headers`, and reports missing ones.
+    fn select(&mut self, dir: &Path, headers: &mut Headers) {
+        self.void_below = headers.values().flatten().map(|h| h.void_below).max().unwrap_or(0);
+        let void = self.void_below;
+        self.drop_where(dir, headers, "superseded by a compaction", |number, _| number < void);
+
+        // An unfinished rewrite confirmed nothing, and the segments from before it still exist.
+        let unfinished = headers.values().flatten().map(|h| h.rewrite).filter(|r| *r > void).min();
+        if let Some(from) = unfinished
+            && has_segments_before(headers, from)
+        {
+            self.drop_where(dir, headers, "part of an unfinished rewrite", |number, header| {
+                number >= from && header.as_ref().is_ok_and(|h| h.rewrite > void)
+            });
+        }
+        // The machine may have stopped while the last segments were being created.
+        while let Some((number, header)) = headers.last_key_value()
+            && match header {
+                Ok(header) => fs::read(dir.join(segment::name(*number))).is_ok_and(|b| !frame::is_complete(&b, header)),
+                Err(reason) => reason == EMPTY,
+            }
+        {
+            let number = *number;
+            self.drop_where(dir, headers, "only partly created", |n, _| n == number);
+        }
+        // The chain of headers skips segments whose frames were carried forward, and segments whose creation failed.
+        let chain: Vec<(u64, u64)> = headers.values().flatten().map(|h| (h.previous, h.number)).collect();
+        self.drop_where(dir, headers, "not linked into the log", |number, _| {
+            chain.iter().any(|(previous, next)| *previous < number && number < *next)
+        });
+        let missing: Vec<u64> = headers.values().flatten().map(|h| h.previous).filter(|p| *p >= void.max(1)).collect();
+        for number in missing.into_iter().filter(|p| !headers.contains_key(p)) {
+            self.report(&dir.join(segment::name(number)), 0, 0, "the segment is missing");
+        }
+    }
+
+    fn read(
+        &mut self,
+        dir: &Path,
+        number: u64,
+        header: Option<&Header>,
+        end: SegmentEnd,
+        each: &mut impl FnMut(&[u8]),
+    ) {
+        let path = dir.join(segment::name(number));
+        let mut kept = SealedSegment { number, bytes: 0, damaged: true };
+        match (header, fs::read(&path)) {
+            (Some(header), Ok(bytes)) => {
+                kept.bytes = bytes.len() as u64;
+                let found = frame::scan(&bytes, header, end);
+                kept.damaged = !found.damage.is_empty();
+                for place in &found.damage {
+                    self.report(
+                        &path,
+                        place.start,
+                        place.len(),
+                        "the bytes are corrupt, and the records in them are lost",
+                    );
+                }
+                for record in &found.records {
+                    each(&bytes[record.clone()]);
+                }
+                // A segment with no known durable frames may vanish in a power cut, so the next segment must not link
+                // to it.
+                self.tail = match found.durable_len {
+                    frame::HEADER_LEN => LogEnd { number: header.previous, len: header.previous_len },
+                    vouched => LogEnd { number, len: u32::try_from(vouched).unwrap_or(u32::MAX) },
+                };
+                let unvouched = found.records.iter().filter(|r| end == SegmentEnd::Torn && r.end > found.durable_len);
+                for record in unvouched {
+                    frame::push(&mut self.carry, &bytes[record.clone()]);
+                }
+            }
+            (None, read) => {
+                kept.bytes = read.map_or(0, |b| b.len() as u64);
+                self.report(
+                    &path,
+                    0,
+                    kept.bytes as usize,
+                    "the segment has no valid header, and all its records are lost",
+                );
+            }
+            (_, Err(e)) => {
+                self.report(&path, 0, 0, &format!("the segment cannot be read ({e}), and all its records are lost"));
+            }
+        }
+        self.sealed.push(kept);
+    }
+
+    fn report(&mut self, path: &Path, offset: usize, bytes: usize, reason: &str) {
+        self.damaged += 1;
+        tracing::warn!(path = %path.display(), offset, bytes, reason, "found damage in the journal; starting without the affected records");
+    }
+
+    fn drop_where(
+        &mut self,
+        dir: &Path,
+        headers: &mut Headers,
+        why: &str,
+        counts_not: impl Fn(u64, &Result<Header, String>) -> bool,
+    ) {
+        headers.retain(|number, header| {
+            let goes = counts_not(*number, header);
+            if goes {
+                let path = dir.join(segment::name(*number));
+                let bytes = fs::metadata(&path).map_or(0, |m| m.len());
+                tracing::debug!(path = %path.display(), bytes, why, "ignoring an obsolete journal segment");
+                let damaged = header.as_ref().is_err_and(|reason| reason != EMPTY);
+                self.garbage.push(SealedSegment { number: *number, bytes, damaged });
+            }
+            !goes
+        });
+    }
+}

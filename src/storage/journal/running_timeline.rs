@@ -1,0 +1,98 @@
+//! Advances the timeline (see `timeline`) while the process runs. Expiry of stored state uses this time.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use super::timeline::{TimeSample, Timeline, TimelineState};
+use tidegate_common::event::Timestamp;
+use tidegate_common::sys::clock::Clock;
+
+/// A point or duration on the timeline, in milliseconds.
+pub type Millis = u64;
+
+/// Minimum interval between time samples that are written along with other records. After a crash, up to this much of
+/// the timeline may repeat.
+const SAMPLE_INTERVAL_MS: Millis = 10_000;
+
+/// Offsets from the wall clock below this many milliseconds are ignored, so that displayed times do not jitter.
+const OFFSET_TOLERANCE_MS: i64 = 60_000;
+
+/// The timeline of the running process, driven by the monotonic clock.
+#[derive(Debug)]
+pub struct RunningTimeline {
+    line: Timeline,
+    started: Instant,
+    clock: Clock,
+    /// Timeline time of the last sample that was written.
+    written: AtomicU64,
+}
+
+impl RunningTimeline {
+    /// Resumes the timeline from the state restored from the journal.
+    pub fn resume(restored: &TimelineState, clock: &Clock) -> Self {
+        let line = Timeline::start(restored, clock.unix_ms());
+        Self { line, started: Instant::now(), clock: clock.clone(), written: AtomicU64::new(0) }
+    }
+
+    /// Returns the current time on the timeline.
+    pub fn now(&self) -> Millis {
+        self.line.at(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX))
+    }
+
+    /// Returns how long the process was down before this start, according to the wall clock.
+    pub fn downtime_ms(&self) -> Millis {
+        self.line.downtime_ms()
+    }
+
+    /// Returns a time sample if one is due to be written along with other records.
+    pub fn sample_if_due(&self) -> Option<TimeSample> {
+        self.sample_after(SAMPLE_INTERVAL_MS)
+    }
+
+    /// Returns a time sample if none was taken in the last `ms` milliseconds. The caller must write it to the journal.
+    pub fn sample_after(&self, ms: Millis) -> Option<TimeSample> {
+        let line_ms = self.now();
+        (line_ms.saturating_sub(self.written.load(Ordering::Relaxed)) >= ms).then(|| {
+            self.written.store(line_ms, Ordering::Relaxed);
+            TimeSample { line_ms, wall_ms: self.clock.unix_ms() }
+        })
+    }
+
+    /// Returns the timeline time of the last sample that was written.
+    pub fn written(&self) -> Millis {
+        self.written.load(Ordering::Relaxed)
+    }
+
+    /// Converts a point on the timeline to a timestamp for display, using the current wall clock.
+    pub fn to_timestamp(&self, at: Millis) -> Timestamp {
+        let number = |ms: Millis| i64::try_from(ms).unwrap_or(i64::MAX);
+        let ahead = self.clock.unix_ms().saturating_sub(number(self.now()));
+        let shift = if ahead.abs() < OFFSET_TOLERANCE_MS { 0 } else { ahead };
+        Timestamp::from_unix_ms(number(at).saturating_add(shift))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_shown_by_the_clock_of_today_and_waited_for_by_the_line() {
+        let (clock, hand) = Clock::set_to(1000);
+        let line = RunningTimeline::resume(&TimelineState::default(), &clock);
+        let at = line.now() + 5000;
+        assert_eq!(line.to_timestamp(at).unix_ms(), i64::try_from(at).unwrap());
+        hand.store(1_800_000_000_000, Ordering::Relaxed);
+        assert!(line.now() < 100_000, "the line does not jump");
+        assert!((1_800_000_000_000..1_800_000_010_000).contains(&line.to_timestamp(at).unix_ms()));
+    }
+
+    #[test]
+    fn the_clocks_are_written_now_and_then() {
+        let (clock, _) = Clock::set_to(1_800_000_000_000);
+        let line = RunningTimeline::resume(&TimelineState::default(), &clock);
+        assert!(line.sample_if_due().is_some_and(|r| r.wall_ms == 1_800_000_000_000));
+        assert_eq!(line.sample_if_due(), None);
+        assert!(line.sample_after(0).is_some());
+    }
+}

@@ -1,0 +1,167 @@
+//! Provides a monotonic timeline for stored deadlines, on machines whose clock may read 1970 after boot. [pure]
+//!
+//! The timeline advances with the monotonic clock. After a restart it resumes at the last recorded point. It adds the
+//! downtime according to the wall clock, if that clock was plausible both then and now. A wrong clock that is corrected
+//! later therefore never expires anything early. Without a working clock, downtime does not count.
+//!
+//! If the wall clock has been correct since the first start, the timeline equals Unix time.
+
+/// 2024-01-01T00:00:00Z in Unix milliseconds. An earlier wall clock time means that the clock has not been set since
+/// boot.
+pub const MIN_PLAUSIBLE_MS: i64 = 1_704_067_200_000;
+
+/// Size of an encoded [`TimeSample`], in bytes.
+pub const SAMPLE_LEN: usize = 16;
+
+/// The timeline and the wall clock at the same moment. Samples are stored periodically; after a restart, only the wall
+/// clock measures the time since the last one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TimeSample {
+    /// Position on the timeline, in milliseconds.
+    pub line_ms: u64,
+    /// Wall clock time in Unix milliseconds.
+    pub wall_ms: i64,
+}
+
+impl TimeSample {
+    /// Encodes both times as little-endian integers.
+    pub fn encode(&self) -> [u8; SAMPLE_LEN] {
+        let mut out = [0; SAMPLE_LEN];
+        out[..8].copy_from_slice(&self.line_ms.to_le_bytes());
+        out[8..].copy_from_slice(&self.wall_ms.to_le_bytes());
+        out
+    }
+
+    /// Decodes a sample. Returns `None` if `bytes` has the wrong length.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (line, wall) = bytes.split_first_chunk()?;
+        Some(Self { line_ms: u64::from_le_bytes(*line), wall_ms: i64::from_le_bytes(wall.try_into().ok()?) })
+    }
+}
+
+/// The timeline state recovered from disk at startup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TimelineState {
+    last: Option<TimeSample>,
+    at_least: Option<u64>,
+}
+
+impl TimelineState {
+    /// Adds a stored sample. Call it in the order of the records.
+    pub fn add_sample(&mut self, reading: TimeSample) {
+        self.at_least(reading.line_ms);
+        self.last = Some(reading);
+    }
+
+    /// Records that the timeline had reached at least `line_ms`.
+    pub fn at_least(&mut self, line_ms: u64) {
+        self.at_least = self.at_least.max(Some(line_ms));
+    }
+}
+
+/// The timeline of one run of the process. It never goes backward, even relative to earlier runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timeline {
+    start_ms: u64,
+    downtime_ms: u64,
+}
+
+impl Timeline {
+    /// Resumes the restored timeline, or starts a new one. `wall_ms` is the current Unix time.
+    pub fn start(restored: &TimelineState, wall_ms: i64) -> Self {
+        let wall = u64::try_from(wall_ms).unwrap_or(0);
+        let off =
+            restored.last.filter(|then| then.wall_ms >= MIN_PLAUSIBLE_MS && wall_ms >= MIN_PLAUSIBLE_MS).map(|then| {
+                let passed = u64::try_from(wall_ms.saturating_sub(then.wall_ms)).unwrap_or(0);
+                then.line_ms.saturating_add(passed)
+            });
+        let start_ms = match restored.at_least {
+            None => wall,
+            Some(reached) => off.unwrap_or(reached).max(reached),
+        };
+        Self { start_ms, downtime_ms: start_ms - restored.at_least.unwrap_or(start_ms) }
+    }
+
+    /// Returns the downtime before this start, according to the wall clock. A very large value suggests a wrong clock.
+    pub fn downtime_ms(&self) -> u64 {
+        self.downtime_ms
+    }
+
+    /// Returns the time on the timeline `elapsed_ms` after the start, as measured by the monotonic clock.
+    pub fn at(&self, elapsed_ms: u64) -> u64 {
+        self.start_ms.saturating_add(elapsed_ms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const NOW: i64 = 1_800_000_000_000;
+    const HOUR: u64 = 3_600_000;
+
+    fn restored(readings: &[(u64, i64)]) -> TimelineState {
+        let mut restored = TimelineState::default();
+        readings.iter().for_each(|(line_ms, wall_ms)| {
+            restored.add_sample(TimeSample { line_ms: *line_ms, wall_ms: *wall_ms });
+        });
+        restored
+    }
+
+    #[test]
+    fn with_a_clock_that_is_right_it_is_unix_time_across_restarts() {
+        let line = Timeline::start(&TimelineState::default(), NOW);
+        assert_eq!((line.at(5), line.downtime_ms()), (NOW as u64 + 5, 0));
+        let off = 3 * HOUR;
+        let again = Timeline::start(&restored(&[(line.at(7), NOW + 7)]), NOW + 7 + off as i64);
+        assert_eq!((again.at(1), again.downtime_ms()), (NOW as u64 + 7 + off + 1, off));
+    }
+
+    #[test]
+    fn a_boot_in_1970_goes_on_where_the_record_ends() {
+        let line = Timeline::start(&restored(&[(NOW as u64, NOW)]), 12_345);
+        assert_eq!((line.at(10), line.downtime_ms()), (NOW as u64 + 10, 0));
+    }
+
+    #[test]
+    fn a_first_boot_in_1970_ends_nothing_when_the_clock_is_right_at_the_next() {
+        let line = Timeline::start(&TimelineState::default(), 5_000);
+        let last = line.at(HOUR);
+        assert_eq!(Timeline::start(&restored(&[(last, 5_000 + HOUR as i64)]), NOW).at(0), last);
+        // The clock was set while the process ran, so later downtime counts.
+        assert_eq!(Timeline::start(&restored(&[(last, NOW)]), NOW + 9).at(0), last + 9);
+    }
+
+    #[test]
+    fn a_clock_that_went_back_takes_nothing_back() {
+        let line = Timeline::start(&restored(&[(NOW as u64, NOW)]), NOW - HOUR as i64);
+        assert_eq!(line.at(0), NOW as u64);
+        let mut known = restored(&[(10, NOW)]);
+        known.at_least(500);
+        assert_eq!(Timeline::start(&known, NOW + 3).at(0), 500);
+    }
+
+    proptest! {
+        #[test]
+        fn it_never_goes_back_whatever_the_wall_clock_says(
+            runs in prop::collection::vec((any::<i64>(), prop::collection::vec((0..1u64 << 40, any::<i64>()), 0..5)), 1..20)
+        ) {
+            let mut known = TimelineState::default();
+            let mut reached = 0;
+            for (wall_ms, steps) in runs {
+                let line = Timeline::start(&known, wall_ms);
+                let mut elapsed = 0;
+                prop_assert!(line.at(0) >= reached);
+                for (more, wall_ms) in steps {
+                    elapsed += more;
+                    let reading = TimeSample { line_ms: line.at(elapsed), wall_ms };
+                    prop_assert_eq!(TimeSample::decode(&reading.encode()), Some(reading));
+                    known.add_sample(reading);
+                    reached = reading.line_ms;
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,299 @@
+//! Reads a segment's blocks directly from its file, without opening the sled database.
+//!
+//! sled stores each value unchanged and contiguously in its `db` file, and each of our values is a self-validating
+//! block. A segment can therefore be read while sled writes it, and on a full or read-only disk. Damage costs only the
+//! blocks that it hits.
+//!
+//! Opening the database would need disk space, modify the directory, and panic on many flipped bytes. It would also
+//! *zero* everything after one, because sled treats the first unreadable message as the end of its log (see the test
+//! `sled_itself_would_destroy…`).
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::ops::RangeInclusive;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use super::block::{self, BlockHeader, BlockSearch};
+use super::codec::{self, Codec};
+use super::cursor::SeqRange;
+use super::keys::KeyId;
+use super::{Seq, StoredEvent};
+
+/// Bytes read per call. Bounds a reader's memory, and takes a fraction of a second even on a slow SD card.
+const CHUNK_BYTES: usize = 256 * 1024;
+
+/// Size in bytes of the smallest unit that a disk reads or fails to read.
+const PAGE_BYTES: u64 = 4096;
+
+/// Name of sled's data file within a segment's directory.
+pub const FILE: &str = "db";
+
+/// The locations of a segment's blocks in its file. The file is reopened for each read, because an open file keeps its
+/// disk space after deletion.
+#[derive(Debug)]
+pub struct BlockIndex {
+    path: PathBuf,
+    tag: u64,
+    locations: Vec<BlockLocation>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct BlockLocation {
+    offset: u64,
+    head: BlockHeader,
+}
+
+impl BlockIndex {
+    /// Indexes all valid blocks of the segment at `dir`.
+    pub fn build(dir: &Path, tag: u64) -> io::Result<Self> {
+        Self::find(dir, tag, File::read_at)
+    }
+
+    /// Indexes the valid blocks, skipping unreadable pages. Do not use the result to discard missing events, because
+    /// the read error may be temporary.
+    pub fn salvage(dir: &Path, tag: u64) -> io::Result<Self> {
+        Self::find(dir, tag, read_around)
+    }
+
+    fn find(dir: &Path, tag: u64, read: ReadAt) -> io::Result<Self> {
+        let path = dir.join(FILE);
+        let mut places = BTreeMap::new();
+        each_block(&File::open(&path)?, tag, read, |offset, head| {
+            places.insert((head.first, head.part.0), BlockLocation { offset, head });
+        })?;
+        Ok(Self { path, tag, locations: complete(places.into_values()) })
+    }
+
+    /// Drops the blocks that are not entirely within `range`.
+    pub fn restrict(&mut self, range: RangeInclusive<Seq>) {
+        self.locations.retain(|p| range.contains(&p.head.first) && range.contains(&p.head.last));
+    }
+
+    /// Returns the headers of all blocks, in sequence order.
+    pub fn heads(&self) -> impl DoubleEndedIterator<Item = &BlockHeader> {
+        self.locations.iter().map(|p| &p.head)
+    }
+
+    /// Returns the decoded size of all blocks' payloads, in bytes.
+    pub fn payload_bytes(&self) -> u64 {
+        self.heads().map(|h| h.opened as u64).sum()
+    }
+
+    /// Returns the ID of the key that the segment is encrypted with, if any. There is only one, because a single
+    /// process writes the whole segment.
+    pub fn key(&self) -> io::Result<Option<KeyId>> {
+        let Some(place) = self.locations.first() else { return Ok(None) };
+        let file = File::open(&self.path)?;
+        let stored = read_at(&file, place.offset + block::HEAD as u64, place.head.payload as u64)?;
+        Ok(codec::key_of(place.head.form, &stored))
+    }
+
+    /// Drops blocks that have a valid checksum but fail authentication, which indicates tampering.
+    pub fn remove_forged(&mut self, codec: &Codec) {
+        let Ok(file) = File::open(&self.path) else { return };
+        let places = std::mem::take(&mut self.locations).into_iter();
+        let genuine = |place: &BlockLocation| {
+            let block = read_at(&file, place.offset, place.head.total() as u64).ok();
+            block.is_none_or(|block| block::open(&block, &place.head, codec) != Err(codec::UnsealError::Changed))
+        };
+        self.locations = complete(places.filter(genuine));
+    }
+
+    /// Returns the sequence ranges within `range` that no block covers.
+    pub fn missing(&self, range: RangeInclusive<Seq>) -> Vec<SeqRange> {
+        let mut gaps = Vec::new();
+        let mut next = *range.start();
+        for head in self.heads().filter(|h| h.last >= *range.start() && h.first <= *range.end()) {
+            if head.first > next {
+                gaps.push((next, head.first - 1));
+            }
+            next = next.max(head.last + 1);
+        }
+        if next <= *range.end() {
+            gaps.push((next, *range.end()));
+        }
+        gaps
+    }
+
+    /// Reads the events at or after `from`, in order, until they reach `max_bytes` or the segment ends.
+    pub fn read(&self, from: Seq, max_bytes: usize, codec: &Codec) -> io::Result<Vec<StoredEvent>> {
+        let file = File::open(&self.path)?;
+        let mut out = Vec::new();
+        let mut bytes = 0;
+        let mut at = self.locations.partition_point(|p| p.head.last < from);
+        while at < self.locations.len() && bytes < max_bytes {
+            let run = self.run(at, max_bytes - bytes);
+            let before = out.len();
+            self.read_run(&file, &self.locations[at..run], from, codec, &mut out)?;
+            bytes += out[before..].iter().map(|s: &StoredEvent| s.record.len()).sum::<usize>();
+            at = run;
+        }
+        Ok(out)
+    }
+
+    /// Returns the exclusive end index of the blocks from `at` on that are consecutive in the file and fit into one
+    /// read.
+    fn run(&self, at: usize, max_bytes: usize) -> usize {
+        let start = self.locations[at].offset;
+        let limit = (max_bytes + block::VALUE_BYTES_MAX).min(CHUNK_BYTES) as u64;
+        // Also limit the decoded size, because compressed blocks expand many times in memory.
+        let mut opened = self.locations[at].head.opened;
+        let mut end = at + 1;
+        while let Some(next) = self.locations.get(end) {
+            let previous = &self.locations[end - 1];
+            let follows = next.offset >= previous.offset + previous.head.total() as u64;
+            opened += next.head.opened;
+            let fits =
+                next.offset + next.head.total() as u64 <= start + limit && opened <= max_bytes + block::VALUE_BYTES_MAX;
+            // All parts of a large event belong in one run, whatever its size.
+            let continues = next.head.is_part() && next.head.part.0 > 0;
+            if !(continues || (follows && fits)) {
+                break;
+            }
+            end += 1;
+        }
+        end
+    }
+
+    fn read_run(
+        &self,
+        file: &File,
+        places: &[BlockLocation],
+        from: Seq,
+        codec: &Codec,
+        out: &mut Vec<StoredEvent>,
+    ) -> io::Result<()> {
+        let Some((first, last)) = places.first().zip(places.last()) else { return Ok(()) };
+        let span = (last.offset + last.head.total() as u64).checked_sub(first.offset);
+        let chunk = match span {
+            // If this read fails, read each block separately: the unreadable page may lie between blocks.
+            Some(span) if span <= CHUNK_BYTES as u64 => {
+                read_at(file, first.offset, span).ok().map(|bytes| (first.offset, bytes))
+            }
+            _ => None, // a large event, or one whose parts sled has moved
+        };
+        let mut whole = Vec::new();
+        for place in places {
+            let bytes = match &chunk {
+                Some((start, bytes)) if place.offset >= *start => {
+                    // The offset is within the chunk, because the blocks of a run are consecutive.
+                    let at = usize::try_from(place.offset - start).unwrap_or(usize::MAX).min(bytes.len());
+                    bytes.slice(at..(at + place.head.total()).min(bytes.len()))
+                }
+                _ => read_at(file, place.offset, place.head.total() as u64)?,
+            };
+            // Validate again: since indexing, the disk may have failed or thinning may have replaced the segment.
+            let head = block::parse(&bytes, self.tag).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
+            if head != place.head {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "the block changed after the segment was indexed",
+                ));
+            }
+            let payload = block::open(&bytes, &head, codec)?;
+            if !head.is_part() {
+                push_records(&head, &payload, from, out)?;
+                continue;
+            }
+            whole.extend_from_slice(&payload);
+            if head.part.0 + 1 == head.part.1 {
+                push_records(&head, &Bytes::from(std::mem::take(&mut whole)), from, out)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Splits a payload into events, and appends those at or after `from` to `out`.
+pub fn push_records(head: &BlockHeader, payload: &Bytes, from: Seq, out: &mut Vec<StoredEvent>) -> io::Result<()> {
+    let malformed = || io::Error::new(io::ErrorKind::InvalidData, block::BlockError::Malformed);
+    let events = block::events(head, payload).ok_or_else(malformed)?;
+    out.extend(events.into_iter().skip_while(|event| event.seq < from));
+    Ok(())
+}
+
+fn read_at(file: &File, offset: u64, len: u64) -> io::Result<Bytes> {
+    let mut bytes = vec![0; usize::try_from(len).map_err(io::Error::other)?];
+    file.read_exact_at(&mut bytes, offset)?;
+    Ok(bytes.into())
+}
+
+/// A positioned read function with the contract of [`FileExt::read_at`].
+type ReadAt = fn(&File, &mut [u8], u64) -> io::Result<usize>;
+
+/// Reads from `file`, substituting zeros for an unreadable page. No block starts in such a page, and one that overlaps
+/// it fails its checksum.
+fn read_around(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
+    let is_unreadable = |read: &io::Result<usize>| read.as_ref().is_err_and(|e| e.raw_os_error() == Some(libc::EIO));
+    let read = file.read_at(buffer, at);
+    if !is_unreadable(&read) {
+        return read;
+    }
+    let page = usize::try_from(PAGE_BYTES - at % PAGE_BYTES).map_or(buffer.len(), |rest| rest.min(buffer.len()));
+    let read = file.read_at(&mut buffer[..page], at);
+    if !is_unreadable(&read) {
+        return read;
+    }
+    buffer[..page].fill(0);
+    Ok(page)
+}
+
+/// Calls `seen` with the offset and header of every valid block in `file`.
+fn each_block(file: &File, tag: u64, read: ReadAt, mut seen: impl FnMut(u64, BlockHeader)) -> io::Result<()> {
+    let mut buffer = vec![0; CHUNK_BYTES];
+    let (mut start, mut filled) = (0_u64, 0_usize); // buffer[..filled] holds the file from offset `start`
+    loop {
+        let got = match read(file, &mut buffer[filled..], start + filled as u64) {
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
+            other => other?,
+        };
+        filled += got;
+        let mut at = 0;
+        while at < filled {
+            match block::find(&buffer[..filled], at, tag) {
+                BlockSearch::Block(place, head) => {
+                    seen(start + place as u64, head);
+                    at = place + head.total();
+                }
+                // At the end of the file, an incomplete block can never be completed, so skip it.
+                BlockSearch::More(place) if got == 0 => at = place + 1,
+                BlockSearch::More(place) => {
+                    at = place;
+                    break;
+                }
+            }
+        }
+        if got == 0 {
+            return Ok(());
+        }
+        buffer.copy_within(at..filled, 0);
+        start += at as u64;
+        filled -= at;
+    }
+}
+
+/// Drops the parts of large events that are incomplete.
+fn complete(places: impl Iterator<Item = BlockLocation>) -> Vec<BlockLocation> {
+    let mut out: Vec<BlockLocation> = Vec::new();
+    let mut parts = 0_usize; // number of parts of an incomplete event at the end of `out`
+    for place in places {
+        let (part, of) = place.head.part;
+        let continues = parts == usize::from(part)
+            && (parts == 0 || out.last().is_some_and(|p| p.head.first == place.head.first && p.head.part.1 == of));
+        if !continues {
+            out.truncate(out.len() - parts);
+            parts = 0;
+            if part != 0 {
+                continue;
+            }
+        }
+        out.push(place);
+        parts = if part + 1 == of { 0 } else { parts + 1 };
+    }
+    out.truncate(out.len() - parts);
+    out
+}

@@ -1,0 +1,226 @@
+//! Stores a lane's checkpoint: its last acknowledged and last confirmed sequence numbers.
+//!
+//! The checkpoint is written after every commit and synced periodically. The page cache survives a process crash, so
+//! after `kill -9` the checkpoint is exact, and a segment with fewer events is damaged. After a power cut, detected by
+//! the boot ID, it is only a lower bound. The file is overwritten in place, so a confirmation can be recorded and space
+//! freed even on a full disk.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::Seq;
+use super::lane_scan::is_damage;
+
+const FILE: &str = "mark";
+/// Size of each of the file's two slots: one page. Only one slot is written between two syncs, so a power cut can tear
+/// at most one.
+const SLOT_BYTES: usize = 4096;
+const SLOT_LEN: usize = 4 + 8 + 8 + 8 + 1 + 36;
+
+/// A lane's acknowledged and confirmed positions, as stored on disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Checkpoint {
+    /// Sequence number of the last acknowledged event.
+    pub last: Seq,
+    /// Sequence number up to which Pulsar has confirmed all events.
+    pub confirmed: Seq,
+    /// Whether the outbox was closed cleanly, with no writes after this checkpoint.
+    pub clean: bool,
+    /// Whether this run acknowledged events without syncing them.
+    pub lax: bool,
+}
+
+/// A checkpoint read from disk, and whether it can be trusted to be current.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LoadedCheckpoint {
+    pub checkpoint: Checkpoint,
+    /// Whether the positions are exact rather than a lower bound.
+    pub exact: bool,
+}
+
+/// A lane's checkpoint file, with two slots that are written alternately.
+#[derive(Debug)]
+pub struct CheckpointFile {
+    file: Arc<File>,
+    slot: u8,
+    generation: u64,
+    boot: [u8; 36],
+}
+
+impl CheckpointFile {
+    /// Opens or creates the checkpoint file in `dir`. A new file is not durable until the directory is synced.
+    pub fn open(dir: &Path) -> io::Result<(Self, Option<LoadedCheckpoint>)> {
+        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(dir.join(FILE))?;
+        let boot = boot_id();
+        let (slots, newest) = read_slots(&file)?;
+        let slot = newest.map_or(0, |n| 1 - n);
+        let read = newest.and_then(|n| slots[usize::from(n)].as_ref());
+        if file.metadata()?.len() < 2 * SLOT_BYTES as u64 {
+            file.write_all_at(&[0; SLOT_BYTES], SLOT_BYTES as u64)?; // allocate now, before the disk fills up
+        }
+        let generation = read.map_or(0, |r| r.generation);
+        Ok((Self { file: Arc::new(file), slot, generation, boot }, read.map(|r| r.load(&boot))))
+    }
+
+    /// Reads the checkpoint of the lane in `dir` without creating or changing the file.
+    pub fn peek(dir: &Path) -> io::Result<Option<LoadedCheckpoint>> {
+        let file = match File::open(dir.join(FILE)) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+            other => other?,
+        };
+        let (slots, newest) = read_slots(&file)?;
+        Ok(newest.and_then(|n| slots[usize::from(n)].as_ref()).map(|r| r.load(&boot_id())))
+    }
+
+    /// Writes the checkpoint to the current slot without syncing.
+    pub fn write(&mut self, mark: &Checkpoint) -> io::Result<()> {
+        self.generation += 1;
+        let mut bytes = Vec::with_capacity(SLOT_BYTES);
+        bytes.extend_from_slice(&[0; 4]);
+        bytes.extend_from_slice(&self.generation.to_le_bytes());
+        bytes.extend_from_slice(&mark.last.to_le_bytes());
+        bytes.extend_from_slice(&mark.confirmed.to_le_bytes());
+        // Earlier releases know only 1 (clean) and treat any other value as not clean.
+        bytes.push(if mark.clean { 1 } else { 2 * u8::from(mark.lax) });
+        bytes.extend_from_slice(&self.boot);
+        let crc = crc32fast::hash(&bytes[4..]);
+        bytes[..4].copy_from_slice(&crc.to_le_bytes());
+        // Write the whole page. For a partial write the kernel first reads the block, which fails if the block is bad.
+        bytes.resize(SLOT_BYTES, 0);
+        self.file.write_all_at(&bytes, u64::from(self.slot) * SLOT_BYTES as u64)
+    }
+
+    /// Switches to the other slot and returns the file, so that the caller can sync it without holding the checkpoint's
+    /// lock.
+    pub fn switch_slot(&mut self) -> Arc<File> {
+        self.slot = 1 - self.slot;
+        self.file.clone()
+    }
+}
+
+struct Slot {
+    generation: u64,
+    checkpoint: Checkpoint,
+    boot: [u8; 36],
+}
+
+impl Slot {
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let number = |at: usize| Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?));
+        let crc = u32::from_le_bytes(bytes.get(..4)?.try_into().ok()?);
+        if crc32fast::hash(bytes.get(4..SLOT_LEN)?) != crc {
+            return None;
+        }
+        let state = *bytes.get(28)?;
+        let checkpoint = Checkpoint { last: number(12)?, confirmed: number(20)?, clean: state == 1, lax: state == 2 };
+        Some(Self { generation: number(4)?, checkpoint, boot: bytes.get(29..SLOT_LEN)?.try_into().ok()? })
+    }
+
+    fn load(&self, boot: &[u8; 36]) -> LoadedCheckpoint {
+        let same_boot = self.boot == *boot && *boot != [0; 36];
+        LoadedCheckpoint { checkpoint: self.checkpoint, exact: self.checkpoint.clean || same_boot }
+    }
+}
+
+/// Reads both slots and returns them with the index of the newer one.
+fn read_slots(file: &File) -> io::Result<([Option<Slot>; 2], Option<u8>)> {
+    let mut slots = [None, None];
+    for (slot, place) in slots.iter_mut().zip([0, SLOT_BYTES as u64]) {
+        let mut bytes = [0; SLOT_LEN];
+        match file.read_exact_at(&mut bytes, place) {
+            Ok(()) => *slot = Slot::parse(&bytes),
+            Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {}
+            // Treat a bad block like a torn slot. The disk remaps it on the next write.
+            Err(e) if is_damage(&e) => {}
+            Err(e) => return Err(e),
+        }
+    }
+    let generation = |slot: &Option<Slot>| slot.as_ref().map(|s| s.generation);
+    let newest = match (generation(&slots[0]), generation(&slots[1])) {
+        (None, None) => None,
+        (a, b) => Some(u8::from(b > a)),
+    };
+    Ok((slots, newest))
+}
+
+/// Returns the kernel's boot ID, or zeros if it is unavailable. Zeros always count as a different boot.
+fn boot_id() -> [u8; 36] {
+    let text = std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    text.get(..36).and_then(|t| t.try_into().ok()).unwrap_or([0; 36])
+}
+
+/// Simulates a power cut by replacing the checkpoint in `dir` with an older one from another boot.
+#[cfg(test)]
+pub(super) fn simulate_power_cut(dir: &Path, last: Seq, confirmed: Seq) {
+    std::fs::remove_file(dir.join(FILE)).unwrap();
+    let (mut file, _) = CheckpointFile::open(dir).unwrap();
+    file.boot = [b'x'; 36];
+    file.write(&Checkpoint { last, confirmed, ..Checkpoint::default() }).unwrap();
+}
+
+/// Simulates a power cut that lost no writes, by changing the boot ID of the checkpoint in `dir`.
+#[cfg(test)]
+pub(super) fn simulate_reboot(dir: &Path) {
+    let read = CheckpointFile::peek(dir).unwrap().unwrap();
+    let (mut file, _) = CheckpointFile::open(dir).unwrap();
+    file.boot = [b'x'; 36];
+    file.write(&read.checkpoint).unwrap();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_mark_is_read_and_a_torn_one_leaves_the_one_before() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut file, read) = CheckpointFile::open(dir.path()).unwrap();
+        assert_eq!(read, None);
+        let mark = |last| Checkpoint { last, confirmed: last / 2, ..Checkpoint::default() };
+        file.write(&mark(10)).unwrap();
+        file.switch_slot().sync_data().unwrap();
+        file.write(&mark(20)).unwrap();
+        file.write(&mark(21)).unwrap();
+        drop(file);
+        let (mut file, read) = CheckpointFile::open(dir.path()).unwrap();
+        assert_eq!(read, Some(LoadedCheckpoint { checkpoint: mark(21), exact: true }));
+        file.write(&mark(30)).unwrap();
+        assert_eq!(CheckpointFile::peek(dir.path()).unwrap().unwrap().checkpoint, mark(30));
+        // The slot written last is torn.
+        file.file.write_all_at(&[0xff; 20], u64::from(file.slot) * SLOT_BYTES as u64).unwrap();
+        assert_eq!(CheckpointFile::peek(dir.path()).unwrap().unwrap().checkpoint, mark(21));
+    }
+
+    #[test]
+    fn a_mark_on_a_bad_block_keeps_no_lane_from_opening() {
+        let dir = tempfile::tempdir().unwrap();
+        // Address 0 is unmapped, so reading the start of `/proc/self/mem` fails with EIO.
+        std::os::unix::fs::symlink("/proc/self/mem", dir.path().join(FILE)).unwrap();
+        assert_eq!(CheckpointFile::peek(dir.path()).unwrap(), None);
+    }
+
+    #[test]
+    fn a_mark_is_written_as_a_whole_block_so_that_a_bad_one_can_be_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(FILE), [0xff; 2 * SLOT_BYTES]).unwrap();
+        let (mut file, _) = CheckpointFile::open(dir.path()).unwrap();
+        file.write(&Checkpoint { last: 1, ..Checkpoint::default() }).unwrap();
+        let bytes = std::fs::read(dir.path().join(FILE)).unwrap();
+        assert!(bytes[SLOT_LEN..SLOT_BYTES].iter().all(|byte| *byte == 0), "a part of the block is as it was");
+        assert_eq!(CheckpointFile::peek(dir.path()).unwrap().unwrap().checkpoint.last, 1);
+    }
+
+    #[test]
+    fn after_another_boot_a_mark_is_only_a_lower_bound_unless_the_close_was_clean() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut file, _) = CheckpointFile::open(dir.path()).unwrap();
+        file.boot = [b'x'; 36];
+        file.write(&Checkpoint { last: 1, ..Checkpoint::default() }).unwrap();
+        assert!(!CheckpointFile::peek(dir.path()).unwrap().unwrap().exact);
+        file.write(&Checkpoint { last: 1, clean: true, ..Checkpoint::default() }).unwrap();
+        assert!(CheckpointFile::peek(dir.path()).unwrap().unwrap().exact);
+    }
+}

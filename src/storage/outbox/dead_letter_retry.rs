@@ -1,0 +1,98 @@
+//! Appends dead letters to their lanes again after `tidegate outbox dead-letters retry` has marked them, and notices
+//! dropped ones.
+
+use std::io;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::dead_letters::{DeadLetter, DeadLetterContent, RetryMark};
+use super::{AppendError, Outbox, Seq};
+
+/// Interval between scans of the dead letters. Short, because an operator waits for the result.
+pub const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Outbox {
+    /// Scans the dead letters and retries the marked ones until `stop` is canceled.
+    pub async fn run_dead_letter_retries(&self, stop: CancellationToken) {
+        let mut failing = false;
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = tokio::time::sleep(SCAN_INTERVAL) => {}
+            }
+            let done = self.resend_marked().await;
+            // Log only the first of consecutive failures.
+            if let Err(reason) = &done
+                && !failing
+            {
+                tracing::warn!(reason, "cannot return a dead letter to its lane yet; retrying");
+            }
+            failing = done.is_err();
+        }
+    }
+
+    /// Retries the marked dead letters in order, and stops at the first transient failure.
+    pub(super) async fn resend_marked(&self) -> Result<(), String> {
+        let dead = self.0.context.dead_letters.clone();
+        let marked = tokio::task::spawn_blocking(move || dead.scan()).await.map_err(|e| e.to_string())?;
+        for letter in &marked {
+            self.resend(letter).await?;
+        }
+        Ok(())
+    }
+
+    /// Appends one dead letter to its lane. Returns transient failures as errors; a permanent failure only clears the
+    /// retry mark.
+    async fn resend(&self, letter: &DeadLetter) -> Result<(), String> {
+        let letters = self.0.context.dead_letters.letters().clone();
+        let (take, marked) = (letters.clone(), letter.clone());
+        // Change the mark first, so that a later failure cannot cause the event to be appended every second.
+        let (taken, opened) = blocking(move || {
+            let taken = take.mark(&marked, RetryMark::Started)?;
+            let opened = take.open(&taken);
+            Ok((taken, opened))
+        })
+        .await?;
+        let (mark, why) = match self.append_letter(&taken, opened).await {
+            Ok(seq) => {
+                tracing::info!(letter = letter.id(), seq, "returned a dead letter to its lane");
+                return blocking(move || letters.remove(&taken)).await;
+            }
+            Err(RetryFailure::Transient(why)) => (RetryMark::Requested, Err(why)),
+            Err(RetryFailure::Permanent(why)) => {
+                tracing::error!(
+                    letter = letter.id(),
+                    reason = why,
+                    "cannot return a dead letter to its lane; it stays a dead letter"
+                );
+                (RetryMark::None, Ok(()))
+            }
+        };
+        blocking(move || letters.mark(&taken, mark).map(drop)).await.and(why)
+    }
+
+    async fn append_letter(
+        &self,
+        letter: &DeadLetter,
+        opened: io::Result<DeadLetterContent>,
+    ) -> Result<Seq, RetryFailure> {
+        let opened = opened.map_err(|e| RetryFailure::Permanent(e.to_string()))?;
+        let no_lane = || RetryFailure::Permanent(format!("lane {} no longer exists", letter.lane));
+        let mut batch = self.writer(&letter.lane).ok_or_else(no_lane)?.batch();
+        batch.push_record(&opened.record).map_err(|e| RetryFailure::Permanent(format!("{e} (outbox.max_event)")))?;
+        let later = |e: AppendError| RetryFailure::Transient(e.to_string());
+        Ok(batch.submit().map_err(later)?.await.map_err(later)?.first)
+    }
+}
+
+/// The reason why a dead letter was not appended to its lane again.
+enum RetryFailure {
+    Transient(String),
+    Permanent(String),
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, String> {
+    let done = tokio::task::spawn_blocking(work).await.map_err(io::Error::other);
+    done.and_then(|done| done).map_err(|e| e.to_string())
+}

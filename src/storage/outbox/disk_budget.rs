@@ -1,0 +1,203 @@
+//! Limits the disk space of all lanes together. Space is reserved before it is used, so the limit is never exceeded.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use super::free_space::FreeSpaceCache;
+use tidegate_common::sys::files;
+
+/// Bytes that the outbox leaves free on the file system, for other programs and its own metadata files. A small outbox
+/// leaves a sixteenth of its budget instead.
+const FREE_BYTES_MIN: u64 = 16 << 20;
+
+/// Drained segments, kept to detect repeated events, may fill the budget up to this fraction (1/2).
+const KEEP_PART: u64 = 2;
+
+/// The reason why a reservation of disk space failed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OutOfSpace {
+    /// A message that names the exhausted limit and the remedy.
+    pub reason: String,
+    /// Additional bytes needed for the reservation to succeed.
+    pub missing: u64,
+    /// Whether the lane's own limit was reached.
+    pub lane_limit: bool,
+    /// Whether the file system is out of space.
+    pub file_system: bool,
+    /// Whether only the sender's share is exhausted, so that other senders can still append.
+    pub share: bool,
+}
+
+/// The disk space budget that all lanes of an outbox share.
+#[derive(Debug)]
+pub struct DiskBudget {
+    dir: PathBuf,
+    max: AtomicU64,
+    free_min: AtomicU64,
+    used: AtomicU64,
+    /// Bytes that commits may not use, because thinning a segment first writes a smaller copy.
+    headroom: AtomicU64,
+    free_space: Mutex<FreeSpaceCache>,
+}
+
+impl DiskBudget {
+    /// Creates a budget of `max` bytes for the files in `dir`.
+    pub fn new(dir: PathBuf, max: u64) -> Self {
+        Self {
+            dir,
+            max: AtomicU64::new(max),
+            free_min: AtomicU64::new(FREE_BYTES_MIN.min(max / 16)),
+            used: AtomicU64::new(0),
+            headroom: AtomicU64::new(0),
+            free_space: Mutex::default(),
+        }
+    }
+
+    /// Changes the limit to `max` bytes. Existing data stays, even if it exceeds the new limit.
+    pub fn set(&self, max: u64) {
+        self.max.store(max, Ordering::Relaxed);
+        self.free_min.store(FREE_BYTES_MIN.min(max / 16), Ordering::Relaxed);
+    }
+
+    /// Sets the headroom: the bytes of the budget that commits may not use.
+    pub fn set_headroom(&self, bytes: u64) {
+        self.headroom.store(bytes, Ordering::Relaxed);
+    }
+
+    pub fn max(&self) -> u64 {
+        self.max.load(Ordering::Relaxed)
+    }
+
+    /// Counts existing data as used, even if it exceeds the limit.
+    pub fn add(&self, bytes: u64) {
+        self.free_space().spend(bytes);
+        self.used.fetch_add(bytes, Ordering::AcqRel);
+    }
+
+    /// Returns `bytes` of reserved space to the budget.
+    pub fn release(&self, bytes: u64) {
+        self.used.fetch_sub(bytes.min(self.used()), Ordering::AcqRel);
+    }
+
+    pub fn used(&self) -> u64 {
+        self.used.load(Ordering::Acquire)
+    }
+
+    /// Returns the fraction of the budget that commits can still use. It is 0 if the budget or the file system is full.
+    pub fn free_ratio(&self) -> f64 {
+        let (max, rest) = (self.max(), self.headroom.load(Ordering::Relaxed));
+        let left = max.saturating_sub(rest).saturating_sub(self.used());
+        let keep = self.free_min().saturating_add(rest);
+        let left = self.free().map_or(left, |free| left.min(free.saturating_sub(keep)));
+        left as f64 / max.max(1) as f64
+    }
+
+    /// Returns the bytes that commits can still use, based on the cached free space of the file system.
+    pub fn available(&self) -> u64 {
+        let rest = self.headroom.load(Ordering::Relaxed);
+        let left = self.max().saturating_sub(rest).saturating_sub(self.used());
+        let keep = self.free_min().saturating_add(rest);
+        self.free_space().left().map_or(left, |free| left.min(free.saturating_sub(keep)))
+    }
+
+    /// Returns whether space is so low that drained segments should be deleted, even if deduplication could still use
+    /// them.
+    pub fn is_under_pressure(&self) -> bool {
+        self.used() > self.max() / KEEP_PART || self.free().is_some_and(|free| free < 2 * self.free_min())
+    }
+
+    /// Reserves `bytes` for a commit. The error names the limit that was reached.
+    pub fn reserve(&self, bytes: u64) -> Result<(), OutOfSpace> {
+        self.try_reserve(bytes, self.headroom.load(Ordering::Relaxed))
+    }
+
+    /// Reserves `bytes`, using the headroom if necessary.
+    pub fn reserve_from_headroom(&self, bytes: u64) -> Result<(), OutOfSpace> {
+        self.try_reserve(bytes, 0)
+    }
+
+    /// Reserves `bytes` if that leaves `rest` bytes of headroom, both in the budget and above the file system's minimum
+    /// free space.
+    fn try_reserve(&self, bytes: u64, rest: u64) -> Result<(), OutOfSpace> {
+        let (max, keep) = (self.max().saturating_sub(rest), self.free_min().saturating_add(rest));
+        let taken = self.free_space().reserve(bytes, keep, Instant::now(), || self.free());
+        if let Err(free) = taken {
+            let reason = format!(
+                "the file system of {} has {free} bytes left, and {} must stay free; free up disk space, or wait \
+                 until the uplink has delivered more events",
+                self.dir.display(),
+                keep
+            );
+            return Err(OutOfSpace {
+                reason,
+                missing: (keep + bytes).saturating_sub(free),
+                file_system: true,
+                ..OutOfSpace::default()
+            });
+        }
+        let fits = |used: u64| used.checked_add(bytes).filter(|sum| *sum <= max);
+        let Err(used) = self.used.fetch_update(Ordering::AcqRel, Ordering::Acquire, fits) else { return Ok(()) };
+        let reason = format!(
+            "{used} of outbox.max_bytes = {} bytes are used; raise it, or wait until the uplink has delivered more \
+             events",
+            self.max()
+        );
+        Err(OutOfSpace { reason, missing: used.saturating_add(bytes).saturating_sub(max), ..OutOfSpace::default() })
+    }
+
+    fn free_space(&self) -> MutexGuard<'_, FreeSpaceCache> {
+        self.free_space.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn free_min(&self) -> u64 {
+        self.free_min.load(Ordering::Relaxed)
+    }
+
+    /// Removes the minimum of free space, so that writes run into a full disk.
+    #[cfg(test)]
+    pub fn clear_watermark(&self) {
+        self.free_min.store(0, Ordering::Relaxed);
+    }
+
+    /// Returns the file system's free bytes, or `None` if the query fails. A full disk then shows up as a write error.
+    fn free(&self) -> Option<u64> {
+        files::free_bytes(&self.dir).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_budget_is_never_exceeded() {
+        let budget = DiskBudget::new(std::env::temp_dir(), 100);
+        assert!(budget.reserve(60).is_ok());
+        assert!(budget.is_under_pressure());
+        let short = budget.reserve(41).unwrap_err();
+        assert!(short.reason.contains("60 of outbox.max_bytes = 100") && short.missing == 1, "{short:?}");
+        budget.set_headroom(30);
+        assert_eq!(budget.reserve(11).unwrap_err().missing, 1);
+        assert!(
+            budget.reserve(10).is_ok()
+                && budget.reserve_from_headroom(30).is_ok()
+                && budget.reserve_from_headroom(1).is_err()
+        );
+        budget.release(1000);
+        assert_eq!(budget.used(), 0);
+    }
+
+    #[test]
+    fn the_room_is_what_both_the_budget_and_the_file_system_have() {
+        let budget = DiskBudget::new(std::env::temp_dir(), 100);
+        budget.add(25);
+        assert_eq!(budget.free_ratio(), 0.75);
+        budget.set_headroom(50);
+        assert_eq!(budget.free_ratio(), 0.25);
+        budget.add(1000);
+        assert_eq!(budget.free_ratio(), 0.0);
+        assert!(DiskBudget::new(std::env::temp_dir(), u64::MAX).free_ratio() < 0.01, "no disk has that much");
+    }
+}

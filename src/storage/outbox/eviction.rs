@@ -1,0 +1,517 @@
+//! Frees disk space when the budget is exhausted, by evicting what [`eviction_policy`](super::eviction_policy) chooses.
+//!
+//! Whenever the process stops, an acknowledged event is in either its segment or the loss log, never both:
+//! - Before a whole segment is deleted, its events are recorded in the loss log. Recovery finds the entry and skips the
+//!   events or removes the segment.
+//! - A thinned segment is written next to the old one and synced. A loss log entry commits the change, and then the new
+//!   segment replaces the old. If recovery finds both, it completes the swap if that entry is the last in the log, and
+//!   otherwise undoes it.
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write};
+use std::ops::RangeInclusive;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::time::{Duration, Instant};
+
+use super::block::{self, EncodedBlock, Group};
+use super::block_index::{self, BlockIndex};
+use super::cursor::SeqRange;
+use super::disk_budget::OutOfSpace;
+use super::eviction_policy::{self, EvictionCandidate, EvictionPolicy, EvictionStep, THIN_COUNT_MAX, Thinner};
+use super::lane::{OutboxLane, SegmentInfo};
+use super::loss_log::{Loss, LossReason};
+use super::metadata::{SegmentSummary, last_loss};
+use super::usage::{self, LaneUsage, Sampler, SegmentUsage, UsageSummary};
+use super::{Seq, StoredEvent, maintenance, segment};
+use tidegate_common::event::record;
+use tidegate_common::sys::files;
+
+/// Maximum number of eviction steps for one append. A 16 MiB append displaces about sixteen small segments, each of
+/// which may be thinned before it is deleted.
+const STEPS_MAX: usize = 256;
+
+/// Number of consecutive futile evictions that are retried quickly, because another program may have used the freed
+/// space. After that, a snapshot probably holds the data, and each pause doubles.
+const QUICK_RETRIES_MAX: u32 = 2;
+const QUICK_RETRY_PAUSE: Duration = Duration::from_secs(2);
+const PAUSE_MIN: Duration = Duration::from_secs(60);
+const PAUSE_MAX: Duration = Duration::from_secs(3600);
+
+/// An eviction counts as effective if it frees at least 1/16 of the evicted bytes. The file system may have compressed
+/// them.
+const FREED_DIVISOR: u64 = 16;
+
+/// Bytes read from a segment per step while thinning or counting.
+const READ_BYTES: usize = 256 * 1024;
+
+/// Name prefix of a thinned segment that has not replaced the original yet.
+const THINNED: &str = "thinned-";
+
+/// Evicts old events across all lanes, on behalf of one commit at a time.
+#[derive(Debug, Default)]
+pub struct Evictor {
+    lanes: Weak<RwLock<Vec<Arc<OutboxLane>>>>,
+    /// Backoff state. Its lock also serializes evictions.
+    futile: Mutex<FutileEvictions>,
+}
+
+/// The count and latest time of consecutive evictions that freed no space on the file system.
+#[derive(Debug, Default)]
+struct FutileEvictions {
+    times: u32,
+    last: Option<Instant>,
+}
+
+impl FutileEvictions {
+    fn record(&mut self, lane: &str) {
+        (self.times, self.last) = (self.times.saturating_add(1), Some(Instant::now()));
+        if self.times > QUICK_RETRIES_MAX {
+            tracing::error!(
+                lane,
+                pause = ?self.pause(),
+                "evicted old events, but no disk space was freed; a file system snapshot may still hold them. \
+                 Eviction is paused"
+            );
+        }
+    }
+
+    fn pause(&self) -> Duration {
+        match self.times.checked_sub(QUICK_RETRIES_MAX + 1) {
+            None => QUICK_RETRY_PAUSE,
+            Some(doublings) => PAUSE_MIN.saturating_mul(1 << doublings.min(16)).min(PAUSE_MAX),
+        }
+    }
+
+    fn is_pausing(&self) -> bool {
+        self.last.is_some_and(|at| at.elapsed() < self.pause())
+    }
+}
+
+impl Evictor {
+    pub fn new(lanes: &Arc<RwLock<Vec<Arc<OutboxLane>>>>) -> Self {
+        Self { lanes: Arc::downgrade(lanes), futile: Mutex::default() }
+    }
+
+    fn lanes(&self) -> Vec<Arc<OutboxLane>> {
+        let lanes = self.lanes.upgrade().map(|l| l.read().unwrap_or_else(PoisonError::into_inner).clone());
+        lanes.unwrap_or_default()
+    }
+
+    /// Returns the bytes that `sender` uses in all lanes. Returns `None` if no fair share applies, because a lane with
+    /// `policy` yields to every other lane.
+    pub fn used_by(&self, sender: &str, policy: &EvictionPolicy) -> Option<u64> {
+        let lanes = self.lanes();
+        let is_shared = lanes.iter().any(|lane| !policy.yields_to(&lane.policy()));
+        is_shared.then(|| lanes.iter().map(|lane| lane.usage.used_by(sender)).sum())
+    }
+
+    /// Reserves `bytes` for a commit of `lane` that has already `reserved` some, evicting old events if necessary.
+    pub fn reserve(
+        &self,
+        lane: &OutboxLane,
+        bytes: u64,
+        reserved: u64,
+        sender: Option<&str>,
+    ) -> Result<(), OutOfSpace> {
+        let wants = lane.policy();
+        let mut in_vain = self.futile.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut short = match lane.reserve(bytes, reserved, sender) {
+            Ok(()) => return Ok(()), // another thread has just freed space
+            Err(short) => short,
+        };
+        let mut lanes = self.lanes();
+        lanes.retain(|lane| lane.policy().yields_to(&wants));
+        let free = || files::free_bytes(&lane.settings.dir).unwrap_or(0);
+        for _ in 0..STEPS_MAX {
+            if short.file_system && in_vain.is_pausing() {
+                return Err(short);
+            }
+            let (free_before, used) = (free(), lane.budget.used());
+            // If the lane's own limit is reached, evicting from other lanes does not help.
+            let helps = |other: &&Arc<OutboxLane>| !short.lane_limit || other.name == lane.name;
+            let helping: Vec<&Arc<OutboxLane>> = lanes.iter().filter(helps).collect();
+            helping.iter().for_each(|lane| maintenance::reclaim(lane));
+            let offers: Vec<(EvictionPolicy, Vec<EvictionCandidate>)> =
+                helping.iter().map(|l| (l.policy(), l.eviction_candidates())).collect();
+            let there: u64 = offers.iter().flat_map(|(_, offers)| offers).map(|offer| offer.disk).sum();
+            let next = eviction_policy::choose_lane(&offers).filter(|_| there >= short.missing);
+            let step = next.and_then(|at| Some((*helping.get(at)?, offers.get(at)?)));
+            if let Some((lane, (policy, offers))) = step
+                && let Some(step) = eviction_policy::choose_step(policy.on_full, offers)
+                && let Err(e) = lane.evict_segment(step)
+            {
+                tracing::error!(lane = lane.name, error = %e, "cannot evict old events");
+                return Err(short);
+            }
+            short = match lane.reserve(bytes, reserved, sender) {
+                Ok(()) => {
+                    *in_vain = FutileEvictions::default();
+                    return Ok(());
+                }
+                Err(short) if step.is_none() => return Err(short),
+                Err(short) => short,
+            };
+            let given = used.saturating_sub(lane.budget.used());
+            if short.file_system && given > 0 {
+                let has_room = || free() >= free_before + given / FREED_DIVISOR;
+                let synced = || files::sync_file_system(&lane.settings.dir).is_ok();
+                match has_room() || (synced() && has_room()) {
+                    true => *in_vain = FutileEvictions::default(),
+                    false => in_vain.record(&lane.name),
+                }
+                short = match lane.reserve(bytes, reserved, sender) {
+                    Ok(()) => return Ok(()),
+                    Err(short) => short,
+                };
+            }
+        }
+        Err(short)
+    }
+}
+
+/// A thinned copy of a segment that has not replaced the original yet.
+struct ThinnedSegment {
+    summary: SegmentSummary,
+    disk: u64,
+    /// Number of events that the thinning removed.
+    lost: u64,
+}
+
+impl OutboxLane {
+    fn eviction_candidates(&self) -> Vec<EvictionCandidate> {
+        let largest = self.usage.largest_devices();
+        self.state().eviction_candidates(&largest)
+    }
+
+    fn evict_segment(&self, step: EvictionStep) -> io::Result<()> {
+        let _alone = self.removal_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let first = step.segment();
+        // The segment may have been drained or started to be read since it was chosen.
+        let Some(store) = self.state().begin_eviction(first) else { return Ok(()) };
+        self.close(first);
+        let done = match step {
+            EvictionStep::Drop(_) => self.drop_segment(&store),
+            EvictionStep::Thin(_) | EvictionStep::ThinLargest(_) | EvictionStep::DropLargest(_) => {
+                self.thin_segment(&store, step)
+            }
+        };
+        self.state().evicting = None;
+        self.changed.notify_waiters();
+        done
+    }
+
+    fn drop_segment(&self, store: &SegmentInfo) -> io::Result<()> {
+        if self.state().cursor.unsynced().is_some() {
+            // Otherwise recovery would report the confirmed events before the gap as lost.
+            self.sync_checkpoint(false)?;
+        }
+        let (gap, events) = self.unconfirmed_in(store);
+        tracing::warn!(
+            lane = self.name,
+            first = gap.0,
+            last = gap.1,
+            events,
+            "the disk budget is exhausted; evicting old events"
+        );
+        let loss = Loss { events, ..Loss::all(gap, LossReason::Full, self.clock.unix_ms()) };
+        if events > 0 {
+            self.record_loss(loss, || Ok(()))?;
+        }
+        let gone = {
+            let mut book = self.state();
+            book.cursor.lose(gap);
+            book.remove(store.first)
+        };
+        let dir = self.segment_dir(store.first);
+        if segment::remove(&dir) {
+            self.budget.release(gone.map_or(0, |gone| gone.disk));
+        } else {
+            // The next startup finds the loss log entry and removes the segment.
+            tracing::warn!(dir = %dir.display(), "cannot remove an evicted segment");
+        }
+        Ok(())
+    }
+
+    /// Returns the segment that starts at `first`, if it was thinned.
+    fn thinned(&self, first: Seq) -> Option<SegmentInfo> {
+        self.state().segments.iter().find(|s| s.first == first && s.summary.absent > 0).cloned()
+    }
+
+    /// Returns how many times the segment that starts at `first` was thinned.
+    pub fn thin_count(&self, first: Seq) -> u8 {
+        self.state().segments.iter().find(|s| s.first == first).map_or(0, |s| s.summary.halvings)
+    }
+
+    /// Records as lost the events in `range` that segment `first` should contain but its `index` lacks.
+    pub fn report_damage(&self, first: Seq, index: &BlockIndex, range: RangeInclusive<Seq>) -> io::Result<()> {
+        if let Some(thinned) = self.thinned(first) {
+            return self.report_thinned_damage(&thinned, index);
+        }
+        for gap in index.missing(range) {
+            self.lose(gap, "the blocks that held the events are damaged");
+        }
+        Ok(())
+    }
+
+    /// Records damage to a thinned segment. Only the number of lost events is known, not their sequence numbers.
+    fn report_thinned_damage(&self, store: &SegmentInfo, index: &BlockIndex) -> io::Result<()> {
+        let gap = (store.first, store.summary.last);
+        let there: u64 = index.heads().filter(|head| head.part.0 == 0).map(|head| head.events).sum();
+        let damaged = (gap.1 - gap.0 + 1).saturating_sub(store.summary.absent + there);
+        if damaged == 0 {
+            return Ok(());
+        }
+        tracing::error!(
+            lane = self.name,
+            first = gap.0,
+            last = gap.1,
+            events = damaged,
+            "events in a thinned segment are damaged and will not be delivered"
+        );
+        self.record_loss(
+            Loss { events: damaged, ..Loss::all(gap, LossReason::Thinned, self.clock.unix_ms()) },
+            || Ok(()),
+        )?;
+        if let Some(store) = self.state().segments.iter_mut().find(|s| s.first == store.first) {
+            (store.summary.absent, store.sealed) = (store.summary.absent + damaged, false);
+        }
+        Ok(())
+    }
+
+    /// Returns the unconfirmed range of a segment and the number of events in it.
+    fn unconfirmed_in(&self, store: &SegmentInfo) -> (SeqRange, u64) {
+        let (gap, unknown) = {
+            let book = self.state();
+            let gap = (store.first.max(book.cursor.confirmed() + 1), store.summary.last);
+            (gap, book.cursor.unknown(gap))
+        };
+        let all = unknown.iter().map(|gap| gap.1 - gap.0 + 1).sum();
+        if store.summary.absent == 0 {
+            return (gap, all);
+        }
+        let counted = self.count_in(store, &unknown);
+        (gap, counted.unwrap_or_else(|_| all.saturating_sub(store.summary.absent_after(store.first, gap.0 - 1))))
+    }
+
+    /// Counts the events of a segment that lie within `gaps`.
+    fn count_in(&self, store: &SegmentInfo, gaps: &[SeqRange]) -> io::Result<u64> {
+        let mut index = BlockIndex::build(&self.segment_dir(store.first), self.settings.tag)?;
+        index.restrict(store.first..=store.summary.last);
+        self.report_damage(store.first, &index, store.first..=store.summary.last)?;
+        let (mut next, mut count) = (store.first, 0);
+        loop {
+            let events = index.read(next, READ_BYTES, &self.settings.codec)?;
+            let Some(last) = events.last() else { return Ok(count) };
+            next = last.seq + 1;
+            let within = |event: &&StoredEvent| gaps.iter().any(|gap| (gap.0..=gap.1).contains(&event.seq));
+            count += events.iter().filter(within).count() as u64;
+        }
+    }
+
+    fn thin_segment(&self, store: &SegmentInfo, step: EvictionStep) -> io::Result<()> {
+        // A larger copy is not worthwhile or exceeds the headroom (see `Outbox::set_policies`). A full segment may be
+        // slightly larger than the headroom assumes.
+        let full = store.disk.min(self.settings.segment_bytes_max);
+        let disk_max = if step.thins() { full / 4 * 3 } else { full / 2 };
+        if self.budget.reserve_from_headroom(disk_max).is_err() {
+            if !step.thins() {
+                return self.drop_segment(store);
+            }
+            self.stop_thinning(store.first);
+            return Ok(());
+        }
+        let made = self.settings.dir.join(THINNED);
+        let halved = self.write_thinned(store, &made, disk_max, step);
+        if let Ok(Some(ThinnedSegment { summary: SegmentSummary { payload: 0, .. }, .. })) = &halved {
+            self.budget.release(disk_max);
+            let _ = fs::remove_dir_all(&made);
+            return self.drop_segment(store);
+        }
+        let settled = halved.and_then(|halved| halved.map(|halved| self.replace(store, &made, halved)).transpose());
+        match settled {
+            Ok(Some(halved)) => {
+                self.budget.release((disk_max + store.disk).saturating_sub(halved.disk));
+                let mut seal = halved.summary;
+                let held = Arc::new(SegmentUsage::restore(&self.usage, std::mem::take(&mut seal.holdings)));
+                if let Some(known) = self.state().segments.iter_mut().find(|s| s.first == store.first) {
+                    (known.summary, known.disk, known.sealed, known.usage) = (seal, halved.disk, true, held);
+                }
+                Ok(())
+            }
+            other => {
+                self.budget.release(disk_max);
+                let _ = fs::remove_dir_all(&made);
+                self.stop_thinning(store.first);
+                other.map(drop)
+            }
+        }
+    }
+
+    /// Excludes a segment from further thinning, so that it is eventually deleted as a whole.
+    fn stop_thinning(&self, first: Seq) {
+        if let Some(store) = self.state().segments.iter_mut().find(|s| s.first == first) {
+            store.summary.halvings = THIN_COUNT_MAX;
+            store.usage.forget_devices();
+        }
+    }
+
+    /// Writes the events that survive `step` to a new segment at `made`. Returns `None` if that exceeds `disk_max` or
+    /// removes no event.
+    fn write_thinned(
+        &self,
+        store: &SegmentInfo,
+        made: &Path,
+        disk_max: u64,
+        step: EvictionStep,
+    ) -> io::Result<Option<ThinnedSegment>> {
+        let mut index = BlockIndex::build(&self.segment_dir(store.first), self.settings.tag)?;
+        index.restrict(store.first..=store.summary.last);
+        let first_left = self.state().cursor.confirmed() + 1;
+        self.report_damage(store.first, &index, store.first.max(first_left)..=store.summary.last)?;
+        let _ = fs::remove_dir_all(made);
+        fs::create_dir(made)?;
+        let mut out = BufWriter::new(File::create(made.join(block_index::FILE))?);
+        let (mut halver, mut next) = (Thinner::default(), first_left);
+        let (mut bytes, mut payload, mut kept, mut lost) = (segment::OVERHEAD_BYTES, 0, 0, 0);
+        let largest = self.usage.largest_devices();
+        let is_spared = |device: &str| step.targets_largest() && !largest.contains(usage::truncate_name(device));
+        let mut keeps = |device: &str| is_spared(device) || (step.thins() && halver.keeps(device));
+        let (holders, held, mut sampler) =
+            (LaneUsage::default(), SegmentUsage::default(), Sampler::for_remainder(disk_max));
+        loop {
+            let mut events = index.read(next, READ_BYTES, &self.settings.codec)?;
+            let Some(last) = events.last() else { break };
+            next = last.seq + 1;
+            {
+                let book = self.state();
+                events.retain(|stored| !book.cursor.is_gone(stored.seq));
+            }
+            let before = events.len() as u64;
+            events.retain(|s| {
+                let Ok((event, _)) = record::decode(&s.record) else { return true };
+                let keeps = keeps(event.key());
+                let sample = if keeps { sampler.advance(s.record.len() as u64) } else { 0 };
+                if sample > 0 {
+                    held.charge(&holders, None, event.key(), sample);
+                }
+                keeps
+            });
+            kept += events.len() as u64;
+            lost += before - events.len() as u64;
+            for block in self.blocks(&events) {
+                bytes += block.bytes.len() as u64;
+                payload += block.payload.len() as u64;
+                out.write_all(&block.bytes)?;
+            }
+            if bytes > disk_max {
+                return Ok(None);
+            }
+        }
+        let file = out.into_inner().map_err(io::IntoInnerError::into_error)?;
+        let span = store.summary.last + 1 - store.first;
+        let halvings = store.summary.halvings + u8::from(step.thins());
+        let mut senders = store.usage.summary().senders;
+        // A device that sends its own events is also their sender, so remove that usage too.
+        senders.retain(|(sender, _)| step.thins() || is_spared(sender));
+        let holdings = UsageSummary { senders, ..held.summary() }.scaled_to(bytes);
+        let summary = SegmentSummary { payload, absent: span - kept, halvings, holdings, ..store.summary.clone() };
+        summary.write(made, self.settings.codec.encrypts())?;
+        if self.settings.durable {
+            file.sync_all()?;
+            files::sync_dir(made)?;
+        }
+        Ok((lost > 0).then_some(ThinnedSegment { summary, disk: bytes, lost }))
+    }
+
+    /// Encodes events with gaps in their sequence numbers as blocks.
+    fn blocks(&self, events: &[StoredEvent]) -> Vec<EncodedBlock> {
+        let codec = &self.settings.codec;
+        if !codec.is_plain() {
+            return block::scatter(self.settings.tag, codec.sealer(), events);
+        }
+        let follows = |a: &StoredEvent, b: &StoredEvent| b.seq == a.seq + 1 && a.accepted_ms == b.accepted_ms;
+        let runs = events.chunk_by(follows).filter_map(|run| Some((run.first()?, run)));
+        let blocks = runs.flat_map(|(first, run)| {
+            let len = u32::try_from(run.len()).unwrap_or(u32::MAX); // one read returns at most a few thousand events
+            let group = Group { tag: self.settings.tag, first: first.seq, len, accepted_ms: first.accepted_ms };
+            block::pack(&group, codec.sealer(), run.iter().map(|stored| &stored.record[..]))
+        });
+        blocks.collect()
+    }
+
+    /// Records the loss, then replaces the old segment with the one at `made`.
+    fn replace(&self, store: &SegmentInfo, made: &Path, halved: ThinnedSegment) -> io::Result<ThinnedSegment> {
+        let gap = (store.first, store.summary.last);
+        let loss = Loss { events: halved.lost, ..Loss::all(gap, LossReason::Thinned, self.clock.unix_ms()) };
+        tracing::warn!(
+            lane = self.name,
+            first = gap.0,
+            last = gap.1,
+            events = halved.lost,
+            "the disk budget is exhausted; thinning old events"
+        );
+        let named = self.settings.dir.join(thinned_name(&loss));
+        fs::rename(made, &named)?;
+        if self.settings.durable {
+            files::sync_dir(&self.settings.dir)?;
+        }
+        let mut is_entered = false;
+        let settled = self.record_loss(loss, || {
+            is_entered = true;
+            swap_in(&self.settings.dir, &named, &loss)
+        });
+        if settled.is_err() && !is_entered {
+            let _ = fs::remove_dir_all(&named);
+        }
+        settled.map(|()| halved)
+    }
+}
+
+/// Returns the temporary name of a thinned segment, which identifies its loss log entry.
+fn thinned_name(loss: &Loss) -> String {
+    format!("{THINNED}{}-{}-{}", segment::dir_name(loss.first), loss.events, loss.at_ms)
+}
+
+/// Replaces the original segment with the thinned one at `named`.
+fn swap_in(lane_dir: &Path, named: &Path, loss: &Loss) -> io::Result<()> {
+    let place = lane_dir.join(segment::dir_name(loss.first));
+    if !segment::remove(&place) {
+        return Err(io::Error::other(format!("cannot remove {}", place.display())));
+    }
+    fs::rename(named, &place)?;
+    files::sync_dir(lane_dir)
+}
+
+/// Completes or undoes a thinning that a crash interrupted.
+pub fn recover_thinning(lane_dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(lane_dir)? {
+        let entry = entry?;
+        let is = entry.file_name().to_string_lossy().into_owned();
+        if !is.starts_with(THINNED) {
+            continue;
+        }
+        match last_loss(lane_dir).filter(|loss| thinned_name(loss) == is) {
+            Some(loss) => swap_in(lane_dir, &entry.path(), &loss)?,
+            None => {
+                segment::clear(&entry.path());
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn where_it_never_makes_room_a_store_an_hour_is_given_up() {
+        let mut in_vain = FutileEvictions::default();
+        let pauses = [(); 10].map(|()| {
+            in_vain.record("a");
+            in_vain.pause().as_secs()
+        });
+        assert_eq!(pauses, [2, 2, 60, 120, 240, 480, 960, 1920, 3600, 3600]);
+    }
+}

@@ -1,0 +1,174 @@
+//! Caches the file system's free space, and queries it again only when the result could matter. [pure]
+//!
+//! A result, minus our reservations since, is valid for [`CACHE_TTL`], and only while it exceeds the need by
+//! [`MARGIN_BYTES`]. Closer to the limit, every reservation queries. The minimum free space is therefore kept unless
+//! other programs write the whole margin within that time. In that case the write fails and nothing is acknowledged.
+
+use std::time::{Duration, Instant};
+
+/// How long a free space result stays valid. About a hundred queries per second cost almost nothing.
+const CACHE_TTL: Duration = Duration::from_millis(10);
+
+/// Bytes that other programs may write within [`CACHE_TTL`]: 25 GB/s, more than memory can take. It also covers space
+/// reserved before a query and written after it, about 20 MB per lane (one commit plus one request body).
+const MARGIN_BYTES: u64 = 256 << 20;
+
+/// The cached free space of the outbox's file system.
+#[derive(Debug, Default)]
+pub struct FreeSpaceCache(Option<FreeSpaceSample>);
+
+#[derive(Debug)]
+struct FreeSpaceSample {
+    at: Instant,
+    /// Free bytes at the time of the query, minus the reservations since.
+    left: u64,
+}
+
+impl FreeSpaceCache {
+    /// Reserves `bytes` if at least `keep` bytes stay free, and otherwise returns the free bytes as the error. Succeeds
+    /// if the query `ask` fails, because the write then detects a full disk.
+    pub fn reserve(
+        &mut self,
+        bytes: u64,
+        keep: u64,
+        now: Instant,
+        ask: impl FnOnce() -> Option<u64>,
+    ) -> Result<(), u64> {
+        let floor = keep.saturating_add(bytes);
+        let far = floor.saturating_add(MARGIN_BYTES);
+        let known = |look: &FreeSpaceSample| look.left >= far && now.saturating_duration_since(look.at) < CACHE_TTL;
+        if !self.0.as_ref().is_some_and(known) {
+            self.0 = ask().map(|left| FreeSpaceSample { at: now, left });
+        }
+        match &mut self.0 {
+            Some(look) if look.left < floor => Err(look.left),
+            Some(look) => {
+                look.left -= bytes;
+                Ok(())
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the free bytes at the last query, minus the reservations since.
+    pub fn left(&self) -> Option<u64> {
+        self.0.as_ref().map(|look| look.left)
+    }
+
+    /// Subtracts bytes that were written without a reservation.
+    pub fn spend(&mut self, bytes: u64) {
+        if let Some(look) = &mut self.0 {
+            look.left = look.left.saturating_sub(bytes);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const KEEP: u64 = 16 << 20;
+
+    #[test]
+    fn far_from_full_it_asks_now_and_then_and_near_it_every_time() {
+        let start = Instant::now();
+        let mut room = FreeSpaceCache::default();
+        let mut asked = 0;
+        let mut take = |free: u64, bytes: u64, ms: u64| {
+            let ask = || {
+                asked += 1;
+                Some(free)
+            };
+            let taken = room.reserve(bytes, KEEP, start + Duration::from_millis(ms), ask);
+            (taken, asked)
+        };
+        let far = KEEP + MARGIN_BYTES;
+        assert_eq!(take(far + 100, 50, 0), (Ok(()), 1));
+        assert_eq!(take(far + 100, 50, 9), (Ok(()), 1), "known");
+        assert_eq!(take(far + 100, 1, 9), (Ok(()), 2), "what was taken since counts");
+        assert_eq!(take(far + 100, 1, 18), (Ok(()), 2));
+        assert_eq!(take(far + 100, 1, 19), (Ok(()), 3), "too old");
+        assert_eq!(take(far, 1, 20), (Ok(()), 3));
+        assert_eq!(take(far, 1, 40), (Ok(()), 4));
+        assert_eq!(take(far, 1, 40), (Ok(()), 5), "near");
+        assert_eq!(take(KEEP, 1, 40), (Err(KEEP), 6), "near");
+        assert_eq!(take(KEEP + 1, 1, 40), (Ok(()), 7), "as soon as there is room");
+        assert_eq!(take(u64::MAX, u64::MAX, 40), (Ok(()), 8), "no overflow");
+    }
+
+    #[test]
+    fn without_an_answer_the_disk_decides_and_the_next_one_asks_again() {
+        let now = Instant::now();
+        let mut room = FreeSpaceCache::default();
+        assert_eq!(room.reserve(1, KEEP, now, || None), Ok(()));
+        room.spend(1);
+        assert_eq!(room.reserve(1, KEEP, now, || Some(KEEP)), Err(KEEP));
+    }
+
+    #[test]
+    fn what_was_written_untaken_counts_too() {
+        let now = Instant::now();
+        let mut room = FreeSpaceCache::default();
+        assert_eq!(room.reserve(10, KEEP, now, || Some(KEEP + MARGIN_BYTES + 100)), Ok(()));
+        room.spend(90);
+        assert_eq!(room.reserve(1, KEEP, now, || Some(KEEP)), Err(KEEP), "asked again");
+    }
+
+    /// A file system event: the outbox writes with or without a reservation, or another program writes or frees space.
+    #[derive(Clone, Debug)]
+    enum Step {
+        Take(u64),
+        Spend(u64),
+        Others(u64),
+        Freed(u64),
+    }
+
+    fn step() -> impl Strategy<Value = (u64, Step)> {
+        let size = || prop_oneof![1..5_000_u64, 1..(20_u64 << 20), 1..(200_u64 << 20)];
+        let what = prop_oneof![
+            8 => size().prop_map(Step::Take),
+            1 => size().prop_map(Step::Spend),
+            2 => size().prop_map(Step::Others),
+            1 => size().prop_map(Step::Freed),
+        ];
+        (0..4_000_u64, what)
+    }
+
+    proptest! {
+        /// The free-space watermark holds as long as other programs write no more than the margin per cache interval.
+        #[test]
+        fn what_was_granted_leaves_the_watermark(
+            free in (0..(1_u64 << 30)),
+            steps in prop::collection::vec(step(), 1..300),
+        ) {
+            let (mut room, mut free, mut now) = (FreeSpaceCache::default(), free, Instant::now());
+            let mut others: Vec<(Instant, u64)> = Vec::new();
+            for (micros, step) in steps {
+                now += Duration::from_micros(micros);
+                match step {
+                    Step::Take(bytes) => match room.reserve(bytes, KEEP, now, || Some(free)) {
+                        Ok(()) => {
+                            prop_assert!(free >= KEEP + bytes, "{bytes} granted of {free}");
+                            free -= bytes;
+                        }
+                        Err(said) => prop_assert!(said == free && free < KEEP + bytes, "{bytes} refused of {free}"),
+                    },
+                    Step::Spend(bytes) => {
+                        free = free.saturating_sub(bytes);
+                        room.spend(bytes);
+                    }
+                    Step::Others(bytes) => {
+                        others.retain(|(at, _)| now - *at < CACHE_TTL);
+                        let allowed = MARGIN_BYTES - others.iter().map(|(_, n)| n).sum::<u64>();
+                        let bytes = bytes.min(allowed);
+                        others.push((now, bytes));
+                        free = free.saturating_sub(bytes);
+                    }
+                    Step::Freed(bytes) => free += bytes,
+                }
+            }
+        }
+    }
+}

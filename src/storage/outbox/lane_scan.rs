@@ -1,0 +1,212 @@
+//! Scans a lane's directory without changing it. Used by startup recovery and by `tidegate outbox status`.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use super::Seq;
+use super::block_index::{BlockIndex, FILE};
+use super::checkpoint;
+use super::cursor::{Cursor, SeqRange};
+use super::loss_log::LossLog;
+use super::metadata::{SegmentSummary, read_loss_log, read_reserve};
+use super::segment;
+
+/// A segment found in a lane's directory.
+#[derive(Clone, Debug)]
+pub struct ScannedSegment {
+    pub first: Seq,
+    /// The segment's summary, or `None` if no event in it is readable.
+    pub summary: Option<SegmentSummary>,
+    /// Whether the summary was read from disk rather than rebuilt.
+    pub sealed: bool,
+    pub disk: u64,
+}
+
+/// The segments, positions and losses found in a lane's directory.
+#[derive(Clone, Debug, Default)]
+pub struct LaneScan {
+    /// The lane's segments, oldest first.
+    pub segments: Vec<ScannedSegment>,
+    /// The highest sequence number that may have been used. The next one is safe to assign.
+    pub last: Seq,
+    /// Sequence number up to which Pulsar has confirmed all events.
+    pub confirmed: Seq,
+    /// Missing sequence ranges that are not in the loss log yet, each with its reason.
+    pub lost: Vec<(SeqRange, &'static str)>,
+    /// The lane's loss log, and the damaged lines of its file, which are ignored.
+    pub loss_log: (LossLog, Vec<String>),
+    /// Highest sequence number that is reserved on disk.
+    pub reserved: Seq,
+    /// Whether the machine went down while the lane was open.
+    pub after_power_cut: bool,
+    /// Whether the previous run acknowledged events without syncing them.
+    pub lax: bool,
+}
+
+impl LaneScan {
+    /// Returns a cursor at the confirmed position, with the gaps from the loss log.
+    pub fn cursor(&self) -> Cursor {
+        let mut cursor = Cursor::at(self.confirmed);
+        self.loss_log.0.gaps().for_each(|gap| cursor.lose(gap));
+        cursor
+    }
+
+    /// Treats all reserved sequence numbers as used and lost. The newest events may have vanished from disk without a
+    /// trace although Pulsar has them.
+    pub fn skip_reserved(&mut self) {
+        if self.reserved > self.last {
+            let why = "the power was cut, and any events in this range had not reached the disk (outbox.durability = \
+                 \"os\")";
+            self.lost.push(((self.last + 1, self.reserved), why));
+            self.last = self.reserved;
+        }
+    }
+}
+
+/// Scans the lane in `dir`, whose blocks are marked with `tag`, without changing anything.
+pub fn scan_lane(dir: &Path, tag: u64) -> io::Result<LaneScan> {
+    let read = checkpoint::CheckpointFile::peek(dir)?;
+    let firsts = list_segments(dir)?;
+    let mark = read.map(|r| r.checkpoint).unwrap_or_default();
+    let exact = read.is_some_and(|r| r.exact);
+    let reserved = read_reserve(dir).unwrap_or(0);
+    let mut out = LaneScan { reserved, after_power_cut: !exact, lax: mark.lax, ..LaneScan::default() };
+    // The checkpoint is on disk before any reservation. If it is missing, any reserved sequence number may be in use.
+    let mut damaged = read.is_none() && (!firsts.is_empty() || out.reserved > 0);
+    for (i, &first) in firsts.iter().enumerate() {
+        let place = dir.join(segment::dir_name(first));
+        let end = firsts.get(i + 1).map(|next| next - 1);
+        let (found, whole) = scan_segment(&place, first, end, tag, mark.last)?;
+        // Damage to older segments is detected below, by their missing sequence numbers.
+        damaged |= !whole && end.is_none();
+        out.segments.push(found);
+    }
+    let kept = out.segments.iter().filter_map(|s| s.summary.as_ref()).map(|s| s.last).max().unwrap_or(0);
+    out.last = kept.max(mark.last).max(mark.confirmed);
+    damaged |= kept < mark.last && !exact && mark.last > mark.confirmed;
+    if damaged && !exact {
+        out.last = out.last.max(out.reserved);
+    }
+    out.confirmed = match read {
+        Some(read) => read.checkpoint.confirmed,
+        // Without a checkpoint, assume that everything before the oldest segment was delivered.
+        None => firsts.first().map_or(0, |first| first.saturating_sub(1)),
+    };
+    out.loss_log = read_loss_log(dir, out.last);
+    // Never reuse sequence numbers in the loss log, even if the process stopped before updating the checkpoint.
+    out.last = out.loss_log.0.losses().iter().map(|loss| loss.last).fold(out.last, Seq::max);
+    out.lost = find_lost(&out, mark.last, dir, tag);
+    Ok(out)
+}
+
+/// Returns the sorted first sequence numbers of all segments in `dir`.
+pub fn list_segments(dir: &Path) -> io::Result<Vec<Seq>> {
+    let mut firsts = Vec::new();
+    match fs::read_dir(dir) {
+        Ok(entries) => {
+            for entry in entries {
+                firsts.extend(segment::parse_dir_name(&entry?.file_name().to_string_lossy()));
+            }
+        }
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+        Err(e) => return Err(e),
+    }
+    firsts.sort_unstable();
+    Ok(firsts)
+}
+
+/// Scans the segment at `place`, and also returns whether its file is intact.
+fn scan_segment(
+    place: &Path,
+    first: Seq,
+    end: Option<Seq>,
+    tag: u64,
+    acknowledged: Seq,
+) -> io::Result<(ScannedSegment, bool)> {
+    let disk = segment::disk_bytes(place);
+    if let Some(seal) = SegmentSummary::read(place).filter(|s| s.last >= first && end.is_none_or(|end| s.last <= end)) {
+        return Ok((ScannedSegment { first, summary: Some(seal), sealed: true, disk }, true));
+    }
+    let nothing = ScannedSegment { first, summary: None, sealed: false, disk };
+    // A segment is renamed only after its file was written, so an empty file was truncated.
+    let has_file = fs::metadata(place.join(FILE)).is_ok_and(|m| m.len() > 0);
+    let mut index = match BlockIndex::build(place, tag) {
+        Ok(index) => index,
+        Err(e) if is_damage(&e) => return Ok((nothing, false)),
+        Err(e) => return Err(io::Error::new(e.kind(), format!("cannot read the segment {}: {e}", place.display()))),
+    };
+    index.restrict(first..=end.unwrap_or(Seq::MAX));
+    let last = end.unwrap_or_else(|| newest_end(&index, first, acknowledged));
+    index.restrict(first..=last);
+    let (Some(oldest), Some(newest)) = (index.heads().next(), index.heads().next_back()) else {
+        return Ok((nothing, has_file));
+    };
+    let whole = index.missing(first..=newest.last).is_empty();
+    let payload = index.payload_bytes();
+    let times = (oldest.accepted_ms, newest.accepted_ms);
+    let seal = SegmentSummary {
+        last: newest.last,
+        payload,
+        oldest_ms: times.0,
+        newest_ms: times.1,
+        named: true,
+        ..SegmentSummary::default()
+    };
+    Ok((ScannedSegment { first, summary: Some(seal), sealed: false, disk }, has_file && whole))
+}
+
+/// Returns whether `error` means that the file itself is missing or corrupt. Other errors (permissions, too many open
+/// files) are transient or fixable, and must not make an intact segment count as lost.
+pub fn is_damage(error: &io::Error) -> bool {
+    const BROKEN: [i32; 3] = [libc::EIO, libc::EUCLEAN, libc::EBADMSG];
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory | io::ErrorKind::IsADirectory)
+        || error.raw_os_error().is_some_and(|e| BROKEN.contains(&e))
+}
+
+/// Returns the last sequence number of the newest segment.
+///
+/// Commits are sequential, so all but the last were acknowledged. The last counts in full if it is complete, and
+/// otherwise only up to `acknowledged`. If it began in the previous segment, that part was on disk before this segment
+/// was renamed.
+fn newest_end(index: &BlockIndex, first: Seq, acknowledged: Seq) -> Seq {
+    let newest_group = index.heads().map(|h| h.group).max();
+    let Some((group_first, group_last)) = newest_group else { return acknowledged };
+    let floor = acknowledged.max(group_first.max(first) - 1);
+    let is_complete = group_last > floor && index.missing(floor + 1..=group_last).is_empty();
+    if is_complete { group_last } else { floor }
+}
+
+/// Returns the sequence ranges that are unconfirmed, but in neither a segment nor the loss log.
+fn find_lost(survey: &LaneScan, acknowledged: Seq, dir: &Path, tag: u64) -> Vec<(SeqRange, &'static str)> {
+    let mut lost = Vec::new();
+    let mut next = survey.confirmed + 1;
+    for store in &survey.segments {
+        let Some(seal) = &store.summary else { continue };
+        if store.first > next {
+            lost.push(((next, store.first - 1), "the segment that held the events is damaged or missing"));
+        }
+        if !store.sealed
+            && seal.last >= next
+            && let Ok(mut index) = BlockIndex::build(&dir.join(segment::dir_name(store.first)), tag)
+        {
+            index.restrict(store.first..=seal.last);
+            let holes = index.missing(next.max(store.first)..=seal.last);
+            lost.extend(holes.into_iter().map(|gap| (gap, "the blocks that held the events are damaged")));
+        }
+        next = next.max(seal.last + 1);
+    }
+    if acknowledged >= next {
+        lost.push(((next, acknowledged), "the events were acknowledged but are no longer on disk"));
+        next = acknowledged + 1;
+    }
+    if survey.last >= next {
+        lost.push((
+            (next, survey.last),
+            "the newest segment is damaged and may have held events with these sequence numbers, which will not be \
+             reused",
+        ));
+    }
+    let known = survey.cursor();
+    lost.into_iter().flat_map(|(gap, why)| known.unknown(gap).into_iter().map(move |gap| (gap, why))).collect()
+}

@@ -1,0 +1,269 @@
+//! Runs outbox maintenance off the commit path: prepares the next segments, syncs confirmed positions and removes
+//! drained segments.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use super::lane::{LaneState, OutboxLane, SegmentInfo};
+use super::metadata::SegmentSummary;
+use super::metrics::OutboxMetrics;
+use super::segment::{self, EVENTS_MAX, PreparedSegment};
+use super::segment_writer::{self, SPARE};
+use super::wear::WearTracker;
+use tidegate_common::sys::tasks::panic_message;
+use tidegate_common::sys::watchdog::WatchedWork;
+
+/// Interval between maintenance passes, short enough that a fast lane's next segment is ready in time.
+const TICK: Duration = Duration::from_millis(100);
+
+/// Maximum delay until a confirmed position is on disk. After a power cut, events confirmed within it are sent again,
+/// and the broker drops them as duplicates.
+const SYNC_EVERY: Duration = Duration::from_secs(1);
+
+/// Delay before retrying to prepare a segment, so that a full disk is not kept busy.
+const PREPARE_RETRY: Duration = Duration::from_secs(1);
+
+/// Maximum bytes of drained segments kept per lane, for deduplication after a restart and for redelivery after a
+/// failover.
+pub const KEEP_BYTES_MAX: u64 = 64 << 20;
+
+/// Wakes or stops the outbox's maintenance thread.
+#[derive(Debug, Default)]
+pub struct MaintenanceSignal {
+    pending: Mutex<PendingSignals>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct PendingSignals {
+    wake: bool,
+    stop: bool,
+}
+
+impl MaintenanceSignal {
+    /// Starts a maintenance pass immediately instead of at the next tick.
+    pub fn wake(&self) {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner).wake = true;
+        self.changed.notify_all();
+    }
+
+    /// Stops the maintenance thread after its current pass.
+    pub fn stop(&self) {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner).stop = true;
+        self.changed.notify_all();
+    }
+
+    fn wait(&self, at_most: Duration) -> bool {
+        let rung = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let quiet = |r: &mut PendingSignals| !r.wake && !r.stop;
+        let (mut rung, _) =
+            self.changed.wait_timeout_while(rung, at_most, quiet).unwrap_or_else(PoisonError::into_inner);
+        rung.wake = false;
+        rung.stop
+    }
+}
+
+/// Runs maintenance passes over all lanes until the thread is told to stop.
+pub fn run(
+    lanes: &RwLock<Vec<Arc<OutboxLane>>>,
+    meters: &OutboxMetrics,
+    bell: &MaintenanceSignal,
+    scale: &WearTracker,
+) {
+    let (work, mut turns, mut weighed) =
+        (WatchedWork::new("outbox maintenance"), Vec::<LaneTimers>::new(), scale.schedule());
+    loop {
+        let piece = work.start();
+        // Lanes are only ever appended, so their indexes are stable.
+        let lanes = lanes.read().unwrap_or_else(PoisonError::into_inner).clone();
+        turns.resize_with(lanes.len(), || LaneTimers { synced: Instant::now(), unprepared: None });
+        for (lane, turn) in lanes.iter().zip(&mut turns) {
+            // sled can panic on its assertions. If this thread died, disk space would never be freed again.
+            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| maintain(lane, turn))) {
+                tracing::error!(
+                    lane = lane.name,
+                    reason = panic_message(panic.as_ref()),
+                    "outbox maintenance panicked"
+                );
+            }
+        }
+        if let Some(lane) = lanes.first() {
+            meters.room.set(lane.budget.free_ratio());
+        }
+        meters.count_fsyncs();
+        scale.tick(&mut weighed, &lanes, meters);
+        drop(piece);
+        if bell.wait(TICK) {
+            return;
+        }
+    }
+}
+
+/// The maintenance thread's timers for one lane.
+struct LaneTimers {
+    /// When the confirmed position was last synced.
+    synced: Instant,
+    /// When preparing the next segment last failed.
+    unprepared: Option<Instant>,
+}
+
+fn maintain(lane: &OutboxLane, LaneTimers { synced, unprepared }: &mut LaneTimers) {
+    lane.drop_retired();
+    if unprepared.is_none_or(|at| at.elapsed() >= PREPARE_RETRY) {
+        prepare(lane, unprepared);
+    }
+    seal(lane);
+    let pressed = lane.budget.is_under_pressure();
+    if lane.state().cursor.unsynced().is_some() && (pressed || synced.elapsed() >= SYNC_EVERY) {
+        *synced = Instant::now();
+        sync_position(lane);
+    }
+    remove_drained(lane, pressed);
+    lane.metrics.export(&lane.status(), lane.clock.unix_ms());
+}
+
+/// Creates the next segment shortly before it is needed, and reserves its sequence numbers.
+fn prepare(lane: &OutboxLane, unprepared: &mut Option<Instant>) {
+    let (soon, last, first) = {
+        let book = lane.state();
+        let growing = book.segments.back().filter(|_| book.active);
+        let soon = (growing.is_none() || book.half_full) && book.refusing.is_none();
+        (soon, book.last, growing.map_or(book.last + 1, |s| s.first))
+    };
+    let mut spare = lane.spare.lock().unwrap_or_else(PoisonError::into_inner);
+    if !soon || spare.is_some() {
+        return;
+    }
+    let dir = lane.settings.dir.join(SPARE);
+    let made = segment_writer::reserve(lane, last.max(first + EVENTS_MAX) + EVENTS_MAX)
+        .and_then(|()| PreparedSegment::create(&dir, lane.settings.durable));
+    match made {
+        Ok(made) => {
+            lane.budget.add(made.disk_bytes());
+            *spare = Some(made);
+            *unprepared = None;
+        }
+        Err(e) => {
+            // Log only the first of consecutive failures.
+            if unprepared.replace(Instant::now()).is_none() {
+                tracing::warn!(lane = lane.name, error = %e, "cannot prepare the next outbox segment; retrying");
+            }
+        }
+    }
+}
+
+/// Writes the summaries of full segments, so that the next startup does not have to scan them.
+pub fn seal(lane: &OutboxLane) {
+    // The lock keeps eviction from replacing a segment while it is being sealed.
+    let _alone = lane.removal_lock.lock().unwrap_or_else(PoisonError::into_inner);
+    let unsealed: Vec<_> = {
+        let book = lane.state();
+        let growing = usize::from(book.active);
+        let full = book.segments.len().saturating_sub(growing);
+        let sealed = |s: &SegmentInfo| {
+            s.usage.forget_small();
+            SegmentSummary { holdings: s.usage.summary(), ..s.summary.clone() }
+        };
+        book.segments.iter().take(full).filter(|s| !s.sealed).map(|s| (s.first, sealed(s))).collect()
+    };
+    for (first, seal) in unsealed {
+        if let Err(e) = seal.write(&lane.segment_dir(first), lane.settings.codec.encrypts()) {
+            tracing::debug!(lane = lane.name, error = %e, "cannot write a segment's summary; the next startup will scan the segment instead");
+            return;
+        }
+        if let Some(store) = lane.state().segments.iter_mut().find(|s| s.first == first) {
+            store.sealed = true;
+        }
+    }
+}
+
+/// Measures the last segment's disk usage again, because a failed commit may have written an unknown amount.
+pub fn recount(lane: &OutboxLane) {
+    let mut book = lane.state();
+    if let Some(store) = book.segments.back_mut() {
+        let disk = segment::disk_bytes(&lane.segment_dir(store.first));
+        lane.budget.add(disk.saturating_sub(store.disk));
+        lane.budget.release(store.disk.saturating_sub(disk));
+        store.disk = disk;
+    }
+}
+
+/// Frees space by removing drained segments, even those still kept for deduplication.
+pub fn reclaim(lane: &OutboxLane) {
+    if lane.state().cursor.unsynced().is_some() {
+        sync_position(lane);
+    }
+    remove_drained(lane, true);
+}
+
+fn sync_position(lane: &OutboxLane) {
+    if let Err(e) = lane.sync_checkpoint(false) {
+        let line = format!("cannot write the confirmed position: {e}");
+        if lane.log_throttle.should_log(&line) {
+            tracing::warn!(lane = lane.name, "{line}");
+        }
+    }
+}
+
+/// Removes drained segments that are no longer needed.
+fn remove_drained(lane: &OutboxLane, pressed: bool) {
+    let _alone = lane.removal_lock.lock().unwrap_or_else(PoisonError::into_inner);
+    let next = || pop_drained(lane, &mut lane.state(), pressed);
+    let mut stuck = Vec::new();
+    while let Some(store) = next() {
+        lane.close(store.first);
+        let dir = lane.segment_dir(store.first);
+        if segment::remove(&dir) {
+            lane.budget.release(store.disk);
+            lane.state().stuck.remove(&store.first);
+        } else {
+            // Log only the first failure for each segment.
+            if lane.state().stuck.insert(store.first) {
+                tracing::warn!(dir = %dir.display(), "cannot remove a drained outbox segment; retrying");
+            }
+            stuck.push(store);
+        }
+    }
+    // Keep the segments that could not be removed, for example on a read-only file system. They still use space, and
+    // the next pass retries.
+    let mut book = lane.state();
+    stuck.into_iter().rev().for_each(|store| book.segments.push_front(store));
+}
+
+/// Removes the oldest segment from the lane's state and returns it, if it is drained and no longer needed.
+fn pop_drained(lane: &OutboxLane, book: &mut LaneState, pressed: bool) -> Option<SegmentInfo> {
+    let confirmed = book.cursor.synced();
+    let growing = usize::from(book.active);
+    let full = book.segments.len().saturating_sub(growing);
+    let drained = book.segments.iter().take(full).take_while(|s| s.summary.last <= confirmed);
+    let kept: u64 = drained.map(|s| s.disk).sum();
+    let oldest = book.segments.front().filter(|s| full > 0 && s.summary.last <= confirmed)?;
+    let in_window = oldest.summary.named && oldest.newest.elapsed() < lane.settings.window;
+    if (in_window || book.redelivery.needs(oldest.summary.last)) && kept <= KEEP_BYTES_MAX && !pressed {
+        return None;
+    }
+    book.segments.pop_front()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::cursor::Cursor;
+    use super::super::loss_log::LossLog;
+    use super::super::testing::HungLane;
+    use super::*;
+
+    /// After a power failure only the cursor on disk counts, and missing events after it would be reported as lost.
+    #[test]
+    fn a_store_goes_only_when_its_confirmation_is_on_disk() {
+        let lane = HungLane::new("a").writer().lane;
+        let summary = SegmentSummary { last: 9, ..SegmentSummary::default() };
+        let store =
+            SegmentInfo { first: 1, summary, disk: 1, sealed: true, newest: Instant::now(), usage: Arc::default() };
+        let mut book = LaneState::new([store].into(), 9, Cursor::default(), LossLog::default());
+        book.cursor.raise(9, 9);
+        assert!(pop_drained(&lane, &mut book, true).is_none(), "space is short, and yet");
+        book.cursor.mark_synced(9);
+        assert!(pop_drained(&lane, &mut book, true).is_some());
+    }
+}

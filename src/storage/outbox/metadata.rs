@@ -1,0 +1,396 @@
+//! Reads and writes the outbox's metadata files: identity, reserved sequence numbers, segment summaries and loss log.
+//! All are checksummed. See [`super::checkpoint`] for the file that changes with every commit.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::keys::KeyId;
+use super::lane_scan::is_damage;
+use super::loss_log::{Loss, LossLog};
+use super::usage::UsageSummary;
+use super::wear::PAGE_BYTES;
+use super::{OpenError, Seq};
+use tidegate_common::sys::{files, random};
+
+const IDENTITY: [&str; 2] = ["identity", "identity.copy"];
+
+/// Prefix of the identity file's first line since format 2. A release that knows only format 1 sees a damaged file and
+/// refuses to start. Without this line it would treat the blocks as damaged and drop them.
+const FORMAT_LINE: &str = "tidegate outbox, format ";
+
+/// The newest outbox format that this release can read.
+///
+/// Format 2 adds compressed and encrypted blocks. An outbox is upgraded at the first start with one of these enabled,
+/// so a downgrade stays possible until then.
+pub const FORMAT: u32 = 2;
+
+const RESERVE: &str = "reserve";
+const SUMMARY: [&str; 2] = ["seal", "seal.copy"];
+const LOSS_LOG: &str = "ledger";
+
+/// Disk space budgeted for the outbox's metadata. It is one page each for its directory, the dead letter directory, two
+/// identity files, the wear file, and a temporary copy while a file is replaced.
+pub const OUTBOX_BYTES: u64 = 6 * PAGE_BYTES;
+
+/// Disk space budgeted for a lane's metadata. In pages: its directory (1), `mark` (2), `reserve` (1), the loss log (6,
+/// see [`super::lane`]), and a temporary copy while one of the last two is replaced (2).
+pub const LANE_BYTES: u64 = 12 * PAGE_BYTES;
+
+/// Start of the last field in a loss log line, the checksum of the text before it. Earlier releases ignore the field
+/// and do not write it.
+const CRC: &str = ",\"crc\":";
+
+/// The identity of an outbox. It is deliberately lost with the disk, so that a new disk does not inherit old sequence
+/// numbers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// Random ID of this outbox, new for every replaced disk.
+    pub incarnation: String,
+    /// Secret random number from which each lane's block tag is derived. It never leaves the disk.
+    tag: String,
+    /// IDs of the keys that stored events may be encrypted with.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys: Vec<KeyId>,
+    /// The format version that a release must support to read this outbox.
+    #[serde(skip, default = "first_format")]
+    pub format: u32,
+}
+
+fn first_format() -> u32 {
+    1
+}
+
+impl Identity {
+    /// Reads the identity of the outbox in `dir`. Returns `None` if there is no outbox yet.
+    pub fn read(dir: &Path) -> Result<Option<Self>, OpenError> {
+        let (mut there, mut later) = (false, None);
+        for name in IDENTITY {
+            match fs::read(dir.join(name)) {
+                Ok(bytes) => {
+                    there = true;
+                    match Self::parse(&bytes) {
+                        Ok(Some(identity)) => return Ok(Some(identity)),
+                        Ok(None) => {}
+                        // Try the other copy first, because a flipped bit can look like a newer format.
+                        Err(format) => later = Some(format),
+                    }
+                }
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                // A bad block: the file will be restored from the other copy.
+                Err(e) if is_damage(&e) => there = true,
+                Err(e) => return Err(OpenError(format!("cannot read {}: {e}", dir.join(name).display()))),
+            }
+        }
+        if let Some(format) = later {
+            return Err(too_new(dir, format));
+        }
+        if !there && !has_segments(dir) {
+            return Ok(None);
+        }
+        Err(OpenError(format!(
+            "the outbox in {} cannot be read because its identity files {IDENTITY:?} are damaged or missing; restore \
+             one of them from a backup, or move the directory away to start with an empty outbox",
+            dir.display()
+        )))
+    }
+
+    /// Parses an identity file. Returns `None` if it is damaged, and the format version as an error if it is too new.
+    fn parse(bytes: &[u8]) -> Result<Option<Self>, u32> {
+        let Some(rest) = bytes.strip_prefix(FORMAT_LINE.as_bytes()) else { return Ok(unframe(bytes)) };
+        let text = String::from_utf8_lossy(rest);
+        let Some((format, rest)) = text.split_once('\n') else { return Ok(None) };
+        match format.parse() {
+            Ok(format) if format > FORMAT => Err(format),
+            Ok(format) => Ok(unframe(rest.as_bytes()).map(|identity: Self| Self { format, ..identity })),
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// Reads or creates the identity, and ensures that both copies exist.
+    pub fn open(dir: &Path) -> Result<Self, OpenError> {
+        let new =
+            || Self { incarnation: random::hex16(), tag: random::hex16(), keys: Vec::new(), format: first_format() };
+        let identity = Self::read(dir)?.unwrap_or_else(new);
+        identity.save(dir)?;
+        Ok(identity)
+    }
+
+    /// Writes the identity to each of its two files that is not up to date.
+    pub fn save(&self, dir: &Path) -> Result<(), OpenError> {
+        let mut bytes = frame(self);
+        if self.format > 1 {
+            bytes.splice(..0, format!("{FORMAT_LINE}{}\n", self.format).into_bytes());
+        }
+        for path in IDENTITY.map(|name| dir.join(name)) {
+            if fs::read(&path).ok().as_ref() != Some(&bytes) {
+                files::replace(&path, &bytes)
+                    .map_err(|e| OpenError(format!("cannot write {}: {e}", path.display())))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the tag that marks the blocks of `lane`.
+    pub fn tag(&self, lane: &str) -> u64 {
+        let own = u64::from_str_radix(&self.tag, 16).unwrap_or_default();
+        // Mix in the lane name (FNV-1a) to detect a lane directory that was copied over another.
+        lane.bytes().fold(own ^ 0xcbf2_9ce4_8422_2325, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3))
+    }
+}
+
+fn too_new(dir: &Path, format: u32) -> OpenError {
+    OpenError(format!(
+        "{} was written by a later version of Tidegate (format {format}, but this version reads up to {FORMAT}); \
+         reinstall that version, or move the events with its `tidegate outbox export`",
+        dir.display()
+    ))
+}
+
+fn has_segments(dir: &Path) -> bool {
+    let lanes = fs::read_dir(dir).into_iter().flatten().flatten();
+    lanes
+        .filter_map(|lane| fs::read_dir(lane.path()).ok())
+        .flatten()
+        .flatten()
+        .any(|store| super::segment::parse_dir_name(&store.file_name().to_string_lossy()).is_some())
+}
+
+/// Reads the highest sequence number that may be in use. Numbers are reserved durably before they are assigned.
+pub fn read_reserve(lane_dir: &Path) -> Option<Seq> {
+    unframe(&fs::read(lane_dir.join(RESERVE)).ok()?)
+}
+
+/// Durably reserves all sequence numbers up to `through`.
+pub fn write_reserve(lane_dir: &Path, through: Seq) -> io::Result<()> {
+    files::replace(&lane_dir.join(RESERVE), &frame(&through))
+}
+
+/// A summary of a segment's contents, written when it is full so that startup does not have to scan it. Synced only for
+/// thinned segments.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SegmentSummary {
+    /// Sequence number of the segment's last event.
+    pub last: Seq,
+    /// Total size of the segment's events, in bytes.
+    pub payload: u64,
+    /// When the segment's first event was accepted, in Unix milliseconds.
+    pub oldest_ms: i64,
+    /// When the segment's last event was accepted, in Unix milliseconds.
+    pub newest_ms: i64,
+    /// Whether the segment has events with sender-assigned IDs, which deduplication needs.
+    pub named: bool,
+    /// Number of events in the segment's range that thinning removed.
+    #[serde(default)]
+    pub absent: u64,
+    /// Number of times that the segment was thinned.
+    #[serde(default)]
+    pub halvings: u8,
+    /// Disk usage per sender and device. Empty in memory, where `SegmentInfo::usage` holds it.
+    #[serde(default, skip_serializing_if = "UsageSummary::is_empty")]
+    pub holdings: UsageSummary,
+}
+
+impl SegmentSummary {
+    /// Reads the summary of the segment at `dir`. Returns `None` if it is missing or damaged.
+    pub fn read(dir: &Path) -> Option<Self> {
+        SUMMARY.into_iter().find_map(|name| unframe(&fs::read(dir.join(name)).ok()?))
+    }
+
+    /// Estimates the bytes of the events after `confirmed`. `first` is the segment's first sequence number.
+    pub fn payload_after(&self, first: Seq, confirmed: Seq) -> u64 {
+        self.share_after(first, confirmed, self.payload)
+    }
+
+    /// Estimates how many events after `confirmed` were removed by thinning.
+    pub fn absent_after(&self, first: Seq, confirmed: Seq) -> u64 {
+        self.share_after(first, confirmed, self.absent)
+    }
+
+    /// Estimates when event `seq` was accepted, by linear interpolation. `first` is the segment's first sequence
+    /// number.
+    pub fn accepted_ms(&self, first: Seq, seq: Seq) -> i64 {
+        let (events, before) = ((self.last + 1).saturating_sub(first).max(1), seq.saturating_sub(first));
+        let took = self.newest_ms.saturating_sub(self.oldest_ms).max(0);
+        let until = i128::from(took) * i128::from(before.min(events)) / i128::from(events);
+        self.oldest_ms.saturating_add(i64::try_from(until).unwrap_or(took))
+    }
+
+    fn share_after(&self, first: Seq, confirmed: Seq, whole: u64) -> u64 {
+        let events = (self.last + 1).saturating_sub(first).max(1);
+        let waiting = self.last.saturating_sub(confirmed).min(events);
+        let share = u128::from(whole) * u128::from(waiting) / u128::from(events);
+        u64::try_from(share).unwrap_or(u64::MAX)
+    }
+
+    /// Writes the summary into the segment at `dir`. Omits sender and device names if events are encrypted.
+    pub fn write(&self, dir: &Path, is_encrypted: bool) -> io::Result<()> {
+        if is_encrypted && !self.holdings.is_empty() {
+            return Self { holdings: UsageSummary::default(), ..self.clone() }.write(dir, is_encrypted);
+        }
+        // A summary without gaps can be rebuilt. A thinned segment's summary is the only proof that its gaps are not
+        // damage.
+        if self.absent == 0 {
+            return fs::write(dir.join(SUMMARY[0]), frame(self));
+        }
+        SUMMARY.into_iter().try_for_each(|name| files::replace(&dir.join(name), &frame(self)))
+    }
+}
+
+/// Reads a lane's loss log, and returns it together with its damaged lines.
+///
+/// A line without a checksum counts as damaged if it extends beyond `last`, the lane's last sequence number, because it
+/// would hide future events.
+pub fn read_loss_log(lane_dir: &Path, last: Seq) -> (LossLog, Vec<String>) {
+    let text = fs::read(lane_dir.join(LOSS_LOG)).unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
+    let (mut ledger, mut damaged) = (LossLog::default(), Vec::new());
+    for line in text.lines().filter(|line| !line.is_empty()) {
+        match read_line(line).filter(|(loss, is_proven)| *is_proven || loss.last <= last) {
+            Some((loss, _)) => ledger.add(loss),
+            None => damaged.push(line.to_owned()),
+        }
+    }
+    (ledger, damaged)
+}
+
+/// Returns the last loss in the loss log file, or `None` if there is none or its line is damaged.
+pub fn last_loss(lane_dir: &Path) -> Option<Loss> {
+    let text = fs::read(lane_dir.join(LOSS_LOG)).ok()?;
+    let last = text.split(|byte| *byte == b'\n').rfind(|line| !line.is_empty())?;
+    Some(read_line(std::str::from_utf8(last).ok()?)?.0)
+}
+
+/// Parses a loss log line, and also returns whether it has a checksum. Returns `None` if the line is damaged.
+fn read_line(line: &str) -> Option<(Loss, bool)> {
+    let proof = line.rsplit_once(CRC);
+    if let Some((content, crc)) = proof
+        && crc.strip_suffix('}')?.parse::<u32>().ok()? != crc32fast::hash(content.as_bytes())
+    {
+        return None;
+    }
+    Some((serde_json::from_str(line).ok()?, proof.is_some()))
+}
+
+/// Appends a loss to the loss log file and syncs it.
+pub fn add_loss(lane_dir: &Path, loss: &Loss) -> io::Result<()> {
+    let path = lane_dir.join(LOSS_LOG);
+    let is_new = !path.exists();
+    let mut file = OpenOptions::new().create(true).append(true).open(path)?;
+    let before = file.metadata()?.len();
+    let added = file.write_all(&line(loss)).and_then(|()| file.sync_data());
+    let added = added.and_then(|()| if is_new { files::sync_dir(lane_dir) } else { Ok(()) });
+    if added.is_err() {
+        // Undo the append: the events stay in the lane, so the next start must not treat them as discarded.
+        let _ = file.set_len(before);
+    }
+    added
+}
+
+/// Rewrites the loss log file with one line per entry, unless it already has that content.
+pub fn write_loss_log(lane_dir: &Path, ledger: &LossLog) -> io::Result<()> {
+    let (path, bytes) = (lane_dir.join(LOSS_LOG), ledger.losses().iter().flat_map(line).collect::<Vec<u8>>());
+    if fs::read(&path).unwrap_or_default() == bytes { Ok(()) } else { files::replace(&path, &bytes) }
+}
+
+fn line(loss: &Loss) -> Vec<u8> {
+    let json = serde_json::to_string(loss).unwrap_or_default(); // cannot fail for numbers and a string
+    let content = json.trim_end_matches('}');
+    // The leading newline terminates a previous line that a power cut may have torn.
+    format!("\n{content}{CRC}{}}}\n", crc32fast::hash(content.as_bytes())).into_bytes()
+}
+
+/// Encodes `content` as one line of JSON, followed by a line with its checksum.
+pub fn frame<T: Serialize>(content: &T) -> Vec<u8> {
+    // Serializing these types to JSON cannot fail.
+    let json = serde_json::to_string(content).unwrap_or_default();
+    format!("{json}\n{:08x}\n", crc32fast::hash(json.as_bytes())).into_bytes()
+}
+
+/// Decodes the output of [`frame`]. Returns `None` if it is damaged.
+pub fn unframe<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
+    let text = std::str::from_utf8(bytes).ok()?;
+    let (json, crc) = text.strip_suffix('\n')?.split_once('\n')?;
+    (u32::from_str_radix(crc, 16).ok()? == crc32fast::hash(json.as_bytes())).then(|| serde_json::from_str(json).ok())?
+}
+
+/// Decodes the output of [`frame`] at the start of `bytes`, and also returns its length.
+pub fn unframe_start<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<(T, usize)> {
+    let mut ends = bytes.iter().enumerate().filter(|(_, b)| **b == b'\n').map(|(i, _)| i + 1);
+    let end = ends.nth(1)?;
+    Some((unframe(&bytes[..end])?, end))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::outbox::loss_log::LossReason;
+
+    #[test]
+    fn one_damaged_copy_of_the_identity_is_mended_and_two_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(Identity::read(dir.path()).unwrap(), None);
+        let made = Identity::open(dir.path()).unwrap();
+        assert_eq!(made.incarnation.len(), 16);
+        assert_ne!(made.tag("a"), made.tag("b"));
+        fs::write(dir.path().join("identity"), "").unwrap();
+        assert_eq!(Identity::open(dir.path()).unwrap(), made);
+        fs::write(dir.path().join("identity.copy"), "x").unwrap();
+        assert_eq!(Identity::open(dir.path()).unwrap(), made);
+        for name in IDENTITY {
+            fs::write(dir.path().join(name), "{}\n00000000\n").unwrap();
+        }
+        assert!(Identity::open(dir.path()).unwrap_err().0.contains("backup"));
+    }
+
+    #[test]
+    fn a_copy_of_the_identity_on_a_bad_block_is_mended_from_the_other() {
+        let dir = tempfile::tempdir().unwrap();
+        let made = Identity::open(dir.path()).unwrap();
+        for name in IDENTITY {
+            let path = dir.path().join(name);
+            fs::remove_file(&path).unwrap();
+            // Address 0 is unmapped, so reading the start of `/proc/self/mem` fails with EIO.
+            std::os::unix::fs::symlink("/proc/self/mem", &path).unwrap();
+            assert_eq!(fs::read(&path).unwrap_err().raw_os_error(), Some(libc::EIO));
+            assert_eq!(Identity::open(dir.path()).unwrap(), made, "{name}");
+            assert!(fs::read(&path).is_ok(), "{name}");
+        }
+    }
+
+    #[test]
+    fn an_outbox_of_a_later_format_is_refused_and_an_earlier_program_refuses_this_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let made = Identity::open(dir.path()).unwrap();
+        let plain = fs::read(dir.path().join("identity")).unwrap();
+        assert!(unframe::<Identity>(&plain).is_some(), "as the first version reads it");
+        let raised = Identity { format: FORMAT, keys: vec![KeyId(7)], ..made };
+        raised.save(dir.path()).unwrap();
+        assert_eq!(Identity::open(dir.path()).unwrap(), raised);
+        let bytes = fs::read(dir.path().join("identity")).unwrap();
+        assert_eq!(unframe::<Identity>(&bytes), None, "damaged, for the first version");
+        Identity { format: FORMAT + 1, ..raised }.save(dir.path()).unwrap();
+        let refused = Identity::open(dir.path()).unwrap_err();
+        assert!(refused.0.contains("format 3, but this version reads up to 2"), "{refused}");
+    }
+
+    #[test]
+    fn small_files_are_read_back_or_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(read_reserve(dir.path()), None);
+        write_reserve(dir.path(), 7).unwrap();
+        assert_eq!(read_reserve(dir.path()), Some(7));
+        fs::write(dir.path().join(RESERVE), "9\n00000000\n").unwrap();
+        assert_eq!(read_reserve(dir.path()), None);
+        let loss = |first| Loss::all((first, first + 1), LossReason::Damaged, 0);
+        add_loss(dir.path(), &loss(1)).unwrap();
+        OpenOptions::new().append(true).open(dir.path().join(LOSS_LOG)).unwrap().write_all(b"\xff{torn\n").unwrap();
+        add_loss(dir.path(), &loss(5)).unwrap();
+        let (ledger, damaged) = read_loss_log(dir.path(), 0);
+        assert_eq!((ledger.losses(), damaged.len()), (&[loss(1), loss(5)][..], 1));
+        write_loss_log(dir.path(), &ledger).unwrap();
+        assert_eq!(read_loss_log(dir.path(), 0), (ledger, Vec::new()));
+    }
+}

@@ -1,0 +1,98 @@
+//! Prometheus metrics of the outbox and its lanes.
+
+use std::sync::atomic::AtomicU64;
+
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+
+use super::LaneStatus;
+use super::loss_log::LossReason;
+use crate::sync_barrier;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct Label {
+    lane: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct DiscardLabels {
+    lane: String,
+    reason: &'static str,
+}
+
+type FloatGauge = Gauge<f64, AtomicU64>;
+
+tidegate_common::metrics! {
+    pub struct LaneMetrics of Label in OutboxMetrics {
+        pub committed_events: Counter = "outbox_committed_events", "Events written to the outbox";
+        pub committed_bytes: Counter = "outbox_committed_bytes", "Bytes of events written to the outbox";
+        pub written_bytes: Counter = "outbox_written_bytes", "Bytes written to disk for events, rounded up to whole pages";
+        /// Buckets from 50 µs (memory) to 13 s (a failing SD card).
+        pub commit_seconds: Histogram = "outbox_commit_seconds", "Duration of outbox commits",
+            Histogram::new(exponential_buckets(50e-6, 2.0, 19));
+        pub group_size: Histogram = "outbox_group_size", "Appends per commit",
+            Histogram::new(exponential_buckets(1.0, 2.0, 12));
+        pub refused: Counter = "outbox_refused_events", "Events that the outbox rejected";
+        pub repeated: Counter = "outbox_repeated_events", "Duplicate events that were already stored";
+        lost: Counter = "outbox_lost_events", "Events lost to disk corruption or a power cut";
+        backlog_events: Gauge = "outbox_backlog_events", "Events not yet confirmed by Pulsar";
+        backlog_bytes: Gauge = "outbox_backlog_bytes", "Bytes not yet confirmed by Pulsar";
+        oldest_seconds: FloatGauge = "outbox_oldest_age_seconds", "Age of the oldest event not yet confirmed by Pulsar";
+        disk_bytes: Gauge = "outbox_disk_bytes", "Disk space used by the lane";
+        largest_device_bytes: Gauge = "outbox_largest_device_bytes",
+            "Disk space used by the lane's largest device, which /v1/status names";
+        dead_letters: Gauge = "outbox_dead_letters",
+            "Events that Pulsar rejected permanently and that wait for an operator";
+    } shared {
+        discarded: Family<DiscardLabels, Counter> = "outbox_discarded_events",
+            "Acknowledged events that were evicted for space or moved to the dead letters";
+        pub room: FloatGauge = "outbox_room_ratio",
+            "Fraction of outbox.max_bytes available for new events, limited by free disk space; 0 when full";
+        pub dead_letters_dropped: Counter = "outbox_dead_letters_dropped", "Dead letters deleted to make space for newer ones";
+        pub disk_written_bytes: Counter = "disk_written_bytes",
+            "Bytes written by all programs to the outbox's disk since the gateway started";
+        fsyncs: Counter = "outbox_fsyncs", "Syncs requested by sled, across all lanes";
+    }
+}
+
+impl OutboxMetrics {
+    pub fn lane(&self, name: &str) -> LaneMetrics {
+        // Create the series up front, because `rate()` misses the first increase of a new series.
+        for reason in LossReason::ALL.into_iter().filter(|reason| *reason != LossReason::Damaged) {
+            drop(self.discarded.get_or_create(&DiscardLabels { lane: name.to_owned(), reason: reason.code() }));
+        }
+        self.of(Label { lane: name.to_owned() })
+    }
+
+    /// Updates the fsync counter from the sync barrier's statistics.
+    pub fn count_fsyncs(&self) {
+        self.fsyncs.inc_by(sync_barrier::counts().calls.saturating_sub(self.fsyncs.get()));
+    }
+}
+
+impl LaneMetrics {
+    /// Counts events that will never be delivered.
+    pub fn lose(&self, reason: LossReason, events: u64) {
+        if reason == LossReason::Damaged {
+            self.lost.inc_by(events);
+            return;
+        }
+        let label = DiscardLabels { lane: self.label.lane.clone(), reason: reason.code() };
+        self.discarded.get_or_create_owned(&label).inc_by(events);
+    }
+
+    /// Updates the lane's gauges from `status`, as of `now_ms`.
+    pub fn export(&self, status: &LaneStatus, now_ms: i64) {
+        let gauge = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
+        self.backlog_events.set(gauge(status.backlog_events));
+        self.backlog_bytes.set(gauge(status.backlog_bytes));
+        self.disk_bytes.set(gauge(status.disk_bytes));
+        self.largest_device_bytes.set(gauge(status.largest_devices.first().map_or(0, |(_, bytes)| *bytes)));
+        self.dead_letters.set(gauge(status.dead_letters));
+        let age_ms = status.oldest_ms.map_or(0, |then| now_ms.saturating_sub(then).max(0));
+        self.oldest_seconds.set(age_ms as f64 / 1000.0);
+    }
+}

@@ -1,0 +1,250 @@
+//! Reads and verifies the outbox of a stopped gateway without changing it.
+
+use std::io;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+
+use super::block_index::BlockIndex;
+use super::codec::Codec;
+use super::cursor::{Cursor, SeqRange};
+use super::inspect::{exists, lane_names};
+use super::lane_scan::{LaneScan, ScannedSegment, is_damage, scan_lane};
+use super::metadata::{Identity, SegmentSummary};
+use super::{DIR, OpenError, ReadError, Seq, StoredEvent, segment};
+use tidegate_common::event::record;
+use tidegate_common::sys::files::{DirLock, LockHolder};
+
+/// Bytes of events read from a segment per step.
+const READ_BYTES: usize = 256 * 1024;
+
+/// Read-only access to the outbox of a gateway that is not running.
+#[derive(Debug)]
+pub struct OfflineOutbox {
+    dir: PathBuf,
+    identity: Identity,
+    codec: Codec,
+    /// Keeps other processes out. `None` on a read-only file system, where no gateway can run anyway.
+    _lock: Option<DirLock>,
+}
+
+/// Selects the events that [`OfflineOutbox::read`] returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EventSelection {
+    /// Only the events that still have to be delivered.
+    Waiting,
+    /// All events on disk, including delivered ones that have not been removed yet.
+    All,
+}
+
+/// A range of events that should be on disk but cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Damage {
+    /// The sequence range that contains the damaged events.
+    pub gap: SeqRange,
+    /// Number of damaged events, which in a thinned segment is less than the range.
+    pub events: u64,
+    pub why: String,
+}
+
+/// The result of reading and verifying every event of a lane.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VerifyReport {
+    /// Number of segments (sled databases) in the lane.
+    pub segments: u64,
+    /// Number of intact events, including delivered ones.
+    pub events: u64,
+    /// Total size of the intact events, in bytes.
+    pub bytes: u64,
+    /// Damage that the next startup will record in the loss log.
+    pub damaged: Vec<Damage>,
+    /// Number of events that the loss log already records.
+    pub lost: u64,
+}
+
+/// Collects the damaged ranges of a lane. Counts each event once, and ignores delivered and discarded events.
+struct DamageMap {
+    known: Cursor,
+    ranges: Vec<Damage>,
+}
+
+impl DamageMap {
+    /// Starts with the damage that the lane scan found without reading the events.
+    fn of(found: &LaneScan) -> Self {
+        let mut damaged = Self { known: found.cursor(), ranges: Vec::new() };
+        found.lost.iter().for_each(|(gap, why)| damaged.add(*gap, why));
+        damaged
+    }
+
+    fn add(&mut self, gap: SeqRange, why: &str) {
+        for gap in self.known.unknown(gap) {
+            self.known.lose(gap);
+            self.ranges.push(Damage { gap, events: gap.1 - gap.0 + 1, why: why.to_owned() });
+        }
+    }
+
+    /// Adds the events that the segment's summary lists but its `index` lacks.
+    fn compare(&mut self, first: Seq, seal: &SegmentSummary, index: &BlockIndex) {
+        if seal.absent == 0 {
+            let missing = index.missing(first..=seal.last);
+            return missing.into_iter().for_each(|gap| self.add(gap, "the blocks that held the events are damaged"));
+        }
+        // For a thinned segment, only the number of missing events is known, not their sequence numbers.
+        let there: u64 = index.heads().filter(|head| head.part.0 == 0).map(|head| head.events).sum();
+        let events = (seal.last - first + 1).saturating_sub(seal.absent + there);
+        let why = "blocks of a thinned segment are damaged".to_owned();
+        self.ranges.extend((events > 0).then_some(Damage { gap: (first, seal.last), events, why }));
+    }
+}
+
+impl OfflineOutbox {
+    /// Opens the outbox under `data_dir` and locks it until the result is dropped. Returns `None` if there is no
+    /// outbox.
+    pub fn open(data_dir: &Path, codec: Codec) -> Result<Option<Self>, OpenError> {
+        let (dir, data) = (data_dir.join(DIR), data_dir.display());
+        if !exists(data_dir)? {
+            return Ok(None);
+        }
+        let lock = match DirLock::claim(data_dir) {
+            Ok(Some(lock)) => Some(lock),
+            Ok(None) => {
+                let who = match LockHolder::of(data_dir) {
+                    Ok(LockHolder::Process(Some(pid))) => format!("process {pid}"),
+                    _ => "another process".to_owned(),
+                };
+                return Err(OpenError(format!(
+                    "{data} is in use by {who}; stop the gateway first (`tidegate outbox status` works while it runs)"
+                )));
+            }
+            Err(e) if matches!(e.kind(), io::ErrorKind::ReadOnlyFilesystem) => None,
+            Err(e) => {
+                return Err(OpenError(format!("cannot lock {data}: {e}; run this as root or as the gateway's user")));
+            }
+        };
+        let identity = Identity::read(&dir)?;
+        Ok(identity.map(|identity| Self { dir, identity, codec, _lock: lock }))
+    }
+
+    /// Returns the sorted names of all lanes that were ever used.
+    pub fn lanes(&self) -> Vec<String> {
+        lane_names(&self.dir)
+    }
+
+    /// Calls `seen` for each event of `lane` from sequence number `from` on, until it breaks. Skips damaged events, and
+    /// returns the undelivered ones among them.
+    pub fn read(
+        &self,
+        lane: &str,
+        from: Seq,
+        which: EventSelection,
+        mut seen: impl FnMut(&StoredEvent) -> ControlFlow<()>,
+    ) -> Result<Vec<Damage>, ReadError> {
+        let failed = |e: io::Error| ReadError { lane: lane.to_owned(), reason: e.to_string() };
+        let found = self.scan(lane).map_err(failed)?;
+        let (cursor, mut damaged) = (found.cursor(), DamageMap::of(&found));
+        let from = if which == EventSelection::All { from } else { from.max(cursor.confirmed() + 1) };
+        for store in &found.segments {
+            let Some(seal) = store.summary.as_ref().filter(|seal| seal.last >= from) else { continue };
+            let mut next = from.max(store.first);
+            let read = self.index(lane, store).and_then(|index| {
+                damaged.compare(store.first, seal, &index);
+                self.each(&index, next, |stored| {
+                    next = stored.seq + 1;
+                    match which == EventSelection::Waiting && cursor.is_gone(stored.seq) {
+                        true => ControlFlow::Continue(()),
+                        false => seen(stored),
+                    }
+                })
+            });
+            match read {
+                Ok(flow) if flow.is_break() => break,
+                Ok(_) => {}
+                Err(e) if is_damage(&e) || e.kind() == io::ErrorKind::InvalidData => {
+                    damaged.add((next, seal.last), &e.to_string());
+                }
+                // The operator can fix other errors, such as a missing key or permission.
+                Err(e) => return Err(failed(e)),
+            }
+        }
+        damaged.ranges.retain(|damage| damage.gap.1 >= from);
+        Ok(damaged.ranges)
+    }
+
+    /// Reads and decodes every event of a lane, and reports any damage.
+    pub fn verify(&self, lane: &str) -> Result<VerifyReport, ReadError> {
+        let failed = |e: io::Error| ReadError { lane: lane.to_owned(), reason: e.to_string() };
+        let found = self.scan(lane).map_err(failed)?;
+        let lost = found.loss_log.0.losses().iter().map(|loss| loss.events).sum();
+        let mut out = VerifyReport { segments: found.segments.len() as u64, lost, ..VerifyReport::default() };
+        let mut damaged = DamageMap::of(&found);
+        for store in &found.segments {
+            let Some(seal) = &store.summary else { continue };
+            let (mut events, mut bad) = (0, Vec::new());
+            let read = self.index(lane, store).and_then(|index| {
+                let count = |stored: &StoredEvent| {
+                    match record::decode(&stored.record) {
+                        Ok(_) => (events, out.bytes) = (events + 1, out.bytes + stored.record.len() as u64),
+                        Err(e) => bad.push((stored.seq, e.to_string())),
+                    }
+                    ControlFlow::Continue(())
+                };
+                self.each(&index, store.first, count).map(|_| index)
+            });
+            out.events += events;
+            bad.iter().for_each(|(seq, why)| damaged.add((*seq, *seq), why));
+            match read {
+                Err(e) => damaged.add((store.first, seal.last), &e.to_string()),
+                Ok(index) => damaged.compare(store.first, seal, &index),
+            }
+        }
+        out.damaged = damaged.ranges;
+        Ok(out)
+    }
+
+    /// Scans a lane as startup does, but also salvages an unsealed segment with unreadable pages. Startup would drop
+    /// that segment as a whole.
+    fn scan(&self, lane: &str) -> io::Result<LaneScan> {
+        let (dir, tag) = (self.dir.join(lane), self.identity.tag(lane));
+        let mut found = scan_lane(&dir, tag)?;
+        let mut end = found.last;
+        for store in found.segments.iter_mut().rev() {
+            let range = store.first..=std::mem::replace(&mut end, store.first.saturating_sub(1));
+            if store.summary.is_some() {
+                continue;
+            }
+            let Ok(mut index) = BlockIndex::salvage(&dir.join(segment::dir_name(store.first)), tag) else { continue };
+            index.restrict(range);
+            let Some(last) = index.heads().next_back().map(|head| head.last) else { continue };
+            store.summary = Some(SegmentSummary { last, ..SegmentSummary::default() });
+            let lost = std::mem::take(&mut found.lost).into_iter();
+            found.lost = lost
+                .flat_map(|(gap, why)| index.missing(gap.0..=gap.1).into_iter().map(move |gap| (gap, why)))
+                .collect();
+        }
+        Ok(found)
+    }
+
+    fn index(&self, lane: &str, store: &ScannedSegment) -> io::Result<BlockIndex> {
+        let place = self.dir.join(lane).join(segment::dir_name(store.first));
+        let mut index = BlockIndex::salvage(&place, self.identity.tag(lane))?;
+        index.restrict(store.first..=store.summary.as_ref().map_or(Seq::MAX, |seal| seal.last));
+        index.remove_forged(&self.codec);
+        Ok(index)
+    }
+
+    fn each(
+        &self,
+        index: &BlockIndex,
+        from: Seq,
+        mut seen: impl FnMut(&StoredEvent) -> ControlFlow<()>,
+    ) -> io::Result<ControlFlow<()>> {
+        let mut next = from;
+        loop {
+            let events = index.read(next, READ_BYTES, &self.codec)?;
+            let Some(last) = events.last() else { return Ok(ControlFlow::Continue(())) };
+            next = last.seq + 1;
+            if events.iter().try_for_each(&mut seen).is_break() {
+                return Ok(ControlFlow::Break(()));
+            }
+        }
+    }
+}

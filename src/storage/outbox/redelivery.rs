@@ -1,0 +1,144 @@
+//! Tracks recently confirmed events for redelivery after a failover. A cluster may fail after confirming events but
+//! before passing them on. [pure]
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use super::Seq;
+
+/// Number of confirmed positions that are sampled per retention period.
+const POSITIONS: u32 = 16;
+
+/// The range of confirmed events that stays on disk for redelivery. Empty by default.
+#[derive(Debug, Default)]
+pub struct RedeliveryWindow {
+    /// Retention period, measured backward from the last confirmation.
+    retention: Duration,
+    /// Samples of the confirmed position, oldest first. Holds those within the retention period and at most one from
+    /// before it.
+    positions: VecDeque<(Instant, Seq)>,
+    /// Time of the last confirmation.
+    last: Option<Instant>,
+    /// First sequence number of the running redelivery.
+    from: Seq,
+    /// Last sequence number of the running redelivery, or 0 if none is running.
+    until: Seq,
+}
+
+impl RedeliveryWindow {
+    /// Sets how long confirmed events are retained.
+    pub fn set_retention(&mut self, keep: Duration) {
+        self.retention = keep;
+    }
+
+    /// Records that all events up to `confirmed` are confirmed.
+    pub fn confirmed(&mut self, confirmed: Seq, now: Instant) {
+        self.last = Some(now);
+        if self.positions.back().is_none_or(|(at, _)| now - *at >= self.retention / POSITIONS) {
+            self.positions.push_back((now, confirmed));
+        }
+        while self.positions.get(1).is_some_and(|(at, _)| now - *at >= self.retention) {
+            self.positions.pop_front();
+        }
+    }
+
+    /// Returns the highest sequence number that has left the retention period.
+    fn expired_through(&self) -> Seq {
+        let counts = |at: Instant| self.last.is_some_and(|last| last - at < self.retention);
+        // Events confirmed before this process started may still be within the period.
+        self.positions.front().filter(|(at, _)| !counts(*at)).map_or(0, |(_, through)| *through)
+    }
+
+    /// Returns whether confirmed events up to `last` must stay on disk.
+    pub fn needs(&self, last: Seq) -> bool {
+        // Events of a running redelivery stay even if retention was switched off.
+        self.until > 0 && last >= self.from || !self.retention.is_zero() && last > self.expired_through()
+    }
+
+    /// Starts redelivering the retained events up to `confirmed`. Returns the sequence number at which reading resumes.
+    pub fn rewind(&mut self, confirmed: Seq) -> Seq {
+        if !self.retention.is_zero() {
+            self.from = self.read_start(confirmed + 1).min(self.expired_through() + 1);
+            self.until = confirmed;
+        }
+        self.read_start(confirmed + 1)
+    }
+
+    /// Records that redelivered events up to `through` are confirmed.
+    pub fn arrived(&mut self, through: Seq) {
+        if through >= self.until {
+            self.until = 0;
+        }
+    }
+
+    /// Returns the sequence number at which reading starts, given the `first` unconfirmed one.
+    pub fn read_start(&self, first: Seq) -> Seq {
+        if self.until > 0 { self.from.min(first) } else { first }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const KEEP: Duration = Duration::from_secs(60);
+
+    proptest! {
+        /// Everything confirmed within the redelivery window is kept and read again, and little else.
+        #[test]
+        fn what_counts_is_kept_and_read_again(steps in prop::collection::vec((0..20_000u64, 1..50u64), 1..60)) {
+            let (start, mut ms, mut through) = (Instant::now(), 0, 0);
+            let mut again = RedeliveryWindow::default();
+            again.set_retention(KEEP);
+            let mut all: Vec<(u64, Seq)> = Vec::new();
+            for (pause, events) in steps {
+                (ms, through) = (ms + pause, through + events);
+                again.confirmed(through, start + Duration::from_millis(ms));
+                all.push((ms, through));
+                let keep = KEEP.as_millis() as u64;
+                // The last position that is certainly too old, and the first event behind it.
+                let due = all.iter().rev().find(|(at, _)| ms - at >= keep).map_or(1, |(_, seq)| seq + 1);
+                let slack = all.iter().rev().find(|(at, _)| ms - at >= keep + keep / 8 + 20_000).map_or(1, |(_, seq)| seq + 1);
+                let mut now = RedeliveryWindow { positions: again.positions.clone(), ..again };
+                let from = now.rewind(through);
+                prop_assert!((slack..=due).contains(&from), "{from}, not {slack} to {due}");
+                prop_assert!(now.needs(from.max(1)) && now.read_start(through + 1) == from);
+                now.arrived(through - 1);
+                prop_assert_eq!(now.read_start(through + 1), from);
+                now.arrived(through);
+                prop_assert_eq!(now.read_start(through + 1), through + 1);
+            }
+        }
+    }
+
+    #[test]
+    fn by_default_nothing_is_kept() {
+        let mut again = RedeliveryWindow::default();
+        again.confirmed(10, Instant::now());
+        assert!(!again.needs(10));
+        assert_eq!((again.rewind(10), again.read_start(11)), (11, 11));
+    }
+
+    #[test]
+    fn what_is_being_read_again_stays_when_nothing_is_kept_any_more() {
+        let mut again = RedeliveryWindow::default();
+        again.set_retention(KEEP);
+        again.confirmed(10, Instant::now());
+        assert_eq!(again.rewind(10), 1);
+        again.set_retention(Duration::ZERO);
+        assert!(again.needs(10) && again.read_start(11) == 1);
+        again.arrived(10);
+        assert!(!again.needs(10));
+    }
+
+    /// Confirmation times from before the restart are unknown, so everything on disk is within the window.
+    #[test]
+    fn after_a_start_everything_counts() {
+        let mut again = RedeliveryWindow::default();
+        again.set_retention(KEEP);
+        assert!(again.needs(1));
+        assert_eq!(again.rewind(500), 1);
+    }
+}

@@ -1,0 +1,384 @@
+//! Writes commits to a lane's segments: fills the active segment, rotates it when full, and starts a new one after a
+//! failure.
+//!
+//! A segment is never written again after a failure. When fdatasync fails, the kernel forgets which pages it could not
+//! write, so a later success proves nothing about them. Acknowledged events precede the failure and stay. The failed
+//! commit's events are ignored, because the next segment starts right after the last acknowledged event, and a segment
+//! ends where the next begins.
+
+use std::any::Any;
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+
+use super::block::{BlockHeader, EncodedBlock};
+use super::disk_budget::OutOfSpace;
+use super::lane::{CachedBlock, OutboxLane, SegmentInfo};
+use super::maintenance;
+use super::metadata::{SegmentSummary, write_reserve};
+use super::segment::{self, ActiveSegment, EVENTS_MAX, PreparedSegment};
+use super::wear::PAGE_BYTES;
+use super::{Seq, is_full};
+use tidegate_common::sys::tasks::panic_message;
+
+/// Directory name of the segment that is prepared to become the next active one.
+pub const SPARE: &str = "next";
+
+/// Minimum time after a failed commit before the disk is tried again.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+
+/// Maximum bytes that sled adds to an append: the list of trees (128 names), two empty pages and headers.
+const APPEND_OVERHEAD_BYTES: u64 = 4096;
+
+/// The reason why a commit failed or an append was not admitted to it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CommitError {
+    /// The disk budget, the lane's limit or the file system is full.
+    Full(String),
+    /// The sender has exceeded its fair share of the disk.
+    OverShare(String),
+    /// A write or sync failed for a reason other than a full disk.
+    Disk(String),
+}
+
+impl CommitError {
+    fn of(error: &io::Error) -> Self {
+        match is_full(error) {
+            true => Self::Full(format!("{error}; free up disk space")),
+            false => Self::Disk(error.to_string()),
+        }
+    }
+
+    fn reason(&self) -> &str {
+        let (Self::Full(reason) | Self::OverShare(reason) | Self::Disk(reason)) = self;
+        reason
+    }
+}
+
+/// Writes a lane's commits to its segments. Owned by the committer thread.
+pub struct SegmentWriter {
+    lane: Arc<OutboxLane>,
+    active: Option<ActiveSegment>,
+    /// Bytes already charged to the budget for a new active segment, before its first commit.
+    counted: u64,
+    /// Bytes of the budget that are reserved for the current commit.
+    reserved: u64,
+    failed: Option<(CommitError, Instant)>,
+}
+
+/// The events and bytes that one commit added to one segment.
+struct SegmentWrite {
+    first: Seq,
+    last: Seq,
+    payload: u64,
+    disk: u64,
+}
+
+impl SegmentWriter {
+    /// Creates a writer without an active segment. The first commit opens one.
+    pub fn new(lane: Arc<OutboxLane>) -> Self {
+        Self { lane, active: None, counted: 0, reserved: 0, failed: None }
+    }
+
+    /// Reserves disk space for an append of `bytes`. Must be followed by [`SegmentWriter::commit`].
+    pub fn admit(&mut self, bytes: u64, sender: Option<&str>) -> Result<(), CommitError> {
+        if bytes == 0 {
+            return Ok(());
+        }
+        if let Some((error, at)) = &self.failed
+            && at.elapsed() < RETRY_AFTER
+        {
+            return Err(error.clone());
+        }
+        let wanted = bytes + bytes / 8 + APPEND_OVERHEAD_BYTES;
+        let reserved = self.lane.reserve(wanted, self.reserved, sender).or_else(|_| {
+            maintenance::reclaim(&self.lane);
+            self.lane.settings.evictor.reserve(&self.lane, wanted, self.reserved, sender)
+        });
+        match reserved {
+            Ok(()) => {
+                self.reserved += wanted;
+                Ok(())
+            }
+            Err(OutOfSpace { reason, share: true, .. }) => {
+                let sender = sender.unwrap_or_default();
+                if self.lane.log_throttle.should_log(&format!("{sender} has used up its share")) {
+                    tracing::warn!(
+                        lane = self.lane.name,
+                        sender,
+                        reason,
+                        "rejecting events from a sender that has used up its share of the disk"
+                    );
+                }
+                Err(CommitError::OverShare(reason))
+            }
+            Err(OutOfSpace { reason, .. }) => {
+                self.lane.state().refusing = Some(reason.clone());
+                Err(CommitError::Full(reason))
+            }
+        }
+    }
+
+    /// Writes and flushes `blocks`, then makes them visible to readers. After an error, no reader ever sees them.
+    pub fn commit(&mut self, blocks: &[EncodedBlock], accepted_ms: i64, named: bool) -> Result<(), CommitError> {
+        if blocks.is_empty() {
+            self.release_reservation();
+            return Ok(());
+        }
+        match segment::catch_panic(|| self.write(blocks)) {
+            Ok(filled) => {
+                self.publish(&filled, blocks, accepted_ms, named);
+                self.release_reservation();
+                Ok(())
+            }
+            Err(e) => Err(self.fail(&e)),
+        }
+    }
+
+    /// Checks whether a lane that rejects events can accept them again. Called periodically while nothing is appended.
+    pub fn idle(&mut self) {
+        if self.lane.state().refusing.is_none() || self.admit(APPEND_OVERHEAD_BYTES, None).is_err() {
+            return;
+        }
+        let next = self.lane.state().last + 1;
+        let ready = if self.active.is_some() { Ok(()) } else { self.open(next) };
+        match ready {
+            Ok(()) => {
+                self.failed = None;
+                self.lane.state().refusing = None;
+                self.release_reservation();
+            }
+            Err(e) => drop(self.fail(&e)),
+        }
+    }
+
+    /// Closes the active segment and writes its summary.
+    pub fn seal(&mut self) {
+        if let Some(active) = self.active.take() {
+            drop(active);
+            self.lane.state().active = false;
+        }
+        maintenance::seal(&self.lane);
+    }
+
+    fn write(&mut self, blocks: &[EncodedBlock]) -> io::Result<Vec<SegmentWrite>> {
+        let mut filled: Vec<SegmentWrite> = Vec::new();
+        let mut started = true; // whether `filled` needs a new entry
+        for block in blocks {
+            if self.active.as_ref().is_none_or(|a| a.is_full_for(block, self.lane.settings.segment_bytes_max)) {
+                if let Some(full) = self.active.take() {
+                    full.flush()?;
+                    if let Some(entry) = filled.last_mut() {
+                        entry.disk = full.disk_bytes();
+                    }
+                    self.lane.retire(full);
+                    self.open_next(block.first)?;
+                } else {
+                    self.open(block.first)?;
+                }
+                started = true;
+            }
+            let Some(active) = &mut self.active else { continue };
+            active.insert(block)?;
+            if started {
+                filled.push(SegmentWrite { first: active.first(), last: 0, payload: 0, disk: 0 });
+                started = false;
+            }
+            if let Some(entry) = filled.last_mut() {
+                entry.last = block.last;
+                entry.payload += block.payload.len() as u64;
+            }
+        }
+        if let Some(active) = &self.active {
+            active.flush()?;
+            if let Some(entry) = filled.last_mut() {
+                entry.disk = active.disk_bytes();
+            }
+        }
+        Ok(filled)
+    }
+
+    /// Opens a segment when none is active, which happens at startup and after a failure.
+    fn open(&mut self, first: Seq) -> io::Result<()> {
+        // Segments that start at `first` or later hold no acknowledged events, and would hide the new ones.
+        clear_from(&self.lane.settings.dir, first)?;
+        self.open_next(first)
+    }
+
+    fn open_next(&mut self, first: Seq) -> io::Result<()> {
+        let settings = &self.lane.settings;
+        if !settings.barrier_verified.load(Ordering::Acquire) {
+            segment::prove_barrier(&settings.dir)?;
+            settings.barrier_verified.store(true, Ordering::Release);
+        }
+        reserve(&self.lane, first + EVENTS_MAX)?;
+        self.lane.mark_used()?;
+        // Hold the lock until the segment is renamed, because maintenance creates the next one at the same path.
+        let mut slot = self.lane.spare.lock().unwrap_or_else(PoisonError::into_inner);
+        let spare = match slot.take() {
+            Some(spare) => spare,
+            None => {
+                let spare = PreparedSegment::create(&settings.dir.join(SPARE), settings.durable)?;
+                self.lane.budget.add(spare.disk_bytes());
+                spare
+            }
+        };
+        self.counted = spare.disk_bytes();
+        self.active = Some(spare.activate(&settings.dir, first, settings.durable)?);
+        Ok(())
+    }
+
+    /// Publishes a completed commit to the lane's state and wakes the readers.
+    fn publish(&mut self, filled: &[SegmentWrite], blocks: &[EncodedBlock], accepted_ms: i64, named: bool) {
+        let recent = cached_blocks(blocks, accepted_ms);
+        let store_bytes_max = self.lane.settings.segment_bytes_max;
+        let half_full = self.active.as_ref().is_some_and(|a| a.is_half_full(store_bytes_max));
+        let mut book = self.lane.state();
+        for entry in filled {
+            let grows = book.active && book.segments.back().is_some_and(|s| s.first == entry.first);
+            if !grows {
+                let summary = SegmentSummary { oldest_ms: accepted_ms, ..SegmentSummary::default() };
+                let counted = self.counted.min(entry.disk);
+                let (newest, usage) = (Instant::now(), Arc::default());
+                book.segments.push_back(SegmentInfo {
+                    first: entry.first,
+                    summary,
+                    disk: counted,
+                    sealed: false,
+                    newest,
+                    usage,
+                });
+            }
+            if let Some(store) = book.segments.back_mut() {
+                store.summary.last = entry.last;
+                store.summary.payload += entry.payload;
+                store.summary.newest_ms = accepted_ms;
+                store.summary.named |= named;
+                store.newest = Instant::now();
+                // The commit's reservation covers the segment's growth; release_reservation() returns the rest.
+                let grown = entry.disk.saturating_sub(store.disk);
+                // A partly filled last page is written again by the next commit.
+                let pages = entry.disk.div_ceil(PAGE_BYTES) - store.disk.min(entry.disk) / PAGE_BYTES;
+                self.lane.metrics.written_bytes.inc_by(pages * PAGE_BYTES);
+                store.disk += grown;
+                let covered = grown.min(self.reserved);
+                self.reserved -= covered;
+                self.lane.budget.add(grown - covered);
+            }
+        }
+        self.counted = 0;
+        book.active = true;
+        book.half_full = half_full;
+        book.refusing = None;
+        if let Some(last) = blocks.last() {
+            book.last = last.last;
+        }
+        recent.into_iter().for_each(|r| book.cache_block(r));
+        drop(book);
+        self.failed = None;
+        if let Err(e) = self.lane.write_checkpoint(false) {
+            tracing::warn!(lane = self.lane.name, error = %e, "cannot write the lane's checkpoint");
+        }
+        self.lane.changed.notify_waiters();
+    }
+
+    /// Returns the unused part of the commit's reservation to the budget.
+    fn release_reservation(&mut self) {
+        self.lane.budget.release(std::mem::take(&mut self.reserved));
+    }
+
+    /// Abandons the active segment after a panic during a commit, just as after a disk failure.
+    pub fn abandon_commit(&mut self, panic: &(dyn Any + Send)) {
+        self.fail(&io::Error::other(format!("the committer panicked: {}", panic_message(panic))));
+    }
+
+    fn fail(&mut self, error: &io::Error) -> CommitError {
+        let failure = CommitError::of(error);
+        if self.lane.log_throttle.should_log(failure.reason()) {
+            tracing::error!(
+                lane = self.lane.name,
+                reason = failure.reason(),
+                "outbox commit failed; none of its events are acknowledged"
+            );
+        }
+        let acknowledged = {
+            let mut book = self.lane.state();
+            book.active = false;
+            book.refusing = Some(failure.reason().to_owned());
+            book.last
+        };
+        // sled may wait for its own threads here, but they have already failed.
+        drop(self.active.take());
+        self.lane.drop_retired();
+        if clear_from(&self.lane.settings.dir, acknowledged + 1).is_ok() {
+            self.lane.budget.release(std::mem::take(&mut self.counted));
+        }
+        self.release_reservation();
+        maintenance::recount(&self.lane);
+        self.failed = Some((failure.clone(), Instant::now()));
+        failure
+    }
+}
+
+/// Durably reserves the sequence numbers up to `through`. Reserves an extra segment's worth, so that the next rotation
+/// needs no write.
+pub fn reserve(lane: &OutboxLane, through: Seq) -> io::Result<()> {
+    let mut reserved = lane.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+    if *reserved < through {
+        write_reserve(&lane.settings.dir, through + EVENTS_MAX)?;
+        *reserved = through + EVENTS_MAX;
+    }
+    Ok(())
+}
+
+/// Removes every segment in `lane_dir` whose first sequence number is `first` or later.
+fn clear_from(lane_dir: &Path, first: Seq) -> io::Result<()> {
+    for entry in fs::read_dir(lane_dir)? {
+        let entry = entry?;
+        let name = segment::parse_dir_name(&entry.file_name().to_string_lossy());
+        if name.is_some_and(|n| n >= first) && !segment::remove(&entry.path()) {
+            return Err(io::Error::other(format!("cannot remove {}", entry.path().display())));
+        }
+    }
+    Ok(())
+}
+
+/// Converts a commit's blocks for the cache, reassembling split events.
+fn cached_blocks(blocks: &[EncodedBlock], accepted_ms: i64) -> Vec<CachedBlock> {
+    let mut out = Vec::with_capacity(blocks.len());
+    let mut whole = BytesMut::new();
+    for block in blocks {
+        let payload = if block.part.1 > 1 {
+            whole.extend_from_slice(&block.payload);
+            if block.part.0 + 1 < block.part.1 {
+                continue;
+            }
+            std::mem::take(&mut whole).freeze()
+        } else {
+            block.payload.clone()
+        };
+        out.push(CachedBlock { head: head(block, &payload, accepted_ms), payload });
+    }
+    out
+}
+
+fn head(block: &EncodedBlock, payload: &Bytes, accepted_ms: i64) -> BlockHeader {
+    let (first, last, bytes) = (block.first, block.last, payload.len());
+    BlockHeader {
+        first,
+        last,
+        events: last - first + 1,
+        scattered: false,
+        part: (0, 1),
+        group: (first, last),
+        accepted_ms,
+        payload: bytes,
+        opened: bytes,
+        form: 0,
+    }
+}

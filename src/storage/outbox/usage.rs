@@ -1,0 +1,291 @@
+//! Estimates disk usage per sender and per device. Sender usage limits appends, and device usage guides
+//! eviction. [pure]
+//!
+//! A sender is an identity, the address of an anonymous client, or a bridge. Inventing device names does not create
+//! more senders. A device is an event's key. Only the device is stored with the event.
+//!
+//! One event per few thousand bytes is sampled and charged for all of those bytes. The other events cost only a
+//! subtraction. A segment therefore tracks at most a few hundred names, and once it is full, only those with a
+//! significant share.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use serde::{Deserialize, Serialize};
+
+use tidegate_common::sys::fair_share::FairShare;
+use tidegate_common::sys::per_sender::PerSender;
+
+/// Number of events that are sampled per full segment.
+const SAMPLES: u64 = 256;
+
+/// Maximum number of names tracked for the active segment. With compression there can be more samples than this.
+const NAMES_MAX: usize = 256;
+
+/// The fair-share rule that limits the disk space of one sender.
+const SHARE: FairShare = FairShare(7);
+
+/// Senders and devices with less than 1/16 of a full segment are not tracked, which limits a segment to 16 names.
+const PART_MIN: u64 = 16;
+
+/// Maximum tracked length of a name in bytes, so that a segment summary fits into the page budgeted for it.
+const NAME_BYTES_MAX: usize = 64;
+
+/// Truncates a sender or device name to [`NAME_BYTES_MAX`] bytes, at a character boundary.
+pub fn truncate_name(name: &str) -> &str {
+    let end = (0..=NAME_BYTES_MAX).rev().find(|end| name.is_char_boundary(*end));
+    if name.len() <= NAME_BYTES_MAX { name } else { name.get(..end.unwrap_or(0)).unwrap_or_default() }
+}
+
+/// Pairs of a sender or device name and its bytes on disk.
+pub type BytesByName = Vec<(Box<str>, u64)>;
+
+/// Returns how many bytes must be freed before a sender that uses `held` bytes may append again, given `free` bytes.
+pub fn missing(held: u64, free: u64) -> u64 {
+    SHARE.min_free(held).saturating_sub(free)
+}
+
+/// Selects the events whose sender and device are charged for disk usage.
+#[derive(Debug)]
+pub struct Sampler {
+    every: u64,
+    /// Bytes remaining until the next sample.
+    before: u64,
+}
+
+impl Sampler {
+    /// Creates a sampler for segments of `segment_bytes` bytes.
+    pub fn new(segment_bytes: u64) -> Self {
+        let every = (segment_bytes / SAMPLES).max(1);
+        Self { every, before: every / 2 }
+    }
+
+    /// Creates a finer sampler for what remains of a segment after eviction. It samples the first event, which may be
+    /// the only one.
+    pub fn for_remainder(segment_bytes: u64) -> Self {
+        Self { every: (segment_bytes / SAMPLES / PART_MIN).max(1), before: 0 }
+    }
+
+    /// Advances over an event of `bytes`. Returns the bytes to charge to its sender and device, which is usually 0.
+    pub fn advance(&mut self, bytes: u64) -> u64 {
+        let Some(beyond) = bytes.checked_sub(self.before + 1) else {
+            self.before -= bytes;
+            return 0;
+        };
+        self.before = self.every - 1 - beyond % self.every;
+        (beyond / self.every + 1) * self.every
+    }
+}
+
+/// The disk usage of each sender and device in one lane.
+#[derive(Debug, Default)]
+pub struct LaneUsage {
+    senders: PerSender<AtomicU64>,
+    devices: PerSender<AtomicU64>,
+}
+
+impl LaneUsage {
+    /// Returns the estimated bytes on disk of the events from `sender`.
+    pub fn used_by(&self, sender: &str) -> u64 {
+        self.senders.get(truncate_name(sender)).map_or(0, |held| held.load(Ordering::Relaxed))
+    }
+
+    /// Returns the devices that use at least half as much space as the largest one. With even usage, these are all
+    /// devices.
+    pub fn largest_devices(&self) -> HashSet<Box<str>> {
+        let most = self.devices.fold(0, |most, _, held| held.load(Ordering::Relaxed).max(most));
+        self.devices.fold(HashSet::new(), |mut largest, device, held| {
+            if most > 0 && held.load(Ordering::Relaxed) >= most.div_ceil(2) {
+                largest.insert(device.into());
+            }
+            largest
+        })
+    }
+
+    /// Returns the `count` devices with the highest disk usage, largest first.
+    pub fn top_devices(&self, count: usize) -> BytesByName {
+        self.devices.fold(BytesByName::new(), |mut top, device, held| {
+            let held = held.load(Ordering::Relaxed);
+            let at = top.partition_point(|(_, other)| *other >= held);
+            if at < count && held > 0 {
+                top.insert(at, (device.into(), held));
+                top.truncate(count);
+            }
+            top
+        })
+    }
+}
+
+/// A segment's disk usage per sender and device, as stored in its summary.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsageSummary {
+    pub senders: BytesByName,
+    pub devices: BytesByName,
+}
+
+impl UsageSummary {
+    pub fn is_empty(&self) -> bool {
+        self.senders.is_empty() && self.devices.is_empty()
+    }
+
+    /// Scales the byte counts proportionally to a segment size of `disk` bytes.
+    #[must_use]
+    pub fn scaled_to(self, disk: u64) -> Self {
+        let scaled = |sums: BytesByName| {
+            let all: u64 = sums.iter().map(|(_, bytes)| bytes).sum();
+            let part = |bytes: u64| u64::try_from(u128::from(disk) * u128::from(bytes) / u128::from(all.max(1)));
+            sums.into_iter().map(|(name, bytes)| (name, part(bytes).unwrap_or(disk))).collect()
+        };
+        Self { senders: scaled(self.senders), devices: scaled(self.devices) }
+    }
+}
+
+/// One segment's contribution to [`LaneUsage`]. Dropping it subtracts the contribution again.
+#[derive(Debug, Default)]
+pub struct SegmentUsage(Mutex<UsageEntries>);
+
+#[derive(Debug, Default)]
+struct UsageEntries {
+    senders: Vec<UsageEntry>,
+    devices: Vec<UsageEntry>,
+}
+
+#[derive(Debug)]
+struct UsageEntry {
+    name: Box<str>,
+    bytes: u64,
+    /// This name's total over all segments of the lane.
+    total: Arc<AtomicU64>,
+}
+
+impl Drop for UsageEntry {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+impl SegmentUsage {
+    /// Adds the usage of a segment that was found on disk or rewritten to the lane's totals.
+    pub fn restore(holders: &LaneUsage, holdings: UsageSummary) -> Self {
+        let held = Self::default();
+        {
+            let mut parts = held.parts();
+            holdings.senders.iter().for_each(|(name, bytes)| add(&mut parts.senders, &holders.senders, name, *bytes));
+            holdings.devices.iter().for_each(|(name, bytes)| add(&mut parts.devices, &holders.devices, name, *bytes));
+        }
+        held
+    }
+
+    /// Charges `bytes` to the device, and to the sender unless the gateway itself created the event.
+    pub fn charge(&self, holders: &LaneUsage, sender: Option<&str>, device: &str, bytes: u64) {
+        let mut parts = self.parts();
+        if let Some(sender) = sender {
+            add(&mut parts.senders, &holders.senders, sender, bytes);
+        }
+        add(&mut parts.devices, &holders.devices, device, bytes);
+    }
+
+    /// Stops tracking senders and devices with an insignificant share of the full segment.
+    pub fn forget_small(&self) {
+        let mut parts = self.parts();
+        let all: u64 = parts.devices.iter().map(|part| part.bytes).sum();
+        parts.senders.retain(|part| part.bytes >= all / PART_MIN);
+        parts.devices.retain(|part| part.bytes >= all / PART_MIN);
+    }
+
+    /// Stops tracking this segment's devices, because evicting their events does not help.
+    pub fn forget_devices(&self) {
+        self.parts().devices.clear();
+    }
+
+    /// Returns a snapshot of the usage for the segment's summary.
+    pub fn summary(&self) -> UsageSummary {
+        let parts = self.parts();
+        let sums = |parts: &[UsageEntry]| parts.iter().map(|part| (part.name.clone(), part.bytes)).collect();
+        UsageSummary { senders: sums(&parts.senders), devices: sums(&parts.devices) }
+    }
+
+    /// Returns the bytes that `devices` use in this segment.
+    pub fn bytes_of(&self, devices: &HashSet<Box<str>>) -> u64 {
+        self.parts().devices.iter().filter(|part| devices.contains(&part.name)).map(|part| part.bytes).sum()
+    }
+
+    fn parts(&self) -> MutexGuard<'_, UsageEntries> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn add(parts: &mut Vec<UsageEntry>, holders: &PerSender<AtomicU64>, name: &str, bytes: u64) {
+    let name = truncate_name(name);
+    if !parts.iter().any(|part| *part.name == *name) && parts.len() < NAMES_MAX {
+        parts.push(UsageEntry { name: name.into(), bytes: 0, total: holders.of(name, AtomicU64::default) });
+    }
+    if let Some(part) = parts.iter_mut().find(|part| *part.name == *name) {
+        part.bytes += bytes;
+        part.total.fetch_add(bytes, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sums(of: &[(&str, u64)]) -> BytesByName {
+        of.iter().map(|(name, bytes)| ((*name).into(), *bytes)).collect()
+    }
+
+    fn names(of: &[&str]) -> HashSet<Box<str>> {
+        of.iter().map(|name| (*name).into()).collect()
+    }
+
+    #[test]
+    fn samples_are_worth_what_was_passed() {
+        for bytes in [1, 7, 100, 4_000, 1_000_000] {
+            let mut sampler = Sampler::new(1 << 20);
+            let events = 50_000_000 / bytes;
+            let charged: u64 = (0..events).map(|_| sampler.advance(bytes)).sum();
+            assert!(charged.abs_diff(events * bytes) <= 4096, "{charged} for {events} events of {bytes}");
+        }
+        assert!(Sampler::for_remainder(1 << 20).advance(1) > 0, "the first counts, for it may be the only one");
+    }
+
+    #[test]
+    fn what_a_segment_holds_is_free_when_it_goes() {
+        let holders = LaneUsage::default();
+        let [first, second] = [SegmentUsage::default(), SegmentUsage::default()];
+        first.charge(&holders, Some("collector"), "a", 100);
+        first.charge(&holders, Some("collector"), "b", 40);
+        second.charge(&holders, None, "b", 30);
+        assert_eq!(holders.used_by("collector"), 140);
+        assert_eq!(holders.top_devices(1), sums(&[("a", 100)]));
+        assert_eq!(holders.largest_devices(), names(&["a", "b"]));
+        let again = SegmentUsage::restore(&holders, first.summary().scaled_to(14));
+        assert_eq!((holders.used_by("collector"), again.bytes_of(&names(&["a"]))), (154, 10));
+        drop((first, again));
+        assert_eq!((holders.used_by("collector"), holders.top_devices(3)), (0, sums(&[("b", 30)])));
+    }
+
+    #[test]
+    fn a_segment_remembers_few_names() {
+        let (holders, held) = (LaneUsage::default(), SegmentUsage::default());
+        (0..1000).for_each(|n| held.charge(&holders, Some("collector"), &n.to_string(), 1));
+        held.charge(&holders, Some("collector"), "0", 1000);
+        assert_eq!(held.summary().devices.len(), NAMES_MAX);
+        held.forget_small();
+        assert_eq!(held.summary().devices, sums(&[("0", 1001)]));
+    }
+
+    #[test]
+    fn of_a_long_name_the_beginning_counts() {
+        let (holders, held, long) = (LaneUsage::default(), SegmentUsage::default(), "ä".repeat(100));
+        held.charge(&holders, Some(&long), &long, 7);
+        assert_eq!((holders.used_by(&long), truncate_name(&long).len(), truncate_name("press-7")), (7, 64, "press-7"));
+        assert!(holders.largest_devices().contains(truncate_name(&long)));
+    }
+
+    #[test]
+    fn a_sender_alone_may_hold_seven_eighths() {
+        assert_eq!((missing(700, 100), missing(701, 100), missing(0, 0)), (0, 1, 0));
+    }
+}

@@ -1,0 +1,56 @@
+//! Runs the state store's background work: key expiry and journal compaction.
+
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::Inner;
+use super::record::StateRecord;
+use crate::journal::running_timeline::Millis;
+
+/// Interval at which the time is persisted while any key has an expiry. Otherwise a gateway that always boots in 1970
+/// would keep such keys forever.
+const TIME_EVERY_MS: Millis = 10 * 60 * 1000;
+
+/// Minimum pause between sweeps, so that expired keys are removed in batches.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Maximum pause between sweeps, even if the next deadline is later.
+const PAUSE_MAX: Duration = Duration::from_secs(3600);
+
+/// Removes expired keys and compacts the journal until `stopping` is canceled.
+pub async fn run(inner: &Inner, stopping: &CancellationToken) {
+    let mut journal_ended = false;
+    loop {
+        let pause = sweep(inner);
+        tokio::select! {
+            () = stopping.cancelled() => return,
+            due = inner.keys.journal().compaction_due(), if !journal_ended => {
+                journal_ended = !due;
+                if let Err(reason) = inner.keys.compact().await {
+                    tracing::debug!(%reason, "cannot compact the state store's journal");
+                }
+            }
+            () = tokio::time::sleep(pause) => {}
+            () = inner.keys.changed(PAUSE) => {}
+        }
+    }
+}
+
+/// Removes expired keys, and returns the delay until the next sweep.
+fn sweep(inner: &Inner) -> Duration {
+    let (mut core, line) = (inner.keys.lock(), inner.keys.timeline());
+    let more = core.sweep(line.now());
+    inner.metrics.export(core.counts());
+    let Some(next) = core.next_deadline() else { return PAUSE_MAX };
+    if let Some(time) = line.sample_after(TIME_EVERY_MS) {
+        // Ignore errors: a journal that rejects this is rewritten anyway, including the time.
+        let _ = inner.keys.journal().append(&[StateRecord::Time(time).encode()]);
+    }
+    drop(core);
+    if more {
+        return Duration::ZERO;
+    }
+    let next = next.min(line.written() + TIME_EVERY_MS);
+    Duration::from_millis(next.saturating_sub(line.now())).clamp(PAUSE, PAUSE_MAX)
+}
