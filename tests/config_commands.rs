@@ -213,7 +213,7 @@ fn a_gateway_does_not_take_what_is_not_in_order() {
         ))
     );
     sign("./anna.key", &["--expires", "2026-01-01T00:00:00Z"]);
-    assert!(verify().contains("out: expired: the configuration document is valid until 2026-01-01T00:00:00Z"));
+    assert!(verify().contains("out: expired: the configuration document expired at 2026-01-01T00:00:00Z"));
     sign("./anna.key", &[]);
     let json = fs::read_to_string(desk.path("out")).unwrap();
     desk.write("out", &json.replace("\"payload\":\"W", "\"payload\":\"X"));

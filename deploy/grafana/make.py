@@ -79,7 +79,7 @@ MODELS = [
     ("Published", "Model versions published per day.", "short", 8, [('sum(increase(tidegate_cloud_models_published_total{job="tidegate-cloud"}[1d]))', "versions")]),
     ("Packs", "Bytes published per day that are not part of an earlier version.", "bytes", 8, [('sum(increase(tidegate_cloud_models_pack_bytes_total{job="tidegate-cloud"}[1d]))', "bytes")]),
     # Not increase(): a series first appears with its first rejection, which increase() would miss.
-    ("Rejected", "Rejections since the processes started, by reason. See docs/models.md.", "short", 8, [('sum by (reason) (tidegate_cloud_models_refused_total{job="tidegate-cloud"})', "{{reason}}")]),
+    ("Rejected", "Rejections since the processes started, by reason. See docs/model-reference.md.", "short", 8, [('sum by (reason) (tidegate_cloud_models_refused_total{job="tidegate-cloud"})', "{{reason}}")]),
 ]
 
 

@@ -13,7 +13,7 @@ use ureq::http::{Request, Response};
 use ureq::tls::{Certificate, ClientCert, PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::{Agent, SendBody};
 
-use super::{CliError, EXIT_TEMPORARY, endpoint};
+use super::{CliError, EXIT_TEMPORARY, endpoint, http_agent};
 use tidegate_common::event::Timestamp;
 use tidegate_common::security::tls;
 use tidegate_common::sys::clock::Clock;
@@ -129,8 +129,7 @@ impl CloudArgs {
     /// Creates a client for the resolved endpoint. Does not connect yet.
     pub fn client(&self) -> Result<CloudClient, CliError> {
         let CloudEndpoint { url, token, tls } = self.resolve()?;
-        let agent = Agent::config_builder().http_status_as_error(false).timeout_global(Some(RESPONSE_TIMEOUT));
-        let agent = agent.tls_config(tls).build();
+        let agent = http_agent::builder().timeout_global(Some(RESPONSE_TIMEOUT)).tls_config(tls).build();
         let author = std::env::var("USER").ok().filter(|user| user.bytes().all(|b| b.is_ascii_graphic()));
         Ok(CloudClient { agent: agent.into(), url, token, author })
     }

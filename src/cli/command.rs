@@ -1,7 +1,6 @@
 //! `tidegate command`: sends, lists and cancels device commands through a gateway's HTTP API.
 
 use std::fs;
-use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -15,7 +14,7 @@ use serde_json::{Value, json};
 use ureq::Agent;
 
 use super::cloud_client::{CloudArgs, encode, http_url};
-use super::{CliError, EXIT_TEMPORARY, endpoint};
+use super::{CliError, EXIT_TEMPORARY, endpoint, http_agent, print};
 use tidegate_common::sys::random;
 use tidegate_config::Mode;
 use tidegate_config::units::parse_duration;
@@ -268,11 +267,6 @@ fn text(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-fn print(line: &str) {
-    // Ignore a closed pipe (`| head`).
-    let _ = std::io::stdout().write_all(line.as_bytes());
-}
-
 /// Fetches `/v1/status` from the gateway at `url`, with the same credentials as `tidegate command`.
 pub fn gateway_status(url: String, config: Option<PathBuf>, token_file: Option<PathBuf>) -> Result<Value, CliError> {
     GatewayClient::new(&GatewayArgs { url: Some(url), config, token_file })?.call("GET", "/v1/status", None)
@@ -298,7 +292,7 @@ impl GatewayClient {
                 Ok(Some(text.trim().to_owned()))
             }
         };
-        let agent = Agent::config_builder().http_status_as_error(false).timeout_global(Some(RESPONSE_TIMEOUT)).build();
+        let agent = http_agent::builder().timeout_global(Some(RESPONSE_TIMEOUT)).build();
         Ok(Self { agent: agent.into(), url, token })
     }
 

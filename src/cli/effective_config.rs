@@ -16,7 +16,7 @@ pub struct EffectiveConfig {
     pub warnings: Vec<String>,
 }
 
-/// Reads the pushed state from the data directory. Safe to call while the gateway is running.
+/// Applies the committed document from the data directory, if any. Safe to call while the gateway is running.
 pub fn load(own: &LocalConfig) -> EffectiveConfig {
     let mut found = EffectiveConfig { config: own.config().clone(), notes: Vec::new(), warnings: Vec::new() };
     let data_dir = &own.config().node.data_dir;

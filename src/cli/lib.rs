@@ -12,6 +12,8 @@ mod doctor;
 mod effective_config;
 mod endpoint;
 mod help;
+mod http_agent;
+mod interrupt;
 mod keys;
 mod local_process;
 mod model;
@@ -173,7 +175,7 @@ pub struct ConfigArgs {
 pub struct CliError {
     /// One of the `EXIT_…` constants.
     pub code: u8,
-    /// Says what failed, why, and how to fix it.
+    /// Text for stderr, with the cause of the failure and its remedy.
     pub message: String,
 }
 

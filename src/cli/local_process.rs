@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ureq::tls::TlsConfig;
+use super::http_agent;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -22,14 +22,7 @@ pub fn get(listen: SocketAddr, path: &str) -> Result<String, String> {
 fn read(url: &str) -> Result<String, ureq::Error> {
     // Skip verification: the certificate is issued for the public name, while this is a local address and no secret is
     // sent.
-    let tls = TlsConfig::builder().disable_verification(true).build();
-    let agent: ureq::Agent = ureq::Agent::config_builder()
-        .timeout_global(Some(RESPONSE_TIMEOUT))
-        .http_status_as_error(false)
-        .proxy(None)
-        .tls_config(tls)
-        .build()
-        .into();
+    let agent = http_agent::unverified(RESPONSE_TIMEOUT).build().new_agent();
     let body = agent.get(url).call()?.into_body();
     body.into_with_config().limit(PAGE_BYTES_MAX).lossy_utf8(true).read_to_string()
 }

@@ -35,7 +35,6 @@ pub struct NodesArgs {
     at: CloudArgs,
 }
 
-/// Runs the command and returns its output.
 pub fn run(args: &NodesArgs) -> Result<String, CliError> {
     let cloud = args.at.client()?;
     if let (Some(node), true) = (&args.node, args.reset_key) {

@@ -28,7 +28,6 @@ pub struct OperatorLogArgs {
     at: CloudArgs,
 }
 
-/// Runs the command and returns its output.
 pub fn run(args: &OperatorLogArgs) -> Result<String, CliError> {
     let mut answer = args.at.client()?.get(&format!("/v1/operator-log?limit={}", args.limit))?;
     let Value::Array(orders) = answer["items"].take() else {

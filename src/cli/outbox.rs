@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::cloud_client::http_url;
 use super::command::gateway_status;
+use super::doctor::{STATUS_CONFIG_HELP, status_config};
 use super::{CliError, ConfigArgs, local_process, print, print_warnings, service_env};
 use tidegate_config::EdgeConfig;
 use tidegate_storage::outbox::{Codec, Inspection, LaneStatus, OfflineOutbox, inspect};
@@ -54,7 +55,10 @@ pub struct DataDirArgs {
 impl DataDirArgs {
     /// Loads the gateway's configuration and applies `--data-dir` to it.
     fn config(&self) -> Result<EdgeConfig, CliError> {
-        let file = self.config.config.as_deref();
+        self.load(self.config.config.as_deref())
+    }
+
+    fn load(&self, file: Option<&Path>) -> Result<EdgeConfig, CliError> {
         let (mut config, warnings) = EdgeConfig::load(file, &service_env(file)).map_err(CliError::usage)?;
         print_warnings(&warnings);
         if let Some(dir) = &self.data_dir {
@@ -79,6 +83,7 @@ fn no_outbox(dir: &Path) -> CliError {
 }
 
 #[derive(Args, Clone, Debug)]
+#[command(mut_arg("config", |arg| arg.help(STATUS_CONFIG_HELP)))]
 pub struct StatusArgs {
     #[command(flatten)]
     place: DataDirArgs,
@@ -104,7 +109,11 @@ pub fn run(command: &OutboxCommand) -> Result<(), CliError> {
     };
     let status = match &args.url {
         Some(url) => remote_status(url, args)?,
-        None => read_status(&args.place.config()?, args.place.data_dir.as_deref())?,
+        None => {
+            let data_dir = args.place.data_dir.as_deref();
+            let file = status_config(Path::new("/"), args.place.config.config.as_deref(), data_dir);
+            read_status(&args.place.load(file.as_deref())?, data_dir)?
+        }
     };
     print(&if args.json { format!("{status:#}\n") } else { table(&status) });
     Ok(())

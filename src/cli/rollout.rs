@@ -118,7 +118,6 @@ pub struct ActionArgs {
     at: CloudArgs,
 }
 
-/// Runs the subcommand and returns its output.
 pub fn run(command: &RolloutCommand) -> Result<String, CliError> {
     match command {
         RolloutCommand::List(args) => list(args),

@@ -8,13 +8,11 @@ use std::time::Duration;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::oneshot;
 use ureq::Agent;
 
-use super::CliError;
 use super::cloud_client::{CloudArgs, CloudEndpoint, error_text, escape_control};
-use tidegate_common::sys::tasks;
+use super::interrupt::{self, Outcome};
+use super::{CliError, http_agent};
 
 /// Timeout for connecting and for receiving the response headers.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -99,22 +97,12 @@ impl TailError {
 
 /// Prints events until Ctrl-C or until the output pipe is closed.
 pub fn run(args: &TailArgs) -> Result<(), TailError> {
-    let (ended, has_ended) = oneshot::channel();
     let tail = StreamFollower::new(args.clone())?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(TailError::Start)?;
-    runtime.block_on(async {
-        // Install the handler before printing anything, so that Ctrl-C works as soon as there is output.
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(TailError::Start)?;
-        // The thread may be blocked on a read at Ctrl-C, so it is not joined and ends with the process.
-        let _thread = tasks::thread("tail", move || {
-            let _ = ended.send(tail.follow(&mut io::stdout(), &mut io::stderr()));
-        })
-        .map_err(TailError::Start)?;
-        tokio::select! {
-            _ = interrupt.recv() => Ok(()),
-            result = has_ended => result.unwrap_or(Ok(())),
-        }
-    })
+    let follow = move || tail.follow(&mut io::stdout(), &mut io::stderr());
+    match interrupt::run("tail", follow).map_err(TailError::Start)? {
+        Outcome::Finished(result) => result,
+        Outcome::Interrupted | Outcome::Panicked => Ok(()),
+    }
 }
 
 /// Parses a `--where` condition of the form `$.PATH=VALUE`.
@@ -152,8 +140,7 @@ impl StreamFollower {
         let url = url_of(&cloud, &args);
         // Try without a token if the local one is unavailable. If the cloud requires it, its response says so.
         let token = token.ok().flatten();
-        let agent = Agent::config_builder()
-            .http_status_as_error(false)
+        let agent = http_agent::builder()
             .tls_config(tls)
             .timeout_connect(Some(RESPONSE_TIMEOUT))
             .timeout_recv_response(Some(RESPONSE_TIMEOUT))
@@ -365,6 +352,7 @@ mod tests {
     use std::net::TcpListener;
 
     use super::*;
+    use tidegate_common::sys::tasks;
     use tidegate_common::security::local_token;
 
     const EVENT: &str = r#"{"node":"press-7","incarnation":"00ff","lane":"alarms","seq":42,"id":"1","source":"s","type":"hot","subject":"dev-1","time":"2026-01-31T12:00:00Z","late":true,"data":{"c":99}}"#;

@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use super::audit::{LaneAudit, SnapshotError};
-use super::lane_writer::{Entry, Position};
+use super::control::documents::EntryId;
+use super::lane_writer::Position;
+use tidegate_common::sys::fields::FieldReader;
 
 const SNAPSHOT_VERSION: u8 = 1;
 
@@ -38,19 +40,24 @@ impl Checkpoint {
     }
 
     /// Parses the output of [`Checkpoint::save`].
-    pub fn restore(mut bytes: &[u8]) -> Result<Self, SnapshotError> {
-        if take::<1>(&mut bytes)? != [SNAPSHOT_VERSION] {
-            return Err(SnapshotError);
+    pub fn restore(bytes: &[u8]) -> Result<Self, SnapshotError> {
+        let mut fields = FieldReader(bytes);
+        let head = Self::read_head(&mut fields).ok_or(SnapshotError)?;
+        Ok(Self { audit: LaneAudit::restore(fields.0)?, ..head })
+    }
+
+    fn read_head(fields: &mut FieldReader<'_>) -> Option<Self> {
+        if fields.u8()? != SNAPSHOT_VERSION {
+            return None;
         }
-        let without_stream = u64::from_le_bytes(take(&mut bytes)?);
+        let without_stream = fields.u64()?;
         let mut through = BTreeMap::new();
-        for _ in 0..u32::from_le_bytes(take(&mut bytes)?) {
-            let partition = u32::from_le_bytes(take(&mut bytes)?);
-            let entry =
-                Entry { ledger: u64::from_le_bytes(take(&mut bytes)?), entry: u64::from_le_bytes(take(&mut bytes)?) };
-            through.insert(partition, Position { entry, index: u32::from_le_bytes(take(&mut bytes)?) });
+        for _ in 0..fields.u32()? {
+            let partition = fields.u32()?;
+            let entry = EntryId { ledger: fields.u64()?, entry: fields.u64()? };
+            through.insert(partition, Position { entry, index: fields.u32()? });
         }
-        Ok(Self { audit: LaneAudit::restore(bytes)?, without_stream, through })
+        Some(Self { audit: LaneAudit::default(), without_stream, through })
     }
 
     /// Rebuilds a checkpoint from the outputs of [`Checkpoint::save_head`] and [`LaneAudit::changed`].
@@ -58,12 +65,6 @@ impl Checkpoint {
         LaneAudit::join(streams, &mut head);
         Self::restore(&head)
     }
-}
-
-fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], SnapshotError> {
-    let (head, rest) = bytes.split_first_chunk::<N>().ok_or(SnapshotError)?;
-    *bytes = rest;
-    Ok(*head)
 }
 
 #[cfg(test)]
@@ -74,7 +75,7 @@ mod tests {
     #[test]
     fn an_account_is_the_same_from_one_piece_and_from_its_parts() {
         let mut account = Checkpoint { without_stream: 3, ..Checkpoint::default() };
-        let at = |entry| Position { entry: Entry { ledger: 7, entry }, index: 2 };
+        let at = |entry| Position { entry: EntryId { ledger: 7, entry }, index: 2 };
         account.through.extend([(0, at(1)), (3, at(9))]);
         for (stream, seq) in [("a.b.c", 1), ("a.b.c", 5), ("d.e.f", 2)] {
             account.audit.observe(stream, seq, EventArrival { partition: 1, at_ms: 5, is_redelivery: false });

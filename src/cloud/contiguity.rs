@@ -11,15 +11,16 @@
 //! directly from the topic ([`gap_reader`](super::gap_reader)). tests/cloud_joint.rs reproduces this with a real
 //! broker.
 
-use super::lane_writer::{Entry, Position};
+use super::control::documents::EntryId;
+use super::lane_writer::Position;
 
 /// The position up to which one partition has been accepted without a gap.
 #[derive(Clone, Copy, Debug)]
 pub struct ContiguityTracker {
     /// The next expected entry, or `None` if unknown. All earlier entries have been accepted.
-    next: Option<Entry>,
+    next: Option<EntryId>,
     /// The value of `next` when the last chunk was sent to the lane writer.
-    sent: Option<Entry>,
+    sent: Option<EntryId>,
 }
 
 impl ContiguityTracker {
@@ -39,7 +40,7 @@ impl ContiguityTracker {
     pub fn accepts(&mut self, at: Position, ends_entry: bool) -> bool {
         let Some(next) = self.next.filter(|next| at.entry <= *next) else { return false };
         if ends_entry && at.entry == next {
-            self.next = Some(Entry { entry: next.entry + 1, ..next });
+            self.next = Some(EntryId { entry: next.entry + 1, ..next });
         }
         true
     }
@@ -50,20 +51,20 @@ impl ContiguityTracker {
     }
 
     /// Returns the next expected entry, if known.
-    pub fn next(&self) -> Option<Entry> {
+    pub fn next(&self) -> Option<EntryId> {
         self.next
     }
 
     /// Returns whether a topic that ends at `last` is too short to be the one that was stored from. A recreated topic,
     /// or one on another cluster, starts again at low positions.
-    pub fn is_of_another_topic(&self, last: Entry) -> bool {
+    pub fn is_of_another_topic(&self, last: EntryId) -> bool {
         self.next.is_some_and(|next| {
             last.ledger < next.ledger || (last.ledger == next.ledger && last.entry.saturating_add(1) < next.entry)
         })
     }
 
     /// Advances to `entry`. The caller guarantees that all earlier entries are stored.
-    pub fn resume_at(&mut self, entry: Entry) {
+    pub fn resume_at(&mut self, entry: EntryId) {
         self.next = self.next.max(Some(entry));
     }
 }
@@ -75,7 +76,7 @@ mod tests {
     use super::*;
 
     const fn at(ledger: u64, entry: u64, index: u32) -> Position {
-        Position { entry: Entry { ledger, entry }, index }
+        Position { entry: EntryId { ledger, entry }, index }
     }
 
     #[test]
@@ -87,13 +88,13 @@ mod tests {
         assert!(joint.accepts(at(7, 50, 4), true) && joint.accepts(at(7, 51, 0), true));
         assert!(!joint.accepts(at(7, 53, 0), true) && !joint.accepts(at(9, 0, 0), true));
         assert!(joint.accepts(at(7, 45, 0), true), "what comes again is taken, and removed later");
-        joint.resume_at(Entry { ledger: 9, entry: 0 });
+        joint.resume_at(EntryId { ledger: 9, entry: 0 });
         assert!(joint.accepts(at(9, 0, 0), true));
     }
 
     #[test]
     fn a_topic_without_what_is_stored_is_another_one() {
-        let entry = |ledger, entry| Entry { ledger, entry };
+        let entry = |ledger, entry| EntryId { ledger, entry };
         let mut joint = ContiguityTracker::new(Some(at(7, 50, 3)));
         assert!(!joint.is_of_another_topic(entry(7, 50)) && !joint.is_of_another_topic(entry(9, 0)));
         assert!(joint.is_of_another_topic(entry(7, 48)) && joint.is_of_another_topic(entry(3, 900)));
@@ -107,7 +108,7 @@ mod tests {
     fn a_consumer_that_broke_is_followed_from_what_was_given() {
         let mut joint = ContiguityTracker::new(None);
         assert!(!joint.accepts(at(7, 0, 0), true));
-        joint.resume_at(Entry { ledger: 7, entry: 0 });
+        joint.resume_at(EntryId { ledger: 7, entry: 0 });
         assert!(joint.accepts(at(7, 0, 0), true) && joint.accepts(at(7, 1, 0), true));
         joint.mark_sent();
         assert!(joint.accepts(at(7, 2, 0), true));
@@ -142,18 +143,18 @@ mod tests {
     }
 
     /// Ledgers of a few entries, some of which hold no message.
-    fn log() -> impl Strategy<Value = Vec<Entry>> {
+    fn log() -> impl Strategy<Value = Vec<EntryId>> {
         prop::collection::vec(prop::collection::vec(any::<bool>(), 1..8), 1..6).prop_map(|ledgers| {
             let of_ledger = |(ledger, entries): (u64, Vec<bool>)| {
                 let full = (0..).zip(entries).filter(|(_, is_full)| *is_full);
-                full.map(|(entry, _)| Entry { ledger, entry }).collect::<Vec<_>>()
+                full.map(|(entry, _)| EntryId { ledger, entry }).collect::<Vec<_>>()
             };
             (3..).step_by(2).zip(ledgers).flat_map(of_ledger).collect()
         })
     }
 
     struct World {
-        log: Vec<Entry>,
+        log: Vec<EntryId>,
         joint: ContiguityTracker,
         acknowledged: usize,
         /// Entries received but not yet passed to the store.

@@ -7,10 +7,7 @@
 use serde_json::Value;
 use tidegate_pulsar::wire::{EntryError, Payload};
 
-use super::control::wire::{
-    self, Cluster, EntryId as TopicPosition, Start, TopicError, TopicRange, UNNAMED, unacknowledged,
-};
-use super::lane_writer::Entry;
+use super::control::wire::{self, Cluster, EntryId, Start, TopicError, TopicRange, UNNAMED, unacknowledged};
 use tidegate_config::cloud;
 use tidegate_pulsar::admin::{Admin, encode};
 use tidegate_pulsar::admin_error::AdminError;
@@ -21,32 +18,32 @@ pub enum GapError {
     #[error(transparent)]
     Topic(#[from] TopicError),
     #[error("topic {topic} ends before entry {}:{}, although the consumer received that entry from it", to.ledger, to.entry)]
-    TopicTooShort { topic: String, to: Entry },
+    TopicTooShort { topic: String, to: EntryId },
 }
 
 /// Returns the newest entry of `topic`, or `None` if the topic is empty. If the broker cannot name that entry, returns
 /// any entry that shows whether the topic extends to `next`.
 ///
 /// Uses a separate connection, because on the consumer's connection the response would queue behind entries.
-pub async fn newest(pulsar: &cloud::Pulsar, topic: &str, next: Entry) -> Result<Option<Entry>, GapError> {
+pub async fn newest(pulsar: &cloud::Pulsar, topic: &str, next: EntryId) -> Result<Option<EntryId>, GapError> {
     let cluster = Cluster::of(pulsar)?;
     let mut place = wire::newest(&cluster, topic).await?;
     if place == Some(UNNAMED) {
         // If the position does not exist, the broker starts at the topic's first entry, or sends nothing if the topic
         // ends just before it.
-        let before = TopicPosition { ledger: next.ledger, entry: next.entry.saturating_sub(1) };
+        let before = EntryId { ledger: next.ledger, entry: next.entry.saturating_sub(1) };
         let found = TopicRange::open(&cluster, topic, Start::At(before)).await?.next().await?;
-        place = Some(found.map_or(TopicPosition { ledger: 0, entry: 0 }, |(place, _)| place));
+        place = Some(found.map_or(EntryId { ledger: 0, entry: 0 }, |(place, _)| place));
     }
-    Ok(place.map(|TopicPosition { ledger, entry }| Entry { ledger, entry }))
+    Ok(place)
 }
 
 /// Reader for a range of skipped entries in one partition.
 pub struct GapReader {
     part: Option<TopicRange>,
     topic: String,
-    from: TopicPosition,
-    to: Entry,
+    from: EntryId,
+    to: EntryId,
 }
 
 impl GapReader {
@@ -54,16 +51,16 @@ impl GapReader {
     ///
     /// Entries before `next` are stored here, and acknowledged entries were stored by another process. If the
     /// acknowledged position is unavailable, the latter are read too, because duplicates are better than loss.
-    pub async fn open(pulsar: &cloud::Pulsar, topic: &str, next: Option<Entry>, to: Entry) -> Result<Self, GapError> {
+    pub async fn open(pulsar: &cloud::Pulsar, topic: &str, next: Option<EntryId>, to: EntryId) -> Result<Self, GapError> {
         let cluster = Cluster::of(pulsar)?;
-        let first = TopicPosition { ledger: 0, entry: 0 };
-        let next = next.map_or(first, |next| TopicPosition { ledger: next.ledger, entry: next.entry });
+        let first = EntryId { ledger: 0, entry: 0 };
+        let next = next.unwrap_or(first);
         let acknowledged = match unacknowledged(&cluster, topic, &pulsar.subscription).await? {
             None => unacknowledged_by_admin(pulsar, topic, to).await,
             place => place,
         };
         let from = next.max(acknowledged.unwrap_or(first));
-        let part = match from < (TopicPosition { ledger: to.ledger, entry: to.entry }) {
+        let part = match from < to {
             true => Some(TopicRange::open(&cluster, topic, Start::At(from)).await?),
             false => None,
         };
@@ -72,15 +69,14 @@ impl GapReader {
 
     /// Returns the next entry (a message or a batch), or `None` at the end of the gap. Must not be called again after
     /// an error or a cancellation.
-    pub async fn next(&mut self) -> Result<Option<(Entry, Result<Payload, EntryError>)>, GapError> {
+    pub async fn next(&mut self) -> Result<Option<(EntryId, Result<Payload, EntryError>)>, GapError> {
         let Some(part) = &mut self.part else { return Ok(None) };
-        while let Some((place, payload)) = part.next().await? {
-            let entry = Entry { ledger: place.ledger, entry: place.entry };
+        while let Some((entry, payload)) = part.next().await? {
             if entry >= self.to {
                 self.part = None;
                 return Ok(None);
             }
-            if place >= self.from {
+            if entry >= self.from {
                 return Ok(Some((entry, payload)));
             }
         }
@@ -89,7 +85,7 @@ impl GapReader {
 }
 
 /// Like [`unacknowledged`], but uses the admin API, which does not need to read the topic's last message.
-async fn unacknowledged_by_admin(pulsar: &cloud::Pulsar, topic: &str, to: Entry) -> Option<TopicPosition> {
+async fn unacknowledged_by_admin(pulsar: &cloud::Pulsar, topic: &str, to: EntryId) -> Option<EntryId> {
     let unset = cloud::Pulsar::default();
     if pulsar.admin == unset.admin && pulsar.service != unset.service {
         // The default admin address may belong to an unrelated server, which must not see the token.
@@ -118,7 +114,7 @@ async fn unacknowledged_by_admin(pulsar: &cloud::Pulsar, topic: &str, to: Entry)
 
 /// Extracts the first unacknowledged position from a topic's `ManagedLedgerInternalStats` (Pulsar 4.0.7). The
 /// statistics must list the ledger of `to`, because the admin address may point to another cluster.
-fn unacknowledged_in(stats: &Value, subscription: &str, to: Entry) -> Option<TopicPosition> {
+fn unacknowledged_in(stats: &Value, subscription: &str, to: EntryId) -> Option<EntryId> {
     let is_there = stats["ledgers"].as_array()?.iter().any(|ledger| ledger["ledgerId"] == to.ledger);
     // Cursor names are URL-encoded (`PersistentTopic.getDurableSubscription`).
     let cursor = &stats["cursors"][encode(subscription)];
@@ -126,7 +122,7 @@ fn unacknowledged_in(stats: &Value, subscription: &str, to: Entry) -> Option<Top
     let (ledger, entry) = acknowledged.split_once(':')?;
     // Entry -1 means that nothing in the ledger is acknowledged.
     let next = entry.parse::<i64>().ok()?.checked_add(1)?;
-    Some(TopicPosition { ledger: ledger.parse().ok()?, entry: next.try_into().ok()? })
+    Some(EntryId { ledger: ledger.parse().ok()?, entry: next.try_into().ok()? })
 }
 
 #[cfg(test)]
@@ -145,7 +141,7 @@ mod tests {
             })
         };
         let read = |acknowledged, subscription, ledger| {
-            let place = unacknowledged_in(&stats(acknowledged), subscription, Entry { ledger, entry: 3 });
+            let place = unacknowledged_in(&stats(acknowledged), subscription, EntryId { ledger, entry: 3 });
             place.map(|place| (place.ledger, place.entry))
         };
         assert_eq!(read("7:50", "tidegate-cloud", 9), Some((7, 51)));
@@ -153,6 +149,6 @@ mod tests {
         assert_eq!(read("7:50", "tidegate-cloud", 8), None, "of another cluster");
         assert_eq!(read("7:50", "another", 9), None);
         assert_eq!(read("7:50", "site:cloud=1", 9), Some((7, 4)));
-        assert_eq!(unacknowledged_in(&Value::Null, "tidegate-cloud", Entry { ledger: 9, entry: 3 }), None);
+        assert_eq!(unacknowledged_in(&Value::Null, "tidegate-cloud", EntryId { ledger: 9, entry: 3 }), None);
     }
 }

@@ -92,7 +92,6 @@ impl LaneMonitor {
         self.lock().partitions = Some(partitions);
     }
 
-    /// Records whether `partition` is being consumed.
     pub fn set_connected(&self, partition: u32, connected: bool) {
         let mut inner = self.lock();
         if connected {
@@ -228,7 +227,7 @@ impl LaneMonitor {
         Some(problem.map_or_else(|| "the sink is still being opened".to_owned(), |(_, problem)| problem.text.clone()))
     }
 
-    /// Returns the streams whose names match `wanted`, and the number of events without a stream.
+    /// Returns the streams whose names pass `filter`, and the number of events without a stream.
     pub fn audit(&self, wanted: impl Fn(&str) -> bool) -> (Vec<(Box<str>, Summary)>, u64) {
         let inner = self.lock();
         let streams = inner.streams.iter().filter(|(name, _)| wanted(name));

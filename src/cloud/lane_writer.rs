@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::audit::{EventArrival, Summary, Verdict};
 use super::checkpoint::Checkpoint;
+use super::control::documents::EntryId;
 use super::lane_monitor::LaneMonitor;
 use super::metrics::LaneMetrics;
 use super::ndjson::{self, Attributes, EventOrigin};
@@ -39,22 +40,13 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Position of a message in its partition, ordered as in the topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
-    pub entry: Entry,
+    pub entry: EntryId,
     /// Index of the message within its entry.
     pub index: u32,
 }
 
-/// ID of a Pulsar entry, which holds one message or one batch and is acknowledged as a whole.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Entry {
-    /// BookKeeper ledger ID.
-    pub ledger: u64,
-    /// Entry ID within the ledger.
-    pub entry: u64,
-}
-
 /// Channel on which the writer publishes the last committed entry of a partition.
-pub type Acks = Arc<watch::Sender<Option<Entry>>>;
+pub type Acks = Arc<watch::Sender<Option<EntryId>>>;
 
 #[derive(Debug)]
 pub struct ReceivedMessage {
@@ -74,7 +66,7 @@ pub struct MessageChunk {
     pub acks: Acks,
     pub messages: Vec<ReceivedMessage>,
     /// The last entry in this chunk that has no storable message.
-    pub empty: Option<Entry>,
+    pub empty: Option<EntryId>,
 }
 
 /// Deduplicates the events of one lane and commits them to one sink.
@@ -100,7 +92,7 @@ pub struct LaneWriter {
 #[derive(Debug, Default)]
 struct Partition {
     /// The last fully handled entry since the previous commit. `entries` counts such entries.
-    complete: Option<Entry>,
+    complete: Option<EntryId>,
     entries: u64,
     acks: Option<Acks>,
 }
@@ -111,7 +103,7 @@ struct PendingCommit {
     streams: Vec<(Box<str>, Summary)>,
     without_stream: u64,
     /// For each partition: the acknowledgment channel, the last entry in the commit, and the number of entries.
-    entries: Vec<(Acks, Entry, u64)>,
+    entries: Vec<(Acks, EntryId, u64)>,
     raw_bytes: u64,
     events: u64,
     spans: Vec<(Option<u64>, Span)>,

@@ -150,7 +150,6 @@ pub fn start(
     Ok(boards)
 }
 
-/// Creates the directory of a file sink. Does nothing for other sinks.
 fn create_sink_directory(sink: &Sink) -> Result<(), StartError> {
     let Sink::Files(sink) = sink else { return Ok(()) };
     files::create_dir_durable(&sink.dir).map_err(|source| StartError::Directory { dir: sink.dir.clone(), source })

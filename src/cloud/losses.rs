@@ -15,9 +15,8 @@ pub const REASON_BYTES_MAX: usize = 32;
 /// A range of sequence numbers in which a gateway has lost events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loss {
-    /// First sequence number of the range.
     pub first: u64,
-    /// Last sequence number of the range, inclusive.
+    /// Last sequence number of the range that starts at `first`, inclusive.
     pub last: u64,
     /// Number of lost events, which can be less than the length of the range.
     pub events: u64,

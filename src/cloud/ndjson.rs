@@ -4,6 +4,8 @@
 //! because a line break would end the line. As in the CloudEvents JSON format, `text/*` becomes a JSON string and
 //! everything else becomes `data_base64`.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::value::RawValue;
 use tidegate_pulsar::wire::Payload;
 
@@ -23,9 +25,9 @@ pub struct EventOrigin<'a> {
 /// The known properties of a Pulsar message, extracted in one pass.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Attributes<'a> {
-    /// The `tg_stream` property.
+    /// Stream name from the `tg_stream` property, not yet validated.
     pub stream: Option<&'a str>,
-    /// The `tg_seq` property.
+    /// Sequence number from the `tg_seq` property, not yet parsed.
     pub seq: Option<&'a str>,
     late: bool,
     pub id: Option<&'a str>,
@@ -328,14 +330,10 @@ fn number(out: &mut Vec<u8>, n: u64) {
 
 /// Appends `data` as padded Base64 (RFC 4648 §4).
 fn base64(out: &mut Vec<u8>, data: &[u8]) {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    out.reserve(data.len().div_ceil(3) * 4);
-    for group in data.chunks(3) {
-        let bits = group.iter().fold(0u32, |n, b| n << 8 | u32::from(*b)) << (8 * (3 - group.len()));
-        for i in 0..4 {
-            out.push(if i <= group.len() { ALPHABET[(bits >> (18 - 6 * i) & 63) as usize] } else { b'=' });
-        }
-    }
+    let start = out.len();
+    out.resize(start + data.len().div_ceil(3) * 4, 0);
+    // Encoding cannot fail, because the slice has exactly the encoded length.
+    let _ = STANDARD.encode_slice(data, &mut out[start..]);
 }
 
 #[cfg(test)]

@@ -24,10 +24,10 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::contiguity::ContiguityTracker;
-use super::control::wire::{Cluster, Consumer, ConsumerDriver, EntryId as TopicPosition, RawEntry};
+use super::control::wire::{Cluster, Consumer, ConsumerDriver, EntryId, RawEntry};
 use super::gap_reader::{self, GapError, GapReader};
 use super::lane_monitor::LaneMonitor;
-use super::lane_writer::{Acks, Entry, MessageChunk, Position, ReceivedMessage};
+use super::lane_writer::{Acks, MessageChunk, Position, ReceivedMessage};
 use super::metrics::LaneMetrics;
 use super::unpack;
 use tidegate_common::observe::log_throttle::LogThrottle;
@@ -138,7 +138,7 @@ struct PartitionConsumer {
     chunks: Option<mpsc::Sender<MessageChunk>>,
     /// Cloned into every chunk. Dropped at shutdown, so that the channel closes when the lane writer is done.
     acks: Option<Acks>,
-    stored: watch::Receiver<Option<Entry>>,
+    stored: watch::Receiver<Option<EntryId>>,
     /// `None` if skipped entries do not matter, as for the live stream.
     contiguity: Option<ContiguityTracker>,
     /// Whether the next chunk must tell the lane writer that the topic was replaced.
@@ -153,7 +153,7 @@ struct ChunkBuilder {
     messages: Vec<ReceivedMessage>,
     bytes: usize,
     /// The last entry that had no storable message.
-    empty: Option<Entry>,
+    empty: Option<EntryId>,
 }
 
 impl PartitionConsumer {
@@ -248,7 +248,7 @@ impl PartitionConsumer {
                     Ok(Some(came)) => {
                         if std::mem::take(&mut is_first) {
                             // The check can be slow. It is safe to cancel, because no entry has been accepted yet.
-                            let known = Box::pin(self.detect_replaced_topic(entry_of(came.0)));
+                            let known = Box::pin(self.detect_replaced_topic(came.0));
                             let Some(known) = stopping.run_until_cancelled(known).await else { return Ok(()) };
                             known?;
                         }
@@ -268,7 +268,7 @@ impl PartitionConsumer {
 
     /// Detects that the topic was recreated, or belongs to another cluster, since the checkpoint was written. In that
     /// case the stored position is meaningless, and the whole topic is read.
-    async fn detect_replaced_topic(&mut self, first: Entry) -> Result<(), ConsumeError> {
+    async fn detect_replaced_topic(&mut self, first: EntryId) -> Result<(), ConsumeError> {
         let Some(joint) = self.contiguity else { return Ok(()) };
         let Some(next) = joint.next().filter(|next| first < *next) else { return Ok(()) };
         let newest = gap_reader::newest(&self.lane.pulsar, &self.topic, next).await?;
@@ -307,19 +307,19 @@ impl PartitionConsumer {
     /// Reads the skipped entries before `ahead` and sends them to the lane writer, followed by `ahead` itself.
     async fn close_gap(&mut self, ahead: RawEntry, consumer: &mut Consumer) -> Result<(), ConsumeError> {
         let Some(mut joint) = self.contiguity else { return Ok(()) };
-        let (to, payload) = (entry_of(ahead.0), ahead.1);
+        let (to, payload) = ahead;
         let mut gap = GapReader::open(&self.lane.pulsar, &self.topic, joint.next(), to).await?;
         let mut count = 0;
         while let Some((entry, payload)) = gap.next().await? {
             let mut gathered = ChunkBuilder::default();
             self.unpack_entry(entry, payload, &mut gathered);
             count += gathered.messages.len();
-            joint.resume_at(Entry { entry: entry.entry + 1, ..entry });
+            joint.resume_at(EntryId { entry: entry.entry + 1, ..entry });
             self.contiguity = Some(joint);
             self.send(gathered, consumer).await?;
         }
         if count > 0 {
-            let Entry { ledger, entry } = to;
+            let EntryId { ledger, entry } = to;
             tracing::info!(
                 topic = self.topic,
                 ledger,
@@ -340,10 +340,9 @@ impl PartitionConsumer {
     /// returns that entry separately.
     fn gather(&mut self, first: RawEntry, consumer: &mut Consumer) -> (ChunkBuilder, Option<RawEntry>) {
         let (mut gathered, mut next) = (ChunkBuilder::default(), Some(first));
-        while let Some((place, payload)) = next {
-            let entry = entry_of(place);
+        while let Some((entry, payload)) = next {
             if self.contiguity.as_mut().is_some_and(|joint| !joint.accepts(Position { entry, index: 0 }, true)) {
-                return (gathered, Some((place, payload)));
+                return (gathered, Some((entry, payload)));
             }
             self.unpack_entry(entry, payload, &mut gathered);
             let is_enough = gathered.messages.len() >= CHUNK_MESSAGES || gathered.bytes >= CHUNK_BYTES;
@@ -354,7 +353,7 @@ impl PartitionConsumer {
 
     /// Adds the messages of an entry to the chunk. An unreadable entry is logged and skipped, because endless
     /// redelivery would block the lane.
-    fn unpack_entry(&self, entry: Entry, payload: Result<Payload, EntryError>, gathered: &mut ChunkBuilder) {
+    fn unpack_entry(&self, entry: EntryId, payload: Result<Payload, EntryError>, gathered: &mut ChunkBuilder) {
         let why = match payload.and_then(unpack::messages) {
             Ok(messages) if !messages.is_empty() => {
                 gathered.bytes += messages.iter().map(|message| message.data.len()).sum::<usize>();
@@ -367,15 +366,15 @@ impl PartitionConsumer {
         gathered.empty = Some(entry);
         self.lane.metrics.undecodable.inc();
         if self.unreadable.should_log(&why) {
-            let Entry { ledger, entry } = entry;
+            let EntryId { ledger, entry } = entry;
             tracing::error!(topic = self.topic, ledger, entry, why, "skipping an unreadable Pulsar entry");
         }
     }
 
     async fn acknowledge(&mut self, consumer: &mut Consumer) {
         let stored = *self.stored.borrow_and_update();
-        if let Some(Entry { ledger, entry }) = stored {
-            consumer.acknowledge(TopicPosition { ledger, entry }).await;
+        if let Some(entry) = stored {
+            consumer.acknowledge(entry).await;
         }
     }
 
@@ -397,11 +396,7 @@ impl PartitionConsumer {
     }
 }
 
-fn entry_of(TopicPosition { ledger, entry }: TopicPosition) -> Entry {
-    Entry { ledger, entry }
-}
-
-fn in_order(entry: Entry, messages: Vec<Payload>) -> impl Iterator<Item = ReceivedMessage> {
+fn in_order(entry: EntryId, messages: Vec<Payload>) -> impl Iterator<Item = ReceivedMessage> {
     let last = messages.len().saturating_sub(1);
     let received = move |(index, payload)| ReceivedMessage {
         at: Position { entry, index },

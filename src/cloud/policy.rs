@@ -36,7 +36,6 @@ pub enum PolicyError {
     #[error("{name}: invalid Rego policy: {why}")]
     Syntax {
         name: String,
-        /// Error message from the Rego interpreter.
         why: String,
     },
     #[error(
@@ -47,7 +46,6 @@ pub enum PolicyError {
     #[error("{name}: the policy cannot be evaluated, so the document is rejected: {why}")]
     Failed {
         name: String,
-        /// Error message from the Rego interpreter.
         why: String,
     },
 }

@@ -243,7 +243,7 @@ impl LiveStream {
 }
 
 fn new_run() -> u32 {
-    random::bits() as u32 // any 32 bits will do
+    random::bits() as u32 // Truncation is fine, because any 32 random bits identify the run.
 }
 
 /// A periodic check that a subscriber's credentials are still valid.

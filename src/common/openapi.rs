@@ -61,12 +61,11 @@ fn of_type(all: &Schemas, text: &str) -> Value {
     }
 }
 
-/// Returns a `$ref` to the named schema.
 pub fn reference(name: &str) -> Value {
     json!({ "$ref": format!("#/components/schemas/{name}") })
 }
 
-/// Returns the `content` object of a request or response body. `what` is a schema name or a media type.
+/// Returns the `content` object of a request or response body, given a schema name or a media type.
 pub fn content(what: &str) -> Value {
     if what.contains('/') {
         return json!({ what: { "schema": {} } });
@@ -79,7 +78,7 @@ pub fn error_response() -> Value {
     json!({ "$ref": "#/components/responses/Refused" })
 }
 
-/// Assembles a complete OpenAPI 3.1 document. `refused` is the description of the shared error response.
+/// Assembles a complete OpenAPI 3.1 document. `error_description` describes the shared error response.
 pub fn document(title: &str, paths: &Value, schemas: &Map<String, Value>, security: &Value, refused: &str) -> Value {
     let problem = json!({ "application/problem+json": { "schema": reference("Problem") } });
     let responses = json!({ "Refused": { "description": refused, "content": problem } });
@@ -106,7 +105,7 @@ fn write(out: &mut String, value: &Value, depth: usize) {
     }
 }
 
-/// Asserts that the file at `path` (relative to the repository root) contains the document `made`. With
+/// Asserts that the file at `path` (relative to the repository root) contains the `generated` document. With
 /// `TIDEGATE_REWRITE_OPENAPI=1`, rewrites the file first.
 pub fn assert_up_to_date(path: &str, made: &Value) {
     let path = &Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).join(path);

@@ -27,7 +27,7 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// Computes the changes from the running configuration `now` to `new`.
+    /// Computes the changes from the `running` configuration to `new`.
     pub fn between(now: &EdgeConfig, new: &EdgeConfig) -> Self {
         let lanes = now.lanes != new.lanes;
         let mut needs_restart = Vec::new();

@@ -15,12 +15,9 @@ use super::problem::{ConfigErrors, Warning};
 use super::reader::{ConfigReader, OtherMode, TableReader};
 use super::secret::Secret;
 use super::table::{Key, Section, changes, key, section};
+use super::units::{GIB, MIB, TIB};
 use super::urls::{AdminUrl, BucketUrl, CLICKHOUSE_URL, COLLECTOR_URL, PostgresUrl, ServiceUrl, SourceUrl};
 use super::value_types::{Address, Count, FilePath, Flag, List, OneOf, Optional, SecretText, Size, Time, TokenFile};
-
-const MIB: u64 = 1 << 20;
-const GIB: u64 = 1 << 30;
-const TIB: u64 = 1 << 40;
 
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
@@ -295,7 +292,6 @@ section! {
     }
 }
 
-/// The valid values of `kind` in a `[[sink]]` table.
 const SINK_KINDS: OneOf<SinkKind> =
     OneOf(&[(FILES, SinkKind::Files), ("postgres", SinkKind::Postgres), ("clickhouse", SinkKind::ClickHouse)]);
 

@@ -8,14 +8,12 @@ use std::time::Duration;
 use super::names::{LANE_NAME, TopicFilter};
 use super::secret::Secret;
 use super::table::{key, section};
+use super::units::{GIB, KIB, MIB};
 use super::urls::MqttUrl;
 use super::value_types::{Address, Count, FilePath, Flag, List, OneOf, Optional, OrOff, SecretText, Size, Text, Time};
 use tidegate_common::security::server;
 pub use tidegate_common::security::server::{ClientCertificates, TlsVersion};
 
-const KIB: u64 = 1 << 10;
-const MIB: u64 = 1 << 20;
-const GIB: u64 = 1 << 30;
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
 

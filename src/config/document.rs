@@ -29,7 +29,6 @@ pub(super) struct Document {
     pushed: Option<Source>,
 }
 
-/// The reason a configuration file could not be read.
 struct OpenError {
     text: String,
     /// Whether a later attempt may succeed; see [`ConfigErrors::is_transient`].

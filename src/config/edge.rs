@@ -27,15 +27,11 @@ pub use super::standby::{Cluster, Standby};
 pub use super::state::State;
 use super::table::{Section, changes, key, section};
 pub use super::trace::Trace;
+use super::units::{GIB, KIB, MIB, TIB};
 use super::urls::ServiceUrl;
 use super::value_types::{
     Address, Count, FilePath, Flag, List, OneOf, Optional, OrOff, SecretText, Size, Text, Time, TokenFile,
 };
-
-const KIB: u64 = 1 << 10;
-const MIB: u64 = 1 << 20;
-const GIB: u64 = 1 << 30;
-const TIB: u64 = 1 << 40;
 
 /// Valid range of the bandwidth limits, in bytes per second.
 const RATE: Rate = Rate(1000, 10 * GIB);

@@ -1,5 +1,7 @@
 //! Validation rules that involve several keys of `edge.toml`.
 
+use tidegate_common::event::pattern;
+
 use super::device_rules;
 use super::edge::{Downlink, EdgeConfig, Http, Lane, MATCHES_NOTHING, Mqtt, Node, Outbox, Uplink};
 use super::env::Env;
@@ -93,26 +95,7 @@ fn patterns(lane: &Lane) -> Vec<&str> {
 /// This holds exactly if `wider` matches the text of `narrower`, where a `*` in that text can only be matched by
 /// another `*`.
 fn covers(wider: &str, narrower: &str) -> bool {
-    let (pattern, text): (Vec<char>, Vec<char>) = (wider.chars().collect(), narrower.chars().collect());
-    let (mut p, mut t) = (0, 0);
-    // Backtracking point: after a mismatch, resume behind the last `*` and let it consume one more character.
-    let mut retry: Option<(usize, usize)> = None;
-    while t < text.len() {
-        if pattern.get(p) == Some(&'*') {
-            retry = Some((p + 1, t));
-            p += 1;
-        } else if pattern.get(p) == Some(&text[t]) {
-            p += 1;
-            t += 1;
-        } else if let Some((after_star, swallowed)) = retry {
-            retry = Some((after_star, swallowed + 1));
-            p = after_star;
-            t = swallowed + 1;
-        } else {
-            return false;
-        }
-    }
-    pattern[p..].iter().all(|c| *c == '*')
+    pattern::matches(wider, narrower)
 }
 
 /// Reports size limits that contradict each other.

@@ -8,7 +8,6 @@ use super::table::{Key, Section};
 use super::{cloud, edge};
 use crate::log::Log;
 
-/// The style of a section header in the generated file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Header {
     /// A single table, such as `[http]`.

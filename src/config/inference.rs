@@ -123,7 +123,6 @@ impl ValueType for Pointer {
     }
 }
 
-/// Validates the `[[inference]]` tables.
 pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     let all = &config.inferences;
     if reader.has_error_in::<Inference>() || all.is_empty() {

@@ -76,7 +76,6 @@ pub fn parse_key_id(text: &str) -> Result<[u8; KEY_ID_BYTES], String> {
     parse_hex(text.trim()).ok_or_else(|| format!("{} is not a key ID; write {}", echo(text), RevokedId.expected()))
 }
 
-/// Value type for a trusted public key.
 pub(super) struct TrustedKey;
 
 impl ValueType for TrustedKey {
@@ -95,7 +94,6 @@ impl ValueType for TrustedKey {
     }
 }
 
-/// Value type for the ID of a revoked key.
 pub(super) struct RevokedId;
 
 impl ValueType for RevokedId {

@@ -7,7 +7,6 @@ use toml::de::DeValue;
 use super::units::{format_rate, parse_rate};
 use super::value_types::{ValueError, ValueType, echo, quoted, wrong_type};
 
-/// Number of minutes in a day.
 const DAY: u16 = 24 * 60;
 
 /// A daily time range in the gateway's time zone, which may span midnight.
@@ -48,7 +47,6 @@ impl fmt::Display for Hours {
     }
 }
 
-/// Value type for a daily time range ([`Hours`]).
 pub(super) struct HoursOfDay;
 
 impl ValueType for HoursOfDay {

@@ -50,7 +50,7 @@ impl LocalConfig {
 /// Omits the file's text, which may contain a token.
 impl std::fmt::Debug for LocalConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("OwnFile").field("node", &self.config.node.id).finish_non_exhaustive()
+        f.debug_struct("LocalConfig").field("node", &self.config.node.id).finish_non_exhaustive()
     }
 }
 

@@ -17,7 +17,6 @@ pub enum Mode {
     Cloud,
 }
 
-/// A loaded gateway or cloud configuration.
 #[derive(Clone, Debug)]
 pub enum LoadedConfig {
     Edge(Box<LocalConfig>),

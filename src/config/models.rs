@@ -8,11 +8,8 @@ use super::names::{NameRule, TopicFilter};
 use super::reader::{ConfigReader, KeyPath};
 use super::rules::names_differ;
 use super::table::{key, section};
+use super::units::{GIB, KIB, MIB};
 use super::value_types::{List, Optional, Size, Text, Time};
-
-const KIB: u64 = 1 << 10;
-const MIB: u64 = 1 << 20;
-const GIB: u64 = 1 << 30;
 
 /// Naming rule for models. It must match the rule for manifests (`ModelName`), which a test verifies.
 pub(super) const MODEL_NAME: NameRule = NameRule::new(
@@ -66,7 +63,6 @@ section! {
     }
 }
 
-/// Validates the `[[model]]` tables.
 pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     if reader.has_error_in::<Model>() {
         return;

@@ -16,7 +16,7 @@ pub(super) struct NameRule {
 }
 
 impl NameRule {
-    /// Creates a naming rule. `rule` describes it in error messages, and `taken` returns the reason if a name is
+    /// Creates a naming rule. `rule` describes it in error messages, and `reserved` returns the reason if a name is
     /// reserved.
     pub(super) const fn new(
         max_len: usize,
@@ -70,7 +70,6 @@ pub(super) const TABLE_NAME: NameRule = NameRule {
     reserved: |name| name.starts_with(|c: char| c.is_ascii_digit()).then_some("starts with a digit"),
 };
 
-/// Naming rule for S3 regions.
 pub(super) const REGION: NameRule = NameRule {
     max_len: 64,
     allowed: |c| c.is_ascii_alphanumeric() || c == '-',

@@ -38,7 +38,6 @@ impl fmt::Display for SourceLocation {
     }
 }
 
-/// One configuration error or warning.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
     pub location: SourceLocation,

@@ -97,7 +97,6 @@ impl<'d> ConfigReader<'d> {
         }
     }
 
-    /// Sets whether the files that the configuration names are checked.
     pub(super) fn files(self, files: FileChecks) -> Self {
         Self { files, ..self }
     }
@@ -111,7 +110,7 @@ impl<'d> ConfigReader<'d> {
         self.problems.len()
     }
 
-    /// Downgrades to warnings the errors from index `first` on that `may_be` selects. The gateway's local
+    /// Turns the errors that `is_resolvable` selects, from index `first` on, into warnings. The gateway's local
     /// configuration, which is not available here, may resolve them.
     pub(super) fn downgrade_to_warnings(&mut self, first: usize, may_be: impl Fn(&Self, &Problem) -> bool) {
         let (softer, problems) = self.problems.split_off(first).into_iter().partition(|problem| may_be(self, problem));
@@ -199,7 +198,6 @@ impl<'d> ConfigReader<'d> {
         Some(tables)
     }
 
-    /// Records an error about the value of `path`.
     pub(super) fn error(&mut self, path: KeyPath, text: impl Into<String>) {
         let place = self.location_of(path);
         self.problem_at(place, path.to_string(), text.into());
@@ -211,7 +209,6 @@ impl<'d> ConfigReader<'d> {
         self.unusable_files += 1;
     }
 
-    /// Records a warning about the value of `path`.
     pub(super) fn warn(&mut self, path: KeyPath, text: impl Into<String>) {
         let location = self.location_of(path);
         self.warnings.push(Warning(Problem { location, key: path.to_string(), text: text.into() }));

@@ -1,11 +1,8 @@
 //! The `[state]` section: limits of the key-value store for programs on the gateway.
 
 use super::table::{key, section};
+use super::units::{GIB, KIB, MIB};
 use super::value_types::{Count, List, Size, Text};
-
-const KIB: u64 = 1 << 10;
-const MIB: u64 = 1 << 20;
-const GIB: u64 = 1 << 30;
 
 section! {
     /// `[state]`: the key-value store that local programs use through Dapr's state API. Each program has its own keys.

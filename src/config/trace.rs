@@ -31,7 +31,6 @@ section! {
     }
 }
 
-/// Value type for a fraction from 0 to 1.
 struct Fraction;
 
 impl ValueType for Fraction {
@@ -61,7 +60,6 @@ impl ValueType for Fraction {
     }
 }
 
-/// Validates the `[trace]` section of `edge.toml`.
 pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     let Trace { otlp, token_file, ca_file, sample } = &config.trace;
     collector::<Trace>(otlp.as_deref(), token_file.as_deref(), ca_file.as_deref(), reader);

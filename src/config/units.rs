@@ -5,6 +5,11 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+pub(super) const KIB: u64 = 1 << 10;
+pub(super) const MIB: u64 = 1 << 20;
+pub(super) const GIB: u64 = 1 << 30;
+pub(super) const TIB: u64 = 1 << 40;
+
 /// Size units and their values in bytes. Binary units have an `i`, as in IEC 80000-13.
 const SIZES: [(&str, u64); 10] = [
     ("TiB", 1 << 40),

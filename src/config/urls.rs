@@ -117,11 +117,9 @@ pub(super) struct WebUrl {
     credentials: &'static str,
 }
 
-/// Value type for the URL of an OpenTelemetry collector.
 pub(super) const COLLECTOR_URL: WebUrl =
     WebUrl { takes: "a collector's address such as \"http://127.0.0.1:4318\"", port: OTLP_PORT, credentials: TOKEN };
 
-/// Value type for the URL of a ClickHouse server.
 pub(super) const CLICKHOUSE_URL: WebUrl = WebUrl {
     takes: "a server's address such as \"http://127.0.0.1:8123\"",
     port: CLICKHOUSE_PORT,

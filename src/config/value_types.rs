@@ -27,7 +27,6 @@ pub(super) struct ValueError {
 
 /// Parses, validates and prints one type of configuration value.
 pub(super) trait ValueType {
-    /// The Rust type of the parsed value.
     type Value: Clone;
 
     /// Describes the expected input for error messages, for example `a size such as "64MiB"`.
@@ -440,7 +439,6 @@ impl<K: ValueType> ValueType for Optional<K> {
     }
 }
 
-/// Value type for a boolean.
 pub(super) struct Flag;
 
 impl ValueType for Flag {

@@ -54,7 +54,6 @@ const STOP_SPANS_MAX: Duration = Duration::from_secs(2);
 
 pub struct ConfigInput {
     pub local: LocalConfig,
-    /// Reloads the local configuration from its file.
     pub reload: config_agent::ReloadFn,
     /// Whether the edge was started with `--ignore-pushed`.
     pub ignore_pushed: bool,
@@ -259,6 +258,14 @@ impl Components {
 struct Ports {
     http: Listener,
     mqtt: mqtt::Listener,
+}
+
+/// Runs `work` on a blocking thread, and converts its error or panic to a message.
+async fn run_blocking<T: Send + 'static, E: std::fmt::Display + 'static>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, String> {
+    let joined = tokio::task::spawn_blocking(move || work().map_err(|e| e.to_string())).await;
+    joined.unwrap_or_else(|e| Err(e.to_string()))
 }
 
 fn log_started(config: &EdgeConfig, http: SocketAddr) {

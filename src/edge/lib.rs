@@ -13,5 +13,6 @@ pub mod app;
 pub mod downlink;
 pub mod inference;
 pub mod ingest;
+mod model_layout;
 pub mod models;
 pub mod uplink;

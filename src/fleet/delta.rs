@@ -32,9 +32,9 @@ pub enum DeltaError {
 }
 
 impl PackLayout {
-    /// Lays out the pack for the chunked file `cut`.
+    /// Lays out the pack for a chunked model file.
     ///
-    /// `kept` holds the indexes of versions whose packs, and all packs they reference, are still stored. Indexes of
+    /// `stored` holds the indexes of versions whose packs, and all packs they reference, are still stored. Indexes of
     /// other models, and of this or later versions, are ignored. A piece has at most `piece_bytes_max` bytes, capped at
     /// [`PIECE_BYTES_MAX`].
     pub fn of(

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use crate::artifact::Mode;
 use crate::plan::{ALL_PPM, Ppm};
 
-/// Default number of events that a version must score on a node. With fewer, a share of 1 % is meaningless.
+/// Default minimum number of events that a model version must score on a node. With fewer, a limit of 1 % is
+/// meaningless.
 pub const EVENTS_MIN: u64 = 100;
 
 /// Optional limits on a model version's measurements. Without any, a node succeeds as soon as it reports that it uses
@@ -92,7 +93,6 @@ impl Gates {
         self.events_min.unwrap_or(if is_scored { EVENTS_MIN } else { 0 })
     }
 
-    /// Evaluates the gates against one node's measurements.
     pub fn evaluate(&self, m: &Measurements) -> GateResult {
         let (min, asked) = (self.events_min(), m.scored.saturating_add(m.failed));
         if let Some(max) = self.backlog_growth_max_bytes.filter(|max| m.backlog_growth > *max) {

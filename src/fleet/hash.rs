@@ -27,7 +27,6 @@ impl Hash {
     }
 }
 
-/// An incremental BLAKE3 hasher.
 #[derive(Default)]
 pub struct Hasher(blake3::Hasher);
 

@@ -9,14 +9,13 @@
 
 use std::collections::BTreeMap;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use super::chunks::MODEL_BYTES_MAX;
 use super::hash::Hash;
-use crate::artifact::envelope::{EnvelopeError, pae};
+use crate::artifact::envelope::EnvelopeError;
 pub use crate::artifact::model::{ModelName, NAME_BYTES_MAX};
+use crate::artifact::trust::{ECHO_MAX, Failure};
 use crate::artifact::{Envelope, KeyId, Role, SecretKey, Sha256Digest, TrustStore, json};
 use tidegate_config::overlay::VERSION_MAX;
 
@@ -38,10 +37,6 @@ pub const METADATA_KEY_BYTES_MAX: usize = 64;
 /// Maximum length of a metadata value in bytes, enough for a sentence or a URL.
 pub const METADATA_VALUE_BYTES_MAX: usize = 512;
 
-/// Maximum number of characters of untrusted input quoted in an error message.
-const ECHO_MAX: usize = 64;
-
-/// The file format of a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
@@ -63,7 +58,7 @@ pub struct Manifest {
     pub size: u64,
     /// Hash of the whole model file.
     pub blake3: Hash,
-    /// The version that this one was derived from.
+    /// The model version from which this version was derived.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<u64>,
     /// Free-form information for people and dashboards, such as training data or accuracy.
@@ -137,13 +132,7 @@ impl Manifest {
         self.check().map_err(|why| ManifestError::Malformed { why })?;
         // Serializing strings and numbers cannot fail.
         let payload = serde_json::to_vec(self).unwrap_or_default();
-        let signature = key.sign(&pae(MEDIA_TYPE, &payload));
-        let envelope = serde_json::json!({
-            "payloadType": MEDIA_TYPE,
-            "payload": STANDARD.encode(&payload),
-            "signatures": [{ "keyid": key.public().id().to_string(), "sig": STANDARD.encode(signature) }],
-        });
-        Ok(Envelope::decode(envelope.to_string().as_bytes())?)
+        Ok(Envelope::with_payload_type(MEDIA_TYPE, payload).signed_by(key))
     }
 
     /// Parses the manifest in an envelope without verifying signatures. Use the result only for display.
@@ -197,7 +186,6 @@ impl SignedManifest {
         &self.envelope
     }
 
-    /// Returns the ID of the key whose signature was verified.
     pub fn signer(&self) -> KeyId {
         self.signer
     }
@@ -213,19 +201,17 @@ fn signer(envelope: &Envelope, trust: &TrustStore) -> Result<KeyId, ManifestErro
     let signed = envelope.signed_bytes();
     let mut failure = ManifestError::Unsigned;
     for signature in envelope.signatures() {
-        let hint = signature.key_id.as_deref().map(|text| KeyId::parse(text).ok());
-        let mut this = ManifestError::UnknownKey {
-            key: signature.key_id.as_deref().unwrap_or("a key without an id").chars().take(ECHO_MAX).collect(),
+        let this = match trust.try_keys(&signed, signature, Role::Artifact) {
+            Ok(key) => return Ok(key),
+            Err(failures) => match failures.last().copied() {
+                Some(Failure::Revoked(key)) => ManifestError::RevokedKey { key },
+                Some(Failure::Wrong(key)) => ManifestError::BadSignature { key },
+                _ => {
+                    let hint = signature.key_id.as_deref().unwrap_or("a key without an id");
+                    ManifestError::UnknownKey { key: hint.chars().take(ECHO_MAX).collect() }
+                }
+            },
         };
-        for key in trust.keys(Role::Artifact).filter(|key| hint.is_none_or(|hint| hint == Some(key.id()))) {
-            if trust.is_revoked(key.id()) {
-                this = ManifestError::RevokedKey { key: key.id() };
-            } else if key.verifies(&signed, &signature.bytes) {
-                return Ok(key.id());
-            } else if hint.is_some() {
-                this = ManifestError::BadSignature { key: key.id() };
-            }
-        }
         if rank(&this) > rank(&failure) {
             failure = this;
         }

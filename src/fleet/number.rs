@@ -22,8 +22,8 @@ impl AssignmentNumber {
         Self { epoch, n }
     }
 
-    /// Returns the preceding number, so that `self` can be accepted again. For the first of an epoch, that is an unused
-    /// number.
+    /// Returns the preceding assignment number, so that `self` can be accepted again. For the first assignment of an
+    /// epoch, the counter becomes 0.
     pub const fn previous(self) -> Self {
         Self { n: self.n.saturating_sub(1), ..self }
     }

@@ -14,6 +14,7 @@ use std::io;
 use super::hash::Hash;
 use super::index::{ChunkIndex, INDEX_BYTES_MAX, IndexError};
 use super::manifest;
+use tidegate_common::sys::fields::FieldReader;
 
 /// Maximum size of one part of a pack header in bytes, chosen so that the message fits the gateway's limit
 /// (`downlink::link::MESSAGE_BYTES_MAX`).
@@ -132,21 +133,19 @@ fn compress(raw: &[u8]) -> io::Result<Vec<u8>> {
 /// declares.
 pub fn decode(bytes: &[u8]) -> Result<PackMessage<'_>, PackError> {
     check_limit("bytes in one message", bytes.len(), MESSAGE_BYTES_MAX)?;
-    let (magic, rest) = bytes.split_first_chunk::<5>().ok_or(PackError::UnknownFormat)?;
-    if magic != MAGIC {
+    let mut fields = FieldReader(bytes);
+    if fields.array() != Some(*MAGIC) {
         return Err(PackError::UnknownFormat);
     }
-    let short = PackError::Damaged("it is truncated");
-    let Some(([kind], rest)) = rest.split_first_chunk::<1>() else { return Err(short) };
-    let Some((place, rest)) = rest.split_first_chunk::<4>() else { return Err(short) };
-    let Some((places, rest)) = rest.split_first_chunk::<4>() else { return Err(short) };
-    let (position, message_count) = (u32::from_le_bytes(*place), u32::from_le_bytes(*places));
+    let (Some(kind), Some(position), Some(message_count)) = (fields.u8(), fields.u32(), fields.u32()) else {
+        return Err(PackError::Damaged("it is truncated"));
+    };
     if position >= message_count {
         return Err(PackError::Damaged("its position is past the end of the pack"));
     }
-    let body = match *kind {
-        HEAD => Body::Head(rest),
-        PIECE => Body::Piece(decode_piece(rest)?),
+    let body = match kind {
+        HEAD => Body::Head(fields.0),
+        PIECE => Body::Piece(decode_piece(fields.0)?),
         _ => return Err(PackError::UnknownFormat),
     };
     Ok(PackMessage { position, message_count, body })
@@ -194,7 +193,7 @@ pub(super) fn header_message_count(manifest: usize, index: usize) -> u32 {
     u32::try_from((8 + manifest + index).div_ceil(PART_BYTES_MAX)).unwrap_or(u32::MAX)
 }
 
-/// Encodes a pack header as one or more messages. `places` is the message count of the whole pack.
+/// Encodes a pack header as one or more messages. `message_count` covers the whole pack.
 pub fn encode_head(manifest: &[u8], index: &ChunkIndex, places: u32) -> Vec<Vec<u8>> {
     let index = index.encode();
     let length = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX).to_le_bytes(); // at most HEAD_BYTES_MAX

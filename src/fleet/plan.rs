@@ -10,13 +10,12 @@ pub type Ppm = u32;
 /// 100 % in parts per million.
 pub const ALL_PPM: Ppm = 1_000_000;
 
-/// Maximum number of waves in a rollout.
 pub const WAVES_MAX: usize = 16;
 
 /// Maximum soak time of a wave in milliseconds (30 days).
 pub const SOAK_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
-/// One stage of a rollout.
+/// One stage of a rollout, which extends it to a larger share of the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Wave {
@@ -44,7 +43,7 @@ pub enum OnFailure {
 pub struct RolloutPlan {
     /// The waves in order. The last one must cover all nodes.
     pub waves: Vec<Wave>,
-    /// Maximum number of failed nodes.
+    /// Maximum number of nodes that may fail before `on_failure` applies.
     pub failures_max: u32,
     /// Maximum share of failed nodes among those that received the rollout.
     pub failures_share_max_ppm: Ppm,

@@ -24,7 +24,7 @@ pub const MEDIA_TYPE: &str = "application/vnd.tidegate.report.v1+json";
 /// Maximum size of a report in bytes, enough for names, a reason and a few numbers per lane.
 pub const REPORT_BYTES_MAX: usize = 64 * 1024;
 
-/// Reason code of a temporary rejection that clears once the models can be stored. It is first reported for the
+/// Reason code for an assignment that is rejected until the gateway can store its models. It is first reported for the
 /// assignment, and after a while for each of its models.
 pub const MODELS_NOT_STORED: &str = "models-not-stored";
 
@@ -43,9 +43,9 @@ pub struct GatewayReport {
     /// The groups listed in the node's `node.groups` setting.
     #[serde(default)]
     pub groups: Vec<String>,
-    /// The committed configuration.
+    /// The configuration that last passed its trial.
     pub committed: RunningConfig,
-    /// The configuration on trial, if any.
+    /// A new configuration that is running provisionally, until it is committed or reverted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<RunningConfig>,
     /// The last accepted assignment, whatever its outcome. The node accepts only newer ones. `None` if the node's
@@ -120,7 +120,6 @@ impl GatewayReport {
     }
 }
 
-/// The content of a report, by kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReportBody {
@@ -130,7 +129,6 @@ pub enum ReportBody {
         uptime_s: u64,
         /// Seconds until the next heartbeat is due.
         next_s: u64,
-        /// The backlog of each lane.
         #[serde(default)]
         lanes: Vec<LaneBacklog>,
         /// The status of the node's models, at most [`MODELS_MAX`](super::artifact::model::MODELS_MAX) of them.
@@ -150,7 +148,6 @@ pub enum ReportBody {
         /// Machine-readable reason code, empty if the assignment was committed.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         reason: String,
-        /// Human-readable explanation.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         detail: String,
     },
@@ -167,7 +164,6 @@ pub enum ReportBody {
         /// Machine-readable reason code, empty unless the version was rejected or reverted.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         reason: String,
-        /// Human-readable explanation.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         detail: String,
     },
@@ -181,14 +177,11 @@ pub enum ReportBody {
     /// The inbox message was rejected, for example as unsigned, meant for another node, outdated or expired. Its
     /// assignment number cannot be trusted, so none is reported.
     Refused {
-        /// Machine-readable reason code.
         reason: String,
-        /// Human-readable explanation.
         detail: String,
     },
 }
 
-/// The size of one lane's backlog.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LaneBacklog {
     pub name: String,
@@ -218,7 +211,6 @@ pub struct LostEvents {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelStatus {
     pub name: ModelName,
-    /// The active version, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
     /// The version that a rollback would activate.
@@ -239,7 +231,6 @@ pub struct ModelStatus {
 /// decrease indicates a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModelScores {
-    /// Statistics of the active version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub active: Option<VersionScores>,
     /// Statistics of the shadow version. Its alarms are counted but not raised.
@@ -253,7 +244,6 @@ pub struct ModelScores {
     pub disagreed: u64,
 }
 
-/// Scoring statistics of one model version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionScores {
     pub version: u64,
@@ -268,7 +258,6 @@ pub struct VersionScores {
     pub held_us_max: u64,
 }
 
-/// Download progress of a model version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FetchProgress {
     pub version: u64,

@@ -1,4 +1,5 @@
-//! The MQTT broker without its sockets: packets, the state machine of sessions and subscriptions, and its records on disk.
+//! The I/O-free core of the MQTT broker: packet codec, session and subscription state machine, and journal record
+//! format.
 
 pub mod broker;
 pub mod limits;

@@ -4,8 +4,8 @@ use crate::broker::{Limits, MemoryLimit};
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{CONNECTION_BYTES, SESSION_BYTES};
 
-/// Number of an identity's subscriptions that one message may match, per allowed connection. A typical client needs one
-/// to ten.
+/// Limit on how many of an identity's subscriptions one message may match, per allowed connection. A typical client
+/// needs one to ten.
 const MATCHES_PER_CONNECTION: usize = 100;
 
 /// Lower bound of the match limit. Many machines may share one credential with only a few connected at a time, and

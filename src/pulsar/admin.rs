@@ -39,7 +39,6 @@ pub struct Change {
     pub body: Option<Value>,
 }
 
-/// The HTTP method of a [`Change`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
     /// Creates a resource, or fails with 409 if it exists.
@@ -48,7 +47,6 @@ pub enum Verb {
     Post,
 }
 
-/// The result of a successful [`Change`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Changed {
     Done,
@@ -56,7 +54,6 @@ pub enum Changed {
     AlreadyExists,
 }
 
-/// A client for the admin API of one Pulsar cluster.
 #[derive(Debug)]
 pub struct Admin {
     base: String,
@@ -236,7 +233,7 @@ fn follow(from: &str, to: &str) -> Result<String, AdminError> {
     }
 }
 
-/// Loads CA certificates for ureq. ureq would silently skip unreadable ones, so [`tls::authorities`] rejects them
+/// Loads CA certificates for ureq. ureq would silently skip unreadable ones, so [`tls::ca_certificates`] rejects them
 /// first.
 fn roots(ca_file: &Path) -> Result<RootCerts, TlsError> {
     let certificates = tls::ca_certificates(ca_file)?;

@@ -11,7 +11,7 @@ const REASON_CHARS_MAX: usize = 400;
 const UNKNOWN_HOST: &str = "the host name is not known";
 const UNKNOWN_HOST_REMEDY: &str = "check `admin`, and DNS";
 
-/// The class of an error, which alone determines how the caller reacts.
+/// Classifies an admin API error by whether a retry can succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorClass {
     /// The same request may succeed later.
@@ -26,7 +26,6 @@ pub enum ErrorClass {
 pub enum AdminError {
     #[error("invalid Pulsar admin URL {url:?}: {reason}")]
     Url { url: String, reason: String },
-    /// The CA certificates could not be loaded.
     #[error("cannot load the CA certificates: {0}; check pulsar.ca_file")]
     Trust(#[from] TlsError),
     /// The token could not be loaded or is malformed.

@@ -10,7 +10,7 @@ const WAIT_MAX: Duration = Duration::from_micros(500);
 /// The conditions that end a commit's wait for more appends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gather {
-    /// The wait ends as soon as this many appends are queued.
+    /// Number of queued appends that ends the wait early.
     pub appends: usize,
     pub timeout: Duration,
 }

@@ -33,7 +33,7 @@ pub mod faults {
     use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
     use std::sync::{Mutex, OnceLock};
 
-    /// Number of calls until one fails; 0 if no fault is armed.
+    /// Number of file system calls until one fails; 0 if no fault is armed.
     static LEFT: AtomicU64 = AtomicU64::new(0);
     static ERRNO: AtomicI32 = AtomicI32::new(0);
     static FAILED: Mutex<Option<&'static str>> = Mutex::new(None);
@@ -103,7 +103,7 @@ pub mod faults {
     static UNREADABLE: [AtomicU64; 2] = [AtomicU64::new(0), AtomicU64::new(0)];
     const PAGE_BYTES: u64 = 4096;
 
-    /// Makes reads of the page at offset `at` in the file `inode` fail. Replaces any earlier unreadable page.
+    /// Makes reads of one page of the file `inode` fail with `EIO`. Replaces any earlier unreadable page.
     pub fn make_unreadable(inode: u64, at: u64) {
         UNREADABLE[1].store(at, Ordering::Release);
         UNREADABLE[0].store(inode, Ordering::Release);

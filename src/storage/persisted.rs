@@ -58,7 +58,7 @@ pub struct PersistentState<S> {
     changed: Notify,
 }
 
-/// The result of [`PersistentState::change`] and the records that it appended.
+/// The return value of a state change, with the journal records that it appended.
 #[must_use]
 pub struct ChangeOutcome<T, R> {
     pub result: T,
@@ -84,7 +84,7 @@ impl<S: JournaledState> PersistentState<S> {
         &self.journal
     }
 
-    /// Returns the timeline that expiry times refer to.
+    /// Returns the monotonic timeline on which the state's expiry times are measured.
     pub fn timeline(&self) -> &RunningTimeline {
         &self.line
     }

@@ -46,7 +46,6 @@ pub(super) fn sync(fd: libc::c_int) -> libc::c_int {
 pub struct Counts {
     /// Number of syncs that sled requested, including skipped ones.
     pub calls: u64,
-    /// Number of syncs that failed.
     pub failures: u64,
     /// Time spent in `fdatasync`, in nanoseconds.
     pub nanos: u64,

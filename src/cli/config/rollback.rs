@@ -177,7 +177,7 @@ fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<(Targets, 
     Ok((targets.into_values().collect(), ends))
 }
 
-/// Finds the rollout that assigned the gateway its current document. `stand` holds the completed rollouts, newest
+/// Finds the rollout that assigned the gateway its current document. `completed` holds the completed rollouts, newest
 /// first.
 fn source_rollout<'r>(stand: &[&'r Value], node: &Value) -> Option<&'r Value> {
     let assigned = &node["assignment"];

@@ -123,7 +123,7 @@ pub(super) fn parse_expiry(text: &str) -> Result<Timestamp, CliError> {
             "--expires: {e}; alternatively, use a timestamp with an offset, such as 2027-01-31T12:00:00Z"
         ))
     })?;
-    // Round to whole seconds for readability.
+    // Truncate to whole seconds for readability.
     let seconds =
         i64::try_from(from_now.as_secs()).unwrap_or(i64::MAX).saturating_add(Clock::system().unix_ms() / 1000);
     Ok(Timestamp::from_unix_ms(seconds.saturating_mul(1000)))

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use chrono::DateTime;
 
 use super::finding::Finding;
+use crate::http_agent;
 use tidegate_common::sys::clock::{Clock, EARLIEST_S};
 use tidegate_common::sys::machine;
 
@@ -84,18 +85,7 @@ fn newest(files: &[PathBuf]) -> Option<(i64, PathBuf)> {
 /// Returns how far the server's clock is ahead of the local clock, in milliseconds.
 fn skew(clock: &Clock, url: &str) -> Option<i64> {
     // Skip verification: a wrong clock makes every certificate look invalid, and no secret is sent.
-    let tls = ureq::tls::TlsConfig::builder()
-        .disable_verification(true)
-        .unversioned_rustls_crypto_provider(std::sync::Arc::new(rustls::crypto::ring::default_provider()))
-        .build();
-    let agent = ureq::Agent::config_builder()
-        .tls_config(tls)
-        .http_status_as_error(false)
-        .max_redirects(0)
-        .proxy(None)
-        .timeout_global(Some(REQUEST_TIMEOUT))
-        .build()
-        .new_agent();
+    let agent = http_agent::unverified(REQUEST_TIMEOUT).max_redirects(0).build().new_agent();
     let begun = Instant::now();
     let answer = agent.get(url).call().ok()?;
     let half_way = i64::try_from(begun.elapsed().as_millis() / 2).ok()?;

@@ -26,7 +26,7 @@ use tidegate_pulsar::wire::Connector;
 /// Maximum number of missing provisioning steps that are listed individually.
 const STEPS_MAX: usize = 5;
 
-/// Creates the checks. Blocking checks start immediately.
+/// Creates the diagnostic checks for a cloud process. Blocking checks start immediately.
 pub fn checks(config: CloudConfig, subject: &Target) -> Vec<Check> {
     let clock = Clock::system();
     let mut checks = Vec::new();

@@ -35,7 +35,7 @@ pub struct DiskTarget {
     pub barrier: bool,
 }
 
-/// Checks the disk that holds `store.dir`.
+/// Checks the disk that holds `target.dir`.
 pub fn check(store: &DiskTarget) -> Vec<Finding> {
     let Some(place) = nearest(&store.dir) else {
         let what = format!("no parent directory of {} exists", store.dir.display());

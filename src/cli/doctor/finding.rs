@@ -4,14 +4,13 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 
-/// Severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
     Ok,
-    /// Works, but should be fixed.
+    /// The checked component works, but has a problem that should be fixed.
     Warning,
-    /// Does not work, or will fail when it is needed.
+    /// The checked component does not work, or will fail when it is needed.
     Error,
 }
 
@@ -21,7 +20,7 @@ pub struct Finding {
     /// Short name of the check, stable across versions.
     pub check: &'static str,
     pub level: Level,
-    /// The observed state.
+    /// Human-readable description of what the check observed.
     pub what: String,
     /// The consequence of the problem. Empty for [`Level::Ok`].
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -54,13 +53,11 @@ impl Finding {
         }
     }
 
-    /// Downgrades an error to a warning.
     pub fn downgrade(self) -> Self {
         Self { level: self.level.min(Level::Warning), ..self }
     }
 }
 
-/// Width of the column of check names.
 const CHECK_WIDTH: usize = 14;
 
 /// Indentation of a finding's continuation lines.

@@ -1,5 +1,6 @@
 //! Finds the installed configuration file when `--config` is not given.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use tidegate_config::Mode;
@@ -45,6 +46,22 @@ pub fn find(root: &Path, mode: Option<Mode>) -> Option<(PathBuf, Option<PathBuf>
     Some((files.next()?, files.next()))
 }
 
+/// Help for `--config` in the commands that use [`status_config`].
+pub const STATUS_CONFIG_HELP: &str =
+    "Configuration file of the gateway [default: the installed one, unless --data-dir is given]";
+
+/// Returns the gateway configuration for a status command: `given`, or else the one installed below `root`.
+///
+/// The installed file is ignored with `--data-dir`, which may belong to another gateway, and if this user cannot read
+/// it. `None` selects the defaults.
+pub fn status_config(root: &Path, given: Option<&Path>, data_dir: Option<&Path>) -> Option<PathBuf> {
+    if given.is_some() || data_dir.is_some() {
+        return given.map(Path::to_owned);
+    }
+    let (file, _) = find(root, Some(Mode::Edge))?;
+    File::open(&file).is_ok().then_some(file)
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -71,5 +88,22 @@ mod tests {
         assert_eq!(find(root.path(), None), Some((cloud, None)));
         enable("tidegate-edge.service");
         assert_eq!(find(root.path(), None), unsure, "both are enabled");
+    }
+
+    #[test]
+    fn status_commands_use_the_installed_configuration_unless_an_option_selects_another() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        fs::create_dir_all(root.join("etc/tidegate")).unwrap();
+        fs::write(root.join("etc/tidegate/cloud.toml"), "").unwrap();
+        assert_eq!(status_config(root, None, None), None);
+
+        let edge = root.join("etc/tidegate/edge.toml");
+        fs::write(&edge, "").unwrap();
+        assert_eq!(status_config(root, None, None), Some(edge));
+
+        let given = Path::new("other.toml");
+        assert_eq!(status_config(root, Some(given), None).as_deref(), Some(given));
+        assert_eq!(status_config(root, None, Some(Path::new("/mnt/card"))), None);
     }
 }

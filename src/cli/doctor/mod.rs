@@ -30,6 +30,7 @@ use self::check::Check;
 pub use self::disk::used_bytes;
 pub use self::finding::list;
 use self::finding::{Finding, Level};
+pub use self::installed::{STATUS_CONFIG_HELP, status_config};
 use super::{ConfigArgs, print};
 use tidegate_config::mode::{self, LoadedConfig};
 use tidegate_config::{CloudConfig, ConfigErrors, Env, LocalConfig, Mode, Warning};
@@ -159,7 +160,7 @@ impl Target {
     }
 }
 
-/// Runs all checks for `subject`, each with a timeout.
+/// Runs all checks for `target`, each with a timeout.
 pub fn examine(subject: &Target) -> Report {
     let report = run_checks(subject);
     match subject.note() {

@@ -13,7 +13,6 @@ const NAME: &str = "permissions";
 /// Maximum number of data files whose owner is checked. A wrong owner normally shows among the first ones.
 const FILES_MAX: usize = 20_000;
 
-/// A file that a configuration key refers to.
 pub struct ConfiguredFile {
     pub key: &'static str,
     pub path: PathBuf,

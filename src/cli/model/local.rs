@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::super::cloud_client::table;
+use super::super::doctor::{STATUS_CONFIG_HELP, status_config};
 use super::super::{ConfigArgs, print_warnings, service_env};
 use super::{CliError, parse_name};
 use tidegate_config::EdgeConfig;
@@ -16,6 +17,7 @@ use tidegate_edge::models::store::{DIR, Files, ModelStore, StoreError, disk};
 use tidegate_fleet::manifest::ModelName;
 
 #[derive(clap::Args, Clone, Debug)]
+#[command(mut_arg("config", |arg| arg.help(STATUS_CONFIG_HELP)))]
 pub struct StatusArgs {
     #[command(flatten)]
     config: ConfigArgs,
@@ -44,8 +46,7 @@ Run this on the gateway, as the gateway's user. A running gateway is contacted t
 for a stopped gateway, the files are changed directly. The gateway reports the rollback to the cloud and keeps the older
 version until it receives a newer assignment.";
 
-fn load(config: &ConfigArgs, data_dir: Option<&PathBuf>) -> Result<(EdgeConfig, PathBuf), CliError> {
-    let file = config.config.as_deref();
+fn load(file: Option<&Path>, data_dir: Option<&PathBuf>) -> Result<(EdgeConfig, PathBuf), CliError> {
     let (config, warnings) = EdgeConfig::load(file, &service_env(file)).map_err(CliError::usage)?;
     print_warnings(&warnings);
     let dir = data_dir.unwrap_or(&config.node.data_dir).clone();
@@ -68,7 +69,8 @@ fn find_models(data_dir: &Path) -> Result<(), CliError> {
 
 /// Reads the model status from disk. This is safe while the gateway runs, because it changes the files atomically.
 pub(super) fn status(args: &StatusArgs) -> Result<String, CliError> {
-    let (_, dir) = load(&args.config, args.data_dir.as_ref())?;
+    let file = status_config(Path::new("/"), args.config.config.as_deref(), args.data_dir.as_deref());
+    let (_, dir) = load(file.as_deref(), args.data_dir.as_ref())?;
     let models = dir.join(DIR);
     let names = disk::Disk::names(&Files, &models).map_err(CliError::temporary)?;
     let mut names: Vec<ModelName> = names.iter().filter_map(|name| ModelName::parse(name)).collect();
@@ -115,7 +117,7 @@ pub(super) fn status(args: &StatusArgs) -> Result<String, CliError> {
 }
 
 pub(super) fn rollback(args: &RollbackArgs) -> Result<String, CliError> {
-    let (config, dir) = load(&args.config, args.data_dir.as_ref())?;
+    let (config, dir) = load(args.config.config.as_deref(), args.data_dir.as_ref())?;
     let version = match ModelStore::open(&dir, config.models.max_bytes) {
         Ok((mut store, found)) => {
             found.iter().for_each(|found| eprintln!("{found}"));

@@ -18,7 +18,7 @@ use tidegate_edge::ingest::Router;
 use tidegate_edge::ingest::decode::{Context, Format, decode};
 use tidegate_storage::outbox::{AppendError, Import};
 
-/// Size at which buffered events are written to the outbox. [`GROUP_EVENTS`] limits their number per lane.
+/// Bytes at which buffered events are written to the outbox. [`GROUP_EVENTS`] limits their number per lane.
 const GROUP_BYTES: usize = 1 << 20;
 const GROUP_EVENTS: usize = 1000;
 

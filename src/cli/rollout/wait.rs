@@ -5,13 +5,11 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::oneshot;
 
 use super::{describe, name_of, progress_line, stage};
 use crate::cloud_client::{CloudClient, EXIT_FAILED, encode};
+use crate::interrupt::{self, Outcome};
 use crate::{CliError, EXIT_TEMPORARY, nodes};
-use tidegate_common::sys::tasks;
 use tidegate_config::units::parse_duration;
 
 /// Exit code for a rollout that completed without reaching all of its gateways.
@@ -55,21 +53,14 @@ pub fn wait(
     timeout: Option<Duration>,
 ) -> Result<String, CliError> {
     let internal = |e: std::io::Error| CliError::internal(format!("cannot wait for the rollout: {e}"));
-    let (ended, has_ended) = oneshot::channel();
-    let mut watch = RolloutWatcher::new(cloud.clone(), ids, named, timeout);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(internal)?;
-    runtime.block_on(async {
-        // Install the handler before printing anything, so that Ctrl-C works as soon as there is output.
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(internal)?;
-        // The thread may be blocked in a request at Ctrl-C, so it is not joined and ends with the process.
-        let _thread = tasks::thread("wait", move || drop(ended.send(watch.run()))).map_err(internal)?;
-        tokio::select! {
-            _ = interrupt.recv() => {
-                Err(CliError { code: EXIT_INTERRUPTED, message: format!("stopped waiting; {}", still_running_hint(ids)) })
-            }
-            done = has_ended => done.unwrap_or_else(|_| Err(CliError::internal("the thread that polls the rollout ended unexpectedly"))),
+    let mut watcher = RolloutWatcher::new(cloud.clone(), ids, named, timeout);
+    match interrupt::run("wait", move || watcher.run()).map_err(internal)? {
+        Outcome::Finished(result) => result,
+        Outcome::Interrupted => {
+            Err(CliError { code: EXIT_INTERRUPTED, message: format!("stopped waiting; {}", still_running_hint(ids)) })
         }
-    })
+        Outcome::Panicked => Err(CliError::internal("the thread that polls the rollout ended unexpectedly")),
+    }
 }
 
 fn still_running_hint(ids: &[String]) -> String {

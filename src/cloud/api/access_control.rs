@@ -50,7 +50,7 @@ struct Inner {
 }
 
 impl AccessControl {
-    /// Creates the access control from `config`. Does blocking file I/O.
+    /// Reads the access settings from `config`, with blocking file I/O.
     pub fn new(config: &CloudConfig) -> Self {
         let full = TokenBucket::new(config.http.max_requests.into(), Duration::ZERO);
         Self(Arc::new(Inner {

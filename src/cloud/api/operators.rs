@@ -82,7 +82,6 @@ impl Operators {
 /// The credentials that a client sent with a request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PresentedCredentials<'r> {
-    /// The `Authorization` header.
     pub authorization: Option<&'r str>,
     /// SHA-256 of the client certificate, which the TLS handshake has verified.
     pub certificate: Option<[u8; 32]>,
@@ -120,11 +119,8 @@ pub enum AuthError {
 pub struct RequestOrigin<'r> {
     /// Whether the request changes state.
     pub is_change: bool,
-    /// The `Host` header.
     pub host: Option<&'r str>,
-    /// The `Origin` header, sent by browsers.
     pub origin: Option<&'r str>,
-    /// The `Sec-Fetch-Site` header, sent by browsers.
     pub fetch_site: Option<&'r str>,
     /// Whether the request has one of the [`PROXY_HEADERS`].
     pub by_proxy: bool,

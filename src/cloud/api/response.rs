@@ -25,7 +25,7 @@ pub const PATHS: &str = "$…";
 pub struct Problem {
     status: StatusCode,
     detail: String,
-    /// Value of the `Allow` header.
+    /// Methods to list in the `Allow` header of a 405 response.
     allow: Option<String>,
     /// Value of the `Retry-After` header, in seconds.
     retry_after: Option<u64>,
@@ -44,7 +44,6 @@ impl Problem {
         Self { status, detail: detail.into(), allow: None, retry_after }
     }
 
-    /// Sets the methods for the `Allow` header.
     #[must_use]
     pub fn allowing(mut self, methods: String) -> Self {
         self.allow = Some(methods);

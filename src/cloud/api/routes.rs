@@ -41,7 +41,6 @@ pub struct Route {
     pub path: &'static str,
     /// Allowed values of `{action}`.
     pub actions: &'static [&'static str],
-    /// Minimum role required.
     pub role: Role,
     pub body: BodyKind,
     /// Names of the allowed query parameters.

@@ -17,7 +17,7 @@ pub const CACHED_BYTES_MAX: usize = 64 << 20;
 /// the oldest tenth of the unused documents is dropped.
 pub const KNOWN_MAX: usize = 10_000;
 
-/// Position of a message in its Pulsar topic.
+/// Position of an entry in its Pulsar topic. An entry holds one message or one batch and is acknowledged as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryId {
     pub ledger: u64,
@@ -45,7 +45,6 @@ pub struct DocumentInfo {
     pub at_ms: u64,
     /// The configuration keys that the document sets.
     pub sets: Vec<String>,
-    /// Position in the documents topic.
     pub position: EntryId,
 }
 

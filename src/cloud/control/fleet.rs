@@ -20,10 +20,11 @@ pub const NODES_MAX: usize = rollout::NODES_MAX;
 /// times over.
 pub const BYTES_MAX: usize = 256 << 20;
 
-/// Silence after which a node without an assignment is forgotten. Pulsar does not retain its reports any longer either.
+/// Time without a report after which a node that has no assignment is forgotten. Pulsar does not retain its reports any
+/// longer either.
 pub const SILENT_MAX: Duration = Duration::from_secs(3 * 86_400);
 
-/// Replaces [`SILENT_MAX`] while the fleet table is full.
+/// Shorter time without a report after which a node is forgotten while the fleet table is full. See [`SILENT_MAX`].
 const SILENT_MAX_FULL: Duration = Duration::from_secs(3600);
 
 /// Maximum stored length of a lane, group, version or incarnation name, in bytes. Matches the configuration's limit.
@@ -59,7 +60,6 @@ pub struct ReportedState {
     pub software: String,
     /// The node's `node.groups` setting.
     pub groups: Vec<String>,
-    /// The committed configuration.
     pub committed: RunningConfig,
     /// The configuration that is on trial, if any.
     pub trial: Option<RunningConfig>,
@@ -75,7 +75,6 @@ pub struct ReportedState {
     pub next_s: u64,
     /// Time of the latest duplicate identity report, in Unix milliseconds. Zero if there was none.
     pub duplicate_identity_ms: u64,
-    /// Backlog of each lane.
     pub lanes: Vec<LaneBacklog>,
     /// Result of the node's current or previous assignment.
     pub decided: Option<AssignmentResult>,
@@ -151,7 +150,7 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Applies a report received at `heard_ms`. Fails if the report is ahead of `log` or the table is full.
+    /// Applies a gateway's report. Fails if the report is ahead of `log` or the fleet table is full.
     pub fn apply(&mut self, report: GatewayReport, received_ms: u64, log: LogContext) -> Result<(), ReportRejection> {
         self.since_ms.get_or_insert(received_ms);
         let node = NodeId::from(report.node.as_str());

@@ -51,7 +51,8 @@ pub struct Change {
     pub rollout: Option<RolloutId>,
     /// The node's verdict, its reason, and the time at which it was logged.
     pub outcome: Option<(Verdict, String, UnixMs)>,
-    /// Whether the rollout was aborted. If so, this is no rollback target, even if it succeeded on this node.
+    /// Whether the assignment's rollout was aborted, which rules it out as a rollback target even if it succeeded on
+    /// this node.
     pub reverted: bool,
 }
 

@@ -147,7 +147,6 @@ fn valid_node_name(node: &str) -> Result<&str, Problem> {
     Some(node).filter(|node| is_node(node)).ok_or_else(none)
 }
 
-/// Builds the node filter from the query parameters.
 fn node_filter(query: &Query) -> Result<NodeFilter, Problem> {
     let own = |name| query.get(name).map(str::to_owned);
     let which = |text: &str| {

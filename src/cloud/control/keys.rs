@@ -110,7 +110,6 @@ impl Keys {
         self.pinned.get(node).or_else(|| self.first.get(node))
     }
 
-    /// Returns the ID of the node's key, for display.
     pub fn id_of(&self, node: &NodeId) -> Option<KeyId> {
         self.of(node).map(PublicKey::id)
     }

@@ -55,7 +55,6 @@ impl ControlMetrics {
         self.assignments.get_or_create(&OutcomeLabel { result: if is_sent { "sent" } else { "failed" } }).inc();
     }
 
-    /// Updates the rollout gauges from `state`.
     pub fn rollouts(&self, state: &ControlState) {
         let (mut active, mut paused) = (0, 0);
         for progress in state.rollouts.ids().filter_map(|id| state.rollouts.progress(id)) {

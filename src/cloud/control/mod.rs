@@ -52,8 +52,8 @@ use self::metrics::ControlMetrics;
 use self::reports::ReportRejection;
 use self::state::{ApplyResult, ControlState};
 use self::wire::{
-    Cluster, Entry, FanoutWriter, LeaderElection, LeaderLease, OutgoingMessage, TopicError, TopicEvent, WriteError,
-    Writer,
+    Cluster, Entry, FanoutWriter, LeaderElection, LeaderLease, OutgoingMessage, READ_BACK_MAX, TopicError, TopicEvent,
+    WriteError, Writer, read_back,
 };
 use crate::lane_monitor::LaneMonitor;
 use crate::rollout::{Author, Event, EventKind};
@@ -66,10 +66,6 @@ use tidegate_config::edge::Downlink;
 use tidegate_fleet::artifact::keys::SECRET_KEY_FILE_BYTES_MAX;
 use tidegate_fleet::artifact::{KeyError, SecretKey, TrustStore};
 use tidegate_pulsar::names;
-
-/// Time limit for reading a message back after writing it. A reader that has just lost its connection needs several
-/// seconds.
-const READ_BACK_MAX: Duration = Duration::from_secs(20);
 
 /// Number of locks that serialize device commands. Gateways are hashed onto them, so a stuck write blocks only 1 in 64
 /// gateways.
@@ -350,7 +346,8 @@ impl Control {
         }
     }
 
-    /// Returns the trusted keys, with the newest keyring applied. The error is a sentence fragment without a subject.
+    /// Returns the trusted keys, with the newest keyring applied. Fails until the documents topic has been read, with a
+    /// text that the caller prefixes with a subject.
     pub(crate) fn trust(&self) -> Result<TrustStore, String> {
         match self.topic_state(DOCUMENTS) {
             TopicState::Read => Ok(self.with(|state| state.documents.trust().clone())),
@@ -481,39 +478,26 @@ impl Control {
 
     async fn append_one(&self, at_ms: u64, by: Author, what: EventKind) -> Result<ApplyResult, AppendError> {
         let event = Event { at_ms, by, what };
-        let (ticket, (told, tells)) = (ReadBackWaiter::new(self), oneshot::channel());
-        self.lock().waiting.insert(ticket.id.clone(), told);
+        let (waiter, (sender, receiver)) = (ReadBackWaiter::new(self), oneshot::channel());
+        self.lock().waiting.insert(waiter.id.clone(), sender);
         // Serializing strings, numbers and lists cannot fail.
         let payload = serde_json::to_vec(&event).unwrap_or_default();
         let message = OutgoingMessage {
             key: "event".to_owned(),
-            properties: vec![(ID, ticket.id.clone())],
+            properties: vec![(ID, waiter.id.clone())],
             payload: payload.into(),
         };
         let written = self.0.log.write(message).await;
-        match &written {
-            Err(e @ WriteError::NotStored { .. }) => Err(e.clone().into()),
-            // Even if the write's outcome is unknown, a stored event will be read back.
-            _ => match tokio::time::timeout(READ_BACK_MAX, tells).await {
-                Ok(Ok(applied)) => Ok(applied),
-                _ => Err(written.err().map_or(AppendError::NotReadBack, AppendError::from)),
-            },
-        }
+        read_back(written, receiver, AppendError::NotReadBack).await
     }
 
     /// Stores an envelope and waits until it is read back.
     async fn store(&self, key: String, by: &str, bytes: Vec<u8>) -> Result<(), StoreError> {
-        let (ticket, (told, tells)) = (ReadBackWaiter::new(self), oneshot::channel());
-        self.lock().stored.insert(ticket.id.clone(), told);
-        let properties = vec![(ID, ticket.id.clone()), (BY, by.to_owned())];
+        let (waiter, (sender, receiver)) = (ReadBackWaiter::new(self), oneshot::channel());
+        self.lock().stored.insert(waiter.id.clone(), sender);
+        let properties = vec![(ID, waiter.id.clone()), (BY, by.to_owned())];
         let written = self.0.documents.write(OutgoingMessage { key, properties, payload: bytes.into() }).await;
-        match &written {
-            Err(e @ WriteError::NotStored { .. }) => Err(AppendError::from(e.clone()).into()),
-            _ => match tokio::time::timeout(READ_BACK_MAX, tells).await {
-                Ok(Ok(stored)) => stored.map_err(StoreError::Refused),
-                _ => Err(written.err().map_or(AppendError::NotReadBack, AppendError::from).into()),
-            },
-        }
+        read_back(written, receiver, AppendError::NotReadBack).await?.map_err(StoreError::Refused)
     }
 }
 

@@ -64,7 +64,6 @@ pub struct ModelRolloutRequest {
 }
 
 impl ModelRolloutRequest {
-    /// Converts this into a rollout request for `model`.
     pub fn into_request(self, model: ModelAssignment) -> RolloutRequest {
         let Self { id, nodes, groups, all, plan, reason, start, rollback, skip_busy, .. } = self;
         let (document, model) = (None, Some(model));

@@ -15,7 +15,6 @@ pub struct NodeFilter {
     pub state: Option<NodeStateFilter>,
 }
 
-/// Values of the `state` query parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeStateFilter {
     /// The node has reported recently.

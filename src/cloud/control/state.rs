@@ -151,8 +151,8 @@ impl ControlState {
 
     /// Returns the events that the leader should append now.
     ///
-    /// `is_heard` means that all reports have been read. Until then no wave ends, because nodes may have reported
-    /// failures while there was no leader.
+    /// `reports_current` means that all reports have been read. Until then no wave ends, because nodes may have
+    /// reported failures while there was no leader.
     pub fn decide(&self, lead_ms: UnixMs, is_heard: bool) -> Vec<EventKind> {
         let mut due = self.rollouts.decide(lead_ms);
         due.retain(|what| is_heard || !matches!(what, EventKind::Advanced { .. } | EventKind::Completed { .. }));

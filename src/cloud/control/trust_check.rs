@@ -16,7 +16,7 @@ fn is_trusted_signer(trust: &TrustStore, id: KeyId) -> bool {
     !trust.is_revoked(id) && trust.keys(Role::Artifact).any(|key| key.id() == id)
 }
 
-/// Returns whether `newer` removes this cloud's controller key `own`, so that gateways would reject their inbox
+/// Returns whether `newer` removes this cloud's controller key `key_id`, so that gateways would reject their inbox
 /// messages.
 ///
 /// A higher epoch is harmless, because all assignments are then sent again, signed with the next key.

@@ -88,7 +88,7 @@ pub struct NodeView {
     /// The node's assigned models, installed models and reported results.
     #[serde(skip_serializing_if = "ModelsView::is_empty")]
     models: ModelsView,
-    /// The renamed fields under their names of version 0.1, until version 0.3.
+    /// Copies of renamed fields under their version 0.1 names, kept for older clients until version 0.3.
     #[serde(flatten)]
     old_names: serde_json::Value,
 }
@@ -98,7 +98,7 @@ struct ModelsView {
     assigned: Vec<ModelAssignment>,
     present: Vec<ModelStatus>,
     reported: Vec<ModelResultView>,
-    /// The renamed fields under their names of version 0.1, until version 0.3.
+    /// Copies of renamed fields under their version 0.1 names, kept for older clients until version 0.3.
     #[serde(flatten)]
     old_names: serde_json::Value,
 }
@@ -293,7 +293,7 @@ pub struct RolloutView {
     document: NamedDocument,
     reason: String,
     audience: Audience,
-    /// The part of the audience for which the rollout is closed to late joiners.
+    /// The groups for which the rollout no longer enrolls gateways that appear later.
     retired: Audience,
     rollback: bool,
     plan: RolloutPlan,
@@ -338,7 +338,7 @@ pub struct HistoryEntryView {
     nodes: usize,
     /// The reason why the event had no effect, if it was rejected.
     rejected: Option<String>,
-    /// The renamed fields under their names of version 0.1, until version 0.3.
+    /// Copies of renamed fields under their version 0.1 names, kept for older clients until version 0.3.
     #[serde(flatten)]
     old_names: serde_json::Value,
 }
@@ -349,7 +349,7 @@ pub struct HistoryView {
     lines: Vec<HistoryEntryView>,
     /// Whether older entries exist only in the rollout log.
     truncated: bool,
-    /// The renamed fields under their names of version 0.1, until version 0.3.
+    /// Copies of renamed fields under their version 0.1 names, kept for older clients until version 0.3.
     #[serde(flatten)]
     old_names: serde_json::Value,
     /// The node's recent assignments, if the request has a `node` parameter.
@@ -385,13 +385,11 @@ impl ChangeView {
 /// The control plane section of `/v1/status`.
 #[derive(Debug, Serialize)]
 pub struct StatusView {
-    /// Whether this process has a controller key.
     has_controller_key: bool,
-    /// Whether this process is the rollout leader.
     is_leader: bool,
     /// Name of the process that last claimed leadership. `epoch` is its term.
     leader: Option<String>,
-    /// The renamed fields under their names of version 0.1, until version 0.3.
+    /// Copies of renamed fields under their version 0.1 names, kept for older clients until version 0.3.
     #[serde(flatten)]
     old_names: serde_json::Value,
     epoch: u64,
@@ -549,7 +547,6 @@ impl Control {
         })
     }
 
-    /// Returns the control plane status of this process.
     pub fn status(&self) -> StatusView {
         let (now, present_ms) = (self.now_ms(), self.present_ms());
         let shared = self.lock();

@@ -88,7 +88,7 @@ fn message(stream: &str, seq: u64, entry: u64, index: u32, of: u32) -> ReceivedM
         seq % 37,
         "simulated reading of a machine on the shop floor ".repeat(4)
     );
-    let at = Position { entry: Entry { ledger: 1, entry }, index };
+    let at = Position { entry: EntryId { ledger: 1, entry }, index };
     ReceivedMessage { at, ends_entry: index + 1 == of, payload: Payload { metadata, data: data.into_bytes().into() } }
 }
 
@@ -106,10 +106,10 @@ fn only_entries_that_are_stored_whole_are_acknowledged_and_only_after_the_commit
     store.handle_chunk(chunk(&acks, (0..2).map(|i| message("a.b.c", u64::from(i) + 4, 6, i, 3)).collect())).unwrap();
     assert_eq!(*stored.borrow(), None);
     store.commit().unwrap();
-    assert_eq!(*stored.borrow(), Some(Entry { ledger: 1, entry: 5 }), "entry 6 has one more message");
+    assert_eq!(*stored.borrow(), Some(EntryId { ledger: 1, entry: 5 }), "entry 6 has one more message");
     store.handle_chunk(chunk(&acks, vec![message("a.b.c", 6, 6, 2, 3)])).unwrap();
     store.commit().unwrap();
-    assert_eq!(*stored.borrow(), Some(Entry { ledger: 1, entry: 6 }));
+    assert_eq!(*stored.borrow(), Some(EntryId { ledger: 1, entry: 6 }));
     assert_eq!(bench.meters.acknowledged.get(), 2);
     assert_eq!(bench.stored().lines().count(), 6);
 }
@@ -119,7 +119,7 @@ fn an_entry_that_holds_nothing_is_acknowledged_once_what_lies_before_it_is_store
     let bench = Bench::new();
     let mut store = bench.open();
     let (acks, stored) = watch::channel(None);
-    let empty = Some(Entry { ledger: 1, entry: 6 });
+    let empty = Some(EntryId { ledger: 1, entry: 6 });
     store.handle_chunk(MessageChunk { empty, ..chunk(&Arc::new(acks), vec![message("a.b.c", 1, 5, 0, 1)]) }).unwrap();
     assert_eq!(*stored.borrow(), None);
     store.commit().unwrap();
@@ -135,11 +135,11 @@ fn what_a_commit_holds_is_acknowledged_when_it_ends_and_not_what_came_meanwhile(
     for entry in 1..=3 {
         store.handle_chunk(chunk(&acks, vec![message("a.b.c", entry, entry, 0, 1)])).unwrap();
         store.commit().unwrap();
-        let before = (entry > 1).then(|| Entry { ledger: 1, entry: entry - 1 });
+        let before = (entry > 1).then(|| EntryId { ledger: 1, entry: entry - 1 });
         assert_eq!(*stored.borrow(), before, "only the one before has ended");
     }
     store.end_commit().unwrap();
-    assert_eq!(*stored.borrow(), Some(Entry { ledger: 1, entry: 3 }));
+    assert_eq!(*stored.borrow(), Some(EntryId { ledger: 1, entry: 3 }));
     assert_eq!(bench.board.audit(|_| true).0[0].1.delivered, 3);
 }
 
@@ -313,7 +313,7 @@ fn what_comes_while_a_commit_goes_on_does_not_wait_for_its_end() {
     let table = Table { goes_on: true, meanwhile: Some(meanwhile), ..Table::default() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     bench.open_table(table, Checkpoint::default()).run(receive, runtime.handle()).unwrap();
-    assert_eq!(*stored.borrow(), Some(Entry { ledger: 1, entry: 2 }));
+    assert_eq!(*stored.borrow(), Some(EntryId { ledger: 1, entry: 2 }));
 }
 
 #[test]
@@ -322,7 +322,7 @@ fn a_table_that_lost_its_last_commits_is_given_what_came_from_no_gateway_once_mo
     let acks = Arc::new(watch::channel(None).0);
     let rows = Arc::new(AtomicU64::new(0));
     // The store had continued past the gap before the subscription was rewound.
-    let through = Position { entry: Entry { ledger: 1, entry: 9 }, index: 0 };
+    let through = Position { entry: EntryId { ledger: 1, entry: 9 }, index: 0 };
     let account = Checkpoint { through: [(0, through)].into(), ..Checkpoint::default() };
     let mut store = bench.open_table(Table { rows: rows.clone(), ..Table::default() }, account);
     store.handle_chunk(chunk(&acks, vec![message("", 1, 5, 0, 1)])).unwrap();

@@ -146,7 +146,7 @@ impl Catalog {
         models.filter_map(|(_, model)| Some((model.versions.back()?, model.versions.len())))
     }
 
-    /// Returns the versions whose chunks a new version can reuse: the newest `most` below it, plus its parent.
+    /// Returns the versions whose chunks a new version can reuse: the newest `max` below it, plus its parent.
     pub fn delta_bases(&self, manifest: &Manifest, most: usize) -> Vec<Version> {
         let Some(model) = self.models.get(&manifest.name) else { return Vec::new() };
         let below = || model.versions.iter().rev().filter(|known| known.manifest.version < manifest.version);

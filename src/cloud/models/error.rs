@@ -110,7 +110,6 @@ impl PublishError {
         }
     }
 
-    /// Returns whether the error is transient or permanent.
     pub fn class(&self) -> ErrorClass {
         match self {
             Self::Busy

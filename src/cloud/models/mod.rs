@@ -27,7 +27,6 @@ mod views;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use tokio::sync::{Semaphore, oneshot};
 
@@ -35,7 +34,7 @@ use self::catalog::{Catalog, CatalogRejection, Version};
 pub use self::error::{ErrorClass, PublishError};
 use self::metrics::CatalogMetrics;
 use super::control::Control;
-use super::control::wire::{self, Cluster, Entry, OutgoingMessage, TopicError, TopicEvent, WriteError, Writer};
+use super::control::wire::{self, Cluster, Entry, OutgoingMessage, TopicError, TopicEvent, Writer};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
@@ -44,9 +43,6 @@ use tidegate_config::CloudConfig;
 use tidegate_config::cloud;
 use tidegate_fleet::manifest::ModelName;
 use tidegate_pulsar::names;
-
-/// Time limit for reading a catalog entry back after writing it, the same as in `control`.
-const READ_BACK_MAX: Duration = Duration::from_secs(20);
 
 /// Number of locks that serialize publications. Model names are hashed onto them, so up to this many models are
 /// published concurrently.
@@ -173,20 +169,13 @@ impl Models {
 
     /// Appends an event to the catalog, waits until it is read back, and returns the published version.
     async fn append(&self, event: &catalog::Event) -> Result<Version, PublishError> {
-        let (ticket, (told, tells)) = (ReadBackWaiter { models: self, id: random::hex16() }, oneshot::channel());
-        self.lock().waiting.insert(ticket.id.clone(), told);
+        let (waiter, (sender, receiver)) = (ReadBackWaiter { models: self, id: random::hex16() }, oneshot::channel());
+        self.lock().waiting.insert(waiter.id.clone(), sender);
         // Serializing strings and numbers cannot fail.
         let payload = serde_json::to_vec(event).unwrap_or_default().into();
-        let message = OutgoingMessage { key: "model".to_owned(), properties: vec![(ID, ticket.id.clone())], payload };
+        let message = OutgoingMessage { key: "model".to_owned(), properties: vec![(ID, waiter.id.clone())], payload };
         let written = self.0.catalog.write(message).await;
-        if let Err(e @ WriteError::NotStored { .. }) = written {
-            return Err(e.into());
-        }
-        // Even if the write's outcome is unknown, a stored event will be read back.
-        match tokio::time::timeout(READ_BACK_MAX, tells).await {
-            Ok(Ok(taken)) => Ok(taken?),
-            _ => Err(written.err().map_or(PublishError::NotReadBack, PublishError::from)),
-        }
+        Ok(wire::read_back(written, receiver, PublishError::NotReadBack).await??)
     }
 }
 

@@ -24,12 +24,12 @@ use tidegate_pulsar::wire::{EntryError, Payload};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use self::assembler::{Entry, Step, UpdateAssembler, UpdatePart};
+use self::assembler::{Step, UpdateAssembler, UpdatePart};
 use self::source::SourceError;
 use super::publish::PublishResult;
 use super::upload::anonymous_file;
 use super::{ErrorClass, Models, PublishError};
-use crate::control::wire::{Consumer, EntryId as TopicPosition, OutgoingMessage, TopicError, Writer};
+use crate::control::wire::{Consumer, EntryId, OutgoingMessage, TopicError, Writer};
 use crate::unpack;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::backoff::Backoff;
@@ -150,22 +150,22 @@ impl UpdateSession {
             match timeout(TIMEOUT_CHECK_INTERVAL, consumer.next()).await {
                 Err(_) => {}
                 Ok(None) => return,
-                Ok(Some((TopicPosition { ledger, entry }, payload))) => {
+                Ok(Some((entry, payload))) => {
                     backoff.reset();
-                    self.handle_entry(Entry { ledger, entry }, payload).await;
+                    self.handle_entry(entry, payload).await;
                 }
             }
             for update in self.assembler.close_idle(self.now_ms()) {
                 self.reject(&update, &UpdateError::TimedOut).await;
             }
-            if let Some(Entry { ledger, entry }) = self.assembler.acknowledge() {
-                consumer.acknowledge(TopicPosition { ledger, entry }).await;
+            if let Some(entry) = self.assembler.acknowledge() {
+                consumer.acknowledge(entry).await;
             }
         }
     }
 
     /// Handles every message of one entry.
-    async fn handle_entry(&mut self, at: Entry, payload: Result<Payload, EntryError>) {
+    async fn handle_entry(&mut self, at: EntryId, payload: Result<Payload, EntryError>) {
         match payload.and_then(unpack::messages) {
             Ok(messages) => {
                 for message in &messages {
@@ -181,7 +181,7 @@ impl UpdateSession {
         u64::try_from(self.models.0.clock.unix_ms()).unwrap_or(0)
     }
 
-    async fn handle_message(&mut self, message: &Payload, at: Entry) {
+    async fn handle_message(&mut self, message: &Payload, at: EntryId) {
         let properties = &message.metadata.properties;
         let property = |name: &str| properties.iter().find(|p| p.key == name).map(|p| p.value.as_str());
         match UpdatePart::of(property) {
@@ -200,7 +200,7 @@ impl UpdateSession {
     async fn handle_part(
         &mut self,
         part: &UpdatePart,
-        at: Entry,
+        at: EntryId,
         url: Option<&str>,
         data: &[u8],
     ) -> Result<(), UpdateError> {

@@ -55,7 +55,6 @@ pub enum RangeBound {
     Position(EntryId),
 }
 
-/// Destination of the replayed events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
     /// Events are only counted.

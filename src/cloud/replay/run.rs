@@ -36,7 +36,6 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of retries without progress after which a replay fails. With backoff, they take about three minutes.
 const RETRIES_MAX: u32 = 20;
 
-/// Error that ends a replay early.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayError {
     #[error("cannot read the source topic: {0}")]

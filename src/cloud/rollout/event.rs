@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{BATCH_MAX, GROUPS_MAX, ID_BYTES_MAX, PlanError, RAISED_MAX, REASON_BYTES_MAX, RolloutPlan, UnixMs};
+use tidegate_common::sys::hex::{parse_hex, to_hex};
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{Mode, ModelAssignment, model};
 
@@ -74,21 +75,13 @@ impl TryFrom<String> for TargetDigest {
     type Error = ParseDigestError;
 
     fn try_from(text: String) -> Result<Self, ParseDigestError> {
-        let mut bytes = [0; 32];
-        if text.len() != 64 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return Err(ParseDigestError);
-        }
-        for (i, byte) in bytes.iter_mut().enumerate() {
-            let pair = text.get(2 * i..2 * i + 2).ok_or(ParseDigestError)?;
-            *byte = u8::from_str_radix(pair, 16).map_err(|_| ParseDigestError)?;
-        }
-        Ok(Self(bytes))
+        parse_hex(&text.to_ascii_lowercase()).map(Self).ok_or(ParseDigestError)
     }
 }
 
 impl From<TargetDigest> for String {
     fn from(digest: TargetDigest) -> Self {
-        digest.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        to_hex(&digest.0)
     }
 }
 
@@ -151,7 +144,6 @@ impl VerdictModel {
 #[serde(deny_unknown_fields)]
 pub struct NodeVerdict {
     pub node: NodeId,
-    /// Number of the assignment.
     pub number: u64,
     /// The model that the verdict is about, or `None` if it is about the document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -239,7 +231,7 @@ pub enum EventKind {
     Completed { rollout: RolloutId },
     /// Records the verdicts of nodes.
     Reported { reports: Vec<NodeVerdict> },
-    /// Marks nodes that were offline when they were exposed and have been silent for long.
+    /// Marks nodes that were offline when they got the rollout's assignment and have not reported for a long time.
     Absent { rollout: RolloutId, nodes: Vec<NodeId> },
     /// Removes decommissioned nodes.
     Departed { nodes: Vec<NodeId> },

@@ -368,7 +368,8 @@ impl Rollouts {
             let Some(node) = self.nodes.get_mut(&report.node) else { continue };
             node.record(report);
             if report.model.is_some() {
-                // An assignment is taken with its document, whatever is said of the rest.
+                // A model verdict does not affect `outstanding`: only the verdict on the document shows that the node
+                // has processed the assignment.
             } else if report.number == node.number {
                 self.outstanding.remove(&report.node);
             } else if report.number < node.number {

@@ -34,7 +34,7 @@ struct Model {
     /// Assignment numbers at which the primary and the shadow slot last changed. They order the models in an
     /// assignment.
     changed_at: [u64; 2],
-    /// The same numbers, but excluding assignments that were reverted.
+    /// The numbers of `changed_at`, but excluding assignments that were reverted.
     assigned_at: LastAssigned<[u64; 2]>,
 }
 
@@ -97,7 +97,7 @@ impl ModelSlots {
         Self { primary: Some(Arc::new(off)), tracks_shadow: false, ..self }
     }
 
-    /// Drops the shadow version if more than `room` versions are set. Other models may have been assigned in the
+    /// Drops the shadow version if more than `capacity` versions are set. Other models may have been assigned in the
     /// meantime.
     fn within(mut self, room: usize) -> Self {
         if self.all().count() > room {

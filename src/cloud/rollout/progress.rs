@@ -20,7 +20,7 @@ pub enum Stage {
 }
 
 impl Stage {
-    /// Whether it is neither completed nor aborted.
+    /// Returns whether the rollout is neither completed nor aborted.
     pub fn is_active(&self) -> bool {
         matches!(self, Self::Draft | Self::Running)
     }

@@ -42,7 +42,7 @@ pub struct RolloutSpec<'r> {
     pub reason: &'r str,
     /// The nodes that are enrolled automatically when they appear.
     pub audience: &'r Audience,
-    /// The part of the audience for which the rollout is closed.
+    /// The groups for which the rollout no longer enrolls nodes that appear later.
     pub retired: &'r Audience,
     /// Whether the rollout restores what the nodes ran before.
     pub rollback: bool,

@@ -82,7 +82,7 @@ pub(super) struct Rollout {
     pub plan: RolloutPlan,
     pub reason: String,
     pub audience: Audience,
-    /// The part of the audience for which the rollout is closed.
+    /// The groups for which the rollout no longer enrolls nodes that appear later.
     pub retired: Audience,
     pub rollback: bool,
     /// Start of a draft's expiry period: the later of the creator's and the leader's time.

@@ -26,6 +26,7 @@ use crate::lane_monitor::LaneMonitor;
 use crate::metrics::LaneMetrics;
 use tidegate_common::security::tls::TlsError;
 use tidegate_common::sys::backoff::Backoff;
+use tidegate_common::sys::hex::to_hex;
 use tidegate_common::sys::random;
 use tidegate_config::cloud::FilesSink;
 
@@ -161,7 +162,7 @@ impl BucketClient {
         let (hash, bytes) = digest(path).map_err(io("read", path))?;
         let name = name.strip_suffix(EXTENSION).unwrap_or(name);
         let day = name.split('T').next().unwrap_or_default();
-        let part: String = hash.iter().take(6).map(|byte| format!("{byte:02x}")).collect();
+        let part = to_hex(&hash[..6]);
         let name = format!("{}{lane}/{day}/{name}-{part}{EXTENSION}", self.prefix);
         let sum = STANDARD.encode(&hash);
         let mut answer = self.send(&name, path, bytes, Some(&sum))?;

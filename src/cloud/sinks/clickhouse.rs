@@ -55,7 +55,6 @@ const TABLES: [&str; 3] = [
      engine = ReplacingMergeTree(number) order by (subscription, lane, stream)",
 ];
 
-/// Error from the ClickHouse sink.
 #[derive(Debug, thiserror::Error)]
 pub enum ClickHouseError {
     /// The server is unreachable or rejected the request.
@@ -358,7 +357,8 @@ mod tests {
     use tidegate_pulsar::wire::Payload;
 
     use super::*;
-    use crate::lane_writer::{Entry, Position};
+    use crate::control::documents::EntryId;
+    use crate::lane_writer::Position;
     use crate::ndjson::{Attributes, EventOrigin};
 
     #[test]
@@ -384,7 +384,7 @@ mod tests {
             let OpenOutcome::Owned(mut table, account) = opened else { panic!("nobody can lock a lane there") };
             let payload = Payload { metadata: MessageMetadata::default(), data: Default::default() };
             let event = Event {
-                at: (0, Position { entry: Entry { ledger: 1, entry: 1 }, index: 0 }),
+                at: (0, Position { entry: EntryId { ledger: 1, entry: 1 }, index: 0 }),
                 place: EventOrigin { lane: "lane", stream: None, seq: 0 },
                 attributes: &Attributes::default(),
                 payload: &payload,

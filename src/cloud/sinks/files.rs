@@ -41,7 +41,6 @@ pub enum FilesError {
     State { path: PathBuf, reason: String },
 }
 
-/// Outcome of [`LaneFiles::commit`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileCommit {
     /// Compressed bytes made durable by this commit.

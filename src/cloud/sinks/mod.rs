@@ -42,7 +42,6 @@ pub struct Event<'a> {
     pub line: &'a [u8],
 }
 
-/// Statistics of one commit to a sink.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommitStats {
     pub bytes: u64,
@@ -83,7 +82,6 @@ impl SinkError {
     }
 }
 
-/// Result of opening a lane in a sink.
 pub enum OpenOutcome {
     /// This process owns the lane and resumes from the given checkpoint.
     Owned(Box<dyn LaneSink>, Checkpoint),
@@ -141,7 +139,7 @@ pub trait LaneSink {
 
 /// Opens `lane` in `sink` at its last commit and loads the checkpoint for `subscription`.
 ///
-/// `claim` is the lock on the lane's directory. Waiting for a server ends when `stopping` is canceled.
+/// Only the file sink uses `lane_lock`. Waiting for a server ends when `stopping` is canceled.
 pub fn open(
     (sink, claim): (&Sink, &LaneLock),
     subscription: &str,

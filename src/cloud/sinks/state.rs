@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 
 use tidegate_common::sys::files;
 
-/// Name of the state file in a lane's directory.
 pub const FILE: &str = "state";
 
 const MAGIC: &[u8; 8] = b"TGSTATE1";

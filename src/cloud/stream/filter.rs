@@ -118,7 +118,7 @@ impl Condition {
     }
 }
 
-/// Returns whether a JSON scalar equals `wanted`. Strings are compared unquoted, and numbers by value.
+/// Returns whether a JSON scalar equals `expected`. Strings are compared unquoted, and numbers by value.
 fn is_value(json: &str, wanted: &str) -> bool {
     match json.as_bytes().first() {
         Some(b'"') => serde_json::from_str::<String>(json).is_ok_and(|text| text == wanted),

@@ -149,7 +149,7 @@ impl EventRing {
         StreamPosition { run: self.run, number: self.next - 1 }
     }
 
-    /// Returns whether `place` belongs to the current run and is not in the future.
+    /// Returns whether `position` belongs to the current run and is not in the future.
     pub fn is_valid_position(&self, place: StreamPosition) -> bool {
         place.run == self.run && place.number < self.next
     }

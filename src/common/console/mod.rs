@@ -70,8 +70,8 @@ impl Page {
         }
     }
 
-    /// Returns the response to a GET of `path`, or `None` if the page has no such file. `known` is the request's
-    /// `If-None-Match` header.
+    /// Returns the response to a GET of `path`, or `None` if the page has no such file. The status is 304 if
+    /// `if_none_match` is the file's ETag.
     pub fn respond(self, path: &str, known: Option<&HeaderValue>) -> Option<Response<Bytes>> {
         let name = if path == "/" { "" } else { path.strip_prefix(DIR).filter(|name| !name.is_empty())? };
         let (_, content_type, bytes) = self.files().iter().chain(&COMMON).find(|(of, ..)| *of == name)?;

@@ -40,7 +40,6 @@ pub struct Content<'a> {
 }
 
 impl<'a> Content<'a> {
-    /// Extracts the content of a newly received event.
     pub fn of(event: &'a Event) -> Self {
         let Event { id, source, ty, datacontenttype, dataschema, .. } = event;
         let texts: [&str; 6] = [

@@ -53,7 +53,6 @@ impl<'a> EventRef<'a> {
         self.subject.unwrap_or(self.source)
     }
 
-    /// Iterates over the extension attributes in their original order.
     pub fn extensions(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
         let mut rest = FieldReader(self.extensions);
         std::iter::from_fn(move || Some((text(&mut rest)??, text(&mut rest)??)))

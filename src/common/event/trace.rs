@@ -6,6 +6,7 @@
 use std::fmt;
 
 use super::{ATTRIBUTE_BYTES_MAX, EXTENSIONS_MAX, Event, record};
+use crate::sys::hex::parse_hex;
 
 /// Name of the attribute, HTTP header, MQTT user property and Pulsar property that carries the trace ID, span ID and
 /// flags.
@@ -47,13 +48,13 @@ impl TraceParent {
     pub fn parse(text: &str) -> Option<Self> {
         let bytes = text.as_bytes();
         let (known, rest) = bytes.split_at_checked(55)?;
-        let [version] = hex(known.get(..2)?)?;
+        let [version] = parse_hex(text.get(..2)?)?;
         let ends = if version == 0 { rest.is_empty() } else { rest.first().is_none_or(|b| *b == b'-') };
         if version == 0xff || !ends || [2, 35, 52].iter().any(|at| known.get(*at) != Some(&b'-')) {
             return None;
         }
-        let (trace, span) = (hex(known.get(3..35)?)?, hex(known.get(36..52)?)?);
-        let [flags] = hex(known.get(53..)?)?;
+        let (trace, span) = (parse_hex(text.get(3..35)?)?, parse_hex(text.get(36..52)?)?);
+        let [flags] = parse_hex(text.get(53..55)?)?;
         let is_valid = trace != [0; 16] && span != [0; 8];
         is_valid.then_some(Self { trace, span, flags: flags & KNOWN_FLAGS })
     }
@@ -67,7 +68,6 @@ impl TraceParent {
         self.flags & SAMPLED != 0
     }
 
-    /// Returns the same trace and flags with a different span ID.
     pub fn with_span(self, span: [u8; 8]) -> Self {
         Self { span, ..self }
     }
@@ -78,20 +78,6 @@ impl fmt::Display for TraceParent {
         let (trace, span) = (u128::from_be_bytes(self.trace), u64::from_be_bytes(self.span));
         write!(f, "00-{trace:032x}-{span:016x}-{:02x}", self.flags)
     }
-}
-
-/// Decodes lowercase hexadecimal digits, two per byte.
-fn hex<const N: usize>(digits: &[u8]) -> Option<[u8; N]> {
-    let value = |digit: u8| match digit {
-        b'0'..=b'9' => Some(digit - b'0'),
-        b'a'..=b'f' => Some(digit - b'a' + 10),
-        _ => None,
-    };
-    let mut out = [0; N];
-    for (byte, pair) in out.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = value(pair[0])? << 4 | value(pair[1])?;
-    }
-    Some(out)
 }
 
 /// The validated `traceparent` and `tracestate` of an HTTP request or MQTT message.
@@ -142,7 +128,6 @@ pub fn has_trace_attributes(event: &Event) -> bool {
     event.extensions.iter().any(|(name, _)| is_trace_attribute(name))
 }
 
-/// Returns whether `name` is `traceparent` or `tracestate`.
 pub fn is_trace_attribute(name: &str) -> bool {
     name == TRACEPARENT || name == TRACESTATE
 }

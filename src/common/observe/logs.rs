@@ -37,7 +37,6 @@ impl Logs {
         Self(reload::Layer::new(Targets::new()).1)
     }
 
-    /// Replaces the log filter with a new value of `log.level`.
     pub fn set(&self, level: &str) -> Result<(), String> {
         self.0.reload(filter(level)?).map_err(|e| e.to_string())
     }

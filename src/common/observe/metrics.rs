@@ -37,7 +37,6 @@ impl Metrics {
         add(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Encodes all metrics in the OpenMetrics text format.
     pub fn text(&self) -> Result<String, std::fmt::Error> {
         let mut out = String::new();
         encode(&mut out, &self.0.lock().unwrap_or_else(PoisonError::into_inner))?;
@@ -59,9 +58,9 @@ where
 
 /// Declares a group of metrics as a table of field, type, name, help text and, optionally, initial value.
 ///
-/// `struct Name { … }` creates metrics without labels; `Name::new(&Metrics)` registers them. `struct Name of Label in All { … }`
+/// `struct Group { … }` creates metrics without labels; `Group::new(&Metrics)` registers them. `struct Group of Label in All { … }`
 /// creates them once per label: `All::new(&Metrics)` registers them, and `All::of(label)` returns those of one label. Metrics in
-/// `shared` have no such label; `All` and each `Name` contain them. Clones share their values.
+/// `shared` have no such label; `All` and each `Group` contain them. Clones share their values.
 #[macro_export]
 macro_rules! metrics {
     ($(#[$about:meta])* $seen:vis struct $Name:ident {

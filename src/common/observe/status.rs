@@ -67,7 +67,6 @@ impl Links {
         change(links.entry(lane.to_owned()).or_default());
     }
 
-    /// Returns a copy of the status of every lane.
     pub fn snapshot(&self) -> BTreeMap<String, LinkStatus> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

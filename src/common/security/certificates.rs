@@ -19,7 +19,7 @@ const DAY_S: i64 = 86_400;
 /// Interval at which client certificate files are reread, so that an expiry alert clears soon after a renewal.
 const READ_EVERY: Duration = Duration::from_secs(60);
 
-/// Days before expiry at which a warning is logged: time to order a certificate, a reminder, and a last call.
+/// Days before a certificate expires at which a warning is logged. The first leaves time to order a new certificate.
 const WARN_DAYS: [i64; 3] = [21, 7, 1];
 
 /// Reads all certificates from a PEM file, in order.
@@ -122,7 +122,6 @@ impl ClientCertificateMonitor {
         Self(files)
     }
 
-    /// Replaces the list of monitored certificate files.
     pub fn set(&self, files: Vec<PathBuf>) {
         self.0.send_replace(files);
     }

@@ -34,12 +34,10 @@ impl ConnectionLimit {
         Arc::new(Self { free: Arc::new(Semaphore::new(places)), taken: Mutex::default() })
     }
 
-    /// Waits for a free connection slot.
     pub async fn acquire(&self) -> Result<OwnedSemaphorePermit, AcquireError> {
         self.free.clone().acquire_owned().await
     }
 
-    /// Takes a free connection slot without waiting.
     pub fn try_acquire(&self) -> Option<OwnedSemaphorePermit> {
         self.free.clone().try_acquire_owned().ok()
     }

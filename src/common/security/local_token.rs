@@ -13,7 +13,6 @@ use subtle::ConstantTimeEq as _;
 use crate::sys::hex::to_hex;
 use crate::sys::{files, random};
 
-/// Name of the token file in the data directory.
 pub const FILE: &str = "local.token";
 
 const MODE: u32 = 0o600;
@@ -42,7 +41,7 @@ impl LocalToken {
         Self { hash: token.ok().map(|token| hash_of(token.as_bytes())), path }
     }
 
-    /// Checks in constant time whether `shown` is the local token.
+    /// Checks in constant time whether `presented` is the local token.
     pub fn matches(&self, shown: &[u8]) -> bool {
         self.hash.is_some_and(|hash| hash.ct_eq(&hash_of(shown)).into())
     }

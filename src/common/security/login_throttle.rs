@@ -64,7 +64,7 @@ impl LoginThrottle {
         (!left.is_zero()).then_some(left)
     }
 
-    /// Records a failed login for the identity `whose` and returns the resulting lockout, if any.
+    /// Records a failed login for `claimed_identity` and returns the resulting lockout, if any.
     pub fn failed(&mut self, address: IpAddr, whose: u64, now: Duration) -> Option<Duration> {
         let source = source(address);
         let earlier = self.remove(source);

@@ -27,7 +27,6 @@ use crate::sys::clock::Clock;
 use crate::sys::file_watch::{FileWatcher, ReloadTimer, ReloadTrigger};
 use crate::sys::tasks::Tasks;
 
-/// The `[tls]` section of the configuration.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Tls {
     /// PEM file with the server certificate followed by any intermediate certificates.
@@ -57,7 +56,6 @@ pub enum TlsVersion {
     V13,
 }
 
-/// An error in loading the server's TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerTlsError {
     #[error(
@@ -114,7 +112,6 @@ pub struct ServerTls {
 /// The TLS section of the status page.
 #[derive(Clone, Debug, Serialize)]
 pub struct TlsStatus {
-    /// The certificate files in use and their expiry times.
     pub certificates: Vec<CertificateStatus>,
     /// The reason the last reload of the TLS files failed.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -376,7 +373,7 @@ fn read(config: &Tls) -> Result<LoadedTls, ServerTlsError> {
 
 fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, ServerTlsError> {
     let failed = |reason: String| ServerTlsError::File { key: "tls.certificate_file", path: path.to_owned(), reason };
-    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
+    let read = certificates::read(path);
     let chain: Vec<CertificateDer<'static>> = read.map_err(|e| failed(format!("the file cannot be read: {e}")))?;
     if chain.is_empty() {
         return Err(failed("the file has no certificate (a PEM block \"BEGIN CERTIFICATE\")".to_owned()));

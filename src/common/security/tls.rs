@@ -8,9 +8,9 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
+use super::certificates;
 use super::clock_skew::SkewTolerantServerVerifier;
 
-/// An error in setting up a TLS client.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     #[error("cannot read the CA file {}: {reason}", path.display())]
@@ -56,8 +56,7 @@ pub fn client_as(ca_file: Option<&Path>, identity: Option<(&Path, &Path)>) -> Re
         .with_custom_certificate_verifier(Arc::new(verifier));
     let Some((certificate, key)) = identity else { return Ok(Arc::new(config.with_no_client_auth())) };
     let failed = |path: &Path, reason| TlsError::Identity { path: path.to_owned(), reason };
-    let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let chain = chain.map_err(|e| failed(certificate, e))?;
+    let chain = certificates::read(certificate).map_err(|e| failed(certificate, e))?;
     let private = PrivateKeyDer::from_pem_file(key).map_err(|e| failed(key, e))?;
     Ok(Arc::new(config.with_client_auth_cert(chain, private)?))
 }

@@ -44,7 +44,7 @@ impl Jitter {
         self.0
     }
 
-    /// Returns a random delay between `most / 8` and `most`.
+    /// Returns a random delay between `max / 8` and `max`.
     ///
     /// The delay does not grow, because attempts are cheap and the goal is to resume quickly once the link is back.
     pub fn up_to(&mut self, most: Duration) -> Duration {

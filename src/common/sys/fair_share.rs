@@ -2,8 +2,8 @@
 //!
 //! No holder can take everything, and the number of holders does not have to be known.
 
-/// The most that one holder may have, as a multiple of the free amount. `FairShare(3)` limits a single holder to three
-/// quarters of the resource.
+/// Limit for one holder of a shared resource, as a multiple of the free amount. `FairShare(3)` limits a single holder
+/// to three quarters of the resource.
 #[derive(Clone, Copy, Debug)]
 pub struct FairShare(pub u64);
 

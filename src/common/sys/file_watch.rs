@@ -11,7 +11,6 @@ use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-/// Interval at which watched files are checked for changes.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Number of polls (30 s in total) after which files that failed to load are retried even if unchanged.
@@ -100,7 +99,6 @@ pub struct ReloadTimer {
     hang_up: Signal,
 }
 
-/// The reason that a [`ReloadTimer`] fired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReloadTrigger {
     /// The poll interval elapsed: reload only the files that changed.

@@ -4,7 +4,7 @@ use std::io;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises the soft open file limit to `wanted`, or as far as the hard limit allows, and returns the new limit. Never
+/// Raises the soft open file limit to `requested`, or as far as the hard limit allows, and returns the new limit. Never
 /// lowers the limit.
 pub fn raise_open_files(wanted: u64) -> io::Result<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);

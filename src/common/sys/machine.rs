@@ -55,7 +55,6 @@ pub fn is_container() -> bool {
     marks.iter().any(|mark| Path::new(mark).exists()) || std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
 }
 
-/// The kind of storage behind a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileSystem {
     /// A RAM-backed file system (tmpfs, ramfs), which is empty after a reboot.

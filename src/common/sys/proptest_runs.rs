@@ -19,8 +19,8 @@ pub fn count_case() {
     CASES_RUN.set(CASES_RUN.get() + 1);
 }
 
-/// Runs a property test, asserts that it executed at least `least` cases, and prints the count (visible with `--
-/// --nocapture`).
+/// Runs a property test, asserts that it executed at least `min_cases` cases, and prints the count (visible with
+/// `--nocapture`).
 pub fn count(test: &str, least: u32, play_all: fn()) {
     CASES_RUN.set(0);
     play_all();

@@ -29,7 +29,6 @@ static MANAGER: LazyLock<Option<NotifySocket>> = LazyLock::new(|| {
         .ok()
 });
 
-/// Connection to the service manager's notification socket.
 #[derive(Debug)]
 struct NotifySocket(UnixDatagram);
 
@@ -75,7 +74,6 @@ pub fn reloading() {
     send(&format!("RELOADING=1\nMONOTONIC_USEC={}", monotonic_us()));
 }
 
-/// Reports that the process is shutting down.
 pub fn stopping() {
     send("STOPPING=1");
 }

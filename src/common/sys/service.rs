@@ -72,7 +72,7 @@ impl StatusLine {
     }
 }
 
-/// Periodically checks for stalls and notifies the service manager, until the sender of `over` is dropped.
+/// Periodically checks for stalls and notifies the service manager, until the sender of `stop` is dropped.
 fn watch(mut judge: Option<StallDetector>, line: &StatusLine, every: Duration, over: &Receiver<Infallible>) {
     let (mut said, mut ill) = (line.get(), false);
     while let Err(RecvTimeoutError::Timeout) = over.recv_timeout(every) {

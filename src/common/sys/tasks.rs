@@ -108,7 +108,7 @@ impl Tasks {
         tracked
     }
 
-    /// Tells all tasks to stop and waits up to `bound` for them. Returns `false` if some are still running.
+    /// Tells all tasks to stop and waits up to `timeout` for them. Returns `false` if some are still running.
     pub async fn stop(&self, bound: Duration) -> bool {
         self.0.stop.cancel();
         self.0.tracker.close();
@@ -150,7 +150,6 @@ pub fn spawn_for_result<T: Send + 'static>(
     AbortOnDropHandle::new(runtime.spawn(work))
 }
 
-/// Extracts the message from a panic payload.
 pub fn panic_message(panic: &(dyn Any + Send)) -> String {
     panic
         .downcast_ref::<&str>()

@@ -36,7 +36,6 @@ impl TokenBucket {
         i128::from(self.burst.saturating_sub(self.reserved)) * PARTS
     }
 
-    /// Adds the tokens accrued since the last refill.
     pub fn refill(&mut self, now: Duration) {
         // If time stands still or goes backward, the level stays unchanged.
         let gone = now.saturating_sub(self.refilled_at).as_nanos();

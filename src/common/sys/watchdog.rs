@@ -72,10 +72,8 @@ pub fn oldest() -> Option<(String, Duration)> {
     Some((work.name.clone(), Duration::from_millis(now_ms().saturating_sub(since))))
 }
 
-/// The result of a stall check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Liveness {
-    /// No operation is stalled.
     Healthy,
     /// The named operation has been running for the given time and is waiting for the disk.
     DiskStalled(String, Duration),

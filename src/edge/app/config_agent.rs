@@ -51,7 +51,6 @@ const VERSIONS_MAX: usize = 4;
 /// Callback that reloads the local configuration from its file.
 pub type ReloadFn = Box<dyn Fn() -> Result<LocalConfig, ConfigErrors> + Send + Sync>;
 
-/// Arguments of [`ConfigAgent::new`].
 pub struct ConfigAgentParts<G> {
     pub edge: G,
     /// Task group for the agent's background tasks. The control link may outlive it.
@@ -72,10 +71,10 @@ pub struct ConfigAgentParts<G> {
     pub models: oneshot::Receiver<Option<Models>>,
     pub link: Link,
     pub status: Status,
-    pub meters: ConfigMetrics,
+    pub metrics: ConfigMetrics,
     pub clock: Clock,
     pub commands: crate::downlink::commands::Commands,
-    /// Zero point of the trial state machine's time.
+    /// The instant from which the trial state machine's milliseconds are counted.
     pub origin: Instant,
 }
 
@@ -141,7 +140,7 @@ struct RunningConfig<G: Reconfigurable> {
 struct Connection {
     /// The generation that the link currently reports in its events.
     generation: u64,
-    /// The generation that introduced the current link settings.
+    /// The generation in which the link settings last changed. Inbox reads from earlier generations are ignored.
     since: u64,
     up: bool,
     /// Number of the newest authentic assignment read over this connection.
@@ -150,7 +149,7 @@ struct Connection {
     notified: bool,
 }
 
-/// The channels that [`ConfigAgent::run`] receives from, and the trial's startup work.
+/// Channels that [`ConfigAgent::run`] receives from, and the actions and inputs left over from startup.
 pub struct AgentInputs {
     results: mpsc::Receiver<Input>,
     rejected_commands: mpsc::Receiver<RejectedCommand>,
@@ -160,57 +159,44 @@ pub struct AgentInputs {
 
 impl<G: Reconfigurable> ConfigAgent<G> {
     pub fn new(parts: ConfigAgentParts<G>) -> (Self, AgentInputs) {
-        let ConfigAgentParts {
-            edge: live,
-            tasks,
-            local: own,
-            reload: again,
-            startup: begun,
-            store,
-            ignore_pushed: local_only,
-            inbox,
-            trust,
-            models,
-            link,
-            status,
-            meters,
-            clock,
-            commands,
-            origin,
-        } = parts;
-        let (answers, answered) = mpsc::channel(ANSWERS_MAX);
-        let jobs = disk_jobs::start(&tasks, store.clone(), answers.clone());
-        let trusted = trust.subscribe();
-        let (rejected, unfits) = mpsc::channel(link::COMMANDS_MAX);
+        let (results_tx, results) = mpsc::channel(ANSWERS_MAX);
+        let jobs = disk_jobs::start(&parts.tasks, parts.store.clone(), results_tx.clone());
+        let (rejected, rejected_commands) = mpsc::channel(link::COMMANDS_MAX);
         // The link has at most `COMMANDS_MAX` unacknowledged commands, so this channel never fills up.
-        let (orders, ordered) = mpsc::channel(link::COMMANDS_MAX);
-        let node = own.config().node.id.clone();
-        let taking = CommandReceiver { commands, node, clock: clock.clone(), trust: trusted, rejected };
-        tasks.spawn_contained("commands from the cloud", taking.run(ordered, tasks.stopping().clone()));
-        let (reporter, sent) = reporter::Reporter::start(&tasks, link.clone());
-        status.set_link(link.clone());
-        let StartupConfig { machine, source: place, generation, inputs, actions, decided_from, on_trial, .. } = begun;
-        let running = RunningConfig::new(place, generation, on_trial.then(|| trial_of(&machine, place)).flatten());
-        let mut keeper = Self {
-            edge: live,
-            tasks,
-            local: own,
-            reload: again,
+        let (commands_tx, commands_rx) = mpsc::channel(link::COMMANDS_MAX);
+        let receiver = CommandReceiver {
+            commands: parts.commands,
+            node: parts.local.config().node.id.clone(),
+            clock: parts.clock.clone(),
+            trust: parts.trust.subscribe(),
+            rejected,
+        };
+        let stopping = parts.tasks.stopping().clone();
+        parts.tasks.spawn_contained("commands from the cloud", receiver.run(commands_rx, stopping));
+        let (reporter, sent) = reporter::Reporter::start(&parts.tasks, parts.link.clone());
+        parts.status.set_link(parts.link.clone());
+        let StartupConfig { machine, source, generation, inputs, actions, decided_from, on_trial, .. } = parts.startup;
+        let running = RunningConfig::new(source, generation, on_trial.then(|| trial_of(&machine, source)).flatten());
+        let mut agent = Self {
+            edge: parts.edge,
+            tasks: parts.tasks,
+            local: parts.local,
+            reload: parts.reload,
             machine,
-            reopen: (store.is_none() && !local_only).then(reopen::first),
-            store,
-            ignore_pushed: local_only,
-            inbox,
-            trust,
-            models: models::ModelReports::from_receiver(models),
-            link,
+            reopen: (parts.store.is_none() && !parts.ignore_pushed).then(reopen::first),
+            store: parts.store,
+            ignore_pushed: parts.ignore_pushed,
+            inbox: parts.inbox,
+            trust: parts.trust,
+            models: models::ModelReports::from_receiver(parts.models),
+            link: parts.link,
             settings: None,
             verified_addresses: Vec::new(),
             fallback_search: None,
-            status,
-            metrics: meters,
-            clock,
-            origin,
+            status: parts.status,
+            metrics: parts.metrics,
+            clock: parts.clock,
+            origin: parts.origin,
             running,
             recent_activity: device_access::ActivitySamples::default(),
             connection: Connection::default(),
@@ -219,16 +205,14 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             pending_message: None,
             next_decision: decided_from,
             last_rejection: None,
-            inputs: answers,
+            inputs: results_tx,
             jobs,
-            commands: orders,
+            commands: commands_tx,
             reporter,
         };
-        keeper.verified_addresses = keeper.stored_addresses(keeper.machine.record().committed.source);
-        keeper.export_status();
-        let ears =
-            AgentInputs { results: answered, rejected_commands: unfits, sent, startup: (generation, actions, inputs) };
-        (keeper, ears)
+        agent.verified_addresses = agent.stored_addresses(agent.machine.record().committed.source);
+        agent.export_status();
+        (agent, AgentInputs { results, rejected_commands, sent, startup: (generation, actions, inputs) })
     }
 
     /// Runs until ingest stops, then sends a `Leaving` report to the cloud.

@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use self::metrics::ModelMetrics;
 pub use self::start::{start_with_retry, verify_only};
 use self::steps::{StepContext, StepOutcome};
+use crate::app::run_blocking;
 use crate::downlink::commands::Publisher;
 use crate::downlink::link::Settings;
 use crate::downlink::trial::AssignmentNumber;
@@ -174,7 +175,6 @@ impl Models {
         self.inference.scores(name.as_str())
     }
 
-    /// Returns a receiver that tracks the agent's [`ModelSnapshot`].
     pub fn subscribe(&self) -> watch::Receiver<ModelSnapshot> {
         self.snapshot.clone()
     }
@@ -187,7 +187,7 @@ struct ModelAgent {
     link: watch::Receiver<Option<Settings>>,
     snapshot: watch::Sender<ModelSnapshot>,
     present: Vec<ModelStatus>,
-    /// Zero point of the times passed to [`ModelScheduler`].
+    /// The instant from which the milliseconds passed to [`ModelScheduler`] are counted.
     origin: Instant,
     scheduler: ModelScheduler,
     in_flight: Option<(DesiredVersion, BoxFuture<'static, StepOutcome>)>,
@@ -438,8 +438,7 @@ impl ModelAgent {
         }
         let known: Vec<u64> = before.reports().map(|told| told.seq).collect();
         let (path, bytes) = (self.record.clone(), self.desired.encode());
-        let written = tokio::task::spawn_blocking(move || files::replace(&path, &bytes)).await;
-        let written = written.map_err(|e| e.to_string()).and_then(|written| written.map_err(|e| e.to_string()));
+        let written = run_blocking(move || files::replace(&path, &bytes)).await;
         match &written {
             Ok(()) => {
                 for told in self.desired.reports().filter(|told| !known.contains(&told.seq)) {
@@ -461,7 +460,7 @@ impl ModelAgent {
         written
     }
 
-    /// Refreshes `present` from the model store.
+    /// Reloads the active, previous and shadow version of each model from the model store.
     async fn scan(&mut self) {
         let found = self.context.store.with(|store| {
             let names = store.names()?;

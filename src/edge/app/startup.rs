@@ -28,7 +28,6 @@ use tidegate_fleet::artifact::Sha256Digest;
 /// The parts of the running gateway that the config agent uses.
 pub struct AgentContext<G> {
     pub edge: G,
-    /// The task group in which the config agent runs.
     pub tasks: Tasks,
     /// The control link. It may outlive `tasks`, so that the final `Leaving` report can be sent.
     pub link: (Link, mpsc::Receiver<LinkEvent>),
@@ -47,11 +46,11 @@ pub struct StartupPlan {
     pub store: Option<Arc<ConfigStore>>,
     /// Whether the edge was started with `--ignore-pushed`.
     pub ignore_pushed: bool,
-    /// Zero point of the trial state machine's time.
+    /// The instant from which the trial state machine's milliseconds are counted.
     pub origin: Instant,
 }
 
-/// Log message for the case that the store for pushed configuration is unusable.
+/// End of the error log line for an unusable store: the consequence and the retry interval.
 const STORE_UNUSABLE: &str = "running with the local configuration and ignoring pushed configuration until its files are usable (retried \
      every minute)";
 
@@ -77,7 +76,7 @@ impl StartupPlan {
             }
         };
         // Invalid `[identity]` files do not prevent the start: they only lock out the devices they list
-        // (`Gate::start`). Falling back to the local configuration could admit every client, or send events to a
+        // (`Authenticator::start`). Falling back to the local configuration could admit every client, or send events to a
         // different Pulsar cluster.
         let can_start = |config: &EdgeConfig| Uplink::check(&config.uplink).map_err(|e| e.to_string());
         match choose_startup_config(own, &store, policy, can_start) {
@@ -112,50 +111,48 @@ impl StartupPlan {
     pub fn start_agents<G: Reconfigurable>(
         self,
         source: ConfigInput,
-        kept: AgentContext<G>,
+        context: AgentContext<G>,
         metrics: &Metrics,
         hang_up: Signal,
     ) -> Result<(), AppError> {
         let inbox = self.inbox(&source.local)?;
-        let AgentContext { edge: live, tasks, link: (link, heard), status, clock, commands, inference, publisher } =
-            kept;
-        let ConfigInput { local: own, reload: again, .. } = source;
-        let Self { startup: begun, store, ignore_pushed: local_only, origin } = self;
-        let meters = ConfigMetrics::new(metrics);
-        if let Some(key) = report_key(&own.config().node.data_dir) {
+        let AgentContext { edge, tasks, link: (link, events), status, clock, commands, inference, publisher } = context;
+        let ConfigInput { local, reload, .. } = source;
+        let Self { startup, store, ignore_pushed, origin } = self;
+        let config_metrics = ConfigMetrics::new(metrics);
+        if let Some(key) = report_key(&local.config().node.data_dir) {
             link.sign_with(key);
         }
         let (trust, trusted) = watch::channel(Arc::new(inbox.trust().clone()));
-        let (part, config, metrics) = (tasks.clone(), own.config().clone(), metrics.clone());
+        let (model_tasks, config, metrics) = (tasks.clone(), local.config().clone(), metrics.clone());
         // Active models are verified and reported even if nothing was pushed. With `--ignore-pushed` they are verified
         // but never changed.
-        let models = start_with_retry(&tasks, move || match local_only {
-            true => verify_only(&part, &config, trusted.borrow().clone(), &inference).map(|()| None),
+        let models = start_with_retry(&tasks, move || match ignore_pushed {
+            true => verify_only(&model_tasks, &config, trusted.borrow().clone(), &inference).map(|()| None),
             false => {
                 let users = (inference.clone(), publisher.clone());
-                Models::start(&part, &config, trusted.clone(), users, &metrics).map(Some)
+                Models::start(&model_tasks, &config, trusted.clone(), users, &metrics).map(Some)
             }
         });
-        let parts = ConfigAgentParts {
-            edge: live,
+        let (agent, inputs) = ConfigAgent::new(ConfigAgentParts {
+            edge,
             tasks: tasks.clone(),
-            local: own,
-            reload: again,
-            startup: begun,
+            local,
+            reload,
+            startup,
             store,
-            ignore_pushed: local_only,
+            ignore_pushed,
             inbox,
             trust,
             models,
             link,
             status,
-            meters,
+            metrics: config_metrics,
             clock,
             commands,
             origin,
-        };
-        let (keeper, ears) = ConfigAgent::new(parts);
-        tasks.spawn("configuration", keeper.run(hang_up, heard, ears));
+        });
+        tasks.spawn("configuration", agent.run(hang_up, events, inputs));
         Ok(())
     }
 

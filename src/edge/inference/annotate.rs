@@ -6,6 +6,7 @@ use serde_json::json;
 use tidegate_common::event::content::Content;
 pub use tidegate_common::event::content::{MODEL, SCORE, SHADOW_MODEL, SHADOW_SCORE};
 use tidegate_common::event::{EXTENSIONS_MAX, Event, record, trace};
+use tidegate_common::sys::hex::to_hex;
 
 /// Attributes that only the gateway may set on events that it scores.
 const RESERVED: [&str; 4] = [MODEL, SCORE, SHADOW_MODEL, SHADOW_SCORE];
@@ -61,7 +62,7 @@ pub fn alarm(node: &str, ty: &str, event: &Event, score: Score<'_>, above: f64) 
     Content::of(event).feed(|part| {
         hash.update(part);
     });
-    let id = hash.finalize().as_bytes().iter().take(ID_BYTES).map(|byte| format!("{byte:02x}")).collect();
+    let id = to_hex(&hash.finalize().as_bytes()[..ID_BYTES]);
     let data = json!({
         "model": score.model, "version": score.version, "score": score.score, "above": above,
         "event": {"source": event.source, "id": event.id, "type": event.ty},

@@ -16,7 +16,6 @@ pub struct CircuitBreaker {
     /// Incremented whenever the circuit opens or a probe starts, so that results of earlier requests are ignored.
     epoch: u64,
     late: u32,
-    /// Duration of the next cooldown.
     cooldown: Duration,
     open_until: Option<Instant>,
 }
@@ -58,7 +57,7 @@ impl CircuitBreaker {
         if self.open_until.is_none() && self.late < LATE_MAX {
             return false;
         }
-        // After a probe, the pause counts from the request and not from its late answer.
+        // After a failed probe, the cooldown counts from the probe's request, not from its late result.
         self.open_until.get_or_insert(now + self.cooldown);
         (self.late, self.cooldown) = (0, (self.cooldown * 2).min(COOLDOWN_MAX));
         self.epoch += 1;

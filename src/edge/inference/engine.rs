@@ -17,7 +17,6 @@ pub trait Engine {
 /// Input width and output selection of a model, as configured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ModelShape {
-    /// Number of input columns.
     pub columns: usize,
     /// Name of the output that contains the score, or `None` for the last output.
     pub output: Option<String>,
@@ -28,7 +27,7 @@ pub struct ModelShape {
 /// Function that loads an [`Engine`] from the contents of a model file.
 pub type EngineFactory = fn(&[u8], &ModelShape) -> Result<Box<dyn Engine>, String>;
 
-/// Default engine factory: ONNX through tract.
+/// Default engine factory, which runs ONNX models with the tract library.
 #[cfg(feature = "inference")]
 pub const BUILT_IN: EngineFactory = super::onnx::open;
 

@@ -9,7 +9,6 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use super::failure::ScoreError;
 use tidegate_common::observe::metrics::Metrics;
 
-/// Label set that identifies a model.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ModelLabels {
     model: String,
@@ -22,7 +21,6 @@ pub struct RoleLabels {
     role: &'static str,
 }
 
-/// Label set for events stored without a score.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct UnscoredLabels {
     model: String,
@@ -34,7 +32,7 @@ tidegate_common::metrics! {
     /// Metrics of a model's active or shadow version. They are exported once the model is configured.
     pub struct RoleMetrics of RoleLabels in RoleMetricsFamily {
         pub scored: Counter = "inference_scored_events", "Events scored by the model";
-        /// Buckets from 50 µs to 1.6 s.
+        /// Histogram with buckets from 50 µs to 1.6 s.
         pub seconds: Histogram = "inference_latency_seconds", "Time that events waited for their scores",
             Histogram::new(exponential_buckets(50e-6, 2.0, 16));
         pub version: Gauge = "inference_model_version", "Loaded model version, or 0 if there is none";
@@ -67,7 +65,6 @@ impl InferenceMetrics {
         Self { roles: RoleMetricsFamily::new(metrics), models: ModelMetricsFamily::new(metrics) }
     }
 
-    /// Returns the metrics labeled with `model`.
     pub fn of(&self, model: &str) -> ScorerMetrics {
         let role = |role| self.roles.of(RoleLabels { model: model.to_owned(), role });
         let both = self.models.of(ModelLabels { model: model.to_owned() });
@@ -75,7 +72,6 @@ impl InferenceMetrics {
     }
 }
 
-/// Metrics of one model, for both of its roles.
 #[derive(Debug)]
 pub struct ScorerMetrics {
     pub active: RoleMetrics,
@@ -92,7 +88,6 @@ impl ScorerMetrics {
 }
 
 impl RoleMetrics {
-    /// Counts `events` that were stored without a score for the reason `why`.
     pub fn unscored(&self, why: ScoreError, events: u64) {
         let RoleLabels { model, role } = self.label.clone();
         self.unscored_events.get_or_create(&UnscoredLabels { model, role, reason: why.name() }).inc_by(events);

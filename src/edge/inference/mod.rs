@@ -44,14 +44,12 @@ pub use self::pending::{Alarm, PendingEvents, ScoredEvents};
 use self::scorer::Scorer;
 pub use self::verifier::ModelVerifier;
 use self::verifier::VerifierSlot;
+use crate::model_layout::DIR;
 use tidegate_common::event::Event;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, edge as config};
 use tidegate_fleet::report::ModelScores;
-
-/// Subdirectory of the data directory that holds the models.
-const DIR: &str = "models";
 
 /// Interval between checks for a changed model version. A check costs two system calls per model.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -171,7 +169,7 @@ impl Inference {
         self.0.has_models.store(any, Ordering::Release);
     }
 
-    /// Checks that a newly activated version loads and scores incoming events, observing it for at most `watched`.
+    /// Checks that a newly activated version loads and scores incoming events, observing it for at most `observe_for`.
     ///
     /// The error explains why the version should be reverted. Returns `Ok` immediately if the model is not configured
     /// for inference.
@@ -182,7 +180,7 @@ impl Inference {
         Ok(())
     }
 
-    /// Runs a new shadow version on incoming events for at most `watched`, without evaluating the results.
+    /// Runs a new shadow version on incoming events for at most `observe_for`, without evaluating the results.
     pub async fn try_shadow(&self, model: &str, version: u64, watched: Duration) {
         for scorer in self.scorers().iter().filter(|scorer| scorer.config.model == model) {
             let _ = scorer.check_shadow(version, watched).await;

@@ -22,7 +22,6 @@ pub struct PendingEvents {
     event_bytes_max: u64,
 }
 
-/// Events after scoring, ready to be stored.
 pub struct ScoredEvents {
     /// All submitted events in their original order, whether scored or not.
     pub events: Vec<Event>,
@@ -44,7 +43,7 @@ impl Alarm {
     }
 }
 
-/// The submitted events that belong to one scorer.
+/// The subset of the submitted events that one model scores, with the requests to its active and shadow versions.
 struct ScorerBatch {
     scorer: Arc<Scorer>,
     started: Instant,
@@ -62,7 +61,6 @@ struct VersionRequest {
     scores: Result<PendingScores, ScoreError>,
 }
 
-/// Scoring results from one model version.
 struct VersionOutcome {
     version: u64,
     /// Time that the events waited for this version, in microseconds.
@@ -143,7 +141,7 @@ impl PendingEvents {
     }
 }
 
-/// The rest of a [`ScorerBatch`] after its results have arrived.
+/// The scorer and event indexes of a [`ScorerBatch`], kept to apply the scores once they have arrived.
 struct FinishedBatch {
     scorer: Arc<Scorer>,
     indexes: Vec<usize>,

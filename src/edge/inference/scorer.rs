@@ -11,16 +11,11 @@ use super::metrics::{InferenceMetrics, RoleMetrics, ScorerMetrics};
 use super::score_stats::{ScoreRecord, ScoreStats};
 use super::verifier::VerifierSlot;
 use super::worker::{Worker, WorkerSettings, WorkerStats};
+use crate::model_layout::{CURRENT, MODEL, SHADOW};
 use tidegate_common::event::Event;
 use tidegate_common::event::pattern::matches;
 use tidegate_config::edge::Inference;
 use tidegate_fleet::report::ModelScores;
-
-/// Name of the symlink to the active version. The model store maintains this link and the shadow link.
-const CURRENT: &str = "current";
-const SHADOW: &str = "shadow";
-/// Name of the model file in a version's directory.
-const FILE: &str = "model";
 
 /// Delay before retrying a version that failed to load. The cause may be transient, such as a busy disk.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
@@ -32,7 +27,7 @@ const CHECKED_EVENTS: u64 = 50;
 /// Polling interval while a new version is being evaluated.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The loaded versions and the statistics of one configured model.
+/// Runtime state of one configured model: its active and shadow workers and their statistics.
 pub struct Scorer {
     pub config: Inference,
     pub metrics: ScorerMetrics,
@@ -48,7 +43,6 @@ pub struct Scorer {
 #[derive(Default)]
 struct Slot {
     worker: RwLock<Option<Arc<Worker>>>,
-    /// Result of the most recent attempt to load a version.
     last_load: tokio::sync::Mutex<Option<LoadResult>>,
 }
 
@@ -116,7 +110,6 @@ impl Scorer {
         (hash.finalize() % 100 < u32::from(self.config.shadow_share)).then_some(worker)
     }
 
-    /// Records the results of both versions for one event.
     pub fn count(&self, active: Option<ScoreRecord>, shadow: Option<ScoreRecord>, above: Option<f32>) {
         self.stats.lock().unwrap_or_else(PoisonError::into_inner).count(active, shadow, above);
     }
@@ -136,7 +129,7 @@ impl Scorer {
     }
 
     /// Loads `version` if necessary, checks that it is active, and observes it on incoming events for at most
-    /// `watched`.
+    /// `observe_for`.
     ///
     /// The error explains why the version should not be used. The check passes if no events arrive.
     pub async fn check(&self, version: u64, watched: Duration) -> Result<(), String> {
@@ -242,7 +235,7 @@ impl Scorer {
     }
 
     async fn load(&self, version: u64) -> Result<Arc<Worker>, String> {
-        let path = self.dir.join(version.to_string()).join(FILE);
+        let path = self.dir.join(version.to_string()).join(MODEL);
         let shape = ModelShape {
             columns: self.setup.fields.columns(),
             output: self.config.output.clone(),

@@ -63,7 +63,7 @@ pub struct WorkerSettings {
     pub alive: Arc<AtomicUsize>,
 }
 
-/// Counts a worker thread until it is dropped.
+/// Guard that keeps a worker thread counted against [`WORKERS_MAX`] until it is dropped.
 struct ThreadCountGuard(Arc<AtomicUsize>);
 
 /// The event payloads of one HTTP request or MQTT packet, queued for scoring.
@@ -190,7 +190,6 @@ impl Drop for ThreadCountGuard {
     }
 }
 
-/// Runs `work` and converts a panic into an error.
 fn catch_panic<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work))
         .unwrap_or_else(|panic| Err(format!("the model panicked: {}", panic_message(panic.as_ref()))))

@@ -35,7 +35,6 @@ struct Entry {
     last: Duration,
 }
 
-/// Snapshot of one device's activity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Device {
     /// The subject of the device's events, or their source if they have no subject.
@@ -54,7 +53,6 @@ impl Default for DeviceActivity {
 }
 
 impl DeviceActivity {
-    /// Records one event from the device `name`.
     pub fn record(&self, name: &str) {
         if name.len() > NAME_BYTES_MAX {
             return self.0.is_truncated.store(true, Ordering::Relaxed);

@@ -5,6 +5,7 @@
 //! cloud.
 
 pub mod bridge;
+mod busy_retry;
 mod command_results;
 pub mod dapr;
 pub mod decode;
@@ -17,5 +18,6 @@ pub mod rejection;
 pub mod router;
 pub mod scoring;
 mod trace;
+mod url;
 
 pub use router::{Router, RouterError};

@@ -43,12 +43,10 @@ pub enum RejectionKind {
     UnsupportedEncoding,
     /// A different command already has this ID.
     IdConflict,
-    /// The command has already finished.
     CommandFinished,
     /// The device's configuration does not match the request's `If-Match` header.
     PreconditionFailed,
     CommandTooLarge,
-    /// The device's command queue is full.
     TooManyCommands,
     /// The size limit for the commands of all devices is reached.
     CommandsFull,
@@ -56,7 +54,6 @@ pub enum RejectionKind {
     EtagMismatch,
     /// A state value or transaction exceeds its size limit.
     ValueTooLarge,
-    /// The state store is full.
     StateFull,
     /// Too many clients are waiting for commands by long poll or event stream.
     TooManyListeners,
@@ -74,11 +71,9 @@ pub enum RejectionKind {
     NotReady,
     /// The gateway does not implement this Dapr call.
     NotSupported,
-    /// A bug in the gateway.
     Internal,
 }
 
-/// The HTTP status, slug, title and retry delay of a [`RejectionKind`].
 #[derive(Clone, Copy, Debug)]
 pub struct RejectionInfo {
     pub status: u16,

@@ -23,7 +23,6 @@ pub struct Router {
 }
 
 impl Router {
-    /// Pairs every configured lane with its outbox writer.
     pub fn new(lanes: &[Lane], outbox: &Outbox) -> Result<Self, RouterError> {
         let table = Arc::new(RwLock::new(Arc::new(Table::new(lanes, outbox)?)));
         Ok(Self { table, device_activity: DeviceActivity::default() })

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::busy_retry::{self, BUSY_RETRY};
 use super::router::Router;
 use crate::inference::{Alarm, Inference};
 use tidegate_common::event::Event;
@@ -13,9 +14,6 @@ use tidegate_storage::outbox::{AppendError, Batch};
 /// Maximum time an event waits for its alarm to be stored first. A longer wait means that the disk is stalled. The
 /// alarm is already queued by then and may still be stored.
 const ALARM_MAX: Duration = Duration::from_secs(1);
-
-/// Retry interval for an alarm while the outbox's write queue is full. Retries stop after [`ALARM_MAX`].
-const BUSY_RETRY: Duration = Duration::from_millis(5);
 
 /// Scores events and stores the resulting alarms in their lanes. Cheap to clone.
 #[derive(Clone)]
@@ -45,7 +43,7 @@ impl Scoring {
         self.finish(self.inference.submit(events)).await
     }
 
-    /// Scores the events in `asked`, each given with its index in `batch`, and returns the updated batch.
+    /// Scores the events in `to_score`, each given with its index in `batch`, and returns the updated batch.
     ///
     /// Scoring starts immediately. Alarms are stored only when the future is polled.
     pub fn score_batch(
@@ -73,7 +71,7 @@ impl Scoring {
 
     async fn store(&self, alarms: Vec<Alarm>) {
         let table = self.router.table();
-        let give_up = Instant::now() + ALARM_MAX;
+        let deadline = Instant::now() + ALARM_MAX;
         let mut batches: Vec<(Batch, Vec<Alarm>)> = Vec::new();
         for alarm in alarms {
             let writer = table.lane_for(&alarm.event.ty);
@@ -91,27 +89,19 @@ impl Scoring {
         for (batch, alarms) in batches {
             // A timeout is ignored: the alarm is already queued, and if the disk fails, the event's own append fails
             // too.
-            if let Ok(Err(e)) = tokio::time::timeout_at(give_up, append(batch, give_up)).await {
+            if let Ok(Err(e)) = tokio::time::timeout_at(deadline, append(batch, deadline)).await {
                 alarms.iter().for_each(|alarm| alarm.record_lost(&e.to_string()));
             }
         }
     }
 }
 
-async fn append(mut batch: Batch, give_up: Instant) -> Result<(), AppendError> {
-    loop {
-        match batch.submit() {
-            Ok(receipt) => {
-                // Flush now, because the scored event waits for this commit and then for its own.
-                batch.flush();
-                return receipt.await.map(drop);
-            }
-            Err(AppendError::Busy { .. }) if Instant::now() + BUSY_RETRY < give_up => {
-                tokio::time::sleep(BUSY_RETRY).await;
-            }
-            Err(e) => return Err(e),
-        }
-    }
+async fn append(mut batch: Batch, deadline: Instant) -> Result<(), AppendError> {
+    // Stop retrying before the caller's timeout, so that a full write queue is reported as a lost alarm.
+    let receipt = busy_retry::submit(&mut batch, deadline - BUSY_RETRY).await?;
+    // Flush now, because the scored event waits for this commit and then for its own.
+    batch.flush();
+    receipt.await.map(drop)
 }
 
 #[cfg(test)]

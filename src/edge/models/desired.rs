@@ -219,7 +219,7 @@ impl DesiredModels {
         self.wanted.iter().find(|wanted| wanted.assigned.name == *name && wanted.is_undecided())
     }
 
-    /// Returns whether `wanted` is still part of the desired state, at the same step.
+    /// Returns whether `desired` is still part of the desired state, at the same step.
     pub fn contains(&self, wanted: &DesiredVersion) -> bool {
         self.wanted.contains(wanted)
     }

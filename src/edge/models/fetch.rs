@@ -35,14 +35,16 @@ pub const BAD_MAX: u32 = 3;
 /// Budget bytes reserved for each requested message: the size of an incompressible piece plus its header.
 pub(crate) const RESERVE_BYTES: u64 = PIECE_BYTES_MAX as u64 + 4096;
 
-/// Creates the budget of model downloads: `bytes_per_s`, and a burst of one second or one message, whichever is larger. Messages are
-/// charged when they are requested, because a slow link may deliver several at once.
+/// Creates the bandwidth budget for model downloads. Its burst is one second's worth of `bytes_per_s` or one message,
+/// whichever is larger.
+///
+/// Messages are charged when they are requested, because a slow link may deliver several together.
 pub fn budget(bytes_per_s: u64) -> TokenBucket {
     TokenBucket::with_burst(bytes_per_s.max(1), bytes_per_s.max(RESERVE_BYTES), Duration::ZERO)
 }
 
-/// Reserves the size of one message. The error is the time of the next attempt, in milliseconds; `None` means after the next
-/// requested message has arrived.
+/// Reserves budget for one pack message. The error is the time in milliseconds at which to retry, or `None` to retry
+/// after the next requested message arrives.
 pub(crate) fn reserve(budget: &mut TokenBucket, now_ms: u64) -> Result<(), Option<u64>> {
     budget.refill(Duration::from_millis(now_ms));
     if budget.reserved().saturating_add(RESERVE_BYTES) > budget.burst() {
@@ -85,7 +87,6 @@ pub enum FetchAction {
     Abandon { pack: u64 },
 }
 
-/// Input to [`Fetch::handle`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FetchEvent {
     Message {
@@ -106,7 +107,7 @@ pub enum FetchEvent {
 pub enum Content {
     /// The message is not a valid pack message.
     Unreadable,
-    /// A part of the pack header, or a piece.
+    /// A valid pack message, which carries either a part of the pack header or a piece of the model file.
     Part {
         place: u32,
         /// Whether all chunks expected at this position are now on disk.

@@ -45,7 +45,7 @@ impl FetchPlan {
         self.packs.values().map(|wanted| wanted.positions.len()).sum()
     }
 
-    /// Returns whether the message at `place` in this pack contains a missing chunk.
+    /// Returns whether the message at `position` in this pack contains a missing chunk.
     pub fn needs(&self, pack: u64, place: u32) -> bool {
         self.packs.get(&pack).is_some_and(|wanted| wanted.positions.contains(&place))
     }

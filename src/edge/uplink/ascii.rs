@@ -37,7 +37,6 @@ impl AsciiBuf {
     }
 }
 
-/// Formats `value` as a decimal number.
 pub fn decimal(value: u64) -> AsciiBuf {
     let mut text = AsciiBuf::new();
     text.digits(value, value.checked_ilog10().unwrap_or(0) as usize + 1);

@@ -105,8 +105,8 @@ impl ClusterMonitor {
 
 /// Returns whether a lane has waiting events, or `None` if its backlog is no evidence against the cluster.
 ///
-/// `arrived` is the lane's `confirmed` count at the last failover. A lane that has made no progress since then has a
-/// problem of its own, and must not force the other lanes from cluster to cluster.
+/// `at_failover` is the lane's `confirmed` count at the last failover. A lane that has made no progress since then has
+/// a problem of its own, and must not force the other lanes from cluster to cluster.
 fn has_relevant_backlog(waits: bool, confirmed: u64, arrived: Option<u64>) -> Option<bool> {
     (!waits || arrived.is_none_or(|had| confirmed > had)).then_some(waits)
 }

@@ -53,7 +53,7 @@ struct BrokerConnection {
     /// Encoded frames not yet passed to the pipe.
     out: BytesMut,
     keep_alive: KeepAlive,
-    /// Value of `given` at the end of the last ping frame.
+    /// Value of `queued` at the end of the last ping frame, used to detect when the ping has been written.
     ping_end: u64,
     /// Whether receipts are slow. Data is then followed by a ping, to tell a slow link from a slow broker.
     is_slow: bool,
@@ -96,7 +96,6 @@ struct Partition {
     suspect: Option<StoredEvent>,
 }
 
-/// Result of trying to send the next event.
 enum TakeOutcome {
     /// The event was accepted for sending, with this encoded size in bytes.
     Sent(usize),
@@ -153,7 +152,7 @@ pub struct DeliverySession<'a> {
     compression_ratio: f64,
     /// Whether a data limit or quiet hours currently forbid sending.
     is_paused: bool,
-    /// Whether the most recently read event was late.
+    /// Whether the most recently read event came from a backlog (see [`LATE_AFTER`]).
     late: bool,
     /// Whether sending is blocked by an event that can be neither sent nor dead-lettered.
     blocked: bool,

@@ -24,17 +24,16 @@ pub struct ClusterSelector {
 }
 
 impl ClusterSelector {
-    /// Creates a selector over `clusters` clusters, starting with index `at`.
+    /// Creates a selector that starts at index `current`. `clusters` is the number of configured clusters.
     pub fn new(current: usize, clusters: usize, delays: FailoverDelays) -> Self {
         Self { clusters, delays, current, silent_since: None, reachable_since: vec![None; clusters] }
     }
 
-    /// Returns the index of the cluster to use.
     pub fn current(&self) -> usize {
         self.current
     }
 
-    /// Records a health check of the current cluster. `arrives` is `true` if events were confirmed since the last
+    /// Records a health check of the current cluster. `is_healthy` is `true` if events were confirmed since the last
     /// check, or none are waiting.
     pub fn record_progress(&mut self, arrives: bool, now: Instant) {
         let since = *self.silent_since.get_or_insert(now);

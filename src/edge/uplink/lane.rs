@@ -282,8 +282,8 @@ async fn feed(
 }
 
 impl LaneTask {
-    /// Returns the allowed address for attempt `turn`, waiting until there is one. Returns `None` if the allowlist's
-    /// sender is dropped.
+    /// Returns the allowed address to use for this `attempt`, waiting until there is one. Returns `None` if the
+    /// allowlist's sender is dropped.
     async fn url<'c>(
         &self,
         cluster: &'c Cluster,

@@ -6,7 +6,6 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
-/// Label set that identifies a lane.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct LaneLabels {
     lane: String,
@@ -18,7 +17,6 @@ impl From<&str> for LaneLabels {
     }
 }
 
-/// Label set for the error counter: lane and error class.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct LaneErrorLabels {
     lane: String,
@@ -26,10 +24,9 @@ pub struct LaneErrorLabels {
 }
 
 tidegate_common::metrics! {
-    /// Delivery metrics of one lane.
     pub struct LaneMetrics of LaneLabels in UplinkMetrics {
         pub sent: Counter = "uplink_sent_events", "Events sent to Pulsar, including resends";
-        /// Includes frame headers.
+        /// Wire bytes of the sent batches, including Pulsar's frame headers.
         pub sent_bytes: Counter = "uplink_sent_bytes", "Bytes sent to Pulsar";
         pub confirmed: Counter = "uplink_confirmed_events", "Events that Pulsar confirmed as stored";
         pub resumed: Counter = "uplink_resumed_events", "Events resent individually because Pulsar may already have stored them";
@@ -38,7 +35,7 @@ tidegate_common::metrics! {
         pub in_flight: Gauge = "uplink_in_flight_bytes", "Bytes sent and not yet confirmed";
         pub paused: Gauge = "uplink_paused", "1 while quiet hours or a data limit pause delivery";
         pub duplicate_identity: Gauge = "uplink_duplicate_identity", "1 while another gateway with the same identity tries to deliver";
-        /// Buckets from 0.5 ms (a local broker) to 16 s (a slow link).
+        /// Histogram with buckets from 0.5 ms (a local broker) to 16 s (a slow link).
         pub latency: Histogram = "uplink_receipt_seconds", "Time from sending to Pulsar's confirmation",
             Histogram::new(exponential_buckets(0.0005, 2.0, 16));
     } shared {

@@ -2,7 +2,7 @@
 //!
 //! Pure modules make the decisions: `resume`, `batch` and `refusal` decide what is sent, `schedule` and `data_budget`
 //! when, and `failover` to which cluster. `lane`, `deliver` and `pump` perform the I/O. `open` and `wire` implement the
-//! Pulsar protocol on top of `pulsar::wire`.
+//! Pulsar protocol on top of `tidegate_pulsar::wire`.
 //!
 //! Architecture Invariant: lanes share only the configuration and the link (`shared_schedule`). A failure in one lane
 //! never stops another.
@@ -57,7 +57,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 /// Permanent configuration error that prevents the uplink from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A Pulsar service URL is invalid.
     #[error("invalid address in uplink.pulsar: {0}")]
     Url(LinkError),
 }
@@ -207,7 +206,6 @@ impl Uplink {
         if same { *self.current_cluster.borrow() } else { 0 }
     }
 
-    /// Returns the link status of all lanes.
     pub fn links(&self) -> &Links {
         &self.links
     }

@@ -31,7 +31,8 @@ pub struct Producer {
     pub connection: usize,
     /// Full topic name of the partition.
     pub topic: String,
-    /// Last sequence number that the broker has stored for this producer name, called L in `resume`.
+    /// Last sequence number that the broker reports for this producer name (`last_sequence_id`), or `None` if it has
+    /// none.
     pub last: Option<Seq>,
 }
 

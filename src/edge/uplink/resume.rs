@@ -29,12 +29,11 @@ use super::refusal::ORDINARY_BYTES;
 /// Sequence number: the position of an event in its lane.
 pub type Seq = u64;
 
-/// Input to [`Resume::handle`].
 #[derive(Clone, Debug)]
 pub enum Input<'a> {
     /// The producers of all partitions have been opened.
     Opened {
-        /// `last_sequence_id` (L) of each partition's producer, or `None` if the broker has none.
+        /// The `last_sequence_id` that the broker reported for each partition's producer, or `None` if it has none.
         last: &'a [Option<Seq>],
         /// Highest sequence number that the outbox has durably assigned.
         last_durable: Seq,
@@ -123,7 +122,7 @@ pub enum StateMismatch {
         /// Lowest sequence number of the oldest batch in flight, or 0 if there was none.
         expected: Seq,
     },
-    /// A batch that started beyond L was dropped as a duplicate, so it is unknown which of its events are stored.
+    /// The broker dropped a batch of new events as a duplicate, so it is unknown which of them are stored.
     #[error("the broker dropped a batch ({lowest} to {highest}, partition {partition}) as a duplicate")]
     BatchDropped { partition: usize, lowest: Seq, highest: Seq },
     /// The broker has sequence numbers that this outbox never assigned, and would drop new events as duplicates.
@@ -176,7 +175,8 @@ impl RejectedRange {
 
 #[derive(Clone, Debug, Default)]
 struct Partition {
-    /// L at the time the producer was opened, or 0 if there was none. Sequence numbers start at 1.
+    /// The broker's `last_sequence_id` (L) when the producer was opened, or 0 if there was none. Sequence numbers start
+    /// at 1.
     last: Seq,
     open: OpenBatch,
     in_flight: VecDeque<InFlightBatch>,
@@ -291,7 +291,8 @@ impl Resume {
         let p = &mut self.partitions[partition];
         if let Some(unit) = p.in_flight.back_mut() {
             unit.size = size;
-            // Events up to L have already been overtaken, so holding back later ones would not help.
+            // Resent events up to the broker's `last_sequence_id` have already been overtaken, so holding back later
+            // ones would not help.
             p.may_be_rejected |= size > self.accepted_size_max && unit.lowest > p.last;
         }
         #[cfg(test)]
@@ -321,7 +322,8 @@ impl Resume {
 
     /// Returns a partition whose producer should be reopened to test whether the broker deduplicates.
     ///
-    /// This is needed once per session, if the broker returned no usable L and has stored events since.
+    /// This is needed once per session, if the broker returned no usable `last_sequence_id` and has stored events
+    /// since.
     pub fn needs_probe(&self) -> Option<usize> {
         if self.dedup != DedupStatus::Testable || self.outstanding_events > 0 {
             return None;
@@ -364,7 +366,8 @@ impl Resume {
             refused.overtaken.get_or_insert(last >= refused.lowest);
         }
         self.partitions = last.iter().map(|l| Partition { last: l.unwrap_or(0), ..Partition::default() }).collect();
-        // With deduplication off, the broker never returns an L. With it on, L covers everything stored earlier.
+        // With deduplication off, the broker never returns a `last_sequence_id`. With it on, that ID covers everything
+        // stored earlier.
         let forgot = last.iter().zip(&self.stored).any(|(l, stored)| l.unwrap_or(0) < *stored);
         let names_one = last.iter().any(Option::is_some);
         self.dedup = if names_one && !forgot { DedupStatus::Known } else { DedupStatus::Unknown };

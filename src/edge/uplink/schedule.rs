@@ -126,7 +126,7 @@ impl Schedule {
         (self.backlog_share, self.rate) = (f64::from(backlog_percent) / 100.0, rate);
     }
 
-    /// Adds a lane and returns its index.
+    /// Registers a lane with the scheduler and returns the index that identifies it in later calls.
     pub fn add(&mut self, share: LaneShare) -> usize {
         self.lanes.push(ScheduledLane { share, load: LaneLoad::default(), on_link: 0.0, on_lane: 0.0, pong: None });
         self.lanes.len() - 1

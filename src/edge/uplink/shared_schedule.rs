@@ -238,7 +238,6 @@ impl ScheduleHandle {
         self.shared.state().schedule.pong(self.lane, took, now);
     }
 
-    /// Notifies the scheduler that the lane's connections have closed.
     pub fn lost(&self) {
         self.shared.state().schedule.lost(self.lane);
     }

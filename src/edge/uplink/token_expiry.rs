@@ -12,8 +12,8 @@ use tidegate_pulsar::credentials::{self, Credentials};
 /// Interval between reads of the token. It is short so that the alert clears soon after an operator renews the token.
 const READ_EVERY: Duration = Duration::from_secs(60);
 
-/// Keeps `end` set to the token's expiry in Unix seconds until `stop`, following token rotation. The value is 0 if
-/// there is no token or no expiry.
+/// Keeps the `expiry` gauge set to the token's expiry in Unix seconds until `stop`, following token rotation. The value
+/// is 0 if there is no token or no expiry.
 pub async fn watch(credentials: Credentials, end: Gauge, stop: CancellationToken) {
     while !stop.is_cancelled() {
         // Read errors are ignored here, because the lanes report them when they connect.

@@ -119,7 +119,12 @@ struct WireSignature {
 impl Envelope {
     /// Creates an unsigned envelope.
     pub fn new(kind: PayloadKind, payload: Vec<u8>) -> Self {
-        Self { payload_type: kind.media_type().to_owned(), payload, signatures: Vec::new() }
+        Self::with_payload_type(kind.media_type(), payload)
+    }
+
+    /// Creates an unsigned envelope for a payload that has no [`PayloadKind`], such as a model manifest.
+    pub(crate) fn with_payload_type(payload_type: &str, payload: Vec<u8>) -> Self {
+        Self { payload_type: payload_type.to_owned(), payload, signatures: Vec::new() }
     }
 
     /// Adds a signature by `key`, replacing any earlier one by the same key.
@@ -224,7 +229,6 @@ impl VerifiedPayload {
         &self.payload
     }
 
-    /// Returns the ID of the key whose signature was verified.
     pub fn signer(&self) -> KeyId {
         self.signer
     }

@@ -63,7 +63,7 @@ impl From<ModelName> for String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// The version is the one in use.
+    /// The node uses this version of the model.
     Active,
     /// The version runs alongside the active one, without effect.
     Shadow,

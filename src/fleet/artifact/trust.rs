@@ -10,12 +10,12 @@ use super::rejection::Rejection;
 use tidegate_config::edge::Downlink;
 
 /// Maximum number of characters of untrusted input quoted in a rejection.
-const ECHO_MAX: usize = 64;
+pub(crate) const ECHO_MAX: usize = 64;
 
 /// The role of a key, which determines what it may sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// Signs keyrings.
+    /// A root key signs keyrings, which add and revoke other keys.
     Root,
     /// Signs configuration documents and model manifests.
     Artifact,
@@ -168,22 +168,30 @@ impl TrustStore {
         })
     }
 
-    fn check(&self, signed: &[u8], signature: &Signature, kind: PayloadKind) -> Result<KeyId, Failure> {
+    /// Tries the keys of `role` that the signature's key ID selects. Returns the key that made the signature, or else
+    /// the failures in key order.
+    pub(crate) fn try_keys(&self, signed: &[u8], signature: &Signature, role: Role) -> Result<KeyId, Vec<Failure>> {
         let hint = signature.key_id.as_deref().map(|text| KeyId::parse(text).ok());
-        let meant = |key: &&PublicKey| hint.is_none_or(|hint| hint == Some(key.id()));
-        let is_good = |key: &PublicKey| key.verifies(signed, &signature.bytes);
-        let mut failure = Failure::Unknown;
-        for key in self.keys(Role::of(kind)).filter(meant) {
+        let mut failures = Vec::new();
+        for key in self.keys(role).filter(|key| hint.is_none_or(|hint| hint == Some(key.id()))) {
             if self.is_revoked(key.id()) {
-                failure = failure.max(Failure::Revoked(key.id()));
-            } else if is_good(key) {
+                failures.push(Failure::Revoked(key.id()));
+            } else if key.verifies(signed, &signature.bytes) {
                 return Ok(key.id());
             } else if hint.is_some() {
-                failure = failure.max(Failure::Wrong(key.id()));
+                failures.push(Failure::Wrong(key.id()));
             }
         }
+        Err(failures)
+    }
+
+    fn check(&self, signed: &[u8], signature: &Signature, kind: PayloadKind) -> Result<KeyId, Failure> {
+        let failure = match self.try_keys(signed, signature, Role::of(kind)) {
+            Ok(signer) => return Ok(signer),
+            Err(failures) => failures.into_iter().max().unwrap_or(Failure::Unknown),
+        };
         // Verification has failed. This lookup only makes the error more specific.
-        if let Some(Some(id)) = hint
+        if let Some(Ok(id)) = signature.key_id.as_deref().map(KeyId::parse)
             && failure == Failure::Unknown
         {
             let other = Role::ALL.into_iter().find(|role| self.keys(*role).any(|key| key.id() == id));
@@ -199,7 +207,7 @@ impl TrustStore {
 
 /// The reason why one signature is invalid, ordered by how close it is to being valid. The closest one is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Failure {
+pub(crate) enum Failure {
     Unknown,
     OtherRole(Role, KeyId),
     Revoked(KeyId),

@@ -41,7 +41,7 @@ impl Broker {
                 }
                 (reason, _) => reason,
             };
-            reaction.replies.push(Packet::Connack(Box::new(connack(reason))));
+            reaction.replies.push(Packet::Connack(Box::new(Connack::refused(reason))));
             reaction.close = Some((reason, why));
         }
         reaction
@@ -101,7 +101,7 @@ impl Broker {
         if let Some(session) = self.sessions.get_mut(slot) {
             session.bridge = connect.bridge;
         }
-        let mut connack = connack(ReasonCode::SUCCESS);
+        let mut connack = Connack::refused(ReasonCode::SUCCESS);
         connack.session_present = resumed.is_some();
         if connect.version == Version::V5 {
             self.announce(&connect, expiry_s, assigned.then_some(client_id), &mut connack);
@@ -115,7 +115,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Returns the connection that a new one of this client would take over.
+    /// Returns the existing connection that a new CONNECT with this client ID and identity would take over.
     pub fn connection_of(&self, client_id: &str, owner: &str) -> Option<ConnectionId> {
         let session = self.slot_of_client(owner, client_id).and_then(|slot| self.sessions.get(slot))?;
         session.connection.as_ref().map(|connection| connection.id)
@@ -332,18 +332,4 @@ fn will(sent: &SentWill) -> Box<Will> {
         publisher: None,
     };
     Will::new(Arc::new(message), sent.delay_s, None)
-}
-
-fn connack(reason: ReasonCode) -> Connack {
-    Connack {
-        session_present: false,
-        reason,
-        reason_string: None,
-        session_expiry_s: None,
-        receive_maximum: None,
-        maximum_packet_size: None,
-        assigned_client_id: None,
-        topic_alias_maximum: None,
-        server_keep_alive_s: None,
-    }
 }

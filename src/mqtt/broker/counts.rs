@@ -30,7 +30,6 @@ pub struct Counts {
     /// Number of PUBLISH packets sent to clients. `sent_bytes` counts their payloads.
     pub sent: u64,
     pub sent_bytes: u64,
-    /// Number of will messages published.
     pub wills: u64,
     pub sessions_expired: u64,
     /// Number of offline sessions evicted to make room for new ones.

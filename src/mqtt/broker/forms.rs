@@ -22,7 +22,7 @@ struct Form {
     group: u64,
     /// Number of levels before the `#`, if the filter has one.
     before_hash: Option<u8>,
-    /// The cost of this form against the match limit.
+    /// Number of matches that filters of this form count toward `Limits::max_matches`.
     matches: u8,
 }
 

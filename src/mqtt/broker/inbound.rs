@@ -77,7 +77,6 @@ impl Inbound {
         self.unanswered.len()
     }
 
-    /// Returns the number of QoS 2 messages.
     pub fn exactly_once(&self) -> usize {
         self.exactly_once
     }

@@ -85,6 +85,9 @@ pub const UNRELEASED_FACTOR: usize = 10;
 /// [MQTT-3.3.2-5].
 pub const PLAUSIBLE_DOWNTIME_MAX_MS: Millis = 31 * 86_400_000;
 
+/// Minimum interval between two log notices about the same limit, the same client's queue, or evicted sessions.
+const NOTICE_INTERVAL_MS: Millis = 60_000;
+
 /// Identifies one client connection. IDs are never reused within a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConnectionId(pub u64);
@@ -150,11 +153,11 @@ pub struct Limits {
 /// The origin of a message, which decides whether some subscribers are skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// A local client. Its own subscriptions with the No Local option are skipped.
+    /// The message comes from a local client. That client's subscriptions with the No Local option are skipped.
     Client(u32),
-    /// The gateway itself, including events received over HTTP.
+    /// The message comes from the gateway itself, for example an event received over HTTP.
     Gateway,
-    /// Another broker. Clients that are bridges are skipped, to prevent a loop.
+    /// The message comes from another broker. Clients that are bridges are skipped, to prevent a loop.
     Bridge,
 }
 
@@ -256,11 +259,11 @@ pub struct WithheldWill {
 /// A client action that the broker denied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeniedOperation {
-    /// Publishing to this topic, directly or as a will.
+    /// The client may not publish to this topic, directly or as a will.
     Publish(Arc<str>),
-    /// Subscribing to this filter, or keeping an existing subscription to it.
+    /// The client may not subscribe to this filter, or keep an existing subscription to it.
     Subscribe(String),
-    /// Subscribing to this filter, because a limit was reached.
+    /// A subscription to this filter was rejected because a limit was reached.
     Limited(String),
 }
 
@@ -446,7 +449,6 @@ impl Broker {
         self.clients.get(&name).copied()
     }
 
-    /// Returns `true` if the client has a persistent session.
     pub fn has_persistent_session(&self, client_id: &str, owner: &str) -> bool {
         let session = self.slot_of_client(owner, client_id).and_then(|slot| self.sessions.get(slot));
         session.is_some_and(|session| session.persistent)
@@ -466,7 +468,7 @@ impl Broker {
         self.next_message - 1
     }
 
-    /// Asks the caller to close the connection, and ignores further packets from it.
+    /// Marks the connection as closing, so that the caller closes it and further packets are ignored.
     fn close(&mut self, slot: Slot, reason: ReasonCode, why: &'static str, reaction: &mut BrokerEffects) {
         if let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) {
             connection.closing = true;

@@ -89,11 +89,13 @@ impl Broker {
         reaction
     }
 
-    fn drop_unreliable(&mut self, slot: Slot) {
+    /// Drops a client's oldest queued QoS 0 message. Returns `false` if there is none.
+    pub(super) fn drop_unreliable(&mut self, slot: Slot) -> bool {
         let connection = self.sessions.get_mut(slot).and_then(|session| session.connection.as_mut());
         let dropped = connection.and_then(|connection| connection.unreliable.pop()).is_some();
         self.counts.dropped.slow += u64::from(dropped);
         self.update_usage(slot);
+        dropped
     }
 
     fn take_unreliable(&mut self, now: Millis, slot: Slot, bytes: &mut usize, reaction: &mut BrokerEffects) {

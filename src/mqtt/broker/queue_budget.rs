@@ -9,13 +9,10 @@ use std::collections::BTreeSet;
 use super::record::Millis;
 use super::session::{ClientSession, Slot};
 use super::session_memory;
-use super::{Broker, BrokerEffects, Notice};
+use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice};
 
 /// Maximum number of queues searched for an evictable message, largest first. Messages in flight cannot be evicted.
 const VICTIMS_MAX: usize = 8;
-
-/// Minimum interval between two log notices about evictions from the same client's queue.
-const NOTICE_INTERVAL_MS: Millis = 60_000;
 
 /// Usage percentages at which the "nearly full" notice is logged and at which it is rearmed.
 const NEARLY_FULL: (usize, usize) = (80, 70);
@@ -146,11 +143,7 @@ impl Broker {
     /// more than `charge`.
     fn evict(&mut self, now: Millis, charge: usize, reliable: bool, reaction: &mut BrokerEffects) -> bool {
         if let Some(&(_, slot)) = self.queue_budget.unreliable.last() {
-            let connection = self.sessions.get_mut(slot).and_then(|session| session.connection.as_mut());
-            let dropped = connection.and_then(|connection| connection.unreliable.pop()).is_some();
-            self.counts.dropped.slow += u64::from(dropped);
-            self.update_usage(slot);
-            return dropped;
+            return self.drop_unreliable(slot);
         }
         if !reliable {
             return false;

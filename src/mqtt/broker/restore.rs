@@ -100,8 +100,8 @@ impl Broker {
         }
     }
 
-    /// Finishes the replay, treating connections of the previous run as closed now. `away_ms` is the downtime (see
-    /// [`PLAUSIBLE_DOWNTIME_MAX_MS`]).
+    /// Finishes the replay, treating connections of the previous run as closed now. For `downtime_ms`, see
+    /// [`PLAUSIBLE_DOWNTIME_MAX_MS`].
     pub fn finish_restore(&mut self, now: Millis, away_ms: Millis) -> BrokerEffects {
         let mut reaction = BrokerEffects::default();
         if away_ms > PLAUSIBLE_DOWNTIME_MAX_MS {

@@ -7,7 +7,8 @@ use super::session::Slot;
 use super::{Broker, BrokerEffects, KEPT_TOPIC_BYTES_MAX, Timer, outgoing};
 use tidegate_common::sys::fair_share::FairShare;
 
-/// Share of all retained messages, and of their bytes, that one identity may use. After that it can only replace its messages.
+/// Limits the share of the retained message count and bytes that one identity may use. Beyond it, the identity can only
+/// replace its messages.
 const SHARE: FairShare = FairShare(3);
 
 /// An identity above its fair share must leave 1/`RESERVE` of the byte limit free when it replaces a message with a

@@ -22,11 +22,10 @@ use crate::topic::retained::Cursor;
 /// Maximum number of topics searched for one client per call, which takes less than a millisecond.
 pub(super) const STEPS_MAX: usize = 1_000;
 
-/// Size of a subscription identifier, in bytes.
 const ID_BYTES: usize = size_of::<u32>();
 
-/// Maximum number of retained messages that a session may receive ahead of the search. Tracking them takes 2 KB.
-/// Further ones are delivered when the search reaches them.
+/// Maximum number of retained messages that a session may receive early, to precede a live message on their topic.
+/// Tracking them takes 2 KB. Further ones are delivered when the search reaches them.
 const AHEAD_MAX: usize = 250;
 
 /// The progress of delivering retained messages to one new subscription.
@@ -129,7 +128,7 @@ impl Broker {
         }
     }
 
-    /// Queues retained messages while the client's window has room. With `anyway`, one is queued even if the window is
+    /// Queues retained messages while the client's window has room. With `force`, one is queued even if the window is
     /// full, so that a busy client is not starved.
     pub(super) fn deliver_retained(
         &mut self,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::inbound::INCOMING_BYTES;
 use super::record::Millis;
 use super::session::{ClientSession, Slot, Will};
-use super::{Broker, BrokerEffects, Notice};
+use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice};
 use tidegate_common::sys::fair_share::FairShare;
 
 /// Fixed size of a session on disk, excluding its names. In memory it takes about 500 bytes more, bounded by
@@ -31,9 +31,6 @@ const ALIAS_BYTES: usize = 32;
 
 /// Share of the common memory that the sessions of one identity may use. Anonymous clients count as one identity.
 const IDENTITY_SHARE: FairShare = FairShare(3);
-
-/// Minimum interval between two log notices about the same limit.
-const NOTICE_INTERVAL_MS: Millis = 60_000;
 
 /// Maximum number of characters of a topic or filter in a log line.
 const NAME_CHARS_MAX: usize = 256;

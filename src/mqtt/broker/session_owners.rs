@@ -6,11 +6,8 @@ use std::sync::Arc;
 use super::outgoing::OutgoingDelivery;
 use super::record::Millis;
 use super::session::Slot;
-use super::{Broker, BrokerEffects, Notice};
+use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice};
 use crate::topic::Filter;
-
-/// Minimum interval between two log notices about evicted sessions.
-const NOTICE_INTERVAL_MS: Millis = 60_000;
 
 /// Session counts and resource usage of each identity.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -34,12 +31,11 @@ struct Sessions {
 }
 
 impl SessionOwners {
-    /// Counts a new session of `owner`.
     pub fn add_session(&mut self, owner: &Arc<str>) {
         self.change(owner, |sessions| sessions.all += 1);
     }
 
-    /// Removes a session. `absent_since` is the time it went offline, or `None` if it is connected.
+    /// Removes a session. `offline_since` is `None` if its client is connected.
     pub fn remove_session(&mut self, owner: &Arc<str>, slot: Slot, absent_since: Option<Millis>) {
         self.change(owner, |sessions| {
             sessions.all = sessions.all.saturating_sub(1);

@@ -70,7 +70,7 @@ impl PacketError {
 }
 
 impl Connack {
-    /// Creates a CONNACK that rejects the connection and carries only the reason code.
+    /// Creates a CONNACK that carries only the reason code.
     pub fn refused(reason: ReasonCode) -> Self {
         Self {
             session_present: false,

@@ -21,7 +21,6 @@ impl<'a> PacketReader<'a> {
         self.rest.is_empty()
     }
 
-    /// Returns the bytes that have not been read yet.
     pub(super) fn rest(&self) -> &'a [u8] {
         self.rest
     }
@@ -146,7 +145,7 @@ pub(super) const ENDLESS: ProtocolViolation =
 
 impl QoS {
     /// Decodes the two-bit wire value, returning `None` for the reserved value 3.
-    pub(super) fn from_bits(bits: u8) -> Option<Self> {
+    pub(crate) fn from_bits(bits: u8) -> Option<Self> {
         match bits {
             0 => Some(Self::AtMostOnce),
             1 => Some(Self::AtLeastOnce),
@@ -155,7 +154,7 @@ impl QoS {
         }
     }
 
-    pub(super) fn bits(self) -> u8 {
+    pub(crate) fn bits(self) -> u8 {
         match self {
             Self::AtMostOnce => 0,
             Self::AtLeastOnce => 1,

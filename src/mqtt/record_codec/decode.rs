@@ -155,12 +155,7 @@ impl RecordReader<'_> {
     }
 
     fn qos(byte: u8) -> Result<QoS> {
-        match byte {
-            0 => Ok(QoS::AtMostOnce),
-            1 => Ok(QoS::AtLeastOnce),
-            2 => Ok(QoS::ExactlyOnce),
-            _ => Err(DecodeError::Value("QoS")),
-        }
+        QoS::from_bits(byte).ok_or(DecodeError::Value("QoS"))
     }
 
     fn subscription(&mut self) -> Result<(FilterOptions, Option<u32>)> {

@@ -2,7 +2,7 @@
 
 use super::{VERSION, VERSION_DEFAULT, VERSION_TWICE, kind};
 use crate::broker::record::{AppMessage, BrokerRecord, Intent, QueuedDelivery, SessionState};
-use crate::packet::{FilterOptions, PacketId, Properties, QoS, RetainHandling};
+use crate::packet::{FilterOptions, PacketId, Properties, RetainHandling};
 
 /// Encodes a record in the oldest format version, from 3 on, that can represent it.
 pub fn encode(record: &BrokerRecord) -> Vec<u8> {
@@ -155,14 +155,14 @@ impl RecordWriter {
             RetainHandling::SendIfNew => 1,
             RetainHandling::DoNotSend => 2,
         };
-        self.0.push(qos(options.qos) | handling << 2);
+        self.0.push(options.qos.bits() | handling << 2);
         self.flags(&[options.no_local, options.retain_as_published, id.is_some()]);
         id.iter().for_each(|id| self.number((*id).into()));
     }
 
     fn message(&mut self, m: &AppMessage) {
         self.bytes(m.topic.as_bytes());
-        self.0.push(qos(m.qos));
+        self.0.push(m.qos.bits());
         self.flags(&[m.retain, m.properties.is_some(), m.expires_at.is_some(), m.publisher.is_some()]);
         self.bytes(&m.payload);
         m.properties.iter().for_each(|p| self.properties(p));
@@ -200,7 +200,7 @@ impl RecordWriter {
 
     fn queued_delivery(&mut self, w: &QueuedDelivery) {
         self.id(w.session);
-        self.0.push(qos(w.qos));
+        self.0.push(w.qos.bits());
         self.flags(&[w.retain, w.received, w.packet_id.is_some(), w.sent, w.share.is_some(), w.id.is_some()]);
         w.packet_id.iter().for_each(|id| self.packet_id(*id));
         self.numbers(&w.subscription_ids);
@@ -241,13 +241,5 @@ impl RecordWriter {
             self.number((*delay_s).into());
         }
         due_at.iter().for_each(|at| self.number(*at));
-    }
-}
-
-fn qos(qos: QoS) -> u8 {
-    match qos {
-        QoS::AtMostOnce => 0,
-        QoS::AtLeastOnce => 1,
-        QoS::ExactlyOnce => 2,
     }
 }

@@ -142,7 +142,7 @@ enum Step {
     Match,
     /// The topic has fewer levels than the filter, so its subtopics may match.
     Shorter,
-    /// No topic before `bound` can match.
+    /// The topic does not match, and neither can any topic that sorts before `bound`.
     Seek,
 }
 

@@ -105,7 +105,6 @@ impl<K: Copy + Ord, V> Subscriptions<K, V> {
         self.all == 0
     }
 
-    /// Returns the number of shared subscriptions.
     pub fn shared_len(&self) -> usize {
         self.shared
     }

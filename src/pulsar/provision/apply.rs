@@ -29,13 +29,11 @@ pub trait Progress {
     fn planned(&mut self, clusters: &[ClusterEndpoint], plan: &ProvisionPlan);
     /// Called when step `n` of `of` starts, counting from 1.
     fn step_started(&mut self, n: usize, of: usize, cluster: &str, step: &Step);
-    /// Called when the current step has finished.
     fn step_finished(&mut self, took: Duration);
     /// Called when a cluster could not be reached and will be retried.
     fn retrying(&mut self, cluster: &str, error: &AdminError);
 }
 
-/// The numbers of steps and warnings of a provisioning run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     /// Number of steps applied, or planned in a dry run.

@@ -36,7 +36,6 @@ pub struct DesiredSetup {
     pub clusters: Vec<ClusterEndpoint>,
     /// Names of the clusters that the tenant may use and that its topics are replicated to.
     pub names: Vec<String>,
-    /// The tenant's namespaces.
     pub namespaces: Vec<Namespace>,
     /// The lane and dead letter topics in the `telemetry` namespace.
     pub topics: Vec<Topic>,
@@ -44,7 +43,6 @@ pub struct DesiredSetup {
     pub grow: bool,
 }
 
-/// The name and URLs of a Pulsar cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterEndpoint {
     pub name: String,

@@ -11,7 +11,7 @@ use crate::admin::{Admin, encode};
 use crate::admin_error::AdminError;
 use crate::names;
 
-/// Maximum number of partitions to inspect per lane. This guards against an absurd count, and does not guarantee speed.
+/// Maximum number of partitions to inspect per lane. Each takes a request, so an absurd count is rejected.
 const PARTITIONS_MAX: u32 = 4096;
 
 /// The current state of one cluster, limited to the resources in [`DesiredSetup`].
@@ -20,7 +20,6 @@ pub struct Observed {
     /// The clusters registered at this one, with all their settings, so that an update can preserve those Tidegate does
     /// not manage.
     pub known: BTreeMap<String, Map<String, Value>>,
-    /// The tenant, if it exists.
     pub tenant: Option<Tenant>,
     /// The policies of the desired namespaces that already exist.
     pub namespaces: BTreeMap<String, Policies>,

@@ -35,7 +35,6 @@ pub struct ProvisionPlan {
 pub struct Step {
     /// Index of the cluster in [`DesiredSetup::clusters`].
     pub cluster_index: usize,
-    /// Human-readable description of the step.
     pub description: String,
     pub change: Change,
 }
@@ -47,7 +46,7 @@ pub struct ClusterNote {
     pub text: String,
 }
 
-/// Returns the steps that lead from `seen` to `desired`, or all conflicts. `seen` has one entry for each of
+/// Returns the steps that lead from `observed` to `desired`, or all conflicts. `observed` has one entry for each of
 /// [`DesiredSetup::clusters`].
 pub fn plan(desired: &DesiredSetup, seen: &[Observed]) -> Result<ProvisionPlan, Vec<Conflict>> {
     assert_eq!(desired.clusters.len(), seen.len(), "expected one observation per cluster");
@@ -381,7 +380,8 @@ fn inactive_json(there: Option<&serde_json::Map<String, Value>>) -> Value {
     Value::Object(policies)
 }
 
-/// Returns the union of both lists and the names that were added, or `None` if `there` already has all of `wanted`.
+/// Returns the union of both lists and the names that were added, or `None` if `existing` already has all of
+/// `expected`.
 fn union(there: &[String], wanted: &[String]) -> Option<(Vec<String>, Vec<String>)> {
     let added = others(wanted, there);
     (!added.is_empty()).then(|| ([there, &added].concat(), added))

@@ -16,19 +16,19 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Connects to `place`, which is the service address or the result of a lookup.
+    /// Connects to a broker, given either the service address or the result of a topic lookup.
     pub async fn connect(&self, place: &BrokerAddress) -> Result<Connection, LinkError> {
         let connected = self.connector.connect(&place.0, place.1.as_deref()).await;
         connected.map_err(|error| if place.0 == self.service.0 { error } else { error.for_owner() })
     }
 
-    /// Connects to the broker of `topic`.
+    /// Looks up the broker that owns `topic` and connects to it.
     pub async fn connect_to(&self, topic: &str) -> Result<Connection, LinkError> {
         Pool::new(self).broker_of(topic).await
     }
 }
 
-/// One connection per broker, used only for requests such as lookups.
+/// A pool with one connection per broker, used only for requests such as lookups.
 pub struct Pool<'c> {
     cluster: &'c Cluster,
     connections: HashMap<BrokerAddress, Connection>,
@@ -39,7 +39,7 @@ impl<'c> Pool<'c> {
         Self { cluster, connections: HashMap::new() }
     }
 
-    /// Returns the connection to the broker at `place`, and opens one if necessary.
+    /// Returns the pooled connection to a broker, and opens one if necessary.
     pub async fn connection(&mut self, place: &BrokerAddress) -> Result<&mut Connection, LinkError> {
         if !self.connections.contains_key(place) {
             self.connections.insert(place.clone(), self.cluster.connect(place).await?);

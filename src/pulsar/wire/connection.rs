@@ -70,14 +70,11 @@ const BUFFER_KEPT_BYTES: usize = 4 << 10;
 const PORT: u16 = 6650;
 const PORT_TLS: u16 = 6651;
 
-/// A TCP or TLS byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// The network address of a Pulsar broker or proxy.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Address {
-    /// Host name or IP address.
     pub host: String,
     pub port: u16,
     pub tls: bool,
@@ -139,7 +136,6 @@ pub struct Connector {
     pub traffic: ByteCounter,
 }
 
-/// The result of [`Connection::poll`].
 #[derive(Debug)]
 pub enum Event {
     /// Bytes arrived; a frame may still be incomplete.
@@ -353,7 +349,7 @@ impl Connection {
         self.frames = Frames::with_entries(bytes_max);
     }
 
-    /// Sets how many bytes are read per call. Larger reads are faster for many small entries.
+    /// Sets how many bytes are read from the socket per call. Larger reads are faster for many small entries.
     pub fn set_read_size(&mut self, bytes: usize) {
         self.read_bytes = bytes;
     }
@@ -435,7 +431,6 @@ impl Connection {
         }
     }
 
-    /// Returns when bytes were last received from the broker.
     pub fn last_received(&self) -> Instant {
         self.keep_alive.last_received()
     }

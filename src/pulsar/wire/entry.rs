@@ -15,7 +15,7 @@ pub struct Payload {
     pub data: Bytes,
 }
 
-/// Limits for [`Payload::messages`].
+/// Limits on unpacking a topic entry, which protect against decompression bombs and huge batches.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Maximum size after decompression, in bytes.
@@ -26,7 +26,6 @@ pub struct Limits {
     pub metadata_bytes: usize,
 }
 
-/// The reason why a topic entry cannot be unpacked.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EntryError {
     #[error("the entry has {bytes} bytes, the limit is {max}")]

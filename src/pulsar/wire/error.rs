@@ -38,7 +38,6 @@ pub enum LinkError {
     /// A CA certificate, client certificate or key cannot be loaded.
     #[error("{0}; check uplink.ca_file")]
     Trust(#[from] TlsError),
-    /// The token cannot be loaded.
     #[error("{0}; check uplink.{key}", key = .0.key())]
     Credentials(#[from] CredentialsError),
     #[error("timeout at broker {broker}: {step} took longer than {} ms", limit.as_millis())]

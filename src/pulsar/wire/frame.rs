@@ -44,7 +44,6 @@ pub struct Sender<'a> {
     pub publish_time_ms: u64,
 }
 
-/// Encodes `command` as a frame and appends it to `out`.
 pub fn command(out: &mut BytesMut, command: &BaseCommand) {
     let size = command.encoded_len();
     out.reserve(size + 8);
@@ -64,7 +63,7 @@ pub enum Frame {
 /// An entry of a topic as a consumer receives it.
 #[derive(Debug)]
 pub struct Entry {
-    /// Consumer ID and message ID.
+    /// The broker's MESSAGE command, which carries the consumer ID and the message ID.
     pub to: CommandMessage,
     /// Number of permits that the broker counts for this entry ([`permits`](super::permits)); `None` if it cannot be read.
     pub counted: Option<i32>,

@@ -25,7 +25,6 @@ impl KeepAlive {
         Self { received: now, pinged: None }
     }
 
-    /// Records that bytes were received from the peer.
     pub fn received(&mut self, now: Instant) {
         self.received = now;
     }

@@ -71,7 +71,6 @@ impl Lookup {
 }
 
 enum LookupResult {
-    /// The broker that owns the topic.
     Found(BrokerAddress),
     /// The broker to query next, and the `authoritative` flag to send to it.
     Redirect(BrokerAddress, bool),

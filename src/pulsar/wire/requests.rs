@@ -22,7 +22,7 @@ pub enum Start {
     Latest,
     /// Starts at the message with this ID.
     At(MessageIdData),
-    /// Starts at the messages published in the last given number of seconds.
+    /// Starts at the first message that was published within this many seconds before now.
     Ago(u64),
     /// Starts at the oldest message in the topic.
     First,
@@ -95,7 +95,6 @@ pub fn last_sequence(broker: &str, topic: &str, answer: BaseCommand) -> Result<O
     Ok(success.last_sequence_id.and_then(|l| u64::try_from(l).ok()).filter(|l| *l > 0))
 }
 
-/// Builds the request for a topic's partition count.
 pub fn partitions(topic: &str, request_id: u64) -> BaseCommand {
     BaseCommand {
         r#type: Type::PartitionedMetadata as i32,

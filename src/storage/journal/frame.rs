@@ -14,7 +14,6 @@ use std::ops::Range;
 
 use tidegate_common::sys::crc32c::CRC32C;
 
-/// Size of a segment's header, in bytes.
 pub const HEADER_LEN: usize = 64;
 /// Size of the frame header in front of each record, in bytes.
 pub const FRAME_LEN: usize = 16;
@@ -45,7 +44,6 @@ pub struct Header {
     pub carried: u32,
 }
 
-/// The reason why a segment header cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeaderError {
     /// The header is too short or all zeros, because the machine stopped while the segment was being created.
@@ -72,7 +70,6 @@ impl Header {
         out
     }
 
-    /// Decodes the header from the first bytes of a segment file.
     pub fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
         let Some(bytes) = bytes.get(..HEADER_LEN) else { return Err(HeaderError::Blank) };
         if bytes.iter().all(|b| *b == 0) {
@@ -126,7 +123,7 @@ pub fn seal(frames: &mut [u8], salt: u64, offset: u32, settled: u32) {
     }
 }
 
-/// Returns the total size and the number of the leading frames that fit into `room` bytes.
+/// Returns the total size and the number of the leading frames that fit into the given number of bytes.
 pub fn fitting(frames: &[u8], room: usize) -> (usize, u64) {
     let (mut at, mut count) = (0, 0);
     while let Some(len) = frames.get(at..at + FRAME_LEN).map(|f| FRAME_LEN + u32_at(f, 0) as usize)
@@ -143,7 +140,7 @@ pub fn first_len(frames: &[u8]) -> usize {
     frames.get(..FRAME_LEN).map_or(0, |f| FRAME_LEN + u32_at(f, 0) as usize).min(frames.len())
 }
 
-/// The known end of a segment's records.
+/// Where the records of a journal segment end, as far as recovery knows before scanning it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SegmentEnd {
     /// The records end at this offset, and all bytes before it were durable.

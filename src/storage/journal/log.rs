@@ -7,6 +7,7 @@ use super::Settings;
 use super::frame::{self, Header};
 use super::metrics::JournalMetrics;
 use super::segment::{self, Segment};
+use crate::remove_if_exists;
 use tidegate_common::sys::files;
 
 /// Maximum number of damaged segments kept for inspection. They do not count toward the journal's size limit.
@@ -49,7 +50,7 @@ pub struct Log {
     pub(super) garbage: Vec<SealedSegment>,
     pub(super) next: u64,
     pub(super) void_below: u64,
-    /// First segment of the running compaction.
+    /// Number of the first segment that the running compaction writes, if one is running.
     pub(super) compaction_from: Option<u64>,
     /// Size limit of the log in bytes: a third of the configured total, or of the available disk space if that is less.
     /// This leaves space for a rewrite, unless other writers use it up.
@@ -192,7 +193,7 @@ impl Log {
                 let renamed = std::fs::rename(&path, dir.join(segment::damaged_name(kept.number)));
                 renamed.inspect(|()| aside.push(kept.number))
             } else {
-                segment::remove(&path)
+                remove_if_exists(&path)
             };
             if let Err(e) = &gone {
                 tracing::warn!(path = %path.display(), error = %e, "cannot remove a superseded journal segment; will retry later");
@@ -200,7 +201,7 @@ impl Log {
             gone.is_err_and(|e| e.kind() != io::ErrorKind::NotFound)
         });
         while aside.len() > DAMAGED_MAX {
-            let _ = segment::remove(&dir.join(segment::damaged_name(aside.remove(0)))); // kept only for inspection
+            let _ = remove_if_exists(&dir.join(segment::damaged_name(aside.remove(0)))); // kept only for inspection
         }
     }
 
@@ -229,7 +230,7 @@ impl Log {
     /// others as complete.
     fn remove_abandoned(&mut self) -> io::Result<()> {
         while let Some(number) = self.abandoned.last() {
-            segment::remove(&self.dir.join(segment::name(*number)))?;
+            remove_if_exists(&self.dir.join(segment::name(*number)))?;
             files::sync_dir(&self.dir)?;
             self.abandoned.pop();
         }
@@ -246,12 +247,10 @@ impl Log {
         self.sealed.len() + usize::from(self.open.is_some())
     }
 
-    /// Returns whether the open segment has unsynced writes.
     pub fn unsynced(&self) -> bool {
         self.open.as_ref().is_some_and(Segment::unsynced)
     }
 
-    /// Returns whether [`Log::write_sync_marker`] would write a marker.
     pub fn needs_sync_marker(&self) -> bool {
         self.open.as_ref().is_some_and(Segment::needs_sync_marker)
     }

@@ -18,9 +18,9 @@ impl From<&'static str> for Label {
 
 tidegate_common::metrics! {
     pub struct JournalMetrics of Label in JournalMetricsFamily {
-        /// Includes the frame header of each record.
+        /// Bytes written to the journal, including the frame header of each record.
         pub written_bytes: Counter = "journal_written_bytes", "Bytes written to the journal";
-        /// Buckets from 50 µs (memory) to 13 s (a failing SD card).
+        /// Sync duration, in buckets from 50 µs (memory) to 13 s (a failing SD card).
         pub sync_seconds: Histogram = "journal_sync_seconds", "Duration of journal syncs",
             Histogram::new(exponential_buckets(50e-6, 2.0, 19));
         pub disk_bytes: Gauge = "journal_disk_bytes", "Size of the journal on disk";

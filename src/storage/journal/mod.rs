@@ -80,7 +80,7 @@ pub struct Progress {
     pub durable: Position,
     /// The reason why the journal currently rejects appends, if it is failing.
     pub failing: Option<Arc<str>>,
-    /// Whether [`Journal::compact`] would start a compaction.
+    /// Whether the journal needs a compaction, so that [`Journal::compact`] would start one.
     pub compaction_due: bool,
     /// Whether the journal is closed and its writer thread has finished.
     pub ended: bool,

@@ -31,7 +31,6 @@ pub struct RecoveredLog {
     pub carry: Vec<u8>,
     /// Superseded or incomplete segments, to be deleted later.
     pub garbage: Vec<SealedSegment>,
-    /// Number of damaged ranges found.
     pub damaged: u64,
 }
 

@@ -34,7 +34,6 @@ impl RunningTimeline {
         Self { line, started: Instant::now(), clock: clock.clone(), written: AtomicU64::new(0) }
     }
 
-    /// Returns the current time on the timeline.
     pub fn now(&self) -> Millis {
         self.line.at(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
@@ -58,7 +57,6 @@ impl RunningTimeline {
         })
     }
 
-    /// Returns the timeline time of the last sample that was written.
     pub fn written(&self) -> Millis {
         self.written.load(Ordering::Relaxed)
     }

@@ -20,9 +20,9 @@ pub struct Segment {
     pub(super) len: u32,
     /// Offset of the end of the last record. A sync marker may follow it.
     records_end: u32,
-    /// Number of bytes that count as durable.
+    /// Length of the file's prefix that counts as durable, in bytes.
     pub(super) settled: u32,
-    /// Number of bytes that a written frame records as durable.
+    /// The largest durable length that has been recorded in a frame header, in bytes.
     marked_durable: u32,
 }
 
@@ -85,7 +85,6 @@ impl Segment {
         Ok(())
     }
 
-    /// Returns whether the segment has records that are not durable yet.
     pub fn unsynced(&self) -> bool {
         self.settled < self.records_end
     }
@@ -107,7 +106,7 @@ impl Segment {
         self.settled = self.len;
     }
 
-    /// Returns whether more bytes are durable than any frame records.
+    /// Returns whether a sync has made bytes durable that no frame header records as durable yet.
     pub fn needs_sync_marker(&self) -> bool {
         self.marked_durable < self.settled
     }
@@ -137,14 +136,6 @@ pub fn list(dir: &Path) -> io::Result<(Vec<u64>, Vec<u64>)> {
     segments.sort_unstable();
     damaged.sort_unstable();
     Ok((segments, damaged))
-}
-
-/// Removes a file. A missing file is not an error.
-pub fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-        _ => Ok(()),
-    }
 }
 
 #[cfg(not(test))]

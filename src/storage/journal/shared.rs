@@ -24,7 +24,6 @@ const CAPACITY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// all.
 const SEGMENTS_MAX: usize = 64;
 
-/// A request in the queue of the journal's writer thread.
 #[derive(Debug)]
 pub enum WriterRequest {
     /// Unsealed frames to write, and their count.
@@ -55,7 +54,6 @@ pub enum Phase {
 /// The journal's queue and bookkeeping, guarded by one mutex.
 #[derive(Debug)]
 pub struct JournalState {
-    /// Requests waiting for the writer thread.
     pub requests: VecDeque<WriterRequest>,
     queued_bytes: usize,
     /// Position of the last append.
@@ -64,7 +62,6 @@ pub struct JournalState {
     pub sync_requested: u64,
     /// Number of appends since the writer thread last drained the queue.
     pub appends: usize,
-    /// Whether the journal is closed to new appends.
     pub closed: bool,
     pub phase: Phase,
     /// ID of the running compaction. IDs are never reused.
@@ -72,18 +69,18 @@ pub struct JournalState {
     compactions_started: u64,
     /// Written and queued bytes that the running or next compaction supersedes.
     history: u64,
-    /// Written and queued bytes since the running compaction started.
+    /// Bytes written or queued since the running compaction started.
     fresh: u64,
-    /// The part of `fresh` that the compaction itself appended.
+    /// Bytes that the running compaction itself appended, as opposed to concurrent changes.
     compacted_bytes: u64,
     /// Size of the live records at the last compaction, in bytes; 0 if unknown.
     live_bytes: u64,
     /// The caller's estimate of the total bytes that the running compaction will write.
     expected: u64,
-    /// Limit in bytes that applies to `history` and to `fresh` separately.
+    /// Size limit in bytes. It applies separately to the log before a compaction and to the log written since its
+    /// start.
     pub disk_limit: u64,
     pub segments: usize,
-    /// Whether a segment on disk is damaged.
     pub damaged: bool,
     /// Number of queued appends that wakes the writer thread; 0 if it is awake.
     pub sleeping_for: usize,
@@ -100,7 +97,6 @@ pub struct SharedJournal {
     pub(super) settings: Settings,
     pub(super) metrics: JournalMetrics,
     state: Mutex<JournalState>,
-    /// Wakes the writer thread.
     pub changed: Condvar,
     /// Notified when the journal has capacity again.
     pub capacity: Notify,
@@ -150,7 +146,7 @@ impl SharedJournal {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues `records` for the writer thread. `piece` is the ID of their compaction, if they belong to one.
+    /// Queues `records` for the writer thread. Records that belong to a compaction are passed with its ID.
     pub fn append<R: AsRef<[u8]>>(&self, records: &[R], piece: Option<u64>) -> Result<Position, AppendError> {
         let mut bytes = 0;
         for record in records {
@@ -183,7 +179,6 @@ impl SharedJournal {
         Ok(position)
     }
 
-    /// Requests a sync of all records up to `position`.
     pub fn request_sync(&self, position: Position) {
         if self.durable.borrow().durable >= position {
             return;
@@ -268,7 +263,6 @@ impl SharedJournal {
         });
     }
 
-    /// Updates [`Progress::compaction_due`] from the current state.
     pub fn update_compaction_due(&self) {
         let state = self.lock();
         let due = match state.phase {
@@ -281,7 +275,7 @@ impl SharedJournal {
         }
     }
 
-    /// Waits until the predicate `there_is` reports free capacity.
+    /// Waits until the given predicate reports that the journal has capacity.
     pub async fn wait_for_capacity(&self, there_is: impl Fn() -> bool) {
         loop {
             let told = self.capacity.notified();
@@ -346,7 +340,7 @@ impl JournalState {
         self.half_full() || self.used() + to_come > due + (self.disk_limit - due) / 2
     }
 
-    /// Returns the reason why the journal currently confirms nothing, if any.
+    /// Returns the reason why the journal currently cannot make appends durable, if it is failing.
     pub fn failure(&self) -> Option<Arc<str>> {
         match &self.phase {
             Phase::Healthy => None,
@@ -422,7 +416,6 @@ impl JournalState {
         self.phase = Phase::Failing(reason, retry_at);
     }
 
-    /// Initializes the state from the result of recovery.
     pub fn init(&mut self, history: u64, share: u64, segments: usize, damaged: bool) {
         (self.history, self.disk_limit, self.segments, self.damaged) = (history, share, segments, damaged);
     }

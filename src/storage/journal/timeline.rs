@@ -10,7 +10,6 @@
 /// boot.
 pub const MIN_PLAUSIBLE_MS: i64 = 1_704_067_200_000;
 
-/// Size of an encoded [`TimeSample`], in bytes.
 pub const SAMPLE_LEN: usize = 16;
 
 /// The timeline and the wall clock at the same moment. Samples are stored periodically; after a restart, only the wall
@@ -24,7 +23,6 @@ pub struct TimeSample {
 }
 
 impl TimeSample {
-    /// Encodes both times as little-endian integers.
     pub fn encode(&self) -> [u8; SAMPLE_LEN] {
         let mut out = [0; SAMPLE_LEN];
         out[..8].copy_from_slice(&self.line_ms.to_le_bytes());

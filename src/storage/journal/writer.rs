@@ -22,7 +22,6 @@ const SYNC_AFTER: Duration = Duration::from_secs(1);
 const RETRY_MIN: Duration = Duration::from_millis(if cfg!(test) { 2 } else { 100 });
 const RETRY_MAX: Duration = Duration::from_secs(4);
 
-/// The state of the journal's writer thread.
 pub struct Writer {
     shared: Arc<SharedJournal>,
     log: Log,
@@ -222,7 +221,6 @@ impl Writer {
         self.shared.update_compaction_due();
     }
 
-    /// Blocks until there is work for the writer thread.
     fn wait_for_work(&mut self) -> WriterWork {
         let shared = self.shared.clone();
         let mut state = shared.lock();

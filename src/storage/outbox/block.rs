@@ -27,7 +27,6 @@ use tidegate_common::event::record;
 /// to blob files, which it never syncs.
 pub const VALUE_BYTES_MAX: usize = 14 * 1024;
 
-/// Size of a block's header, in bytes.
 pub const HEAD: usize = 60;
 
 /// Maximum payload of one block, in bytes.
@@ -47,14 +46,13 @@ const KIND_SCATTERED: u8 = 2;
 /// on.
 const IDENTITY_OFFSET: usize = 12;
 
-/// Number of values' worth of events that are compressed together. If the result exceeds one value, each is compressed
-/// separately. The total must fit the 16-bit `opened length`.
+/// Number of blocks' worth of events that are compressed together. If the result does not fit into one block, the
+/// events are split into smaller blocks. The total must fit the header's 16-bit `opened length`.
 const COMPRESSED_VALUES: usize = 4;
 
 /// Size in bytes of the sequence number and time that precede each event in a scattered block.
 const SCATTERED_HEAD: usize = 16;
 
-/// The decoded header of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockHeader {
     /// Sequence number of the block's first event, or of the event that it is a part of.
@@ -91,7 +89,6 @@ impl BlockHeader {
     }
 }
 
-/// The reason why bytes cannot be parsed as a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BlockError {
     #[error("the block is truncated")]
@@ -107,7 +104,6 @@ pub enum BlockError {
     Malformed,
 }
 
-/// An encoded block that is ready to be written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EncodedBlock {
     pub first: Seq,
@@ -188,7 +184,7 @@ impl<'a> Packer<'a> {
         Self { group: *group, sealer, scattered, capacity, out, open, count: 0, span: (0, 0), accepted_ms: 0 }
     }
 
-    /// Returns the payload size that always fits into a value, even if it does not compress.
+    /// Returns the payload size that always fits into one block, even if the payload does not compress.
     fn safe_payload_len(&self) -> usize {
         PAYLOAD_BYTES_MAX - self.sealer.added_bytes()
     }
@@ -247,7 +243,8 @@ impl<'a> Packer<'a> {
         }
     }
 
-    /// Encodes `open` as a block. Returns the header and payload instead if the result does not fit into a value.
+    /// Encodes the buffered payload as a block. Returns the header and payload instead if the block would exceed
+    /// [`VALUE_BYTES_MAX`].
     fn finish(&mut self, open: Vec<u8>, count: u32, part: (u16, u16)) -> Result<(), (BlockHeader, Bytes)> {
         let len = open.len() - HEAD;
         let mut head = BlockHeader {
@@ -402,7 +399,6 @@ impl FieldReader<'_> {
     }
 }
 
-/// The result of searching for a block with [`find`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlockSearch {
     /// A valid block of this stream starts at the given offset.

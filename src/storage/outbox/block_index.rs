@@ -21,13 +21,11 @@ use super::block::{self, BlockHeader, BlockSearch};
 use super::codec::{self, Codec};
 use super::cursor::SeqRange;
 use super::keys::KeyId;
+use super::wear::PAGE_BYTES;
 use super::{Seq, StoredEvent};
 
 /// Bytes read per call. Bounds a reader's memory, and takes a fraction of a second even on a slow SD card.
 const CHUNK_BYTES: usize = 256 * 1024;
-
-/// Size in bytes of the smallest unit that a disk reads or fails to read.
-const PAGE_BYTES: u64 = 4096;
 
 /// Name of sled's data file within a segment's directory.
 pub const FILE: &str = "db";
@@ -117,6 +115,13 @@ impl BlockIndex {
             gaps.push((next, *range.end()));
         }
         gaps
+    }
+
+    /// Returns how many events of a thinned segment are damaged: neither indexed nor among the `absent` ones that
+    /// thinning removed from `range`.
+    pub fn count_damaged(&self, range: SeqRange, absent: u64) -> u64 {
+        let present: u64 = self.heads().filter(|head| head.part.0 == 0).map(|head| head.events).sum();
+        (range.1 - range.0 + 1).saturating_sub(absent + present)
     }
 
     /// Reads the events at or after `from`, in order, until they reach `max_bytes` or the segment ends.
@@ -242,7 +247,7 @@ fn read_around(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
     Ok(page)
 }
 
-/// Calls `seen` with the offset and header of every valid block in `file`.
+/// Scans `file` for valid blocks, and passes the offset and header of each to `seen`.
 fn each_block(file: &File, tag: u64, read: ReadAt, mut seen: impl FnMut(u64, BlockHeader)) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES];
     let (mut start, mut filled) = (0_u64, 0_usize); // buffer[..filled] holds the file from offset `start`

@@ -29,7 +29,7 @@ pub struct Checkpoint {
     pub confirmed: Seq,
     /// Whether the outbox was closed cleanly, with no writes after this checkpoint.
     pub clean: bool,
-    /// Whether this run acknowledged events without syncing them.
+    /// Whether the run that wrote the checkpoint acknowledged events without syncing them.
     pub lax: bool,
 }
 

@@ -57,7 +57,6 @@ impl fmt::Debug for Codec {
     }
 }
 
-/// The reason why a stored payload cannot be decrypted or decompressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnsealError {
     #[error(
@@ -111,8 +110,8 @@ impl Codec {
         Sealer { codec: self, key, number: 0 }
     }
 
-    /// Decrypts and decompresses `stored`, which must yield `plain` bytes. `place` is the associated data that was
-    /// authenticated with it.
+    /// Decrypts and decompresses `stored`, which must yield `plain` bytes. The associated data must match the data that
+    /// was authenticated when it was encrypted.
     pub fn open(&self, form: u8, plain: usize, place: &[u8], stored: &[u8]) -> Result<Vec<u8>, UnsealError> {
         let opened = if form & ENCRYPTED == 0 { stored.to_vec() } else { self.decrypt(place, stored)? };
         let opened = if form & COMPRESSED == 0 {
@@ -197,8 +196,8 @@ impl Sealer<'_> {
         u8::from(compressed) * COMPRESSED + u8::from(self.key.is_some()) * ENCRYPTED
     }
 
-    /// Appends `body` to `out`, encrypted if there is a key. The bytes of `out` from offset `place` on are
-    /// authenticated with it.
+    /// Appends `body` to `out`, encrypted if there is a key. The existing bytes of `out`, from the given offset on, are
+    /// authenticated as associated data.
     pub fn put(&mut self, body: &[u8], out: &mut Vec<u8>, place: usize) {
         let Some(lock) = &self.key else { return out.extend_from_slice(body) };
         let said = out.len();

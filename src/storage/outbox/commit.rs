@@ -65,7 +65,6 @@ impl Default for PipelinePosition {
 }
 
 impl PipelinePosition {
-    /// Returns the position that follows this one.
     pub fn next(&self) -> Self {
         Self { number: self.number + 1, first_rejected: self.first_rejected.clone() }
     }
@@ -109,7 +108,6 @@ struct QueueState {
     flush_requested: bool,
 }
 
-/// The reason why an append was not queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QueueError {
     Busy,
@@ -117,7 +115,6 @@ pub enum QueueError {
 }
 
 impl Queue {
-    /// Creates a queue in which the first append of a commit waits up to `wait` for more.
     pub fn new(wait: Duration) -> Self {
         Self { wait, ..Self::default() }
     }

@@ -14,7 +14,6 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// Creates a cursor from a position that was read from disk.
     pub fn at(confirmed: Seq) -> Self {
         Self { confirmed, synced: confirmed, gaps: Vec::new() }
     }

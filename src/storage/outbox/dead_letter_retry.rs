@@ -1,5 +1,5 @@
-//! Appends dead letters to their lanes again after `tidegate outbox dead-letters retry` has marked them, and notices
-//! dropped ones.
+//! Appends dead letters to their lanes again after `tidegate outbox dead-letters retry` has marked them. The same
+//! periodic scan detects dead letters that an operator has deleted.
 
 use std::io;
 use std::time::Duration;
@@ -86,7 +86,6 @@ impl Outbox {
     }
 }
 
-/// The reason why a dead letter was not appended to its lane again.
 enum RetryFailure {
     Transient(String),
     Permanent(String),

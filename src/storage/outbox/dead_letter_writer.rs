@@ -11,7 +11,6 @@ use super::{OutboxReader, Seq, StoredEvent};
 #[derive(Clone, Debug)]
 pub struct DeadLetterWriter(Arc<OutboxLane>);
 
-/// A failure to store an undeliverable event as a dead letter.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
     "event {seq} is undeliverable ({why}) and cannot be saved as a dead letter: {reason}. It stays in the outbox and \
@@ -24,7 +23,6 @@ pub struct DeadLetterError {
 }
 
 impl OutboxReader {
-    /// Returns a writer that moves this lane's undeliverable events to the dead letters.
     pub fn dead_letter_writer(&self) -> DeadLetterWriter {
         DeadLetterWriter(self.lane.clone())
     }

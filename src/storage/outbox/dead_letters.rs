@@ -22,15 +22,14 @@ use serde::{Deserialize, Serialize};
 
 use super::codec::{self, Codec};
 use super::keys::KeyId;
+use super::wear::PAGE_BYTES;
 use super::{DIR, Seq, StoredEvent, metadata};
+use crate::remove_if_exists;
 use tidegate_common::event::{EventRef, record};
 use tidegate_common::sys::files;
 
 /// Name of the dead letter directory, next to the lane directories.
 pub(super) const DEAD_LETTER_DIR: &str = "dead_letters";
-
-/// Disk block size in bytes. The size of each dead letter is rounded up to it.
-const DISK_BLOCK: u64 = 4 << 10;
 
 /// Maximum size in bytes of a dead letter's header, which holds the reason and a few numbers.
 const HEAD_BYTES_MAX: usize = 16 << 10;
@@ -69,7 +68,6 @@ pub struct DeadLetter {
     /// The event's sequence number in its lane.
     pub seq: Seq,
     pub mark: RetryMark,
-    /// Size of the file in bytes.
     pub bytes: u64,
 }
 
@@ -95,7 +93,6 @@ pub struct DeadLetterContent {
 }
 
 impl DeadLetterContent {
-    /// Decodes the event from its record.
     pub fn event(&self) -> Result<EventRef<'_>, record::RecordError> {
         record::decode(&self.record).map(|(event, _)| event)
     }
@@ -123,7 +120,7 @@ impl DeadLetter {
     }
 
     fn disk(&self) -> u64 {
-        self.bytes.div_ceil(DISK_BLOCK) * DISK_BLOCK
+        self.bytes.div_ceil(PAGE_BYTES) * PAGE_BYTES
     }
 }
 
@@ -175,7 +172,6 @@ impl DeadLetterDir {
         Ok(DeadLetterContent { info, record })
     }
 
-    /// Encodes the content of a dead letter file.
     fn encode(&self, id: &str, stored: &StoredEvent, reason: String, at_ms: i64) -> Vec<u8> {
         let mut sealer = self.codec.sealer();
         let small = sealer.compress(&stored.record);
@@ -318,10 +314,7 @@ impl DeadLetters {
 
     fn drop_oldest(&self, letters: &mut Vec<DeadLetter>) -> io::Result<()> {
         let oldest = letters.remove(0);
-        match fs::remove_file(self.letters.path(&oldest)) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => {}
-        }
+        remove_if_exists(&self.letters.path(&oldest))?;
         self.dropped.inc();
         tracing::error!(
             lane = oldest.lane,
@@ -395,7 +388,7 @@ mod tests {
     fn the_oldest_goes_when_there_is_no_room_and_one_always_stays() {
         let dir = tempfile::tempdir().unwrap();
         let dropped = Counter::default();
-        let dead = dead_in(dir.path(), 4 * DISK_BLOCK, dropped.clone());
+        let dead = dead_in(dir.path(), 4 * PAGE_BYTES, dropped.clone());
         (1..=6).for_each(|seq| dead.put("a", &stored(seq, 10), "r", 0).unwrap());
         assert_eq!(ids(&dead), ["a/3", "a/4", "a/5", "a/6"]);
         dead.put("a", &stored(7, 5000), "r", 0).unwrap();

@@ -48,7 +48,6 @@ impl Hash for Fingerprint {
 }
 
 impl Fingerprint {
-    /// Returns this fingerprint attributed to `sender`.
     #[must_use]
     pub fn by(self, sender: Sender) -> Self {
         Self { sender, ..self }
@@ -77,7 +76,6 @@ impl Fingerprints {
         self.make(&[source, id])
     }
 
-    /// Returns the [`Sender`] hash of `name`.
     pub fn sender(&self, name: &str) -> Sender {
         #[allow(clippy::cast_possible_truncation)] // truncating a hash is fine
         Sender(self.0[0].hash_one(name) as u32)
@@ -107,7 +105,7 @@ pub struct RecoveredIds {
 }
 
 impl RecoveredIds {
-    /// Creates the set from `names`, which must have been computed by `fingerprints`.
+    /// Creates the set from the fingerprints of event IDs, which must have been computed by `fingerprints`.
     pub fn new(fingerprints: Fingerprints, names: impl IntoIterator<Item = Fingerprint>) -> Self {
         Self { fingerprints, ids: names.into_iter().collect() }
     }

@@ -12,10 +12,10 @@ use tidegate_common::sys::files;
 /// leaves a sixteenth of its budget instead.
 const FREE_BYTES_MIN: u64 = 16 << 20;
 
-/// Drained segments, kept to detect repeated events, may fill the budget up to this fraction (1/2).
+/// Divisor of the disk budget. Drained segments are kept for deduplication only while at most half of the budget is
+/// used.
 const KEEP_PART: u64 = 2;
 
-/// The reason why a reservation of disk space failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OutOfSpace {
     /// A message that names the exhausted limit and the remedy.
@@ -43,7 +43,6 @@ pub struct DiskBudget {
 }
 
 impl DiskBudget {
-    /// Creates a budget of `max` bytes for the files in `dir`.
     pub fn new(dir: PathBuf, max: u64) -> Self {
         Self {
             dir,

@@ -238,7 +238,7 @@ impl OutboxLane {
         self.state().segments.iter().find(|s| s.first == first && s.summary.absent > 0).cloned()
     }
 
-    /// Returns how many times the segment that starts at `first` was thinned.
+    /// Returns how many times the segment that starts at `first` was thinned, or 0 if there is no such segment.
     pub fn thin_count(&self, first: Seq) -> u8 {
         self.state().segments.iter().find(|s| s.first == first).map_or(0, |s| s.summary.halvings)
     }
@@ -257,8 +257,7 @@ impl OutboxLane {
     /// Records damage to a thinned segment. Only the number of lost events is known, not their sequence numbers.
     fn report_thinned_damage(&self, store: &SegmentInfo, index: &BlockIndex) -> io::Result<()> {
         let gap = (store.first, store.summary.last);
-        let there: u64 = index.heads().filter(|head| head.part.0 == 0).map(|head| head.events).sum();
-        let damaged = (gap.1 - gap.0 + 1).saturating_sub(store.summary.absent + there);
+        let damaged = index.count_damaged(gap, store.summary.absent);
         if damaged == 0 {
             return Ok(());
         }
@@ -356,8 +355,8 @@ impl OutboxLane {
         }
     }
 
-    /// Writes the events that survive `step` to a new segment at `made`. Returns `None` if that exceeds `disk_max` or
-    /// removes no event.
+    /// Writes the events that survive `step` to a new segment directory. Returns `None` if the copy exceeds `disk_max`
+    /// or removes no event.
     fn write_thinned(
         &self,
         store: &SegmentInfo,
@@ -440,7 +439,7 @@ impl OutboxLane {
         blocks.collect()
     }
 
-    /// Records the loss, then replaces the old segment with the one at `made`.
+    /// Records the removed events in the loss log, then replaces the old segment with its thinned copy.
     fn replace(&self, store: &SegmentInfo, made: &Path, halved: ThinnedSegment) -> io::Result<ThinnedSegment> {
         let gap = (store.first, store.summary.last);
         let loss = Loss { events: halved.lost, ..Loss::all(gap, LossReason::Thinned, self.clock.unix_ms()) };
@@ -473,7 +472,7 @@ fn thinned_name(loss: &Loss) -> String {
     format!("{THINNED}{}-{}-{}", segment::dir_name(loss.first), loss.events, loss.at_ms)
 }
 
-/// Replaces the original segment with the thinned one at `named`.
+/// Replaces the original segment with its thinned copy, and syncs the lane's directory.
 fn swap_in(lane_dir: &Path, named: &Path, loss: &Loss) -> io::Result<()> {
     let place = lane_dir.join(segment::dir_name(loss.first));
     if !segment::remove(&place) {

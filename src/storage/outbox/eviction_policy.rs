@@ -60,7 +60,6 @@ pub struct EvictionCandidate {
     /// The segment's first sequence number, which identifies it.
     pub first: Seq,
     pub disk: u64,
-    /// Number of times that the segment was thinned.
     pub thin_count: u8,
     /// Bytes in this segment that belong to the lane's largest devices.
     pub largest: u64,
@@ -73,7 +72,6 @@ pub enum EvictionStep {
     Thin(Seq),
     /// Removes every second event of the largest devices only.
     ThinLargest(Seq),
-    /// Deletes the whole segment.
     Drop(Seq),
     /// Removes all events of the largest devices.
     DropLargest(Seq),
@@ -106,7 +104,7 @@ pub fn choose_lane(lanes: &[(EvictionPolicy, Vec<EvictionCandidate>)]) -> Option
     willing.max_by_key(|(_, lane)| weight(lane)).map(|(at, _)| at)
 }
 
-/// Chooses the next eviction step for a lane. `offers` must be sorted oldest first.
+/// Chooses the next eviction step for a lane. The candidates must be sorted oldest first.
 pub fn choose_step(on_full: OnFull, offers: &[EvictionCandidate]) -> Option<EvictionStep> {
     // Rewriting a segment is not worthwhile if the largest devices fill less than half of it.
     let of_largest: Vec<EvictionCandidate> =

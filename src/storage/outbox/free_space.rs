@@ -13,7 +13,6 @@ const CACHE_TTL: Duration = Duration::from_millis(10);
 /// reserved before a query and written after it, about 20 MB per lane (one commit plus one request body).
 const MARGIN_BYTES: u64 = 256 << 20;
 
-/// The cached free space of the outbox's file system.
 #[derive(Debug, Default)]
 pub struct FreeSpaceCache(Option<FreeSpaceSample>);
 
@@ -26,7 +25,7 @@ struct FreeSpaceSample {
 
 impl FreeSpaceCache {
     /// Reserves `bytes` if at least `keep` bytes stay free, and otherwise returns the free bytes as the error. Succeeds
-    /// if the query `ask` fails, because the write then detects a full disk.
+    /// if the free space cannot be queried, because the write then detects a full disk.
     pub fn reserve(
         &mut self,
         bytes: u64,

@@ -10,6 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use super::offline::{EventSelection, OfflineOutbox};
 use super::{AppendError, Codec, DIR, OpenError, Outbox};
+use crate::remove_if_exists;
 use tidegate_common::event::content::Content;
 use tidegate_common::event::{Event, record};
 use tidegate_common::observe::metrics::Metrics;
@@ -126,7 +127,7 @@ impl Import {
 
     /// Removes the legacy hash files after all events were imported.
     pub fn complete(&self) -> io::Result<()> {
-        self.legacy_paths.iter().try_for_each(|path| remove(path))
+        self.legacy_paths.iter().try_for_each(|path| remove_if_exists(path))
     }
 
     pub async fn close(self) {
@@ -134,18 +135,10 @@ impl Import {
     }
 }
 
-/// Reads a file, or returns `None` if it does not exist.
 fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match fs::read(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         bytes => bytes.map(Some),
-    }
-}
-
-fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-        _ => Ok(()),
     }
 }
 
@@ -155,7 +148,7 @@ fn read_legacy(path: &Path, now_ms: i64) -> io::Result<HashSet<EventHash>> {
     let written = fs::metadata(path)?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = Duration::from_millis(u64::try_from(now_ms).unwrap_or_default());
     if now.saturating_sub(written) > LEGACY_AGE_MAX {
-        remove(path)?;
+        remove_if_exists(path)?;
         return Ok(HashSet::new());
     }
     Ok(bytes.as_chunks::<HASH_BYTES>().0.iter().copied().collect())

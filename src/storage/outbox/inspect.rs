@@ -22,13 +22,11 @@ use tidegate_common::sys::files::{DirLock, LockHolder};
 pub struct Inspection {
     /// The outbox's incarnation ID, or `None` if there is no outbox yet.
     pub incarnation: Option<String>,
-    /// The outbox's lanes, sorted by name.
     pub lanes: Vec<InspectedLane>,
     /// Disk write statistics of the gateway's last run.
     pub wear: Option<Wear>,
 }
 
-/// A summary of one lane on disk.
 #[derive(Clone, Debug)]
 pub struct InspectedLane {
     pub status: LaneStatus,

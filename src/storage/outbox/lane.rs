@@ -79,7 +79,6 @@ pub struct OutboxLane {
     pub settings: Settings,
     /// Provides the acceptance time of events.
     pub clock: Clock,
-    /// Appends waiting for the committer.
     pub queue: Queue,
     /// The disk budget shared with all other lanes.
     pub budget: Arc<DiskBudget>,
@@ -118,7 +117,6 @@ pub struct LaneState {
     pub half_full: bool,
     /// The highest sequence number that is on disk or known to be lost.
     pub last: Seq,
-    /// The position up to which Pulsar has confirmed events.
     pub cursor: Cursor,
     pub loss_log: LossLog,
     /// The reason why the lane currently rejects events, if it does.
@@ -159,7 +157,7 @@ pub struct CachedBlock {
     pub payload: Bytes,
 }
 
-/// The place from which a reader gets its next events.
+/// The source of a reader's next events: the in-memory cache or a segment on disk.
 #[derive(Debug)]
 pub enum ReadSource {
     /// The events are in these cached blocks, in order.
@@ -210,7 +208,6 @@ impl OutboxLane {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the directory of the segment whose first sequence number is `first`.
     pub fn segment_dir(&self, first: Seq) -> PathBuf {
         self.settings.dir.join(segment::dir_name(first))
     }
@@ -412,7 +409,7 @@ impl OutboxLane {
     }
 }
 
-/// Fails if `held` bytes exceed the fair share of `sender`, given that `left` bytes are free.
+/// Fails if a sender's disk usage exceeds its fair share, given that `left` bytes are still free.
 fn check_fair_share(sender: &str, held: u64, left: u64) -> Result<(), OutOfSpace> {
     let missing = usage::missing(held, left);
     if missing == 0 {

@@ -12,7 +12,6 @@ use super::loss_log::LossLog;
 use super::metadata::{SegmentSummary, read_loss_log, read_reserve};
 use super::segment;
 
-/// A segment found in a lane's directory.
 #[derive(Clone, Debug)]
 pub struct ScannedSegment {
     pub first: Seq,
@@ -116,7 +115,7 @@ pub fn list_segments(dir: &Path) -> io::Result<Vec<Seq>> {
     Ok(firsts)
 }
 
-/// Scans the segment at `place`, and also returns whether its file is intact.
+/// Scans one segment directory, and also returns whether the segment's file is intact.
 fn scan_segment(
     place: &Path,
     first: Seq,

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::Seq;
 use super::cursor::SeqRange;
 
-/// Maximum number of entries behind the confirmed position. Beyond it, there is at most one per damaged block.
+/// Maximum number of loss log entries for events before the confirmed position. After that position, there is at most
+/// one entry per damaged block.
 pub const ENTRIES_MAX: usize = 64;
 
 /// The reason why acknowledged events will never be delivered.
@@ -55,7 +56,6 @@ impl From<LossReason> for String {
 /// A range of sequence numbers in which events were lost for one reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
-    /// First sequence number of the range.
     pub first: Seq,
     /// Last sequence number of the range (inclusive).
     pub last: Seq,
@@ -117,7 +117,8 @@ impl LossLog {
         self.losses.insert(at, loss);
     }
 
-    /// Merges the closest entries with the same reason until at most `most` entries end at or before `behind`.
+    /// Merges the closest entries with the same reason until the number of entries that end at or before `behind` is
+    /// within the given limit.
     pub fn fold(&mut self, behind: Seq, most: usize) {
         while self.losses.iter().filter(|loss| loss.last <= behind).count() > most
             && let Some((at, next)) = self.nearest(behind)

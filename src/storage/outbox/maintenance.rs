@@ -64,7 +64,7 @@ impl MaintenanceSignal {
     }
 }
 
-/// Runs maintenance passes over all lanes until the thread is told to stop.
+/// Runs maintenance passes over all lanes until [`MaintenanceSignal::stop`] is called.
 pub fn run(
     lanes: &RwLock<Vec<Arc<OutboxLane>>>,
     meters: &OutboxMetrics,
@@ -100,7 +100,6 @@ pub fn run(
     }
 }
 
-/// The maintenance thread's timers for one lane.
 struct LaneTimers {
     /// When the confirmed position was last synced.
     synced: Instant,

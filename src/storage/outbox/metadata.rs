@@ -35,8 +35,8 @@ const LOSS_LOG: &str = "ledger";
 /// identity files, the wear file, and a temporary copy while a file is replaced.
 pub const OUTBOX_BYTES: u64 = 6 * PAGE_BYTES;
 
-/// Disk space budgeted for a lane's metadata. In pages: its directory (1), `mark` (2), `reserve` (1), the loss log (6,
-/// see [`super::lane`]), and a temporary copy while one of the last two is replaced (2).
+/// Disk space budgeted for a lane's metadata. In pages: its directory (1), the checkpoint (2), `reserve` (1), the loss
+/// log (6, see [`super::lane`]), and a temporary copy while one of the last two is replaced (2).
 pub const LANE_BYTES: u64 = 12 * PAGE_BYTES;
 
 /// Start of the last field in a loss log line, the checksum of the text before it. Earlier releases ignore the field
@@ -185,7 +185,6 @@ pub struct SegmentSummary {
     /// Number of events in the segment's range that thinning removed.
     #[serde(default)]
     pub absent: u64,
-    /// Number of times that the segment was thinned.
     #[serde(default)]
     pub halvings: u8,
     /// Disk usage per sender and device. Empty in memory, where `SegmentInfo::usage` holds it.

@@ -30,7 +30,7 @@ tidegate_common::metrics! {
         pub committed_events: Counter = "outbox_committed_events", "Events written to the outbox";
         pub committed_bytes: Counter = "outbox_committed_bytes", "Bytes of events written to the outbox";
         pub written_bytes: Counter = "outbox_written_bytes", "Bytes written to disk for events, rounded up to whole pages";
-        /// Buckets from 50 µs (memory) to 13 s (a failing SD card).
+        /// Commit duration, in buckets from 50 µs (memory) to 13 s (a failing SD card).
         pub commit_seconds: Histogram = "outbox_commit_seconds", "Duration of outbox commits",
             Histogram::new(exponential_buckets(50e-6, 2.0, 19));
         pub group_size: Histogram = "outbox_group_size", "Appends per commit",

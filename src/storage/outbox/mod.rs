@@ -199,7 +199,6 @@ pub struct LaneStatus {
     pub oldest_ms: Option<i64>,
     /// Disk space used by the lane's segments, in bytes.
     pub disk_bytes: u64,
-    /// Number of dead letters from this lane.
     pub dead_letters: u64,
     /// The devices that use the most disk space in this lane, with their bytes.
     pub largest_devices: Vec<(Box<str>, u64)>,
@@ -359,8 +358,8 @@ impl Outbox {
         self.0.context.budget.set_headroom(rest);
     }
 
-    /// Returns a lane's losses, merged into about `most` ranges. Only ranges with the same reason are merged, so there
-    /// may be a few more.
+    /// Returns a lane's losses, merged into about the given number of ranges. Only ranges with the same reason are
+    /// merged, so there may be a few more.
     pub fn losses(&self, lane: &str, most: usize) -> Vec<Loss> {
         let ledger = self.0.lane(lane).map(|lane| lane.state().loss_log.clone());
         let mut ledger = ledger.unwrap_or_default();
@@ -514,17 +513,12 @@ pub fn prove_barrier(dir: &Path) -> std::io::Result<()> {
 fn verify_barrier(dir: &Path) -> Result<bool, OpenError> {
     match segment::prove_barrier(dir) {
         Ok(()) => Ok(true),
-        Err(e) if is_full(&e) => {
+        Err(e) if files::is_full(&e) => {
             tracing::error!(reason = %e, "the disk is full; stored events are still delivered, but new ones are rejected");
             Ok(false)
         }
         Err(e) => Err(OpenError(e.to_string())),
     }
-}
-
-/// Returns whether `error` reports a full disk or an exceeded disk quota.
-fn is_full(error: &std::io::Error) -> bool {
-    matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
 }
 
 fn thread_error(error: &std::io::Error) -> OpenError {

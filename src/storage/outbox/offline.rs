@@ -49,7 +49,6 @@ pub struct Damage {
 /// The result of reading and verifying every event of a lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VerifyReport {
-    /// Number of segments (sled databases) in the lane.
     pub segments: u64,
     /// Number of intact events, including delivered ones.
     pub events: u64,
@@ -89,8 +88,7 @@ impl DamageMap {
             return missing.into_iter().for_each(|gap| self.add(gap, "the blocks that held the events are damaged"));
         }
         // For a thinned segment, only the number of missing events is known, not their sequence numbers.
-        let there: u64 = index.heads().filter(|head| head.part.0 == 0).map(|head| head.events).sum();
-        let events = (seal.last - first + 1).saturating_sub(seal.absent + there);
+        let events = index.count_damaged((first, seal.last), seal.absent);
         let why = "blocks of a thinned segment are damaged".to_owned();
         self.ranges.extend((events > 0).then_some(Damage { gap: (first, seal.last), events, why }));
     }
@@ -129,8 +127,8 @@ impl OfflineOutbox {
         lane_names(&self.dir)
     }
 
-    /// Calls `seen` for each event of `lane` from sequence number `from` on, until it breaks. Skips damaged events, and
-    /// returns the undelivered ones among them.
+    /// Passes each event of `lane` from sequence number `from` on to the callback, until it breaks. Skips damaged
+    /// events, and returns the undelivered ones among them.
     pub fn read(
         &self,
         lane: &str,

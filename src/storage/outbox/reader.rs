@@ -20,7 +20,7 @@ pub struct OutboxReader {
     pub(super) index: Option<IndexedSegment>,
     /// Events that were read ahead and not yet returned.
     ahead: VecDeque<StoredEvent>,
-    /// The sequence number from which on `ahead` is complete.
+    /// Sequence number after the last event returned. The read-ahead buffer has no omissions from here on.
     next: Seq,
 }
 
@@ -173,7 +173,8 @@ impl OutboxReader {
         book.redelivery.read_start(book.cursor.confirmed() + 1)
     }
 
-    /// Returns the first unconfirmed sequence number (F in the resume rule), or one past the last if all are confirmed.
+    /// Returns the first unconfirmed sequence number, or one past the last event if all are confirmed. The uplink's
+    /// resume rule calls it F.
     pub fn first_unconfirmed(&self) -> Seq {
         self.lane.state().cursor.confirmed() + 1
     }
@@ -230,7 +231,7 @@ impl OutboxReader {
     }
 }
 
-/// Indexes a segment and reports the events that are missing from `from` on. With `doubt`, also decodes every block to
+/// Indexes a segment and reports the events that are missing from `from` on. Optionally also decodes every block to
 /// verify it.
 fn index_segment(lane: &OutboxLane, segment: Seq, last: Seq, from: Seq, doubt: bool) -> io::Result<IndexedSegment> {
     let thin_count = lane.thin_count(segment);

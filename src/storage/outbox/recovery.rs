@@ -268,7 +268,7 @@ struct IdentifiedEvent {
     id: Fingerprint,
 }
 
-/// Reads the events in the segment `store` that have sender-assigned IDs.
+/// Reads the events of a segment that have sender-assigned IDs.
 fn identified_events(
     settings: &Settings,
     store: &SegmentInfo,

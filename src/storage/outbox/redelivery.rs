@@ -26,7 +26,6 @@ pub struct RedeliveryWindow {
 }
 
 impl RedeliveryWindow {
-    /// Sets how long confirmed events are retained.
     pub fn set_retention(&mut self, keep: Duration) {
         self.retention = keep;
     }

@@ -144,7 +144,6 @@ impl PreparedSegment {
 }
 
 impl ActiveSegment {
-    /// Returns the sequence number of the segment's first event.
     pub fn first(&self) -> Seq {
         self.first
     }

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 
+use super::Seq;
 use super::block::{BlockHeader, EncodedBlock};
 use super::disk_budget::OutOfSpace;
 use super::lane::{CachedBlock, OutboxLane, SegmentInfo};
@@ -23,7 +24,7 @@ use super::maintenance;
 use super::metadata::{SegmentSummary, write_reserve};
 use super::segment::{self, ActiveSegment, EVENTS_MAX, PreparedSegment};
 use super::wear::PAGE_BYTES;
-use super::{Seq, is_full};
+use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::panic_message;
 
 /// Directory name of the segment that is prepared to become the next active one.
@@ -48,7 +49,7 @@ pub enum CommitError {
 
 impl CommitError {
     fn of(error: &io::Error) -> Self {
-        match is_full(error) {
+        match files::is_full(error) {
             true => Self::Full(format!("{error}; free up disk space")),
             false => Self::Disk(error.to_string()),
         }

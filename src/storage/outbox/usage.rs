@@ -23,7 +23,7 @@ const SAMPLES: u64 = 256;
 /// Maximum number of names tracked for the active segment. With compression there can be more samples than this.
 const NAMES_MAX: usize = 256;
 
-/// The fair-share rule that limits the disk space of one sender.
+/// The fair-share rule for disk space: one sender may use at most seven times the space that is still free.
 const SHARE: FairShare = FairShare(7);
 
 /// Senders and devices with less than 1/16 of a full segment are not tracked, which limits a segment to 16 names.
@@ -41,7 +41,8 @@ pub fn truncate_name(name: &str) -> &str {
 /// Pairs of a sender or device name and its bytes on disk.
 pub type BytesByName = Vec<(Box<str>, u64)>;
 
-/// Returns how many bytes must be freed before a sender that uses `held` bytes may append again, given `free` bytes.
+/// Returns how many bytes must be freed before a sender with the given usage may append again, if `free` bytes are
+/// left.
 pub fn missing(held: u64, free: u64) -> u64 {
     SHARE.min_free(held).saturating_sub(free)
 }

@@ -12,7 +12,7 @@ use super::metrics::OutboxMetrics;
 use super::{DIR, metadata};
 use tidegate_common::sys::machine;
 
-/// Size in bytes of a file system page, the smallest unit that is written.
+/// Size in bytes of a file system page, the smallest unit that is read or written.
 pub const PAGE_BYTES: u64 = 4096;
 
 /// Name of the file with the last run's statistics, which is read while the gateway is stopped.
@@ -90,7 +90,7 @@ struct DiskWriteCounter {
 }
 
 impl DiskWriteCounter {
-    /// Adds the increase of the kernel counter, whose value is now `told`, and returns the total.
+    /// Adds the increase of the kernel's write counter since the last reading, and returns the total in bytes.
     fn count(&mut self, told: u64) -> u64 {
         let anew = (told + COUNTED_BYTES_MAX).checked_sub(self.last_value);
         // The counter is read often, so a jump of over half its range means another disk rather than a wraparound.
@@ -110,7 +110,6 @@ pub struct WearSchedule {
 }
 
 impl WearTracker {
-    /// Starts measuring the outbox in `dir`.
     pub fn new(dir: PathBuf) -> Self {
         let disk =
             machine::disk_written_bytes(&dir).map(|last_value| Mutex::new(DiskWriteCounter { last_value, written: 0 }));
@@ -130,7 +129,6 @@ impl WearTracker {
         Some(disk.count(machine::disk_written_bytes(&self.dir)?))
     }
 
-    /// Saves the current statistics to the wear file.
     pub fn save(&self, lanes: &[Arc<OutboxLane>]) {
         // Not synced, because the statistics are not worth the extra wear.
         if let Err(e) = fs::write(self.dir.join(FILE), metadata::frame(&self.read(lanes))) {

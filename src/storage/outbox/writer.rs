@@ -50,7 +50,7 @@ impl OutboxWriter {
         self.put(None, events).await
     }
 
-    /// Appends events like [`OutboxWriter::append`], with trace spans that start at `begun`.
+    /// Appends events like [`OutboxWriter::append`], with trace spans that start at the given instant.
     pub async fn append_since(&self, begun: Instant, events: Vec<Event>) -> Result<AppendReceipt, AppendError> {
         self.put(Some(begun), events).await
     }
@@ -67,7 +67,6 @@ impl OutboxWriter {
         batch.submit()?.await
     }
 
-    /// Returns an empty batch for this lane.
     pub fn batch(&self) -> Batch {
         Batch {
             writer: self.clone(),

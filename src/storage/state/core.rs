@@ -19,7 +19,7 @@ use tidegate_common::sys::fair_share::FairShare;
 /// Bytes charged per key in addition to its names and value. Approximates the overhead in memory and in the journal.
 pub const KEY_BYTES: u64 = 256;
 
-/// The fair share of the key and byte limits that one credential may use.
+/// The fair-share rule for keys and bytes: one credential may use at most three times the capacity that is still free.
 const SHARE: FairShare = FairShare(3);
 
 /// Maximum number of expired keys removed per sweep. The rest stay invisible until the next one.
@@ -34,7 +34,6 @@ pub struct Key {
     pub name: Arc<str>,
 }
 
-/// A stored value with its revision and expiry time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
     pub bytes: Bytes,
@@ -44,7 +43,6 @@ pub struct Value {
     pub expires: Option<Millis>,
 }
 
-/// The precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
     /// No precondition: the last write wins.
@@ -55,7 +53,6 @@ pub enum Condition {
     Revision(u64),
 }
 
-/// The change that a write makes to its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Sets the value, with an optional time to live.
@@ -71,7 +68,6 @@ pub struct Write {
     pub action: Action,
 }
 
-/// Size limits of the key-value store.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Maximum number of keys (`state.max_keys`).

@@ -44,7 +44,6 @@ const DIR: &str = "state";
 /// Maximum time that a write waits for journal capacity. A compaction takes less on a good SD card.
 const CAPACITY_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// A failed read or write of the state store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {
     #[error(transparent)]
@@ -55,7 +54,6 @@ pub enum StateError {
     NotDurable(#[from] JournalError),
 }
 
-/// The reason why the state store cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("cannot open the state store: {0}")]

@@ -23,7 +23,6 @@ const CHANGES: u8 = 1;
 const REVISION: u8 = 2;
 const TIME: u8 = 3;
 
-/// A record in the state store's journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StateRecord {
     /// Changes to several keys that are applied atomically.
@@ -42,7 +41,6 @@ pub struct Change {
     pub set: Option<Set>,
 }
 
-/// The value that a [`Change`] assigns to its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Set {
     /// The value's revision, starting at 1.
@@ -52,7 +50,6 @@ pub struct Set {
     pub bytes: Bytes,
 }
 
-/// The reason why a state record cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The record was written by an incompatible version of Tidegate.

@@ -101,7 +101,7 @@ impl Consumer {
         }
     }
 
-    /// Acknowledges `place` and all earlier entries.
+    /// Acknowledges the entry at `position` and all earlier entries.
     pub async fn acknowledge(&mut self, place: EntryId) {
         self.send_command(acknowledgment(place)).await;
     }

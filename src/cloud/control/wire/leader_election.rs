@@ -57,8 +57,8 @@ impl LeaderElection {
         Self { cluster, topic }
     }
 
-    /// Runs the election until `stop` is canceled. Calls `held` on each win, and `waits` after each failed attempt or
-    /// lost lease, with the error if there was one.
+    /// Runs the election until `stop` is canceled. Calls `on_elected` on each win, and `on_retry` after each failed
+    /// attempt or lost lease, with the error if there was one.
     pub async fn run(
         self,
         stop: CancellationToken,

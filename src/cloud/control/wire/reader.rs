@@ -31,18 +31,20 @@ pub use super::super::documents::EntryId;
 /// before the next is read.
 const PERMITS: u32 = 1000;
 
-/// Silence before the end of a topic after which it is reported as slow. Also the timeout after which a message fetched
-/// by position counts as gone.
+/// Time without a message, before the end of a topic, after which the topic is reported as slow. A message fetched by
+/// position counts as gone after the same time.
 const SLOW_AFTER: Duration = Duration::from_secs(5);
 
-/// Silence before the end of a topic after which the reader reconnects and resumes from its last message.
+/// Time without a message, before the end of a topic, after which the reader reconnects and resumes from its last
+/// message.
 pub(super) const SILENT_MAX: Duration = Duration::from_secs(60);
 
-/// Stands in for a last message whose ID the broker cannot report. Sorts after every real position.
+/// Placeholder position for a topic's last message when the broker cannot report its ID. Sorts after every real
+/// position.
 pub const UNNAMED: EntryId = EntryId { ledger: u64::MAX, entry: u64::MAX };
 
-/// A broker that cannot name the last message is asked again this often, at this interval. It can answer once another message has
-/// arrived. All attempts together take as long as `PING_AFTER`; if no message arrives in that time, the topic has ended.
+/// Number of attempts to query a topic's last message ID, which can succeed once another message has arrived. All
+/// attempts together take as long as `PING_AFTER`; if no message arrives in that time, the topic has ended.
 const LAST_MESSAGE_ATTEMPTS: u32 = 6;
 const LAST_MESSAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -121,7 +123,7 @@ impl EntryReader {
         Ok((is_there && is_to_come).then_some(EntryId::from(&last)))
     }
 
-    /// Returns the next entry, or `None` if none has arrived for some time. Call it again to go on reading.
+    /// Returns the next entry, or `None` if none has arrived for some time. Reading can continue after `None`.
     pub async fn next(&mut self) -> Result<Option<RawEntry>, TopicError> {
         while let Some(more) = self.permits.more() {
             self.connection.queue(&more);
@@ -232,7 +234,7 @@ async fn read(
     }
 }
 
-/// Fetches the single message at `place`. Returns `None` if it is gone or unreadable.
+/// Fetches the single message at `position`. Returns `None` if it is gone or unreadable.
 pub async fn fetch(cluster: &Cluster, topic: &str, place: EntryId) -> Result<Option<Entry>, TopicError> {
     let mut entries = EntryReader::open(cluster, topic, Start::At(place), 1).await?;
     let begun = Instant::now();
@@ -360,7 +362,7 @@ async fn last_message(
     }
 }
 
-/// Builds a cumulative acknowledgment up to and including `place`.
+/// Builds a cumulative acknowledgment up to and including `position`.
 pub(super) fn acknowledgment(place: EntryId) -> BaseCommand {
     requests::ack(CONSUMER, AckType::Cumulative, id(place))
 }

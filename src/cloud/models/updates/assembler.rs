@@ -6,6 +6,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use crate::control::documents::EntryId;
+
 /// Maximum number of open updates, each of which holds a model on disk. Opening another one closes the one that has
 /// been idle longest.
 pub const OPEN_MAX: usize = 4;
@@ -22,17 +24,9 @@ const CLOSED_MAX: usize = 256;
 /// Maximum length of an update's name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// Position of an entry in the updates topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Entry {
-    pub ledger: u64,
-    pub entry: u64,
-}
-
 /// The properties that identify a message as one part of an update.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpdatePart {
-    /// Name of the update.
     pub update: String,
     /// Zero-based index of this part. Part 0 is the manifest.
     pub part: u32,
@@ -83,7 +77,7 @@ pub enum Step {
 struct OpenUpdate {
     parts: u32,
     next: u32,
-    first: Entry,
+    first: EntryId,
     last_part_ms: u64,
 }
 
@@ -92,12 +86,12 @@ pub struct UpdateAssembler {
     open: BTreeMap<String, OpenUpdate>,
     closed: VecDeque<String>,
     /// Entries that have been handled but not acknowledged.
-    handled: VecDeque<Entry>,
+    handled: VecDeque<EntryId>,
 }
 
 impl UpdateAssembler {
     /// Records a part from the entry at `at`, and returns what to do with it.
-    pub fn handle(&mut self, part: &UpdatePart, at: Entry, now_ms: u64) -> Step {
+    pub fn handle(&mut self, part: &UpdatePart, at: EntryId, now_ms: u64) -> Step {
         if self.closed.contains(&part.update) {
             return Step::Skip;
         }
@@ -142,14 +136,14 @@ impl UpdateAssembler {
     }
 
     /// Records that all messages of an entry have been handled.
-    pub fn done(&mut self, at: Entry) {
+    pub fn done(&mut self, at: EntryId) {
         if self.handled.back() < Some(&at) {
             self.handled.push_back(at);
         }
     }
 
     /// Returns the newest entry that may be acknowledged, if it has advanced since the last call.
-    pub fn acknowledge(&mut self) -> Option<Entry> {
+    pub fn acknowledge(&mut self) -> Option<EntryId> {
         let first = self.open.values().map(|open| open.first).min();
         let mut last = None;
         while let Some(front) = self.handled.front().copied().filter(|front| first.is_none_or(|first| *front < first)) {
@@ -170,8 +164,8 @@ mod tests {
         UpdatePart { update: update.to_owned(), part, parts }
     }
 
-    fn at(entry: u64) -> Entry {
-        Entry { ledger: 1, entry }
+    fn at(entry: u64) -> EntryId {
+        EntryId { ledger: 1, entry }
     }
 
     #[test]
@@ -227,7 +221,7 @@ mod tests {
             steps in prop::collection::vec((0..6u8, 0..4u32, prop::bool::weighted(0.1), 0..400_000u64), 1..200),
         ) {
             let (mut desk, mut acknowledged, mut now) = (UpdateAssembler::default(), None, 0);
-            let mut firsts: BTreeMap<String, Entry> = BTreeMap::new();
+            let mut firsts: BTreeMap<String, EntryId> = BTreeMap::new();
             for (entry, (update, n, over, ms)) in (0..).zip(steps) {
                 now += ms;
                 let name = format!("u{update}");

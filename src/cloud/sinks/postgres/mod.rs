@@ -34,7 +34,6 @@ use tidegate_config::cloud::PostgresSink;
 /// SQLSTATE for a lock timeout.
 const LOCK_NOT_AVAILABLE: &str = "55P03";
 
-/// Error from the PostgreSQL sink.
 #[derive(Debug, thiserror::Error)]
 pub enum PostgresError {
     /// The database is unreachable or returned an error.

@@ -167,7 +167,8 @@ mod tests {
     use tidegate_pulsar::wire::Payload;
 
     use super::*;
-    use crate::lane_writer::{Entry, Position};
+    use crate::control::documents::EntryId;
+    use crate::lane_writer::Position;
     use crate::ndjson::{Attributes, EventOrigin};
 
     fn row(properties: &[(&str, &str)], data: &[u8]) -> Vec<Option<String>> {
@@ -177,7 +178,7 @@ mod tests {
         let attributes = Attributes::of(&payload);
         let (stream, seq) = attributes.position().unzip();
         let place = EventOrigin { lane: "telemetry", stream, seq: seq.unwrap_or(0) };
-        let at = (3, Position { entry: Entry { ledger: 7, entry: 8 }, index: 9 });
+        let at = (3, Position { entry: EntryId { ledger: 7, entry: 8 }, index: 9 });
         let mut rows = Rows::default();
         let event = Event { at, place, attributes: &attributes, payload: &payload, line: b"" };
         let (first, second) = (rows.add(&event), rows.add(&event));

@@ -41,7 +41,6 @@ create table "{}_streams" (
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NewerSchemaError(pub i32);
 
-/// Returns the character encoding of the database.
 pub async fn encoding(client: &Client) -> Result<String, Error> {
     client.query_one("select current_setting('server_encoding')", &[]).await?.try_get(0)
 }
@@ -79,7 +78,6 @@ pub async fn version(client: &Client, table: &str) -> Result<i32, Error> {
     row.map_or(Ok(0), |row| row.try_get(0))
 }
 
-/// Prepared statements used by a commit.
 pub struct Statements {
     /// Copies rows directly into the events table. Fails if any row already exists.
     pub store: Statement,
@@ -93,7 +91,6 @@ pub struct Statements {
     pub checkpoint: Statement,
 }
 
-/// Statement that empties the staging table.
 pub const CLEAR_STAGING: &str = "delete from tidegate_arrived";
 
 impl Statements {

@@ -53,7 +53,6 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(8);
 /// Maximum length in bytes of a password read from a file.
 const PASSWORD_BYTES_MAX: usize = 4096;
 
-/// Error from opening or using a PostgreSQL connection.
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
     #[error("cannot read [[sink]] password_file {}: {reason}", path.display())]
@@ -91,7 +90,7 @@ struct ShutdownTimer {
 }
 
 impl ShutdownTimer {
-    /// Completes when the grace period `last` has passed since shutdown was requested.
+    /// Completes when the grace period `grace` has passed since shutdown was requested.
     async fn after(&self, last: Duration) {
         self.requested.cancelled().await;
         sleep_until(*self.since.get_or_init(Instant::now) + last).await;
@@ -132,7 +131,7 @@ impl DbSession {
         self.wait_with_grace(SHUTDOWN_GRACE, work)
     }
 
-    /// Like [`DbSession::wait`], but with `last` as the grace period during shutdown.
+    /// Like [`DbSession::wait`], but with `grace` as the grace period during shutdown.
     pub fn wait_with_grace<T>(
         &mut self,
         last: Duration,
@@ -191,7 +190,7 @@ impl<T> RunningQuery<T> {
     }
 }
 
-/// Awaits `work` while driving the connection. `last` is the grace period during shutdown.
+/// Awaits `work` while driving the connection. `grace` is the grace period during shutdown.
 async fn drive<T>(
     (driver, ending): (&mut Driver, &ShutdownTimer),
     last: Duration,

@@ -34,10 +34,8 @@ const REQUEST_MAX: usize = 512;
 /// How long to wait for more spans before a partial batch is sent.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
 
-/// Timeout for one export request to the collector.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Delay before a failed export request is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Upper limit for the collector's `Retry-After`. Spans are dropped if the queue fills up during the wait.
@@ -85,7 +83,6 @@ struct Exporter {
     rejecting: bool,
 }
 
-/// The reason an export request failed.
 enum ExportError {
     /// A temporary failure: retry the request after the given delay.
     Transient(String, Duration),

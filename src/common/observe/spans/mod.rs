@@ -91,7 +91,6 @@ struct SpanStart {
     ty: String,
 }
 
-/// A finished span that is waiting for export.
 #[derive(Debug)]
 #[cfg_attr(not(feature = "otlp"), allow(dead_code))] // only the exporter reads the fields
 pub struct FinishedSpan {

@@ -10,7 +10,8 @@ use tidegate_config::{Changes, EdgeConfig, LocalConfig, Warning};
 use tidegate_fleet::artifact::TrustStore;
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Performs [`crate::downlink::trial::Action::Apply`] and returns the result for the state machine.
+    /// Loads the configuration from its source and applies it to the gateway. Returns the result as an input for the
+    /// trial state machine.
     pub(super) async fn apply(&mut self, generation: u64, place: ConfigSource) -> Input {
         let trial = trial_of(&self.machine, place);
         self.running = RunningConfig::new(place, generation, trial);
@@ -50,8 +51,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Applies `config`, provisionally if `on_trial`. Addresses verified so far stay valid only if the link settings
-    /// are the `same`.
+    /// Applies `config`, provisionally if `on_trial`. The verified addresses stay valid only if the link settings are
+    /// unchanged (`same`).
     async fn apply_config(
         &mut self,
         config: EdgeConfig,
@@ -69,7 +70,6 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.edge.apply(config, allowed).await
     }
 
-    /// Returns the control link settings for `config`.
     pub(super) fn settings_of(&self, config: &EdgeConfig) -> Option<Settings> {
         // The addresses were already parsed successfully when the configuration was checked.
         Settings::of(config, self.edge.cluster_of(config), self.edge.incarnation()).unwrap_or_default()
@@ -103,7 +103,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         Some(Input::NotApplied { generation, detail })
     }
 
-    /// Loads the document stored at `place` and applies it on top of the local configuration `own`.
+    /// Loads the document from its slot and applies it on top of the given local configuration.
     pub(super) async fn load(
         &self,
         own: LocalConfig,

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::ConfigAgent;
 use super::gateway::Reconfigurable;
+use crate::app::run_blocking;
 use crate::downlink::agent::inbox::{InboxOutcome, InboxRequest};
 use crate::downlink::agent::store::{self, DOCUMENT};
 use crate::downlink::agent::trusted_now;
@@ -190,8 +191,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         let Some(store) = self.store.clone() else {
             return Err("the store for pushed configuration is not open".to_owned());
         };
-        let written = tokio::task::spawn_blocking(move || write(&store)).await;
-        let written = written.map_err(|e| e.to_string()).and_then(|written| written.map_err(|e| e.to_string()));
+        let written = run_blocking(move || write(&store)).await;
         written.inspect_err(|reason| {
             tracing::error!(reason, "cannot store {what}, so it is not in effect yet; retrying in {RETRY_DELAY:?}");
         })

@@ -14,7 +14,8 @@ pub(super) struct FallbackSearch {
 }
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Performs [`crate::downlink::trial::Action::TryFallbackLink`].
+    /// Switches the control link to the Pulsar settings of another configuration, or back to the running one. Returns
+    /// an input if those settings cannot be tried.
     pub(super) async fn try_fallback_link(&mut self, generation: u64, place: ConfigSource) -> Option<Input> {
         let what = probe::describe(&place);
         let own = self.settings_of(self.edge.desired_config());

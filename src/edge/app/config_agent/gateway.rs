@@ -11,7 +11,6 @@ use tidegate_config::edge::Downlink;
 use tidegate_config::{Changes, EdgeConfig};
 use tidegate_fleet::report::{LaneBacklog, LostEvents};
 
-/// CloudEvents type of the probe event that a trial sends.
 pub const PROBE_TYPE: &str = "tidegate.probe";
 
 /// A running gateway that can be reconfigured without a restart.

@@ -44,7 +44,7 @@ impl ModelReports {
         Self { models, starting: None, queued_seq: 0, present: Vec::new(), changed_at: None, unstored: None }
     }
 
-    /// Uses the model agent from `coming` if it has already started, and otherwise waits for it in [`Self::changed`].
+    /// Uses the model agent if it has already started. Otherwise [`Self::changed`] waits for it.
     pub(super) fn from_receiver(mut coming: oneshot::Receiver<Option<Models>>) -> Self {
         match coming.try_recv() {
             Err(TryRecvError::Empty) => Self { starting: Some(coming), ..Self::new(None) },

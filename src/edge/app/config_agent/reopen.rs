@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::gateway::Reconfigurable;
 use super::{ConfigAgent, disk_jobs, policy, trial_of};
+use crate::app::run_blocking;
 use crate::downlink::agent::{ConfigStore, StartupConfig, choose_startup_config, open_inbox};
 
 /// Delay before the first retry. It doubles up to [`WAIT_MAX`].
@@ -31,12 +32,11 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             let begun = choose_startup_config(&own, &store, policy, G::check).map_err(|e| e.to_string())?;
             Ok((begun, store))
         };
-        let opened = tokio::task::spawn_blocking(open).await.unwrap_or_else(|e| Err(e.to_string()));
-        let taken_up = match opened {
+        let resumed = match run_blocking(open).await {
             Ok((begun, store)) => self.resume(begun, store).await,
             Err(reason) => Err(reason),
         };
-        if let Err(reason) = taken_up {
+        if let Err(reason) = resumed {
             tracing::debug!(reason, "the store for pushed configuration is still unusable");
             let wait = (waited * 2).min(WAIT_MAX);
             self.reopen = Some((Instant::now() + wait, wait));

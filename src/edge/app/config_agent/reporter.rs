@@ -43,7 +43,6 @@ pub enum ReportKind {
     Transient,
 }
 
-/// A report together with the result of sending it.
 pub struct SentReport {
     report: GatewayReport,
     kind: ReportKind,

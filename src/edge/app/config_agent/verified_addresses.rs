@@ -6,15 +6,15 @@
 
 use super::gateway::Reconfigurable;
 use super::{ConfigAgent, sha256};
+use crate::app::run_blocking;
 use crate::downlink::trial::{AssignmentNumber, ConfigSource};
 use crate::uplink::AddressAllowlist;
 use tidegate_config::EdgeConfig;
 use tidegate_pulsar::wire::Address;
 
-/// Returns the addresses that may receive events under `config`, given the `proven` addresses at which the assignment
-/// was found.
+/// Returns the addresses that may receive events under `config`, given the addresses at which the assignment was found.
 ///
-/// The addresses of all clusters in the local configuration `own` are trusted without a control topic. If no keys are
+/// The addresses of all clusters in the local configuration are trusted without a control topic. If no keys are
 /// configured, no assignment can ever be found, so all addresses are allowed.
 pub fn allowlist(own: &EdgeConfig, config: &EdgeConfig, proven: &[Address]) -> AddressAllowlist {
     let keys = &own.downlink;
@@ -38,7 +38,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         allowlist(self.local.config(), self.edge.desired_config(), &self.verified_addresses)
     }
 
-    /// Returns the verified addresses stored on disk for the document at `place`.
+    /// Returns the verified addresses that are stored on disk for a document.
     pub(super) fn stored_addresses(&self, place: ConfigSource) -> Vec<Address> {
         let stored = self.store.as_ref().zip(place.digest());
         stored.map(|(store, digest)| store.verified_addresses(sha256(&digest))).unwrap_or_default()
@@ -95,8 +95,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             return;
         }
         let proven = self.verified_addresses.clone();
-        let kept = tokio::task::spawn_blocking(move || store.save_verified_addresses(sha256(&digest), &proven)).await;
-        if let Err(reason) = kept.map_err(|e| e.to_string()).and_then(|kept| kept.map_err(|e| e.to_string())) {
+        let saved = run_blocking(move || store.save_verified_addresses(sha256(&digest), &proven)).await;
+        if let Err(reason) = saved {
             tracing::warn!(
                 reason,
                 "cannot store the verified addresses; after a restart, delivery waits until the control link finds \

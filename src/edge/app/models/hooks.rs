@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::app::run_blocking;
 use crate::downlink::agent::health;
 use crate::downlink::commands::{Publisher, Retained};
 use tidegate_config::edge::Model;
@@ -60,8 +61,7 @@ pub async fn notify(model: &Model, switched: &VersionChange, publisher: &dyn Pub
     health::run_with(&model.hook, &switched.variables(), model.health_timeout, TIMEOUT_KEY).await?;
     if let Some(url) = model.http.clone() {
         let (body, left) = (switched.json().to_string(), until.saturating_duration_since(Instant::now()));
-        let sent = tokio::task::spawn_blocking(move || post(&url, &body, left)).await;
-        sent.unwrap_or_else(|e| Err(e.to_string()))?;
+        run_blocking(move || post(&url, &body, left)).await?;
     }
     let Some(topic) = &model.topic else { return Ok(()) };
     let published = timeout_at(until, publisher.publish(retained(topic, switched))).await;
@@ -69,7 +69,7 @@ pub async fn notify(model: &Model, switched: &VersionChange, publisher: &dyn Pub
     published.map_err(|why| format!("cannot publish to {topic}: {why}"))
 }
 
-/// Repeats the health command until it succeeds or `model.health_timeout` has passed since `begun`.
+/// Repeats the health command until it succeeds or `model.health_timeout` has passed since `started`.
 pub async fn check(model: &Model, switched: &VersionChange, begun: Instant) -> Result<(), String> {
     let until = begun + model.health_timeout;
     loop {

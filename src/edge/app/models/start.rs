@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::{Models, hooks, steps};
+use crate::app::run_blocking;
 use crate::downlink::commands::Publisher;
 use crate::inference::{self, Inference};
 use crate::models::desired::{DesiredModels, RECORD_BYTES_MAX};
@@ -64,8 +65,7 @@ async fn retry_start(
     loop {
         backoff.wait().await;
         let start = start.clone();
-        let tried = tokio::task::spawn_blocking(move || start().map_err(|e| e.to_string())).await;
-        match tried.unwrap_or_else(|e| Err(e.to_string())) {
+        match run_blocking(move || start()).await {
             Ok(models) => return models,
             Err(reason) => tracing::debug!(reason, "the model store is still unusable"),
         }

@@ -22,7 +22,6 @@ use tidegate_fleet::report::ModelStatus;
 /// How long a new version must score events before it counts as healthy, unless enough events arrive sooner.
 const OBSERVATION_TIME: Duration = Duration::from_secs(5);
 
-/// Shared resources for running the steps of a model assignment.
 #[derive(Clone)]
 pub struct StepContext {
     pub store: SharedStore,
@@ -33,7 +32,6 @@ pub struct StepContext {
     pub progress: watch::Sender<DownloadProgress>,
     /// Whether other versions are waiting for the current download to finish.
     pub others_waiting: watch::Sender<bool>,
-    /// The currently trusted signing keys.
     pub trust: watch::Receiver<Arc<TrustStore>>,
     pub inference: Inference,
     /// Publishes to the gateway's embedded MQTT broker.
@@ -58,7 +56,7 @@ pub enum StepOutcome {
 }
 
 impl StepContext {
-    /// Runs the current step of `wanted`. If the future is dropped halfway, the step is repeated later.
+    /// Runs the current step of a desired version. If the future is dropped halfway, the step is repeated later.
     pub async fn perform(
         self,
         wanted: DesiredVersion,

@@ -33,7 +33,6 @@ pub struct CommandReceiver {
     pub commands: Commands,
     pub node: String,
     pub clock: Clock,
-    /// The currently trusted signing keys.
     pub trust: watch::Receiver<Arc<TrustStore>>,
     /// Passes rejected commands to the config agent, which reports them.
     pub rejected: mpsc::Sender<RejectedCommand>,

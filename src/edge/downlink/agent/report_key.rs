@@ -15,7 +15,7 @@ use tidegate_common::sys::files;
 use tidegate_fleet::artifact::SecretKey;
 use tidegate_fleet::artifact::keys::{SECRET_KEY_FILE_BYTES_MAX, SEED_BYTES};
 
-/// Name of the key file in the data directory (PKCS#8, PEM).
+/// Key file in the data directory, in PKCS#8 PEM format.
 pub const FILE: &str = "report.key";
 
 /// Permissions of the key file: readable only by its owner.

@@ -133,7 +133,7 @@ fn committed(
     })
 }
 
-/// Builds the inbox verifier from the keys in `own`, the stored keyring and the last accepted assignment.
+/// Builds the inbox verifier from the locally configured keys, the stored keyring and the last accepted assignment.
 pub fn inbox(own: &EdgeConfig, store: Option<&ConfigStore>, settled: AssignmentNumber) -> Result<Inbox, KeyError> {
     let (accepted, keyring) = store.map_or((None, None), |store| (store.accepted(), store.keyring()));
     let accepted = accepted.unwrap_or_else(|| accepted_after_loss(settled));

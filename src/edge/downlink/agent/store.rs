@@ -29,10 +29,8 @@ use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
 use tidegate_fleet::artifact::{Envelope, LastAccepted, ModelAssignment, Sha256Digest};
 use tidegate_pulsar::wire::Address;
 
-/// Name of the store's directory inside the data directory.
 pub const DIR: &str = "downlink";
 
-/// Name of the file that reserves [`RESERVE_BYTES`] of disk space.
 const RESERVE: &str = "reserve";
 
 /// The name by which error messages refer to a pushed document.
@@ -261,7 +259,7 @@ pub fn peek(data_dir: &Path) -> io::Result<Option<(Slots, SlotContents)>> {
     Ok(Some((slots, found)))
 }
 
-/// Loads the document at `place` and applies it on top of the local configuration. Errors are single-line messages.
+/// Loads a document from its slot and applies it on top of the local configuration. Errors are single-line messages.
 pub fn load(own: &LocalConfig, slots: &Slots, place: &ConfigSource) -> Result<(EdgeConfig, Vec<Warning>), String> {
     let ConfigSource::Slot { slot, digest } = place else { return Ok((own.config().clone(), Vec::new())) };
     let bytes = slots.read(*slot, digest).map_err(|e| e.to_string())?;

@@ -175,7 +175,6 @@ fn cost(parts: &[usize]) -> u64 {
 pub struct CommandHash(pub u128);
 
 impl CommandHash {
-    /// Hashes `parts` in order.
     pub fn of(parts: &[&[u8]]) -> Self {
         const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
         const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;

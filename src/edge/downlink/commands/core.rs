@@ -293,8 +293,8 @@ impl CommandQueue {
         AnswerDecision::Report(subject, claimed.outcome.clone())
     }
 
-    /// Releases a claim obtained through [`AnswerDecision::Report`]. Set `doubtful` if the event may have been stored
-    /// despite a failure.
+    /// Releases a claim obtained through [`AnswerDecision::Report`]. Set `maybe_stored` if the event may have been
+    /// stored despite a failure.
     pub fn release(&mut self, subject: &CommandRef, doubtful: bool) {
         let key = (subject.device.clone(), subject.id.clone());
         if let Some(claimed) = self.claims.get_mut(&key) {
@@ -342,7 +342,7 @@ impl CommandQueue {
         expires.into_iter().chain(old).min()
     }
 
-    /// Returns up to `most` expired or canceled commands whose result event is not stored yet.
+    /// Returns up to `max` expired or canceled commands whose result event is not stored yet.
     pub fn unreported(&self, most: usize) -> Vec<Arc<FinishedCommand>> {
         let closed = |(seq, (device, _)): (&u64, &Key)| self.devices.get(device)?.closed.get(seq).cloned();
         self.unreported.iter().take(most).filter_map(closed).collect()

@@ -53,7 +53,6 @@ pub use watch::DeviceWatcher;
 #[cfg(test)]
 mod tests;
 
-/// Name of the journal's directory inside the data directory.
 const DIR: &str = "commands";
 
 /// Stores command result events in the outbox for delivery to Pulsar.
@@ -62,7 +61,6 @@ pub trait EventStore: Send + Sync + 'static {
     fn store(&self, event: Event) -> BoxFuture<'_, Result<(), EventStoreError>>;
 }
 
-/// Error from storing a command's result event.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EventStoreError {
     #[error("cannot store the command result: {0}; send it again later")]
@@ -274,7 +272,6 @@ impl Commands {
         self.0.lock().position(device, id)
     }
 
-    /// Returns the state of a command, or `None` if it is unknown.
     pub async fn state(&self, device: &str, id: &str) -> Result<Option<CommandState>, CommandError> {
         self.0.read(|core, _| core.state(device, id)).await
     }

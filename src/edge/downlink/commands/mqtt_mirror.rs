@@ -34,7 +34,6 @@ pub struct Retained {
     pub topic: String,
     /// Must not be empty, because an empty payload clears the topic.
     pub payload: Bytes,
-    /// The MQTT 5.0 Content Type property.
     pub content_type: Option<String>,
     /// The MQTT 5.0 user properties.
     pub user: Vec<(String, String)>,

@@ -12,7 +12,6 @@ use super::Inner;
 pub struct Watchers(Mutex<HashMap<Arc<str>, watch::Sender<()>>>);
 
 impl Watchers {
-    /// Wakes all watchers of `device`.
     pub fn notify(&self, device: &str) {
         if let Some(sender) = self.lock().get(device) {
             sender.send_replace(());

@@ -58,7 +58,7 @@ impl LinkChannel {
     }
 }
 
-/// An event that the link's state machine handles. Connections are identified by number.
+/// An event for the link's state machine. A leading `u64` is the connection ID, unless noted otherwise.
 #[derive(Debug)]
 pub enum Input {
     /// The deadline may have passed; see [`LinkCore::deadline`].
@@ -81,7 +81,6 @@ pub enum Input {
     TryNextAddress,
 }
 
-/// An action that the link's task performs for the state machine.
 #[derive(Debug)]
 pub enum Effect {
     /// Open a connection. If the address is a proxy, the third field names the target broker.
@@ -377,13 +376,13 @@ impl LinkCore {
         out.push(Effect::Failed(None, error));
     }
 
-    /// Closes `part` at the broker and schedules a retry, leaving the other channels open.
+    /// Closes a channel at the broker and schedules a retry, leaving the other channels open.
     fn fail(&mut self, part: LinkChannel, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
         self.close_channel(part, out);
         self.schedule_retry(part, error, now, out);
     }
 
-    /// Schedules a retry of `part`, which must already be closed at the broker.
+    /// Schedules a retry of a channel, which must already be closed at the broker.
     fn schedule_retry(&mut self, part: LinkChannel, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
         let random = self.jitter.bits();
         let slot = self.slot_mut(part);
@@ -395,14 +394,9 @@ impl LinkCore {
         out.push(Effect::Failed(Some(part), error));
     }
 
-    /// Asks the broker to close the consumer or producer of `part`, if it may exist.
+    /// Asks the broker to close the channel's consumer or producer, if it may exist.
     fn close_channel(&mut self, part: LinkChannel, out: &mut Vec<Effect>) {
-        let at_broker = match &self.slot(part).state {
-            ChannelState::Open { wire, id, .. } => Some((*wire, *id)),
-            ChannelState::Opening(step) => step.at_broker(),
-            ChannelState::Waiting(_) => None,
-        };
-        let Some((wire, id)) = at_broker else { return };
+        let Some((wire, id)) = self.slot(part).state.at_broker() else { return };
         let request = self.next_id();
         let close = match part {
             LinkChannel::Reports => requests::close_producer(id, request),
@@ -453,12 +447,7 @@ impl LinkCore {
     /// Handles the broker closing a consumer or producer. IDs are unique across both kinds.
     fn handle_closed(&mut self, wire: u64, id: u64, now: Instant, out: &mut Vec<Effect>) {
         for part in LinkChannel::ALL {
-            let open = match &self.slot(part).state {
-                ChannelState::Open { wire, id, .. } => Some((*wire, *id)),
-                ChannelState::Opening(step) => step.at_broker(),
-                ChannelState::Waiting(_) => None,
-            };
-            if open == Some((wire, id)) {
+            if self.slot(part).state.at_broker() == Some((wire, id)) {
                 let topic = self.slot(part).topic.clone();
                 let error = LinkError::Closed { broker: self.broker_of(part), what: part.client_kind(), topic };
                 self.schedule_retry(part, error, now, out);
@@ -497,6 +486,15 @@ impl ChannelSlot {
 }
 
 impl ChannelState {
+    /// Returns the connection and the ID of the consumer or producer that may exist at the broker.
+    fn at_broker(&self) -> Option<(u64, u64)> {
+        match self {
+            Self::Waiting(_) => None,
+            Self::Opening(step) => step.at_broker(),
+            Self::Open { wire, id, .. } => Some((*wire, *id)),
+        }
+    }
+
     fn wire(&self) -> Option<u64> {
         match self {
             Self::Waiting(_) => None,

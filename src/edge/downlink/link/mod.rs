@@ -119,7 +119,6 @@ pub enum LinkEvent {
     Command {
         /// The raw message, not yet verified.
         bytes: Bytes,
-        /// Handle for acknowledging the command.
         ack: CommandAck,
     },
     /// A message was skipped because it is too large, corrupt or in an unsupported format.
@@ -137,7 +136,7 @@ pub enum LinkEvent {
 pub struct CommandAck(Option<Box<dyn FnOnce(bool) + Send>>);
 
 impl CommandAck {
-    /// Creates a handle that calls `tell` exactly once: with `true` if acknowledged, with `false` if dropped.
+    /// Creates a handle that calls `on_finish` exactly once: with `true` if acknowledged, with `false` if dropped.
     pub fn new(tell: impl FnOnce(bool) + Send + 'static) -> Self {
         Self(Some(Box::new(tell)))
     }

@@ -25,7 +25,7 @@ use tidegate_pulsar::wire::connection::{Event, auth_response};
 use tidegate_pulsar::wire::frame::{self, Sender};
 use tidegate_pulsar::wire::{Connection, Frame, LinkError};
 
-/// The task's ends of the channels to [`Link`](super::Link) and its event receiver.
+/// Channels that connect the link's task to its [`Link`](super::Link) handles and to the event receiver.
 pub(super) struct TaskChannels {
     pub target: watch::Receiver<LinkTarget>,
     pub reports: mpsc::Receiver<ReportRequest>,

@@ -7,7 +7,7 @@
 //! ([`Action::TryFallbackLink`]) tries the settings of the previous document and then of the local configuration, each
 //! for the trial timeout. Everything else keeps running unchanged. A cluster counts as reached only if its inbox has an
 //! assignment at least as new as the last decided one. If none is reached, the next attempt follows after twice the
-//! time, up to [`AWAY_MS_MAX`].
+//! time, up to [`FALLBACK_DELAY_MS_MAX`].
 //!
 //! **After a fallback.** The configuration that reached the cloud is committed under its old number, and
 //! [`Outcome::Fallback`] is reported. Events flow again immediately, and the gateway does not return on its own to

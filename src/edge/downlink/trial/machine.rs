@@ -1,4 +1,4 @@
-//! The trial state machine. The documentation of the parent module explains its rules. [pure]
+//! State machine that commits or reverts a configuration on trial. The parent module documents its rules. [pure]
 
 use super::link_loss::LinkLoss;
 use super::proof::{Evidence, TrialCheck};
@@ -47,8 +47,7 @@ pub(super) enum Phase {
     },
     /// The candidate is proven, and the record revision that commits it is being written.
     Committing(u64),
-    /// The committed configuration runs again after a timeout, and must give the proof that the candidate failed to
-    /// give.
+    /// The committed configuration runs again after a trial timeout. If it reaches Pulsar, the link was not at fault.
     Watching {
         /// Deadline for the proof. If it passes, the link was at fault rather than the candidate.
         until: Millis,
@@ -177,7 +176,7 @@ impl Machine {
     pub fn deadline(&self) -> Option<Millis> {
         let phase = match self.phase {
             Phase::Trial { stepped, .. } => {
-                let used = self.record.candidate.as_ref().map_or(0, |c| c.used_ms);
+                let used = self.used_ms();
                 Some(stepped.saturating_add(self.policy.timeout_ms.saturating_sub(used).clamp(1, STEP_MS_MAX)))
             }
             Phase::Watching { until } => Some(until),
@@ -370,7 +369,8 @@ impl Machine {
         self.start_trial(self.running.proof.connected);
     }
 
-    /// Starts a trial of the candidate. `grounded` tells whether Pulsar is connected at this moment.
+    /// Starts a trial of the candidate. `grounded` is `true` if Pulsar is connected, so that a timeout can be blamed on
+    /// the candidate.
     pub(super) fn start_trial(&mut self, grounded: bool) {
         let Some(candidate) = &mut self.record.candidate else { return };
         candidate.stage = Stage::OnTrial;
@@ -517,7 +517,7 @@ impl Disk {
     }
 }
 
-/// Returns `first` doubled `times` times, but no more than `most`.
+/// Returns `first` doubled `times` times, capped at `max`.
 pub(super) fn doubled(first: Millis, times: u32, most: Millis) -> Millis {
     first.saturating_mul(1 << times.min(20)).min(most)
 }

@@ -81,7 +81,8 @@ pub type Millis = u64;
 /// a crash loop.
 pub const STARTS_MAX: u8 = 3;
 
-/// Maximum number of trials that start with a connection before a document is reverted with [`Reason::LinkUnsteady`].
+/// Maximum number of trials that start with a connection before a document is reverted with
+/// [`ConfigFailureReason::LinkUnsteady`].
 pub const ATTEMPTS_MAX: u8 = 3;
 
 /// Maximum time that one step adds to a trial, so that a suspended process does not use up the timeout.
@@ -102,7 +103,7 @@ pub const RETRY_MS_FIRST: Millis = 1_000;
 /// Maximum retry delay, which bounds the time to notice that disk space or a port has become free.
 pub const RETRY_MS_MAX: Millis = 60_000;
 
-/// Initial interval between trials while neither configuration reaches Pulsar. It doubles up to [`TURN_MS_MAX`].
+/// Initial interval between trials while neither configuration reaches Pulsar. It doubles up to [`TRIAL_INTERVAL_MS_MAX`].
 pub const TURN_MS_FIRST: Millis = 10 * 60_000;
 
 /// Maximum interval between trials while neither configuration reaches Pulsar. Two small writes per hour do not wear
@@ -141,7 +142,6 @@ pub struct OfferedConfig {
     pub digest: Option<DocumentDigest>,
 }
 
-/// An event that the trial state machine handles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
     /// An assignment whose document is valid on top of the local configuration. The caller keeps the newest document in
@@ -193,14 +193,13 @@ pub enum Action {
         generation: u64,
         place: ConfigSource,
     },
-    /// Switch only the control link to the Pulsar settings of `place`.
+    /// Switch only the control link to the Pulsar settings of `source`.
     ///
     /// Respond with [`Input::Connected`] once the link reaches the cluster that holds the assignment, or with
-    /// [`Input::NotApplied`] if the settings are unavailable or already in use. If `place` is the running
+    /// [`Input::NotApplied`] if the settings are unavailable or already in use. If `source` is the running
     /// configuration, the link returns to its normal settings under this generation.
     TryFallbackLink {
         generation: u64,
-        /// The configuration whose Pulsar settings to use.
         place: ConfigSource,
     },
     /// Send a probe event to test that Pulsar stores events with this configuration.

@@ -1,14 +1,14 @@
 //! The durable state of the trial and its binary format. [pure]
 //!
 //! ```text
-//! file       "TGTR" · version u8 · committed · settled number · candidate u8 [candidate] · reports · [away] · crc32 u32 (all before)
+//! file       "TGTR" · version u8 · committed · settled number · candidate u8 [candidate] · reports · [offline] · crc32 u32 (all before)
 //! number     n u64; from version 2 on epoch u64 before it
-//! config     number · place u8 (0 local, 1 slot A, 2 slot B) · digest [32] when in a slot
-//! candidate  config · stage u8 · starts u8 · attempts u8 · turns u8 · grounded u8 · used_ms u64 · failure u8 [failure]
+//! config     number · source u8 (0 local, 1 slot A, 2 slot B) · digest [32] when in a slot
+//! candidate  config · stage u8 · starts u8 · attempts u8 · offline_attempts u8 · grounded u8 · used_ms u64 · failure u8 [failure]
 //! failure    reason u8 · detail (length u16 · UTF-8)
 //! reports    next seq u64 · dropped u64 · count u8 · { report } · last u8 [report]
 //! report     seq u64 · number · outcome u8 · failure u8 [failure]
-//! away       from version 3 on: previous u8 [config] · away_ms u64 · looks u8
+//! offline    from version 3 on: previous u8 [config] · offline_ms u64 · fallback_attempts u8
 //! ```
 //! All integers are little-endian. A record has at most [`RECORD_BYTES_MAX`] bytes. It is written in the oldest version
 //! that can represent it, so that an older Tidegate can still read it after a downgrade.
@@ -144,7 +144,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Truncates `text` to at most `most` bytes at a character boundary.
+/// Truncates `text` to at most `max` bytes at a character boundary.
 fn truncate(text: &str, most: usize) -> &str {
     (0..=most.min(text.len())).rev().find_map(|at| text.get(..at)).unwrap_or_default()
 }

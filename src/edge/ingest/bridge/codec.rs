@@ -28,7 +28,6 @@ use tidegate_mqtt::packet::{Oversized, Properties, Publish, QoS, Version};
 /// acknowledges and drops a larger message, which would otherwise be redelivered first on every connection.
 pub const PACKET_BYTES_MAX: u32 = 16 << 20;
 
-/// Parameters of the CONNECT packet.
 #[derive(Clone)]
 pub struct ConnectOptions {
     pub client_id: String,
@@ -74,7 +73,6 @@ pub struct IncomingPublish {
     pub message: AppMessage,
 }
 
-/// Error from encoding or decoding an MQTT packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CodecError {
     TooLarge(usize),

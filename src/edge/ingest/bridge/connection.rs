@@ -64,7 +64,6 @@ pub struct Target {
     pub login: ConnectOptions,
 }
 
-/// A TCP or TLS byte stream.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
@@ -83,7 +82,6 @@ pub struct Connection {
     ping_due: Instant,
     /// Start of the silence timeout: the last time data arrived, a packet was processed, or reading was paused.
     last_activity: Instant,
-    /// Number of outstanding pings.
     pings_outstanding: u32,
     /// Time since which a ping has been outstanding without interruption.
     ping_sent: Instant,
@@ -258,8 +256,8 @@ impl Connection {
         self.codec.ping(&mut self.writer.output).map_err(|bad| self.codec_error(bad))
     }
 
-    /// Uses pings to estimate the remote broker's backlog for this client. The `bridge` module documentation explains
-    /// why.
+    /// Estimates the remote broker's backlog from the number of messages ahead of each ping response, because mosquitto
+    /// silently drops packets when that backlog grows too large.
     fn track_backlog(&mut self, packet: &Incoming) -> Result<(), BridgeError> {
         match packet {
             Incoming::PingResponse => {

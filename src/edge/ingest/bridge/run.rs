@@ -64,7 +64,7 @@ enum ConnectionEnd {
     Failed(BridgeError),
 }
 
-/// Runs the bridge, reconnecting as needed, until `setup.stopping` is canceled.
+/// Runs the bridge, reconnecting as needed, until `context.stopping` is canceled.
 pub async fn run(
     setup: BridgeContext,
     jobs: mpsc::Sender<StoreJob>,

@@ -15,7 +15,6 @@ use tidegate_common::sys::clock::Clock;
 /// Status of one bridge, as shown on the status page.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct BridgeStatus {
-    /// Whether the bridge is connected to the remote broker.
     pub connected: bool,
     /// Time at which `connected` last changed, in Unix milliseconds by the local clock.
     pub since_ms: i64,
@@ -55,7 +54,6 @@ impl BridgeStatuses {
     }
 }
 
-/// Label set that identifies a bridge.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct BridgeLabels {
     bridge: String,
@@ -67,7 +65,6 @@ impl From<&str> for BridgeLabels {
     }
 }
 
-/// Label set for the error counter: bridge name and error class.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct BridgeErrorLabels {
     bridge: String,
@@ -151,7 +148,6 @@ impl BridgeReporter {
         })
     }
 
-    /// Counts a received message.
     pub fn received(&self) {
         self.metrics.messages.inc();
         self.bridges.update(&self.name, |b| b.messages += 1);

@@ -231,7 +231,6 @@ impl BridgeWriter {
     }
 }
 
-/// The events for one lane in one round of appends.
 struct LaneBatch {
     writer: OutboxWriter,
     batch: Batch,

@@ -38,7 +38,7 @@ impl SubscriptionRecord {
         Self { path: dir.join(bridge), session: format!("{url} {qos} {client_id}") }
     }
 
-    /// Returns the changes needed to subscribe to exactly `wanted`. Performs blocking I/O.
+    /// Returns the changes needed to subscribe to exactly the `configured` topics. Performs blocking I/O.
     pub fn plan(&self, session_present: bool, wanted: &[String]) -> SubscriptionPlan {
         let text = std::fs::read_to_string(&self.path).unwrap_or_default();
         let mut lines = text.lines();

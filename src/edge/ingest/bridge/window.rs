@@ -18,7 +18,6 @@ pub struct AckHandle {
 /// Number that identifies a bridged message within this process.
 pub type MessageTicket = u64;
 
-/// Classification of an incoming message as new or redelivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ArrivalKind {
     /// A new message. The caller stores it and then calls [`AckWindow::stored`].

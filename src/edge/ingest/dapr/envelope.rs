@@ -12,7 +12,7 @@
 use bytes::Bytes;
 
 use super::metadata::Metadata;
-use crate::ingest::decode::{self, Attributes, Context, Format};
+use crate::ingest::decode::{self, Attributes, Context, Format, essence};
 use crate::ingest::mapping::dapr::DaprMapping;
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_common::event::content::EXPIRATION;
@@ -45,14 +45,12 @@ pub struct PublishCall {
     pub source: String,
     /// Default `subject`, used if neither the event, the metadata nor the mapping sets one.
     pub subject: Option<String>,
-    /// The configured mapping for the topic.
     pub mapped: DaprMapping,
     /// Arrival time of the call.
     pub now: Timestamp,
 }
 
 impl PublishCall {
-    /// Builds the event for one published body.
     pub fn event(&self, metadata: &Metadata, content_type: Option<&str>, body: &Bytes) -> Result<Event, Rejection> {
         let invalid = |reason| Rejection::new(RejectionKind::InvalidEvent, reason);
         let raw = metadata.is_raw().map_err(|reason| Rejection::new(RejectionKind::BadRequest, reason))?;
@@ -102,11 +100,6 @@ fn overrides(metadata: &Metadata) -> Vec<(String, String)> {
 /// Returns `true` for `application/cloudevents+json`, with or without parameters.
 pub fn is_cloudevent(content_type: &str) -> bool {
     essence(content_type).eq_ignore_ascii_case("application/cloudevents+json")
-}
-
-/// Returns the content type without its parameters.
-pub fn essence(content_type: &str) -> &str {
-    content_type.split(';').next().unwrap_or_default().trim()
 }
 
 #[cfg(test)]

@@ -6,6 +6,8 @@ use percent_encoding::percent_decode_str;
 use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
+use crate::ingest::url;
+
 const PREFIX: &str = "metadata.";
 
 /// Maximum number of entries in one metadata object. Dapr defines about ten, and a short entry needs ten times its JSON
@@ -109,12 +111,9 @@ impl Metadata {
 
 /// Splits a query string into decoded names and values. Invalid UTF-8 becomes replacement characters, which match no
 /// known name.
-pub fn parameters(query: &str) -> impl Iterator<Item = (String, String)> {
+fn parameters(query: &str) -> impl Iterator<Item = (String, String)> {
     let decode = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
-    query.split('&').filter(|pair| !pair.is_empty()).map(move |pair| {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        (decode(name), decode(value))
-    })
+    url::query_pairs(query).map(move |(name, value)| (decode(name), decode(value)))
 }
 
 #[cfg(test)]

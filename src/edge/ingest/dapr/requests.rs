@@ -10,9 +10,9 @@ use serde::Deserialize;
 use serde::de::{Deserializer, Error as _, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::envelope::{essence, is_cloudevent};
+use super::envelope::is_cloudevent;
 use super::metadata::Metadata;
-use crate::ingest::decode::{BASE64, is_json, json_text};
+use crate::ingest::decode::{self, BASE64, essence, is_json, json_text};
 use crate::ingest::rejection::{ItemPosition, Rejection, RejectionKind};
 use tidegate_storage::state::{Action, Condition, Key, NAME_BYTES_MAX, Write};
 
@@ -80,7 +80,6 @@ struct Item<'a> {
     options: Option<Options>,
 }
 
-/// The body of a save-state call.
 #[derive(Deserialize)]
 struct Items<'a>(#[serde(borrow, deserialize_with = "bounded_keys")] Vec<Item<'a>>);
 
@@ -211,8 +210,8 @@ impl KeyScope {
         Ok(Write { key: self.key(name)?, condition, action: Action::Delete })
     }
 
-    /// Builds a write that sets one key. As in Dapr, the `call` metadata overrides the item's, and the transaction's
-    /// (`of_all`) is the fallback.
+    /// Builds a write that sets one key. As in Dapr, the `call` metadata overrides the item's, which overrides the
+    /// transaction's (`fallback`).
     fn set(&self, item: Item<'_>, call: &Metadata, of_all: &Metadata) -> Result<Write, Rejection> {
         let Item { key, value, etag, metadata, options } = item;
         let concurrency = options.and_then(|options| options.concurrency).unwrap_or_default();
@@ -258,7 +257,6 @@ fn malformed_body(wanted: &str, e: &serde_json::Error) -> Rejection {
     Rejection::new(RejectionKind::MalformedBody, format!("the body is not {wanted}: {e}"))
 }
 
-/// One event of a bulk publish call.
 #[derive(Debug)]
 pub struct Entry {
     /// The `entryId` that the caller chose for this event.
@@ -289,9 +287,7 @@ fn raw_entries(body: &[u8], max: usize) -> Result<Vec<RawEntry<'_>>, Rejection> 
     let list = json.deserialize_seq(BoundedList { max, exceeded: &mut too_many, of: PhantomData });
     list.and_then(|list| json.end().map(|()| list)).map_err(|e| {
         if too_many {
-            let detail =
-                format!("more than {max} events in one request; send several requests, or raise http.max_batch");
-            return Rejection::new(RejectionKind::TooManyEvents, detail);
+            return decode::too_many(max);
         }
         malformed_body(r#"an array such as [{"entryId":"1","event":{},"contentType":"application/json"}]"#, &e)
     })

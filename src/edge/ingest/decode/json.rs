@@ -8,7 +8,6 @@ use crate::ingest::rejection::{Rejection, RejectionKind};
 /// acknowledged event, and serde_json's limit is also 128.
 pub const DEPTH_MAX: usize = 128;
 
-/// Result of a shallow scan of a JSON text.
 #[derive(Clone, Copy, Debug)]
 pub struct Peek {
     /// Whether the text is an object with a `specversion` key, which marks a CloudEvent.

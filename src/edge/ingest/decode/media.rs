@@ -5,16 +5,15 @@ use hyper::header::{CONTENT_TYPE, HeaderMap};
 use super::binary::Attributes;
 use crate::ingest::rejection::{Rejection, RejectionKind};
 
-/// The format of a request body.
 #[derive(Debug)]
 pub enum Format {
     /// JSON data of a single event. Holds the content type as it was sent.
     Plain(String),
     /// NDJSON with one event per line.
     Lines,
-    /// One CloudEvent in JSON.
+    /// A single CloudEvent in the JSON format (structured mode).
     Structured,
-    /// An array of CloudEvents in JSON.
+    /// A JSON array of CloudEvents (batched mode).
     Batch,
     /// Binary mode: the body is the data, and the attributes are in `ce-*` headers.
     Binary(Box<Attributes>),
@@ -70,7 +69,8 @@ pub fn is_json(content_type: &str) -> bool {
     subtype.eq_ignore_ascii_case("json") || ends_with(subtype, "+json")
 }
 
-fn essence(content_type: &str) -> &str {
+/// Returns the content type without its parameters, such as `application/json` for `application/json; charset=utf-8`.
+pub fn essence(content_type: &str) -> &str {
     content_type.split(';').next().unwrap_or_default().trim()
 }
 

@@ -25,7 +25,7 @@ use tidegate_common::sys::random;
 use super::rejection::{ItemPosition, Rejection, RejectionKind};
 pub use binary::Attributes;
 pub use json::text as json_text;
-pub use media::{Format, is_json};
+pub use media::{Format, essence, is_json};
 pub(in crate::ingest) use structured::BASE64;
 
 /// Default event type for plain data.
@@ -177,7 +177,6 @@ pub const SEGMENT: &percent_encoding::AsciiSet = &percent_encoding::CONTROLS
     .add(b'|')
     .add(b'}');
 
-/// The events decoded from one request body.
 #[derive(Debug)]
 pub struct Decoded {
     /// The events in body order. Never empty.
@@ -263,14 +262,14 @@ fn one_line(context: &Context, line: &Bytes) -> Result<Event, Rejection> {
     context.finish(PartialEvent { datacontenttype, data: line.clone(), ..PartialEvent::default() }, Some(TYPE_DEFAULT))
 }
 
-fn too_many(max: usize) -> Rejection {
+pub(in crate::ingest) fn too_many(max: usize) -> Rejection {
     Rejection::new(
         RejectionKind::TooManyEvents,
         format!("more than {max} events in one request; send several requests, or raise http.max_batch"),
     )
 }
 
-fn no_event() -> Rejection {
+pub(in crate::ingest) fn no_event() -> Rejection {
     Rejection::new(RejectionKind::MalformedBody, "the body contains no event; send at least one")
 }
 

@@ -56,7 +56,7 @@ fn finish(context: &Context, draft: PartialEvent) -> Result<Event, Rejection> {
     context.finish(draft, None)
 }
 
-/// How far parsing of a batch got, so that an error can name the event.
+/// The parser's position in a batch, so that an error can name the invalid event.
 #[derive(Default)]
 struct Progress {
     current: Option<usize>,

@@ -27,7 +27,7 @@ impl Listener {
         Ok(Self { socket, tls_socket, connections_requested: http.max_connections, other_connections: 0 })
     }
 
-    /// Reserves file descriptors for this many connections of other ingest protocols.
+    /// Reserves file descriptors for `other_connections` connections of other ingest protocols, such as MQTT.
     #[must_use]
     pub fn with_other_connections(self, other_connections: usize) -> Self {
         Self { other_connections, ..self }
@@ -55,7 +55,7 @@ impl Listener {
         let server = connection::Server::new(shared.clone());
         let sockets = [Some((self.socket, None)), self.tls_socket.map(|socket| (socket, tls))];
         let sockets: Vec<_> = sockets.into_iter().flatten().collect();
-        // Each port holds a connection permit while it waits for the next client. See the MQTT listener.
+        // Each port holds a connection permit while it waits for the next client, so add one permit per extra port.
         let places = ConnectionLimit::new(connections_max + sockets.len() - 1);
         for (socket, tls) in sockets {
             tracing::info!(address = %socket.local_addr(), tls = tls.is_some(), connections_max, "listening for HTTP connections");

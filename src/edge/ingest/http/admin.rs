@@ -111,12 +111,12 @@ fn not_found(path: &str) -> Page {
     ))
 }
 
-/// Always reports alive, because a restart fixes neither an unreachable cloud nor a full disk.
+/// Handles `/healthz`. Always reports alive, because a restart fixes neither an unreachable cloud nor a full disk.
 fn healthz(_: &ServerState) -> Page {
     json(StatusCode::OK, &BTreeMap::from([("alive", true)]))
 }
 
-/// Reports ready while at least one lane accepts events.
+/// Handles `/readyz`, which succeeds while at least one lane accepts events.
 fn readyz(shared: &ServerState) -> Page {
     match not_ready(shared) {
         Some(reason) => problem::respond(&Rejection::new(RejectionKind::NotReady, reason)),
@@ -193,12 +193,10 @@ struct Status<'a> {
     tls: Option<TlsStatus>,
     downlink: Snapshot,
     limits: Limits,
-    /// The same warnings as in `/readyz`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
 }
 
-/// Counts of stored commands and device configurations.
 #[derive(Serialize)]
 struct CommandStatus {
     waiting: usize,
@@ -244,7 +242,7 @@ struct LaneView {
     /// Events accepted per second over the last half minute, while the link was up.
     #[serde(skip_serializing_if = "Option::is_none")]
     accepted_per_second: Option<f64>,
-    /// Events confirmed by Pulsar per second over the same period.
+    /// Events confirmed by Pulsar per second over the last half minute, while the link was up.
     #[serde(skip_serializing_if = "Option::is_none")]
     delivered_per_second: Option<f64>,
     /// Estimated time until the backlog is empty at the current rates. Absent if the backlog is not shrinking.

@@ -9,7 +9,6 @@ use hyper::body::Body;
 use super::memory_budget::{Exhausted, MemoryReservation};
 use crate::ingest::rejection::{Rejection, RejectionKind};
 
-/// Size and time limits for reading one request body.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     /// Maximum body size in bytes, before decompression.

@@ -14,7 +14,6 @@ use crate::ingest::identity::{
 };
 use crate::ingest::rejection::{Rejection, RejectionKind};
 
-/// Authentication state of one HTTP connection.
 pub struct ClientAuth {
     peer: IpAddr,
     certificate: Option<CertificateDer<'static>>,

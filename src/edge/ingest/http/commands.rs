@@ -29,12 +29,12 @@ use hyper::body::{Body, Incoming};
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response};
-use percent_encoding::percent_decode_str;
 use tokio::time::Instant;
 
 use super::ServerState;
 use super::body::{Bounds, read_body};
 use super::client;
+use super::commit;
 use super::cross_site;
 use super::events::admit;
 use super::problem::{self, HttpResponse};
@@ -42,12 +42,10 @@ use crate::downlink::commands::command::{check_device, check_id};
 use crate::downlink::commands::{CommandError, CommandRejection, EventStoreError};
 use crate::ingest::identity::{self, Identity};
 use crate::ingest::rejection::{Rejection, RejectionKind};
+use crate::ingest::url;
 use tidegate_common::security::connection_limit;
 use tidegate_config::units::parse_duration;
 use tidegate_storage::journal::{AppendError, JournalError};
-
-/// Maximum time to wait for the disk before the request fails.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns how many clients may wait for commands concurrently. A quarter of `connections_max` stays free, so that
 /// waiting devices cannot lock out senders.
@@ -58,13 +56,9 @@ pub fn listeners_max(connections_max: usize) -> usize {
 /// The resource that a request addresses. Device and command ID are still percent-encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target<'a> {
-    /// `…/commands`
     All(&'a str),
-    /// `…/commands/{id}`
     One(&'a str, &'a str),
-    /// `…/commands/{id}/result`
     Result(&'a str, &'a str),
-    /// `…/config`
     Config(&'a str),
 }
 
@@ -180,7 +174,7 @@ async fn answer(
         return Err(Rejection::new(RejectionKind::NotFound, "there is no resource at this path"));
     };
     let (Target::All(device) | Target::One(device, _) | Target::Result(device, _) | Target::Config(device)) = target;
-    let device = &*decode(device)?;
+    let device = &*url::decode_path(device)?;
     let action = match (&head.method, target) {
         (&Method::GET, _) | (&Method::POST, Target::Result(..)) => Action::Receive,
         _ => Action::Send,
@@ -211,14 +205,8 @@ fn whole(response: Response<Full<Bytes>>) -> HttpResponse {
     response.map(Either::Left)
 }
 
-fn decode(encoded: &str) -> Result<Cow<'_, str>, Rejection> {
-    percent_decode_str(encoded)
-        .decode_utf8()
-        .map_err(|_| Rejection::new(RejectionKind::BadRequest, "the path is not UTF-8 once percent-decoded"))
-}
-
 fn id_of(encoded: &str) -> Result<Cow<'_, str>, Rejection> {
-    let id = decode(encoded)?;
+    let id = url::decode_path(encoded)?;
     check_id(&id).map_err(|e| Rejection::new(RejectionKind::BadRequest, e))?;
     Ok(id)
 }
@@ -244,14 +232,14 @@ async fn body_of(
 /// Returns the values of the query parameters in `names`. Rejects unknown, empty and duplicate parameters.
 fn query<const N: usize>(head: &Parts, names: [&str; N]) -> Result<[Option<String>; N], Rejection> {
     let mut found = [const { None }; N];
-    for pair in head.uri.query().unwrap_or_default().split('&').filter(|p| !p.is_empty()) {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+    for (name, value) in url::query_pairs(head.uri.query().unwrap_or_default()) {
         let Some(slot) = names.iter().position(|n| *n == name).and_then(|i| found.get_mut(i)) else {
             let known = if N == 0 { "none".to_owned() } else { names.join(", ") };
             let detail = format!("unknown query parameter {name:?}; supported parameters: {known}");
             return Err(Rejection::new(RejectionKind::BadRequest, detail));
         };
-        let value = decode(value)?.into_owned();
+        // Unlike the event endpoints, the command API does not treat `+` as a space.
+        let value = url::decode_path(value)?.into_owned();
         if value.is_empty() || slot.replace(value).is_some() {
             return Err(Rejection::new(
                 RejectionKind::BadRequest,
@@ -301,8 +289,8 @@ impl Drop for ListenerPermit {
     }
 }
 
-/// Calls `look` after every change until it returns a value, `wait` elapses or the gateway stops. Fails if the identity
-/// is revoked meanwhile.
+/// Calls `check` after every change to the device's commands until it returns a value, `wait` elapses or the gateway
+/// stops. Fails if the identity is revoked meanwhile.
 async fn long_poll<T, F: Future<Output = Result<Option<T>, CommandError>>>(
     shared: &ServerState,
     who: &Identity,
@@ -336,15 +324,9 @@ async fn long_poll<T, F: Future<Output = Result<Option<T>, CommandError>>>(
     }
 }
 
-/// Runs a disk operation, and fails if it takes longer than [`COMMIT_TIMEOUT`].
+/// Runs a disk operation, and fails if it takes longer than [`commit::COMMIT_TIMEOUT`].
 async fn with_commit_timeout<T>(work: impl Future<Output = Result<T, CommandError>>) -> Result<T, Rejection> {
-    match tokio::time::timeout(COMMIT_TIMEOUT, work).await {
-        Ok(result) => result.map_err(|e| rejection(&e)),
-        Err(_) => Err(Rejection::new(
-            RejectionKind::DiskSlow,
-            format!("the disk write did not finish within {} s; retry the request", COMMIT_TIMEOUT.as_secs()),
-        )),
-    }
+    commit::with_timeout(work, "retry the request").await?.map_err(|e| rejection(&e))
 }
 
 fn rejection(e: &CommandError) -> Rejection {

@@ -54,7 +54,6 @@ fn is_address(host: &str) -> bool {
     name == "localhost" || name.ends_with(".local") || name.parse::<IpAddr>().is_ok()
 }
 
-/// Returns `host` without its port.
 fn name_of(host: &str) -> &str {
     match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((address, _)) => address,

@@ -5,13 +5,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use hyper::{Method, StatusCode};
-use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
 use super::admin::{Page, json};
 use super::{ServerState, problem};
 use crate::ingest::device_activity::Device;
 use crate::ingest::rejection::{Rejection, RejectionKind};
+use crate::ingest::url;
 
 /// Maximum number of devices in one response. The `name` filter finds the others.
 const LISTED_MAX: usize = 500;
@@ -64,12 +64,7 @@ fn name_filter(query: &str) -> Result<String, Rejection> {
     let refuse = |detail: &'static str| Err(Rejection::new(RejectionKind::BadRequest, detail));
     match query.split_once('=') {
         None if query.is_empty() => Ok(String::new()),
-        Some(("name", part)) if !part.contains('&') => {
-            match percent_decode_str(&part.replace('+', " ")).decode_utf8() {
-                Ok(part) => Ok(part.to_lowercase()),
-                Err(_) => refuse("query parameter \"name\" is not UTF-8 once percent-decoded"),
-            }
-        }
+        Some(("name", part)) if !part.contains('&') => Ok(url::decode_query_value("name", part)?.to_lowercase()),
         _ => refuse("the only supported query parameter is name, which matches part of a device's name"),
     }
 }

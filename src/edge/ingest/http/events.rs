@@ -1,7 +1,7 @@
 //! Handles event POSTs, the hot path: decodes the body, appends the events as one batch, and responds with the outbox's
 //! receipt.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -13,20 +13,17 @@ use percent_encoding::percent_decode_str;
 use super::ServerState;
 use super::body::{Bounds, memory_full, read_body};
 use super::client::{self, ClientAuth};
+use super::commit::COMMIT_TIMEOUT;
 use super::inflate::{self, Encoding};
 use super::memory_budget::MemoryReservation;
 use super::problem;
 use crate::ingest::decode::{self, Context, Decoded, Format, ItemPositions};
 use crate::ingest::identity::{DeniedAction, Identity};
 use crate::ingest::rejection::{Rejection, RejectionKind};
-use crate::ingest::trace;
+use crate::ingest::{trace, url};
 use tidegate_common::event::trace::TraceContext;
 use tidegate_common::event::{Event, Timestamp, record};
 use tidegate_storage::outbox::{AppendError, AppendReceipt, OutboxWriter};
-
-/// Maximum time to wait for the disk before the request fails. Most clients have timed out by then. Events that reached
-/// the outbox stay there.
-pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Largest body, in bytes, that is decoded on the async thread instead of a blocking one.
 ///
@@ -45,9 +42,7 @@ const EVENT_BYTES: usize = size_of::<Event>();
 /// The endpoint that an event POST addresses.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Target<'a> {
-    /// `/v1/events`
     Events,
-    /// `/v1/devices/{device}/events`, with the device name still percent-encoded.
     Device(&'a str),
 }
 
@@ -84,7 +79,7 @@ pub async fn post(
     let begun = Instant::now();
     let (head, mut body) = request.into_parts();
     let taken = read_request(shared, caller, &head, &mut body).await;
-    // `is_end_stream` is never true for a chunked body, so it cannot decide this alone.
+    // `is_end_stream` is never true for a chunked body, so also check whether the request was read completely.
     let body_left = taken.is_err() && !body.is_end_stream();
     let stored = match taken {
         Ok(work) => store(shared, work, begun).await,
@@ -133,7 +128,6 @@ async fn store(shared: &ServerState, mut work: DecodeJob, started: Instant) -> R
     append_events(shared, &identity, (decoded, came), lease, None).await
 }
 
-/// Tracing information about the request that carried a batch of events.
 pub(super) struct RequestTrace {
     /// Time at which the request arrived.
     pub started: Instant,
@@ -248,8 +242,7 @@ fn check(
             return Err(mixed(event, first.lane(), writer.lane()).at(decoded.positions.get(i)));
         }
     }
-    lane.cloned()
-        .ok_or_else(|| Rejection::new(RejectionKind::MalformedBody, "the body contains no event; send at least one"))
+    lane.cloned().ok_or_else(decode::no_event)
 }
 
 /// Returns the rejection for events of different lanes. A request must be atomic, and only an append to a single lane
@@ -289,8 +282,8 @@ fn context(shared: &ServerState, identity: &Identity, head: &Parts) -> Result<Co
         now: Timestamp::from_unix_ms(shared.gateway.clock.unix_ms()),
         max_events: shared.gateway.http.current().max_batch,
     };
-    for pair in head.uri.query().unwrap_or_default().split('&').filter(|p| !p.is_empty()) {
-        parameter(&mut context, pair)?;
+    for (name, value) in url::query_pairs(head.uri.query().unwrap_or_default()) {
+        parameter(&mut context, name, value)?;
     }
     // Check before reading the body, since all its events must belong to this device.
     if let Some(device) = &context.device {
@@ -302,8 +295,7 @@ fn context(shared: &ServerState, identity: &Identity, head: &Parts) -> Result<Co
     Ok(context)
 }
 
-fn parameter(context: &mut Context, pair: &str) -> Result<(), Rejection> {
-    let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+fn parameter(context: &mut Context, name: &str, value: &str) -> Result<(), Rejection> {
     let slot = match name {
         "subject" => &mut context.subject,
         "source" => &mut context.source,
@@ -313,11 +305,8 @@ fn parameter(context: &mut Context, pair: &str) -> Result<(), Rejection> {
             return Err(Rejection::new(RejectionKind::BadRequest, detail));
         }
     };
-    let value = value.replace('+', " ");
-    let value = percent_decode_str(&value).decode_utf8().map_err(|_| {
-        Rejection::new(RejectionKind::BadRequest, format!("query parameter {name:?} is not UTF-8 once percent-decoded"))
-    })?;
-    if value.is_empty() || slot.replace(value.into_owned()).is_some() {
+    let value = url::decode_query_value(name, value)?;
+    if value.is_empty() || slot.replace(value).is_some() {
         return Err(Rejection::new(
             RejectionKind::BadRequest,
             format!("query parameter {name:?} is empty or given twice"),

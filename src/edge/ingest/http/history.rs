@@ -118,7 +118,6 @@ impl History {
         Some(events.map(|events| events as f64 / seconds))
     }
 
-    /// Returns all points in the format of `/v1/status/history`.
     pub fn snapshot(&self) -> HistoryResponse {
         self.snapshot_at(self.started.elapsed().as_secs())
     }

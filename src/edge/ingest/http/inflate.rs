@@ -17,12 +17,9 @@ pub const ACCEPTED: &str = "gzip, zstd";
 /// The format allows terabytes and the library 128 MiB, all of which a frame of a few bytes could allocate.
 const ZSTD_WINDOW_LOG_MAX: u32 = 23;
 
-/// Compression format of a request body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
-    /// gzip, as specified in RFC 1952.
     Gzip,
-    /// Zstandard, as specified in RFC 8878.
     Zstd,
 }
 

@@ -25,7 +25,6 @@ struct Inner {
     senders: PerSender<AtomicU64>,
 }
 
-/// The reason why a reservation cannot grow.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Exhausted {
     /// Other reservations hold the memory, so a retry may succeed.
@@ -35,7 +34,7 @@ pub enum Exhausted {
 }
 
 impl MemoryBudget {
-    /// Creates a budget of `max` bytes that reports its usage to the gauge `shown`.
+    /// Creates a budget of `max` bytes that reports its usage to `gauge`.
     pub fn new(max: u64, gauge: Gauge) -> Self {
         Self(Arc::new(Inner { max, used: AtomicU64::new(0), gauge, senders: PerSender::default() }))
     }

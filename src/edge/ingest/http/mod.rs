@@ -13,6 +13,7 @@ mod admin;
 mod body;
 mod client;
 mod commands;
+mod commit;
 mod connection;
 pub(in crate::ingest) mod cross_site;
 mod dapr;
@@ -54,7 +55,6 @@ pub use accept::Listener;
 /// Handles to the parts of the gateway that the HTTP server uses.
 #[derive(Clone)]
 pub struct HttpContext {
-    /// The gateway's `node.id`.
     pub node: String,
     pub router: Router,
     pub scoring: Scoring,
@@ -110,7 +110,6 @@ impl Settings {
 /// memory and starve other tasks of CPU.
 const BLOCKING_DECODES_MAX: usize = 2;
 
-/// State shared by all HTTP connections.
 struct ServerState {
     gateway: HttpContext,
     counters: metrics::HttpMetrics,

@@ -8,7 +8,6 @@ use serde_json::{Map, Value, json};
 
 use tidegate_common::openapi::{self, Schemas, content, reference};
 
-/// The description of one HTTP endpoint.
 struct Operation {
     /// The method and path, such as `GET /v1/status`.
     route: &'static str,
@@ -110,7 +109,7 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         route: "GET /v1/devices/{device}/config",
         id: "takeConfig",
-        text: "Returns the device's configuration. With \"If-None-Match\" and \"wait\", waits for a different one",
+        text: "Returns the device's configuration. With \"If-None-Match\" and \"wait\", waits until it changes",
         query: &[WAIT],
         body: "",
         responses: "200 */*, 304",
@@ -155,7 +154,7 @@ const OPERATIONS: &[Operation] = &[
     Operation {
         route: "GET /v1/status/history",
         id: "history",
-        text: "Returns each lane's history for the last day. A point is: age in seconds, last accepted and last \
+        text: "Returns each lane's history for the last day. Each point lists: age in seconds, last accepted and last \
              confirmed sequence number, backlog in bytes, 1 if the link was up",
         query: &[],
         body: "",

@@ -43,7 +43,6 @@ const OLD_NAME: &str = "refusals.1.ndjson";
 pub struct Entry<'a> {
     /// Stable identifier of the denial reason.
     pub reason: &'static str,
-    /// The client's IP address.
     pub source: Option<IpAddr>,
     /// The device's name, if it is a known device.
     pub device: Option<&'a str>,

@@ -118,7 +118,6 @@ struct TokenIdentity {
     listed_as: Arc<str>,
 }
 
-/// The result of a successful credential check.
 enum Principal {
     Anonymous,
     LocalOperator,
@@ -270,7 +269,7 @@ impl Authenticator {
         Ok(())
     }
 
-    /// Calls `look` for each device in the devices file, with its name, whether it is an operator, and whether it is
+    /// Calls `visit` for each device in the devices file, with its name, whether it is an operator, and whether it is
     /// disabled.
     pub fn for_each_device(&self, mut look: impl FnMut(&str, bool, bool)) {
         let state = self.state();
@@ -336,7 +335,7 @@ impl Authenticator {
 
     /// Counts a connection against the identity's limit until the guard is dropped.
     ///
-    /// HTTP and MQTT share the limit. Anonymous clients are exempt, because they all have the same name. `instead`
+    /// HTTP and MQTT share the limit. Anonymous clients are exempt, because they all have the same name. `is_takeover`
     /// allows one extra connection that replaces an old one, so that a device with a hung connection can reconnect.
     pub fn open_connection(&self, identity: &Identity, instead: bool) -> Result<ConnectionGuard, Denied> {
         let (Some(max), Some(meter)) = (identity.0.connections_max, &identity.0.quota) else {

@@ -7,7 +7,6 @@ use tidegate_common::sys::clock::EARLIEST_S;
 use tidegate_config::edge::CertificateName;
 use tidegate_mqtt::permissions::is_valid_name;
 
-/// The reason why no device name can be taken from a client certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateNameError {
     #[error("the client certificate cannot be parsed")]

@@ -31,7 +31,6 @@ const PATTERN_BYTES_MAX: usize = 1024;
 /// Maximum number of errors reported for one file.
 const PROBLEMS_MAX: usize = 20;
 
-/// The role of an identity, which decides whether it has operator access.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
@@ -42,7 +41,7 @@ pub enum Role {
     Operator,
 }
 
-/// A validated entry of the devices file.
+/// A validated entry of the devices file, with the device's credential hashes, permissions and quotas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Device {
     /// The device's name, unique within the file.
@@ -83,7 +82,6 @@ impl Device {
     }
 }
 
-/// An error from loading the devices file.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DevicesError {
     #[error("devices file {}: cannot be read: {reason}; create one with: tidegate devices add NAME --file {}", path.display(), path.display())]

@@ -35,7 +35,6 @@ const PATTERNS_MAX: usize = 64;
 /// Name of the claim that carries the bearer's permissions.
 const PERMISSIONS_CLAIM: &str = "tidegate";
 
-/// An error from loading the JWT key file.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot use the JWT key file {}: {reason}", path.display())]
 pub struct KeyError {
@@ -58,7 +57,6 @@ impl std::fmt::Debug for Keys {
     }
 }
 
-/// The claims of a verified JWT.
 #[derive(Debug, PartialEq)]
 pub struct Claims {
     /// The device name, taken from the claim that `identity.jwt_claim` selects.

@@ -40,7 +40,6 @@ fn reasons() -> impl Iterator<Item = ReasonLabel> {
 }
 
 tidegate_common::metrics! {
-    /// Metrics of authentication. Clones share their values.
     pub struct IdentityMetrics {
         admitted: Family<CredentialLabel, Counter> = "identity_admitted",
             "Successful authentications by type of credential";

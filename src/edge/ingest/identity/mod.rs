@@ -213,7 +213,6 @@ impl Identity {
         }
     }
 
-    /// Returns the device's name as a shared string.
     pub fn shared_name(&self) -> Arc<str> {
         self.0.name.clone()
     }

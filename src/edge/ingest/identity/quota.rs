@@ -14,13 +14,11 @@ pub struct Rates {
 }
 
 impl Rates {
-    /// Returns `true` if at least one rate is limited.
     pub fn is_limited(self) -> bool {
         self.events > 0 || self.bytes > 0
     }
 }
 
-/// Identifies the rate limit that was exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limit {
     /// The device's own limit on events per second.
@@ -90,7 +88,7 @@ impl DeviceQuota {
         self.connections == 0 && self.events.is_full() && self.bytes.is_full()
     }
 
-    /// Counts a new connection and returns `true`, unless `most` connections are already open.
+    /// Counts a new connection and returns `true`, unless `max` connections are already open.
     pub fn open_connection(&mut self, most: usize) -> bool {
         let free = self.connections < most;
         self.connections += usize::from(free);

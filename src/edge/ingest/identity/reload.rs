@@ -20,7 +20,6 @@ use tidegate_config::edge::Identity;
 /// Maximum number of removed device names in one log line.
 const LOGGED_NAMES_MAX: usize = 10;
 
-/// An error from setting up or reconfiguring authentication.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error(transparent)]
@@ -45,7 +44,6 @@ pub(super) struct FileErrors {
 pub struct IdentityStatus {
     /// The identity mode: `"open"` or `"required"`.
     pub mode: &'static str,
-    /// Number of devices in the devices file.
     pub devices: usize,
     /// The error that keeps a changed devices file from taking effect.
     #[serde(skip_serializing_if = "Option::is_none")]

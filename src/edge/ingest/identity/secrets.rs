@@ -11,6 +11,8 @@ use ring::rand::{SecureRandom, SystemRandom};
 use ring::{digest, hmac};
 use subtle::ConstantTimeEq as _;
 
+use tidegate_common::sys::hex::{parse_hex, to_hex};
+
 /// Prefix of every device token, so that people and secret scanners can recognize one.
 pub const TOKEN_PREFIX: &str = "tgd_";
 
@@ -61,19 +63,12 @@ pub fn token_hash(token: &[u8]) -> [u8; 32] {
 
 /// Formats a hash in hexadecimal, as used in the devices file.
 pub fn hex(hash: &[u8; 32]) -> String {
-    hash.iter().map(|byte| format!("{byte:02x}")).collect()
+    to_hex(hash)
 }
 
-/// Parses a hash from 64 hexadecimal digits.
+/// Parses a hash from 64 hexadecimal digits in upper or lower case.
 pub fn from_hex(text: &str) -> Option<[u8; 32]> {
-    let mut out = [0; 32];
-    if text.len() != 64 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
-        return None;
-    }
-    for (byte, pair) in out.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
-        *byte = u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?;
-    }
-    Some(out)
+    parse_hex(&text.to_ascii_lowercase())
 }
 
 /// Compares two hashes in constant time.

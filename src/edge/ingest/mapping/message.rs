@@ -45,7 +45,6 @@ pub enum FallbackId {
     Stable(String),
 }
 
-/// The reason why an MQTT message cannot become an event.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MappingError {
     /// The topic cannot be used for an event, regardless of the payload.
@@ -188,7 +187,7 @@ fn is_structured(content_type: &str) -> bool {
 /// says JSON.
 fn decode_structured(context: &Context, content_type: Option<&str>, payload: &Bytes) -> Result<Event, Rejection> {
     if let Some(named) = content_type.filter(|t| is_structured(t)) {
-        let essence = named.split(';').next().unwrap_or_default().trim();
+        let essence = decode::essence(named);
         if !essence.eq_ignore_ascii_case("application/cloudevents+json") {
             return Err(Rejection::new(
                 RejectionKind::UnsupportedMediaType,

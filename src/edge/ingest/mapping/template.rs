@@ -13,7 +13,6 @@ enum TemplatePart {
     Client,
 }
 
-/// A template that has been parsed into literal text and placeholders.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Template(Box<[TemplatePart]>);
 

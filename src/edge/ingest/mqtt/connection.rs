@@ -118,7 +118,7 @@ enum Input {
     Deliver,
     Resume,
     Read(io::Result<usize>),
-    /// The final read has finished.
+    /// The connection has processed all data that it had received before a takeover or shutdown.
     CaughtUp,
     Timer,
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use crate::inference::Inference;
+use crate::ingest::busy_retry;
 use crate::ingest::device_activity::DeviceActivity;
 use crate::ingest::identity::{self, Authenticator, Identity};
 use crate::ingest::mapping::{self, FallbackId, Mapper, MappingError, MessageView, Route, Sender};
@@ -21,9 +22,6 @@ use tidegate_mqtt::broker::{EventId, StoreFailure};
 use tidegate_mqtt::packet::{QoS, ReasonCode, Version};
 use tidegate_storage::journal::JournalError;
 use tidegate_storage::outbox::{AppendError, OutboxWriter};
-
-/// Retry interval for an append while the outbox's write queue is full.
-pub const BUSY_RETRY: Duration = Duration::from_millis(5);
 
 /// Maximum time to retry an append while the outbox's write queue is full. After that the message is rejected.
 pub const BUSY_MAX: Duration = Duration::from_secs(5);
@@ -150,7 +148,6 @@ impl From<AppendError> for ForwardError {
 }
 
 impl ForwardError {
-    /// Converts the error into the [`StoreFailure`] that the broker expects.
     pub fn to_store_failure(&self) -> StoreFailure {
         StoreFailure {
             reason: self.reason,
@@ -206,8 +203,8 @@ impl MessageOrigin {
         Self { subject_rule: SubjectRule::Trust, ..self }
     }
 
-    /// Applies the [`SubjectRule`] to an event whose subject differs from `of_topic`, the subject that its topic maps
-    /// to.
+    /// Applies the [`SubjectRule`] to an event whose subject differs from `topic_subject`, the subject that its topic
+    /// maps to.
     fn apply_subject_rule(&self, event: &mut Event, of_topic: String, qos: QoS) -> Result<(), ForwardError> {
         match &self.subject_rule {
             SubjectRule::UseTopic => event.subject = Some(of_topic),
@@ -287,16 +284,9 @@ impl EventForwarder {
         if wanted {
             batch = rules.scoring.score_batch(batch, vec![(0, event)]).await;
         }
-        let give_up = tokio::time::Instant::now() + BUSY_MAX;
-        loop {
-            match batch.submit() {
-                Ok(receipt) => return Ok(receipt.await.map(|_| true)?),
-                Err(AppendError::Busy { .. }) if tokio::time::Instant::now() < give_up => {
-                    tokio::time::sleep(BUSY_RETRY).await;
-                }
-                Err(e) => return Err(e.into()),
-            }
-        }
+        let receipt = busy_retry::submit(&mut batch, tokio::time::Instant::now() + BUSY_MAX).await?;
+        receipt.await?;
+        Ok(true)
     }
 }
 

@@ -23,7 +23,7 @@ impl Listener {
     /// Binds the ports configured in `[mqtt]`. Needs no async runtime, so a port conflict is reported before the slow
     /// part of startup.
     ///
-    /// `connections_elsewhere` is the number of file descriptors to leave for other ingest protocols.
+    /// `other_connections` is the number of file descriptors to leave for other ingest protocols.
     pub fn bind(mqtt: &Mqtt, other_connections: usize) -> Result<Self, BindError> {
         let places = [
             (TransportKind::Tcp, "MQTT", "mqtt.listen", mqtt.listen),

@@ -36,7 +36,7 @@ impl LocalPublisher {
         self.broker.counts()
     }
 
-    /// Returns up to `most` clients that have a session, for the status page.
+    /// Returns up to `max` clients that have a session, for the status page.
     pub fn clients(&self, most: usize) -> Vec<Client> {
         self.broker.clients(most)
     }

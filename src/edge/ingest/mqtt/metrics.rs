@@ -155,7 +155,6 @@ impl MqttMetrics {
         }
     }
 
-    /// Counts `n` messages with the given QoS and outcome.
     pub fn count_outcome(&self, qos: QoS, fate: MessageOutcome, n: u64) {
         let at = match fate {
             MessageOutcome::Forwarded => 0,

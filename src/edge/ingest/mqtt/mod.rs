@@ -72,7 +72,6 @@ pub fn memory_bytes_max(mqtt: &edge::Mqtt) -> u64 {
     mqtt.live_bytes_max().saturating_add(each).saturating_add(on_their_way)
 }
 
-/// State shared by all MQTT connections.
 pub struct MqttServerState {
     pub broker: SharedBroker,
     pub forwarder: event_forwarder::EventForwarder,

@@ -96,7 +96,7 @@ pub struct ConnectionEffects {
 }
 
 impl SharedBroker {
-    /// Wraps a broker that has been restored from `shelf`, which also records all further changes.
+    /// Wraps a broker that has been restored from `session_store`, which also records all further changes.
     fn new(broker: Broker, session_store: SessionStore, authenticator: Authenticator) -> Self {
         let (will_sender, unstored) = mpsc::channel(QUEUED_WILLS_MAX);
         let state = LockedState { broker, open: HashMap::new(), armed: None };
@@ -123,7 +123,6 @@ impl SharedBroker {
         hub
     }
 
-    /// Registers a new connection and returns its handle.
     pub fn register_connection(&self) -> ConnectionHandle {
         let connection = ConnectionId(self.0.next_connection.fetch_add(1, Ordering::Relaxed));
         let signal = Arc::new(Signal::default());
@@ -154,7 +153,7 @@ impl SharedBroker {
         self.lock().broker.counts()
     }
 
-    /// Returns up to `most` clients that have a session.
+    /// Returns up to `max` clients that have a session.
     pub fn clients(&self, most: usize) -> Vec<Client> {
         self.lock().broker.clients(most)
     }

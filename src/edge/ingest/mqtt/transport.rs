@@ -10,7 +10,6 @@ use tokio_rustls::server::TlsStream;
 
 use super::websocket::WebSocket;
 
-/// The transport over which a client connects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransportKind {
     Tcp,

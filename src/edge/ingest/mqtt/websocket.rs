@@ -102,7 +102,6 @@ fn io_error(e: Error) -> io::Error {
 }
 
 impl<S> WebSocket<S> {
-    /// Returns the stream that carries the frames.
     pub fn get_ref(&self) -> &S {
         &self.stream
     }
@@ -154,7 +153,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> WebSocket<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Writes the bytes buffered in `out`.
     fn poll_out(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.out.remaining().is_empty() && self.frame_left == 0 {
             let n = ready!(Pin::new(&mut self.stream).poll_write(cx, self.out.remaining()))?;

@@ -27,7 +27,6 @@ impl EntryLocator {
         Self { message_count, last: None, read: None }
     }
 
-    /// Records the entry ID of the topic's last message.
     pub fn set_last(&mut self, last: EntryId) {
         self.last = Some(last);
     }
@@ -37,7 +36,7 @@ impl EntryLocator {
         self.last.is_some_and(|last| last <= id)
     }
 
-    /// Records that the message at position `place` has the entry ID `id`.
+    /// Records the entry ID of the message at `position`, as a reference point for later estimates.
     pub fn record(&mut self, place: u32, id: EntryId) {
         self.read = Some((place, id));
     }

@@ -25,7 +25,6 @@ const LIMITS: Limits = Limits { bytes: MESSAGE_BYTES_MAX, messages: 1, metadata_
 /// Entry ID that Pulsar reports for an empty topic: -1 as a signed Java `long`.
 const NO_ENTRY: u64 = u64::MAX;
 
-/// A message read from a pack topic.
 pub struct TopicMessage {
     pub id: EntryId,
     /// The payload, or `None` if the entry is not a single message within the size limit.

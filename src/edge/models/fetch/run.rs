@@ -157,7 +157,6 @@ pub struct DownloadProgress {
     pub waits_for: Option<String>,
 }
 
-/// Parameters of one model download.
 pub struct FetchJob {
     pub store: SharedStore,
     pub link: Settings,
@@ -373,7 +372,7 @@ impl FetchRun<'_> {
         }
     }
 
-    /// Downloads the missing pieces and writes them to `assembling`.
+    /// Downloads the missing pieces of a model version and writes them to its partial file.
     async fn fetch_pieces(
         &mut self,
         mut assembling: PartialVersion<Files>,

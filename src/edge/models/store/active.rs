@@ -30,7 +30,7 @@ impl ActiveRecord {
         self.previous.map(|previous| Self { current: Some(previous), previous: self.before, before: None })
     }
 
-    /// Returns the record without the versions for which `there` returns `false`.
+    /// Returns the record without the versions for which `exists` returns `false`.
     pub fn restricted(self, there: impl Fn(u64) -> bool) -> Self {
         let mut left =
             [self.current, self.previous, self.before].into_iter().flatten().filter(|version| there(*version));

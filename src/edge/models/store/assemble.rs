@@ -75,7 +75,6 @@ impl<D: Disk> PartialVersion<D> {
         FetchPlan::of(&self.targets.index, |number| self.has.get(number as usize).is_some_and(|has| *has))
     }
 
-    /// Returns whether all chunks have been written.
     pub fn is_complete(&self) -> bool {
         self.has.iter().all(|has| *has)
     }
@@ -190,7 +189,6 @@ impl<D: Disk> PartialVersion<D> {
     }
 }
 
-/// Result of verifying an assembled model file.
 pub(super) enum VerifyOutcome {
     /// The file matches the manifest.
     Valid,

@@ -25,7 +25,6 @@ pub trait Disk: Clone {
     /// Renames atomically, replacing any existing file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn remove_file(&self, path: &Path) -> io::Result<()>;
-    /// Removes an empty directory.
     fn remove_dir(&self, dir: &Path) -> io::Result<()>;
     fn symlink(&self, target: &str, link: &Path) -> io::Result<()>;
     fn read_link(&self, link: &Path) -> io::Result<String>;

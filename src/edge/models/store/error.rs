@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use tidegate_fleet::index::IndexError;
 use tidegate_fleet::manifest::{ManifestError, ModelName};
 
-/// Error from the gateway's model store.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("cannot access {} in the model store: {source}; fix the cause and the operation will be retried", path.display())]

@@ -37,8 +37,9 @@ pub use self::assemble::PartialVersion;
 pub use self::assembly_lock::Version;
 pub use self::disk::{Disk, Files};
 pub use self::error::StoreError;
-pub use self::recovery::{DIR, StartupFinding};
+pub use self::recovery::StartupFinding;
 pub use self::verified::{VerifiedVersions, VerifyError};
+pub use crate::model_layout::DIR;
 
 use self::active::ActiveRecord;
 use self::assemble::VerifyOutcome;
@@ -303,7 +304,7 @@ impl<D: Disk> ModelStore<D> {
         Ok(())
     }
 
-    /// Lists all stored versions for the eviction policy, except the partial files of `this`. `spared` is a rollback
+    /// Lists all stored versions for the eviction policy, except the partial files of `this`. `unpinned` is a rollback
     /// version that may be evicted anyway.
     fn items(
         &self,

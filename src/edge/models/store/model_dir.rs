@@ -21,20 +21,15 @@ use super::disk::{self, Disk, NEW};
 use tidegate_fleet::index::{ChunkIndex, INDEX_BYTES_MAX};
 use tidegate_fleet::manifest::{ENVELOPE_BYTES_MAX, Manifest};
 
-/// Name of the model file in a complete version's directory.
-pub const MODEL: &str = "model";
+pub use crate::model_layout::{CURRENT, MODEL, SHADOW};
+
 /// Name of the model file while the version is being assembled.
 pub const DATA: &str = "data";
-/// Name of the file that holds the encoded chunk index.
 pub const INDEX: &str = "index";
 /// Name of the file that holds the signed manifest envelope, as received.
 pub const MANIFEST: &str = "manifest";
 /// Name of the file that holds the [`ActiveRecord`].
 pub const ACTIVE: &str = "active";
-/// Name of the symlink to the active version, which other programs follow.
-pub const CURRENT: &str = "current";
-/// Name of the symlink to the shadow version.
-pub const SHADOW: &str = "shadow";
 const PARTIAL: &str = "partial-";
 const REMOVING: &str = "removing-";
 

@@ -9,11 +9,9 @@ use super::disk::{Disk, Files};
 use super::error::WithPath as _;
 use super::model_dir::ModelDir;
 use super::{ModelStore, StoreError, VerifiedVersions};
+use crate::model_layout::DIR;
 use tidegate_common::sys::files::{self, DirLock};
 use tidegate_fleet::manifest::ModelName;
-
-/// Subdirectory of the data directory that holds the models.
-pub const DIR: &str = "models";
 
 /// Damage found while opening the model store, which should be reported to the operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

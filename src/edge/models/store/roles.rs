@@ -23,7 +23,7 @@ impl<D: Disk> ModelStore<D> {
         Some(PackHeader { manifest, index: model_dir::index(&self.disk, &dir)? })
     }
 
-    /// Returns the proof for a version if this process has already verified it.
+    /// Returns a [`VerifiedVersion`] without reading the disk, if this process has already verified the version.
     pub fn verified(&self, name: &ModelName, version: u64) -> Option<VerifiedVersion> {
         let name = name.clone();
         let this = (name, version);

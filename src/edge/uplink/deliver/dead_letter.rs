@@ -33,7 +33,7 @@ impl DeliverySession<'_> {
         if !effects.contains(&Effect::DeadLetter { partition, seq }) {
             return Err(error.into());
         }
-        // The send error was the response, so stop the receipt timeout.
+        // No receipt will follow the send error, so stop the receipt timeout.
         self.partitions[partition].sent.clear();
         self.dead_letter(partition, seq, error.to_string())
     }
@@ -56,12 +56,12 @@ impl DeliverySession<'_> {
         self.dead_letter_writes.push(Box::pin(async move { aside.put(stored, reason).await.map(|()| seq) }));
     }
 
-    /// Handles the completion of a dead letter write.
     pub(super) fn dead_lettered(&mut self, done: Result<Seq, DeadLetterError>) -> Result<(), LaneError> {
         self.handle(Input::DeadLettered { seq: done? })
     }
 
-    /// Handles an event that exceeds the broker's maximum message size.
+    /// Dead-letters an event that exceeds the broker's maximum message size, or blocks the lane if that limit is too
+    /// small for ordinary events.
     pub(super) fn too_large(&mut self, stored: StoredEvent, bytes: usize) {
         let max = self.message_max;
         let reason = format!(

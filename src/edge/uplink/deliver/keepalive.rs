@@ -24,8 +24,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// rate.
 const SLOWEST_BYTES_PER_SECOND: u64 = 8 << 10;
 
-/// Factor by which the data in flight may take longer than the last receipt, because that much more data can be in
-/// flight.
+/// Factor applied to the latency of the last receipt when computing the silence timeout, because that much more data
+/// can be in flight.
 const SLOWDOWN_MAX: u32 = 4;
 
 /// Number of broker pings within [`PING_BURST_WINDOW`] that indicates a duplicate identity.

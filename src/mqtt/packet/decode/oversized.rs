@@ -47,8 +47,8 @@ impl Oversized {
         self.discarded
     }
 
-    /// Discards more of the packet in `coming`. Once it is complete, consumes it from `buffer`, clears `coming`, and
-    /// returns it with an empty payload and its original size.
+    /// Discards more of the `pending` oversized packet. Once it is complete, consumes it from `buffer`, clears
+    /// `pending`, and returns it with an empty payload and its original size.
     pub fn take(coming: &mut Option<Self>, buffer: &mut BytesMut) -> Result<Option<(Publish, usize)>, PacketError> {
         let Some(packet) = coming else { return Ok(None) };
         let Some(message) = packet.discard(buffer).map_err(|fault| packet.reject(fault))? else { return Ok(None) };

@@ -64,7 +64,7 @@ impl Step {
         self.wire
     }
 
-    /// Returns whether `place` came from a lookup at a different service address.
+    /// Returns whether a lookup at a different service address led to `address`.
     pub fn was_sent_to(&self, place: &BrokerAddress) -> bool {
         self.service != *place
     }
@@ -107,7 +107,7 @@ impl Step {
 }
 
 impl LinkCore {
-    /// Starts opening `part` with a topic lookup.
+    /// Starts opening a channel with a topic lookup.
     pub(super) fn start_opening(&mut self, part: LinkChannel, now: Instant, out: &mut Vec<Effect>) {
         let addresses = &self.settings.addresses;
         let Some(address) = addresses.get(self.attempt % addresses.len().max(1)) else { return };
@@ -134,7 +134,7 @@ impl LinkCore {
         id
     }
 
-    /// Sends the request for `part`'s current step, if its connection is up.
+    /// Sends the request for the channel's current step, if its connection is up.
     pub(super) fn proceed(&mut self, part: LinkChannel, now: Instant, out: &mut Vec<Effect>) {
         let request = self.next_id();
         let (node, incarnation) = (self.settings.node.clone(), self.settings.incarnation.clone());
@@ -162,7 +162,7 @@ impl LinkCore {
         }
     }
 
-    /// Handles the broker's response to the request of `part`'s current step.
+    /// Handles the broker's response to the request of the channel's current step.
     pub(super) fn handle_response(
         &mut self,
         part: LinkChannel,

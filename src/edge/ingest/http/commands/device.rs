@@ -111,7 +111,6 @@ pub async fn result(
     Ok(problem::full_response(StatusCode::OK, "application/json", text))
 }
 
-/// Adds `Cache-Control: no-store` to the response.
 pub fn no_store<B>(mut response: Response<B>) -> Response<B> {
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response

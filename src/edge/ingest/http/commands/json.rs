@@ -113,7 +113,6 @@ struct FinishedCommandView<'a> {
     detail: Option<&'a RawValue>,
 }
 
-/// Renders a waiting command as JSON.
 pub fn waiting(show: ToTimestamp<'_>, command: &Command) -> Vec<u8> {
     let text = std::str::from_utf8(&command.payload).ok();
     let says_json = command.content_type.as_deref().is_some_and(is_json);

@@ -10,6 +10,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{ServerState, body_of, json, query, with_commit_timeout};
 use crate::downlink::commands::{AddResult, CommandError, CommandState};
+use crate::ingest::decode::essence;
 use crate::ingest::http::problem;
 use crate::ingest::identity::Identity;
 use crate::ingest::rejection::{Rejection, RejectionKind};
@@ -56,8 +57,7 @@ fn plain_json(head: &Parts) -> Result<(), Rejection> {
         ));
     }
     let content_type = head.headers.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or_default();
-    let essence = content_type.split(';').next().unwrap_or_default().trim();
-    if essence.eq_ignore_ascii_case("application/json") {
+    if essence(content_type).eq_ignore_ascii_case("application/json") {
         return Ok(());
     }
     Err(Rejection::new(

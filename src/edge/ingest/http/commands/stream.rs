@@ -45,7 +45,7 @@ struct Listener {
     _permit: ListenerPermit,
 }
 
-/// Opens an event stream of the commands whose sequence number is greater than `place`.
+/// Opens an event stream of the commands whose sequence number is greater than `position`.
 pub fn open(shared: &Arc<ServerState>, who: &Identity, device: &str, place: u64) -> Result<HttpResponse, Rejection> {
     let commands = shared.gateway.commands.clone();
     let listener = Listener {

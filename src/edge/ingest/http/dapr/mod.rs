@@ -21,7 +21,6 @@ use hyper::body::{Body, Incoming};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
-use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
 use super::ServerState;
@@ -34,6 +33,7 @@ use super::memory_budget::MemoryReservation;
 use super::problem::{self, HttpResponse};
 use crate::ingest::identity::Identity;
 use crate::ingest::rejection::{Rejection, RejectionKind};
+use crate::ingest::url;
 
 /// Common prefix of Dapr's paths: `/v1.0/`, `/v1.0-alpha1/` and `/v1.0-beta1/`.
 const PREFIX: &str = "/v1.0";
@@ -98,11 +98,7 @@ impl Target {
 /// Splits a path into the component name and the remainder, and percent-decodes both.
 fn split_component(rest: &str) -> Result<(String, String), Rejection> {
     let (name, rest) = rest.split_once('/').unwrap_or((rest, ""));
-    let decode = |text: &str| {
-        let decoded = percent_decode_str(text).decode_utf8().map(std::borrow::Cow::into_owned);
-        decoded.map_err(|_| Rejection::new(RejectionKind::BadRequest, "the path is not UTF-8 once percent-decoded"))
-    };
-    Ok((decode(name)?, decode(rest)?))
+    Ok((url::decode_path(name)?.into_owned(), url::decode_path(rest)?.into_owned()))
 }
 
 pub fn is_dapr_path(path: &str) -> bool {
@@ -162,7 +158,7 @@ pub async fn serve(shared: &ServerState, caller: &ClientAuth, request: Request<I
     map_api_token(&mut head.headers);
     let mut taken = false;
     let answered = answer(shared, caller, &head, (&mut body, &mut taken)).await;
-    // `is_end_stream` is never true for a chunked body, so it cannot decide this alone.
+    // `is_end_stream` is never true for a chunked body, so also check whether the body was read completely.
     let body_left = !taken && !body.is_end_stream();
     let response = answered.unwrap_or_else(|DaprError { code, refusal, failed }| {
         shared.counters.count_rejection(refusal.kind);
@@ -232,7 +228,6 @@ fn not_supported(path: &str) -> DaprError {
     Rejection::new(RejectionKind::NotSupported, detail).into()
 }
 
-/// An authenticated Dapr request.
 struct DaprCall<'a> {
     shared: &'a ServerState,
     who: Identity,

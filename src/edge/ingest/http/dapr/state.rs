@@ -13,7 +13,8 @@ use super::{DaprCall, DaprError, is_known, no_content};
 use crate::ingest::dapr::metadata::Metadata;
 use crate::ingest::dapr::requests::{self, KeyScope};
 use crate::ingest::http::body::memory_full;
-use crate::ingest::http::events::{COMMIT_TIMEOUT, admit};
+use crate::ingest::http::commit;
+use crate::ingest::http::events::admit;
 use crate::ingest::http::memory_budget::MemoryReservation;
 use crate::ingest::http::problem;
 use crate::ingest::rejection::{Rejection, RejectionKind};
@@ -34,7 +35,6 @@ pub async fn transaction(call: &mut DaprCall<'_>, store: String) -> Result<Respo
     write_body(call, store, requests::transaction, "ERR_STATE_TRANSACTION").await
 }
 
-/// A function that parses a request body into state writes.
 type WriteParser = fn(&KeyScope, &Metadata, &[u8]) -> Result<Vec<Write>, Rejection>;
 
 async fn write_body(
@@ -163,16 +163,7 @@ async fn write(call: &DaprCall<'_>, writes: Vec<Write>, bytes: usize) -> Result<
 }
 
 async fn with_commit_timeout<T>(work: impl Future<Output = Result<T, StateError>>) -> Result<T, Rejection> {
-    match tokio::time::timeout(COMMIT_TIMEOUT, work).await {
-        Ok(result) => result.map_err(|e| rejection(&e)),
-        Err(_) => Err(Rejection::new(
-            RejectionKind::DiskSlow,
-            format!(
-                "the disk write did not finish within {} s; read the current value before writing again",
-                COMMIT_TIMEOUT.as_secs()
-            ),
-        )),
-    }
+    commit::with_timeout(work, "read the current value before writing again").await?.map_err(|e| rejection(&e))
 }
 
 fn rejection(e: &StateError) -> Rejection {

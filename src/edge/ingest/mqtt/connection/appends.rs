@@ -11,8 +11,9 @@ use std::task::{Context, Poll, ready};
 
 use tokio::time::Instant;
 
+use crate::ingest::busy_retry::BUSY_RETRY;
 use crate::ingest::http::memory_budget::MemoryReservation;
-use crate::ingest::mqtt::event_forwarder::{BUSY_MAX, BUSY_RETRY, ForwardError};
+use crate::ingest::mqtt::event_forwarder::{BUSY_MAX, ForwardError};
 use crate::ingest::scoring::Scoring;
 use tidegate_common::event::Event;
 use tidegate_mqtt::packet::{PacketId, QoS};
@@ -153,7 +154,7 @@ impl InFlightAppends {
         self.busy.map(|(_, again)| again)
     }
 
-    /// Queues a batch that was read at time `at`. `lease` holds its memory until the append completes.
+    /// Queues a batch that was read at `received_at`. `lease` holds its memory until the append completes.
     pub fn push(&mut self, load: AppendBatch, received_at: Instant, lease: MemoryReservation) {
         let bytes = load.batch.bytes() + load.scored_bytes;
         let AppendBatch { batch, counts, ids, after, scoring, .. } = load;

@@ -35,7 +35,6 @@ const CLOSE_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of bytes that the TLS layer may have read from the socket without passing them on.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 
-/// The state of a connection that is closing.
 pub struct ClosingState {
     /// Deadline at which the connection closes even if work is unfinished.
     pub until: Instant,

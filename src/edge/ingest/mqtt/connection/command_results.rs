@@ -20,7 +20,6 @@ const RESULTS_MAX: usize = 32;
 #[derive(Default)]
 pub struct InFlightResults(Vec<Pin<Box<dyn Future<Output = CommandResultStored> + Send>>>);
 
-/// The outcome of storing one command result.
 pub struct CommandResultStored {
     topic: Arc<str>,
     qos: QoS,

@@ -33,8 +33,8 @@ impl FinalRead {
 
     /// Returns `true` if the final read is complete or has timed out.
     ///
-    /// `is_taken_in` means that the broker and the outbox have everything read so far. `is_empty` means that the socket
-    /// has no more data.
+    /// `is_processed` means that the broker and the outbox have everything read so far. `is_empty` means that the
+    /// socket has no more data.
     pub fn is_finished(&self, now: Instant, is_taken_in: bool, is_empty: bool) -> bool {
         self.until <= now || is_taken_in && (is_empty || self.unread == 0)
     }

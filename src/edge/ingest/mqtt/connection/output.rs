@@ -45,7 +45,6 @@ pub const STALL_MAX: Duration = Duration::from_secs(30);
 /// run costs 72 bytes of bookkeeping.
 const COUNTED_BYTES: usize = 4 << 10;
 
-/// The output buffer of one MQTT connection.
 pub struct Output {
     version: Version,
     /// The client's Maximum Packet Size, in bytes.
@@ -119,7 +118,7 @@ impl PacketRuns {
 }
 
 impl Output {
-    /// Creates an empty output buffer that reserves memory from `going`, the budget shared by all connections.
+    /// Creates an empty output buffer that reserves memory from `budget`, which all connections share.
     pub fn new(version: Version, packet_max: u32, going: &MemoryBudget) -> Self {
         Self {
             version,
@@ -255,7 +254,6 @@ impl Output {
         self.deferred.front().map(|h| h.after)
     }
 
-    /// Discards all deferred packets.
     pub fn discard_deferred(&mut self) {
         self.deferred.clear();
         self.deferred_bytes = 0;

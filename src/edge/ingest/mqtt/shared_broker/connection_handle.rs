@@ -125,7 +125,8 @@ impl BrokerGuard<'_> {
         self.add(reaction);
     }
 
-    /// Returns `true` if the broker wants the connection closed, so that no more packets should be passed.
+    /// Returns `true` if the broker has decided to close the connection, so that no more packets should be passed to
+    /// it.
     pub fn is_closing(&self) -> bool {
         self.effects.close.is_some()
     }

@@ -22,7 +22,7 @@ const DIR: &str = "mqtt";
 impl SharedBroker {
     /// Opens or creates the journal under `config.node.data_dir` and restores the broker from it, with blocking I/O.
     ///
-    /// `gate` decides whether the owners of restored wills and retained messages may still publish them.
+    /// `authenticator` decides whether the owners of restored wills and retained messages may still publish them.
     pub fn open(
         config: &EdgeConfig,
         clock: &Clock,
@@ -52,7 +52,8 @@ impl SharedBroker {
 }
 
 impl SharedBroker {
-    /// Applies the limits of `config` that can change while clients are connected. What already exceeds a smaller limit is kept.
+    /// Applies the limits of `config` that can change while clients are connected. Existing state that exceeds a
+    /// lowered limit is kept.
     pub fn set(&self, config: &EdgeConfig) {
         self.set_limits(limits(config));
     }

@@ -32,8 +32,8 @@ const COMPACTION_CHUNK_BYTES: usize = 64 << 10;
 /// Interval for checking whether a compaction that exceeded the disk limit would fit now.
 const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time after which such a compaction is retried anyway. Sizes are only estimates, and an SD card tolerates one attempt
-/// per hour.
+/// Maximum wait before retrying a compaction that exceeded the disk limit. Sizes are only estimates, and an SD card
+/// tolerates one attempt per hour.
 const COMPACTION_RETRY_MAX: Duration = Duration::from_secs(3600);
 
 /// Maximum number of wills submitted to the outbox together. With their events they need one or two megabytes.
@@ -42,7 +42,6 @@ const WILL_BATCH_MAX: usize = 1024;
 /// Interval for checking during shutdown whether the last connection has closed.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Dependencies of the broker's background tasks.
 pub struct BackgroundContext {
     /// Stores wills in the outbox.
     pub forwarder: EventForwarder,

@@ -1,0 +1,22 @@
+//! Retries appends while the outbox's write queue is full.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use tidegate_storage::outbox::{AppendError, Batch, PendingAppend};
+
+/// Retry interval for an append while the outbox's write queue is full.
+pub const BUSY_RETRY: Duration = Duration::from_millis(5);
+
+/// Submits `batch`, and retries while the write queue is full. Returns the error of the first attempt that fails at or
+/// after `retry_until`.
+pub async fn submit(batch: &mut Batch, retry_until: Instant) -> Result<PendingAppend, AppendError> {
+    loop {
+        match batch.submit() {
+            Err(AppendError::Busy { .. }) if Instant::now() < retry_until => {}
+            result => return result,
+        }
+        tokio::time::sleep(BUSY_RETRY).await;
+    }
+}

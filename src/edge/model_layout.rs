@@ -1,0 +1,10 @@
+//! File and directory names that the model store writes and inference reads. The two modules do not import each other.
+
+/// Subdirectory of the data directory that holds the models.
+pub const DIR: &str = "models";
+/// Name of the model file in a complete version's directory.
+pub const MODEL: &str = "model";
+/// Name of the symlink to the active version, which other programs follow.
+pub const CURRENT: &str = "current";
+/// Name of the symlink to the shadow version.
+pub const SHADOW: &str = "shadow";
