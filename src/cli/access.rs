@@ -85,7 +85,7 @@ fn render(all: &[RolePermissions], role: &str, [changed, left, nothing]: Phrases
         for (words, rights) in [(changed, done), (left, others)] {
             if !rights.is_empty() {
                 let rights: Vec<String> =
-                    rights.iter().map(|Permission { action, resource: of, .. }| format!("  {action} {of}")).collect();
+                    rights.iter().map(|Permission { action, resource, .. }| format!("  {action} {resource}")).collect();
                 let _ = writeln!(out, "{cluster}: {role} {words}\n{}", rights.join("\n"));
             }
         }

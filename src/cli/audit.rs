@@ -40,9 +40,9 @@ pub struct AuditArgs {
 
 /// Prints the audit. Fails if any events are missing.
 pub fn run(args: &AuditArgs) -> Result<(), CliError> {
-    let wanted = [("node", &args.node), ("lane", &args.lane), ("sink", &args.sink)];
+    let filters = [("node", &args.node), ("lane", &args.lane), ("sink", &args.sink)];
     let query: String =
-        wanted.into_iter().filter_map(|(key, value)| Some(format!("&{key}={}", encode(value.as_ref()?)))).collect();
+        filters.into_iter().filter_map(|(key, value)| Some(format!("&{key}={}", encode(value.as_ref()?)))).collect();
     // With a limit, the cloud returns the streams with the most missing events first.
     let audit = args.at.client()?.get(&format!("/v1/audit?limit=1000{query}"))?;
     print(&if args.json { format!("{audit}\n") } else { render(&audit) });

@@ -68,14 +68,14 @@ fn validate(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> 
         (None, Some(Mode::Cloud)) => {
             CloudConfig::load(None, env).map(|(c, w)| Some((LoadedConfig::Cloud(Box::new(c)), w)))
         }
-        (None, _) => LocalConfig::load(None, env.clone()).map(|own| {
-            let warnings = own.warnings().to_vec();
-            Some((LoadedConfig::Edge(Box::new(own)), warnings))
+        (None, _) => LocalConfig::load(None, env.clone()).map(|local| {
+            let warnings = local.warnings().to_vec();
+            Some((LoadedConfig::Edge(Box::new(local)), warnings))
         }),
     };
     match loaded {
-        Ok(Some((LoadedConfig::Edge(own), warnings))) => {
-            let EffectiveConfig { config, notes, warnings: more } = effective_config::load(&own);
+        Ok(Some((LoadedConfig::Edge(local), warnings))) => {
+            let EffectiveConfig { config, notes, warnings: more } = effective_config::load(&local);
             let mut lines = notes;
             lines.extend(config.effective());
             lines.push(on_disk(&config));
@@ -113,12 +113,12 @@ fn accept(name: &str, summary: &str, effective: &[String], warnings: &[Warning])
 
 /// Adds the errors and warnings that startup would report for the referenced devices file, keys and certificates.
 fn with_files(report: Report, name: &str, config: &EdgeConfig) -> Report {
-    let FileProblems { errors: mut wrong, warnings: doubtful } = check_identity_files(config);
+    let FileProblems { errors: mut wrong, warnings } = check_identity_files(config);
     let mut err = report.err;
-    err.extend(doubtful.iter().map(|text| format!("warning: {text}\n")));
+    err.extend(warnings.iter().map(|text| format!("warning: {text}\n")));
     if config.tls.certificate_file.is_some() {
         match server::check(&config.tls, &Clock::system()) {
-            Ok(troubles) => err.extend(troubles.iter().map(|trouble| format!("warning: tls: {trouble}\n"))),
+            Ok(problems) => err.extend(problems.iter().map(|problem| format!("warning: tls: {problem}\n"))),
             Err(e) => wrong.push(e.to_string()),
         }
     }

@@ -218,9 +218,9 @@ impl CloudClient {
         let request = limits.timeout_recv_response(Some(RESPONSE_TIMEOUT)).build();
         let mut answer = self.agent.run(request).map_err(|e| self.unreachable(&e))?;
         if answer.status().as_u16() == 200 {
-            let place =
+            let location =
                 answer.headers().get("location").and_then(|place| place.to_str().ok()).unwrap_or(path).to_owned();
-            return Ok((place, answer.into_body().into_reader()));
+            return Ok((location, answer.into_body().into_reader()));
         }
         let status = answer.status().as_u16();
         let bytes = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec();
@@ -248,10 +248,10 @@ impl CloudClient {
         })
     }
 
-    fn with_retries(&self, order: impl Fn() -> Result<Value, CliError>) -> Result<Value, CliError> {
+    fn with_retries(&self, attempt: impl Fn() -> Result<Value, CliError>) -> Result<Value, CliError> {
         let mut tries = 1;
         loop {
-            match order() {
+            match attempt() {
                 Err(e) if e.code == EXIT_TEMPORARY && tries < ATTEMPTS_MAX => {
                     eprintln!("tidegate: {}; retrying", e.message);
                     std::thread::sleep(RETRY_DELAY);

@@ -297,8 +297,10 @@ fn read_password() -> Result<String, CliError> {
         .map_err(|e| CliError::temporary(format!("cannot read standard input: {e}")))?;
     let password = line.trim_end_matches(['\r', '\n']);
     if password.is_empty() || password.len() > secrets::PASSWORD_BYTES_MAX {
-        let most = secrets::PASSWORD_BYTES_MAX;
-        return Err(CliError::usage(format!("the password on standard input is empty or longer than {most} bytes")));
+        let max_bytes = secrets::PASSWORD_BYTES_MAX;
+        return Err(CliError::usage(format!(
+            "the password on standard input is empty or longer than {max_bytes} bytes"
+        )));
     }
     Ok(password.to_owned())
 }

@@ -17,14 +17,14 @@ pub struct EffectiveConfig {
 }
 
 /// Applies the committed document from the data directory, if any. Safe to call while the gateway is running.
-pub fn load(own: &LocalConfig) -> EffectiveConfig {
-    let mut found = EffectiveConfig { config: own.config().clone(), notes: Vec::new(), warnings: Vec::new() };
-    let data_dir = &own.config().node.data_dir;
+pub fn load(local: &LocalConfig) -> EffectiveConfig {
+    let mut found = EffectiveConfig { config: local.config().clone(), notes: Vec::new(), warnings: Vec::new() };
+    let data_dir = &local.config().node.data_dir;
     let dir = data_dir.join(DIR);
     match store::peek(data_dir) {
         Ok(None) => {}
         Ok(Some((slots, on_disk))) => match on_disk.record {
-            Ok(Some(record)) => found.apply_record(own, &slots, &record),
+            Ok(Some(record)) => found.apply_record(local, &slots, &record),
             Ok(None) => {}
             Err(e) => found
                 .warnings
@@ -39,9 +39,9 @@ pub fn load(own: &LocalConfig) -> EffectiveConfig {
 }
 
 impl EffectiveConfig {
-    fn apply_record(&mut self, own: &LocalConfig, slots: &Slots, record: &TrialRecord) {
+    fn apply_record(&mut self, local: &LocalConfig, slots: &Slots, record: &TrialRecord) {
         let committed = &record.committed;
-        match store::load(own, slots, &committed.source) {
+        match store::load(local, slots, &committed.source) {
             Ok((config, warnings)) => {
                 self.config = config;
                 self.warnings.extend(warnings.iter().map(ToString::to_string));

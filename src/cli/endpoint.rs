@@ -32,10 +32,10 @@ impl LocalProcess {
             [] => errors.to_string(),
         })?;
         Ok(match loaded {
-            LoadedConfig::Edge(own) => {
-                let (http, data_dir) = (&own.config().http, &own.config().node.data_dir);
+            LoadedConfig::Edge(local) => {
+                let (http, data_dir) = (&local.config().http, &local.config().node.data_dir);
                 // A pushed document may turn on authentication.
-                let names_operators = effective_config::load(&own).config.identity.mode.is_some();
+                let names_operators = effective_config::load(&local).config.identity.mode.is_some();
                 Self::new("http", http.listen, (!names_operators).then_some(data_dir))
             }
             LoadedConfig::Cloud(config) => {

@@ -295,10 +295,10 @@ struct CertificateAuthority {
 }
 
 impl CertificateAuthority {
-    fn load_or_create(place: &CertificateArgs, now: DateTime<Utc>) -> Result<Self, CliError> {
-        match Self::load(&place.dir) {
+    fn load_or_create(options: &CertificateArgs, now: DateTime<Utc>) -> Result<Self, CliError> {
+        match Self::load(&options.dir) {
             Ok(Some(found)) => return Ok(found),
-            Err(e) if !place.force => return Err(e),
+            Err(e) if !options.force => return Err(e),
             _ => {}
         }
         let mut params = CertificateParams::default();
@@ -309,12 +309,12 @@ impl CertificateAuthority {
         set_validity(&mut params, now, CA_DAYS);
         let key = KeyPair::generate().map_err(CliError::internal)?;
         let made = params.self_signed(&key).map_err(CliError::internal)?;
-        files::create_dir_durable(&place.dir).map_err(|e| failed_to_write(&place.dir, &e))?;
+        files::create_dir_durable(&options.dir).map_err(|e| failed_to_write(&options.dir, &e))?;
         // Write the key first: a certificate without its key is useless and would block the next run.
-        write(&place.dir.join("ca.key"), &key.serialize_pem(), 0o600)?;
-        write(&place.dir.join("ca.pem"), &made.pem(), 0o644)?;
+        write(&options.dir.join("ca.key"), &key.serialize_pem(), 0o600)?;
+        write(&options.dir.join("ca.pem"), &made.pem(), 0o644)?;
         let missing = || CliError::internal("cannot find the CA files that were just created");
-        Self::load(&place.dir)?.ok_or_else(missing)
+        Self::load(&options.dir)?.ok_or_else(missing)
     }
 
     /// Loads the CA from `dir`. Returns `None` if there is no `ca.pem`.
@@ -354,23 +354,23 @@ impl CertificateAuthority {
         &self,
         name: &str,
         mut params: CertificateParams,
-        place: &CertificateArgs,
+        options: &CertificateArgs,
         now: DateTime<Utc>,
     ) -> Result<String, CliError> {
-        if let Some(trouble) = self.expiry.validity_error(now.timestamp()) {
+        if let Some(problem) = self.expiry.validity_error(now.timestamp()) {
             return Err(CliError::usage(format!(
-                "{trouble} (to replace the CA, create one in another directory and give its ca.pem to all devices)"
+                "{problem} (to replace the CA, create one in another directory and give its ca.pem to all devices)"
             )));
         }
         let (certificate_file, key_file) =
-            (place.dir.join(format!("{name}.pem")), place.dir.join(format!("{name}.key")));
+            (options.dir.join(format!("{name}.pem")), options.dir.join(format!("{name}.key")));
         let ours = match (read(&certificate_file)?, read(&key_file)?) {
             (Some(certificate), Some(key)) => self.issued_key(&certificate, &key),
             (None, None) => None,
             _ => None,
         };
         if ours.is_none()
-            && !place.force
+            && !options.force
             && let Some(file) = [&certificate_file, &key_file].into_iter().find(|file| file.exists())
         {
             let file = file.display();
@@ -379,7 +379,7 @@ impl CertificateAuthority {
             )));
         }
         // A certificate must not outlive its CA.
-        let days = place.days.min(self.expiry.days_left(now.timestamp()));
+        let days = options.days.min(self.expiry.days_left(now.timestamp()));
         set_validity(&mut params, now, days);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;

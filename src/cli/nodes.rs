@@ -71,8 +71,8 @@ pub fn run(args: &NodesArgs) -> Result<String, CliError> {
 /// Describes each assigned model that the gateway rejected or reverted, with the reason.
 fn model_failures(models: &Value) -> impl Iterator<Item = String> {
     let list = |key: &str| models[key].as_array().map(Vec::as_slice).unwrap_or_default();
-    let (assigned, told) = (list("assigned"), list("reported"));
-    told.iter().filter_map(|told| {
+    let (assigned, reported) = (list("assigned"), list("reported"));
+    reported.iter().filter_map(|told| {
         let outcome = told["outcome"].as_str().filter(|outcome| matches!(*outcome, "refused" | "reverted"))?;
         assigned.iter().find(|model| model["name"] == told["name"] && model["version"] == told["version"])?;
         let (name, reason) = (told["name"].as_str()?, told["reason"].as_str()?);
@@ -112,9 +112,9 @@ pub fn state(node: &Value) -> String {
         let taken = &node["accepted"];
         let epoch = taken["epoch"].as_u64().map(|epoch| format!(" of epoch {epoch}")).unwrap_or_default();
         let taken = taken["number"].as_u64().map(|n| format!(" {n}{epoch}")).unwrap_or_default();
-        let way_out =
+        let remedy =
             if how == "log" { "tidegate rollout raise-numbers --help" } else { "tidegate config keyring --help" };
-        parts.push(format!("accepted assignment{taken}, which this cloud never issued (see {way_out})"));
+        parts.push(format!("accepted assignment{taken}, which this cloud never issued (see {remedy})"));
     }
     if parts.is_empty() { "ok".to_owned() } else { parts.join(", ") }
 }

@@ -30,20 +30,20 @@ pub struct OperatorLogArgs {
 
 pub fn run(args: &OperatorLogArgs) -> Result<String, CliError> {
     let mut answer = args.at.client()?.get(&format!("/v1/operator-log?limit={}", args.limit))?;
-    let Value::Array(orders) = answer["items"].take() else {
+    let Value::Array(entries) = answer["items"].take() else {
         return Err(CliError::internal(
             "unexpected response: the server is not a Tidegate cloud, or runs another version",
         ));
     };
     if args.json {
-        return Ok(orders.iter().map(|order| format!("{order}\n")).collect());
+        return Ok(entries.iter().map(|entry| format!("{entry}\n")).collect());
     }
-    if orders.is_empty() {
+    if entries.is_empty() {
         return Ok("the operator log is empty\n".to_owned());
     }
     let row = |order: &Value| {
         let word = |key: &str| order[key].as_str().unwrap_or("-").to_owned();
         vec![word("at"), word("by"), word("from"), order["status"].to_string(), word("order"), word("what")]
     };
-    Ok(table(&["TIME", "BY", "FROM", "RESULT", "REQUEST", "DETAILS"], &orders.iter().map(row).collect::<Vec<_>>()))
+    Ok(table(&["TIME", "BY", "FROM", "RESULT", "REQUEST", "DETAILS"], &entries.iter().map(row).collect::<Vec<_>>()))
 }

@@ -70,7 +70,7 @@ pub fn exit_code(error: &ProvisionError) -> u8 {
 
 /// Provisions all clusters, writing the plan and the progress to `out`.
 pub fn run(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Write) -> Result<(), RunError> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut report = ProgressPrinter { out, dry_run: args.dry_run, error: None, waiting: false, line_open: false };
     let summary = provision(config, args.dry_run, args.grow_partitions, Duration::from_secs(args.wait), &mut report);
     let ProgressPrinter { out, error, .. } = report;
@@ -80,7 +80,7 @@ pub fn run(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Write) -> R
     if let Some(e) = error {
         return Err(e.into());
     }
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     match (args.dry_run, summary.steps) {
         (_, 0) => writeln!(out, "nothing to do: Pulsar is fully provisioned ({seconds:.1} s)")?,
         (true, n) => writeln!(out, "{} to do; --dry-run: nothing was changed", steps(n))?,

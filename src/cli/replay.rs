@@ -129,12 +129,12 @@ pub fn run(command: &ReplayCommand) -> Result<(), CliError> {
         }
         ReplayCommand::Copy(CopyArgs { into, detach, what }) => {
             let cloud = what.at.client()?;
-            let begun = start(&cloud, what, into)?;
+            let replay = start(&cloud, what, into)?;
             if *detach {
-                print(&format!("{}\n", begun["id"].as_str().unwrap_or_default()));
+                print(&format!("{}\n", replay["id"].as_str().unwrap_or_default()));
                 return Ok(());
             }
-            let ended = wait(&cloud, begun)?;
+            let ended = wait(&cloud, replay)?;
             print(&format!("copied {} of {} events to {into}\n", ended["events"], ended["read"]));
             Ok(())
         }
@@ -153,15 +153,15 @@ impl SelectionArgs {
     fn request_body(&self, target: &str) -> String {
         let conditions: Map<String, Value> =
             self.conditions.iter().map(|(path, value)| (path.clone(), value.as_str().into())).collect();
-        let mut order = json!({
+        let mut body = json!({
             "lane": self.lane, "topic": self.topic, "partition": self.partition, "from": self.from, "to": self.to,
             "node": self.node, "device": self.device, "type": self.ty, "rate": self.rate,
             "where": conditions, "target": target,
         });
-        if let Value::Object(parts) = &mut order {
+        if let Value::Object(parts) = &mut body {
             parts.retain(|_, value| !value.is_null());
         }
-        order.to_string()
+        body.to_string()
     }
 }
 
@@ -172,10 +172,10 @@ fn start(cloud: &CloudClient, what: &SelectionArgs, target: &str) -> Result<Valu
 
 fn read(what: &SelectionArgs) -> Result<(), CliError> {
     let cloud = what.at.client()?;
-    let (place, events) = cloud.download("/v1/replays", &what.request_body("download"))?;
+    let (location, events) = cloud.download("/v1/replays", &what.request_body("download"))?;
     let (mut events, mut out) = (BufReader::with_capacity(64 << 10, events), io::stdout().lock());
     let broken = |e: io::Error| {
-        let replay = cloud.get(&place).unwrap_or_default();
+        let replay = cloud.get(&location).unwrap_or_default();
         let why = replay["problem"].as_str().map_or_else(|| e.to_string(), str::to_owned);
         CliError::temporary(format!("the replay was interrupted, so the output is incomplete: {why}"))
     };
@@ -196,9 +196,9 @@ fn read(what: &SelectionArgs) -> Result<(), CliError> {
 }
 
 /// Polls a replay until it finishes. Fails unless it completed successfully.
-fn wait(cloud: &CloudClient, begun: Value) -> Result<Value, CliError> {
-    let id = begun["id"].as_str().unwrap_or_default().to_owned();
-    let mut now = begun;
+fn wait(cloud: &CloudClient, replay: Value) -> Result<Value, CliError> {
+    let id = replay["id"].as_str().unwrap_or_default().to_owned();
+    let mut now = replay;
     loop {
         match now["state"].as_str() {
             Some("running" | "paused") => {}

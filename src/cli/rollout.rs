@@ -171,12 +171,12 @@ fn show(args: &ShowArgs) -> Result<String, CliError> {
 }
 
 fn act(args: &ActionArgs, action: &str) -> Result<String, CliError> {
-    let mut order = json!({ "reason": args.reason });
+    let mut request = json!({ "reason": args.reason });
     if let Some(wave) = args.wave {
-        order["wave"] = json!(wave - 1);
+        request["wave"] = json!(wave - 1);
     }
     let path = format!("/v1/rollouts/{}/{action}", encode(&args.id));
-    let answer = args.at.client()?.post(&path, &order.to_string())?;
+    let answer = args.at.client()?.post(&path, &request.to_string())?;
     Ok(describe(&answer["rollout"]))
 }
 
@@ -218,12 +218,12 @@ pub fn describe(rollout: &Value) -> String {
     }
     if stage(rollout) == "completed" && wait::incomplete_count(rollout) > 0 {
         let number = |key: &str| rollout[key].as_u64().unwrap_or(0);
-        let spoken = number("succeeded") + number("failed") + number("absent");
+        let accounted_for = number("succeeded") + number("failed") + number("absent");
         add(format!(
             "partially complete: {} failed, {} offline, {} not reported; gateways that come back still receive it",
             number("failed"),
             number("absent"),
-            number("members").saturating_sub(spoken)
+            number("members").saturating_sub(accounted_for)
         ));
     }
     if let Some(until) = rollout["soaks_until_ms"].as_i64().filter(|until| *until > 0 && stage(rollout) == "running") {

@@ -152,27 +152,27 @@ impl StreamFollower {
     }
 
     fn follow(&self, out: &mut dyn Write, notes: &mut dyn Write) -> Result<(), TailError> {
-        let (mut was_connected, mut told) = (false, false);
+        let (mut was_connected, mut loss_reported) = (false, false);
         loop {
-            let cut = match self.connect() {
+            let disconnect = match self.connect() {
                 Ok(body) => {
-                    if told {
+                    if loss_reported {
                         note(notes, "reconnected");
                     }
-                    (was_connected, told) = (true, false);
+                    (was_connected, loss_reported) = (true, false);
                     self.print(BufReader::new(body), out, notes)
                 }
                 Err(cut) => cut,
             };
-            match cut {
+            match disconnect {
                 Disconnect::OutputClosed => return Ok(()),
                 Disconnect::Fatal(e) => return Err(e),
                 Disconnect::Lost(reason) if !was_connected => {
                     return Err(TailError::Unreachable { url: self.cloud.clone(), reason });
                 }
-                Disconnect::Lost(reason) if !told => {
+                Disconnect::Lost(reason) if !loss_reported => {
                     note(notes, &format!("lost the connection to the cloud ({reason}); reconnecting"));
-                    told = true;
+                    loss_reported = true;
                 }
                 Disconnect::Lost(_) => {}
             }
@@ -352,8 +352,8 @@ mod tests {
     use std::net::TcpListener;
 
     use super::*;
-    use tidegate_common::sys::tasks;
     use tidegate_common::security::local_token;
+    use tidegate_common::sys::tasks;
 
     const EVENT: &str = r#"{"node":"press-7","incarnation":"00ff","lane":"alarms","seq":42,"id":"1","source":"s","type":"hot","subject":"dev-1","time":"2026-01-31T12:00:00Z","late":true,"data":{"c":99}}"#;
 

@@ -97,28 +97,34 @@ pub(super) fn serve(listener: BoundListener, shared: ApiContext) {
     let group = shared.tasks.clone();
     group.clone().spawn("cloud api", async move {
         let stopping = group.stopping().clone();
-        let accepted = |stream, peer: SocketAddr, place| {
-            let connected = handle_connection(stream, peer.ip(), place, shared.clone(), group.clone());
+        let accepted = |stream, peer: SocketAddr, permit| {
+            let connected = handle_connection(stream, peer.ip(), permit, shared.clone(), group.clone());
             group.spawn_contained("cloud connection", connected);
         };
         listener.accept(ConnectionLimit::new(CONNECTIONS_MAX), &stopping, &Counter::default(), accepted).await
     });
 }
 
-async fn handle_connection(stream: TcpStream, from: IpAddr, place: ConnectionPermit, shared: ApiContext, group: Tasks) {
-    let held = ConnectionSlot::new(place);
+async fn handle_connection(
+    stream: TcpStream,
+    from: IpAddr,
+    permit: ConnectionPermit,
+    shared: ApiContext,
+    group: Tasks,
+) {
+    let slot = ConnectionSlot::new(permit);
     match shared.tls.clone() {
-        None => serve_connection(stream, Peer { from, certificate: None }, shared, held.clone()).await,
+        None => serve_connection(stream, Peer { from, certificate: None }, shared, slot.clone()).await,
         Some(tls) => match tls.accept(stream, HEADER_TIMEOUT).await {
             Ok((stream, certificate)) => {
                 let certificate = certificate.and_then(|leaf| digest(&SHA256, &leaf).as_ref().try_into().ok());
                 // Boxed because the TLS future is larger, and plain connections should not pay for that.
-                Box::pin(serve_connection(stream, Peer { from, certificate }, shared, held.clone())).await;
+                Box::pin(serve_connection(stream, Peer { from, certificate }, shared, slot.clone())).await;
             }
             Err(error) => return tracing::debug!(%from, %error, "TLS handshake failed"),
         },
     }
-    held.hand_over(&group).await;
+    slot.hand_over(&group).await;
 }
 
 #[derive(Clone, Copy)]
@@ -129,7 +135,7 @@ struct Peer {
 }
 
 /// Serves one connection until it closes or is handed over to the live stream.
-async fn serve_connection<S>(stream: S, peer: Peer, shared: ApiContext, held: ConnectionSlot)
+async fn serve_connection<S>(stream: S, peer: Peer, shared: ApiContext, slot: ConnectionSlot)
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -137,7 +143,7 @@ where
     let mut server = http1::Builder::new();
     // The timer starts as soon as a request may arrive, so it also closes idle connections.
     server.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-    let service = TowerToHyperService::new(warp::service(routes(shared, peer, held)));
+    let service = TowerToHyperService::new(warp::service(routes(shared, peer, slot)));
     let mut connection = std::pin::pin!(server.serve_connection(TokioIo::new(stream), service).with_upgrades());
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
@@ -158,16 +164,16 @@ where
 fn routes(
     shared: ApiContext,
     peer: Peer,
-    held: ConnectionSlot,
+    slot: ConnectionSlot,
 ) -> impl warp::Filter<Extract = (warp::reply::Response,), Error = Infallible> + Clone {
     let query = warp::query::raw().or(warp::any().map(String::new)).unify();
     let head = warp::method().and(warp::path::full()).and(query).and(warp::header::headers_cloned());
     let upgrade = warp::ext::optional::<OnUpgrade>();
     let answered = head.and(upgrade).and(warp::body::stream()).then(
         move |method: Method, path: warp::path::FullPath, query: String, headers: HeaderMap, upgrade, body| {
-            let (shared, held) = (shared.clone(), held.clone());
+            let (shared, held) = (shared.clone(), slot.clone());
             async move {
-                let request = Request { method, path, query, headers, peer, upgrade, held };
+                let request = Request { method, path, query, headers, peer, upgrade, slot: held };
                 respond(shared, request, body).await.unwrap_or_else(|problem| problem.response())
             }
         },
@@ -184,7 +190,7 @@ struct Request {
     headers: HeaderMap,
     peer: Peer,
     upgrade: Option<OnUpgrade>,
-    held: ConnectionSlot,
+    slot: ConnectionSlot,
 }
 
 /// A request that has passed routing and access control.
@@ -218,8 +224,8 @@ async fn respond<B: Buf + Send + 'static>(
     // memory.
     let answered = Box::pin(async move {
         let path: Vec<&str> = path.iter().map(String::as_str).collect();
-        let asked = AuthorizedRequest { method: route.method, path: &path, query: &query, by: &by };
-        let answer = dispatch(&shared, &request, route, &asked, body).await;
+        let authorized = AuthorizedRequest { method: route.method, path: &path, query: &query, by: &by };
+        let answer = dispatch(&shared, &request, route, &authorized, body).await;
         if route.method != "GET" {
             shared.operator_log.write(&request, &by, &answer).await;
         }
@@ -230,13 +236,13 @@ async fn respond<B: Buf + Send + 'static>(
     }
     // Run changes in a separate task. hyper drops the response future when the client disconnects, and a change must
     // not stop halfway.
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let order = async move {
         // The client may have disconnected.
-        let _ = tell.send(answered.await);
+        let _ = sender.send(answered.await);
     };
     tasks.spawn_contained("order", run_until_shutdown(tasks.stopping().clone(), order));
-    told.await.unwrap_or_else(|_| {
+    receiver.await.unwrap_or_else(|_| {
         let text = "the process stopped or failed before the result of the request was known; check the current state \
              before you retry";
         Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, text))
@@ -247,7 +253,7 @@ async fn dispatch<B: Buf>(
     shared: &ApiContext,
     request: &Request,
     route: &Route,
-    asked: &AuthorizedRequest<'_>,
+    authorized: &AuthorizedRequest<'_>,
     body: impl Stream<Item = Result<B, warp::Error>>,
 ) -> Result<warp::reply::Response, Problem> {
     let body = match route.body {
@@ -258,27 +264,27 @@ async fn dispatch<B: Buf>(
         }
         BodyKind::Model => {
             body::expect_model(&request.headers)?;
-            return Box::pin(shared.models.accept_upload(asked, body)).await;
+            return Box::pin(shared.models.accept_upload(authorized, body)).await;
         }
     };
-    match asked.path {
-        ["models", ..] => Box::pin(shared.models.handle(asked, &body.bytes)).await,
-        ["replays" | "trigger", ..] => shared.replays.handle(asked, &body.bytes),
+    match authorized.path {
+        ["models", ..] => Box::pin(shared.models.handle(authorized, &body.bytes)).await,
+        ["replays" | "trigger", ..] => shared.replays.handle(authorized, &body.bytes),
         ["nodes" | "documents" | "keyrings" | "rollouts" | "history" | "log", ..] => {
-            Box::pin(shared.control.handle(asked, &body.bytes)).await
+            Box::pin(shared.control.handle(authorized, &body.bytes)).await
         }
-        _ => get(shared, request, asked),
+        _ => get(shared, request, authorized),
     }
 }
 
 fn get(
     shared: &ApiContext,
     request: &Request,
-    asked: &AuthorizedRequest<'_>,
+    authorized: &AuthorizedRequest<'_>,
 ) -> Result<warp::reply::Response, Problem> {
-    match asked.path {
-        ["audit"] => Ok(json(StatusCode::OK, &audit::handle(shared, asked.query)?)),
-        ["stream"] => stream::subscribe(shared, request, asked),
+    match authorized.path {
+        ["audit"] => Ok(json(StatusCode::OK, &audit::handle(shared, authorized.query)?)),
+        ["stream"] => stream::subscribe(shared, request, authorized),
         ["status"] => Ok(json(StatusCode::OK, &Status::of(shared))),
         ["operator"] => Ok(json(StatusCode::OK, &shared.access.operator(request)?)),
         [name @ ("operator-log" | "orders")] => {
@@ -288,21 +294,21 @@ fn get(
                     tracing::warn!("a client requested the deprecated route /v1/orders; use /v1/operator-log")
                 });
             }
-            Ok(json(StatusCode::OK, &shared.operator_log.newest(asked.query.limit()?)?))
+            Ok(json(StatusCode::OK, &shared.operator_log.newest(authorized.query.limit()?)?))
         }
         // Liveness ignores the broker: a broker outage must not get the cloud process restarted.
         ["healthz"] => Ok(json(StatusCode::OK, &serde_json::json!({"status": "alive"}))),
         ["readyz"] => ready(shared),
         ["metrics"] => metrics_text(shared),
         ["openapi.json"] => Ok(typed(StatusCode::OK, "application/json", OPENAPI.to_owned())),
-        _ => Err(no_handler(asked)),
+        _ => Err(no_handler(authorized)),
     }
 }
 
 /// Returns a 404 for a route that is in the route table but has no handler. A test of the whole API checks that no such
 /// route exists.
-pub(super) fn no_handler(asked: &AuthorizedRequest<'_>) -> Problem {
-    Problem::new(StatusCode::NOT_FOUND, format!("no handler for {} {}", asked.method, asked.path.join("/")))
+pub(super) fn no_handler(request: &AuthorizedRequest<'_>) -> Problem {
+    Problem::new(StatusCode::NOT_FOUND, format!("no handler for {} {}", request.method, request.path.join("/")))
 }
 
 /// Response body of `/v1/status`.

@@ -138,7 +138,7 @@ impl LaneAudit {
             return if is_known { Verdict::Duplicate } else { Verdict::Unchecked };
         };
         let is_full = self.intervals >= INTERVALS_MAX;
-        let stream = self.change(index);
+        let stream = self.mark_changed(index);
         let before = stream.seen.interval_count();
         let verdict = stream.observe(seq, arrival);
         if is_full && stream.seen.interval_count() > before {
@@ -155,11 +155,11 @@ impl LaneAudit {
     pub fn report(&mut self, stream: &str, losses: Vec<Loss>, at_ms: i64) -> bool {
         let sum = |losses: &[Loss]| losses.iter().fold(0_u64, |sum, loss| sum.saturating_add(loss.events));
         let Some(index) = self.index(stream, at_ms) else { return false };
-        let is_news = sum(&losses) > sum(&self.streams[index].losses);
-        if is_news {
-            self.change(index).losses = losses;
+        let has_new_losses = sum(&losses) > sum(&self.streams[index].losses);
+        if has_new_losses {
+            self.mark_changed(index).losses = losses;
         }
-        is_news
+        has_new_losses
     }
 
     /// Returns the index of `stream`, adding the stream if the limits allow it.
@@ -177,7 +177,7 @@ impl LaneAudit {
         Some(self.streams.len() - 1)
     }
 
-    fn change(&mut self, index: usize) -> &mut StreamAudit {
+    fn mark_changed(&mut self, index: usize) -> &mut StreamAudit {
         let entry = &mut self.streams[index];
         if !entry.changed {
             entry.changed = true;
@@ -207,7 +207,7 @@ impl LaneAudit {
     /// Combines serialized streams into one snapshot and appends it to `out`.
     pub fn join(parts: &[Vec<u8>], out: &mut Vec<u8>) {
         out.push(SNAPSHOT_VERSION);
-        put(out, parts.len() as u64);
+        write_varint(out, parts.len() as u64);
         parts.iter().for_each(|part| out.extend_from_slice(part));
     }
 
@@ -218,7 +218,7 @@ impl LaneAudit {
     /// Appends a snapshot of all streams to `out`.
     pub fn snapshot(&self, out: &mut Vec<u8>) {
         out.push(SNAPSHOT_VERSION);
-        put(out, self.streams.len() as u64);
+        write_varint(out, self.streams.len() as u64);
         for stream in &self.streams {
             stream.snapshot(out);
         }
@@ -232,7 +232,7 @@ impl LaneAudit {
             return Err(SnapshotError);
         }
         let mut audit = Self::default();
-        for _ in 0..take(&mut bytes)? {
+        for _ in 0..read_varint(&mut bytes)? {
             let stream = StreamAudit::restore(&mut bytes, version)?;
             if audit.names.insert(stream.name.clone(), audit.streams.len()).is_some() {
                 return Err(SnapshotError);
@@ -299,60 +299,60 @@ impl StreamAudit {
     }
 
     fn snapshot(&self, out: &mut Vec<u8>) {
-        put(out, self.name.len() as u64);
+        write_varint(out, self.name.len() as u64);
         out.extend_from_slice(self.name.as_bytes());
         for number in [self.duplicates, self.violations, self.unchecked] {
-            put(out, number);
+            write_varint(out, number);
         }
         for ms in [self.first_ms, self.last_ms] {
             out.extend_from_slice(&ms.to_le_bytes());
         }
-        put(out, self.highest.len() as u64);
+        write_varint(out, self.highest.len() as u64);
         for (partition, highest) in &self.highest {
-            put(out, u64::from(*partition));
-            put(out, *highest);
+            write_varint(out, u64::from(*partition));
+            write_varint(out, *highest);
         }
-        put(out, self.seen.floor());
-        put(out, self.seen.count());
-        put(out, self.seen.interval_count() as u64);
+        write_varint(out, self.seen.floor());
+        write_varint(out, self.seen.count());
+        write_varint(out, self.seen.interval_count() as u64);
         let mut before = self.seen.floor();
         for (start, end) in self.seen.iter() {
-            put(out, start - before);
-            put(out, end - start);
+            write_varint(out, start - before);
+            write_varint(out, end - start);
             before = end;
         }
-        put(out, self.losses.len() as u64);
+        write_varint(out, self.losses.len() as u64);
         for loss in &self.losses {
             for number in [loss.first, loss.last - loss.first, loss.events, loss.reason.len() as u64] {
-                put(out, number);
+                write_varint(out, number);
             }
             out.extend_from_slice(loss.reason.as_bytes());
         }
     }
 
     fn restore(bytes: &mut &[u8], version: u8) -> Result<Self, SnapshotError> {
-        let length = usize::try_from(take(bytes)?).map_err(|_| SnapshotError)?;
+        let length = usize::try_from(read_varint(bytes)?).map_err(|_| SnapshotError)?;
         let name = take_bytes(bytes, length)?;
         let mut stream = Self {
             name: std::str::from_utf8(name).map_err(|_| SnapshotError)?.into(),
-            duplicates: take(bytes)?,
-            violations: take(bytes)?,
-            unchecked: take(bytes)?,
+            duplicates: read_varint(bytes)?,
+            violations: read_varint(bytes)?,
+            unchecked: read_varint(bytes)?,
             first_ms: take_ms(bytes)?,
             last_ms: take_ms(bytes)?,
             ..Self::default()
         };
-        for _ in 0..take(bytes)? {
-            let partition = u32::try_from(take(bytes)?).map_err(|_| SnapshotError)?;
-            stream.highest.push((partition, take(bytes)?));
+        for _ in 0..read_varint(bytes)? {
+            let partition = u32::try_from(read_varint(bytes)?).map_err(|_| SnapshotError)?;
+            stream.highest.push((partition, read_varint(bytes)?));
         }
-        let (floor, count, mut left) = (take(bytes)?, take(bytes)?, take(bytes)?);
+        let (floor, count, mut left) = (read_varint(bytes)?, read_varint(bytes)?, read_varint(bytes)?);
         let (mut before, mut damaged) = (floor, false);
         let intervals = std::iter::from_fn(|| {
             left = left.checked_sub(1)?;
             let mut read = || {
-                let start = before.checked_add(take(bytes).ok()?)?;
-                let end = start.checked_add(take(bytes).ok()?)?;
+                let start = before.checked_add(read_varint(bytes).ok()?)?;
+                let end = start.checked_add(read_varint(bytes).ok()?)?;
                 before = end;
                 Some((start, end))
             };
@@ -364,7 +364,7 @@ impl StreamAudit {
         if damaged {
             return Err(SnapshotError);
         }
-        let kept = if version == 1 { 0 } else { take(bytes)? };
+        let kept = if version == 1 { 0 } else { read_varint(bytes)? };
         if kept > LOSSES_MAX as u64 {
             return Err(SnapshotError);
         }
@@ -375,7 +375,7 @@ impl StreamAudit {
 }
 
 /// Appends `n` in LEB128.
-fn put(out: &mut Vec<u8>, mut n: u64) {
+fn write_varint(out: &mut Vec<u8>, mut n: u64) {
     while n >= 0x80 {
         out.push((n & 0x7f) as u8 | 0x80);
         n >>= 7;
@@ -383,7 +383,7 @@ fn put(out: &mut Vec<u8>, mut n: u64) {
     out.push(n as u8);
 }
 
-fn take(bytes: &mut &[u8]) -> Result<u64, SnapshotError> {
+fn read_varint(bytes: &mut &[u8]) -> Result<u64, SnapshotError> {
     let mut n = 0u64;
     for shift in (0..64).step_by(7) {
         let (&byte, rest) = bytes.split_first().ok_or(SnapshotError)?;
@@ -403,9 +403,9 @@ fn take_bytes<'a>(bytes: &mut &'a [u8], length: usize) -> Result<&'a [u8], Snaps
 }
 
 fn take_loss(bytes: &mut &[u8]) -> Result<Loss, SnapshotError> {
-    let first = take(bytes)?;
-    let last = first.checked_add(take(bytes)?).ok_or(SnapshotError)?;
-    let (events, length) = (take(bytes)?, take(bytes)?);
+    let first = read_varint(bytes)?;
+    let last = first.checked_add(read_varint(bytes)?).ok_or(SnapshotError)?;
+    let (events, length) = (read_varint(bytes)?, read_varint(bytes)?);
     let length = usize::try_from(length).ok().filter(|length| *length <= REASON_BYTES_MAX).ok_or(SnapshotError)?;
     let reason = std::str::from_utf8(take_bytes(bytes, length)?).map_err(|_| SnapshotError)?;
     Ok(Loss { first, last, events, reason: reason.into() })
@@ -459,10 +459,10 @@ mod tests {
             cut in 0usize..200,
         ) {
             let (mut audit, mut model) = (LaneAudit::default(), Model::default());
-            for (i, (stream, partition, seq, again)) in events.into_iter().enumerate() {
+            for (i, (stream, partition, seq, is_redelivery)) in events.into_iter().enumerate() {
                 let stream = format!("node{stream}.life.lane");
-                let arrival = EventArrival { partition, at_ms: i as i64, is_redelivery: again };
-                let expected = model.observe(&stream, partition, seq, again);
+                let arrival = EventArrival { partition, at_ms: i as i64, is_redelivery };
+                let expected = model.observe(&stream, partition, seq, is_redelivery);
                 prop_assert_eq!(audit.observe(&stream, seq, arrival), expected);
                 if i == cut {
                     let mut bytes = Vec::new();

@@ -51,7 +51,12 @@ impl GapReader {
     ///
     /// Entries before `next` are stored here, and acknowledged entries were stored by another process. If the
     /// acknowledged position is unavailable, the latter are read too, because duplicates are better than loss.
-    pub async fn open(pulsar: &cloud::Pulsar, topic: &str, next: Option<EntryId>, to: EntryId) -> Result<Self, GapError> {
+    pub async fn open(
+        pulsar: &cloud::Pulsar,
+        topic: &str,
+        next: Option<EntryId>,
+        to: EntryId,
+    ) -> Result<Self, GapError> {
         let cluster = Cluster::of(pulsar)?;
         let first = EntryId { ledger: 0, entry: 0 };
         let next = next.unwrap_or(first);

@@ -87,8 +87,8 @@ impl Intervals {
     }
 
     /// Drops the lowest intervals and raises the floor until at most `most` intervals remain.
-    pub fn shrink_to(&mut self, most: usize) {
-        while self.lower.len() >= most {
+    pub fn shrink_to(&mut self, max: usize) {
+        while self.lower.len() >= max {
             match self.lower.pop_first() {
                 Some((_, end)) => self.floor = end,
                 None => return,

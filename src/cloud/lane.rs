@@ -81,7 +81,7 @@ pub async fn run(setup: LaneSetup) -> Result<(), std::convert::Infallible> {
     let (mut backoff, mut overtaken) = (Backoff::default(), None::<Instant>);
     let stopping = setup.consume.stopping.clone();
     while !stopping.is_cancelled() {
-        let begun = Instant::now();
+        let started = Instant::now();
         let ended = run_session(&setup).await;
         // Being fenced once is a normal takeover. Repeated fencing means that two processes compete for the lane.
         let is_takeover = matches!(&ended, Err(LaneError::Storing(e)) if e.is_overtaken())
@@ -96,7 +96,7 @@ pub async fn run(setup: LaneSetup) -> Result<(), std::convert::Infallible> {
                 TAKEOVER_POLL_INTERVAL
             }
             Err(e) => {
-                if begun.elapsed() >= STABLE_AFTER {
+                if started.elapsed() >= STABLE_AFTER {
                     backoff.reset();
                 }
                 setup.consume.metrics.sink_failures.inc();
@@ -166,11 +166,11 @@ async fn run_session(setup: &LaneSetup) -> Result<LaneExit, LaneError> {
 }
 
 /// Returns once no partition has been connected for [`DISCONNECTED_MAX`].
-async fn wait_until_disconnected(board: &LaneMonitor) {
+async fn wait_until_disconnected(monitor: &LaneMonitor) {
     let mut since = tokio::time::Instant::now();
     while since.elapsed() < DISCONNECTED_MAX {
         tokio::time::sleep(DISCONNECTED_MAX / 30).await;
-        if board.is_connected() {
+        if monitor.is_connected() {
             since = tokio::time::Instant::now();
         }
     }
@@ -190,17 +190,17 @@ fn open_writer(
         (setup.sink.clone(), setup.claim.clone(), setup.consume.pulsar.subscription.clone());
     let (clock, live, runtime) = (setup.clock.clone(), setup.live.clone(), runtime.clone());
     let stopping = setup.consume.stopping.clone();
-    let (board, meters) = (setup.consume.monitor.clone(), setup.consume.metrics.clone());
+    let (monitor, metrics) = (setup.consume.monitor.clone(), setup.consume.metrics.clone());
     move || {
-        let opened = sinks::open((&sink, &claim), &subscription, board.lane(), &clock, &runtime, &stopping)?;
-        board.set_standby(matches!(opened, OpenOutcome::OwnedByOther(_)));
+        let opened = sinks::open((&sink, &claim), &subscription, monitor.lane(), &clock, &runtime, &stopping)?;
+        monitor.set_standby(matches!(opened, OpenOutcome::OwnedByOther(_)));
         match opened {
             OpenOutcome::Owned(lane, account) => {
-                Ok(Some(LaneWriter::new((lane, account), sinks::commit_after(&sink), board, meters, live)))
+                Ok(Some(LaneWriter::new((lane, account), sinks::commit_after(&sink), monitor, metrics, live)))
             }
             OpenOutcome::OwnedByOther(account) => {
-                let missing = board.update_streams(account.audit.summaries(), account.without_stream);
-                meters.missing.set(missing.try_into().unwrap_or(i64::MAX));
+                let missing = monitor.update_streams(account.audit.summaries(), account.without_stream);
+                metrics.missing.set(missing.try_into().unwrap_or(i64::MAX));
                 Ok(None)
             }
         }
@@ -219,13 +219,13 @@ pub async fn run_consumers(
     let mut known = 0;
     let mut backoff = Backoff::default();
     let (stopping, store_failed) = (lane.stopping.clone(), lane.writer_failed.clone());
-    let mut ask = std::pin::pin!(partition_count_after(lane.clone(), Duration::ZERO));
+    let mut query = std::pin::pin!(partition_count_after(lane.clone(), Duration::ZERO));
     loop {
         tokio::select! {
             () = stopping.cancelled(), if chunks.is_some() => chunks = None,
             () = store_failed.cancelled() => chunks = None,
             Some(()) = running.next() => {}
-            answer = &mut ask, if chunks.is_some() => {
+            answer = &mut query, if chunks.is_some() => {
                 let wait = match answer {
                     Ok(partitions) => {
                         lane.monitor.clear_problem("topic");
@@ -247,7 +247,7 @@ pub async fn run_consumers(
                         backoff.after_failure(random::bits())
                     }
                 };
-                ask.set(partition_count_after(lane.clone(), wait));
+                query.set(partition_count_after(lane.clone(), wait));
             }
         }
         if chunks.is_none() && running.is_empty() {

@@ -155,9 +155,9 @@ impl LaneMonitor {
     pub fn apply_loss_reports(&self, audit: &mut LaneAudit) -> bool {
         let (mut reported, now) = (std::mem::take(&mut self.lock().reported), self.clock.unix_ms());
         reported.retain(|stream, losses| audit.report(stream, losses.clone(), now));
-        let is_news = !reported.is_empty();
+        let has_new_losses = !reported.is_empty();
         self.lock().uncommitted.extend(reported);
-        is_news
+        has_new_losses
     }
 
     /// Forgets the applied loss reports once the checkpoint that contains them is committed.
@@ -228,9 +228,9 @@ impl LaneMonitor {
     }
 
     /// Returns the streams whose names pass `filter`, and the number of events without a stream.
-    pub fn audit(&self, wanted: impl Fn(&str) -> bool) -> (Vec<(Box<str>, Summary)>, u64) {
+    pub fn audit(&self, filter: impl Fn(&str) -> bool) -> (Vec<(Box<str>, Summary)>, u64) {
         let inner = self.lock();
-        let streams = inner.streams.iter().filter(|(name, _)| wanted(name));
+        let streams = inner.streams.iter().filter(|(name, _)| filter(name));
         (streams.map(|(name, summary)| (name.clone(), summary.clone())).collect(), inner.without_stream)
     }
 

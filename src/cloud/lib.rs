@@ -90,33 +90,33 @@ pub fn start(
     metrics: &Metrics,
 ) -> Result<Arc<[LaneMonitor]>, StartError> {
     config.sinks.iter().try_for_each(create_sink_directory)?;
-    let board = |sink: &Sink, lane: &cloud::Lane| LaneMonitor::new(&lane.name, sink.name(), clock.clone());
-    let of_sink = |sink| config.lanes.iter().map(move |lane| board(sink, lane));
-    let boards: Arc<[LaneMonitor]> = config.sinks.iter().flat_map(of_sink).collect();
-    let control = Control::start(tasks, config, boards.clone(), &clock, metrics)?;
+    let new_monitor = |sink: &Sink, lane: &cloud::Lane| LaneMonitor::new(&lane.name, sink.name(), clock.clone());
+    let of_sink = |sink| config.lanes.iter().map(move |lane| new_monitor(sink, lane));
+    let monitors: Arc<[LaneMonitor]> = config.sinks.iter().flat_map(of_sink).collect();
+    let control = Control::start(tasks, config, monitors.clone(), &clock, metrics)?;
     let models = Models::start(tasks, config, control.clone(), &clock, metrics)?;
     let replays = Replays::new(tasks, config, &clock)?;
     let operator_log = api::OperatorLog::start(tasks, config, &clock)?;
     let has_certificate = config.tls.certificate_file.is_some();
     let tls = has_certificate.then(|| ServerTls::load(&config.tls, &clock)).transpose()?;
     tls.as_ref().map_or(Ok(()), |tls| tls.watch(tasks, metrics))?;
-    metrics.register(|r| r.register_collector(Box::new(StoringCollector(boards.clone()))));
-    let (meters, live) = (CloudMetrics::new(metrics), LiveStream::new(config.http.max_listeners, metrics));
+    metrics.register(|r| r.register_collector(Box::new(StoringCollector(monitors.clone()))));
+    let (cloud_metrics, live) = (CloudMetrics::new(metrics), LiveStream::new(config.http.max_listeners, metrics));
     tasks.spawn_contained("live stream", live.clone().pump(tasks.stopping().clone()));
-    let mut free = boards.iter().cloned();
+    let mut free = monitors.iter().cloned();
     for (at, sink) in config.sinks.iter().enumerate() {
         // Only the first sink feeds the live stream, so that subscribers get each event once.
         let live = if at == 0 { live.clone() } else { LiveStream::default() };
         let mut uploads = Vec::new();
         for (lane, monitor) in config.lanes.iter().zip(free.by_ref()) {
             let claim = LaneLock::default();
-            uploads.push((monitor.clone(), meters.of((&*lane.name, sink.name())), claim.clone()));
+            uploads.push((monitor.clone(), cloud_metrics.of((&*lane.name, sink.name())), claim.clone()));
             let consume = partition_consumer::LaneContext {
                 pulsar: cloud::Pulsar { subscription: config.subscription(sink), ..config.pulsar.clone() },
                 purpose: Purpose::store(),
                 topic: names::lane_topic(&config.pulsar.tenant, &lane.name),
                 monitor,
-                metrics: meters.of((&*lane.name, sink.name())),
+                metrics: cloud_metrics.of((&*lane.name, sink.name())),
                 stopping: tasks.stopping().clone(),
                 writer_failed: CancellationToken::new(),
             };
@@ -134,7 +134,7 @@ pub fn start(
     api::serve(
         listener,
         api::ApiContext {
-            monitors: boards.clone(),
+            monitors: monitors.clone(),
             live,
             metrics: metrics.clone(),
             tasks: tasks.clone(),
@@ -147,7 +147,7 @@ pub fn start(
             operator_log,
         },
     );
-    Ok(boards)
+    Ok(monitors)
 }
 
 fn create_sink_directory(sink: &Sink) -> Result<(), StartError> {

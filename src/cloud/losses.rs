@@ -66,7 +66,7 @@ pub fn reconcile(seen: &Intervals, losses: &[Loss], ranges_max: usize) -> Reconc
     });
     // Below the floor, only the number of absent events is known, not their sequence numbers.
     let mut below = seen.absent_below_floor();
-    let (mut lost, mut told) = (0, Vec::new());
+    let (mut lost, mut explained) = (0, Vec::new());
     for region in regions.iter().filter(|region| region.first <= acknowledged) {
         let last = region.last.min(acknowledged);
         let forgotten = (last.min(seen.floor()) + 1).saturating_sub(region.first).min(below);
@@ -75,11 +75,11 @@ pub fn reconcile(seen: &Intervals, losses: &[Loss], ranges_max: usize) -> Reconc
         below -= forgotten.min(counts);
         lost += counts;
         if counts == absent {
-            told.push((region.first, last));
+            explained.push((region.first, last));
         }
     }
     let missing = acknowledged.saturating_sub(seen.count()).saturating_sub(lost);
-    let gaps = seen.gaps().flat_map(|gap| without(gap, &told));
+    let gaps = seen.gaps().flat_map(|gap| without(gap, &explained));
     let missing_ranges = if missing == 0 { Vec::new() } else { gaps.take(ranges_max).collect() };
     Reconciliation { acknowledged, lost, reasons: reasons(losses, lost), missing, missing_ranges }
 }

@@ -124,17 +124,17 @@ impl<'a> Attributes<'a> {
 }
 
 /// Appends the event as one newline-terminated line, and returns the offset in `out` where its data field starts.
-pub fn write(out: &mut Vec<u8>, place: EventOrigin<'_>, attributes: &Attributes<'_>, payload: &Payload) -> usize {
-    let mut parts = place.stream.into_iter().flat_map(|s| s.splitn(3, '.'));
+pub fn write(out: &mut Vec<u8>, origin: EventOrigin<'_>, attributes: &Attributes<'_>, payload: &Payload) -> usize {
+    let mut parts = origin.stream.into_iter().flat_map(|s| s.splitn(3, '.'));
     out.extend_from_slice(b"{\"node\":");
     optional(out, parts.next());
     out.extend_from_slice(b",\"incarnation\":");
     optional(out, parts.next());
     out.extend_from_slice(b",\"lane\":");
-    string(out, place.lane);
+    string(out, origin.lane);
     out.extend_from_slice(b",\"seq\":");
-    match place.stream {
-        Some(_) => number(out, place.seq),
+    match origin.stream {
+        Some(_) => number(out, origin.seq),
         None => out.extend_from_slice(b"null"),
     }
     for (name, value) in [("id", attributes.id), ("source", attributes.source), ("type", attributes.ty)] {
@@ -156,7 +156,7 @@ pub fn write(out: &mut Vec<u8>, place: EventOrigin<'_>, attributes: &Attributes<
         }
     }
     if attributes.others > 0 {
-        write_extensions(out, payload, place.stream.is_some());
+        write_extensions(out, payload, origin.stream.is_some());
     }
     let data_at = out.len();
     data(out, attributes.content_type, &payload.data);

@@ -108,11 +108,11 @@ pub async fn consume_partition(
     let mut reader = PartitionConsumer::new(lane, index, through, chunks);
     let part = format!("partition {index}");
     let mut backoff = Backoff::default();
-    let store_failed = reader.lane.writer_failed.clone();
+    let writer_failed = reader.lane.writer_failed.clone();
     loop {
         let ended = tokio::select! {
             ended = Box::pin(reader.session(&mut backoff)) => ended,
-            () = store_failed.cancelled() => return reader.lane.monitor.set_connected(index, false),
+            () = writer_failed.cancelled() => return reader.lane.monitor.set_connected(index, false),
         };
         reader.lane.monitor.set_connected(index, false);
         match ended {
@@ -178,7 +178,7 @@ impl PartitionConsumer {
     /// Subscribes and consumes until the process stops or an error occurs.
     async fn session(&mut self, backoff: &mut Backoff) -> Result<(), ConsumeError> {
         let stopping = self.lane.stopping.clone();
-        let (mut consumer, pump) = tokio::select! {
+        let (mut consumer, driver) = tokio::select! {
             subscribed = self.subscribe() => subscribed?,
             () = stopping.cancelled() => return Ok(()),
         };
@@ -193,7 +193,7 @@ impl PartitionConsumer {
         };
         tokio::select! {
             done = work => done,
-            ended = pump.run() => ended.map_err(|e| ConsumeError::Broken { topic, reason: e.to_string() }),
+            ended = driver.run() => ended.map_err(|e| ConsumeError::Broken { topic, reason: e.to_string() }),
         }
     }
 
@@ -269,10 +269,10 @@ impl PartitionConsumer {
     /// Detects that the topic was recreated, or belongs to another cluster, since the checkpoint was written. In that
     /// case the stored position is meaningless, and the whole topic is read.
     async fn detect_replaced_topic(&mut self, first: EntryId) -> Result<(), ConsumeError> {
-        let Some(joint) = self.contiguity else { return Ok(()) };
-        let Some(next) = joint.next().filter(|next| first < *next) else { return Ok(()) };
+        let Some(tracker) = self.contiguity else { return Ok(()) };
+        let Some(next) = tracker.next().filter(|next| first < *next) else { return Ok(()) };
         let newest = gap_reader::newest(&self.lane.pulsar, &self.topic, next).await?;
-        if newest.is_some_and(|newest| joint.is_of_another_topic(newest)) {
+        if newest.is_some_and(|newest| tracker.is_of_another_topic(newest)) {
             tracing::warn!(
                 topic = self.topic,
                 "the topic was recreated or is on another cluster; reading it from the beginning"
@@ -306,16 +306,16 @@ impl PartitionConsumer {
 
     /// Reads the skipped entries before `ahead` and sends them to the lane writer, followed by `ahead` itself.
     async fn close_gap(&mut self, ahead: RawEntry, consumer: &mut Consumer) -> Result<(), ConsumeError> {
-        let Some(mut joint) = self.contiguity else { return Ok(()) };
+        let Some(mut tracker) = self.contiguity else { return Ok(()) };
         let (to, payload) = ahead;
-        let mut gap = GapReader::open(&self.lane.pulsar, &self.topic, joint.next(), to).await?;
+        let mut gap = GapReader::open(&self.lane.pulsar, &self.topic, tracker.next(), to).await?;
         let mut count = 0;
         while let Some((entry, payload)) = gap.next().await? {
             let mut gathered = ChunkBuilder::default();
             self.unpack_entry(entry, payload, &mut gathered);
             count += gathered.messages.len();
-            joint.resume_at(EntryId { entry: entry.entry + 1, ..entry });
-            self.contiguity = Some(joint);
+            tracker.resume_at(EntryId { entry: entry.entry + 1, ..entry });
+            self.contiguity = Some(tracker);
             self.send(gathered, consumer).await?;
         }
         if count > 0 {
@@ -328,9 +328,9 @@ impl PartitionConsumer {
                 "recovered messages that Pulsar had skipped before this entry"
             );
         }
-        joint.resume_at(to);
-        joint.accepts(Position { entry: to, index: 0 }, true);
-        self.contiguity = Some(joint);
+        tracker.resume_at(to);
+        tracker.accepts(Position { entry: to, index: 0 }, true);
+        self.contiguity = Some(tracker);
         let mut gathered = ChunkBuilder::default();
         self.unpack_entry(to, payload, &mut gathered);
         self.send(gathered, consumer).await
@@ -341,7 +341,7 @@ impl PartitionConsumer {
     fn gather(&mut self, first: RawEntry, consumer: &mut Consumer) -> (ChunkBuilder, Option<RawEntry>) {
         let (mut gathered, mut next) = (ChunkBuilder::default(), Some(first));
         while let Some((entry, payload)) = next {
-            if self.contiguity.as_mut().is_some_and(|joint| !joint.accepts(Position { entry, index: 0 }, true)) {
+            if self.contiguity.as_mut().is_some_and(|tracker| !tracker.accepts(Position { entry, index: 0 }, true)) {
                 return (gathered, Some((entry, payload)));
             }
             self.unpack_entry(entry, payload, &mut gathered);

@@ -34,20 +34,14 @@ pub enum PolicyError {
         line: usize,
     },
     #[error("{name}: invalid Rego policy: {why}")]
-    Syntax {
-        name: String,
-        why: String,
-    },
+    Syntax { name: String, why: String },
     #[error(
         "{name}: the policy has no set \"deny\" in package tidegate; start with `package tidegate` and add rules \
          such as: deny contains \"why\" if {{ … }}"
     )]
     NoDeny { name: String },
     #[error("{name}: the policy cannot be evaluated, so the document is rejected: {why}")]
-    Failed {
-        name: String,
-        why: String,
-    },
+    Failed { name: String, why: String },
 }
 
 /// A parsed Rego policy for configuration documents.

@@ -45,11 +45,11 @@ async fn run_cloud(config: CloudConfig, listener: BoundListener) -> Result<(), A
     let (address, clock) = (listener.local_addr(), Clock::system());
     let metrics = Metrics::of_process(&clock);
     spans::start(&spans, collector(&config, address.port()), &clock, &metrics);
-    let boards = super::start(&tasks, &config, listener, clock, &metrics)?;
+    let monitors = super::start(&tasks, &config, listener, clock, &metrics)?;
     tracing::info!(pulsar = config.pulsar.service, http = %address, version = env!("CARGO_PKG_VERSION"), "cloud started");
     // The service is ready once the API listens. A Pulsar outage shows in the status line and is no reason for a
     // restart.
-    stop.requested(&[&tasks], Service::ready(&tasks, move || status_line(&boards))).await;
+    stop.requested(&[&tasks], Service::ready(&tasks, move || status_line(&monitors))).await;
     let in_time = tasks.stop(STOP_CLOUD_MAX).await;
     spans.stop(STOP_SPANS_MAX).await;
     exit_result(&[&tasks], in_time)
@@ -65,8 +65,8 @@ fn collector(config: &CloudConfig, port: u16) -> Collector {
 }
 
 /// Returns a one-line status for the service manager.
-fn status_line(boards: &[LaneMonitor]) -> String {
-    let lanes: Vec<LaneStatus> = boards.iter().map(LaneMonitor::status).collect();
+fn status_line(monitors: &[LaneMonitor]) -> String {
+    let lanes: Vec<LaneStatus> = monitors.iter().map(LaneMonitor::status).collect();
     match lanes.iter().find(|lane| !lane.ready) {
         None => {
             let names: BTreeSet<&str> = lanes.iter().map(|lane| lane.lane.as_str()).collect();

@@ -20,20 +20,20 @@ pub async fn run(lane: LaneContext, live: LiveStream) {
     let is_due = || lane.monitor.is_standby() && live.is_active();
     while !lane.stopping.is_cancelled() {
         if is_due() {
-            let over = lane.stopping.child_token();
+            let finished = lane.stopping.child_token();
             let (chunks, received) = mpsc::channel(CHUNKS);
             // Use a detached monitor, because a failure of this consumer does not affect storage.
             let reads = LaneContext {
                 purpose: Purpose::LiveStream,
                 monitor: lane.monitor.detached(),
-                stopping: over.clone(),
+                stopping: finished.clone(),
                 ..lane.clone()
             };
             let watch = async {
-                while is_due() && !over.is_cancelled() {
+                while is_due() && !finished.is_cancelled() {
                     tokio::time::sleep(CHECK_INTERVAL).await;
                 }
-                over.cancel();
+                finished.cancel();
             };
             tokio::join!(run_consumers(reads, BTreeMap::new(), chunks), forward(&lane, &live, received), watch);
         }
@@ -47,9 +47,9 @@ async fn forward(lane: &LaneContext, live: &LiveStream, mut received: mpsc::Rece
         for message in chunk.messages {
             let attributes = Attributes::of(&message.payload);
             let (stream, seq) = attributes.position().unzip();
-            let place = EventOrigin { lane: lane.monitor.lane(), stream, seq: seq.unwrap_or(0) };
+            let origin = EventOrigin { lane: lane.monitor.lane(), stream, seq: seq.unwrap_or(0) };
             text.clear();
-            let data_at = ndjson::write(&mut text, place, &attributes, &message.payload);
+            let data_at = ndjson::write(&mut text, origin, &attributes, &message.payload);
             live.send(live_event(lane.monitor.lane(), (&text, data_at), stream, &attributes, &message.payload));
         }
     }

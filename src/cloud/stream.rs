@@ -163,18 +163,18 @@ impl LiveStream {
         filter: Filter,
         after: Option<StreamPosition>,
     ) -> Result<Subscription, SubscriberLimitError> {
-        let (rooms, most) = match wire {
+        let (semaphores, max) = match wire {
             Transport::WebSocket => (vec![&self.0.permits], self.0.listeners_max),
             Transport::Sse => {
                 (vec![&self.0.permits, &self.0.sse_permits], self.0.listeners_max.min(SSE_SUBSCRIBERS_MAX))
             }
         };
-        let places = rooms.into_iter().map(|room| room.clone().try_acquire_owned());
-        let places = places.collect::<Result<Box<[_]>, _>>().map_err(|_| SubscriberLimitError(most))?;
+        let places = semaphores.into_iter().map(|semaphore| semaphore.clone().try_acquire_owned());
+        let places = places.collect::<Result<Box<[_]>, _>>().map_err(|_| SubscriberLimitError(max))?;
         let ring = self.ring_mut();
         self.0.is_active.store(true, Ordering::Relaxed);
         self.0.metrics.listeners.inc();
-        let resumed = after.filter(|place| ring.is_valid_position(*place));
+        let resumed = after.filter(|position| ring.is_valid_position(*position));
         Ok(Subscription {
             live: self.clone(),
             wire,
@@ -186,7 +186,7 @@ impl LiveStream {
             lags: 0,
             group: self.0.joined.fetch_add(1, Ordering::Relaxed) % GROUPS,
             recheck: None,
-            _places: places,
+            _permits: places,
         })
     }
 
@@ -275,7 +275,7 @@ pub struct Subscription {
     lags: u32,
     group: usize,
     recheck: Option<AccessRecheck>,
-    _places: Box<[OwnedSemaphorePermit]>,
+    _permits: Box<[OwnedSemaphorePermit]>,
 }
 
 impl Subscription {
@@ -287,12 +287,12 @@ impl Subscription {
     }
 
     fn is_revoked(&mut self) -> bool {
-        let Some(guest) = &mut self.recheck else { return false };
-        if guest.checked_at.elapsed() >= KEEP_ALIVE {
-            guest.checked_at = Instant::now();
-            guest.is_revoked = !(guest.is_allowed)();
+        let Some(recheck) = &mut self.recheck else { return false };
+        if recheck.checked_at.elapsed() >= KEEP_ALIVE {
+            recheck.checked_at = Instant::now();
+            recheck.is_revoked = !(recheck.is_allowed)();
         }
-        guest.is_revoked
+        recheck.is_revoked
     }
 
     /// Waits for output and appends it to `out`. Returns `false` if the subscription ends after this output. Cancel
@@ -306,19 +306,19 @@ impl Subscription {
         let live = self.live.clone();
         let silent_until = Instant::now() + KEEP_ALIVE;
         loop {
-            let mut news = std::pin::pin!(live.0.groups[self.group].notified());
+            let mut notified = std::pin::pin!(live.0.groups[self.group].notified());
             // Register before reading the ring buffer, so that no wake-up is missed.
-            news.as_mut().enable();
-            let goes_on = self.read_batch(out) && !self.is_closed();
-            if !goes_on || !out.is_empty() {
-                return goes_on;
+            notified.as_mut().enable();
+            let is_open = self.read_batch(out) && !self.is_closed();
+            if !is_open || !out.is_empty() {
+                return is_open;
             }
             let is_silent = if self.is_behind {
                 // No wake-up comes for events that are already in the ring buffer.
                 tokio::task::yield_now().await;
                 Instant::now() >= silent_until
             } else {
-                tokio::time::timeout_at(silent_until, news).await.is_err()
+                tokio::time::timeout_at(silent_until, notified).await.is_err()
             };
             if is_silent {
                 out.push_back(self.wire.keep_alive("still here", self.at));
@@ -372,11 +372,11 @@ impl Subscription {
 
     /// Converts the subscription into the body of an SSE response.
     pub fn into_body(self) -> impl Stream<Item = Result<Bytes, Infallible>> + Send + Sync + 'static {
-        futures_util::stream::unfold((self, VecDeque::new(), true), |(mut feed, mut out, mut goes_on)| async move {
-            while out.is_empty() && goes_on {
-                goes_on = feed.fill(&mut out).await;
+        futures_util::stream::unfold((self, VecDeque::new(), true), |(mut feed, mut out, mut is_open)| async move {
+            while out.is_empty() && is_open {
+                is_open = feed.fill(&mut out).await;
             }
-            out.pop_front().map(|bytes| (Ok(bytes), (feed, out, goes_on)))
+            out.pop_front().map(|bytes| (Ok(bytes), (feed, out, is_open)))
         })
     }
 }

@@ -69,8 +69,8 @@ impl BoundListener {
     pub fn bind(protocol: &'static str, key: &str, address: SocketAddr) -> Result<Self, BindError> {
         let bound = listen(address).and_then(|socket| Ok((socket.local_addr()?, socket)));
         let (local, socket) = bound.map_err(|reason| {
-            let way_out = remedy(&reason, key);
-            BindError { protocol, listen: address, reason, remedy: way_out }
+            let advice = remedy(&reason, key);
+            BindError { protocol, listen: address, reason, remedy: advice }
         })?;
         Ok(Self { socket, local, protocol })
     }
@@ -83,16 +83,16 @@ impl BoundListener {
     /// Accepts connections until `stopping` is canceled, and passes each one to `connection` together with its permit.
     pub async fn accept(
         self,
-        places: Arc<ConnectionLimit>,
+        limit: Arc<ConnectionLimit>,
         stopping: &CancellationToken,
         errors: &Counter,
         mut connection: impl FnMut(TcpStream, SocketAddr, ConnectionPermit),
     ) -> io::Result<()> {
         let socket = TcpListener::from_std(self.socket)?;
-        let (work, mut trouble) = (WatchedWork::new(format!("accepting {}", self.protocol)), AcceptBackoff::default());
+        let (work, mut backoff) = (WatchedWork::new(format!("accepting {}", self.protocol)), AcceptBackoff::default());
         let next = || async {
             // Acquire the permit first, so that a connection that cannot be served stays in the kernel's backlog.
-            let free = places.acquire().await;
+            let free = limit.acquire().await;
             (free, socket.accept().await)
         };
         loop {
@@ -102,16 +102,16 @@ impl BoundListener {
             };
             match next {
                 (Ok(free), Ok((stream, peer))) => {
-                    trouble.reset();
-                    let _piece = work.start();
-                    match places.assign(free, peer.ip()) {
-                        Some(place) => {
+                    backoff.reset();
+                    let _guard = work.start();
+                    match limit.assign(free, peer.ip()) {
+                        Some(permit) => {
                             tune(&stream);
-                            connection(stream, peer, place);
+                            connection(stream, peer, permit);
                         }
                         None => {
                             errors.inc();
-                            trouble.log_over_share(peer.ip(), self.protocol);
+                            backoff.log_over_share(peer.ip(), self.protocol);
                         }
                     }
                 }
@@ -119,7 +119,7 @@ impl BoundListener {
                 (Err(_), _) => return Ok(()),
                 (_, Err(e)) => {
                     errors.inc();
-                    if let Some(pause) = trouble.pause_after(&e, self.protocol) {
+                    if let Some(pause) = backoff.pause_after(&e, self.protocol) {
                         tokio::time::sleep(pause).await;
                     }
                 }

@@ -66,11 +66,11 @@ pub fn reference(name: &str) -> Value {
 }
 
 /// Returns the `content` object of a request or response body, given a schema name or a media type.
-pub fn content(what: &str) -> Value {
-    if what.contains('/') {
-        return json!({ what: { "schema": {} } });
+pub fn content(schema_or_media_type: &str) -> Value {
+    if schema_or_media_type.contains('/') {
+        return json!({ schema_or_media_type: { "schema": {} } });
     }
-    json!({ "application/json": { "schema": reference(what) } })
+    json!({ "application/json": { "schema": reference(schema_or_media_type) } })
 }
 
 /// Returns a `$ref` to the shared error response that [`document`] defines.
@@ -79,9 +79,15 @@ pub fn error_response() -> Value {
 }
 
 /// Assembles a complete OpenAPI 3.1 document. `error_description` describes the shared error response.
-pub fn document(title: &str, paths: &Value, schemas: &Map<String, Value>, security: &Value, refused: &str) -> Value {
+pub fn document(
+    title: &str,
+    paths: &Value,
+    schemas: &Map<String, Value>,
+    security: &Value,
+    error_description: &str,
+) -> Value {
     let problem = json!({ "application/problem+json": { "schema": reference("Problem") } });
-    let responses = json!({ "Refused": { "description": refused, "content": problem } });
+    let responses = json!({ "Refused": { "description": error_description, "content": problem } });
     json!({
         "openapi": "3.1.0",
         "info": { "title": title, "version": env!("CARGO_PKG_VERSION"), "license": { "name": "Apache-2.0" } },
@@ -107,13 +113,16 @@ fn write(out: &mut String, value: &Value, depth: usize) {
 
 /// Asserts that the file at `path` (relative to the repository root) contains the `generated` document. With
 /// `TIDEGATE_REWRITE_OPENAPI=1`, rewrites the file first.
-pub fn assert_up_to_date(path: &str, made: &Value) {
+pub fn assert_up_to_date(path: &str, generated: &Value) {
     let path = &Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).join(path);
     if std::env::var_os("TIDEGATE_REWRITE_OPENAPI").is_some() {
         let mut text = String::new();
-        write(&mut text, made, 0);
+        write(&mut text, generated, 0);
         std::fs::write(path, text + "\n").unwrap();
     }
-    let kept: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
-    assert!(kept == *made, "the OpenAPI file is out of date; run TIDEGATE_REWRITE_OPENAPI=1 cargo test --lib openapi");
+    let on_disk: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
+    assert!(
+        on_disk == *generated,
+        "the OpenAPI file is out of date; run TIDEGATE_REWRITE_OPENAPI=1 cargo test --lib openapi"
+    );
 }

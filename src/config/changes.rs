@@ -28,11 +28,11 @@ pub struct Changes {
 
 impl Changes {
     /// Computes the changes from the `running` configuration to `new`.
-    pub fn between(now: &EdgeConfig, new: &EdgeConfig) -> Self {
-        let lanes = now.lanes != new.lanes;
+    pub fn between(running: &EdgeConfig, new: &EdgeConfig) -> Self {
+        let lanes = running.lanes != new.lanes;
         let mut needs_restart = Vec::new();
         // Apply the live changes first, so that only the differences that need a restart remain.
-        let hot = now.clone().with_changes_of(new.clone());
+        let hot = running.clone().with_changes_of(new.clone());
         collect_restart_changes(&hot.node, &new.node, &mut needs_restart);
         collect_restart_changes(&hot.http, &new.http, &mut needs_restart);
         collect_restart_changes(&hot.mqtt, &new.mqtt, &mut needs_restart);
@@ -42,21 +42,22 @@ impl Changes {
         collect_restart_changes(&hot.state, &new.state, &mut needs_restart);
         collect_restart_changes(&hot.outbox, &new.outbox, &mut needs_restart);
         collect_restart_changes(&hot.models, &new.models, &mut needs_restart);
-        needs_restart.extend((now.model != new.model).then(|| "[[model]]".to_owned()));
+        needs_restart.extend((running.model != new.model).then(|| "[[model]]".to_owned()));
         collect_restart_changes(&hot.trace, &new.trace, &mut needs_restart);
         collect_restart_changes(&hot.log, &new.log, &mut needs_restart);
-        let unmapped = now.mqtt.unmapped != hot.mqtt.unmapped;
+        let unmapped = running.mqtt.unmapped != hot.mqtt.unmapped;
         Self {
             lanes,
-            mappings: lanes || now.mappings != new.mappings || unmapped,
-            bridges: now.bridges != new.bridges,
-            inferences: now.inferences != new.inferences,
-            uplink: now.uplink != new.uplink,
-            limits: now.http != hot.http || now.mqtt != Mqtt { unmapped: now.mqtt.unmapped, ..hot.mqtt.clone() },
-            identity: now.identity != hot.identity,
-            budget: now.outbox != hot.outbox,
-            downlink: now.downlink != new.downlink,
-            log_level: now.log.level != new.log.level,
+            mappings: lanes || running.mappings != new.mappings || unmapped,
+            bridges: running.bridges != new.bridges,
+            inferences: running.inferences != new.inferences,
+            uplink: running.uplink != new.uplink,
+            limits: running.http != hot.http
+                || running.mqtt != Mqtt { unmapped: running.mqtt.unmapped, ..hot.mqtt.clone() },
+            identity: running.identity != hot.identity,
+            budget: running.outbox != hot.outbox,
+            downlink: running.downlink != new.downlink,
+            log_level: running.log.level != new.log.level,
             needs_restart,
         }
     }
@@ -133,11 +134,11 @@ impl EdgeConfig {
     }
 }
 
-fn collect_restart_changes<S: Section + PartialEq>(now: &S, new: &S, lines: &mut Vec<String>) {
-    if now == new {
+fn collect_restart_changes<S: Section + PartialEq>(running: &S, new: &S, lines: &mut Vec<String>) {
+    if running == new {
         return;
     }
-    let changed = table::changes(new, now);
+    let changed = table::changes(new, running);
     let only_secrets = changed.is_empty();
     lines.extend(changed);
     lines.extend(only_secrets.then(|| format!("a secret of {}", S::NAME)));

@@ -6,7 +6,7 @@ use super::cloud::{
     ClickHouseSink, CloudConfig, Cluster, Control, FilesSink, Lane, Models, PostgresSink, Pulsar, Sink, Trace,
 };
 use super::reader::{ConfigReader, KeyPath};
-use super::rules::{Credentials, PULSAR_SCHEMES, names_differ};
+use super::rules::{Credentials, PULSAR_SCHEMES, check_unique_names};
 use super::table::Section;
 
 /// Maximum size of an object that S3 accepts in a single PutObject request.
@@ -14,12 +14,12 @@ const OBJECT_BYTES_MAX: u64 = 5 << 30;
 
 /// Runs all cross-key checks and records the problems in `reader`.
 pub(super) fn check(config: &CloudConfig, reader: &mut ConfigReader<'_>) {
-    names_differ::<Lane>(config.lanes.iter().map(|lane| lane.name.as_str()), reader);
-    names_differ::<Cluster>(config.clusters.iter().map(|cluster| cluster.name.as_str()), reader);
+    check_unique_names::<Lane>(config.lanes.iter().map(|lane| lane.name.as_str()), reader);
+    check_unique_names::<Cluster>(config.clusters.iter().map(|cluster| cluster.name.as_str()), reader);
     clusters(config, reader);
     sinks(&config.sinks, reader);
     control(&config.control, reader);
-    super::device_rules::pair(&config.tls, reader);
+    super::device_rules::check_tls_keys(&config.tls, reader);
     readable::<Models>(None, "ca_file", config.models.ca_file.as_deref(), reader);
     let Trace { otlp, token_file, ca_file } = &config.trace;
     super::trace::collector::<Trace>(otlp.as_deref(), token_file.as_deref(), ca_file.as_deref(), reader);
@@ -126,7 +126,7 @@ fn sinks(sinks: &[Sink], reader: &mut ConfigReader<'_>) {
             }
         }
     }
-    names_differ::<FilesSink>(sinks.iter().map(Sink::name), reader);
+    check_unique_names::<FilesSink>(sinks.iter().map(Sink::name), reader);
 }
 
 /// Checks the S3 settings of a file sink.

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use super::edge::{Bridge, ClientCertificates, Commands, EdgeConfig, Http, Identity, Lane, Mapping, Mqtt, Tls};
 use super::reader::{ConfigReader, KeyPath};
-use super::rules::{collide, is_loopback, names_differ};
+use super::rules::{check_unique_names, collide, is_loopback};
 
 /// Runs all checks of the device-facing sections and records the problems in `reader`.
 pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
@@ -64,20 +64,21 @@ fn ports(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
 
 fn certificates(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     let tls = &config.tls;
-    pair(tls, reader);
-    let wants = [
+    check_tls_keys(tls, reader);
+    let tls_listeners = [
         (KeyPath::of::<Http>("tls_listen"), config.http.tls_listen),
         (KeyPath::of::<Mqtt>("tls_listen"), config.mqtt.tls_listen),
         (KeyPath::of::<Mqtt>("wss_listen"), config.mqtt.wss_listen),
     ];
-    for (key, _) in wants.into_iter().filter(|(_, address)| address.is_some() && tls.certificate_file.is_none()) {
+    for (key, _) in tls_listeners.into_iter().filter(|(_, address)| address.is_some() && tls.certificate_file.is_none())
+    {
         let text = "needs tls.certificate_file and tls.key_file; \"tidegate keys\" creates both".to_owned();
         reader.error(key, text);
     }
 }
 
 /// Checks that the keys of `[tls]` that depend on each other are set together.
-pub(super) fn pair(tls: &Tls, reader: &mut ConfigReader<'_>) {
+pub(super) fn check_tls_keys(tls: &Tls, reader: &mut ConfigReader<'_>) {
     let (certificate, private) = (KeyPath::of::<Tls>("certificate_file"), KeyPath::of::<Tls>("key_file"));
     if tls.certificate_file.is_some() && tls.key_file.is_none() {
         reader.error(certificate, "needs tls.key_file as well; \"tidegate keys\" creates both".to_owned());
@@ -191,7 +192,7 @@ fn bridges(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     if reader.has_error_in::<Bridge>() {
         return;
     }
-    names_differ::<Bridge>(bridges.iter().map(|bridge| bridge.name.as_str()), reader);
+    check_unique_names::<Bridge>(bridges.iter().map(|bridge| bridge.name.as_str()), reader);
     for (index, bridge) in bridges.iter().enumerate() {
         let key = |name| KeyPath::in_table::<Bridge>(index, name);
         if bridge.password.is_some() && bridge.password_file.is_some() {
@@ -210,21 +211,22 @@ fn bridges(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
                 "needs user_name as well: MQTT 3.1.1 does not allow a password without one".to_owned(),
             );
         }
-        if has_password && in_the_clear(&bridge.url) {
+        if has_password && is_unencrypted(&bridge.url) {
             reader.warn(key(password), format!("goes to {} unencrypted; write mqtts:// to use TLS", bridge.url));
         }
-        let own = [("mqtt.listen", config.mqtt.listen), ("mqtt.tls_listen", config.mqtt.tls_listen)];
-        let own =
-            own.into_iter().find(|(_, address)| address.is_some_and(|address| is_own_listener(&bridge.url, address)));
-        if let Some((listener, _)) = own {
+        let listeners = [("mqtt.listen", config.mqtt.listen), ("mqtt.tls_listen", config.mqtt.tls_listen)];
+        let own_listener = listeners
+            .into_iter()
+            .find(|(_, address)| address.is_some_and(|address| is_own_listener(&bridge.url, address)));
+        if let Some((listener, _)) = own_listener {
             let text = format!("is this gateway's own {listener}: messages would loop forever; name another broker");
             reader.error(key("url"), text);
         }
         if bridge.topics.is_empty() {
             reader.error(key("topics"), "is empty; name at least one topic, or leave this [[bridge]] out".to_owned());
         }
-        let twin = |other: &&Bridge| other.url == bridge.url && other.client_id == bridge.client_id;
-        if bridge.client_id.is_some() && bridges[..index].iter().any(|other| twin(&other)) {
+        let is_same_client = |other: &&Bridge| other.url == bridge.url && other.client_id == bridge.client_id;
+        if bridge.client_id.is_some() && bridges[..index].iter().any(|other| is_same_client(&other)) {
             let text = "is already used by an earlier [[bridge]] to the same broker, so they would disconnect each other; choose another";
             reader.error(key("client_id"), text.to_owned());
         }
@@ -237,13 +239,13 @@ fn bridges(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
 
 /// Returns whether `url` points at the gateway's own `listener`. Host names are not resolved.
 fn is_own_listener(url: &str, listener: SocketAddr) -> bool {
-    let place = url.split_once("://").map_or(url, |(_, rest)| rest);
-    let Some((host, port)) = place.rsplit_once(':') else { return false };
+    let authority = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let Some((host, port)) = authority.rsplit_once(':') else { return false };
     let (ip, any) = (listener.ip(), listener.ip().is_unspecified());
     let same_host = host.trim_matches(['[', ']']).parse() == Ok(ip) || is_loopback(url) && (any || ip.is_loopback());
     port.parse() == Ok(listener.port()) && listener.port() != 0 && same_host
 }
 
-fn in_the_clear(url: &str) -> bool {
+fn is_unencrypted(url: &str) -> bool {
     url.starts_with("mqtt://") && !is_loopback(url)
 }

@@ -142,10 +142,10 @@ fn tables<S: Section + Default>(tables: &[S], name: fn(&S) -> &String) -> Vec<En
     let mut all = Vec::new();
     for one in tables {
         // Two mappings may have the same topic, so number the repeats.
-        let again = names.iter().filter(|known| known.split(" #").next() == Some(name(one))).count();
-        let called = if again == 0 { name(one).clone() } else { format!("{} #{}", name(one), again + 1) };
-        all.extend(table(one, Some(&called)));
-        names.push(called);
+        let repeats = names.iter().filter(|known| known.split(" #").next() == Some(name(one))).count();
+        let label = if repeats == 0 { name(one).clone() } else { format!("{} #{}", name(one), repeats + 1) };
+        all.extend(table(one, Some(&label)));
+        names.push(label);
     }
     let order = Some(names.join(", ")).filter(|order| !order.is_empty());
     let entry = |order: Option<String>| Entry {
@@ -162,9 +162,9 @@ fn tables<S: Section + Default>(tables: &[S], name: fn(&S) -> &String) -> Vec<En
 
 fn compare(old: &[Entry], new: &[Entry], missing: &str) -> Vec<Change> {
     let mut changes = Vec::new();
-    let gone = old.iter().filter(|entry| !new.iter().any(|other| other.is(entry)));
+    let removed = old.iter().filter(|entry| !new.iter().any(|other| other.is(entry)));
     let mut tables: Vec<&Entry> = Vec::new();
-    for entry in new.iter().chain(gone) {
+    for entry in new.iter().chain(removed) {
         let (before, after) = (old.iter().find(|e| e.is(entry)), new.iter().find(|e| e.is(entry)));
         if entry.key == ORDER {
             changes.extend(order(before, after));
@@ -176,7 +176,7 @@ fn compare(old: &[Entry], new: &[Entry], missing: &str) -> Vec<Change> {
         if entry.table.is_some() && in_old != in_new {
             if !tables.iter().any(|table| table.is_of_table(entry)) {
                 tables.push(entry);
-                let whole = |of: &[Entry]| whole(of, entry).unwrap_or_else(|| missing.to_owned());
+                let whole = |of: &[Entry]| inline_table(of, entry).unwrap_or_else(|| missing.to_owned());
                 let key = format!("{} {}", entry.section, entry.table.as_deref().unwrap_or_default());
                 changes.push(Change { key, old: whole(old), new: whole(new) });
             }
@@ -212,12 +212,12 @@ fn order(before: Option<&Entry>, after: Option<&Entry>) -> Option<Change> {
 }
 
 /// Formats the non-default keys of a table as a single-line inline table.
-fn whole(entries: &[Entry], of: &Entry) -> Option<String> {
-    let own: Vec<&Entry> = entries.iter().filter(|entry| entry.is_of_table(of)).collect();
-    if own.is_empty() {
+fn inline_table(entries: &[Entry], of: &Entry) -> Option<String> {
+    let keys: Vec<&Entry> = entries.iter().filter(|entry| entry.is_of_table(of)).collect();
+    if keys.is_empty() {
         return None;
     }
-    let set = own.iter().filter(|entry| !entry.is_default);
+    let set = keys.iter().filter(|entry| !entry.is_default);
     let set: Vec<String> = set.filter_map(|e| Some(format!("{} = {}", e.key, e.shown.as_ref()?))).collect();
     Some(format!("{{ {} }}", set.join(", ")))
 }

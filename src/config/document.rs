@@ -56,10 +56,10 @@ impl Document {
     /// Reads the file at `path`. Without a path, returns an empty document in which every key has its default.
     pub(super) fn load(path: Option<&Path>) -> Result<Self, ConfigErrors> {
         match path {
-            Some(path) => Self::open(path).map_err(|OpenError { text, is_transient: may_pass }| {
-                let place = SourceLocation::File(path.display().to_string());
-                let problems = vec![Problem { location: place, key: String::new(), text }];
-                if may_pass { ConfigErrors::transient(problems) } else { ConfigErrors::new(problems) }
+            Some(path) => Self::open(path).map_err(|OpenError { text, is_transient }| {
+                let location = SourceLocation::File(path.display().to_string());
+                let problems = vec![Problem { location, key: String::new(), text }];
+                if is_transient { ConfigErrors::transient(problems) } else { ConfigErrors::new(problems) }
             }),
             None => Ok(Self { base: Source { name: None, text: String::new() }, pushed: None }),
         }
@@ -114,7 +114,7 @@ impl Document {
     /// Parses the pushed document, if there is one. Its spans are shifted so that [`Self::location`] can resolve them.
     pub(super) fn parse_pushed(&self) -> Result<Option<DeTable<'_>>, Vec<Problem>> {
         let Some(pushed) = &self.pushed else { return Ok(None) };
-        pushed.parse().map(|table| Some(moved_table(table, self.pushed_start())))
+        pushed.parse().map(|table| Some(shift_table(table, self.pushed_start())))
     }
 
     /// Returns the offset at which the pushed text starts. The gap of one byte keeps an error at the end of the base
@@ -124,24 +124,24 @@ impl Document {
     }
 }
 
-fn moved_table(table: DeTable<'_>, by: usize) -> DeTable<'_> {
+fn shift_table(table: DeTable<'_>, by: usize) -> DeTable<'_> {
     table
         .into_iter()
-        .map(|(key, value)| (moved(key, by, |key| key), moved(value, by, |v| moved_value(v, by))))
+        .map(|(key, value)| (shift_span(key, by, |key| key), shift_span(value, by, |v| shift_value(v, by))))
         .collect()
 }
 
-fn moved_value(value: DeValue<'_>, by: usize) -> DeValue<'_> {
+fn shift_value(value: DeValue<'_>, by: usize) -> DeValue<'_> {
     match value {
         DeValue::Array(array) => {
-            DeValue::Array(array.into_iter().map(|item| moved(item, by, |item| moved_value(item, by))).collect())
+            DeValue::Array(array.into_iter().map(|item| shift_span(item, by, |item| shift_value(item, by))).collect())
         }
-        DeValue::Table(table) => DeValue::Table(moved_table(table, by)),
+        DeValue::Table(table) => DeValue::Table(shift_table(table, by)),
         plain => plain,
     }
 }
 
-fn moved<T>(spanned: Spanned<T>, by: usize, inside: impl FnOnce(T) -> T) -> Spanned<T> {
+fn shift_span<T>(spanned: Spanned<T>, by: usize, inside: impl FnOnce(T) -> T) -> Spanned<T> {
     let Range { start, end } = spanned.span();
     Spanned::new(start + by..end + by, inside(spanned.into_inner()))
 }
@@ -215,11 +215,11 @@ fn may_hold_a_secret(line: &str) -> bool {
 
 /// Formats the error and remedy for a file that cannot be read.
 fn unreadable(error: &io::Error) -> String {
-    let way_out = match error.kind() {
+    let remedy = match error.kind() {
         io::ErrorKind::PermissionDenied => "run this with sudo, or let this user read it",
         _ => "give the path of a readable TOML file",
     };
-    format!("cannot be read: {error}; {way_out}")
+    format!("cannot be read: {error}; {remedy}")
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use super::edge::{Downlink, EdgeConfig, Http, Lane, MATCHES_NOTHING, Mqtt, Node,
 use super::env::Env;
 use super::inference;
 use super::reader::{ConfigReader, KeyPath};
-use super::rules::{Credentials, PULSAR_SCHEMES, names_differ};
+use super::rules::{Credentials, PULSAR_SCHEMES, check_unique_names};
 use super::units::format_size;
 
 /// Default host names shared by many machines, which are unsuitable as a node ID.
@@ -48,25 +48,25 @@ fn lanes(lanes: &[Lane], reader: &mut ConfigReader<'_>) {
     if reader.has_error_in::<Lane>() {
         return;
     }
-    names_differ::<Lane>(lanes.iter().map(|lane| lane.name.as_str()), reader);
+    check_unique_names::<Lane>(lanes.iter().map(|lane| lane.name.as_str()), reader);
     for (index, lane) in lanes.iter().enumerate().filter(|(_, lane)| lane.types != [MATCHES_NOTHING]) {
-        let taken: Vec<(&str, &str)> = patterns(lane)
+        let shadowed: Vec<(&str, &str)> = patterns(lane)
             .into_iter()
             .filter_map(|pattern| Some((pattern, covering_lane(&lanes[..index], pattern)?)))
             .collect();
         let key = KeyPath::in_table::<Lane>(index, if lane.types.is_empty() { "name" } else { "types" });
-        if taken.len() == patterns(lane).len() {
+        if shadowed.len() == patterns(lane).len() {
             let text = format!(
                 "can never match: the earlier lane {:?} matches {}; move this [[lane]] before that one",
-                taken[0].1,
-                if taken.iter().all(|(_, taker)| *taker == taken[0].1) {
+                shadowed[0].1,
+                if shadowed.iter().all(|(_, taker)| *taker == shadowed[0].1) {
                     "all of its events"
                 } else {
                     "its events, together with other lanes"
                 }
             );
             reader.error(key, text);
-        } else if let Some((pattern, taker)) = taken.first() {
+        } else if let Some((pattern, taker)) = shadowed.first() {
             reader.warn(
                 key,
                 format!("{pattern:?} can never match: the earlier lane {taker:?} matches all of its events"),
@@ -163,8 +163,8 @@ fn uplink(uplink: &Uplink, reader: &mut ConfigReader<'_>) {
         let given = if uplink.key_file.is_some() { "key_file" } else { "certificate_file" };
         reader.error(KeyPath::of::<Uplink>(given), "certificate_file and key_file belong together; write both");
     }
-    let twice = uplink.pulsar.iter().enumerate().find(|(i, url)| uplink.pulsar[..*i].contains(url));
-    if let Some((_, url)) = twice {
+    let duplicate = uplink.pulsar.iter().enumerate().find(|(i, url)| uplink.pulsar[..*i].contains(url));
+    if let Some((_, url)) = duplicate {
         reader.warn(KeyPath::of::<Uplink>("pulsar"), format!("names {url} twice; write every address once"));
     }
     standby(uplink, reader);

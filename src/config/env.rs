@@ -82,8 +82,8 @@ impl Env {
     /// file's path if it exists.
     pub fn add_service_of(&mut self, config: &Path) -> Result<Option<PathBuf>, String> {
         let file = config.with_extension("env");
-        let there = self.add_file(&file).map_err(|e| format!("{} cannot be read: {e}", file.display()))?;
-        Ok(there.then_some(file))
+        let exists = self.add_file(&file).map_err(|e| format!("{} cannot be read: {e}", file.display()))?;
+        Ok(exists.then_some(file))
     }
 
     /// Returns the values of the variables whose names mark them as secrets, for redaction.

@@ -7,7 +7,7 @@ use toml::de::DeValue;
 use super::units::{format_rate, parse_rate};
 use super::value_types::{ValueError, ValueType, echo, quoted, wrong_type};
 
-const DAY: u16 = 24 * 60;
+const MINUTES_PER_DAY: u16 = 24 * 60;
 
 /// A daily time range in the gateway's time zone, which may span midnight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,11 +23,13 @@ impl Hours {
             let (hours, minutes) = text.trim().split_once(':')?;
             let is_number = |part: &str| part.len() == 2 && part.bytes().all(|b| b.is_ascii_digit());
             let (hour, minute): (u16, u16) = (hours.parse().ok()?, minutes.parse().ok()?);
-            (is_number(hours) && is_number(minutes) && minute < 60).then_some(60 * hour + minute).filter(|m| *m <= DAY)
+            (is_number(hours) && is_number(minutes) && minute < 60)
+                .then_some(60 * hour + minute)
+                .filter(|m| *m <= MINUTES_PER_DAY)
         };
         let (from, to) = text.split_once('-')?;
         let (from, to) = (minute(from)?, minute(to)?);
-        (from != to && from != DAY).then_some(Self { from, to })
+        (from != to && from != MINUTES_PER_DAY).then_some(Self { from, to })
     }
 
     /// Returns whether the range contains `minute`, counted from midnight.
@@ -125,6 +127,6 @@ mod tests {
         for text in ["", "6-18", "06:00", "06:00-06:00", "24:00-06:00", "25:00-26:00", "06:60-07:00", "+6:00-07:00"] {
             assert_eq!(Hours::parse(text), None, "{text}");
         }
-        assert!((0..DAY).all(|minute| Hours::parse("00:00-24:00").unwrap().contains(minute)));
+        assert!((0..MINUTES_PER_DAY).all(|minute| Hours::parse("00:00-24:00").unwrap().contains(minute)));
     }
 }

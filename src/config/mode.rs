@@ -34,9 +34,9 @@ pub fn load(path: &Path, given: Option<Mode>, env: &Env) -> Result<Option<(Loade
         None => detect(path, &document)?,
     };
     match mode {
-        Some(Mode::Edge) => LocalConfig::of(document, env.clone()).map(|own| {
-            let warnings = own.warnings().to_vec();
-            Some((LoadedConfig::Edge(Box::new(own)), warnings))
+        Some(Mode::Edge) => LocalConfig::of(document, env.clone()).map(|local| {
+            let warnings = local.warnings().to_vec();
+            Some((LoadedConfig::Edge(Box::new(local)), warnings))
         }),
         Some(Mode::Cloud) => CloudConfig::read(&document, env)
             .map(|(config, warnings)| Some((LoadedConfig::Cloud(Box::new(config)), warnings))),
@@ -53,8 +53,8 @@ fn detect(path: &Path, document: &Document) -> Result<Option<Mode>, ConfigErrors
 /// Detects the mode from sections and lane keys that only one mode has. Misspelled sections count too, so that their
 /// errors can be reported.
 fn by_sections(root: &DeTable<'_>) -> Option<Mode> {
-    let only = |own: &[&'static str], others: &[&str]| -> Vec<&'static str> {
-        own.iter().copied().filter(|section| !others.contains(section)).collect()
+    let only = |sections: &[&'static str], others: &[&str]| -> Vec<&'static str> {
+        sections.iter().copied().filter(|section| !others.contains(section)).collect()
     };
     let of_edge = only(&edge::SECTIONS, &cloud::SECTIONS);
     let of_cloud = only(&cloud::SECTIONS, &edge::SECTIONS);

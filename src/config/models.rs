@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::edge::EdgeConfig;
 use super::names::{NameRule, TopicFilter};
 use super::reader::{ConfigReader, KeyPath};
-use super::rules::names_differ;
+use super::rules::check_unique_names;
 use super::table::{key, section};
 use super::units::{GIB, KIB, MIB};
 use super::value_types::{List, Optional, Size, Text, Time};
@@ -67,7 +67,7 @@ pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     if reader.has_error_in::<Model>() {
         return;
     }
-    names_differ::<Model>(config.model.iter().map(|model| model.name.as_str()), reader);
+    check_unique_names::<Model>(config.model.iter().map(|model| model.name.as_str()), reader);
     for (index, model) in config.model.iter().enumerate() {
         for (key, command) in [("hook", &model.hook), ("health", &model.health)] {
             if let Some(program) = command.first().filter(|program| !program.starts_with('/')) {

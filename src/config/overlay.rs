@@ -108,8 +108,8 @@ impl Header {
     pub fn of(name: &str, text: &str) -> Result<Self, ConfigErrors> {
         let document = Document::new(name, text.to_owned());
         let mut root = document.parse().map_err(ConfigErrors::new)?;
-        let own = root.remove_entry(Self::NAME);
-        let root: DeTable<'_> = own.into_iter().collect();
+        let header_entry = root.remove_entry(Self::NAME);
+        let root: DeTable<'_> = header_entry.into_iter().collect();
         // Environment variables must not override signed metadata.
         let env = Env::empty();
         let mut reader = ConfigReader::new(&document, &root, &env);
@@ -143,15 +143,15 @@ pub(super) fn read(
     base: Document,
     document: PushedDocument<'_>,
     env: &Env,
-    checked_on: FileChecks,
+    file_checks: FileChecks,
 ) -> Result<OverlaidConfig, ConfigErrors> {
     if document.text.len() > DOCUMENT_BYTES_MAX {
         let text = format!(
             "has {} bytes; a document has at most {DOCUMENT_BYTES_MAX}, or it does not fit into the gateway's inbox",
             document.text.len()
         );
-        let place = super::problem::SourceLocation::File(document.name.to_owned());
-        return Err(ConfigErrors::new(vec![Problem { location: place, key: String::new(), text }]));
+        let location = super::problem::SourceLocation::File(document.name.to_owned());
+        return Err(ConfigErrors::new(vec![Problem { location, key: String::new(), text }]));
     }
     let both = base.with_overlay(document.name, document.text.to_owned());
     let MergedTables { root, sets, mut problems, warnings } = merge(&both, env)?;
@@ -159,7 +159,7 @@ pub(super) fn read(
         problems.extend_from_slice(errors.problems());
         Header::default()
     });
-    let reader = ConfigReader::new(&both, &root, env).files(checked_on).with_problems(problems, warnings);
+    let reader = ConfigReader::new(&both, &root, env).files(file_checks).with_problems(problems, warnings);
     let (config, warnings) = EdgeConfig::read_by(reader, env)?;
     Ok(OverlaidConfig { config, header, sets, warnings })
 }
@@ -176,9 +176,13 @@ fn merge<'d>(both: &'d Document, env: &Env) -> Result<MergedTables<'d>, ConfigEr
     let root = both.parse().map_err(ConfigErrors::new)?;
     let pushed = both.parse_pushed().map_err(ConfigErrors::new)?.unwrap_or_default();
     let mut merged = MergedTables { root, sets: BTreeSet::new(), problems: Vec::new(), warnings: Vec::new() };
-    if let Some((own, _)) = merged.root.remove_entry(Header::NAME) {
+    if let Some((header_key, _)) = merged.root.remove_entry(Header::NAME) {
         let text = "belongs in a pushed document; remove it from this file".to_owned();
-        merged.problems.push(Problem { location: both.location(own.span().start), key: Header::NAME.to_owned(), text });
+        merged.problems.push(Problem {
+            location: both.location(header_key.span().start),
+            key: Header::NAME.to_owned(),
+            text,
+        });
     }
     for (name, value) in pushed {
         if name.get_ref() == Header::NAME {
@@ -227,45 +231,46 @@ impl<'d> MergedTables<'d> {
     ) {
         let (span, table) = pushed.into_parts();
         // Start from the local table. A local value of another type under this name is an error anyway.
-        let mut own = match self.root.remove(section).map(IntoParts::into_parts) {
-            Some((span, DeValue::Table(own))) => (span, own),
+        let mut local = match self.root.remove(section).map(IntoParts::into_parts) {
+            Some((span, DeValue::Table(local_table))) => (span, local_table),
             _ => (span, DeTable::new()),
         };
         // A pushed key replaces the local one under either name. Remove these before inserting anything, so that a
         // document with both names keeps both, which the reader then rejects.
         for key in table.keys().filter(|key| rule.allows(current_name(section, key.get_ref()))) {
             for spelling in spellings(section, key.get_ref()) {
-                own.1.remove(spelling);
+                local.1.remove(spelling);
             }
         }
         for (key, value) in table {
-            let word: &str = current_name(section, key.get_ref());
-            if !rule.allows(word) {
-                self.reject_local_only(both, &key, format!("{section}.{}", bare(word)));
+            let key_name: &str = current_name(section, key.get_ref());
+            if !rule.allows(key_name) {
+                self.reject_local_only(both, &key, format!("{section}.{}", bare(key_name)));
                 continue;
             }
-            if (section, word) == ("uplink", "pulsar") && value.get_ref().as_array().is_some_and(|urls| urls.is_empty())
+            if (section, key_name) == ("uplink", "pulsar")
+                && value.get_ref().as_array().is_some_and(|urls| urls.is_empty())
             {
                 let text = "is empty: the gateway could never be reached again; name at least one address".to_owned();
                 self.problem(both, &value, "uplink.pulsar".to_owned(), text);
                 continue;
             }
-            let overriding = spellings(section, word)
+            let overriding = spellings(section, key_name)
                 .into_iter()
                 .map(|spelling| variable(section, spelling))
                 .find(|name| env.get(name).is_some());
             if let Some(variable) = overriding {
                 let text = format!("has no effect here: {variable} is set on this gateway and overrides it");
                 let location = both.location(value.span().start);
-                self.warnings.push(Warning(Problem { location, key: format!("{section}.{}", bare(word)), text }));
+                self.warnings.push(Warning(Problem { location, key: format!("{section}.{}", bare(key_name)), text }));
             }
-            for other in others(section, word) {
-                own.1.remove(other);
+            for other in others(section, key_name) {
+                local.1.remove(other);
             }
-            self.sets.insert(format!("{section}.{word}"));
-            own.1.insert(key, value);
+            self.sets.insert(format!("{section}.{key_name}"));
+            local.1.insert(key, value);
         }
-        self.root.insert(name, Spanned::new(own.0, DeValue::Table(own.1)));
+        self.root.insert(name, Spanned::new(local.0, DeValue::Table(local.1)));
     }
 
     fn reject_local_only(&mut self, both: &Document, at: &Key<'_>, key: String) {

@@ -112,8 +112,9 @@ impl<'d> ConfigReader<'d> {
 
     /// Turns the errors that `is_resolvable` selects, from index `first` on, into warnings. The gateway's local
     /// configuration, which is not available here, may resolve them.
-    pub(super) fn downgrade_to_warnings(&mut self, first: usize, may_be: impl Fn(&Self, &Problem) -> bool) {
-        let (softer, problems) = self.problems.split_off(first).into_iter().partition(|problem| may_be(self, problem));
+    pub(super) fn downgrade_to_warnings(&mut self, first: usize, is_resolvable: impl Fn(&Self, &Problem) -> bool) {
+        let (softer, problems) =
+            self.problems.split_off(first).into_iter().partition(|problem| is_resolvable(self, problem));
         self.problems.extend::<Vec<_>>(problems);
         let soften = |problem: Problem| {
             let text = format!("unless the gateway's local configuration resolves it: {}", problem.text);
@@ -139,16 +140,16 @@ impl<'d> ConfigReader<'d> {
     fn table(&mut self, name: &'static str) -> Option<&'d DeTable<'d>> {
         self.sections.push(name);
         let value = find(self.root, name)?;
-        let place = self.document.location(value.span().start);
+        let location = self.document.location(value.span().start);
         let text = match value.get_ref() {
             DeValue::Table(table) => {
-                self.headers.insert((name, None), place);
+                self.headers.insert((name, None), location);
                 return Some(table);
             }
             DeValue::Array(_) => format!("is not an array of tables; write [{name}] with single brackets"),
             _ => format!("is a section; write [{name}] and its keys below"),
         };
-        self.problem_at(place, name.to_owned(), text);
+        self.problem_at(location, name.to_owned(), text);
         None
     }
 
@@ -181,26 +182,26 @@ impl<'d> ConfigReader<'d> {
         };
         let mut tables = Vec::new();
         for (index, item) in array.iter().enumerate() {
-            let place = self.document.location(item.span().start);
+            let location = self.document.location(item.span().start);
             if index == TABLES_MAX {
                 let text = format!("occurs {} times; write at most {TABLES_MAX}", array.len());
-                self.problem_at(place, name.to_owned(), text);
+                self.problem_at(location, name.to_owned(), text);
                 break;
             }
             let DeValue::Table(table) = item.get_ref() else {
                 let text = format!("contains a value that is not a table; write [[{name}]] and its keys below");
-                self.problem_at(place, name.to_owned(), text);
+                self.problem_at(location, name.to_owned(), text);
                 continue;
             };
-            self.headers.insert((name, Some(index)), place);
+            self.headers.insert((name, Some(index)), location);
             tables.push((index, table));
         }
         Some(tables)
     }
 
     pub(super) fn error(&mut self, path: KeyPath, text: impl Into<String>) {
-        let place = self.location_of(path);
-        self.problem_at(place, path.to_string(), text.into());
+        let location = self.location_of(path);
+        self.problem_at(location, path.to_string(), text.into());
     }
 
     /// Records a transient error: the file that `path` names is currently unusable.
@@ -349,7 +350,7 @@ impl<'d> TableReader<'_, 'd> {
             }
             return None;
         };
-        spec.kind.parse_toml(value.get_ref()).map_err(|faults| self.wrong_in_table(key, value, faults)).ok()
+        spec.kind.parse_toml(value.get_ref()).map_err(|faults| self.report_value_errors(key, value, faults)).ok()
     }
 
     fn in_table(&mut self, key: &'static str) -> Option<&'d Spanned<DeValue<'d>>> {
@@ -358,34 +359,34 @@ impl<'d> TableReader<'_, 'd> {
         if let Some(old) = old_name(self.section, key)
             && let Some(old_value) = find(table, old)
         {
-            let (place, new) = (self.reader.document.location(old_value.span().start), self.path(key).to_string());
-            self.reader.report_old_name(place, format!("{}.{old}", self.section), &new, value.is_some());
+            let (location, new) = (self.reader.document.location(old_value.span().start), self.path(key).to_string());
+            self.reader.report_old_name(location, format!("{}.{old}", self.section), &new, value.is_some());
             value = value.or(Some(old_value));
         }
         let value = value?;
-        let (path, place) = (self.path(key), self.reader.document.location(value.span().start));
-        self.reader.locations.insert(path, place);
+        let (path, location) = (self.path(key), self.reader.document.location(value.span().start));
+        self.reader.locations.insert(path, location);
         Some(value)
     }
 
-    fn missing(&mut self, key: &'static str, example: Option<&str>, takes: String) {
-        let (path, write) = (self.path(key), example.map_or(takes, |example| format!("{key} = {example}")));
+    fn missing(&mut self, key: &'static str, example: Option<&str>, expected: String) {
+        let (path, write) = (self.path(key), example.map_or(expected, |example| format!("{key} = {example}")));
         self.reader.error(path, format!("is missing; write {write}"));
     }
 
-    fn wrong_in_table(&mut self, key: &'static str, value: &Spanned<DeValue<'_>>, faults: Vec<ValueError>) {
+    fn report_value_errors(&mut self, key: &'static str, value: &Spanned<DeValue<'_>>, errors: Vec<ValueError>) {
         let path = self.path(key);
-        for fault in faults {
-            let start = fault.span.map_or(value.span().start, |span| span.start);
-            let place = self.reader.document.location(start);
-            self.reader.problem_at(place, path.to_string(), fault.text);
+        for error in errors {
+            let start = error.span.map_or(value.span().start, |span| span.start);
+            let location = self.reader.document.location(start);
+            self.reader.problem_at(location, path.to_string(), error.text);
         }
     }
 
     fn env_value<K: ValueType>(&mut self, key: &'static str, spec: &Spec<K>) -> Option<K::Value> {
         let (name, given) = self.in_env(key)?;
         let read = given.map_err(str::to_owned).and_then(|text| spec.kind.parse_text(text));
-        self.was_in_env(key, name, read.as_ref().err());
+        self.record_env_result(key, name, read.as_ref().err());
         read.ok()
     }
 
@@ -406,11 +407,11 @@ impl<'d> TableReader<'_, 'd> {
         given
     }
 
-    fn was_in_env(&mut self, key: &'static str, name: String, problem: Option<&String>) {
-        let (path, place) = (self.path(key), SourceLocation::Variable(name));
+    fn record_env_result(&mut self, key: &'static str, name: String, problem: Option<&String>) {
+        let (path, location) = (self.path(key), SourceLocation::Variable(name));
         match problem {
-            Some(text) => self.reader.problem_at(place, path.to_string(), text.clone()),
-            None => _ = self.reader.locations.insert(path, place),
+            Some(text) => self.reader.problem_at(location, path.to_string(), text.clone()),
+            None => _ = self.reader.locations.insert(path, location),
         }
     }
 

@@ -54,9 +54,9 @@ impl Credentials<'_> {
                 reader.warn(ca_key, format!("is not used: no address is {tls}; write {tls} to use TLS"));
             }
         }
-        let in_the_clear = |url: &&&str| url.starts_with(plain) && !is_loopback(url);
+        let is_unencrypted = |url: &&&str| url.starts_with(plain) && !is_loopback(url);
         if (self.token.is_some() || self.token_file.is_some())
-            && let Some(url) = self.urls.iter().find(in_the_clear)
+            && let Some(url) = self.urls.iter().find(is_unencrypted)
         {
             let key = if self.token.is_some() { "token" } else { "token_file" };
             reader.warn(KeyPath::of::<S>(key), format!("goes to {url} unencrypted; write {tls} to use TLS"));
@@ -95,7 +95,10 @@ pub(super) fn is_loopback(url: &str) -> bool {
 
 /// Reports duplicate `name` values among the tables of `S`. Skipped if the section has errors, because invalid names
 /// were replaced by defaults.
-pub(super) fn names_differ<'n, S: Section>(names: impl IntoIterator<Item = &'n str>, reader: &mut ConfigReader<'_>) {
+pub(super) fn check_unique_names<'n, S: Section>(
+    names: impl IntoIterator<Item = &'n str>,
+    reader: &mut ConfigReader<'_>,
+) {
     if reader.has_error_in::<S>() {
         return;
     }

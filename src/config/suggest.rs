@@ -3,11 +3,11 @@
 /// Returns the word in `known` with the smallest edit distance to `given`, if it is close enough to be a typo.
 pub(super) fn closest<'k>(given: &str, known: impl IntoIterator<Item = &'k str>) -> Option<&'k str> {
     // Allow edits for a third of the letters, but at least one, so that "pot" does not suggest "id".
-    let far = (given.chars().count() / 3).max(1);
+    let distance_max = (given.chars().count() / 3).max(1);
     known
         .into_iter()
         .map(|word| (distance(&normalize(given), &normalize(word)), word))
-        .filter(|(distance, _)| *distance <= far)
+        .filter(|(distance, _)| *distance <= distance_max)
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, word)| word)
 }

@@ -134,12 +134,12 @@ fn time_unit(text: &str, number: &str, unit: &str) -> Result<u64, String> {
 
 /// Parses a rate such as "256kbit/s" or "32kB/s" into bytes per second. The error message includes a remedy.
 pub fn parse_rate(text: &str) -> Result<u64, String> {
-    let unfit = || format!("{text:?} is not a valid rate; write one such as \"256kbit/s\" or \"32kB/s\"");
-    let amount = text.trim().strip_suffix("/s").ok_or_else(unfit)?;
-    let (number, unit) = split(amount).filter(|(_, unit)| !unit.is_empty()).ok_or_else(unfit)?;
+    let invalid = || format!("{text:?} is not a valid rate; write one such as \"256kbit/s\" or \"32kB/s\"");
+    let amount = text.trim().strip_suffix("/s").ok_or_else(invalid)?;
+    let (number, unit) = split(amount).filter(|(_, unit)| !unit.is_empty()).ok_or_else(invalid)?;
     match BITS.iter().find(|(name, _)| *name == unit) {
-        Some((_, factor)) => scale(number, *factor).map(|bits| bits / 8).ok_or_else(unfit),
-        None => parse_size(amount).map_err(|_| unfit()),
+        Some((_, factor)) => scale(number, *factor).map(|bits| bits / 8).ok_or_else(invalid),
+        None => parse_size(amount).map_err(|_| invalid()),
     }
 }
 

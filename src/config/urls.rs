@@ -111,17 +111,17 @@ impl ValueType for AdminUrl {
 
 /// Value type for the `http://` or `https://` URL of a server. A missing port is set to `port`.
 pub(super) struct WebUrl {
-    takes: &'static str,
+    expected: &'static str,
     port: u16,
     /// Hint that names the keys to use instead of credentials in the URL.
     credentials: &'static str,
 }
 
 pub(super) const COLLECTOR_URL: WebUrl =
-    WebUrl { takes: "a collector's address such as \"http://127.0.0.1:4318\"", port: OTLP_PORT, credentials: TOKEN };
+    WebUrl { expected: "a collector's address such as \"http://127.0.0.1:4318\"", port: OTLP_PORT, credentials: TOKEN };
 
 pub(super) const CLICKHOUSE_URL: WebUrl = WebUrl {
-    takes: "a server's address such as \"http://127.0.0.1:8123\"",
+    expected: "a server's address such as \"http://127.0.0.1:8123\"",
     port: CLICKHOUSE_PORT,
     credentials: "them as user and password_file",
 };
@@ -130,7 +130,7 @@ impl ValueType for WebUrl {
     type Value = String;
 
     fn expected(&self) -> String {
-        self.takes.to_owned()
+        self.expected.to_owned()
     }
 
     fn parse_text(&self, text: &str) -> Result<String, String> {

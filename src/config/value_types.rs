@@ -65,7 +65,7 @@ pub(super) trait ValueType {
     }
 }
 
-pub(super) fn wrong_type(value: &DeValue<'_>, takes: &str) -> Vec<ValueError> {
+pub(super) fn wrong_type(value: &DeValue<'_>, expected: &str) -> Vec<ValueError> {
     let is = match value {
         DeValue::String(_) => "a string",
         DeValue::Integer(_) => "an integer",
@@ -75,7 +75,7 @@ pub(super) fn wrong_type(value: &DeValue<'_>, takes: &str) -> Vec<ValueError> {
         DeValue::Array(_) => "a list",
         DeValue::Table(_) => "a table",
     };
-    vec![ValueError { span: None, text: format!("is {is}; write {takes}") }]
+    vec![ValueError { span: None, text: format!("is {is}; write {expected}") }]
 }
 
 /// Quotes `text` for an error message, truncated to [`ECHO_MAX`] characters.
@@ -377,16 +377,16 @@ impl<K: ValueType> ValueType for List<K> {
             return Err(wrong_type(value, &self.expected()));
         };
         self.count(array.len()).map_err(|text| vec![ValueError { span: None, text }])?;
-        let (mut items, mut faults) = (Vec::new(), Vec::new());
+        let (mut items, mut errors) = (Vec::new(), Vec::new());
         for item in array.iter() {
             match self.0.parse_toml(item.get_ref()) {
                 Ok(read) => items.push(read),
-                Err(of_item) => faults.extend(
+                Err(of_item) => errors.extend(
                     of_item.into_iter().map(|f| ValueError { span: Some(f.span.unwrap_or_else(|| item.span())), ..f }),
                 ),
             }
         }
-        if faults.is_empty() { Ok(items) } else { Err(faults) }
+        if errors.is_empty() { Ok(items) } else { Err(errors) }
     }
 
     fn render(&self, value: &Self::Value) -> Option<String> {

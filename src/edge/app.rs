@@ -67,24 +67,26 @@ pub fn edge(source: ConfigInput, logs: Logs) -> Result<(), AppError> {
     // Bind the ports before any slow work, so that a wrong address fails immediately. A port in use may be free a
     // moment later, when the previous process has exited. A pushed document cannot change the addresses, so a failure
     // here does not count as a start of a document on trial.
-    let own = source.local.config();
-    let http = Listener::bind(&own.http).map_err(unavailable)?.with_other_connections(own.mqtt.max_connections);
-    let mqtt = mqtt::Listener::bind(&own.mqtt, own.http.max_connections).map_err(unavailable)?;
-    let choice = StartupPlan::load(&source)?;
-    if choice.startup.config.log != own.log {
-        logs.set(&choice.startup.config.log.level).map_err(AppError::Setup)?;
+    let local_config = source.local.config();
+    let http = Listener::bind(&local_config.http)
+        .map_err(unavailable)?
+        .with_other_connections(local_config.mqtt.max_connections);
+    let mqtt = mqtt::Listener::bind(&local_config.mqtt, local_config.http.max_connections).map_err(unavailable)?;
+    let plan = StartupPlan::load(&source)?;
+    if plan.startup.config.log != local_config.log {
+        logs.set(&plan.startup.config.log.level).map_err(AppError::Setup)?;
     }
-    run(run_edge(source, choice, Ports { http, mqtt }, logs))
+    run(run_edge(source, plan, Ports { http, mqtt }, logs))
 }
 
 async fn run_edge(
     source: ConfigInput,
-    choice: StartupPlan,
+    plan: StartupPlan,
     Ports { http, mqtt }: Ports,
     logs: Logs,
 ) -> Result<(), AppError> {
-    let config = choice.startup.config.clone();
-    choice.log();
+    let config = plan.startup.config.clone();
+    plan.log();
     let (stop, hang_up) = (StopSignals::listen()?, listen(SignalKind::hangup())?);
     let clock = Clock::system();
     let metrics = Metrics::of_process(&clock);
@@ -92,39 +94,30 @@ async fn run_edge(
     let (ingest, uplink, spans) = (Tasks::new(), Tasks::new(), start_spans(&config, &clock, &metrics));
     let authenticator = Authenticator::start(&ingest, &config, clock.clone(), &metrics).map_err(setup)?;
     let tls = server_tls(&config, &ingest, &clock, &metrics).map_err(setup)?;
-    let Components {
-        outbox,
-        router,
-        commands,
-        state_store: programs,
-        broker: hub,
-        forwarder: upstream,
-        local,
-        bridges: bridging,
-        inference,
-    } = Components::open(&config, &clock, &metrics, (&ingest, &authenticator))?;
-    let mut live = RunningEdge {
+    let Components { outbox, router, commands, state_store, broker, forwarder, local, bridges: bridging, inference } =
+        Components::open(&config, &clock, &metrics, (&ingest, &authenticator))?;
+    let mut edge = RunningEdge {
         outbox: outbox.clone(),
         router: router.clone(),
-        forwarder: upstream.clone(),
+        forwarder: forwarder.clone(),
         uplink: Uplink::new(links.clone(), clock.clone(), &metrics),
         bridges: bridging,
         inference: inference.clone(),
         authenticator: authenticator.clone(),
-        broker: hub.clone(),
+        broker: broker.clone(),
         certificates: ClientCertificateMonitor::start(&ingest, &metrics),
         http: Settings::new(&config.http),
         logs,
         tasks: ingest.clone(),
         uplink_tasks: uplink.clone(),
         config: config.clone(),
-        allowlist: choice.address_allowlist(&source.local),
+        allowlist: plan.address_allowlist(&source.local),
         on_trial: None,
         probes: Arc::default(),
         partly_applied: false,
     };
-    let around = mqtt_context(&config, &live, &commands, tls.clone());
-    live.start().await.map_err(setup)?;
+    let mqtt_ctx = mqtt_context(&config, &edge, &commands, tls.clone());
+    edge.start().await.map_err(setup)?;
     log_started(&config, http.local_addr());
     let gateway = HttpContext {
         node: config.node.id.clone(),
@@ -134,26 +127,26 @@ async fn run_edge(
         links: links.clone(),
         clock: clock.clone(),
         metrics: metrics.clone(),
-        http: live.http.clone(),
+        http: edge.http.clone(),
         max_event: config.outbox.max_event,
         commands: commands.clone(),
-        state: programs.clone(),
-        upstream,
+        state: state_store.clone(),
+        upstream: forwarder,
         local: Some(local),
         authenticator,
         tls,
-        bridges: live.bridges.statuses(),
+        bridges: edge.bridges.statuses(),
         ready: Arc::new(AtomicBool::new(true)),
         downlink: status.clone(),
     };
     // Start the config agent first, so that the status shows the committed configuration as soon as the gateway is
     // ready.
-    choice.start_agents(source, agent_context(live, status, clock, commands.clone(), &metrics), &metrics, hang_up)?;
+    plan.start_agents(source, agent_context(edge, status, clock, commands.clone(), &metrics), &metrics, hang_up)?;
     inference.wait_until_loaded().await;
-    mqtt.start(&ingest, around, &metrics);
+    mqtt.start(&ingest, mqtt_ctx, &metrics);
     http.start(&ingest, gateway);
     stop.requested(&[&ingest, &uplink], status_line::service(&ingest, outbox.clone(), links)).await;
-    close([&ingest, &uplink, &spans], (&commands, &programs, &hub), &outbox).await
+    close([&ingest, &uplink, &spans], (&commands, &state_store, &broker), &outbox).await
 }
 
 /// Starts the span exporter in its own task group, which is stopped after all tasks that produce spans.
@@ -165,18 +158,18 @@ fn start_spans(config: &EdgeConfig, clock: &Clock, metrics: &Metrics) -> Tasks {
 
 fn mqtt_context<'c>(
     config: &'c EdgeConfig,
-    live: &RunningEdge,
+    edge: &RunningEdge,
     commands: &Commands,
     tls: Option<ServerTls>,
 ) -> MqttContext<'c> {
     MqttContext {
         config,
-        broker: live.broker.clone(),
-        forwarder: live.forwarder.clone(),
+        broker: edge.broker.clone(),
+        forwarder: edge.forwarder.clone(),
         commands: commands.clone(),
-        outbox: live.outbox.clone(),
-        links: live.uplink.links().clone(),
-        authenticator: live.authenticator.clone(),
+        outbox: edge.outbox.clone(),
+        links: edge.uplink.links().clone(),
+        authenticator: edge.authenticator.clone(),
         tls,
     }
 }
@@ -200,14 +193,14 @@ fn agent_context(
 /// last.
 async fn close(
     [ingest, uplink, spans]: [&Tasks; 3],
-    kept: (&Commands, &Programs, &SharedBroker),
+    stores: (&Commands, &Programs, &SharedBroker),
     outbox: &Outbox,
 ) -> Result<(), AppError> {
     let in_time = ingest.stop(STOP_INGEST_MAX).await & uplink.stop(STOP_UPLINK_MAX).await;
-    let (commands, programs, hub) = kept;
+    let (commands, state_store, broker) = stores;
     commands.close().await;
-    programs.close().await;
-    hub.close().await;
+    state_store.close().await;
+    broker.close().await;
     outbox.close().await;
     spans.stop(STOP_SPANS_MAX).await;
     exit_result(&[ingest, uplink], in_time)
@@ -232,7 +225,7 @@ impl Components {
         config: &EdgeConfig,
         clock: &Clock,
         metrics: &Metrics,
-        (tasks, gate): (&Tasks, &Authenticator),
+        (tasks, authenticator): (&Tasks, &Authenticator),
     ) -> Result<Self, AppError> {
         let outbox = Outbox::open(config, clock, metrics).map_err(unavailable)?;
         let router = Router::new(&config.lanes, &outbox).map_err(setup)?;
@@ -240,14 +233,14 @@ impl Components {
         let results = Arc::new(router.clone());
         let commands = Commands::open(config, clock, metrics, journals.of("commands"), results).map_err(unavailable)?;
         let state_store = Programs::open(config, clock, metrics, journals.of("state")).map_err(unavailable)?;
-        let broker = SharedBroker::open(config, clock, &journals, gate).map_err(unavailable)?;
+        let broker = SharedBroker::open(config, clock, &journals, authenticator).map_err(unavailable)?;
         let inference = Inference::new(config, metrics);
         let forwarder = EventForwarder::new(config, &router, clock.clone(), inference.clone());
         let local = LocalPublisher::new(broker.clone(), config);
         let bridges = BridgeManager::new(forwarder.clone(), local.clone(), clock.clone(), metrics);
-        let (letters, stopping) = (outbox.clone(), tasks.stopping().clone());
-        tasks.spawn_contained("dead letters", async move { letters.run_dead_letter_retries(stopping).await });
-        gate.withdraw_commands(tasks, &commands);
+        let (retry_outbox, stopping) = (outbox.clone(), tasks.stopping().clone());
+        tasks.spawn_contained("dead letters", async move { retry_outbox.run_dead_letter_retries(stopping).await });
+        authenticator.withdraw_commands(tasks, &commands);
         commands.start(tasks);
         commands.publish_to(tasks, Arc::new(broker.clone()));
         state_store.start(tasks);

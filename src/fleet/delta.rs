@@ -39,23 +39,23 @@ impl PackLayout {
     /// [`PIECE_BYTES_MAX`].
     pub fn of(
         signed: &SignedManifest,
-        cut: &ChunkedFile,
-        kept: &[&ChunkIndex],
+        file: &ChunkedFile,
+        stored: &[&ChunkIndex],
         piece_bytes_max: usize,
     ) -> Result<Self, DeltaError> {
         let manifest = signed.manifest();
-        if (cut.size, cut.hash) != (manifest.size, manifest.blake3) {
-            return Err(DeltaError::FileMismatch { found: cut.size, hash: cut.hash });
+        if (file.size, file.hash) != (manifest.size, manifest.blake3) {
+            return Err(DeltaError::FileMismatch { found: file.size, hash: file.hash });
         }
         let earlier = |index: &&&ChunkIndex| index.name == manifest.name && index.version < manifest.version;
-        let kept = reusable_chunks(kept.iter().filter(earlier).copied(), manifest.version);
+        let stored = reusable_chunks(stored.iter().filter(earlier).copied(), manifest.version);
         let piece_bytes_max = piece_bytes_max.min(PIECE_BYTES_MAX);
         let mut pieces = PieceBuilder::default();
         let mut packs: Vec<PackRef> = vec![PackRef { version: manifest.version, heads: 0, pieces: 0 }];
         let mut pack_numbers: HashMap<u64, u16> = HashMap::new();
-        let mut entries = Vec::with_capacity(cut.chunks.len());
-        for chunk in &cut.chunks {
-            let (pack, piece) = match kept.get(&chunk.hash) {
+        let mut entries = Vec::with_capacity(file.chunks.len());
+        for chunk in &file.chunks {
+            let (pack, piece) = match stored.get(&chunk.hash) {
                 None => (0, pieces.add(chunk, piece_bytes_max)?),
                 Some((from, piece)) => {
                     let number = pack_numbers.entry(from.version).or_insert_with(|| {
@@ -73,26 +73,26 @@ impl PackLayout {
             index::encoded_bytes(&manifest.name, packs.len(), entries.len()),
         );
         let pieces = pieces.done;
-        if let Some(own) = packs.first_mut() {
-            *own = PackRef {
+        if let Some(own_pack) = packs.first_mut() {
+            *own_pack = PackRef {
                 version: manifest.version,
                 heads,
                 pieces: u32::try_from(pieces.len()).unwrap_or(u32::MAX), // at most CHUNKS_MAX
             };
         }
         let (name, version) = (manifest.name.clone(), manifest.version);
-        let index = ChunkIndex { name, version, size: cut.size, blake3: cut.hash, packs, entries };
+        let index = ChunkIndex { name, version, size: file.size, blake3: file.hash, packs, entries };
         Ok(Self { index, pieces, heads })
     }
 
     /// Reconstructs the layout from the index alone, to resume an interrupted publication. Returns `None` if the index
     /// does not place the chunks of its own pack the way [`PackLayout::of`] does.
     pub fn from_index(index: &ChunkIndex) -> Option<Self> {
-        let own = *index.packs.iter().find(|pack| pack.version == index.version)?;
-        let mut pieces: Vec<Vec<FileChunk>> = vec![Vec::new(); own.pieces as usize]; // at most CHUNKS_MAX
+        let own_pack = *index.packs.iter().find(|pack| pack.version == index.version)?;
+        let mut pieces: Vec<Vec<FileChunk>> = vec![Vec::new(); own_pack.pieces as usize]; // at most CHUNKS_MAX
         let mut seen = HashSet::new();
         for (offset, &Entry { hash, length, piece, .. }) in
-            index.entries_with_offsets().filter(|(_, entry)| index.pack_of(entry) == Some(&own))
+            index.entries_with_offsets().filter(|(_, entry)| index.pack_of(entry) == Some(&own_pack))
         {
             if seen.insert(hash) {
                 pieces.get_mut(piece as usize)?.push(FileChunk { hash, offset, length });
@@ -102,7 +102,7 @@ impl PackLayout {
         let fits = |piece: &Vec<FileChunk>| {
             (1..=PIECE_CHUNKS_MAX).contains(&piece.len()) && (1..=PIECE_BYTES_MAX).contains(&bytes(piece))
         };
-        pieces.iter().all(fits).then(|| Self { index: index.clone(), pieces, heads: own.heads })
+        pieces.iter().all(fits).then(|| Self { index: index.clone(), pieces, heads: own_pack.heads })
     }
 
     pub fn message_count(&self) -> u32 {
@@ -117,10 +117,10 @@ impl PackLayout {
 
 /// Maps each reusable chunk to its pack and piece. Only the newest `PACKS_MAX - 1` packs count, since an index also
 /// references its own pack.
-fn reusable_chunks<'i>(kept: impl Iterator<Item = &'i ChunkIndex>, version: u64) -> HashMap<Hash, (PackRef, u32)> {
+fn reusable_chunks<'i>(stored: impl Iterator<Item = &'i ChunkIndex>, version: u64) -> HashMap<Hash, (PackRef, u32)> {
     let mut found: HashMap<Hash, (PackRef, u32)> = HashMap::new();
     let mut versions = BTreeSet::new();
-    for index in kept {
+    for index in stored {
         for entry in &index.entries {
             if let Some(pack) = index.pack_of(entry).filter(|pack| pack.version < version) {
                 versions.insert(pack.version);
@@ -138,13 +138,13 @@ fn reusable_chunks<'i>(kept: impl Iterator<Item = &'i ChunkIndex>, version: u64)
 struct PieceBuilder {
     done: Vec<Vec<FileChunk>>,
     bytes: usize,
-    carried: HashMap<Hash, u32>,
+    piece_by_hash: HashMap<Hash, u32>,
 }
 
 impl PieceBuilder {
     /// Adds the chunk unless it is a duplicate, and returns the number of the piece that contains it.
     fn add(&mut self, chunk: &FileChunk, bytes_max: usize) -> Result<u32, DeltaError> {
-        if let Some(piece) = self.carried.get(&chunk.hash) {
+        if let Some(piece) = self.piece_by_hash.get(&chunk.hash) {
             return Ok(*piece);
         }
         let length = chunk.length as usize;
@@ -162,7 +162,7 @@ impl PieceBuilder {
             }
         }
         let piece = u32::try_from(self.done.len() - 1).unwrap_or(u32::MAX); // at most CHUNKS_MAX
-        self.carried.insert(chunk.hash, piece);
+        self.piece_by_hash.insert(chunk.hash, piece);
         Ok(piece)
     }
 }

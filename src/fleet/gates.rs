@@ -94,7 +94,7 @@ impl Gates {
     }
 
     pub fn evaluate(&self, m: &Measurements) -> GateResult {
-        let (min, asked) = (self.events_min(), m.scored.saturating_add(m.failed));
+        let (min, attempted) = (self.events_min(), m.scored.saturating_add(m.failed));
         if let Some(max) = self.backlog_growth_max_bytes.filter(|max| m.backlog_growth > *max) {
             return GateResult::Failed(format!(
                 "backlog: grew by {} bytes, the gate is {}",
@@ -103,7 +103,7 @@ impl Gates {
             ));
         }
         let shares = [
-            ("errors", "events", m.failed, asked, self.errors_share_max_ppm),
+            ("errors", "events", m.failed, attempted, self.errors_share_max_ppm),
             ("alarms", "events", m.alarms, m.scored, self.alarms_share_max_ppm),
             ("disagreement", "events scored by both", m.disagreed, m.compared, self.disagreed_share_max_ppm),
         ];
@@ -117,13 +117,13 @@ impl Gates {
                 ));
             }
         }
-        if let Some(max) = self.held_mean_max_us.filter(|_| asked > 0 && asked >= min)
-            && u128::from(m.held_us) > u128::from(max) * u128::from(asked)
+        if let Some(max) = self.held_mean_max_us.filter(|_| attempted > 0 && attempted >= min)
+            && u128::from(m.held_us) > u128::from(max) * u128::from(attempted)
         {
             return GateResult::Failed(format!(
                 "latency: events waited {} µs on average over {} events, the gate is {} µs",
-                thousands(m.held_us / asked),
-                thousands(asked),
+                thousands(m.held_us / attempted),
+                thousands(attempted),
                 thousands(max)
             ));
         }

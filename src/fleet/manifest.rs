@@ -205,7 +205,7 @@ fn signer(envelope: &Envelope, trust: &TrustStore) -> Result<KeyId, ManifestErro
             Ok(key) => return Ok(key),
             Err(failures) => match failures.last().copied() {
                 Some(Failure::Revoked(key)) => ManifestError::RevokedKey { key },
-                Some(Failure::Wrong(key)) => ManifestError::BadSignature { key },
+                Some(Failure::BadSignature(key)) => ManifestError::BadSignature { key },
                 _ => {
                     let hint = signature.key_id.as_deref().unwrap_or("a key without an id");
                     ManifestError::UnknownKey { key: hint.chars().take(ECHO_MAX).collect() }

@@ -101,7 +101,7 @@ impl PackPiece {
 }
 
 /// Encodes a piece message. Fails if the chunks exceed [`PIECE_BYTES_MAX`] or [`PIECE_CHUNKS_MAX`].
-pub fn encode_piece(place: u32, places: u32, chunks: &[&[u8]]) -> io::Result<Vec<u8>> {
+pub fn encode_piece(position: u32, message_count: u32, chunks: &[&[u8]]) -> io::Result<Vec<u8>> {
     let raw = chunks.concat();
     let count = u16::try_from(chunks.len()).ok().filter(|n| (1..=PIECE_CHUNKS_MAX).contains(&usize::from(*n)));
     let (Some(count), 1..=PIECE_BYTES_MAX) = (count, raw.len()) else {
@@ -110,7 +110,7 @@ pub fn encode_piece(place: u32, places: u32, chunks: &[&[u8]]) -> io::Result<Vec
             "the chunks are empty or exceed the limits of one piece",
         ));
     };
-    let mut to = header(PIECE, place, places);
+    let mut to = header(PIECE, position, message_count);
     to.extend_from_slice(&count.to_le_bytes());
     for chunk in chunks {
         to.extend_from_slice(&u32::try_from(chunk.len()).unwrap_or(u32::MAX).to_le_bytes()); // at most 256 KiB
@@ -194,11 +194,11 @@ pub(super) fn header_message_count(manifest: usize, index: usize) -> u32 {
 }
 
 /// Encodes a pack header as one or more messages. `message_count` covers the whole pack.
-pub fn encode_head(manifest: &[u8], index: &ChunkIndex, places: u32) -> Vec<Vec<u8>> {
+pub fn encode_head(manifest: &[u8], index: &ChunkIndex, message_count: u32) -> Vec<Vec<u8>> {
     let index = index.encode();
     let length = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX).to_le_bytes(); // at most HEAD_BYTES_MAX
     let whole = [&length(4 + manifest.len() + index.len())[..], &length(manifest.len()), manifest, &index].concat();
-    let part = |(place, part): (u32, &[u8])| [&header(HEAD, place, places)[..], part].concat();
+    let part = |(position, part): (u32, &[u8])| [&header(HEAD, position, message_count)[..], part].concat();
     (0..).zip(whole.chunks(PART_BYTES_MAX)).map(part).collect()
 }
 
@@ -215,8 +215,8 @@ impl PackHeaderReader {
     }
 
     /// Adds the next part, and returns the pack header once it is complete. The reader must not be used after an error.
-    pub fn push(&mut self, place: u32, part: &[u8]) -> Result<Option<PackHeader>, PackError> {
-        if place != self.next {
+    pub fn push(&mut self, position: u32, part: &[u8]) -> Result<Option<PackHeader>, PackError> {
+        if position != self.next {
             return Err(PackError::Damaged("a part of the pack header is missing"));
         }
         check_limit("bytes in its header", self.bytes.len() + part.len(), HEAD_BYTES_MAX)?;
@@ -243,12 +243,12 @@ impl PackHeaderReader {
     }
 }
 
-fn header(kind: u8, place: u32, places: u32) -> Vec<u8> {
+fn header(kind: u8, position: u32, message_count: u32) -> Vec<u8> {
     let mut to = Vec::with_capacity(HEADER_BYTES + 64);
     to.extend_from_slice(MAGIC);
     to.push(kind);
-    to.extend_from_slice(&place.to_le_bytes());
-    to.extend_from_slice(&places.to_le_bytes());
+    to.extend_from_slice(&position.to_le_bytes());
+    to.extend_from_slice(&message_count.to_le_bytes());
     to
 }
 

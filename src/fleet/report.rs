@@ -176,10 +176,7 @@ pub enum ReportBody {
     DuplicateIdentity,
     /// The inbox message was rejected, for example as unsigned, meant for another node, outdated or expired. Its
     /// assignment number cannot be trusted, so none is reported.
-    Refused {
-        reason: String,
-        detail: String,
-    },
+    Refused { reason: String, detail: String },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,8 +18,8 @@ const TOTAL_BYTES_MAX: u64 = (usize::MAX / 2) as u64;
 
 pub fn limits(config: &EdgeConfig) -> Limits {
     let mqtt = &config.mqtt;
-    fn clamp<T: TryFrom<u64>>(n: u64, most: T) -> T {
-        T::try_from(n).unwrap_or(most)
+    fn clamp<T: TryFrom<u64>>(n: u64, max: T) -> T {
+        T::try_from(n).unwrap_or(max)
     }
     Limits {
         receive_max: mqtt.receive_max,
@@ -34,7 +34,7 @@ pub fn limits(config: &EdgeConfig) -> Limits {
         max_total_bytes: clamp(mqtt.max_total_bytes.min(TOTAL_BYTES_MAX), usize::MAX),
         guaranteed_bytes: clamp(CONNECTION_BYTES, usize::MAX),
         session_memory: MemoryLimit {
-            own: clamp(SESSION_BYTES, usize::MAX),
+            guaranteed: clamp(SESSION_BYTES, usize::MAX),
             shared: clamp(mqtt.max_state_bytes, usize::MAX),
         },
         max_retained: mqtt.max_retained,

@@ -96,8 +96,8 @@ fn hides_dollar(pattern: &str, topic: &str) -> bool {
 pub fn matches(pattern: &str, name: &str, topic: &str) -> bool {
     !hides_dollar(pattern, topic) && {
         let mut levels = topic.split('/');
-        for wanted in pattern.split('/') {
-            match (wanted, levels.next()) {
+        for pattern_level in pattern.split('/') {
+            match (pattern_level, levels.next()) {
                 // `#` also matches the parent level (MQTT 5.0 §4.7.1.2).
                 ("#", _) => return true,
                 ("+", Some(_)) => {}
@@ -113,8 +113,8 @@ pub fn matches(pattern: &str, name: &str, topic: &str) -> bool {
 pub fn covers(pattern: &str, name: &str, filter: &str) -> bool {
     !hides_dollar(pattern, filter) && {
         let mut levels = filter.split('/');
-        for wanted in pattern.split('/') {
-            match (wanted, levels.next()) {
+        for pattern_level in pattern.split('/') {
+            match (pattern_level, levels.next()) {
                 ("#", _) => return true,
                 // A literal level cannot cover a wildcard, and `+` cannot cover `#`.
                 (_, None | Some("#")) => return false,
@@ -172,8 +172,8 @@ fn tokenize<'a>(pattern: &'a str, name: &'a str) -> Vec<GlobToken<'a>> {
 
 /// Matches `subject` against a glob from left to right. No backtracking is needed, because the first occurrence of each
 /// literal run is as good as any later one.
-fn glob(pieces: &[GlobToken<'_>], subject: &str) -> bool {
-    let runs: Vec<String> = pieces
+fn glob(tokens: &[GlobToken<'_>], subject: &str) -> bool {
+    let runs: Vec<String> = tokens
         .split(|piece| matches!(piece, GlobToken::Star))
         .map(|run| run.iter().map(|piece| if let GlobToken::Text(text) = piece { *text } else { "" }).collect())
         .collect();

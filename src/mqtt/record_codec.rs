@@ -59,8 +59,8 @@ mod kind {
 }
 
 /// Encodes a sample of the session store's clocks as a record.
-pub fn encode_clock(reading: &TimeSample) -> Vec<u8> {
-    [&[CLOCK_VERSION, kind::CLOCK], &reading.encode()[..]].concat()
+pub fn encode_clock(sample: &TimeSample) -> Vec<u8> {
+    [&[CLOCK_VERSION, kind::CLOCK], &sample.encode()[..]].concat()
 }
 
 /// Decodes a clock sample, or returns `None` if `bytes` is not such a record.

@@ -13,7 +13,7 @@ use ureq::http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, Body};
 
-use super::admin_error::{AdminError, refused, transport};
+use super::admin_error::{AdminError, status_error, transport};
 use super::credentials::{Credentials, CredentialsError};
 use tidegate_common::security::tls::{self, TlsError};
 
@@ -98,18 +98,18 @@ impl Admin {
 
     /// Fetches `path`, relative to `/admin/v2`. Returns `None` if Pulsar reports that it does not exist.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, AdminError> {
-        let answer = self.send(&Method::GET, path, None)?;
-        if answer.status == StatusCode::NOT_FOUND && answer.reason().is_some() {
+        let response = self.send(&Method::GET, path, None)?;
+        if response.status == StatusCode::NOT_FOUND && response.reason().is_some() {
             return Ok(None);
         }
-        if !answer.status.is_success() {
-            return Err(self.response_error(answer));
+        if !response.status.is_success() {
+            return Err(self.response_error(response));
         }
         // Pulsar returns an empty body for a setting that was never set.
-        let text: &[u8] = if answer.body.is_empty() { b"null" } else { &answer.body };
+        let text: &[u8] = if response.body.is_empty() { b"null" } else { &response.body };
         serde_json::from_slice(text)
             .map(Some)
-            .map_err(|e| AdminError::UnexpectedResponse { url: answer.url.clone(), reason: e.to_string() })
+            .map_err(|e| AdminError::UnexpectedResponse { url: response.url.clone(), reason: e.to_string() })
     }
 
     pub fn change(&self, change: &Change) -> Result<Changed, AdminError> {
@@ -117,19 +117,19 @@ impl Admin {
             Verb::Put => Method::PUT,
             Verb::Post => Method::POST,
         };
-        let answer = self.send(&method, &change.path, change.body.as_ref())?;
-        match answer.status {
+        let response = self.send(&method, &change.path, change.body.as_ref())?;
+        match response.status {
             s if s.is_success() => Ok(Changed::Done),
             StatusCode::CONFLICT => Ok(Changed::AlreadyExists),
-            _ => Err(self.response_error(answer)),
+            _ => Err(self.response_error(response)),
         }
     }
 
     /// Deletes the resource at `path`, relative to `/admin/v2`. Used to clean up after a benchmark and to revoke
     /// permissions, never for provisioning.
     pub fn delete(&self, path: &str) -> Result<(), AdminError> {
-        let answer = self.send(&Method::DELETE, path, None)?;
-        if answer.status.is_success() { Ok(()) } else { Err(self.response_error(answer)) }
+        let response = self.send(&Method::DELETE, path, None)?;
+        if response.status.is_success() { Ok(()) } else { Err(self.response_error(response)) }
     }
 
     /// Returns the namespace's own deduplication setting, or `None` if the namespace does not exist or uses the broker
@@ -143,10 +143,10 @@ impl Admin {
         let mut url = format!("{}/admin/v2/{path}", self.base);
         let bytes = body.map(|b| b.to_string().into_bytes()).unwrap_or_default();
         for _ in 0..=REDIRECTS_MAX {
-            let answer = self.send_once(method, &url, &bytes)?;
-            match answer.location {
+            let response = self.send_once(method, &url, &bytes)?;
+            match response.location {
                 Some(next) => url = follow(&url, &next)?,
-                None => return Ok(answer),
+                None => return Ok(response),
             }
         }
         Err(AdminError::Redirect { url, reason: format!("more than {REDIRECTS_MAX} redirects") })
@@ -166,8 +166,8 @@ impl Admin {
         sent.and_then(|response| AdminResponse::read(url, response)).map_err(|e| transport(url, &e))
     }
 
-    fn response_error(&self, answer: AdminResponse) -> AdminError {
-        refused(&answer.url, answer.status.as_u16(), answer.reason(), self.authorization.is_some())
+    fn response_error(&self, response: AdminResponse) -> AdminError {
+        status_error(&response.url, response.status.as_u16(), response.reason(), self.authorization.is_some())
     }
 }
 

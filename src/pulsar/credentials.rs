@@ -129,11 +129,11 @@ fn parse(content: &[u8]) -> Result<Secret, &'static str> {
     if content.len() as u64 > TOKEN_BYTES_MAX {
         return Err("it exceeds 64 KiB");
     }
-    let strange = "it contains invalid characters";
-    match std::str::from_utf8(content).map_err(|_| strange)?.trim() {
+    let invalid = "it contains invalid characters";
+    match std::str::from_utf8(content).map_err(|_| invalid)?.trim() {
         "" => Err("it is empty"),
         token if token.contains(char::is_whitespace) => Err("it has more than one word"),
-        token if !token.bytes().all(|b| b.is_ascii_graphic()) => Err(strange),
+        token if !token.bytes().all(|b| b.is_ascii_graphic()) => Err(invalid),
         token => Ok(Secret::new(token)),
     }
 }

@@ -20,7 +20,7 @@ pub const DISK_FACTOR: u64 = 6;
 const SEGMENT_BYTES: (u64, u64) = (64 << 10, 4 << 20);
 
 /// Bytes that a compaction writes per step. Kept small because each step holds the state's lock.
-const PIECE_BYTES: usize = 256 << 10;
+const COMPACTION_STEP_BYTES: usize = 256 << 10;
 
 /// Maximum time to wait for the disk when closing the journal.
 const CLOSE_MAX: Duration = Duration::from_secs(10);
@@ -54,7 +54,7 @@ pub trait JournaledState {
 pub struct PersistentState<S> {
     state: Mutex<S>,
     journal: Journal,
-    line: RunningTimeline,
+    timeline: RunningTimeline,
     changed: Notify,
 }
 
@@ -76,8 +76,8 @@ pub fn settings(durable: bool, bytes_max: u64) -> Settings {
 
 impl<S: JournaledState> PersistentState<S> {
     /// Combines a journal with the state and timeline that were restored from it.
-    pub fn new(state: S, journal: Journal, line: RunningTimeline) -> Self {
-        Self { state: Mutex::new(state), journal, line, changed: Notify::new() }
+    pub fn new(state: S, journal: Journal, timeline: RunningTimeline) -> Self {
+        Self { state: Mutex::new(state), journal, timeline, changed: Notify::new() }
     }
 
     pub fn journal(&self) -> &Journal {
@@ -86,7 +86,7 @@ impl<S: JournaledState> PersistentState<S> {
 
     /// Returns the monotonic timeline on which the state's expiry times are measured.
     pub fn timeline(&self) -> &RunningTimeline {
-        &self.line
+        &self.timeline
     }
 
     pub fn lock(&self) -> MutexGuard<'_, S> {
@@ -100,10 +100,10 @@ impl<S: JournaledState> PersistentState<S> {
         work: impl FnOnce(&mut S, Millis) -> (T, Vec<S::JournalRecord>),
     ) -> ChangeOutcome<T, S::JournalRecord> {
         let mut state = self.lock();
-        let (result, records) = work(&mut state, self.line.now());
+        let (result, records) = work(&mut state, self.timeline.now());
         let mut bytes: Vec<_> = records.iter().map(S::encode).collect();
         if !records.is_empty() {
-            bytes.extend(self.line.sample_if_due().map(|reading| S::encode(&S::time_record(reading))));
+            bytes.extend(self.timeline.sample_if_due().map(|sample| S::encode(&S::time_record(sample))));
         }
         let position = self.journal.append(&bytes);
         drop(state);
@@ -120,7 +120,7 @@ impl<S: JournaledState> PersistentState<S> {
     {
         let (result, position) = {
             let state = self.lock();
-            (work(&state, self.line.now()), self.journal.append::<Vec<u8>>(&[]))
+            (work(&state, self.timeline.now()), self.journal.append::<Vec<u8>>(&[]))
         };
         self.journal.durable(position?).await?;
         Ok(result)
@@ -140,7 +140,7 @@ impl<S: JournaledState> PersistentState<S> {
         let mut cursor = None;
         loop {
             {
-                let (records, next) = self.lock().live_records(cursor.as_ref(), PIECE_BYTES);
+                let (records, next) = self.lock().live_records(cursor.as_ref(), COMPACTION_STEP_BYTES);
                 let bytes: Vec<_> = records.iter().map(S::encode).collect();
                 compaction.append(&bytes).map_err(text)?;
                 cursor = next;
@@ -151,8 +151,8 @@ impl<S: JournaledState> PersistentState<S> {
             compaction.wait_for_capacity().await;
             tokio::task::yield_now().await;
         }
-        if let Some(reading) = self.line.sample_after(0) {
-            compaction.append(&[S::encode(&S::time_record(reading))]).map_err(text)?;
+        if let Some(sample) = self.timeline.sample_after(0) {
+            compaction.append(&[S::encode(&S::time_record(sample))]).map_err(text)?;
         }
         let done = compaction.finish().map_err(text)?;
         self.journal.durable(done).await.map_err(|e| e.to_string())

@@ -82,7 +82,7 @@ async fn every_reader_sees_the_same_messages_in_the_same_order_also_when_the_bro
     while a.write(message("after")).await.is_err() {
         assert!(begun.elapsed() < Duration::from_secs(120));
     }
-    let found = fetch(&cluster, &topic, first[7].place).await.unwrap().unwrap();
+    let found = fetch(&cluster, &topic, first[7].position).await.unwrap().unwrap();
     assert_eq!(found.payload, first[7].payload);
     // A write whose receipt was lost may be stored twice, so read up to the last one.
     let more = take(&early, 1);
@@ -90,7 +90,7 @@ async fn every_reader_sees_the_same_messages_in_the_same_order_also_when_the_bro
     let all = take(&late, 100 + more.len());
     let seen: Vec<Entry> = first.into_iter().chain(more).collect();
     assert_eq!(texts(&all)[..seen.len()], texts(&seen)[..]);
-    assert!(all.windows(2).all(|pair| pair[0].place < pair[1].place));
+    assert!(all.windows(2).all(|pair| pair[0].position < pair[1].position));
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }
 

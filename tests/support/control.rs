@@ -134,8 +134,8 @@ impl Node {
     /// Returns the next command, skipping other events.
     pub async fn command(&mut self) -> (String, CommandAck) {
         loop {
-            if let LinkEvent::Command { bytes, ack: taken } = self.next().await {
-                return (String::from_utf8(bytes.to_vec()).unwrap(), taken);
+            if let LinkEvent::Command { bytes, ack } = self.next().await {
+                return (String::from_utf8(bytes.to_vec()).unwrap(), ack);
             }
         }
     }

@@ -45,14 +45,14 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let text = DocumentFile::document(&args.file)?;
     let name = args.file.display().to_string();
     let document = PushedDocument { name: &name, text: &text };
-    let own = args.config.as_deref();
-    let env = service_env(own);
-    let overlaid = match own {
+    let local_file = args.config.as_deref();
+    let env = service_env(local_file);
+    let overlaid = match local_file {
         Some(path) => EdgeConfig::load_with(Some(path), document, &env),
         None => check_alone(document),
     };
     let overlaid = overlaid.map_err(|errors| invalid_document(&name, &errors))?;
-    check_no_restart(own, &env, &name, &overlaid)?;
+    check_no_restart(local_file, &env, &name, &overlaid)?;
     #[cfg(feature = "cloud")]
     check_policies(args, &name, &overlaid)?;
     overlaid.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
@@ -63,19 +63,19 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
 ///
 /// Without the local configuration, compares with the defaults and only prints a warning.
 pub(super) fn check_no_restart(
-    own: Option<&Path>,
+    local_file: Option<&Path>,
     env: &Env,
     name: &str,
     overlaid: &OverlaidConfig,
 ) -> Result<(), CliError> {
-    let base = match own {
+    let base = match local_file {
         Some(path) => EdgeConfig::load(Some(path), env).map_err(CliError::usage)?.0,
         None => EdgeConfig::default(),
     };
     // A document cannot set `[node]` or `[downlink]`, so exclude them from the comparison.
     let new = EdgeConfig { node: base.node.clone(), downlink: base.downlink.clone(), ..overlaid.config.clone() };
     let keys = Changes::between(&base, &new).needs_restart.join("; ");
-    match (keys.is_empty(), own) {
+    match (keys.is_empty(), local_file) {
         (true, _) => Ok(()),
         (false, Some(_)) => Err(CliError::usage(format!(
             "{name}: this gateway would reject the document, because these changes need a restart and cannot go on \

@@ -35,8 +35,8 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         ([old, new], None) => diff::documents(&read(old)?, &read(new)?),
         ([old, new], Some(_)) => diff::configurations(&read(old)?.config, &read(new)?.config),
         ([new], Some(config)) => {
-            let (own, _) = EdgeConfig::load(Some(config), &env).map_err(CliError::usage)?;
-            diff::configurations(&own, &read(new)?.config)
+            let (local, _) = EdgeConfig::load(Some(config), &env).map_err(CliError::usage)?;
+            diff::configurations(&local, &read(new)?.config)
         }
         _ => {
             return Err(CliError::usage(

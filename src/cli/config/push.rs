@@ -129,10 +129,10 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     eprintln!("stored as version {version}, sha256 {}", stored["sha256"].as_str().unwrap_or_default());
     let id = args.how.id.clone().unwrap_or_else(|| format!("push-{version}-{}", &random::hex16()[..8]));
     let how = &args.how;
-    let order = PushRequest { id: &id, document: &stored["sha256"], to: &args.to, plan: &plan, how, rollback: false };
-    let begun = order.send(&cloud)?;
+    let request = PushRequest { id: &id, document: &stored["sha256"], to: &args.to, plan: &plan, how, rollback: false };
+    let rollout = request.send(&cloud)?;
     if !how.wait.wait {
-        return Ok(describe(&begun));
+        return Ok(describe(&rollout));
     }
     eprintln!("rollout {id}");
     wait(&cloud, &[id], &args.to.node, how.wait.timeout)
@@ -151,7 +151,7 @@ pub(super) struct PushRequest<'o> {
 impl PushRequest<'_> {
     /// Sends the request and returns the rollout's initial state.
     pub(super) fn send(&self, cloud: &CloudClient) -> Result<Value, CliError> {
-        let order = json!({
+        let request = json!({
             "id": self.id,
             "document": self.document,
             "nodes": self.to.node,
@@ -163,13 +163,13 @@ impl PushRequest<'_> {
             "rollback": self.rollback,
             "skip_busy": self.how.skip_busy,
         });
-        create_rollout(cloud, "/v1/rollouts", self.id, &order)
+        create_rollout(cloud, "/v1/rollouts", self.id, &request)
     }
 }
 
 /// Posts the request that creates rollout `id`, and returns the rollout's initial state.
-pub(crate) fn create_rollout(cloud: &CloudClient, path: &str, id: &str, order: &Value) -> Result<Value, CliError> {
-    let answer = cloud.post(path, &order.to_string()).map_err(|mut e| {
+pub(crate) fn create_rollout(cloud: &CloudClient, path: &str, id: &str, request: &Value) -> Result<Value, CliError> {
+    let answer = cloud.post(path, &request.to_string()).map_err(|mut e| {
         // The response may have been lost after the cloud accepted the request.
         if e.code == super::super::EXIT_TEMPORARY {
             e.message +=

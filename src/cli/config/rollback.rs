@@ -50,29 +50,29 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     };
     let id = args.how.id().map_or_else(|| format!("rollback-{}", &random::hex16()[..8]), str::to_owned);
     // Start all rollouts before waiting for any. A rejected one does not prevent the others.
-    let (mut begun, mut out, mut failed) = (Vec::new(), String::new(), None);
+    let (mut started, mut out, mut failed) = (Vec::new(), String::new(), None);
     for (i, (document, to)) in targets.iter().enumerate() {
         let id = if targets.len() == 1 { id.clone() } else { format!("{id}-{}", i + 1) };
-        let order = PushRequest { id: &id, document, to, plan: &plan, how: &args.how, rollback: true };
-        match order.send(&cloud) {
+        let request = PushRequest { id: &id, document, to, plan: &plan, how: &args.how, rollback: true };
+        match request.send(&cloud) {
             Ok(rollout) => {
                 out += &describe(&rollout);
-                begun.push(id);
+                started.push(id);
             }
             Err(e) => failed = Some(merge_errors(failed, e)),
         }
     }
-    for id in ends.iter().filter(|_| !begun.is_empty()) {
+    for id in ends.iter().filter(|_| !started.is_empty()) {
         let groups = if args.to_whom.all { &[][..] } else { &args.to_whom.group };
-        let order = json!({ "groups": groups }).to_string();
-        match cloud.post(&format!("/v1/rollouts/{}/retire", encode(id)), &order) {
+        let request = json!({ "groups": groups }).to_string();
+        match cloud.post(&format!("/v1/rollouts/{}/retire", encode(id)), &request) {
             Ok(_) => eprintln!("closed rollout {id}: gateways that join later receive the earlier document"),
             Err(e) => failed = Some(merge_errors(failed, e)),
         }
     }
-    if args.how.wait.wait && !begun.is_empty() {
-        eprintln!("rollouts {}", begun.join(", "));
-        match wait(&cloud, &begun, &args.to_whom.node, args.how.wait.timeout) {
+    if args.how.wait.wait && !started.is_empty() {
+        eprintln!("rollouts {}", started.join(", "));
+        match wait(&cloud, &started, &args.to_whom.node, args.how.wait.timeout) {
             Ok(text) => out = text,
             Err(e) => failed = Some(merge_errors(failed, e)),
         }
@@ -80,8 +80,8 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     match failed {
         None => Ok(out),
         Some(mut e) => {
-            if !begun.is_empty() && !args.how.wait.wait {
-                e.message += &format!("\nthese rollouts were started anyway: {}", begun.join(", "));
+            if !started.is_empty() && !args.how.wait.wait {
+                e.message += &format!("\nthese rollouts were started anyway: {}", started.join(", "));
             }
             Err(e)
         }
@@ -154,7 +154,7 @@ fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<(Targets, 
         let groups = rollout["audience"]["groups"].as_array().is_some_and(|groups| !groups.is_empty());
         rollout["stage"] == "completed" && (groups || rollout["audience"]["all"] == true)
     };
-    let stand: Vec<&Value> = rollouts["items"].as_array().into_iter().flatten().filter(stands).collect();
+    let completed: Vec<&Value> = rollouts["items"].as_array().into_iter().flatten().filter(stands).collect();
     let (mut targets, mut ends) = (BTreeMap::<String, (Value, TargetArgs)>::new(), BTreeSet::new());
     for node in &nodes {
         let previous = &node["previous"];
@@ -165,7 +165,7 @@ fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<(Targets, 
         let key = previous["sha256"].to_string();
         let none = || (previous["sha256"].clone(), TargetArgs { node: Vec::new(), group: Vec::new(), all: false });
         targets.entry(key).or_insert_with(none).1.node.push(name(node));
-        ends.extend(source_rollout(&stand, node).and_then(|rollout| rollout["id"].as_str()).map(str::to_owned));
+        ends.extend(source_rollout(&completed, node).and_then(|rollout| rollout["id"].as_str()).map(str::to_owned));
         eprintln!("{}: rolling back to {}", name(node), document_label(previous));
     }
     if targets.is_empty() {
@@ -179,18 +179,18 @@ fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<(Targets, 
 
 /// Finds the rollout that assigned the gateway its current document. `completed` holds the completed rollouts, newest
 /// first.
-fn source_rollout<'r>(stand: &[&'r Value], node: &Value) -> Option<&'r Value> {
+fn source_rollout<'r>(completed: &[&'r Value], node: &Value) -> Option<&'r Value> {
     let assigned = &node["assignment"];
     let is_of = |audience: &Value| {
         let has = |group: &Value| node["groups"].as_array().is_some_and(|groups| groups.contains(group));
         audience["all"] == true || audience["groups"].as_array().into_iter().flatten().any(has)
     };
-    let named = stand.iter().copied().find(|rollout| rollout["id"] == assigned["document_rollout"]);
+    let named = completed.iter().copied().find(|rollout| rollout["id"] == assigned["document_rollout"]);
     // After an abort, the assignment refers to the aborted rollout. The document then comes from the newest rollout
     // that still applies to the gateway.
     named.or_else(|| {
         let newest =
-            stand.iter().copied().find(|r| r["model"].is_null() && is_of(&r["audience"]) && !is_of(&r["retired"]));
+            completed.iter().copied().find(|r| r["model"].is_null() && is_of(&r["audience"]) && !is_of(&r["retired"]));
         newest.filter(|rollout| rollout["document"]["sha256"] == assigned["sha256"])
     })
 }

@@ -37,8 +37,8 @@ pub struct Args {
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let env = service_env(Some(&args.config));
-    let (own, _) = EdgeConfig::load(Some(&args.config), &env).map_err(CliError::usage)?;
-    let mut trust = TrustStore::new(&own.downlink)
+    let (local, _) = EdgeConfig::load(Some(&args.config), &env).map_err(CliError::usage)?;
+    let mut trust = TrustStore::new(&local.downlink)
         .map_err(|e| CliError::usage(format!("{}: invalid [downlink] section: {e}", args.config.display())))?;
     if let Some(path) = &args.keyring {
         trust = trust.with_keyring(envelope(path)?).map_err(|refusal| rejected(path, &refusal))?;
@@ -48,9 +48,9 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let judged = match envelope.kind() {
         Some(PayloadKind::Config) => return document(args, &env, envelope, &trust, now),
         Some(PayloadKind::Keyring) => keyring(envelope, &trust),
-        Some(PayloadKind::Command) => command(envelope, &trust, &own.node.id, now),
+        Some(PayloadKind::Command) => command(envelope, &trust, &local.node.id, now),
         // `assignment()` rejects unknown payload types.
-        Some(PayloadKind::Assignment) | None => assignment(envelope, &trust, &own.node.id, now),
+        Some(PayloadKind::Assignment) | None => assignment(envelope, &trust, &local.node.id, now),
     };
     let what = judged.map_err(|refusal| rejected(&args.file, &refusal))?;
     Ok(format!("{}: ok ({what})\n", args.file.display()))

@@ -130,10 +130,10 @@ impl<'a> DevicesText<'a> {
             new.push_str(&format!("{key} = {value}\n"));
         }
         new.extend(lines[at + length..].iter().copied());
-        let wanted: Vec<&Device> =
+        let expected: Vec<&Device> =
             self.devices.iter().map(|device| if device.name == name { meant } else { device }).collect();
         match parse(self.file, &new) {
-            Ok(read) if read.iter().eq(wanted) => Ok(new),
+            Ok(read) if read.iter().eq(expected) => Ok(new),
             _ => Err(unusual()),
         }
     }
@@ -153,9 +153,9 @@ impl<'a> DevicesText<'a> {
         }
         entry.push_str(&format!("disabled = true {REMOVED}\n"));
         let new = self.replace(name, &entry)?;
-        let wanted = self.devices.iter().map(|device| if device.name == name { &left } else { device });
+        let expected = self.devices.iter().map(|device| if device.name == name { &left } else { device });
         match parse(self.file, &new) {
-            Ok(read) if read.iter().eq(wanted) => Ok(new),
+            Ok(read) if read.iter().eq(expected) => Ok(new),
             _ => Err(EditError::UnsupportedFormat(name.to_owned())),
         }
     }

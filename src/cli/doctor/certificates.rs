@@ -27,8 +27,8 @@ pub fn devices(config: &EdgeConfig, clock: &Clock) -> Vec<Finding> {
     let mut findings: Vec<Finding> =
         files.errors.iter().map(|wrong| Finding::from_error(name, wrong, why, "tidegate check FILE")).collect();
     findings.extend(files.warnings.iter().map(|text| {
-        let (what, way_out) = text.split_once("; ").unwrap_or((text, ""));
-        Finding::warning(name, what, "no device can authenticate", way_out)
+        let (what, remedy) = text.split_once("; ").unwrap_or((text, ""));
+        Finding::warning(name, what, "no device can authenticate", remedy)
     }));
     let shown = [("tls.certificate_file", &tls.certificate_file), ("tls.client_ca_file", &tls.client_ca_file)];
     for (key, file) in shown {
@@ -53,12 +53,12 @@ pub fn certificate(key: &str, file: &Path, clock: &Clock) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some(place) = certificates::broken_at(&chain).filter(|_| key == "tls.certificate_file") {
         let what = format!("{key} {path}: certificate {place} is not signed by the next one in the file");
-        let way_out = "put the gateway's certificate first, followed by its issuer, and so on";
-        findings.push(Finding::warning(name, what, "some devices cannot verify the chain", way_out));
+        let remedy = "put the gateway's certificate first, followed by its issuer, and so on";
+        findings.push(Finding::warning(name, what, "some devices cannot verify the chain", remedy));
     }
     findings.push(match (expiry.validity_error(now_s), expiry.urgency(now_s)) {
-        (Some(trouble), _) => {
-            let what = trouble.split("; ").next().unwrap_or_default().to_owned();
+        (Some(problem), _) => {
+            let what = problem.split("; ").next().unwrap_or_default().to_owned();
             Finding::error(
                 name,
                 format!("{key}: {what}"),
@@ -82,8 +82,8 @@ pub fn token(credentials: &Credentials, section: &str, clock: &Clock) -> Option<
         Ok(shown) => shown?,
         Err(e) => {
             let why = "Pulsar denies connections without a token, unless authentication is off";
-            let way_out = format!("provide the token, or correct {section}.{}", e.key());
-            return Some(Finding::error(name, e.to_string(), why, way_out));
+            let remedy = format!("provide the token, or correct {section}.{}", e.key());
+            return Some(Finding::error(name, e.to_string(), why, remedy));
         }
     };
     let Some(end_s) = credentials::expires_at_s(&shown) else {

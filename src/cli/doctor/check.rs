@@ -26,11 +26,11 @@ impl Check {
     }
 
     /// Runs a blocking check on its own thread, which is abandoned if the check times out.
-    pub fn blocking(name: &'static str, look: impl FnOnce() -> Vec<Finding> + Send + 'static) -> Self {
-        let (tell, told) = oneshot::channel();
+    pub fn blocking(name: &'static str, check: impl FnOnce() -> Vec<Finding> + Send + 'static) -> Self {
+        let (sender, receiver) = oneshot::channel();
         let thread = tasks::thread(name, move || {
             // The receiver is gone if the check has timed out.
-            let _ = tell.send(look());
+            let _ = sender.send(check());
         });
         Self::new(name, async move {
             let gone = |what: String| {
@@ -41,7 +41,7 @@ impl Check {
                     "report this as a bug, and include this output",
                 )]
             };
-            match (thread, told.await) {
+            match (thread, receiver.await) {
                 (Err(e), _) => gone(format!("cannot start a thread for this check: {e}")),
                 (_, Err(_)) => gone("the check crashed because of a bug in Tidegate".to_owned()),
                 (_, Ok(findings)) => findings,
@@ -75,14 +75,14 @@ impl Check {
 
 fn timed_out(name: &'static str) -> Finding {
     let what = format!("no response within {} s", CHECK_MAX.as_secs());
-    let (why, way_out) = match name {
+    let (why, remedy) = match name {
         "disk" => (
             "the disk is not responding, so no events can be stored",
             "check dmesg for disk errors, and replace the disk",
         ),
         _ => ("the remote side is very slow, or the network drops all packets", "check the network connection"),
     };
-    Finding::error(name, what, why, way_out)
+    Finding::error(name, what, why, remedy)
 }
 
 #[cfg(test)]

@@ -86,9 +86,9 @@ fn newest(files: &[PathBuf]) -> Option<(i64, PathBuf)> {
 fn skew(clock: &Clock, url: &str) -> Option<i64> {
     // Skip verification: a wrong clock makes every certificate look invalid, and no secret is sent.
     let agent = http_agent::unverified(REQUEST_TIMEOUT).max_redirects(0).build().new_agent();
-    let begun = Instant::now();
+    let started = Instant::now();
     let answer = agent.get(url).call().ok()?;
-    let half_way = i64::try_from(begun.elapsed().as_millis() / 2).ok()?;
+    let half_way = i64::try_from(started.elapsed().as_millis() / 2).ok()?;
     let date = answer.headers().get("date")?.to_str().ok()?;
     let theirs = DateTime::parse_from_rfc2822(date).ok()?.timestamp_millis();
     // The `Date` header has whole seconds, so on average 500 ms are truncated.

@@ -27,12 +27,12 @@ use tidegate_pulsar::wire::Connector;
 const STEPS_MAX: usize = 5;
 
 /// Creates the diagnostic checks for a cloud process. Blocking checks start immediately.
-pub fn checks(config: CloudConfig, subject: &Target) -> Vec<Check> {
+pub fn checks(config: CloudConfig, target: &Target) -> Vec<Check> {
     let clock = Clock::system();
     let mut checks = Vec::new();
     let listen = config.http.listen;
     checks.push(Check::blocking("process", move || vec![process(listen)]));
-    let written = subject.file.clone().into_iter().chain(std::env::current_exe().ok()).collect::<Vec<_>>();
+    let written = target.file.clone().into_iter().chain(std::env::current_exe().ok()).collect::<Vec<_>>();
     let (servers, here) = (vec![config.pulsar.admin.clone()], clock.clone());
     checks.push(Check::blocking("clock", move || clock::check(&here, &written, &servers)));
     checks.extend(config.sinks.iter().map(|sink| match sink {
@@ -52,7 +52,7 @@ pub fn checks(config: CloudConfig, subject: &Target) -> Vec<Check> {
         }
     }));
     checks.push(pulsar(&config, &clock));
-    let name = subject.name();
+    let name = target.name();
     checks.push(Check::blocking("provisioned", move || provisioned(&config, &name)));
     checks
 }
@@ -78,9 +78,9 @@ fn database(table: PostgresSink) -> Check {
     Check::new("database", async move { database_findings(&table.url, postgres::check(&table).await) })
 }
 
-fn database_findings<E: std::error::Error>(url: &str, looked: Result<(), E>) -> Vec<Finding> {
+fn database_findings<E: std::error::Error>(url: &str, result: Result<(), E>) -> Vec<Finding> {
     let why = "events cannot be stored in this sink, and stay in Pulsar meanwhile";
-    vec![match looked {
+    vec![match result {
         Ok(()) => Finding::ok("database", format!("{url} is reachable")),
         Err(e) => Finding::from_error("database", &e, why, "check the url of the [[sink]]"),
     }]
@@ -93,7 +93,7 @@ fn pulsar(config: &CloudConfig, clock: &Clock) -> Check {
     if let Some(file) = &pulsar.ca_file {
         known.extend(certificates::certificate("pulsar.ca_file", file, clock));
     }
-    let way = PulsarEndpoint {
+    let endpoint = PulsarEndpoint {
         urls: vec![pulsar.service.clone()],
         connector: Connector {
             credentials,
@@ -108,7 +108,7 @@ fn pulsar(config: &CloudConfig, clock: &Clock) -> Check {
     let topics = config.lanes.iter().map(|lane| names::lane_topic(&pulsar.tenant, &lane.name));
     let lanes = topics.map(|topic| LaneTarget { topic, stopped: None }).collect();
     Check::new("pulsar", async move {
-        known.extend(way.check(lanes).await);
+        known.extend(endpoint.check(lanes).await);
         known
     })
 }
@@ -171,12 +171,12 @@ impl Progress for PlanCollector {
         }));
         self.findings.extend(plan.warnings.iter().map(|remark| {
             let parts = remark.text.split_once("; ").or_else(|| remark.text.split_once(": "));
-            let (what, way_out) = parts.unwrap_or((&remark.text, "check the broker's configuration"));
+            let (what, remedy) = parts.unwrap_or((&remark.text, "check the broker's configuration"));
             Finding::warning(
                 "provisioned",
                 format!("{}: {what}", remark.cluster),
                 "events may be lost or duplicated",
-                way_out,
+                remedy,
             )
         }));
     }

@@ -36,30 +36,30 @@ pub struct DiskTarget {
 }
 
 /// Checks the disk that holds `target.dir`.
-pub fn check(store: &DiskTarget) -> Vec<Finding> {
-    let Some(place) = nearest(&store.dir) else {
-        let what = format!("no parent directory of {} exists", store.dir.display());
-        return vec![Finding::error(NAME, what, "events cannot be stored", format!("correct {}", store.key))];
+pub fn check(target: &DiskTarget) -> Vec<Finding> {
+    let Some(existing_dir) = nearest(&target.dir) else {
+        let what = format!("no parent directory of {} exists", target.dir.display());
+        return vec![Finding::error(NAME, what, "events cannot be stored", format!("correct {}", target.key))];
     };
-    if !place.is_dir() {
-        let what = format!("{} is not a directory", place.display());
-        return vec![Finding::error(NAME, what, "events cannot be stored", format!("correct {}", store.key))];
+    if !existing_dir.is_dir() {
+        let what = format!("{} is not a directory", existing_dir.display());
+        return vec![Finding::error(NAME, what, "events cannot be stored", format!("correct {}", target.key))];
     }
     let mut findings = Vec::new();
-    findings.extend(check_file_system(store, &place));
-    findings.push(check_free_space(store, &place));
-    findings.push(match measure(&place, store.barrier) {
-        Ok(speed) => latency_finding(&place, speed),
+    findings.extend(check_file_system(target, &existing_dir));
+    findings.push(check_free_space(target, &existing_dir));
+    findings.push(match measure(&existing_dir, target.barrier) {
+        Ok(speed) => latency_finding(&existing_dir, speed),
         // Without write permission, the other findings are still useful.
         Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
-            let what = format!("write latency of {} was not measured: {e}", place.display());
+            let what = format!("write latency of {} was not measured: {e}", existing_dir.display());
             Finding::warning(NAME, what, "only the directory's owner can write to it", "run this command with sudo")
         }
         Err(e) => {
-            let what = format!("cannot write and sync in {}: {e}", place.display());
-            let way_out =
-                format!("free up space, remount it read-write (mount -o remount,rw), or change {}", store.key);
-            Finding::error(NAME, what, "no events can be accepted", way_out)
+            let what = format!("cannot write and sync in {}: {e}", existing_dir.display());
+            let remedy =
+                format!("free up space, remount it read-write (mount -o remount,rw), or change {}", target.key);
+            Finding::error(NAME, what, "no events can be accepted", remedy)
         }
     });
     findings
@@ -71,8 +71,8 @@ fn nearest(dir: &Path) -> Option<PathBuf> {
     whole.ancestors().find(|place| place.exists()).map(Path::to_owned)
 }
 
-fn check_file_system(store: &DiskTarget, place: &Path) -> Option<Finding> {
-    let (what, why) = match FileSystem::of(place) {
+fn check_file_system(target: &DiskTarget, existing_dir: &Path) -> Option<Finding> {
+    let (what, why) = match FileSystem::of(existing_dir) {
         Ok(FileSystem::Memory) => ("is in memory", "all buffered events are lost on reboot"),
         Ok(FileSystem::Layer) => {
             ("is in a container's writable layer", "all buffered events are lost when the container is removed")
@@ -82,21 +82,21 @@ fn check_file_system(store: &DiskTarget, place: &Path) -> Option<Finding> {
         }
         Ok(FileSystem::Disk) | Err(_) => return None,
     };
-    let what = format!("{} {what}", store.dir.display());
-    Some(Finding::warning(NAME, what, why, format!("set {} to a directory on a local disk", store.key)))
+    let what = format!("{} {what}", target.dir.display());
+    Some(Finding::warning(NAME, what, why, format!("set {} to a directory on a local disk", target.key)))
 }
 
-fn check_free_space(store: &DiskTarget, place: &Path) -> Finding {
-    let free = match free_bytes(place) {
+fn check_free_space(target: &DiskTarget, existing_dir: &Path) -> Finding {
+    let free = match free_bytes(existing_dir) {
         Ok(free) => free,
         Err(e) => {
-            let what = format!("{}: {e}", place.display());
+            let what = format!("{}: {e}", existing_dir.display());
             return Finding::error("space", what, "cannot determine the free disk space", "df -h");
         }
     };
     // Count only the outbox. Models and MQTT messages are in the same directory, but do not free space for events.
-    let used = used_bytes(&store.dir.join("outbox"));
-    let dir = place.display();
+    let used = used_bytes(&target.dir.join("outbox"));
+    let dir = existing_dir.display();
     if free < FREE_MIN {
         let what = format!("{dir}: only {} free", mib(free));
         return Finding::error(
@@ -106,7 +106,7 @@ fn check_free_space(store: &DiskTarget, place: &Path) -> Finding {
             "delete unneeded files; find them with: du -xh / | sort -h | tail",
         );
     }
-    match store.budget {
+    match target.budget {
         Some((max, key)) if free.saturating_add(used) < max => {
             let what = format!("{key} is {}, but only {} are available", mib(max), mib(free.saturating_add(used)));
             let why =
@@ -153,9 +153,9 @@ pub const BENCH_DIR_PREFIX: &str = "doctor-";
 struct BenchDir(PathBuf);
 
 impl BenchDir {
-    fn create(place: &Path) -> io::Result<Self> {
+    fn create(existing_dir: &Path) -> io::Result<Self> {
         // Remove directories left by earlier runs that were killed.
-        for entry in fs::read_dir(place)?.flatten() {
+        for entry in fs::read_dir(existing_dir)?.flatten() {
             let name = entry.file_name();
             let maker = name
                 .to_str()
@@ -165,7 +165,7 @@ impl BenchDir {
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
-        let bench = Self(place.join(format!("{BENCH_DIR_PREFIX}{}", std::process::id())));
+        let bench = Self(existing_dir.join(format!("{BENCH_DIR_PREFIX}{}", std::process::id())));
         fs::create_dir(&bench.0)?;
         Ok(bench)
     }
@@ -177,8 +177,8 @@ impl Drop for BenchDir {
     }
 }
 
-fn measure(place: &Path, barrier: bool) -> io::Result<SyncLatency> {
-    let bench = BenchDir::create(place)?;
+fn measure(existing_dir: &Path, barrier: bool) -> io::Result<SyncLatency> {
+    let bench = BenchDir::create(existing_dir)?;
     if barrier {
         outbox::prove_barrier(&bench.0)?;
     }
@@ -188,9 +188,9 @@ fn measure(place: &Path, barrier: bool) -> io::Result<SyncLatency> {
     file.write_all(&vec![0; WRITES_MAX * WRITE_BYTES])?;
     file.sync_all()?;
     file.rewind()?;
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut times = Vec::with_capacity(WRITES_MAX);
-    while times.len() < WRITES_MAX && (times.is_empty() || begun.elapsed() < MEASURE_MAX) {
+    while times.len() < WRITES_MAX && (times.is_empty() || started.elapsed() < MEASURE_MAX) {
         let start = Instant::now();
         file.write_all(&[0x5a; WRITE_BYTES])?;
         file.sync_data()?;
@@ -201,11 +201,11 @@ fn measure(place: &Path, barrier: bool) -> io::Result<SyncLatency> {
     Ok(SyncLatency { median, slowest: times.last().copied().unwrap_or(median) })
 }
 
-fn latency_finding(place: &Path, speed: SyncLatency) -> Finding {
+fn latency_finding(existing_dir: &Path, speed: SyncLatency) -> Finding {
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
     let what = format!(
         "{}: writing and syncing 4 KiB takes {:.2} ms (slowest {:.1} ms)",
-        place.display(),
+        existing_dir.display(),
         ms(speed.median),
         ms(speed.slowest)
     );
@@ -213,8 +213,8 @@ fn latency_finding(place: &Path, speed: SyncLatency) -> Finding {
         return Finding::ok(NAME, what);
     }
     let why = "every response to a device waits for the disk, so ingest is slow";
-    let way_out = "use a faster card or disk (class A2, or an SSD), and move other write-heavy programs off it";
-    Finding::warning(NAME, what, why, way_out)
+    let remedy = "use a faster card or disk (class A2, or an SSD), and move other write-heavy programs off it";
+    Finding::warning(NAME, what, why, remedy)
 }
 
 fn mib(bytes: u64) -> String {

@@ -28,25 +28,25 @@ const WEB_PORT: u16 = 8080;
 const OUTBOX_MAX: Duration = Duration::from_secs(3);
 
 /// Creates the checks, and adds immediate results to `findings`. Blocking checks start immediately.
-pub fn checks(own: &LocalConfig, subject: &Target, findings: &mut Vec<Finding>) -> Vec<Check> {
+pub fn checks(local: &LocalConfig, target: &Target, findings: &mut Vec<Finding>) -> Vec<Check> {
     // Check the effective configuration, including the committed document.
-    let EffectiveConfig { config, notes, warnings } = effective_config::load(own);
+    let EffectiveConfig { config, notes, warnings } = effective_config::load(local);
     findings.extend(notes.into_iter().map(|note| Finding::ok("configuration", note)));
     let why = "the gateway does not run the configuration that the cloud assigned";
     findings.extend(
         warnings.iter().map(|warning| Finding::from_error("configuration", warning, why, "tidegate nodes").downgrade()),
     );
     let data = config.node.data_dir.clone();
-    let presence = RunState::of(&data);
+    let run_state = RunState::of(&data);
     let clock = Clock::system();
     let mut checks = Vec::new();
     let each = |look: fn(&EdgeConfig, RunState) -> Vec<Finding>| {
         let config = config.clone();
-        move || look(&config, presence)
+        move || look(&config, run_state)
     };
     checks.push(Check::blocking("gateway", each(gateway::check)));
-    checks.push(Check::blocking("memory", each(|config, presence| machine::check(config, presence.pid()))));
-    let (written, servers, here) = (reference_files(&config, subject), servers(&config), clock.clone());
+    checks.push(Check::blocking("memory", each(|config, run_state| machine::check(config, run_state.pid()))));
+    let (written, servers, here) = (reference_files(&config, target), servers(&config), clock.clone());
     checks.push(Check::blocking("clock", move || clock::check(&here, &written, &servers)));
     let store = DiskTarget {
         dir: data.clone(),
@@ -59,16 +59,16 @@ pub fn checks(own: &LocalConfig, subject: &Target, findings: &mut Vec<Finding>) 
     checks.push(Check::blocking("permissions", move || permissions::check(&data, &files)));
     let (of_devices, here) = (config.clone(), clock.clone());
     checks.push(Check::blocking("certificates", move || certificates::devices(&of_devices, &here)));
-    checks.push(uplink(&config, presence, &clock));
+    checks.push(uplink(&config, run_state, &clock));
     checks
 }
 
-fn uplink(config: &EdgeConfig, presence: RunState, clock: &Clock) -> Check {
+fn uplink(config: &EdgeConfig, run_state: RunState, clock: &Clock) -> Check {
     let uplink = &config.uplink;
     if uplink.pulsar.is_empty() {
         let what = "no uplink is configured: events are only buffered";
-        let way_out = "set uplink.pulsar = [\"pulsar+ssl://HOST:6651\"]";
-        let finding = Finding::warning("pulsar", what, "no events reach the cloud, and the disk fills up", way_out);
+        let remedy = "set uplink.pulsar = [\"pulsar+ssl://HOST:6651\"]";
+        let finding = Finding::warning("pulsar", what, "no events reach the cloud, and the disk fills up", remedy);
         return Check::new("pulsar", async move { vec![finding] });
     }
     let mut known: Vec<Finding> =
@@ -80,26 +80,26 @@ fn uplink(config: &EdgeConfig, presence: RunState, clock: &Clock) -> Check {
         known.extend(certificates::certificate("uplink.certificate_file", file, clock));
     }
     let connector = Connector::from(uplink);
-    let way = |Cluster { name, urls }| PulsarEndpoint {
+    let endpoint = |Cluster { name, urls }| PulsarEndpoint {
         urls,
         connector: connector.clone(),
         cluster: name,
         section: "uplink",
     };
-    let mut ways = uplink.clusters().into_iter().map(way).collect::<Vec<_>>().into_iter();
+    let mut endpoints = uplink.clusters().into_iter().map(endpoint).collect::<Vec<_>>().into_iter();
     let config = config.clone();
     Check::new("pulsar", async move {
         let whole = config.clone();
-        let read = timeout(OUTBOX_MAX, tokio::task::spawn_blocking(move || lanes(&whole, presence))).await;
+        let read = timeout(OUTBOX_MAX, tokio::task::spawn_blocking(move || lanes(&whole, run_state))).await;
         // The disk check reports a hung disk. The topics can still be checked without the outbox.
         let lanes = read.ok().and_then(Result::ok).unwrap_or_else(|| lanes(&config, RunState::Unknown));
         // A standby cluster's sequence numbers cannot be compared with the outbox.
         let elsewhere: Vec<LaneTarget> =
             lanes.iter().map(|lane| LaneTarget { stopped: None, ..lane.clone() }).collect();
-        if let Some(first) = ways.next() {
+        if let Some(first) = endpoints.next() {
             known.extend(first.check(lanes).await);
         }
-        for standby in ways {
+        for standby in endpoints {
             // An unreachable standby delays no events, so its errors are only warnings.
             known.extend(standby.check(elsewhere.clone()).await.into_iter().map(Finding::downgrade));
         }
@@ -108,9 +108,9 @@ fn uplink(config: &EdgeConfig, presence: RunState, clock: &Clock) -> Check {
 }
 
 /// Returns the lanes' topics, with the outbox's state if the gateway is stopped.
-fn lanes(config: &EdgeConfig, presence: RunState) -> Vec<LaneTarget> {
+fn lanes(config: &EdgeConfig, run_state: RunState) -> Vec<LaneTarget> {
     let data_dir = &config.node.data_dir;
-    let outbox = if presence == RunState::Stopped { outbox::inspect(data_dir).ok() } else { None };
+    let outbox = if run_state == RunState::Stopped { outbox::inspect(data_dir).ok() } else { None };
     let stopped = |name: &str| {
         let (incarnation, lanes) = outbox.as_ref().and_then(|o| Some((o.incarnation.clone()?, &o.lanes)))?;
         let confirmed = lanes.iter().find(|lane| lane.status.lane == name)?.status.confirmed;
@@ -123,10 +123,10 @@ fn lanes(config: &EdgeConfig, presence: RunState) -> Vec<LaneTarget> {
 }
 
 /// Returns files written on this machine, whose modification times are a lower bound for the clock.
-fn reference_files(config: &EdgeConfig, subject: &Target) -> Vec<PathBuf> {
+fn reference_files(config: &EdgeConfig, target: &Target) -> Vec<PathBuf> {
     let outbox = config.node.data_dir.join("outbox");
     let marks = config.lanes.iter().map(|lane| outbox.join(&lane.name).join("mark"));
-    marks.chain(subject.file.clone()).chain(std::env::current_exe().ok()).collect()
+    marks.chain(target.file.clone()).chain(std::env::current_exe().ok()).collect()
 }
 
 fn servers(config: &EdgeConfig) -> Vec<String> {

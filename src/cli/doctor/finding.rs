@@ -35,12 +35,12 @@ impl Finding {
         Self { check, level: Level::Ok, what: what.into(), why: String::new(), remedy: String::new() }
     }
 
-    pub fn warning(check: &'static str, what: impl Into<String>, why: &str, way_out: impl Into<String>) -> Self {
-        Self { check, level: Level::Warning, what: what.into(), why: why.to_owned(), remedy: way_out.into() }
+    pub fn warning(check: &'static str, what: impl Into<String>, why: &str, remedy: impl Into<String>) -> Self {
+        Self { check, level: Level::Warning, what: what.into(), why: why.to_owned(), remedy: remedy.into() }
     }
 
-    pub fn error(check: &'static str, what: impl Into<String>, why: &str, way_out: impl Into<String>) -> Self {
-        Self { level: Level::Error, ..Self::warning(check, what, why, way_out) }
+    pub fn error(check: &'static str, what: impl Into<String>, why: &str, remedy: impl Into<String>) -> Self {
+        Self { level: Level::Error, ..Self::warning(check, what, why, remedy) }
     }
 
     /// Creates an error finding from an error message, whose remedy follows `; `. Uses `otherwise` if the message has
@@ -48,7 +48,7 @@ impl Finding {
     pub fn from_error(check: &'static str, error: &impl ToString, why: &str, otherwise: &str) -> Self {
         let text = error.to_string();
         match text.split_once("; ") {
-            Some((what, way_out)) => Self::error(check, what, why, way_out),
+            Some((what, remedy)) => Self::error(check, what, why, remedy),
             None => Self::error(check, text, why, otherwise),
         }
     }

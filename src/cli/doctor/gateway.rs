@@ -39,9 +39,9 @@ impl RunState {
 }
 
 /// Queries a running gateway's status, or checks that a stopped gateway's addresses are free.
-pub fn check(config: &EdgeConfig, presence: RunState) -> Vec<Finding> {
+pub fn check(config: &EdgeConfig, run_state: RunState) -> Vec<Finding> {
     let status = || local_process::get(config.http.listen, "/v1/status").and_then(|text| read(&text));
-    match presence {
+    match run_state {
         RunState::Stopped => ports(config),
         RunState::Running(pid) => match status() {
             Ok(status) => status_findings(&status, pid),
@@ -107,13 +107,13 @@ fn add_lane_findings(lane: &Value, findings: &mut Vec<Finding>) {
     let name = lane["name"].as_str().unwrap_or_default();
     let about = |text: &str| format!("lane {name}: {text}");
     if let Some(reason) = lane["refusing"].as_str() {
-        let way_out = "free up disk space, raise outbox.max_bytes, or restore the connection to Pulsar so that the backlog \
+        let remedy = "free up disk space, raise outbox.max_bytes, or restore the connection to Pulsar so that the backlog \
              drains";
         findings.push(Finding::from_error(
             "outbox",
             &about(reason),
             "devices get 503 responses and must keep their events",
-            way_out,
+            remedy,
         ));
     }
     let link = &lane["link"];
@@ -152,7 +152,7 @@ fn add_lane_findings(lane: &Value, findings: &mut Vec<Finding>) {
 /// Checks that the listen addresses are free by binding each one briefly.
 fn ports(config: &EdgeConfig) -> Vec<Finding> {
     let (http, mqtt) = (&config.http, &config.mqtt);
-    let wanted = [
+    let listeners = [
         ("HTTP", "http.listen", Some(http.listen)),
         ("HTTPS", "http.tls_listen", http.tls_listen),
         ("MQTT", "mqtt.listen", mqtt.listen),
@@ -160,21 +160,21 @@ fn ports(config: &EdgeConfig) -> Vec<Finding> {
         ("MQTT over WebSocket", "mqtt.ws_listen", mqtt.ws_listen),
         ("MQTT over WebSocket and TLS", "mqtt.wss_listen", mqtt.wss_listen),
     ];
-    let wanted = wanted.into_iter().filter_map(|(protocol, key, address)| Some((protocol, key, address?)));
-    let taken: Vec<Finding> = wanted.filter_map(|(protocol, key, address)| port(protocol, key, address)).collect();
+    let listeners = listeners.into_iter().filter_map(|(protocol, key, address)| Some((protocol, key, address?)));
+    let taken: Vec<Finding> = listeners.filter_map(|(protocol, key, address)| port(protocol, key, address)).collect();
     let stopped = Finding::ok(NAME, "not running; its addresses are free");
     if taken.is_empty() { vec![stopped] } else { taken }
 }
 
 /// Returns an error finding if `address`, the value of `key`, cannot be bound.
 pub fn port(protocol: &'static str, key: &'static str, address: SocketAddr) -> Option<Finding> {
-    let BindError { reason, remedy: way_out, .. } = BoundListener::bind(protocol, key, address).err()?;
+    let BindError { reason, remedy, .. } = BoundListener::bind(protocol, key, address).err()?;
     let what = format!("{key} {address}: {reason}");
     let way_out = match reason.kind() {
         std::io::ErrorKind::AddrInUse => {
-            format!("{way_out}; find the process with: sudo ss -ltnp 'sport = :{}'", address.port())
+            format!("{remedy}; find the process with: sudo ss -ltnp 'sport = :{}'", address.port())
         }
-        _ => way_out,
+        _ => remedy,
     };
     Some(Finding::error("ports", what, "the process cannot start", way_out))
 }

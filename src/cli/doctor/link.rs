@@ -65,10 +65,10 @@ impl PulsarEndpoint {
     }
 
     async fn check_url(&self, url: &str) -> Finding {
-        let begun = Instant::now();
+        let started = Instant::now();
         match self.connect(url).await {
             Ok(address) => {
-                let took = begun.elapsed().as_millis();
+                let took = started.elapsed().as_millis();
                 Finding::ok(NAME, format!("connected to {url} ({address}) in {took} ms"))
             }
             Err(error) => self.error_finding(NAME, &error, WHY),
@@ -153,9 +153,9 @@ fn dedup_finding(topic: &str, last: Option<u64>, confirmed: u64) -> Finding {
             let namespace = topic.rsplit_once('/').map_or(topic, |(namespace, _)| namespace);
             let what = format!("{topic}: deduplication is off, or the broker has lost this gateway's producer state");
             let why = "events may be stored twice after a connection failure";
-            let way_out =
+            let remedy =
                 format!("tidegate provision, or pulsar-admin namespaces set-deduplication {namespace} --enable");
-            Finding::error("topics", what, why, way_out)
+            Finding::error("topics", what, why, remedy)
         }
     }
 }

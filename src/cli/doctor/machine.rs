@@ -26,9 +26,9 @@ fn files(connections: u64, limit: u64, running: bool) -> Finding {
     let whose = if running { "the gateway" } else { "a process started from this shell" };
     let what = format!("{whose} can open only {limit} files, but {connections} connections are configured");
     let why = "fewer devices than configured can be connected at the same time";
-    let way_out =
+    let remedy =
         "systemctl edit tidegate-edge: LimitNOFILE=65536 (in a shell: ulimit -Hn), or lower http.max_connections";
-    Finding::warning(name, what, why, way_out)
+    Finding::warning(name, what, why, remedy)
 }
 
 fn check_memory(memory: MemoryInfo, clients_max: u64) -> Finding {
@@ -44,8 +44,8 @@ fn check_memory(memory: MemoryInfo, clients_max: u64) -> Finding {
         let what =
             format!("MQTT clients can make the gateway use {}, but the machine has only {total}", mib(clients_max));
         let why = "hostile clients could exhaust the memory, so that the gateway is killed and restarted";
-        let way_out = "lower mqtt.max_total_bytes and mqtt.max_connections; `tidegate check` shows the total";
-        return Finding::warning(name, what, why, way_out);
+        let remedy = "lower mqtt.max_total_bytes and mqtt.max_connections; `tidegate check` shows the total";
+        return Finding::warning(name, what, why, remedy);
     }
     Finding::ok(name, format!("{available} of {total} available"))
 }

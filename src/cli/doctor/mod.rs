@@ -161,18 +161,18 @@ impl Target {
 }
 
 /// Runs all checks for `target`, each with a timeout.
-pub fn examine(subject: &Target) -> Report {
-    let report = run_checks(subject);
-    match subject.note() {
+pub fn examine(target: &Target) -> Report {
+    let report = run_checks(target);
+    match target.note() {
         Some(note) => Report { heading: format!("{} ({note})", report.heading), ..report },
         None => report,
     }
 }
 
-fn run_checks(subject: &Target) -> Report {
-    let name = subject.name();
-    let mut findings: Vec<Finding> = subject.read_failure.iter().cloned().collect();
-    let (heading, checks) = match subject.load() {
+fn run_checks(target: &Target) -> Report {
+    let name = target.name();
+    let mut findings: Vec<Finding> = target.read_failure.iter().cloned().collect();
+    let (heading, checks) = match target.load() {
         // The unreadable file has already been reported.
         Err(_) if findings.iter().any(|finding| finding.level == Level::Error) => {
             return Report { heading: name, findings };
@@ -180,8 +180,8 @@ fn run_checks(subject: &Target) -> Report {
         Err(errors) => {
             let why = "the process cannot start with this configuration; a running gateway keeps its previous one";
             findings.extend(errors.problems().iter().map(|problem| {
-                let way_out = format!("fix the error, then run: tidegate check {name}");
-                Finding::error("configuration", problem.to_string(), why, way_out)
+                let remedy = format!("fix the error, then run: tidegate check {name}");
+                Finding::error("configuration", problem.to_string(), why, remedy)
             }));
             return Report { heading: name, findings };
         }
@@ -195,11 +195,11 @@ fn run_checks(subject: &Target) -> Report {
                 )
             }));
             match loaded {
-                LoadedConfig::Edge(own) => {
-                    (format!("{name}: edge {}", own.config().node.id), edge::checks(&own, subject, &mut findings))
+                LoadedConfig::Edge(local) => {
+                    (format!("{name}: edge {}", local.config().node.id), edge::checks(&local, target, &mut findings))
                 }
                 #[cfg(feature = "cloud")]
-                LoadedConfig::Cloud(config) => (format!("{name}: cloud"), cloud::checks(*config, subject)),
+                LoadedConfig::Cloud(config) => (format!("{name}: cloud"), cloud::checks(*config, target)),
                 #[cfg(not(feature = "cloud"))]
                 LoadedConfig::Cloud(_) => {
                     let what = "this binary is for gateways only: it was built without `tidegate cloud`";

@@ -48,9 +48,9 @@ impl User {
     /// Returns the first directory on `path` that this user cannot enter, or the file itself if it is unreadable.
     fn first_inaccessible(self, path: &Path) -> io::Result<Option<PathBuf>> {
         let whole = fs::canonicalize(path)?;
-        for place in whole.ancestors().skip(1).collect::<Vec<_>>().into_iter().rev() {
-            if !self.has_permission(1, &fs::metadata(place)?) {
-                return Ok(Some(place.to_owned()));
+        for component in whole.ancestors().skip(1).collect::<Vec<_>>().into_iter().rev() {
+            if !self.has_permission(1, &fs::metadata(component)?) {
+                return Ok(Some(component.to_owned()));
             }
         }
         Ok((!self.has_permission(4, &fs::metadata(&whole)?)).then_some(whole))
@@ -108,8 +108,8 @@ fn find_foreign_file(data: &Path, user: User) -> Option<Finding> {
                     name(user.uid)
                 );
                 let why = "the service cannot write to it, so it fails to start or rejects events";
-                let way_out = format!("sudo chown -R {}: {data}", name(user.uid));
-                return Some(Finding::error(NAME, what, why, way_out));
+                let remedy = format!("sudo chown -R {}: {data}", name(user.uid));
+                return Some(Finding::error(NAME, what, why, remedy));
             }
             if seen > FILES_MAX {
                 return None;
@@ -137,11 +137,11 @@ fn readable(file: &ConfiguredFile, user: User) -> Option<Finding> {
             ));
         }
     };
-    if let Some(place) = stopped {
+    if let Some(component) = stopped {
         let who = name(user.uid);
-        let what = format!("{key} {path}: the service's user {who} cannot read {}", place.display());
-        let way_out = format!("sudo chgrp {who} {0} && sudo chmod g+rX {0}", place.display());
-        return Some(Finding::error(NAME, what, "the service cannot use this file", way_out));
+        let what = format!("{key} {path}: the service's user {who} cannot read {}", component.display());
+        let remedy = format!("sudo chgrp {who} {0} && sudo chmod g+rX {0}", component.display());
+        return Some(Finding::error(NAME, what, "the service cannot use this file", remedy));
     }
     let mode = fs::metadata(&file.path).ok()?.mode();
     (file.secret && mode & 0o004 != 0).then(|| {

@@ -54,7 +54,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         _ => "active",
     };
     let TargetArgs { node, group, all } = &args.to;
-    let order = json!({
+    let request = json!({
         "version": args.version,
         "mode": mode,
         "nodes": node,
@@ -63,7 +63,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         "reason": args.reason,
     });
     let path = format!("/v1/models/{}/assign", encode(args.name.as_str()));
-    let answer = args.at.client()?.post(&path, &order.to_string())?;
+    let answer = args.at.client()?.post(&path, &request.to_string())?;
     print_cloud_warnings(&answer);
     let gateways = match answer["nodes"].as_u64() {
         Some(1) => "1 gateway".to_owned(),

@@ -101,8 +101,8 @@ fn scores(node: &Value, name: &ModelName) -> Vec<Vec<String>> {
         let version = version.as_u64()?;
         let run = if run["version"] == version { run } else { &Value::Null };
         let number = |n: &Value| n.as_u64().map_or_else(|| "-".to_owned(), |n| n.to_string());
-        let asked = run["scored"].as_u64().unwrap_or(0) + run["failed"].as_u64().unwrap_or(0);
-        let held = run["held_us"].as_u64().filter(|_| asked > 0).map(|held| format!("{} µs", held / asked));
+        let attempts = run["scored"].as_u64().unwrap_or(0) + run["failed"].as_u64().unwrap_or(0);
+        let held = run["held_us"].as_u64().filter(|_| attempts > 0).map(|held| format!("{} µs", held / attempts));
         let disagreed = match (use_, scores["compared"].as_u64()) {
             ("shadow", Some(compared)) => format!("{} of {compared}", scores["disagreed"].as_u64().unwrap_or(0)),
             _ => "-".to_owned(),

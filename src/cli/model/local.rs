@@ -76,11 +76,11 @@ pub(super) fn status(args: &StatusArgs) -> Result<String, CliError> {
     let mut names: Vec<ModelName> = names.iter().filter_map(|name| ModelName::parse(name)).collect();
     names.retain(|name| models.join(name.as_str()).is_dir());
     names.sort();
-    let shelves = names.into_iter().map(|name| {
-        let shelf = ModelDir::read(&Files, &models.join(name.as_str())).map_err(CliError::temporary)?;
-        Ok((name, shelf))
+    let model_dirs = names.into_iter().map(|name| {
+        let model_dir = ModelDir::read(&Files, &models.join(name.as_str())).map_err(CliError::temporary)?;
+        Ok((name, model_dir))
     });
-    let shelves = shelves.collect::<Result<Vec<_>, CliError>>()?;
+    let model_dirs = model_dirs.collect::<Result<Vec<_>, CliError>>()?;
     if args.json {
         let model = |(name, shelf): &(ModelName, ModelDir)| {
             let active = shelf.active();
@@ -90,9 +90,9 @@ pub(super) fn status(args: &StatusArgs) -> Result<String, CliError> {
                 "fetching": shelf.partials.keys().collect::<Vec<_>>(), "bytes": shelf.bytes(),
             })
         };
-        return Ok(format!("{}\n", shelves.iter().map(model).collect::<serde_json::Value>()));
+        return Ok(format!("{}\n", model_dirs.iter().map(model).collect::<serde_json::Value>()));
     }
-    if shelves.is_empty() {
+    if model_dirs.is_empty() {
         return Ok("no model has been assigned to this gateway yet\n".to_owned());
     }
     let version = |version: Option<u64>| version.map_or_else(|| "-".to_owned(), |version| version.to_string());
@@ -113,7 +113,7 @@ pub(super) fn status(args: &StatusArgs) -> Result<String, CliError> {
         ]
     };
     let header = ["MODEL", "ACTIVE", "PREVIOUS", "SHADOW", "FETCHING", "ON DISK", "BYTES"];
-    Ok(table(&header, &shelves.iter().map(row).collect::<Vec<_>>()))
+    Ok(table(&header, &model_dirs.iter().map(row).collect::<Vec<_>>()))
 }
 
 pub(super) fn rollback(args: &RollbackArgs) -> Result<String, CliError> {

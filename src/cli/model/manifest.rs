@@ -116,7 +116,7 @@ pub(super) fn sign_manifest(
 pub(super) fn hash_file(path: &Path) -> Result<(u64, Hash), CliError> {
     let failed = |e: std::io::Error| CliError::usage(format!("cannot read {}: {e}", path.display()));
     let mut from = BufReader::with_capacity(READ_BUFFER_BYTES, File::open(path).map_err(failed)?);
-    let (mut hasher, mut size, mut part, begun) =
+    let (mut hasher, mut size, mut part, started) =
         (Hasher::default(), 0_u64, vec![0; READ_BUFFER_BYTES], Instant::now());
     loop {
         let read = from.read(&mut part).map_err(failed)?;
@@ -131,8 +131,8 @@ pub(super) fn hash_file(path: &Path) -> Result<(u64, Hash), CliError> {
     if size == 0 {
         return Err(CliError::usage(format!("{} is empty; pass the path of the model file", path.display())));
     }
-    if begun.elapsed().as_millis() > SLOW_READ_MS {
-        eprintln!("read {size} bytes in {:.1} s", begun.elapsed().as_secs_f64());
+    if started.elapsed().as_millis() > SLOW_READ_MS {
+        eprintln!("read {size} bytes in {:.1} s", started.elapsed().as_secs_f64());
     }
     Ok((size, hasher.hash()))
 }

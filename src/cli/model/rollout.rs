@@ -117,7 +117,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     };
     let what = version.map_or_else(|| "off".to_owned(), |version| version.to_string());
     let id = how.id().map_or_else(|| format!("{name}-{what}-{}", &random::hex16()[..8]), str::to_owned);
-    let order = json!({
+    let request = json!({
         "id": id,
         "version": version,
         "mode": mode,
@@ -131,9 +131,10 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         "skip_busy": how.skips_busy(),
     });
     let cloud = args.at.client()?;
-    let begun: Value = create_rollout(&cloud, &format!("/v1/models/{}/rollouts", encode(name.as_str())), &id, &order)?;
+    let rollout: Value =
+        create_rollout(&cloud, &format!("/v1/models/{}/rollouts", encode(name.as_str())), &id, &request)?;
     if !how.wait.wait {
-        return Ok(describe(&begun));
+        return Ok(describe(&rollout));
     }
     eprintln!("rollout {id}");
     wait(&cloud, &[id], &to.node, how.wait.timeout)

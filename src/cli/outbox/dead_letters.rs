@@ -86,15 +86,15 @@ pub struct SelectionArgs {
 pub fn run(command: &DeadLettersCommand) -> Result<(), CliError> {
     match command {
         DeadLettersCommand::List(args) => {
-            let place = GatewayDeadLetters::open(&args.place)?;
-            print(&if args.json { place.json()? } else { place.table()? });
+            let store = GatewayDeadLetters::open(&args.place)?;
+            print(&if args.json { store.json()? } else { store.table()? });
         }
         DeadLettersCommand::Show(args) => show(args)?,
         DeadLettersCommand::Retry(args) => retry(args)?,
         DeadLettersCommand::Drop(args) => {
-            let place = GatewayDeadLetters::open(&args.place)?;
-            for letter in place.select(args)? {
-                place.letters.remove(&letter).map_err(|e| place.io_error("remove", &e))?;
+            let store = GatewayDeadLetters::open(&args.place)?;
+            for letter in store.select(args)? {
+                store.letters.remove(&letter).map_err(|e| store.io_error("remove", &e))?;
                 print(&format!("deleted {}\n", letter.id()));
             }
         }
@@ -179,9 +179,9 @@ impl GatewayDeadLetters {
 }
 
 fn show(args: &ShowArgs) -> Result<(), CliError> {
-    let place = GatewayDeadLetters::open(&args.place)?;
-    let letter = place.find(&args.letter)?;
-    let opened = place.letters.open(&letter).map_err(|e| place.io_error("read", &e))?;
+    let store = GatewayDeadLetters::open(&args.place)?;
+    let letter = store.find(&args.letter)?;
+    let opened = store.letters.open(&letter).map_err(|e| store.io_error("read", &e))?;
     let event = opened.event();
     if args.data {
         let event = event.map_err(|e| CliError::internal(format!("cannot decode the event: {e}")))?;
@@ -189,9 +189,9 @@ fn show(args: &ShowArgs) -> Result<(), CliError> {
         let _ = io::Write::write_all(&mut io::stdout(), event.data);
         return Ok(());
     }
-    let DeadLetterContent { info: about, record } = &opened;
+    let DeadLetterContent { info, record } = &opened;
     let mut shown = json!({
-        "letter": letter.id(), "reason": about.reason, "set_aside": time(about.at_ms), "accepted": time(about.accepted_ms),
+        "letter": letter.id(), "reason": info.reason, "set_aside": time(info.at_ms), "accepted": time(info.accepted_ms),
     });
     match event {
         Ok(event) => shown["event"] = cloud_event(&event),
@@ -205,21 +205,21 @@ fn show(args: &ShowArgs) -> Result<(), CliError> {
 }
 
 fn retry(args: &SelectionArgs) -> Result<(), CliError> {
-    let place = GatewayDeadLetters::open(&args.place)?;
+    let store = GatewayDeadLetters::open(&args.place)?;
     let mut marked = Vec::new();
-    for letter in place.select(args)? {
-        marked.push(place.letters.mark(&letter, RetryMark::Requested).map_err(|e| place.io_error("mark", &e))?);
+    for letter in store.select(args)? {
+        marked.push(store.letters.mark(&letter, RetryMark::Requested).map_err(|e| store.io_error("mark", &e))?);
     }
-    if matches!(LockHolder::of(&place.data_dir), Ok(LockHolder::Nobody)) {
+    if matches!(LockHolder::of(&store.data_dir), Ok(LockHolder::Nobody)) {
         for letter in &marked {
             print(&format!("{} will be requeued when the gateway starts\n", letter.id()));
         }
         return Ok(());
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     while !marked.is_empty() {
         std::thread::sleep(SCAN_INTERVAL / 10);
-        let now = place.list()?;
+        let now = store.list()?;
         let mark_of = |letter: &DeadLetter| now.iter().find(|l| l.id() == letter.id()).map(|l| l.mark);
         if let Some(letter) = marked.iter().find(|l| mark_of(l) == Some(RetryMark::None)) {
             let text = format!("the gateway cannot requeue {}; see its log for the reason", letter.id());
@@ -232,7 +232,7 @@ fn retry(args: &SelectionArgs) -> Result<(), CliError> {
             }
             waits
         });
-        if begun.elapsed() > REQUEUE_TIMEOUT && !marked.is_empty() {
+        if started.elapsed() > REQUEUE_TIMEOUT && !marked.is_empty() {
             let text = format!(
                 "the gateway has not requeued {} dead letters yet; it will do so as soon as it can",
                 marked.len()

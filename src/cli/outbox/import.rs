@@ -58,13 +58,13 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), CliError> {
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::temporary)?;
     runtime.block_on(async {
-        let mut taking = Importer::start(&config, args.lane.clone())?;
+        let mut importer = Importer::start(&config, args.lane.clone())?;
         let mut done = Ok(());
         for (number, line) in (1_u64..).zip(input.split(b'\n')) {
             let line = line.map_err(failed).map(Bytes::from);
             done = match line {
                 Ok(line) if line.trim_ascii().is_empty() => Ok(()),
-                Ok(line) => taking.import_line(&line, &format!("{name}, line {number}")).await,
+                Ok(line) => importer.import_line(&line, &format!("{name}, line {number}")).await,
                 Err(e) => Err(e),
             };
             if done.is_err() {
@@ -72,12 +72,12 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), CliError> {
             }
         }
         // Keep the events before an invalid line. The next run recognizes and skips them.
-        let kept = taking.flush().await;
-        let Importer { import, imported: taken, duplicates: repeated, .. } = taking;
+        let kept = importer.flush().await;
+        let Importer { import, imported, duplicates, .. } = importer;
         let done = done.and(kept).and_then(|()| import.complete().map_err(CliError::temporary));
         let unsure = import.legacy_matches;
         import.close().await;
-        print(&format!("{taken} events imported, {repeated} skipped as duplicates\n"));
+        print(&format!("{imported} events imported, {duplicates} skipped as duplicates\n"));
         if unsure > 0 && done.is_ok() {
             print(&format!(
                 "{unsure} of the skipped events match an earlier version's import by source and id only; if they are \
@@ -134,10 +134,10 @@ impl Importer {
         Ok(Self { import, router, lane, context, waiting: BTreeMap::new(), bytes: 0, imported: 0, duplicates: 0 })
     }
 
-    async fn import_line(&mut self, line: &Bytes, place: &str) -> Result<(), CliError> {
+    async fn import_line(&mut self, line: &Bytes, location: &str) -> Result<(), CliError> {
         let read = decode(Format::Lines, &self.context, line);
         let read =
-            read.map_err(|e| CliError::usage(format!("{place}: {}; the preceding lines were imported", e.detail)))?;
+            read.map_err(|e| CliError::usage(format!("{location}: {}; the preceding lines were imported", e.detail)))?;
         for mut event in read.events {
             let from = event.extensions.iter().position(|(name, _)| name == LANE_ATTRIBUTE);
             let from = from.map(|at| event.extensions.remove(at).1);
@@ -169,9 +169,9 @@ impl Importer {
 }
 
 fn append_error(error: &AppendError) -> CliError {
-    let way_out = match error {
+    let remedy = match error {
         AppendError::TooLarge { .. } => "raise outbox.max_event, and run this command again",
         _ => "start the gateway to deliver some of the backlog, stop it, and run this command again to resume",
     };
-    CliError::temporary(format!("{error}; {way_out}"))
+    CliError::temporary(format!("{error}; {remedy}"))
 }

@@ -203,9 +203,9 @@ fn line(lane: &str, event: &EventRef<'_>) -> Vec<u8> {
     .filter_map(|(name, value)| Some((name, value?)));
     // Omit the lane attribute if it would be a duplicate or exceed the extension limit, because the event would then be
     // rejected.
-    let has_room =
+    let has_capacity =
         event.extensions().count() < EXTENSIONS_MAX && event.extensions().all(|(name, _)| name != LANE_ATTRIBUTE);
-    let lane = has_room.then_some((LANE_ATTRIBUTE, lane));
+    let lane = has_capacity.then_some((LANE_ATTRIBUTE, lane));
     let mut out = String::from("{");
     for (name, value) in attributes.chain(event.extensions()).chain(lane) {
         out += &format!("{}:{},", serde_json::Value::from(name), serde_json::Value::from(value));

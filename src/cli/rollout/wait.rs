@@ -94,10 +94,10 @@ impl RolloutWatcher {
     }
 
     fn run(&mut self) -> Result<String, CliError> {
-        let (mut over, mut answered) = (Vec::<(u8, String)>::new(), Instant::now());
+        let (mut finished, mut answered) = (Vec::<(u8, String)>::new(), Instant::now());
         while !self.open.is_empty() {
-            let asked: Vec<String> = self.open.keys().cloned().collect();
-            for id in asked {
+            let open_ids: Vec<String> = self.open.keys().cloned().collect();
+            for id in open_ids {
                 let rollout = match self.cloud.get(&format!("/v1/rollouts/{}", encode(&id))) {
                     Ok(rollout) => rollout,
                     Err(e) if e.code == EXIT_TEMPORARY && answered.elapsed() < OUTAGE_MAX => continue,
@@ -106,10 +106,10 @@ impl RolloutWatcher {
                 answered = Instant::now();
                 if let Some(code) = final_exit_code(&rollout) {
                     self.open.remove(&id);
-                    over.push((code, describe(&rollout) + &self.list_incomplete(code, &rollout)));
-                } else if let Some(told) = self.open.get_mut(&id) {
+                    finished.push((code, describe(&rollout) + &self.list_incomplete(code, &rollout)));
+                } else if let Some(reported) = self.open.get_mut(&id) {
                     let several = self.ids.len() > 1;
-                    told.new_lines(&rollout, self.started).iter().for_each(|news| match several {
+                    reported.new_lines(&rollout, self.started).iter().for_each(|news| match several {
                         true => eprintln!("{id}: {news}"),
                         false => eprintln!("{news}"),
                     });
@@ -118,7 +118,7 @@ impl RolloutWatcher {
             if !self.open.is_empty() {
                 if self.timeout.is_some_and(|timeout| self.started.elapsed() >= timeout) {
                     let open: Vec<String> = self.open.keys().cloned().collect();
-                    let last: String = over.into_iter().map(|(_, text)| text).collect();
+                    let last: String = finished.into_iter().map(|(_, text)| text).collect();
                     let waited = self.started.elapsed().as_secs();
                     return Err(CliError::temporary(format!(
                         "{last}timed out after {waited} s; {}",
@@ -129,11 +129,11 @@ impl RolloutWatcher {
             }
         }
         // Report the worst outcome: failed, then partially complete, then complete.
-        let code = over
+        let code = finished
             .iter()
             .map(|(code, _)| *code)
             .min_by_key(|code| [EXIT_FAILED, EXIT_PARTIAL, 0].iter().position(|c| c == code));
-        let text: String = over.into_iter().map(|(_, text)| text).collect();
+        let text: String = finished.into_iter().map(|(_, text)| text).collect();
         match code.unwrap_or(0) {
             0 => Ok(text),
             code => Err(CliError { code, message: text.trim_end().to_owned() }),
@@ -168,8 +168,9 @@ fn runs_target(node: &Value, rollout: &Value) -> bool {
         Some("off") => "off",
         _ => "active",
     };
-    let told = node["models"]["reported"].as_array().map(Vec::as_slice).unwrap_or_default();
-    told.iter()
+    let reported = node["models"]["reported"].as_array().map(Vec::as_slice).unwrap_or_default();
+    reported
+        .iter()
         .any(|told| told["name"] == model["name"] && told["version"] == model["version"] && told["outcome"] == done)
 }
 
@@ -191,7 +192,7 @@ pub fn incomplete_count(rollout: &Value) -> u64 {
 
 impl PrintedProgress {
     /// Returns the progress lines that have changed since the previous call.
-    fn new_lines(&mut self, rollout: &Value, begun: Instant) -> Vec<String> {
+    fn new_lines(&mut self, rollout: &Value, started: Instant) -> Vec<String> {
         let mut news = Vec::new();
         let mut now = progress_line(rollout);
         if rollout["waits_for_approval"] == true {
@@ -204,22 +205,22 @@ impl PrintedProgress {
         }
         // The text of a problem changes with every log event, so track problems by count to print each only once.
         let problems = rollout["problems"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let untold = problems.iter().skip(self.problems).filter_map(serde_json::Value::as_str);
-        news.extend(untold.map(|problem| format!("  {problem}")));
+        let new_problems = problems.iter().skip(self.problems).filter_map(serde_json::Value::as_str);
+        news.extend(new_problems.map(|problem| format!("  {problem}")));
         self.problems = self.problems.max(problems.len());
         let waiting = rollout["waiting"].as_array().map(Vec::as_slice).unwrap_or_default();
         let before = std::mem::take(&mut self.nodes);
         for node in waiting.iter().take(NODES_LISTED_MAX) {
             let name = node["node"].as_str().unwrap_or_default().to_owned();
-            let (since, mut told) = before.get(&name).cloned().unwrap_or_default();
+            let (since, mut reported) = before.get(&name).cloned().unwrap_or_default();
             let since = since.unwrap_or_else(Instant::now);
             let state = super::describe_pending(node);
-            let is_due = since.elapsed().min(begun.elapsed()) >= LIST_PENDING_AFTER || node["refused"].is_string();
-            if is_due && state != told {
+            let is_due = since.elapsed().min(started.elapsed()) >= LIST_PENDING_AFTER || node["refused"].is_string();
+            if is_due && state != reported {
                 news.push(format!("  {state}"));
-                told = state;
+                reported = state;
             }
-            self.nodes.insert(name, (Some(since), told));
+            self.nodes.insert(name, (Some(since), reported));
         }
         news
     }

@@ -57,17 +57,17 @@ pub fn run(args: &SupportArgs) -> Result<(), CliError> {
     };
     // Create the file first, so that a bad path fails before 15 seconds of checks. It is private from the start.
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&out).map_err(wrong)?;
-    let subject = Target::resolve(args.config.config.as_deref(), None);
-    if let Some(note) = subject.note() {
+    let target = Target::resolve(args.config.config.as_deref(), None);
+    if let Some(note) = target.note() {
         eprintln!("tidegate: {note}");
     }
-    let gathered = parts::gather(&subject, args.log.as_deref());
-    let written = write(&gathered, now_s).and_then(|bytes| file.write_all(&bytes).and_then(|()| file.sync_all()));
+    let bundle = parts::gather(&target, args.log.as_deref());
+    let written = write(&bundle, now_s).and_then(|bytes| file.write_all(&bytes).and_then(|()| file.sync_all()));
     if let Err(e) = written {
         let _ = std::fs::remove_file(&out);
         return Err(wrong(e));
     }
-    print(&contents(&out, &gathered));
+    print(&contents(&out, &bundle));
     Ok(())
 }
 
@@ -85,8 +85,8 @@ pub struct Bundle {
 }
 
 impl Bundle {
-    fn new(parts: Vec<BundleFile>, scrub: &Redactor) -> Self {
-        let clean = |part: BundleFile| BundleFile { text: scrub.redact(&part.text), ..part };
+    fn new(parts: Vec<BundleFile>, redactor: &Redactor) -> Self {
+        let clean = |part: BundleFile| BundleFile { text: redactor.redact(&part.text), ..part };
         Self { parts: parts.into_iter().map(clean).collect() }
     }
 }
@@ -96,17 +96,17 @@ fn name(now_s: u64) -> String {
     format!("tidegate-support-{}", time.format("%Y%m%d-%H%M%S"))
 }
 
-fn write(gathered: &Bundle, now_s: u64) -> io::Result<Vec<u8>> {
+fn write(bundle: &Bundle, now_s: u64) -> io::Result<Vec<u8>> {
     let mut archive = Archive::new(&name(now_s), now_s);
-    for part in &gathered.parts {
+    for part in &bundle.parts {
         archive.add(part.name, part.text.as_bytes())?;
     }
     archive.finish()
 }
 
-fn contents(out: &Path, gathered: &Bundle) -> String {
+fn contents(out: &Path, bundle: &Bundle) -> String {
     let line = |part: &BundleFile| format!("  {:<20} {:>8} bytes  {}\n", part.name, part.text.len(), part.description);
-    let lines: String = gathered.parts.iter().map(line).collect();
+    let lines: String = bundle.parts.iter().map(line).collect();
     format!(
         "{}\n{lines}Secrets were removed, and only you can read the file. Review it before you share it.\n",
         out.display()

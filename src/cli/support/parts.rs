@@ -42,8 +42,8 @@ struct ProcessInfo {
 }
 
 /// Collects and redacts all files. Takes up to about 15 s for the doctor's checks, plus the time to read the journal.
-pub fn gather(subject: &Target, log: Option<&Path>) -> Bundle {
-    let report = doctor::examine(subject);
+pub fn gather(target: &Target, log: Option<&Path>) -> Bundle {
+    let report = doctor::examine(target);
     let part = |name, description, text| BundleFile { name, description, text };
     let mut parts = vec![
         part("versions.txt", "Tidegate and system versions", versions()),
@@ -53,11 +53,11 @@ pub fn gather(subject: &Target, log: Option<&Path>) -> Bundle {
             format!("{}\n{}", report.heading, doctor::list(&report.findings)),
         ),
     ];
-    let mut secrets: Vec<String> = subject.env.secrets().map(str::to_owned).collect();
-    let role = match subject.load() {
+    let mut secrets: Vec<String> = target.env.secrets().map(str::to_owned).collect();
+    let role = match target.load() {
         Ok((loaded, _)) => {
             let known = match loaded {
-                LoadedConfig::Edge(own) => edge(effective_config::load(&own), own.config()),
+                LoadedConfig::Edge(local) => edge(effective_config::load(&local), local.config()),
                 LoadedConfig::Cloud(config) => cloud(&config),
             };
             let pid = known.data.iter().find_map(|dir| match LockHolder::of(dir) {
@@ -75,7 +75,7 @@ pub fn gather(subject: &Target, log: Option<&Path>) -> Bundle {
         }
         Err(errors) => {
             parts.push(part("configuration.txt", "configuration errors", errors.to_string()));
-            let text = subject.file.as_deref().and_then(read_secret).unwrap_or_default();
+            let text = target.file.as_deref().and_then(read_secret).unwrap_or_default();
             secrets.extend(secrets_in(&text));
             "edge"
         }
@@ -88,7 +88,7 @@ fn page(listen: SocketAddr, path: &str) -> String {
     local_process::get(listen, path).unwrap_or_else(|e| e + "\n")
 }
 
-fn edge(running: effective_config::EffectiveConfig, own: &EdgeConfig) -> ProcessInfo {
+fn edge(running: effective_config::EffectiveConfig, local: &EdgeConfig) -> ProcessInfo {
     let mut text = String::new();
     for note in running.notes.iter().chain(&running.warnings) {
         // Writing to a string cannot fail.
@@ -100,8 +100,8 @@ fn edge(running: effective_config::EffectiveConfig, own: &EdgeConfig) -> Process
         let value = if is_program { "(a command line; not shown)" } else { &change.new };
         let _ = writeln!(text, "{} = {value}", change.key);
     }
-    let mut secrets: Vec<String> = read_secret(&own.node.data_dir.join(local_token::FILE)).into_iter().collect();
-    for config in [&running.config, own] {
+    let mut secrets: Vec<String> = read_secret(&local.node.data_dir.join(local_token::FILE)).into_iter().collect();
+    for config in [&running.config, local] {
         let uplink = &config.uplink;
         let bridges = config.bridges.iter().map(|bridge| (&bridge.password, &bridge.password_file));
         for (given, file) in bridges.chain([(&uplink.token, &uplink.token_file)]) {
@@ -111,10 +111,10 @@ fn edge(running: effective_config::EffectiveConfig, own: &EdgeConfig) -> Process
     }
     ProcessInfo {
         role: "edge",
-        listen: own.http.listen,
-        data: vec![own.node.data_dir.clone()],
+        listen: local.http.listen,
+        data: vec![local.node.data_dir.clone()],
         configuration: text,
-        outbox: Some(outbox::render_status(own)),
+        outbox: Some(outbox::render_status(local)),
         secrets,
     }
 }
@@ -245,13 +245,13 @@ fn journal(unit: &str) -> io::Result<String> {
         .spawn();
     let mut child = command?;
     let stdout = child.stdout.take();
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     tasks::thread("journal", move || {
         let mut bytes = Vec::new();
         let read = stdout.map(|out| out.take(LOG_BYTES_MAX).read_to_end(&mut bytes));
-        let _ = tell.send(read.transpose().map(|_| bytes));
+        let _ = sender.send(read.transpose().map(|_| bytes));
     })?;
-    let bytes = told.recv_timeout(JOURNAL_TIMEOUT).map_err(io::Error::other);
+    let bytes = receiver.recv_timeout(JOURNAL_TIMEOUT).map_err(io::Error::other);
     // At this point journalctl has either delivered enough output or is hung.
     let _ = child.kill();
     child.wait()?;

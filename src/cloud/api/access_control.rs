@@ -74,12 +74,12 @@ impl AccessControl {
         if route.path != STREAM {
             self.check_rate_limit(request.peer.from)?;
         }
-        let needs_nobody =
+        let allows_anonymous =
             route.role == Role::Viewer && self.0.anonymous_view || route.method == "GET" && self.is_local_read(request);
-        if needs_nobody && (route.path == METRICS || !self.may_be_rebound(request)) {
+        if allows_anonymous && (route.path == METRICS || !self.may_be_rebound(request)) {
             return Ok(String::new());
         }
-        let admitted = match needs_nobody && !request.headers.contains_key(header::AUTHORIZATION) {
+        let admitted = match allows_anonymous && !request.headers.contains_key(header::AUTHORIZATION) {
             true => Err(Problem::new(StatusCode::FORBIDDEN, REBOUND)),
             false => self.operator(request).and_then(|Operator { name, role }| {
                 if role >= route.role {

@@ -74,15 +74,15 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
     lane_exists(shared, lane)?;
     let sink = select_sink(shared, query.get("sink"))?;
     let (mut totals, mut all) = (Totals::default(), Vec::new());
-    let asked = |board: &&LaneMonitor| board.sink() == sink && lane.is_none_or(|lane| lane == &**board.lane());
-    let boards = shared.monitors.iter().filter(asked);
-    for board in boards {
-        if let Some(reason) = board.unavailable_reason() {
-            let text = format!("the audit of lane {} in sink {sink} is not available yet: {reason}", board.lane());
+    let is_selected = |board: &&LaneMonitor| board.sink() == sink && lane.is_none_or(|lane| lane == &**board.lane());
+    let monitors = shared.monitors.iter().filter(is_selected);
+    for monitor in monitors {
+        if let Some(reason) = monitor.unavailable_reason() {
+            let text = format!("the audit of lane {} in sink {sink} is not available yet: {reason}", monitor.lane());
             return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, text));
         }
         let of_node = |name: &str| node.is_none_or(|node| name.split('.').next() == Some(node));
-        let (found, without_stream) = board.audit(of_node);
+        let (found, without_stream) = monitor.audit(of_node);
         if node.is_none() {
             *totals.without_stream.get_or_insert(0) += without_stream;
         }
@@ -102,12 +102,12 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
 }
 
 /// Returns the requested sink, or the first configured sink by default.
-fn select_sink<'a>(shared: &'a ApiContext, asked: Option<&str>) -> Result<&'a str, Problem> {
+fn select_sink<'a>(shared: &'a ApiContext, requested: Option<&str>) -> Result<&'a str, Problem> {
     let mut sinks: Vec<&str> = shared.monitors.iter().map(LaneMonitor::sink).collect();
     sinks.dedup();
-    let found = sinks.iter().find(|sink| asked.is_none_or(|asked| asked == **sink));
+    let found = sinks.iter().find(|sink| requested.is_none_or(|asked| asked == **sink));
     let none = || {
-        let text = format!("unknown sink {:?}; the sinks are {}", asked.unwrap_or_default(), sinks.join(", "));
+        let text = format!("unknown sink {:?}; the sinks are {}", requested.unwrap_or_default(), sinks.join(", "));
         Problem::new(StatusCode::NOT_FOUND, text)
     };
     found.copied().ok_or_else(none)

@@ -50,10 +50,10 @@ impl Body {
                 format!("other requests are using all {ALL_BYTES_MAX} bytes of memory for request bodies; try again");
             Problem::new(StatusCode::SERVICE_UNAVAILABLE, text)
         };
-        let room = bodies.0.clone().try_acquire_many_owned(more).map_err(full)?;
+        let permit = bodies.0.clone().try_acquire_many_owned(more).map_err(full)?;
         match &mut self.reservation {
-            Some(had) => had.merge(room),
-            None => self.reservation = Some(room),
+            Some(had) => had.merge(permit),
+            None => self.reservation = Some(permit),
         }
         Ok(())
     }

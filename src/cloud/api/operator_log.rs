@@ -78,7 +78,7 @@ impl OperatorLog {
         let this = Self(Arc::new(Inner { writer, clock: clock.clone(), cache: Mutex::default() }));
         let reader = this.clone();
         tasks.spawn_contained("operator log writer", work);
-        let reads = tail(cluster, topic, stop.clone(), move |heard| reader.handle(heard));
+        let reads = tail(cluster, topic, stop.clone(), move |event| reader.handle(event));
         tasks.spawn_contained("operator log reader", reads);
         Ok(this)
     }
@@ -87,19 +87,19 @@ impl OperatorLog {
         self.0.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn handle(&self, heard: TopicEvent) {
-        let mut known = self.cache();
-        match heard {
+    fn handle(&self, event: TopicEvent) {
+        let mut cache = self.cache();
+        match event {
             TopicEvent::Message(entry) => {
                 // Skip unreadable entries, such as those of a newer version. No decision depends on them.
                 let line = entry.payload.and_then(|payload| serde_json::from_slice(&payload).ok());
-                known.lines.extend::<Option<OperatorLogEntry>>(line);
-                if known.lines.len() > LINES_MAX {
-                    known.lines.pop_front();
+                cache.lines.extend::<Option<OperatorLogEntry>>(line);
+                if cache.lines.len() > LINES_MAX {
+                    cache.lines.pop_front();
                 }
             }
-            TopicEvent::CaughtUp => (known.is_read, known.problem) = (true, None),
-            TopicEvent::Problem(why) => known.problem = Some(why),
+            TopicEvent::CaughtUp => (cache.is_read, cache.problem) = (true, None),
+            TopicEvent::Problem(why) => cache.problem = Some(why),
         }
     }
 
@@ -139,16 +139,16 @@ impl OperatorLog {
 
     /// Returns up to `limit` entries, newest first.
     pub(super) fn newest(&self, limit: usize) -> Result<View, Problem> {
-        let known = self.cache();
-        if !known.is_read {
-            let why = known.problem.as_deref().unwrap_or("its topic is still being read; try again in a moment");
+        let cache = self.cache();
+        if !cache.is_read {
+            let why = cache.problem.as_deref().unwrap_or("its topic is still being read; try again in a moment");
             return Err(Problem::new(
                 StatusCode::SERVICE_UNAVAILABLE,
                 format!("the operator log is not available: {why}"),
             ));
         }
-        let items = known.lines.iter().rev().take(limit).cloned().collect();
-        let truncated = known.lines.len() >= LINES_MAX;
+        let items = cache.lines.iter().rev().take(limit).cloned().collect();
+        let truncated = cache.lines.len() >= LINES_MAX;
         Ok(View { items, truncated, cut: truncated })
     }
 }

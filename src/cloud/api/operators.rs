@@ -186,29 +186,29 @@ pub fn may_be_rebound(host: &str) -> bool {
 /// marked as unverified.
 pub fn authenticate(
     operators: &Operators,
-    way: RequestOrigin<'_>,
-    shown: PresentedCredentials<'_>,
+    origin: RequestOrigin<'_>,
+    credentials: PresentedCredentials<'_>,
 ) -> Result<Operator, AuthError> {
     // The scheme is case-insensitive (RFC 9110 §11.1).
-    let bearer = shown.authorization.and_then(|text| text.split_once(' '));
+    let bearer = credentials.authorization.and_then(|text| text.split_once(' '));
     let token = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
     let token = token.filter(|token| !token.is_empty() && token.len() <= TOKEN_BYTES_MAX);
     let path = match operators {
         Operators::File(path) => path,
         Operators::Local(local) if token.is_some_and(|token| local.matches(token.as_bytes())) => {
-            let name = shown.claimed.filter(|name| is_name(name)).unwrap_or("somebody");
+            let name = credentials.claimed.filter(|name| is_name(name)).unwrap_or("somebody");
             return Ok(Operator { name: format!("{name} (unverified)"), role: Role::Admin });
         }
         Operators::Local(local) => return Err(AuthError::NotLocal(local.hint())),
     };
     // A token takes precedence over the connection's certificate.
-    let (hash, unknown) = match (token, shown.certificate) {
+    let (hash, unknown) = match (token, credentials.certificate) {
         (Some(token), _) => {
             let hash = ring::digest::digest(&ring::digest::SHA256, token.as_bytes());
             (hash.as_ref().to_vec(), AuthError::UnknownToken)
         }
         // A foreign page cannot know a token, but the browser presents its certificate for any page.
-        (None, Some(_)) if way.is_change && way.is_cross_site() => return Err(AuthError::OtherSite),
+        (None, Some(_)) if origin.is_change && origin.is_cross_site() => return Err(AuthError::OtherSite),
         (None, Some(certificate)) => (certificate.to_vec(), AuthError::UnknownCertificate),
         (None, None) => return Err(AuthError::NoToken),
     };

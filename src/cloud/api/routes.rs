@@ -115,21 +115,23 @@ pub static ROUTES: &[Route] = &[
 impl Route {
     fn matches(&self, path: &[String]) -> bool {
         let own = self.path.split('/').skip(1);
-        let is_so = |(own, given): (&str, &String)| match own {
+        let segment_matches = |(own, given): (&str, &String)| match own {
             "{action}" => self.actions.contains(&given.as_str()),
             own if own.starts_with('{') => !given.is_empty(),
             own => own == given,
         };
-        own.clone().count() == path.len() && own.zip(path).all(is_so)
+        own.clone().count() == path.len() && own.zip(path).all(segment_matches)
     }
 }
 
 /// Returns the matching route and the decoded path segments without the version prefix.
 pub fn find(method: &Method, path: &str) -> Result<(&'static Route, Vec<String>), Problem> {
     let mut parts = path.split('/').skip(1).map(decoded).collect::<Result<Vec<_>, _>>()?;
-    let here: Vec<&Route> = ROUTES.iter().filter(|route| route.matches(&parts)).collect();
-    let wanted = if *method == Method::HEAD { "GET" } else { method.as_str() };
-    let Some(route) = here.iter().find(|route| route.method == wanted) else { return Err(no_match(path, &here)) };
+    let candidates: Vec<&Route> = ROUTES.iter().filter(|route| route.matches(&parts)).collect();
+    let requested = if *method == Method::HEAD { "GET" } else { method.as_str() };
+    let Some(route) = candidates.iter().find(|route| route.method == requested) else {
+        return Err(no_match(path, &candidates));
+    };
     if parts.first().is_some_and(|version| version == "v1") {
         parts.remove(0);
     }
@@ -142,15 +144,15 @@ fn decoded(part: &str) -> Result<String, Problem> {
 }
 
 /// Returns 404 if no route has this path, or 405 if only the method is wrong.
-fn no_match(path: &str, here: &[&Route]) -> Problem {
-    if here.is_empty() {
+fn no_match(path: &str, candidates: &[&Route]) -> Problem {
+    if candidates.is_empty() {
         let mut whole: Vec<&str> = ROUTES.iter().map(|route| route.path).filter(|path| !path.contains('{')).collect();
         whole.dedup();
         let text = format!("unknown path {path}; see /openapi.json for the available paths: {}", whole.join(", "));
         return Problem::new(StatusCode::NOT_FOUND, text);
     }
     let with_head = |route: &&Route| if route.method == "GET" { "GET, HEAD" } else { route.method };
-    let methods = here.iter().map(with_head).collect::<Vec<_>>().join(", ");
+    let methods = candidates.iter().map(with_head).collect::<Vec<_>>().join(", ");
     Problem::new(StatusCode::METHOD_NOT_ALLOWED, format!("{path} supports only {methods}")).allowing(methods)
 }
 

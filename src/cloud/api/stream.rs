@@ -73,20 +73,24 @@ pub async fn run_until_shutdown(stopping: CancellationToken, work: impl Future<O
 }
 
 /// Subscribes to the live stream, and returns the SSE response or the WebSocket handshake.
-pub fn subscribe(shared: &ApiContext, request: &Request, asked: &AuthorizedRequest<'_>) -> Result<Response, Problem> {
-    let query = asked.query;
+pub fn subscribe(
+    shared: &ApiContext,
+    request: &Request,
+    authorized: &AuthorizedRequest<'_>,
+) -> Result<Response, Problem> {
+    let query = authorized.query;
     lane_exists(shared, query.get("lane"))?;
     let (filter, after) = (filter(query)?, resume_position(query, &request.headers)?);
     let join = |wire| {
         let mut feed = shared.live.subscribe(wire, filter, after).map_err(full)?;
-        if !asked.by.is_empty() {
+        if !authorized.by.is_empty() {
             feed.only_while(shared.access.credential_check(request));
         }
         Ok::<Subscription, Problem>(feed)
     };
     if !request.headers.contains_key(header::UPGRADE) {
         let feed = join(Transport::Sse)?;
-        request.held.lock().permit = None;
+        request.slot.lock().permit = None;
         let mut response = warp::reply::stream(feed.into_body()).into_response();
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
@@ -101,14 +105,19 @@ pub fn subscribe(shared: &ApiContext, request: &Request, asked: &AuthorizedReque
     *upgrading.headers_mut() = request.headers.clone();
     let response = create_response(&upgrading).map_err(|e| refuse(format!("invalid WebSocket handshake: {e}")))?;
     let upgrade = request.upgrade.clone().ok_or_else(|| refuse("a WebSocket needs HTTP/1.1".to_owned()))?;
-    request.held.lock().upgrade = Some((upgrade, join(Transport::WebSocket)?));
+    request.slot.lock().upgrade = Some((upgrade, join(Transport::WebSocket)?));
     Ok(response.map(|()| bytes::Bytes::new().into()))
 }
 
 fn filter(query: &Query) -> Result<Filter, Problem> {
-    let own = |name| query.get(name).map(Into::into);
-    let mut filter =
-        Filter { node: own("node"), device: own("device"), ty: own("type"), lane: own("lane"), data: Vec::new() };
+    let parameter = |name| query.get(name).map(Into::into);
+    let mut filter = Filter {
+        node: parameter("node"),
+        device: parameter("device"),
+        ty: parameter("type"),
+        lane: parameter("lane"),
+        data: Vec::new(),
+    };
     for (path, value) in query.paths() {
         filter.require(path, value).map_err(|e| Problem::new(StatusCode::BAD_REQUEST, e.to_string()))?;
     }

@@ -51,7 +51,7 @@ impl Control {
     pub async fn command(
         &self,
         (node, device): (&str, &str),
-        order: CommandRequest,
+        request: CommandRequest,
         by: &str,
     ) -> Result<(String, Timestamp), RequestError> {
         let refused = |text: String| Err(RequestError::Invalid(text));
@@ -63,21 +63,22 @@ impl Control {
         if !is_node(node) {
             return refused(format!("invalid gateway name {node:?}; use 1 to 64 letters, digits, - and _"));
         }
-        let expires_in = match order.expires_in.as_deref().map(parse_duration) {
+        let expires_in = match request.expires_in.as_deref().map(parse_duration) {
             None => EXPIRES_IN,
             Some(Ok(time)) if !time.is_zero() && time <= EXPIRES_IN_MAX => time,
             Some(Ok(_)) => return refused("expires_in must be greater than zero and at most 365d".to_owned()),
             Some(Err(e)) => return refused(format!("invalid expires_in: {e}")),
         };
-        let (payload, content_type) = match (order.data, order.data_base64) {
+        let (payload, content_type) = match (request.data, request.data_base64) {
             (Some(_), Some(_)) => {
                 return refused("the command has both data and data_base64; send only one of them".to_owned());
             }
-            (Some(json), None) => {
-                (json.get().as_bytes().to_vec(), order.datacontenttype.or_else(|| Some("application/json".to_owned())))
-            }
+            (Some(json), None) => (
+                json.get().as_bytes().to_vec(),
+                request.datacontenttype.or_else(|| Some("application/json".to_owned())),
+            ),
             (None, Some(text)) => match STANDARD.decode(text) {
-                Ok(bytes) => (bytes, order.datacontenttype),
+                Ok(bytes) => (bytes, request.datacontenttype),
                 Err(_) => return refused("data_base64 is not valid Base64".to_owned()),
             },
             (None, None) => (Vec::new(), None),
@@ -87,8 +88,8 @@ impl Control {
         let command = Command {
             node: node.to_owned(),
             device: device.to_owned(),
-            id: order.id.unwrap_or_else(random::uuid_v7),
-            name: order.name,
+            id: request.id.unwrap_or_else(random::uuid_v7),
+            name: request.name,
             content_type,
             payload,
             issued_at: Timestamp::from_unix_ms(issued_ms),

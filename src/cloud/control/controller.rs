@@ -60,14 +60,14 @@ enum TermError {
 }
 
 /// Runs the controller whenever this process is the leader, until `stop` is canceled.
-pub async fn run(control: Control, mut holds: watch::Receiver<Option<LeaderLease>>, stop: CancellationToken) {
+pub async fn run(control: Control, mut leases: watch::Receiver<Option<LeaderLease>>, stop: CancellationToken) {
     loop {
-        let held = holds.borrow_and_update().clone();
+        let held = leases.borrow_and_update().clone();
         if let Some(held) = held.filter(|held| !held.lost().is_cancelled()) {
             // Losing leadership cancels the term at any point, which is safe because all state is in the log.
-            let over = held.lost().run_until_cancelled(run_term(&control, &held)).await;
+            let result = held.lost().run_until_cancelled(run_term(&control, &held)).await;
             control.lock().step_down();
-            match over {
+            match result {
                 Some(Ok(())) | None => tracing::info!("this process is no longer the rollout leader"),
                 Some(Err(e)) => tracing::warn!(reason = %e, "the rollout controller stopped; retrying"),
             }
@@ -76,7 +76,7 @@ pub async fn run(control: Control, mut holds: watch::Receiver<Option<LeaderLease
         }
         tokio::select! {
             () = stop.cancelled() => return,
-            changed = holds.changed() => if changed.is_err() { return },
+            changed = leases.changed() => if changed.is_err() { return },
         }
     }
 }
@@ -89,7 +89,7 @@ impl SharedState {
 }
 
 /// Claims leadership in the log, then makes rollout decisions until an error ends the term.
-async fn run_term(control: &Control, held: &LeaderLease) -> Result<(), TermError> {
+async fn run_term(control: &Control, lease: &LeaderLease) -> Result<(), TermError> {
     while !control.lock().topics[LOG].is_read {
         tokio::time::sleep(TICK).await;
     }
@@ -102,8 +102,8 @@ async fn run_term(control: &Control, held: &LeaderLease) -> Result<(), TermError
     control.append_at(me.now_ms(), me.author(), EventKind::Claimed).await?.result.map_err(TermError::Fenced)?;
     {
         let mut shared = control.lock();
-        let SharedState { state, is_leader: leads, term: reign, .. } = &mut *shared;
-        (*leads, *reign) = (true, Some(LeaderTerm { lease: held.clone(), epoch: me.epoch, name: me.name.clone() }));
+        let SharedState { state, is_leader, term, .. } = &mut *shared;
+        (*is_leader, *term) = (true, Some(LeaderTerm { lease: lease.clone(), epoch: me.epoch, name: me.name.clone() }));
         state.to_send = state.rollouts.outstanding().cloned().collect();
         state.fleet.mark_all_fresh();
     }
@@ -171,19 +171,19 @@ struct RejectionTracker {
 }
 
 impl RejectionTracker {
-    fn new(assignment: &Assignment, heard_ms: u64) -> Self {
-        let old_ms = (heard_ms < assignment.at_ms).then_some(heard_ms);
+    fn new(assignment: &Assignment, received_ms: u64) -> Self {
+        let old_ms = (received_ms < assignment.at_ms).then_some(received_ms);
         Self { number: assignment.number, old_ms, last: None }
     }
 
     /// Returns whether the node counts as failed, given its latest rejection at `received_ms`.
-    fn is_final(&mut self, heard_ms: u64, patience: Duration) -> bool {
-        if self.old_ms == Some(heard_ms) {
+    fn is_final(&mut self, received_ms: u64, timeout: Duration) -> bool {
+        if self.old_ms == Some(received_ms) {
             return false;
         }
-        let (last_ms, since) = *self.last.get_or_insert((heard_ms, Instant::now()));
-        let again = last_ms != heard_ms && since.elapsed() >= SECOND_REJECTION_AFTER;
-        again || since.elapsed() >= patience
+        let (last_ms, since) = *self.last.get_or_insert((received_ms, Instant::now()));
+        let again = last_ms != received_ms && since.elapsed() >= SECOND_REJECTION_AFTER;
+        again || since.elapsed() >= timeout
     }
 }
 
@@ -219,7 +219,7 @@ impl ControllerMemory {
         node: &NodeId,
         seen: &ReportedState,
         assignment: &Assignment,
-        patience: Duration,
+        timeout: Duration,
     ) -> Option<NodeVerdict> {
         let refused = seen.rejected.as_ref()?;
         let new = || RejectionTracker::new(assignment, refused.received_ms);
@@ -227,7 +227,7 @@ impl ControllerMemory {
         if refusing.number != assignment.number {
             *refusing = new();
         }
-        let is_final = refusing.is_final(refused.received_ms, patience);
+        let is_final = refusing.is_final(refused.received_ms, timeout);
         let reason = super::fleet::sanitize(format!("refused: {}", refused.reason));
         is_final.then(|| NodeVerdict {
             node: node.clone(),
@@ -246,22 +246,26 @@ impl Control {
         let mut shared = self.lock();
         let SharedState { state, topics, .. } = &mut *shared;
         let mut due = process_reports(state, watch, REJECTION_TIMEOUT.min(self.0.config.absent_after));
-        let is_heard = topics[REPORTS].is_current;
-        due.extend(state.decide(lead_ms, is_heard));
-        if is_heard {
-            let heard_since = *watch.reports_since.get_or_insert_with(Instant::now);
+        let reports_current = topics[REPORTS].is_current;
+        due.extend(state.decide(lead_ms, reports_current));
+        if reports_current {
+            let current_since = *watch.reports_since.get_or_insert_with(Instant::now);
             // Mark nodes absent only after watching the reports long enough to notice an absence.
-            let since = topics[REPORTS].since.unwrap_or(heard_since);
+            let since = topics[REPORTS].since.unwrap_or(current_since);
             let patience = self.0.config.absent_after;
-            let is_seen = since.elapsed() >= patience && heard_since.elapsed() >= patience.min(REPORT_GAP_GRACE);
-            let looked = watch.absent_checked_at.is_some_and(|at| at.elapsed() < ABSENT_TICK);
-            if is_seen && !looked {
+            let is_seen = since.elapsed() >= patience && current_since.elapsed() >= patience.min(REPORT_GAP_GRACE);
+            let recently_checked = watch.absent_checked_at.is_some_and(|at| at.elapsed() < ABSENT_TICK);
+            if is_seen && !recently_checked {
                 watch.absent_checked_at = Some(Instant::now());
                 let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
                 let watched_ms = now_ms.saturating_sub(ms(since.elapsed()));
                 let known_ms = state.fleet.since_ms().map_or(watched_ms, |since_ms| since_ms.min(watched_ms));
-                let times =
-                    AbsenceThresholds { now_ms, patience_ms: ms(patience), present_ms: self.present_ms(), known_ms };
+                let times = AbsenceThresholds {
+                    now_ms,
+                    absent_after_ms: ms(patience),
+                    present_ms: self.present_ms(),
+                    known_ms,
+                };
                 due.extend(absent(state, &times));
             }
             if watch.conflicts_checked_at.is_none_or(|at| at.elapsed() >= ABSENT_TICK) {
@@ -331,7 +335,7 @@ fn is_counted(state: &ControlState, said: &NodeVerdict) -> bool {
 }
 
 /// Turns the reports received since the last pass into verdict, enrollment and reassignment events.
-fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, patience: Duration) -> Vec<EventKind> {
+fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, timeout: Duration) -> Vec<EventKind> {
     let mut lacking =
         MissingAssignments { has_audience: state.rollouts.has_audience(), ..MissingAssignments::default() };
     let (mut reports, epoch) = (Vec::<NodeVerdict>::new(), state.documents.trust().epoch());
@@ -353,7 +357,7 @@ fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, patie
         // This includes a node with a higher number, which rejects this assignment as outdated.
         match state.rollouts.is_outstanding(&node) && seen.number() != at {
             true => {
-                let failed = watch.rejection_verdict(&node, seen, &assignment, patience);
+                let failed = watch.rejection_verdict(&node, seen, &assignment, timeout);
                 // Rejecting the message also rejects the model that the rollout assigns with it.
                 let model = failed.as_ref().and_then(|failed| Some((failed, state.rollouts.model_of(&node)?)));
                 let model = model.map(|(failed, model)| NodeVerdict {
@@ -380,18 +384,18 @@ fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, patie
 }
 
 /// Logs, once per conflict, that gateways have accepted assignment numbers that this log never issued.
-fn log_number_conflicts(state: &ControlState, told: &mut Vec<NumberConflict>, now_ms: UnixMs) {
+fn log_number_conflicts(state: &ControlState, logged: &mut Vec<NumberConflict>, now_ms: UnixMs) {
     let groups = state.number_conflicts(now_ms);
-    for group in groups.iter().filter(|group| !told.contains(&group.how)) {
+    for group in groups.iter().filter(|group| !logged.contains(&group.how)) {
         tracing::warn!(nodes = group.nodes, "{}", state.explain(group));
     }
-    *told = groups.iter().map(|group| group.how).collect();
+    *logged = groups.iter().map(|group| group.how).collect();
 }
 
 struct AbsenceThresholds {
     now_ms: UnixMs,
     /// Time without a report after which a node may be marked absent, in milliseconds.
-    patience_ms: u64,
+    absent_after_ms: u64,
     /// A node last seen within this time counts as online.
     present_ms: u64,
     /// Time since which all reports are known.
@@ -410,8 +414,8 @@ fn absent(state: &ControlState, times: &AbsenceThresholds) -> Vec<EventKind> {
         None => times.known_ms <= at_ms,
     };
     let is_gone = |node: &&NodeId| {
-        let heard_ms = state.fleet.get(node).map_or(0, |seen| seen.last_seen_ms);
-        times.now_ms.saturating_sub(heard_ms) > times.patience_ms
+        let last_seen_ms = state.fleet.get(node).map_or(0, |seen| seen.last_seen_ms);
+        times.now_ms.saturating_sub(last_seen_ms) > times.absent_after_ms
             && state.rollouts.assignment(node).is_some_and(|assigned| was_away(node, assigned.at_ms))
     };
     let mut due = Vec::new();

@@ -41,13 +41,7 @@ impl TestLeader {
     }
 
     /// Creates and starts a rollout of the given document or model.
-    fn bring(
-        &mut self,
-        at_ms: UnixMs,
-        nodes: &[&str],
-        target: Option<TargetDigest>,
-        model: Option<ModelAssignment>,
-    ) {
+    fn bring(&mut self, at_ms: UnixMs, nodes: &[&str], target: Option<TargetDigest>, model: Option<ModelAssignment>) {
         let waves = vec![Wave { share_ppm: 1_000_000, soak_ms: 0, approval: false }];
         let rollout = RolloutId::from("r");
         let created = EventKind::Created {
@@ -79,10 +73,7 @@ impl TestLeader {
             accepted: None,
             what,
         };
-        self.state
-            .fleet
-            .apply(report, heard_ms, LogContext { assigned, index: self.state.rollouts.index() })
-            .unwrap();
+        self.state.fleet.apply(report, heard_ms, LogContext { assigned, index: self.state.rollouts.index() }).unwrap();
     }
 
     fn due(&mut self) -> Vec<EventKind> {
@@ -106,7 +97,7 @@ fn who_falls_silent_after_its_assignment_is_waited_for_and_who_was_away_is_not()
     let absent = |later_ms: u64, known_ms: u64| {
         let now_ms = begun_ms + later_ms;
         let due =
-            absent(&lead.state, &AbsenceThresholds { now_ms, patience_ms: 900_000, present_ms: 180_000, known_ms });
+            absent(&lead.state, &AbsenceThresholds { now_ms, absent_after_ms: 900_000, present_ms: 180_000, known_ms });
         let nodes = due.into_iter().flat_map(|what| match what {
             EventKind::Absent { nodes, .. } => nodes,
             other => panic!("{other:?}"),
@@ -175,8 +166,7 @@ fn what_a_gateway_ran_well_and_has_lost_is_given_to_it_again_once_when_what_foll
     assert_eq!(lead.due(), [], "it is on its way");
     let number = lead.state.rollouts.assignment(&NodeId::from("press-7")).unwrap().number;
     let (reason, detail) = ("unhealthy".to_owned(), String::new());
-    let failed =
-        report::ReportBody::Decided { seq: 4, epoch: 0, number, outcome: Outcome::Reverted, reason, detail };
+    let failed = report::ReportBody::Decided { seq: 4, epoch: 0, number, outcome: Outcome::Reverted, reason, detail };
     lead.hear("press-7", 4, OWN, failed);
     lead.due().into_iter().for_each(|reported| lead.decide(reported));
     lead.hear("press-7", 5, OWN, present());
@@ -264,23 +254,12 @@ fn a_model_that_a_gateway_cannot_store_has_failed_there_and_those_that_it_has_ha
     let say = |lead: &mut TestLeader, of: &str, outcome: ModelOutcome, reason: &str| {
         let number = lead.state.rollouts.assignment(&NodeId::from("press-7")).unwrap().number;
         let (reason, detail) = (reason.to_owned(), String::new());
-        let told = report::ReportBody::Model {
-            seq: 0,
-            epoch: 0,
-            number,
-            name: name(of),
-            version: 1,
-            outcome,
-            reason,
-            detail,
-        };
+        let told =
+            report::ReportBody::Model { seq: 0, epoch: 0, number, name: name(of), version: 1, outcome, reason, detail };
         lead.hear("press-7", 1, OWN, told);
         number
     };
-    lead.order(
-        1,
-        EventKind::ModelAssigned { nodes: vec![press.clone()], model: model("old"), reason: String::new() },
-    );
+    lead.order(1, EventKind::ModelAssigned { nodes: vec![press.clone()], model: model("old"), reason: String::new() });
     say(&mut lead, "old", ModelOutcome::Active, "");
     lead.due().into_iter().for_each(|reported| lead.decide(reported));
     lead.bring(1, &["press-7"], None, Some(model("new")));

@@ -95,7 +95,7 @@ async fn who_spoke_last_while_nobody_heard_it_is_not_there() {
             what: report::ReportBody::Present { uptime_s: 1, next_s: 60, lanes: Vec::new(), models: Vec::new() },
         };
         let entry = Entry {
-            place: EntryId { ledger: 1, entry: 1 },
+            position: EntryId { ledger: 1, entry: 1 },
             key: Some("press-7".to_owned()),
             properties: Vec::new(),
             published_ms: NOW_MS as u64 - HOUR_MS,
@@ -115,8 +115,8 @@ async fn who_spoke_last_while_nobody_heard_it_is_not_there() {
 async fn a_report_that_does_not_count_is_counted_once_and_not_again_at_every_start() {
     let (clock, metrics) = (Clock::set_to(NOW_MS).0, Metrics::default());
     let control = Control::start(&Tasks::new(), &CloudConfig::default(), Default::default(), &clock, &metrics).unwrap();
-    let (place, properties) = (EntryId { ledger: 1, entry: 1 }, Vec::new());
-    let entry = Entry { place, key: None, properties, published_ms: NOW_MS as u64, payload: None };
+    let (position, properties) = (EntryId { ledger: 1, entry: 1 }, Vec::new());
+    let entry = Entry { position, key: None, properties, published_ms: NOW_MS as u64, payload: None };
     let counted = |count: u8| {
         control.handle_report(entry.clone());
         let line = format!("tidegate_cloud_reports_dropped_total{{reason=\"unreadable\"}} {count}\n");

@@ -119,11 +119,11 @@ impl Documents {
         // A newer Tidegate may have stored a document that this version cannot parse. Keep it: gateways validate it
         // themselves.
         let sets = check_alone(PushedDocument { name: "document", text }).map(|read| read.sets.into_iter().collect());
-        let UploadInfo { position: place, by, at_ms } = origin;
+        let UploadInfo { position, by, at_ms } = origin;
         let (signer, bytes, sets) = (verified.signer(), text.len(), sets.unwrap_or_default());
         let hints = envelope.signatures().iter().filter_map(|signature| signature.key_id.as_deref());
         let keys = hints.filter_map(|hint| KeyId::parse(hint).ok()).chain([signer]).collect();
-        let known = DocumentInfo { sha256, version, expires, bytes, signer, keys, by, at_ms, sets, position: place };
+        let known = DocumentInfo { sha256, version, expires, bytes, signer, keys, by, at_ms, sets, position };
         let before = self.known.insert(sha256, known);
         self.cache(sha256, envelope);
         if before.is_some() {

@@ -205,7 +205,7 @@ impl Fleet {
                 if outcome == Outcome::Fallback && reason == ConfigFailureReason::SlotDamaged.code() {
                     seen.lost = seen.lost.max(Some(AssignmentNumber::new(epoch, number)));
                 }
-                let told =
+                let result =
                     AssignmentResult { epoch, number, outcome, reason: format_reason(reason, detail), received_ms };
                 // Repeated reports arrive in any order. For the same number, a failure wins.
                 let counts = |before: &AssignmentResult| {
@@ -214,7 +214,7 @@ impl Fleet {
                 };
                 // A result for another number must not replace the result that the rollout is waiting for.
                 if log.assigned == Some(number) && seen.decided.as_ref().is_none_or(counts) {
-                    seen.decided = Some(told);
+                    seen.decided = Some(result);
                 }
             }
             ReportBody::Refused { reason, detail } => {
@@ -321,15 +321,15 @@ impl ReportedState {
     ///
     /// For each model only the newest assignment counts, because it covers all versions. For each version only the
     /// newest report counts.
-    fn record_model_result(&mut self, told: ReportedModel) {
-        let is_past = |before: &ReportedModel| before.name == told.name && before.at.0 > told.at.0;
+    fn record_model_result(&mut self, result: ReportedModel) {
+        let is_past = |before: &ReportedModel| before.name == result.name && before.at.0 > result.at.0;
         if self.model_results.iter().any(is_past) {
             return;
         }
-        self.model_results.retain(|before| before.name != told.name || before.at.0 == told.at.0);
-        let is_same = |before: &&mut ReportedModel| before.name == told.name && before.version == told.version;
+        self.model_results.retain(|before| before.name != result.name || before.at.0 == result.at.0);
+        let is_same = |before: &&mut ReportedModel| before.name == result.name && before.version == result.version;
         match self.model_results.iter_mut().find(is_same) {
-            Some(before) if before.at <= told.at => *before = told,
+            Some(before) if before.at <= result.at => *before = result,
             Some(_) => {}
             None => {
                 if self.model_results.len() >= MODELS_MAX
@@ -338,7 +338,7 @@ impl ReportedState {
                 {
                     self.model_results.remove(oldest);
                 }
-                self.model_results.push(told);
+                self.model_results.push(result);
             }
         }
     }
@@ -354,11 +354,11 @@ impl ReportedState {
         let groups: usize = self.groups.iter().map(|group| group.len() + ITEM).sum();
         // Includes the model's scores.
         let models: usize = self.models.iter().map(|model| model.name.as_str().len() + 6 * ITEM).sum();
-        let told: usize =
+        let results: usize =
             self.model_results.iter().map(|told| told.name.as_str().len() + told.reason.len() + 2 * ITEM).sum();
         let reasons = self.decided.as_ref().map_or(0, |d| d.reason.len())
             + self.rejected.as_ref().map_or(0, |refused| refused.reason.len());
-        RECORD + lanes + groups + models + told + reasons + self.incarnation.len() + self.software.len()
+        RECORD + lanes + groups + models + results + reasons + self.incarnation.len() + self.software.len()
     }
 
     /// Returns whether the node is online: not stopped, and seen within `present_ms` or twice its announced report
@@ -391,17 +391,17 @@ impl ReportedState {
 
     /// Returns the node's verdicts on its model assignments in the keyring's `epoch`.
     pub fn model_verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeVerdict> {
-        let of_epoch = self.model_results.iter().filter(move |told| told.at.0.epoch == epoch);
-        of_epoch.filter_map(move |told| {
-            let (verdict, mode) = match told.outcome {
+        let of_epoch = self.model_results.iter().filter(move |result| result.at.0.epoch == epoch);
+        of_epoch.filter_map(move |result| {
+            let (verdict, mode) = match result.outcome {
                 ModelOutcome::Fetched => return None,
                 ModelOutcome::Active => (Verdict::Success, Some(Mode::Active)),
                 ModelOutcome::Shadowing => (Verdict::Success, Some(Mode::Shadow)),
                 ModelOutcome::Off => (Verdict::Success, Some(Mode::Off)),
                 ModelOutcome::Reverted | ModelOutcome::Refused => (Verdict::Failure, None),
             };
-            let model = Some(VerdictModel { name: told.name.clone(), version: told.version, mode });
-            let (number, reason) = (told.at.0.n, told.reason.clone());
+            let model = Some(VerdictModel { name: result.name.clone(), version: result.version, mode });
+            let (number, reason) = (result.at.0.n, result.reason.clone());
             Some(rollout::NodeVerdict { node: node.clone(), number, model, verdict, reason })
         })
     }

@@ -30,9 +30,9 @@ impl GateMonitor {
             self.0.remove(&said.node);
             return Some(said);
         };
-        let is_it = said.model.as_ref().is_some_and(|about| about.concerns(model));
+        let concerns_model = said.model.as_ref().is_some_and(|about| about.concerns(model));
         let number = rollouts.assignment(&said.node).map(|assigned| assigned.number);
-        if !is_it || said.verdict != Verdict::Success || number != Some(said.number) {
+        if !concerns_model || said.verdict != Verdict::Success || number != Some(said.number) {
             return Some(said);
         }
         match self.evaluate((&said.node, said.number), seen, model, gates) {
@@ -61,10 +61,10 @@ impl GateMonitor {
         if watched.backlog.is_none() && seen.present_ms != watched.before_ms {
             watched.backlog = Some(waits);
         }
-        let begun = gates.backlog_growth_max_bytes.is_none() || watched.backlog.is_some();
+        let has_baseline = gates.backlog_growth_max_bytes.is_none() || watched.backlog.is_some();
         let backlog_growth = watched.backlog.map_or(0, |before| waits.saturating_sub(before));
         match gates.evaluate(&Measurements { backlog_growth, ..measurements(seen, model) }) {
-            GateResult::Passed if !begun => GateResult::Pending,
+            GateResult::Passed if !has_baseline => GateResult::Pending,
             judged => judged,
         }
     }

@@ -18,16 +18,16 @@ use crate::api::{AuthorizedRequest, no_handler};
 use tidegate_fleet::artifact::Sha256Digest;
 
 impl Control {
-    pub(crate) async fn handle(&self, asked: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
-        match asked.method {
-            "GET" => self.get(asked).await,
-            _ => self.handle_change(asked, body).await,
+    pub(crate) async fn handle(&self, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+        match request.method {
+            "GET" => self.get(request).await,
+            _ => self.handle_change(request, body).await,
         }
     }
 
-    async fn get(&self, asked: &AuthorizedRequest<'_>) -> Result<Response, Problem> {
-        let query = asked.query;
-        match asked.path {
+    async fn get(&self, request: &AuthorizedRequest<'_>) -> Result<Response, Problem> {
+        let query = request.query;
+        match request.path {
             ["nodes"] => {
                 self.require_loaded(REPORTS)?;
                 Ok(json(StatusCode::OK, &self.nodes(&node_filter(query)?, query.get("after"), query.limit()?)))
@@ -61,13 +61,13 @@ impl Control {
                 self.require_loaded(LOG)?;
                 Ok(json(StatusCode::OK, &self.history(query.get("node"), query.limit()?)))
             }
-            _ => Err(no_handler(asked)),
+            _ => Err(no_handler(request)),
         }
     }
 
-    async fn handle_change(&self, asked: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
-        let (by, status) = (asked.by, |is_new: bool| if is_new { StatusCode::CREATED } else { StatusCode::OK });
-        match (asked.method, asked.path) {
+    async fn handle_change(&self, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+        let (by, status) = (request.by, |is_new: bool| if is_new { StatusCode::CREATED } else { StatusCode::OK });
+        match (request.method, request.path) {
             ("POST", ["documents"]) => {
                 let stored = self.upload(body, by).await.map_err(problem)?;
                 let about = format!("document version {}, {}", stored.version, stored.sha256);
@@ -123,13 +123,13 @@ impl Control {
                 self.release(valid_node_name(node)?, by).await.map_err(problem)?;
                 Ok(json(StatusCode::OK, &json!({ "node": node })))
             }
-            _ => Err(no_handler(asked)),
+            _ => Err(no_handler(request)),
         }
     }
 
     /// Fails with 503 until the given topic has been read to its end, because a partial state would be wrong.
-    fn require_loaded(&self, which: usize) -> Result<(), Problem> {
-        match self.topic_state(which) {
+    fn require_loaded(&self, topic: usize) -> Result<(), Problem> {
+        match self.topic_state(topic) {
             TopicState::Read => Ok(()),
             TopicState::Reading => {
                 let text =
@@ -148,7 +148,7 @@ fn valid_node_name(node: &str) -> Result<&str, Problem> {
 }
 
 fn node_filter(query: &Query) -> Result<NodeFilter, Problem> {
-    let own = |name| query.get(name).map(str::to_owned);
+    let parameter = |name| query.get(name).map(str::to_owned);
     let which = |text: &str| {
         NodeStateFilter::ALL.iter().find(|(name, _)| *name == text).map(|(_, which)| *which).ok_or_else(|| {
             let all = NodeStateFilter::ALL.map(|(name, _)| name).join(", ");
@@ -156,7 +156,7 @@ fn node_filter(query: &Query) -> Result<NodeFilter, Problem> {
         })
     };
     let state = query.get("state").map(which).transpose()?;
-    Ok(NodeFilter { group: own("group"), name: query.get("name").map(str::to_lowercase), state })
+    Ok(NodeFilter { group: parameter("group"), name: query.get("name").map(str::to_lowercase), state })
 }
 
 pub(crate) fn not_found(text: String) -> Problem {

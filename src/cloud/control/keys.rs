@@ -93,8 +93,8 @@ impl Keys {
             Some(known) if known == key => Ok(()),
             Some(_) => {
                 let fresh = KeyConflict { key: key.clone(), reports: 0, last_seen_ms };
-                let stranger = self.conflicts.entry(node.clone()).or_insert(fresh);
-                *stranger = KeyConflict { key: key.clone(), reports: stranger.reports.saturating_add(1), last_seen_ms };
+                let conflict = self.conflicts.entry(node.clone()).or_insert(fresh);
+                *conflict = KeyConflict { key: key.clone(), reports: conflict.reports.saturating_add(1), last_seen_ms };
                 Err(ReportRejection::KeyConflict { key: key.id() })
             }
             None if self.first.len() >= NODES_MAX => Err(ReportRejection::Full),

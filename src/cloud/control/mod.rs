@@ -280,7 +280,7 @@ impl Control {
     /// Periodically forgets silent nodes and updates the gauges that are computed from the state.
     async fn update_metrics(self, stop: CancellationToken) {
         let gauge = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
-        let meters = &self.0.metrics;
+        let metrics = &self.0.metrics;
         while !stop.is_cancelled() {
             let (now, present_ms) = (self.now_ms(), self.present_ms());
             let (present, known, leads) = {
@@ -292,13 +292,13 @@ impl Control {
                         "removed gateways without an assignment from the fleet list after a long time offline"
                     );
                 }
-                meters.rollouts(&shared.state);
+                metrics.rollouts(&shared.state);
                 let fleet = &shared.state.fleet;
                 let present = fleet.after(None).filter(|(_, seen)| seen.is_present(now, present_ms)).count();
                 (present, fleet.len(), shared.is_leader)
             };
-            meters.gateways(gauge(present), gauge(known.saturating_sub(present)));
-            meters.leader.set(i64::from(leads));
+            metrics.gateways(gauge(present), gauge(known.saturating_sub(present)));
+            metrics.leader.set(i64::from(leads));
             let _ = tokio::time::timeout(METRICS_INTERVAL, stop.cancelled()).await;
         }
     }
@@ -334,8 +334,8 @@ impl Control {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn with<T>(&self, look: impl FnOnce(&ControlState) -> T) -> T {
-        look(&self.lock().state)
+    fn with<T>(&self, read: impl FnOnce(&ControlState) -> T) -> T {
+        read(&self.lock().state)
     }
 
     fn topic_state(&self, which: usize) -> TopicState {
@@ -396,9 +396,9 @@ impl Control {
     fn handle_event(&self, entry: Entry) {
         let mut shared = self.lock();
         shared.topics[LOG].problem = None;
-        let blind = shared.state.unknown_event;
+        let previous_unknown = shared.state.unknown_event;
         let applied = shared.state.apply_event(entry.payload.as_deref());
-        if shared.state.unknown_event != blind {
+        if shared.state.unknown_event != previous_unknown {
             tracing::error!(
                 index = applied.index,
                 "the rollout log has an event from a newer Tidegate, so this process cannot be the leader; upgrade it"
@@ -417,7 +417,7 @@ impl Control {
         let mut shared = self.lock();
         shared.topics[DOCUMENTS].problem = None;
         let by = entry.property(BY).unwrap_or_default().to_owned();
-        let origin = UploadInfo { position: entry.place, by, at_ms: entry.published_ms };
+        let origin = UploadInfo { position: entry.position, by, at_ms: entry.published_ms };
         let stored = shared.state.apply_document(entry.payload.as_deref(), origin);
         if shared.topics[LOG].is_read {
             shared.state.trim_documents();
@@ -446,8 +446,8 @@ impl Control {
         shared.topics[REPORTS].problem = None;
         let now = self.now_ms();
         // For backlog reports use the sender's timestamp, capped at now in case the gateway's clock runs ahead.
-        let heard_ms = if shared.topics[REPORTS].is_current { now } else { entry.published_ms.min(now) };
-        if let Err(dropped) = shared.state.apply_report(entry.key.as_deref(), entry.payload.as_deref(), heard_ms) {
+        let received_ms = if shared.topics[REPORTS].is_current { now } else { entry.published_ms.min(now) };
+        if let Err(dropped) = shared.state.apply_report(entry.key.as_deref(), entry.payload.as_deref(), received_ms) {
             // Reports from before this process started were counted when they arrived.
             if shared.topics[REPORTS].is_read {
                 self.0.metrics.dropped(dropped.code());
@@ -504,8 +504,8 @@ impl Control {
 impl SharedState {
     fn log_rejected_report(&mut self, key: Option<&str>, dropped: &ReportRejection) {
         let now = Instant::now();
-        let told = self.rejection_logged_at.get(dropped.code());
-        if told.is_none_or(|told| now.duration_since(*told) >= REJECTION_LOG_INTERVAL) {
+        let logged_at = self.rejection_logged_at.get(dropped.code());
+        if logged_at.is_none_or(|told| now.duration_since(*told) >= REJECTION_LOG_INTERVAL) {
             self.rejection_logged_at.insert(dropped.code(), now);
             tracing::warn!(node = key, reason = %dropped, "rejected a gateway report; further ones with this reason are only counted");
         }

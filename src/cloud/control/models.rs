@@ -89,21 +89,21 @@ impl Control {
     pub(crate) async fn assign_model(
         &self,
         model: ModelAssignment,
-        order: &AssignRequest,
+        request: &AssignRequest,
         by: &str,
     ) -> Result<AssignResult, RequestError> {
         self.require_read(LOG, "the rollout log")?;
-        if !order.groups.is_empty() || order.all {
+        if !request.groups.is_empty() || request.all {
             self.require_read(REPORTS, "the reports topic")?;
         }
-        let meant = self.nodes_to_assign(order)?;
+        let selected = self.nodes_to_assign(request)?;
         let is_free = |node: &NodeId| self.with(|state| state.rollouts.rollout_of(node).is_none());
         let has = |node: &NodeId| self.with(|state| is_assigned(state, node, &model));
         let has_failed = |node: &NodeId| self.with(|state| has_failed(state, node, &model));
-        let (had, lacking): (Vec<NodeId>, Vec<NodeId>) = meant.into_iter().partition(|n| has(n) && !has_failed(n));
+        let (had, lacking): (Vec<NodeId>, Vec<NodeId>) = selected.into_iter().partition(|n| has(n) && !has_failed(n));
         let (free, busy): (Vec<NodeId>, Vec<NodeId>) = lacking.into_iter().partition(is_free);
         for nodes in free.chunks(BATCH_MAX) {
-            let (model, reason) = (model.clone(), order.reason.clone());
+            let (model, reason) = (model.clone(), request.reason.clone());
             let what = EventKind::ModelAssigned { nodes: nodes.to_vec(), model, reason };
             what.check().map_err(|e| RequestError::Invalid(e.to_string()))?;
             self.append_as_operator(by, what).await?.map_err(rejection_error)?;
@@ -149,28 +149,28 @@ impl Control {
     }
 
     /// Resolves the nodes that a request selects. Fails if there are none.
-    fn nodes_to_assign(&self, order: &AssignRequest) -> Result<BTreeSet<NodeId>, RequestError> {
-        if order.nodes.len() > NAMED_MAX {
-            let text = format!("the request names {} nodes, the limit is {NAMED_MAX}", order.nodes.len());
+    fn nodes_to_assign(&self, request: &AssignRequest) -> Result<BTreeSet<NodeId>, RequestError> {
+        if request.nodes.len() > NAMED_MAX {
+            let text = format!("the request names {} nodes, the limit is {NAMED_MAX}", request.nodes.len());
             return Err(RequestError::Invalid(text));
         }
-        if let Some(name) = order.nodes.iter().find(|name| !is_node(name)) {
+        if let Some(name) = request.nodes.iter().find(|name| !is_node(name)) {
             let shown: String = name.chars().take(64).collect();
             let text = format!("invalid gateway name {shown:?}; use 1 to 64 letters, digits, - and _");
             return Err(RequestError::Invalid(text));
         }
-        let audience = Audience { all: order.all, groups: order.groups.clone() };
-        let meant: BTreeSet<NodeId> = self.with(|state| {
+        let audience = Audience { all: request.all, groups: request.groups.clone() };
+        let selected: BTreeSet<NodeId> = self.with(|state| {
             let members = state.fleet.after(None).filter(|(_, seen)| audience.includes(&seen.groups));
-            let named = order.nodes.iter().map(|name| NodeId::from(name.as_str()));
+            let named = request.nodes.iter().map(|name| NodeId::from(name.as_str()));
             members.map(|(node, _)| node.clone()).chain(named).collect()
         });
-        if meant.is_empty() {
+        if selected.is_empty() {
             let text = "the request selects no gateway; specify nodes, groups with known gateways, or all (\"tidegate \
                  nodes\" lists them)";
             return Err(RequestError::Invalid(text.to_owned()));
         }
-        Ok(meant)
+        Ok(selected)
     }
 }
 
@@ -190,8 +190,8 @@ fn is_assigned(state: &ControlState, node: &NodeId, model: &ModelAssignment) -> 
 fn has_failed(state: &ControlState, node: &NodeId, model: &ModelAssignment) -> bool {
     let Some(seen) = state.fleet.get(node) else { return false };
     let uses_other = || seen.models.iter().any(|uses| uses.name == model.name && uses.version != Some(model.version));
-    let mut told = seen.model_results.iter().filter(|told| told.name == model.name && told.version == model.version);
-    told.any(|told| match told.outcome {
+    let mut results = seen.model_results.iter().filter(|told| told.name == model.name && told.version == model.version);
+    results.any(|told| match told.outcome {
         ModelOutcome::Refused | ModelOutcome::Reverted => true,
         ModelOutcome::Active => uses_other(),
         _ => false,

@@ -60,5 +60,8 @@ impl NodeFilter {
 fn has_failed(seen: &ReportedState) -> bool {
     let document = seen.decided.as_ref().map(|decided| decided.outcome);
     matches!(document, Some(Outcome::Reverted | Outcome::Refused | Outcome::Fallback))
-        || seen.model_results.iter().any(|told| matches!(told.outcome, ModelOutcome::Reverted | ModelOutcome::Refused))
+        || seen
+            .model_results
+            .iter()
+            .any(|result| matches!(result.outcome, ModelOutcome::Reverted | ModelOutcome::Refused))
 }

@@ -299,42 +299,42 @@ impl Control {
 
     /// Creates a draft rollout, enrolls its nodes, and starts it if requested. Returns whether it is new, and any
     /// warnings.
-    pub async fn create(&self, order: &RolloutRequest, by: &str) -> Result<(bool, Vec<String>), RequestError> {
+    pub async fn create(&self, request: &RolloutRequest, by: &str) -> Result<(bool, Vec<String>), RequestError> {
         self.require_read(LOG, "the rollout log")?;
-        order.check()?;
-        let id = order.id();
-        let is_over =
+        request.check()?;
+        let id = request.id();
+        let is_finished =
             |state: &super::state::ControlState| state.rollouts.progress(&id).is_some_and(|p| !p.stage.is_active());
-        let ResolvedNodes { nodes, warnings } = match self.with(is_over) {
+        let ResolvedNodes { nodes, warnings } = match self.with(is_finished) {
             true => ResolvedNodes { nodes: Vec::new(), warnings: Vec::new() },
-            false => self.resolve_nodes(order)?,
+            false => self.resolve_nodes(request)?,
         };
-        if let Some(sha256) = order.document {
+        if let Some(sha256) = request.document {
             if !self.wait_for(|state| state.documents.get(sha256).is_some()).await {
                 let text = format!("there is no document {sha256}; upload it first (POST /v1/documents)");
                 return Err(RequestError::NotFound(text));
             }
             self.check_again(sha256).await?;
         }
-        let is_new = self.draft(&id, order, by).await?;
+        let is_new = self.draft(&id, request, by).await?;
         if !self.with(|state| state.rollouts.progress(&id)).is_some_and(|p| p.stage.is_active()) {
             return Ok((is_new, warnings));
         }
-        let begun = self.enroll_and_start(order, &nodes, by).await;
-        if order.start
-            && let Err(RequestError::Conflict(why) | RequestError::Invalid(why)) = &begun
+        let started = self.enroll_and_start(request, &nodes, by).await;
+        if request.start
+            && let Err(RequestError::Conflict(why) | RequestError::Invalid(why)) = &started
         {
             // The start failed because of a concurrent change. Abort the draft, so that it does not keep its gateways
             // busy.
             let reason = super::fleet::sanitize(format!("not started: {why}"));
             let _ = self.append_as_operator(by, EventKind::Aborted { rollout: id, reason }).await;
         }
-        begun.map(|()| (is_new, warnings))
+        started.map(|()| (is_new, warnings))
     }
 
     /// Enrolls nodes in a draft or running rollout, and starts it if requested.
-    async fn enroll_and_start(&self, order: &RolloutRequest, nodes: &[NodeId], by: &str) -> Result<(), RequestError> {
-        let id = order.id();
+    async fn enroll_and_start(&self, request: &RolloutRequest, nodes: &[NodeId], by: &str) -> Result<(), RequestError> {
+        let id = request.id();
         let is_in = |node: &NodeId| self.with(|state| state.rollouts.rollout_of(node) == Some(&id));
         let nodes: Vec<NodeId> = nodes.iter().filter(|node| !is_in(node)).cloned().collect();
         for nodes in nodes.chunks(BATCH_MAX) {
@@ -342,23 +342,23 @@ impl Control {
                 self.append_as_operator(by, EventKind::Enrolled { rollout: id.clone(), nodes: nodes.to_vec() }).await?;
             enrolled.map_err(rejection_error)?;
         }
-        if order.start { self.act(&order.id, "start", &RolloutActionRequest::default(), by).await } else { Ok(()) }
+        if request.start { self.act(&request.id, "start", &RolloutActionRequest::default(), by).await } else { Ok(()) }
     }
 
     /// Creates a draft rollout, unless an identical earlier request already did. Returns whether it is new.
-    async fn draft(&self, id: &RolloutId, order: &RolloutRequest, by: &str) -> Result<bool, RequestError> {
+    async fn draft(&self, id: &RolloutId, request: &RolloutRequest, by: &str) -> Result<bool, RequestError> {
         let is_same = self.with(|state| {
             let known = state.rollouts.created(id)?;
-            let brings = known.target == order.document.map(target) && known.model == order.model.as_ref();
-            let is_same = brings && known.rollback == order.rollback;
-            Some(is_same && *known.plan == order.plan && *known.audience == order.audience())
+            let brings = known.target == request.document.map(target) && known.model == request.model.as_ref();
+            let is_same = brings && known.rollback == request.rollback;
+            Some(is_same && *known.plan == request.plan && *known.audience == request.audience())
         });
         match is_same {
             Some(true) => return Ok(false),
             Some(false) => return Err(rejection_error(EventRejection::Exists(id.clone()))),
             None => {}
         }
-        match self.append_as_operator(by, order.created()).await? {
+        match self.append_as_operator(by, request.created()).await? {
             Ok(()) => Ok(true),
             Err(EventRejection::Stage(_)) => Ok(false),
             Err(void) => Err(rejection_error(void)),
@@ -367,18 +367,18 @@ impl Control {
 
     /// Resolves the nodes that a request selects. A request to start fails here, before anything is logged, if it has
     /// no nodes or too many rollouts are active.
-    fn resolve_nodes(&self, order: &RolloutRequest) -> Result<ResolvedNodes, RequestError> {
-        let (id, audience) = (order.id(), order.audience());
+    fn resolve_nodes(&self, request: &RolloutRequest) -> Result<ResolvedNodes, RequestError> {
+        let (id, audience) = (request.id(), request.audience());
         self.with(|state| {
-            let named: BTreeSet<NodeId> = order.nodes.iter().map(|name| NodeId::from(name.as_str())).collect();
-            let unheard = named.iter().filter(|node| state.fleet.get(node).is_none()).count();
+            let named: BTreeSet<NodeId> = request.nodes.iter().map(|name| NodeId::from(name.as_str())).collect();
+            let never_reported = named.iter().filter(|node| state.fleet.get(node).is_none()).count();
             let members = state.fleet.after(None).filter(|(_, seen)| audience.includes(&seen.groups));
             let all: BTreeSet<NodeId> = members.map(|(node, _)| node.clone()).chain(named.iter().cloned()).collect();
             let other = |node: &NodeId| state.rollouts.rollout_of(node).filter(|other| **other != id);
             let (busy, nodes): (Vec<NodeId>, Vec<NodeId>) = all.into_iter().partition(|node| other(node).is_some());
             let mut warnings = Vec::new();
-            if unheard > 0 {
-                warnings.push(format!("{unheard} of the named gateways have never reported; check their names, or whether they are \
+            if never_reported > 0 {
+                warnings.push(format!("{never_reported} of the named gateways have never reported; check their names, or whether they are \
                      installed"));
             }
             let in_words = |nodes: &[&NodeId]| {
@@ -388,7 +388,7 @@ impl Control {
                 shown.join(", ") + &if more > 0 { format!(" and {more} more") } else { String::new() }
             };
             let busy_named: Vec<&NodeId> = busy.iter().filter(|node| named.contains(*node)).collect();
-            if !busy_named.is_empty() && !order.skip_busy {
+            if !busy_named.is_empty() && !request.skip_busy {
                 return Err(RequestError::Conflict(format!(
                     "some gateways are in active rollouts: {}; abort those rollouts (\"tidegate rollout abort\"), \
                      wait for them, or skip these gateways with --skip-busy",
@@ -401,14 +401,14 @@ impl Control {
                     in_words(&busy.iter().collect::<Vec<_>>())
                 ));
             }
-            if order.start && nodes.is_empty() {
+            if request.start && nodes.is_empty() {
                 let none = "the rollout has no gateways, because none of the selected ones has reported yet; \"tidegate \
                      nodes\" lists the known ones";
                 let why = if busy.is_empty() { none.to_owned() } else { warnings.join("\n") };
                 return Err(RequestError::Conflict(why));
             }
-            if order.start && state.rollouts.progress(&id).is_none_or(|p| p.stage == Stage::Draft) {
-                state.rollouts.check_capacity(order.rollback).map_err(rejection_error)?;
+            if request.start && state.rollouts.progress(&id).is_none_or(|p| p.stage == Stage::Draft) {
+                state.rollouts.check_capacity(request.rollback).map_err(rejection_error)?;
             }
             Ok(ResolvedNodes { nodes, warnings })
         })
@@ -422,7 +422,7 @@ impl Control {
         let before = self.with(|state| state.rollouts.progress(&rollout));
         let Some(before) = before else { return Err(rejection_error(EventRejection::Unknown(rollout))) };
         let reason = act.reason.clone();
-        let (what, is_so) = match action {
+        let (what, is_done) = match action {
             "start" => (EventKind::Started { rollout: rollout.clone() }, before.stage != Stage::Draft),
             "pause" => (EventKind::Paused { rollout: rollout.clone(), reason }, before.paused.is_some()),
             "resume" => (EventKind::Resumed { rollout: rollout.clone() }, before.paused.is_none()),
@@ -449,11 +449,11 @@ impl Control {
                 return Err(RequestError::NotFound(text));
             }
         };
-        let is_over = !before.stage.is_active() && action != "retire";
-        if is_so && (!is_over || matches!(action, "start" | "abort")) {
+        let is_finished = !before.stage.is_active() && action != "retire";
+        if is_done && (!is_finished || matches!(action, "start" | "abort")) {
             return Ok(());
         }
-        if is_over {
+        if is_finished {
             let stage = if before.stage == Stage::Completed { "completed" } else { "aborted" };
             let text = format!("rollout {id} is {stage} and cannot be changed; create a new one");
             return Err(RequestError::Conflict(text));
@@ -516,14 +516,14 @@ impl Control {
 
     /// Waits briefly for a condition to hold, because another process may have just stored the same operator's previous
     /// request.
-    async fn wait_for(&self, is_so: impl Fn(&super::state::ControlState) -> bool) -> bool {
+    async fn wait_for(&self, condition: impl Fn(&super::state::ControlState) -> bool) -> bool {
         for _ in 0..WAIT_POLLS_MAX {
-            if self.with(&is_so) {
+            if self.with(&condition) {
                 return true;
             }
             tokio::time::sleep(WAIT_POLL_INTERVAL).await;
         }
-        self.with(is_so)
+        self.with(condition)
     }
 
     pub(super) fn require_read(&self, which: usize, what: &str) -> Result<(), RequestError> {
@@ -564,11 +564,11 @@ fn refused(refusal: Rejection) -> RequestError {
     RequestError::Invalid(format!("{}: {words}", refusal.code()))
 }
 
-pub(super) fn rejection_error(void: EventRejection) -> RequestError {
-    match void {
-        EventRejection::Unknown(_) => RequestError::NotFound(void.to_string()),
-        EventRejection::Malformed(_) | EventRejection::Author => RequestError::Invalid(void.to_string()),
-        _ => RequestError::Conflict(void.to_string()),
+pub(super) fn rejection_error(rejection: EventRejection) -> RequestError {
+    match rejection {
+        EventRejection::Unknown(_) => RequestError::NotFound(rejection.to_string()),
+        EventRejection::Malformed(_) | EventRejection::Author => RequestError::Invalid(rejection.to_string()),
+        _ => RequestError::Conflict(rejection.to_string()),
     }
 }
 

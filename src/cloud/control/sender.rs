@@ -100,10 +100,10 @@ impl Sender {
 
     fn handle_result(&mut self, node: NodeId, sent: Result<(), SendError>) {
         self.in_flight.remove(&node);
-        let meters = self.work.control.0.metrics.clone();
+        let metrics = self.work.control.0.metrics.clone();
         match sent {
             Ok(()) => {
-                meters.assigned(true);
+                metrics.assigned(true);
                 self.retries.done(&node);
             }
             Err(SendError::Stale) => {
@@ -114,12 +114,12 @@ impl Sender {
                 }
             }
             Err(why) => {
-                meters.assigned(false);
+                metrics.assigned(false);
                 self.log_failure(&node, &why);
                 self.retries.failed(node, matches!(why, SendError::Topic(_)), Instant::now());
             }
         }
-        meters.waiting.set(i64::try_from(self.retries.len()).unwrap_or(i64::MAX));
+        metrics.waiting.set(i64::try_from(self.retries.len()).unwrap_or(i64::MAX));
     }
 
     /// Logs a failed write: immediately for a new reason, and once a minute for a repeated one.
@@ -158,9 +158,10 @@ impl InboxWriter {
         let kib = |bytes: usize| u32::try_from(bytes.div_ceil(1024)).unwrap_or(u32::MAX);
         let stopping = || SendError::Link("the process is shutting down".to_owned());
         // Reserve the maximum message size until the actual size is known.
-        let mut room = self.memory.clone().acquire_many_owned(kib(MESSAGE_BYTES_MAX)).await.map_err(|_| stopping())?;
+        let mut reservation =
+            self.memory.clone().acquire_many_owned(kib(MESSAGE_BYTES_MAX)).await.map_err(|_| stopping())?;
         let Some((number, message)) = self.message(node).await.map_err(SendError::Topic)? else { return Ok(()) };
-        drop(room.split(kib(MESSAGE_BYTES_MAX - message.payload.len()).saturating_sub(1) as usize));
+        drop(reservation.split(kib(MESSAGE_BYTES_MAX - message.payload.len()).saturating_sub(1) as usize));
         let topic = names::inbox_topic(&self.control.0.tenant, node.as_str());
         let is_due = || {
             let shared = self.control.lock();
@@ -247,14 +248,16 @@ impl Control {
 
     /// Returns a document's envelope from the cache, or fetches it from the topic.
     pub(super) async fn envelope(&self, sha256: Sha256Digest) -> Result<Arc<Envelope>, String> {
-        let place = match self.with(|state| state.documents.find(sha256)) {
+        let position = match self.with(|state| state.documents.find(sha256)) {
             Some(EnvelopeLocation::Cached(envelope)) => return Ok(envelope),
-            Some(EnvelopeLocation::InTopic(place)) => place,
+            Some(EnvelopeLocation::InTopic(position)) => position,
             None => return Err(format!("unknown document {sha256}")),
         };
         let topic = names::documents_topic(&self.0.tenant);
-        let gone = || format!("document {sha256} is no longer in {topic} at position {}:{}", place.ledger, place.entry);
-        let entry = wire::fetch(&self.0.cluster, &topic, place).await.map_err(|e| e.to_string())?.ok_or_else(gone)?;
+        let gone =
+            || format!("document {sha256} is no longer in {topic} at position {}:{}", position.ledger, position.entry);
+        let entry =
+            wire::fetch(&self.0.cluster, &topic, position).await.map_err(|e| e.to_string())?.ok_or_else(gone)?;
         let envelope = Envelope::decode(&entry.payload.unwrap_or_default()).map_err(|_| gone())?;
         if Sha256Digest::of(envelope.unverified_payload()) != sha256 {
             return Err(gone());

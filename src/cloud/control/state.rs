@@ -74,7 +74,7 @@ impl ControlState {
         self.history.apply(&event, &result, &self.rollouts);
         match (&event.by, &event.what, &result) {
             (_, EventKind::Departed { nodes }, Ok(_)) => nodes.iter().for_each(|node| self.fleet.forget(node)),
-            (Author::Controller { .. }, EventKind::Aborted { .. }, Ok(begun)) if !begun.is_empty() => {
+            (Author::Controller { .. }, EventKind::Aborted { .. }, Ok(reverted)) if !reverted.is_empty() => {
                 self.aborted_ms = event.at_ms;
             }
             _ => {}
@@ -127,7 +127,7 @@ impl ControlState {
         &mut self,
         key: Option<&str>,
         payload: Option<&[u8]>,
-        heard_ms: u64,
+        received_ms: u64,
     ) -> Result<(), ReportRejection> {
         let payload = payload.filter(|bytes| bytes.len() <= REPORT_BYTES_MAX).ok_or(ReportRejection::Unreadable)?;
         let claim = UnverifiedReport::parse(payload);
@@ -141,10 +141,10 @@ impl ControlState {
         if self.keys.of(&node).is_none_or(|known| *known == claim.key) && !claim.has_valid_signature() {
             return Err(ReportRejection::Forged);
         }
-        self.keys.check(&node, &claim.key, heard_ms)?;
+        self.keys.check(&node, &claim.key, received_ms)?;
         let assigned = self.rollouts.assignment(&node).map(|assigned| assigned.number);
         let lost = take_losses(&mut report);
-        self.fleet.apply(report, heard_ms, LogContext { assigned, index: self.rollouts.index() })?;
+        self.fleet.apply(report, received_ms, LogContext { assigned, index: self.rollouts.index() })?;
         self.lost.extend(lost);
         Ok(())
     }
@@ -153,9 +153,9 @@ impl ControlState {
     ///
     /// `reports_current` means that all reports have been read. Until then no wave ends, because nodes may have
     /// reported failures while there was no leader.
-    pub fn decide(&self, lead_ms: UnixMs, is_heard: bool) -> Vec<EventKind> {
+    pub fn decide(&self, lead_ms: UnixMs, reports_current: bool) -> Vec<EventKind> {
         let mut due = self.rollouts.decide(lead_ms);
-        due.retain(|what| is_heard || !matches!(what, EventKind::Advanced { .. } | EventKind::Completed { .. }));
+        due.retain(|what| reports_current || !matches!(what, EventKind::Advanced { .. } | EventKind::Completed { .. }));
         due
     }
 

@@ -20,10 +20,10 @@ fn is_trusted_signer(trust: &TrustStore, id: KeyId) -> bool {
 /// messages.
 ///
 /// A higher epoch is harmless, because all assignments are then sent again, signed with the next key.
-pub fn would_revoke_own_key(own: KeyId, before: &TrustStore, newer: &TrustStore) -> bool {
+pub fn would_revoke_own_key(key_id: KeyId, before: &TrustStore, newer: &TrustStore) -> bool {
     // The cloud trusts its own key even without a keyring, so a keyring that names it adds a second occurrence.
-    let named = |trust: &TrustStore| trust.keys(Role::Controller).filter(|key| key.id() == own).count();
-    newer.epoch() == before.epoch() && (newer.is_revoked(own) || named(newer) < named(before))
+    let named = |trust: &TrustStore| trust.keys(Role::Controller).filter(|key| key.id() == key_id).count();
+    newer.epoch() == before.epoch() && (newer.is_revoked(key_id) || named(newer) < named(before))
 }
 
 /// Returns why gateways would reject this document if they do not have it yet, and the remedy.

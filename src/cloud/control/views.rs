@@ -115,7 +115,7 @@ struct ModelResultView {
 
 impl ModelsView {
     fn of(assigned: Option<&Assignment>, seen: Option<&ReportedState>) -> Self {
-        let told = |told: &ReportedModel| ModelResultView {
+        let result_view = |told: &ReportedModel| ModelResultView {
             name: told.name.clone(),
             version: told.version,
             number: told.at.0.n,
@@ -123,7 +123,8 @@ impl ModelsView {
             reason: told.reason.clone(),
             at: time(told.received_ms),
         };
-        let reported: Vec<_> = seen.map(|seen| seen.model_results.iter().map(told).collect()).unwrap_or_default();
+        let reported: Vec<_> =
+            seen.map(|seen| seen.model_results.iter().map(result_view).collect()).unwrap_or_default();
         Self {
             assigned: assigned.map(|assigned| assigned.models.clone()).unwrap_or_default(),
             present: seen.map(|seen| seen.models.clone()).unwrap_or_default(),
@@ -417,14 +418,14 @@ impl Control {
     }
 
     /// Returns a page of the nodes that have reported or have an assignment, ordered by name.
-    pub fn nodes(&self, wanted: &NodeFilter, after: Option<&str>, limit: usize) -> Page<NodeView> {
+    pub fn nodes(&self, filter: &NodeFilter, after: Option<&str>, limit: usize) -> Page<NodeView> {
         let (now, present) = (self.now_ms(), self.present_ms());
         let after = after.map(NodeId::from);
         self.with(|state| {
-            let heard = state.fleet.after(after.as_ref()).map(|(node, _)| node);
+            let reported = state.fleet.after(after.as_ref()).map(|(node, _)| node);
             let silent = state.rollouts.assigned_after(after.as_ref()).filter(|node| state.fleet.get(node).is_none());
-            let fits = |node: &&NodeId| wanted.matches(state, node, now, present);
-            let mut found = merge(heard, silent).filter(fits).take(limit + 1).collect::<Vec<_>>();
+            let fits = |node: &&NodeId| filter.matches(state, node, now, present);
+            let mut found = merge(reported, silent).filter(fits).take(limit + 1).collect::<Vec<_>>();
             let mut bytes = 0;
             let fits = |node: &&&NodeId| {
                 bytes += NODE_BASE_BYTES + state.fleet.get(node).map_or(0, ReportedState::bytes);
@@ -483,8 +484,9 @@ impl Control {
                     present: seen.is_some_and(|seen| seen.is_present(now, present)),
                     refused: refused.map(|refused| refused.reason.clone()),
                     model: created.model.and_then(|model| {
-                        let is_it = |told: &&ReportedModel| told.name == model.name && told.version == model.version;
-                        seen?.model_results.iter().find(is_it).map(|told| told.outcome)
+                        let is_same_version =
+                            |told: &&ReportedModel| told.name == model.name && told.version == model.version;
+                        seen?.model_results.iter().find(is_same_version).map(|told| told.outcome)
                     }),
                     scored: state
                         .rollouts

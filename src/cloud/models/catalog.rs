@@ -147,11 +147,11 @@ impl Catalog {
     }
 
     /// Returns the versions whose chunks a new version can reuse: the newest `max` below it, plus its parent.
-    pub fn delta_bases(&self, manifest: &Manifest, most: usize) -> Vec<Version> {
+    pub fn delta_bases(&self, manifest: &Manifest, max: usize) -> Vec<Version> {
         let Some(model) = self.models.get(&manifest.name) else { return Vec::new() };
         let below = || model.versions.iter().rev().filter(|known| known.manifest.version < manifest.version);
-        let mut kept: Vec<Version> = below().take(most).cloned().collect();
-        let parent = below().skip(most).find(|known| Some(known.manifest.version) == manifest.parent);
+        let mut kept: Vec<Version> = below().take(max).cloned().collect();
+        let parent = below().skip(max).find(|known| Some(known.manifest.version) == manifest.parent);
         kept.extend(parent.cloned());
         kept
     }

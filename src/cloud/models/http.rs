@@ -25,17 +25,19 @@ use tidegate_fleet::manifest::ModelName;
 const NODES_SHOWN: usize = 100;
 
 impl Models {
-    pub(crate) async fn handle(&self, asked: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+    pub(crate) async fn handle(&self, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
         self.require_read().map_err(|e| problem(&e))?;
-        match (asked.method, asked.path) {
-            ("GET", ["models"]) => Ok(json(StatusCode::OK, &self.list(asked.query.get("after"), asked.query.limit()?))),
+        match (request.method, request.path) {
+            ("GET", ["models"]) => {
+                Ok(json(StatusCode::OK, &self.list(request.query.get("after"), request.query.limit()?)))
+            }
             ("GET", ["models", name]) => {
                 let view = ModelName::parse(name).and_then(|name| self.details(&name));
                 Ok(json(StatusCode::OK, &view.ok_or_else(|| not_found(format!("there is no model {name:?}")))?))
             }
-            ("POST", ["models", name, "assign"]) => self.assign(name, &read(body)?, asked.by).await,
-            ("POST", ["models", name, "rollouts"]) => self.roll_out(name, read(body)?, asked.by).await,
-            _ => Err(no_handler(asked)),
+            ("POST", ["models", name, "assign"]) => self.assign(name, &read(body)?, request.by).await,
+            ("POST", ["models", name, "rollouts"]) => self.roll_out(name, read(body)?, request.by).await,
+            _ => Err(no_handler(request)),
         }
     }
 
@@ -103,17 +105,17 @@ impl Models {
     /// Receives an uploaded model version and publishes it.
     pub(crate) async fn accept_upload<B: Buf>(
         &self,
-        asked: &AuthorizedRequest<'_>,
+        request: &AuthorizedRequest<'_>,
         body: impl Stream<Item = Result<B, warp::Error>>,
     ) -> Result<Response, Problem> {
-        let (["models", name, "versions"], by) = (asked.path, asked.by) else { return Err(no_handler(asked)) };
+        let (["models", name, "versions"], by) = (request.path, request.by) else { return Err(no_handler(request)) };
         let full = |_| {
             let max = self.0.config.uploads_max;
             let text =
                 format!("the limit of {max} concurrent model uploads is reached (models.uploads_max); try again later");
             Problem::new(StatusCode::SERVICE_UNAVAILABLE, text)
         };
-        let _place = self.0.upload_permits.clone().try_acquire_owned().map_err(full)?;
+        let _permit = self.0.upload_permits.clone().try_acquire_owned().map_err(full)?;
         let mut incoming = UploadReader::new(body);
         match self.publish_from(name, by, &mut incoming).await {
             Ok(stored) => {
@@ -152,12 +154,12 @@ impl Models {
         B: Buf,
     {
         let manifest = incoming.manifest().await?;
-        let (signed, there) = self.check_manifest(&manifest)?;
+        let (signed, existing) = self.check_manifest(&manifest)?;
         let manifest = signed.manifest();
         if manifest.name.as_str() != name {
             return Err(PublishError::OtherName { manifest: manifest.name.clone(), requested: name.to_owned() }.into());
         }
-        if let Some(stored) = there {
+        if let Some(stored) = existing {
             incoming.drain().await;
             return Ok(stored);
         }

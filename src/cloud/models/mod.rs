@@ -120,7 +120,7 @@ impl Models {
         let updates = updates::run(this.clone(), config.pulsar.subscription.clone(), results, stop.clone());
         tasks.spawn_contained("model updates", updates);
         let reader = this.clone();
-        let heard = move |heard| match heard {
+        let on_event = move |heard| match heard {
             TopicEvent::Message(entry) => reader.handle_entry(&entry),
             TopicEvent::CaughtUp => {
                 let mut shared = reader.lock();
@@ -128,7 +128,7 @@ impl Models {
             }
             TopicEvent::Problem(why) => reader.set_problem(why),
         };
-        tasks.spawn_contained("model catalog reader", wire::tail(cluster, topic, stop.clone(), heard));
+        tasks.spawn_contained("model catalog reader", wire::tail(cluster, topic, stop.clone(), on_event));
         Ok(this)
     }
 

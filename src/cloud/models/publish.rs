@@ -54,16 +54,16 @@ impl Models {
         if *size > self.0.config.max_bytes {
             return Err(PublishError::TooLarge { size: *size, max: self.0.config.max_bytes });
         }
-        let there = self.published(&signed)?;
-        if let Some(PublishResult { version: known, .. }) = &there
+        let existing = self.published(&signed)?;
+        if let Some(PublishResult { version: known, .. }) = &existing
             && KeyId::parse(&known.signer).is_ok_and(|id| trust.is_revoked(id))
         {
             // The existing pack contains the manifest with the old signature, and gateways read only that one.
             let (name, version, signer) = (name.clone(), *version, known.signer.clone());
             return Err(PublishError::SignedBefore { name, version, signer });
         }
-        tracing::debug!(%name, version, is_there = there.is_some(), "verified a model manifest");
-        Ok((signed, there))
+        tracing::debug!(%name, version, is_there = existing.is_some(), "verified a model manifest");
+        Ok((signed, existing))
     }
 
     /// Returns the catalog entry if this exact version is published. Fails if the version number can no longer be used.
@@ -93,7 +93,7 @@ impl Models {
             return Ok(stored);
         }
         let file = Arc::new(file);
-        let (reads, begun) = (file.clone(), std::time::Instant::now());
+        let (reads, started) = (file.clone(), std::time::Instant::now());
         let cut = blocking(move || {
             format::check(format, &*reads, size)?;
             (&*reads).rewind()?;
@@ -120,7 +120,7 @@ impl Models {
             done => done?,
         };
         self.0.metrics.published.inc();
-        let ms = begun.elapsed().as_millis();
+        let ms = started.elapsed().as_millis();
         tracing::info!(%name, version = version.manifest.version, by, bytes = pack.bytes, size, ms, "published a model version");
         Ok(PublishResult { version, already_published: false })
     }
@@ -163,7 +163,7 @@ impl Models {
     ) -> Result<Pack, PublishError> {
         let Manifest { name, version, .. } = signed.manifest();
         let topic = names::pack_topic(&self.0.tenant, name.as_str(), *version);
-        let mut bulk = PipelinedWriter::open(&self.0.cluster, &topic).await.map_err(|e| match e {
+        let mut writer = PipelinedWriter::open(&self.0.cluster, &topic).await.map_err(|e| match e {
             e if e.is_taken() => PublishError::Busy,
             e => e.into(),
         })?;
@@ -179,22 +179,22 @@ impl Models {
         let (making, whole) = (layout.clone(), head);
         // The task exits when the receiver is dropped.
         let maker = tokio::task::spawn_blocking(move || encode_messages(&making, &whole, next, &file, &made));
-        let (mut place, mut sent) = (next, bytes);
+        let (mut position, mut sent) = (next, bytes);
         while let Some(payload) = ready.recv().await {
             let size = payload.len();
-            if size > bulk.message_max() {
-                return Err(PublishError::Message { bytes: size, max: bulk.message_max() });
+            if size > writer.message_max() {
+                return Err(PublishError::Message { bytes: size, max: writer.message_max() });
             }
             let message = OutgoingMessage { key: name.to_string(), properties: Vec::new(), payload: payload.into() };
-            bulk.write(base_ms.saturating_add(u64::from(place)), &message).await?;
-            (place, sent) = (place + 1, sent + size as u64);
+            writer.write(base_ms.saturating_add(u64::from(position)), &message).await?;
+            (position, sent) = (position + 1, sent + size as u64);
             self.0.metrics.bytes.inc_by(size as u64);
             if let Some(publishing) = self.lock().publishing.get_mut(name) {
-                publishing.written = place;
+                publishing.written = position;
             }
         }
         maker.await.map_err(|e| PublishError::Disk(io::Error::other(e)))??;
-        bulk.finish().await?;
+        writer.finish().await?;
         Ok(Pack {
             heads: layout.heads,
             pieces: u32::try_from(layout.pieces.len()).unwrap_or(u32::MAX),
@@ -231,15 +231,15 @@ impl Models {
         if let Some(why) = wrong {
             return Err(other(why));
         }
-        let mut begun = resume.finish();
-        if begun.layout.is_none() {
+        let mut partial = resume.finish();
+        if partial.layout.is_none() {
             let head = layout.head(signed);
-            if !begun.parts.iter().zip(&head).all(|(there, own)| there == own) {
+            if !partial.parts.iter().zip(&head).all(|(there, own)| there == own) {
                 return Err(other("its pack header is incomplete and differs from this one".to_owned()));
             }
-            begun.layout = Some(layout);
+            partial.layout = Some(layout);
         }
-        Ok(begun)
+        Ok(partial)
     }
 }
 
@@ -257,14 +257,14 @@ fn encode_messages(
             return Ok(());
         }
     }
-    for (place, chunks) in pieces.skip_while(|(place, _)| *place < next) {
+    for (position, chunks) in pieces.skip_while(|(place, _)| *place < next) {
         let read = |chunk: &FileChunk| {
             let mut bytes = vec![0; chunk.length as usize];
             file.read_exact_at(&mut bytes, chunk.offset).map(|()| bytes)
         };
         let chunks = chunks.iter().map(read).collect::<io::Result<Vec<_>>>()?;
         let chunks: Vec<&[u8]> = chunks.iter().map(Vec::as_slice).collect();
-        if made.blocking_send(pack::encode_piece(place, layout.message_count(), &chunks)?).is_err() {
+        if made.blocking_send(pack::encode_piece(position, layout.message_count(), &chunks)?).is_err() {
             return Ok(());
         }
     }

@@ -22,7 +22,7 @@ pub struct PackResumer<'p> {
     head: PackHeaderReader,
     parts: Vec<Vec<u8>>,
     layout: Option<PackLayout>,
-    places: Option<u32>,
+    message_count: Option<u32>,
     next: u32,
     bytes: u64,
     base_ms: Option<u64>,
@@ -59,7 +59,7 @@ impl<'p> PackResumer<'p> {
             head: PackHeaderReader::default(),
             parts: Vec::new(),
             layout: None,
-            places: None,
+            message_count: None,
             next: 0,
             bytes: 0,
             base_ms: None,
@@ -69,7 +69,9 @@ impl<'p> PackResumer<'p> {
     /// Validates the next stored message. The error explains why the pack belongs to a different publication.
     pub fn push(&mut self, bytes: &[u8], published_ms: u64) -> Result<(), String> {
         let message = pack::decode(bytes).map_err(|e| e.to_string())?;
-        if message.position != self.next || *self.places.get_or_insert(message.message_count) != message.message_count {
+        if message.position != self.next
+            || *self.message_count.get_or_insert(message.message_count) != message.message_count
+        {
             return Err(format!(
                 "its pack has message {} of {} where message {} was expected",
                 message.position, message.message_count, self.next
@@ -103,22 +105,22 @@ impl<'p> PackResumer<'p> {
         Ok(())
     }
 
-    fn layout_of(&self, head: &PackHeader, places: u32) -> Result<PackLayout, String> {
+    fn layout_of(&self, head: &PackHeader, message_count: u32) -> Result<PackLayout, String> {
         let other = || "it was started with another file or manifest".to_owned();
-        let begun = SignedManifest::verify(&head.manifest, self.trust).map_err(|e| e.to_string())?;
-        if begun.digest() != self.signed.digest() || head.index.check_manifest(self.signed.manifest()).is_err() {
+        let stored = SignedManifest::verify(&head.manifest, self.trust).map_err(|e| e.to_string())?;
+        if stored.digest() != self.signed.digest() || head.index.check_manifest(self.signed.manifest()).is_err() {
             return Err(other());
         }
         let cut = self.cut.chunks.iter().map(|chunk| (chunk.hash, chunk.length));
         if !head.index.entries().iter().map(|entry| (entry.hash, entry.length)).eq(cut) {
             return Err("it split the file into different chunks".to_owned());
         }
-        let own = self.signed.manifest().version;
-        let is_there = |version: u64| version == own || self.published.contains(&version);
+        let current = self.signed.manifest().version;
+        let is_there = |version: u64| version == current || self.published.contains(&version);
         if let Some(pack) = head.index.packs().iter().find(|pack| !is_there(pack.version)) {
             return Err(format!("it needs the pack of version {}, which is not published", pack.version));
         }
-        let layout = PackLayout::from_index(&head.index).filter(|layout| layout.message_count() == places);
+        let layout = PackLayout::from_index(&head.index).filter(|layout| layout.message_count() == message_count);
         layout.ok_or_else(|| "its pack header does not locate all chunks".to_owned())
     }
 

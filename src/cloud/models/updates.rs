@@ -95,7 +95,7 @@ struct IncomingUpdate {
 /// Consumes and publishes model updates until `stop` is canceled.
 pub async fn run(models: Models, subscription: String, results: Writer, stop: CancellationToken) {
     let mut backoff = Backoff::default();
-    let mut told: Option<(String, Instant)> = None;
+    let mut logged: Option<(String, Instant)> = None;
     while !stop.is_cancelled() {
         let session = UpdateSession {
             models: models.clone(),
@@ -107,9 +107,9 @@ pub async fn run(models: Models, subscription: String, results: Writer, stop: Ca
         let session = Box::pin(session.run(&subscription, &mut backoff));
         let Some(ended) = stop.run_until_cancelled(session).await else { return };
         let why = ended.map_or_else(|e| e.to_string(), |()| "the broker closed the subscription".to_owned());
-        if told.as_ref().is_none_or(|(before, at)| *before != why || at.elapsed() > LOG_INTERVAL) {
+        if logged.as_ref().is_none_or(|(before, at)| *before != why || at.elapsed() > LOG_INTERVAL) {
             tracing::warn!(reason = why, "cannot consume model updates; retrying");
-            told = Some((why, Instant::now()));
+            logged = Some((why, Instant::now()));
         }
         stop.run_until_cancelled(backoff.wait()).await;
     }
@@ -137,10 +137,10 @@ impl UpdateSession {
         };
         let inner = &self.models.0;
         let topic = names::updates_topic(&inner.tenant);
-        let (mut consumer, pump) = Consumer::open(&inner.cluster, &topic, subscribe, PERMITS).await?;
+        let (mut consumer, driver) = Consumer::open(&inner.cluster, &topic, subscribe, PERMITS).await?;
         // `join` lets a running publication finish even if the connection ends. Boxed because the future is too large
         // for a thread's stack.
-        let (ended, ()) = tokio::join!(pump.run(), Box::pin(self.consume(&mut consumer, backoff)));
+        let (ended, ()) = tokio::join!(driver.run(), Box::pin(self.consume(&mut consumer, backoff)));
         ended
     }
 
@@ -207,7 +207,7 @@ impl UpdateSession {
         let is_last = match self.assembler.handle(part, at, self.now_ms()) {
             Step::Skip => return Ok(()),
             Step::Gap => return Err(UpdateError::Gap),
-            Step::Begin(over) => {
+            Step::Start(over) => {
                 if let Some(over) = over {
                     self.reject(&over, &UpdateError::TimedOut).await;
                 }
@@ -215,19 +215,19 @@ impl UpdateSession {
             }
             Step::Data(is_last) => is_last,
         };
-        let mut taking = self.incoming.remove(&part.update).ok_or(UpdateError::Gap)?;
-        taking.bytes += data.len() as u64;
-        let (found, size) = (taking.bytes, taking.signed.manifest().size);
+        let mut incoming = self.incoming.remove(&part.update).ok_or(UpdateError::Gap)?;
+        incoming.bytes += data.len() as u64;
+        let (found, size) = (incoming.bytes, incoming.signed.manifest().size);
         if found > size || (is_last && found < size) {
             return Err(PublishError::Size { found, size }.into());
         }
-        let (mut file, data) = (taking.file, data.to_vec());
+        let (mut file, data) = (incoming.file, data.to_vec());
         let written = tokio::task::spawn_blocking(move || file.write_all(&data).map(|()| file)).await;
         let file = written.unwrap_or_else(|e| Err(std::io::Error::other(e))).map_err(PublishError::from)?;
         if is_last {
-            return Box::pin(self.publish(&part.update, taking.signed, file)).await;
+            return Box::pin(self.publish(&part.update, incoming.signed, file)).await;
         }
-        self.incoming.insert(part.update.clone(), IncomingUpdate { file, ..taking });
+        self.incoming.insert(part.update.clone(), IncomingUpdate { file, ..incoming });
         Ok(())
     }
 
@@ -237,8 +237,8 @@ impl UpdateSession {
         url: Option<&str>,
         manifest: &[u8],
     ) -> Result<(), UpdateError> {
-        let (signed, there) = self.retry_transient(|| async { self.models.check_manifest(manifest) }).await?;
-        if let Some(stored) = there {
+        let (signed, existing) = self.retry_transient(|| async { self.models.check_manifest(manifest) }).await?;
+        if let Some(stored) = existing {
             self.assembler.close(&part.update);
             self.report_published(&part.update, &stored).await;
             return Ok(());
@@ -300,14 +300,14 @@ impl UpdateSession {
         &self,
         attempt: impl Fn() -> F,
     ) -> Result<T, PublishError> {
-        let (mut backoff, mut told) = (Backoff::default(), None);
+        let (mut backoff, mut logged) = (Backoff::default(), None);
         loop {
             match attempt().await {
                 Err(e) if e.class() == ErrorClass::Transient => {
                     let why = e.to_string();
-                    if told.as_ref() != Some(&why) {
+                    if logged.as_ref() != Some(&why) {
                         tracing::warn!(reason = why, "cannot publish a model update; retrying");
-                        told = Some(why);
+                        logged = Some(why);
                     }
                     backoff.wait().await;
                 }
@@ -330,8 +330,8 @@ impl UpdateSession {
     }
 
     async fn reject(&mut self, update: &str, refused: &UpdateError) {
-        let taking = self.incoming.remove(update);
-        let manifest = taking.as_ref().map(|taking| taking.signed.manifest());
+        let incoming = self.incoming.remove(update);
+        let manifest = incoming.as_ref().map(|taking| taking.signed.manifest());
         let (code, reason) = (refused.code(), refused.to_string());
         self.models.0.metrics.refused(code);
         tracing::warn!(update, code, reason, "rejected a model update");

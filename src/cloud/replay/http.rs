@@ -20,9 +20,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 const PATH: &str = "/v1/replays";
 
 impl Replays {
-    pub(crate) fn handle(&self, asked: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
-        let by = asked.by;
-        match (asked.method, asked.path) {
+    pub(crate) fn handle(&self, request: &AuthorizedRequest<'_>, body: &[u8]) -> Result<Response, Problem> {
+        let by = request.by;
+        match (request.method, request.path) {
             ("GET", ["replays"] | ["trigger", _]) => Ok(json(StatusCode::OK, &object!({ "items": self.list() }))),
             ("GET", ["replays", id]) => Ok(json(StatusCode::OK, &self.require_job(id)?.view())),
             ("POST", ["replays"]) => self.create(&read(body)?, by, StatusCode::CREATED),
@@ -33,17 +33,21 @@ impl Replays {
             }
             ("DELETE", ["replays", id]) => self.stop(id),
             ("POST", ["trigger", _]) => {
-                let own = |name| asked.query.get(name).map(str::to_owned);
+                let parameter = |name| request.query.get(name).map(str::to_owned);
                 let wrong = |_| {
                     Problem::new(
                         StatusCode::BAD_REQUEST,
                         "the query parameter `partition` must be a non-negative integer",
                     )
                 };
-                let partition = own("partition").map(|text| text.parse()).transpose().map_err(wrong)?;
-                let order =
-                    ReplayRequest { topic: own("topic"), partition, target: own("target"), ..ReplayRequest::default() };
-                self.create(&order, by, StatusCode::ACCEPTED)
+                let partition = parameter("partition").map(|text| text.parse()).transpose().map_err(wrong)?;
+                let replay = ReplayRequest {
+                    topic: parameter("topic"),
+                    partition,
+                    target: parameter("target"),
+                    ..ReplayRequest::default()
+                };
+                self.create(&replay, by, StatusCode::ACCEPTED)
             }
             ("DELETE", ["trigger", _]) => {
                 let missing = || {
@@ -52,15 +56,15 @@ impl Replays {
                         "the replay ID is missing; add ?id=… with an ID from the GET response",
                     )
                 };
-                self.stop(asked.query.get("id").ok_or_else(missing)?)
+                self.stop(request.query.get("id").ok_or_else(missing)?)
             }
-            _ => Err(no_handler(asked)),
+            _ => Err(no_handler(request)),
         }
     }
 
-    fn create(&self, order: &ReplayRequest, by: &str, created: StatusCode) -> Result<Response, Problem> {
+    fn create(&self, replay: &ReplayRequest, by: &str, created: StatusCode) -> Result<Response, Problem> {
         let lanes: Vec<&str> = self.0.lanes.iter().map(String::as_str).collect();
-        let plan = order.plan(&self.0.tenant, &lanes);
+        let plan = replay.plan(&self.0.tenant, &lanes);
         let plan = plan.map_err(|why| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, why))?;
         let full = || {
             let text = format!(
@@ -80,8 +84,8 @@ impl Replays {
         if matches!(job.plan.target, super::Target::Download) {
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
         }
-        if let Ok(place) = HeaderValue::from_str(&format!("{PATH}/{}", job.id)) {
-            headers.insert(header::LOCATION, place);
+        if let Ok(location) = HeaderValue::from_str(&format!("{PATH}/{}", job.id)) {
+            headers.insert(header::LOCATION, location);
         }
         Ok(response)
     }

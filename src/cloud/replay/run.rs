@@ -76,10 +76,11 @@ impl ReplayTask {
         let job = self.job.clone();
         let plan = &job.plan;
         let partitions = self.cluster.partitions(&plan.topic).await.map_err(ReplayError::Source)?;
-        let has_place = matches!(plan.from, RangeBound::Position(_)) || matches!(plan.to, RangeBound::Position(_));
+        let has_entry_bound =
+            matches!(plan.from, RangeBound::Position(_)) || matches!(plan.to, RangeBound::Position(_));
         let indexes = match (plan.partition, partitions) {
             (None, 0) => return self.replay_partition(plan.topic.clone()).await,
-            (None, _) if has_place => {
+            (None, _) if has_entry_bound => {
                 return Err(ReplayError::InvalidRequest(
                     "an entry ID is only meaningful within one partition; specify the partition".to_owned(),
                 ));
@@ -133,11 +134,11 @@ impl ReplayTask {
         let job = self.job.clone();
         let plan = &job.plan;
         let after = match plan.from {
-            RangeBound::Position(place) => at.last.max(Some(place)),
+            RangeBound::Position(entry_id) => at.last.max(Some(entry_id)),
             _ => at.last,
         };
         let start = match (after, plan.from) {
-            (Some(place), _) => Start::At(place),
+            (Some(entry_id), _) => Start::At(entry_id),
             (None, RangeBound::Time(from)) => {
                 let ago = self.clock.unix_ms().saturating_sub(from).saturating_add(SKEW_MS).max(0);
                 Start::Ago(ago.unsigned_abs().div_ceil(1000))
@@ -150,27 +151,27 @@ impl ReplayTask {
         }
         job.update_progress(|progress| progress.problem = None);
         let mut pace = RateLimiter::new(plan.rate);
-        let (mut settled, mut since, mut late) = (Instant::now(), 0, 0);
+        let (mut flushed_at, mut since, mut late) = (Instant::now(), 0, 0);
         while at.last < at.end
-            && let Some((place, entry)) = part.next().await.map_err(ReplayError::Source)?
+            && let Some((entry_id, entry)) = part.next().await.map_err(ReplayError::Source)?
         {
-            if Some(place) <= after {
+            if Some(entry_id) <= after {
                 continue;
             }
-            let is_over = match plan.to {
-                RangeBound::Position(end) => place > end,
+            let is_past_end = match plan.to {
+                RangeBound::Position(end) => entry_id > end,
                 RangeBound::Time(to) => entry.as_ref().is_ok_and(|entry| is_past(to, published_ms(entry), &mut late)),
                 RangeBound::Open => false,
             };
-            if is_over {
+            if is_past_end {
                 break;
             }
             let count = self.handle_entry(plan, entry).await?;
-            at.last = Some(place);
+            at.last = Some(entry_id);
             since += count;
-            if since >= FLUSH_EVENTS || settled.elapsed() > FLUSH_INTERVAL {
+            if since >= FLUSH_EVENTS || flushed_at.elapsed() > FLUSH_INTERVAL {
                 self.flush(at).await?;
-                (settled, since) = (Instant::now(), 0);
+                (flushed_at, since) = (Instant::now(), 0);
             }
             pace.throttle(count).await;
             if job.is_paused() {
@@ -217,17 +218,17 @@ impl ReplayTask {
             }
         };
         let count = messages.len() as u64;
-        let (mut wanted, mut bytes, mut line) = (0, 0, Vec::new());
+        let (mut matched, mut bytes, mut line) = (0, 0, Vec::new());
         for message in messages {
             line.clear();
             if encode_and_match(&mut line, plan, &message) {
-                (wanted, bytes) = (wanted + 1, bytes + message.data.len() as u64);
+                (matched, bytes) = (matched + 1, bytes + message.data.len() as u64);
                 self.sink.write(&line, message).await?;
             }
         }
         self.job.update_progress(|progress| {
             progress.read += count;
-            progress.events += wanted;
+            progress.events += matched;
             progress.bytes += bytes;
         });
         Ok(count)

@@ -37,12 +37,12 @@ impl Rollouts {
         (self.index, self.at_ms) = (self.index.saturating_add(1), event.at_ms);
         event.what.check()?;
         self.check_author(event)?;
-        let is_of_lead = self.is_from_leader(event);
-        if is_of_lead && !matches!(event.what, EventKind::Claimed) {
+        let is_from_leader = self.is_from_leader(event);
+        if is_from_leader && !matches!(event.what, EventKind::Claimed) {
             self.leader_ms = self.leader_ms.max(event.at_ms);
         }
         let done = self.dispatch(event);
-        if is_of_lead {
+        if is_from_leader {
             let now_ms = self.leader_ms;
             self.rollouts.values_mut().filter(|r| r.stage == Stage::Running).for_each(|r| r.on_leader_event(now_ms));
         }
@@ -202,8 +202,8 @@ impl Rollouts {
         if self.rollouts.len() >= ROLLOUTS_MAX {
             // Drop completed rollouts with an audience last, because they still serve late joiners.
             let stands = |r: &Rollout| r.stage == Stage::Completed && !r.audience.is_empty();
-            let over = self.rollouts.iter().filter(|(_, r)| !r.stage.is_active());
-            let oldest = over.min_by_key(|(_, r)| (stands(r), r.created)).map(|(id, _)| id.clone());
+            let finished = self.rollouts.iter().filter(|(_, r)| !r.stage.is_active());
+            let oldest = finished.min_by_key(|(_, r)| (stands(r), r.created)).map(|(id, _)| id.clone());
             oldest.map(|id| self.rollouts.remove(&id));
         }
         self.rollouts.insert(id.clone(), new);
@@ -212,9 +212,9 @@ impl Rollouts {
 
     /// Checks that another rollout may start. Rollbacks have a separate limit.
     pub fn check_capacity(&self, rollback: bool) -> Result<(), EventRejection> {
-        let most = if rollback { ROLLBACKS_MAX } else { ACTIVE_MAX };
+        let max = if rollback { ROLLBACKS_MAX } else { ACTIVE_MAX };
         let running = self.rollouts.values().filter(|r| r.stage == Stage::Running && r.rollback == rollback);
-        if running.count() < most { Ok(()) } else { Err(EventRejection::TooMany(most)) }
+        if running.count() < max { Ok(()) } else { Err(EventRejection::TooMany(max)) }
     }
 
     fn enroll(&mut self, id: &RolloutId, nodes: &[NodeId]) -> Result<Vec<NodeId>, EventRejection> {
@@ -409,8 +409,8 @@ impl Rollouts {
     fn assign(&mut self, nodes: &[NodeId], target: Option<TargetDigest>) -> Vec<NodeId> {
         let mut changed = Vec::new();
         for name in nodes {
-            let room = self.nodes.len() < NODES_MAX || self.nodes.contains_key(name);
-            if room && self.nodes.entry(name.clone()).or_default().rollout.is_none() {
+            let has_capacity = self.nodes.len() < NODES_MAX || self.nodes.contains_key(name);
+            if has_capacity && self.nodes.entry(name.clone()).or_default().rollout.is_none() {
                 self.set(name, NodeTarget::Document(target), None, Some(self.index));
                 changed.push(name.clone());
             }

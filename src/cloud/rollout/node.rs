@@ -99,8 +99,8 @@ impl ModelSlots {
 
     /// Drops the shadow version if more than `capacity` versions are set. Other models may have been assigned in the
     /// meantime.
-    fn within(mut self, room: usize) -> Self {
-        if self.all().count() > room {
+    fn within(mut self, capacity: usize) -> Self {
+        if self.all().count() > capacity {
             (self.shadow, self.tracks_shadow) = (None, false);
         }
         self
@@ -110,8 +110,8 @@ impl ModelSlots {
         if self.tracks_shadow { self.shadow.as_ref() } else { self.primary.as_ref() }
     }
 
-    fn matches(&self, said: &VerdictModel) -> bool {
-        self.subject().is_some_and(|subject| said.concerns(subject))
+    fn matches(&self, reported: &VerdictModel) -> bool {
+        self.subject().is_some_and(|subject| reported.concerns(subject))
     }
 
     fn all(&self) -> impl Iterator<Item = &Arc<ModelAssignment>> {
@@ -158,13 +158,11 @@ impl Node {
 
     fn revert_failed_models(&mut self, until: u64, number: u64) {
         let mut uses: usize = self.models.values().map(|model| model.history.target.all().count()).sum();
-        for Model { history: course, .. } in
-            self.models.values_mut().filter(|m| m.history.verdict == Some(Verdict::Failure))
-        {
-            uses -= course.target.all().count();
-            let base = course.fallback().within(MODELS_MAX.saturating_sub(uses));
+        for Model { history, .. } in self.models.values_mut().filter(|m| m.history.verdict == Some(Verdict::Failure)) {
+            uses -= history.target.all().count();
+            let base = history.fallback().within(MODELS_MAX.saturating_sub(uses));
             uses += base.all().count();
-            course.switch_to(until, number, base);
+            history.switch_to(until, number, base);
         }
     }
 
@@ -200,10 +198,10 @@ impl Node {
     /// Marks a model's current version as failed and returns the fallback target, or `None` if the node lacks that
     /// model.
     pub fn revert_model(&mut self, name: &ModelName) -> Option<NodeTarget> {
-        let room = MODELS_MAX.saturating_sub(self.others(name));
-        let course = &mut self.models.get_mut(name)?.history;
-        course.verdict = Some(Verdict::Failure);
-        Some(NodeTarget::Model(name.clone(), course.fallback().in_place_of(&course.target).within(room)))
+        let capacity = MODELS_MAX.saturating_sub(self.others(name));
+        let history = &mut self.models.get_mut(name)?.history;
+        history.verdict = Some(Verdict::Failure);
+        Some(NodeTarget::Model(name.clone(), history.fallback().in_place_of(&history.target).within(capacity)))
     }
 
     /// Returns when a target of the same kind (`None` for documents) was last assigned, or 0 if never.

@@ -160,10 +160,10 @@ impl Rollout {
 
     /// Adds a node to the queue of members.
     pub fn enroll(&mut self, node: &NodeId) {
-        let place = self.position(node);
+        let position = self.position(node);
         let member = Member { number: 0, verdict: None, absent: false };
-        if self.members.insert(place.clone(), member).is_none() {
-            self.waiting.insert(place);
+        if self.members.insert(position.clone(), member).is_none() {
+            self.waiting.insert(position);
             self.member_count += 1;
         }
     }
@@ -176,11 +176,11 @@ impl Rollout {
         }
         let allowed = self.allowed();
         while self.exposed < allowed {
-            let Some(place) = self.waiting.pop_first() else { break };
-            if let Some(member) = self.members.get_mut(&place) {
+            let Some(position) = self.waiting.pop_first() else { break };
+            if let Some(member) = self.members.get_mut(&position) {
                 member.number = number;
                 self.exposed += 1;
-                nodes.push(place.1);
+                nodes.push(position.1);
             }
         }
         nodes
@@ -188,8 +188,8 @@ impl Rollout {
 
     /// Updates an exposed node's assignment number from `before` to `number`.
     pub fn renumber(&mut self, node: &NodeId, before: u64, number: u64) {
-        let place = self.position(node);
-        if let Some(member) = self.members.get_mut(&place).filter(|member| member.number == before) {
+        let position = self.position(node);
+        if let Some(member) = self.members.get_mut(&position).filter(|member| member.number == before) {
             member.number = number;
         }
     }
@@ -202,8 +202,8 @@ impl Rollout {
 
     /// Counts a node's verdict. Ignores verdicts on other assignment numbers or other targets.
     pub fn report(&mut self, report: &NodeVerdict) {
-        let place = self.position(&report.node);
-        let Some(member) = self.members.get_mut(&place) else { return };
+        let position = self.position(&report.node);
+        let Some(member) = self.members.get_mut(&position) else { return };
         if member.number == 0 || member.number != report.number || !self.target.matches(report) {
             return;
         }
@@ -228,8 +228,8 @@ impl Rollout {
 
     /// Marks an exposed node without a verdict as absent, so that the wave does not wait for it.
     pub fn mark_absent(&mut self, node: &NodeId) {
-        let place = self.position(node);
-        let Some(member) = self.members.get_mut(&place) else { return };
+        let position = self.position(node);
+        let Some(member) = self.members.get_mut(&position) else { return };
         if member.number != 0 && member.verdict.is_none() && !std::mem::replace(&mut member.absent, true) {
             self.absent += 1;
         }
@@ -237,9 +237,9 @@ impl Rollout {
 
     /// Removes a node from the rollout. If it failed, that failure stays counted.
     pub fn remove_node(&mut self, node: &NodeId) {
-        let place = self.position(node);
-        let Some(member) = self.members.remove(&place) else { return };
-        self.waiting.remove(&place);
+        let position = self.position(node);
+        let Some(member) = self.members.remove(&position) else { return };
+        self.waiting.remove(&position);
         self.member_count -= 1;
         if member.number != 0 && member.verdict != Some(Verdict::Failure) {
             self.exposed -= 1;

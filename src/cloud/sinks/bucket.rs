@@ -94,11 +94,11 @@ impl Uploader {
     /// Uploads the completed files of all lanes that this process owns. Returns `false` if any upload failed.
     fn upload_all(&self, url: &str, stopping: &CancellationToken) -> bool {
         let mut is_done = true;
-        for (board, meters, _) in self.lanes.iter().filter(|(_, _, claim)| claim.is_held()) {
-            match self.upload_lane(url, board.lane(), meters, stopping) {
-                Ok(()) => board.clear_problem(PART),
+        for (monitor, metrics, _) in self.lanes.iter().filter(|(_, _, claim)| claim.is_held()) {
+            match self.upload_lane(url, monitor.lane(), metrics, stopping) {
+                Ok(()) => monitor.clear_problem(PART),
                 Err(error) => {
-                    board.set_problem(PART, error.to_string());
+                    monitor.set_problem(PART, error.to_string());
                     is_done = false;
                 }
             }
@@ -110,7 +110,7 @@ impl Uploader {
         &self,
         url: &str,
         lane: &str,
-        meters: &LaneMetrics,
+        metrics: &LaneMetrics,
         stopping: &CancellationToken,
     ) -> Result<(), BucketError> {
         let dir = self.config.dir.join(lane);
@@ -118,15 +118,15 @@ impl Uploader {
         if completed.is_empty() {
             return Ok(());
         }
-        let there = BucketClient::new(url, &self.config)?;
+        let client = BucketClient::new(url, &self.config)?;
         for name in completed {
             if stopping.is_cancelled() {
                 break;
             }
             let path = dir.join(&name);
-            there.put(lane, &name, &path)?;
+            client.put(lane, &name, &path)?;
             fs::remove_file(&path).map_err(io("remove", &path))?;
-            meters.uploaded.inc();
+            metrics.uploaded.inc();
         }
         Ok(())
     }

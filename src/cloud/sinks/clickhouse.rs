@@ -154,10 +154,10 @@ pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str) -> Result<O
     for table in TABLES {
         server.query(&table.replace("{}", &config.table), b"").map_err(server.failed("cannot create the tables"))?;
     }
-    let (number, account) = load_checkpoint(&server, subscription, lane)?;
+    let (number, checkpoint) = load_checkpoint(&server, subscription, lane)?;
     let (subscription, lane) = (subscription.to_owned(), lane.to_owned());
     let table = Table { server, subscription, lane, number, reported: number, lines: Vec::new(), ends: Vec::new() };
-    Ok(OpenOutcome::Owned(Box::new(table), account))
+    Ok(OpenOutcome::Owned(Box::new(table), checkpoint))
 }
 
 /// Loads the number and the checkpoint of the last commit of `lane`.
@@ -178,9 +178,9 @@ fn load_checkpoint(server: &Server, subscription: &str, lane: &str) -> Result<(u
             streams.push(state);
         }
     }
-    let account = head.map_or(Ok(Checkpoint::default()), |head| Checkpoint::from_parts(head, &streams));
+    let checkpoint = head.map_or(Ok(Checkpoint::default()), |head| Checkpoint::from_parts(head, &streams));
     let (url, table) = (server.config.url.clone(), server.config.table.clone());
-    Ok((number, account.map_err(|source| ClickHouseError::Checkpoint { url, table, source })?))
+    Ok((number, checkpoint.map_err(|source| ClickHouseError::Checkpoint { url, table, source })?))
 }
 
 /// Builds the `where` condition for one lane. Needs no escaping, because subscription and lane names cannot contain
@@ -259,18 +259,18 @@ impl Table {
         Ok(())
     }
 
-    fn store_checkpoint(&self, account: &Checkpoint) -> Result<(), ClickHouseError> {
+    fn store_checkpoint(&self, checkpoint: &Checkpoint) -> Result<(), ClickHouseError> {
         let (subscription, lane, number) = (&self.subscription, &self.lane, self.number + 1);
         let time = |ms| Timestamp::from_unix_ms(ms).to_string();
         let mut head = Vec::new();
-        account.save_head(&mut head);
+        checkpoint.save_head(&mut head);
         // The checkpoint header uses the empty stream name, and counts the events that belong to no stream.
         let mut rows = serde_json::json!({
-            "subscription": subscription, "lane": lane, "stream": "", "delivered": account.without_stream, "missing": 0,
+            "subscription": subscription, "lane": lane, "stream": "", "delivered": checkpoint.without_stream, "missing": 0,
             "last_at": time(0), "number": number, "state": STANDARD.encode(head),
         })
         .to_string();
-        for (name, stream, state) in account.audit.changed() {
+        for (name, stream, state) in checkpoint.audit.changed() {
             let row = serde_json::json!({
                 "subscription": subscription, "lane": lane, "stream": name, "delivered": stream.delivered,
                 "missing": stream.missing, "last_at": time(stream.last_ms), "number": number, "state": STANDARD.encode(state),
@@ -319,15 +319,15 @@ impl LaneSink for Table {
         if self.newest()? == Some(self.reported) {
             return Ok(None);
         }
-        let (number, account) = load_checkpoint(&self.server, &self.subscription, &self.lane)?;
+        let (number, checkpoint) = load_checkpoint(&self.server, &self.subscription, &self.lane)?;
         self.reported = number;
-        Ok(Some(account))
+        Ok(Some(checkpoint))
     }
 
-    fn commit(&mut self, account: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
+    fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
         self.ensure_own_checkpoint()?;
         let rejected = self.store()?;
-        self.store_checkpoint(account)?;
+        self.store_checkpoint(checkpoint)?;
         self.number += 1;
         self.reported = self.number;
         let bytes = self.lines.len() as u64;

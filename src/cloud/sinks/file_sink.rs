@@ -54,7 +54,7 @@ impl LaneLock {
 }
 
 /// Opens the lane's directory at its last commit.
-pub fn open(config: &FilesSink, claim: &LaneLock, lane: &str, clock: &Clock) -> Result<OpenOutcome, SinkError> {
+pub fn open(config: &FilesSink, lane_lock: &LaneLock, lane: &str, clock: &Clock) -> Result<OpenOutcome, SinkError> {
     let dir = &config.dir.join(lane);
     let path = dir.join(state::FILE);
     let cannot = |action, path: &Path| {
@@ -62,12 +62,12 @@ pub fn open(config: &FilesSink, claim: &LaneLock, lane: &str, clock: &Clock) -> 
         move |source| FilesError::Io { action, path, source }
     };
     let restore = |snapshot: Option<Vec<u8>>| {
-        let account = snapshot.map_or_else(|| Ok(Checkpoint::default()), |snapshot| Checkpoint::restore(&snapshot));
+        let checkpoint = snapshot.map_or_else(|| Ok(Checkpoint::default()), |snapshot| Checkpoint::restore(&snapshot));
         let wrong = |e| format!("cannot be loaded ({e}), so run the Tidegate version that wrote it if possible");
-        account.map_err(|e| FilesError::State { path: path.clone(), reason: wrong(e) })
+        checkpoint.map_err(|e| FilesError::State { path: path.clone(), reason: wrong(e) })
     };
     files::create_dir_durable(dir).map_err(cannot("cannot create directory", dir))?;
-    if !claim.try_acquire(dir).map_err(cannot("cannot lock", dir))? {
+    if !lane_lock.try_acquire(dir).map_err(cannot("cannot lock", dir))? {
         let kept = match state::read(dir) {
             Ok(kept) => kept.map(|(_, snapshot)| snapshot).filter(|snapshot| !snapshot.is_empty()),
             Err(StateError::Io(e)) => return Err(cannot("cannot read", &path)(e).into()),
@@ -113,10 +113,10 @@ impl LaneSink for FileSink {
         self.files.rotate_at()
     }
 
-    fn commit(&mut self, account: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
+    fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
         self.write()?;
         self.snapshot.clear();
-        account.save(&mut self.snapshot);
+        checkpoint.save(&mut self.snapshot);
         let done = self.files.commit(&self.snapshot)?;
         Ok(Some(CommitStats { bytes: done.bytes, files: done.rotated.into(), ..CommitStats::default() }))
     }

@@ -207,8 +207,8 @@ impl LaneFiles {
 
     fn start_file(&mut self) -> Result<(), FilesError> {
         let now = self.clock.unix_ms();
-        let begun = Timestamp::from_unix_ms(now - now.rem_euclid(1000)).to_string().replace(':', "-");
-        let name = format!("{begun}-{:06}{EXTENSION}", self.state.next);
+        let started = Timestamp::from_unix_ms(now - now.rem_euclid(1000)).to_string().replace(':', "-");
+        let name = format!("{started}-{:06}{EXTENSION}", self.state.next);
         let path = self.partial(&name);
         let file = OpenOptions::new().create_new(true).append(true).open(&path);
         let file = file.map_err(failed("cannot create", &path))?;

@@ -14,7 +14,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// The client trusts only the CA certificates in `ca_file`, or the public roots if there is no file. `timeout` is
 /// the default timeout for a whole request.
-pub fn agent(ca_file: Option<&Path>, answer_max: Duration) -> Result<Agent, TlsError> {
+pub fn agent(ca_file: Option<&Path>, timeout: Duration) -> Result<Agent, TlsError> {
     let agent = Agent::config_builder()
         .tls_config(tls::web(ca_file)?)
         .http_status_as_error(false)
@@ -23,7 +23,7 @@ pub fn agent(ca_file: Option<&Path>, answer_max: Duration) -> Result<Agent, TlsE
         .max_redirects(0)
         .proxy(None)
         .timeout_connect(Some(CONNECT_TIMEOUT))
-        .timeout_global(Some(answer_max))
+        .timeout_global(Some(timeout))
         .build();
     Ok(agent.into())
 }

@@ -119,7 +119,7 @@ pub trait LaneSink {
     ///
     /// Returns `None` if the commit continues in the background. Events for the next commit may be added meanwhile, but
     /// [`LaneSink::finish_commit`] must be called before that commit.
-    fn commit(&mut self, account: &Checkpoint) -> Result<Option<CommitStats>, SinkError>;
+    fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError>;
 
     /// Returns whether a background commit is in progress.
     fn is_busy(&self) -> bool {
@@ -141,7 +141,7 @@ pub trait LaneSink {
 ///
 /// Only the file sink uses `lane_lock`. Waiting for a server ends when `stopping` is canceled.
 pub fn open(
-    (sink, claim): (&Sink, &LaneLock),
+    (sink, lane_lock): (&Sink, &LaneLock),
     subscription: &str,
     lane: &str,
     clock: &Clock,
@@ -149,7 +149,7 @@ pub fn open(
     stopping: &CancellationToken,
 ) -> Result<OpenOutcome, SinkError> {
     match sink {
-        Sink::Files(config) => open_files(config, claim, lane, clock),
+        Sink::Files(config) => open_files(config, lane_lock, lane, clock),
         Sink::Postgres(config) => postgres::open(config, subscription, lane, runtime, stopping),
         Sink::ClickHouse(config) => clickhouse::open(config, subscription, lane),
     }

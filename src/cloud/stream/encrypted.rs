@@ -23,22 +23,22 @@ pub async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, mut feed: Subscr
 
 async fn run(stream: impl AsyncRead + AsyncWrite + Unpin, feed: &mut Subscription) -> io::Result<()> {
     let (mut input, mut output) = tokio::io::split(stream);
-    let (mut reader, mut out, mut some) = (FrameDecoder::accepting_text(), VecDeque::new(), [0; 1024]);
-    let (mut is_here, mut goes_on) = (true, true);
-    while is_here && goes_on {
+    let (mut reader, mut out, mut buffer) = (FrameDecoder::accepting_text(), VecDeque::new(), [0; 1024]);
+    let (mut is_connected, mut is_open) = (true, true);
+    while is_connected && is_open {
         tokio::select! {
-            more = feed.fill(&mut out) => goes_on = more,
-            read = input.read(&mut some) => {
+            more = feed.fill(&mut out) => is_open = more,
+            read = input.read(&mut buffer) => {
                 let read = read?;
-                let (answer, stays) = match reader.feed(&mut some[..read]) {
+                let (answer, stays) = match reader.feed(&mut buffer[..read]) {
                     Ok(fed) => (fed.reply, !fed.closed),
                     Err(fault) => (Some(FrameBuf::close_for_error(fault)), false),
                 };
                 out.extend(answer.map(|small| Bytes::copy_from_slice(small.remaining())));
-                is_here = read > 0 && stays;
+                is_connected = read > 0 && stays;
             }
         }
-        if !goes_on {
+        if !is_open {
             out.push_back(close_frame(feed));
         }
         while let Some(bytes) = out.front_mut() {

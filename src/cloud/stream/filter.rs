@@ -56,7 +56,7 @@ impl Filter {
     }
 
     pub fn matches(&self, event: FilterInput<'_>) -> bool {
-        let fits = |wanted: &Option<Box<str>>, is: Option<&str>| wanted.as_deref().is_none_or(|w| is == Some(w));
+        let fits = |expected: &Option<Box<str>>, is: Option<&str>| expected.as_deref().is_none_or(|w| is == Some(w));
         fits(&self.node, event.node)
             && fits(&self.device, event.device)
             && fits(&self.ty, event.ty)
@@ -119,13 +119,13 @@ impl Condition {
 }
 
 /// Returns whether a JSON scalar equals `expected`. Strings are compared unquoted, and numbers by value.
-fn is_value(json: &str, wanted: &str) -> bool {
+fn is_value(json: &str, expected: &str) -> bool {
     match json.as_bytes().first() {
-        Some(b'"') => serde_json::from_str::<String>(json).is_ok_and(|text| text == wanted),
+        Some(b'"') => serde_json::from_str::<String>(json).is_ok_and(|text| text == expected),
         Some(b'{' | b'[') | None => false,
         Some(_) => {
             let number = |text: &str| text.parse::<f64>().ok().filter(|n| n.is_finite());
-            json == wanted || number(json).is_some_and(|is| number(wanted) == Some(is))
+            json == expected || number(json).is_some_and(|is| number(expected) == Some(is))
         }
     }
 }
@@ -164,8 +164,8 @@ impl<'de> Visitor<'de> for StepVisitor<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
-        let Step::Index(wanted) = *self.0 else { return Ok(None) };
-        for _ in 0..wanted {
+        let Step::Index(index) = *self.0 else { return Ok(None) };
+        for _ in 0..index {
             if seq.next_element::<IgnoredAny>()?.is_none() {
                 return Ok(None);
             }

@@ -68,20 +68,20 @@ impl Transport {
     }
 
     /// Encodes a status message about the stream, such as `lagged`. `data` must be JSON.
-    pub fn notice(self, name: &str, place: StreamPosition, data: &str) -> Bytes {
+    pub fn notice(self, name: &str, position: StreamPosition, data: &str) -> Bytes {
         match self {
-            Self::Sse => format!("event: {name}\ndata: {data}\nid: {place}\n\n").into(),
+            Self::Sse => format!("event: {name}\ndata: {data}\nid: {position}\n\n").into(),
             Self::WebSocket => {
-                message(&[format!("{{\"event\":\"{name}\",\"id\":\"{place}\",\"data\":{data}}}").as_bytes()])
+                message(&[format!("{{\"event\":\"{name}\",\"id\":\"{position}\",\"data\":{data}}}").as_bytes()])
             }
         }
     }
 
     /// Encodes a keep-alive. With SSE, browsers remember its ID but do not pass it to scripts.
-    pub fn keep_alive(self, name: &str, place: StreamPosition) -> Bytes {
+    pub fn keep_alive(self, name: &str, position: StreamPosition) -> Bytes {
         match self {
-            Self::Sse => format!(": {name}\nid: {place}\n\n").into(),
-            Self::WebSocket => message(&[format!("{{\"event\":\"{name}\",\"id\":\"{place}\"}}").as_bytes()]),
+            Self::Sse => format!(": {name}\nid: {position}\n\n").into(),
+            Self::WebSocket => message(&[format!("{{\"event\":\"{name}\",\"id\":\"{position}\"}}").as_bytes()]),
         }
     }
 }
@@ -150,8 +150,8 @@ impl EventRing {
     }
 
     /// Returns whether `position` belongs to the current run and is not in the future.
-    pub fn is_valid_position(&self, place: StreamPosition) -> bool {
-        place.run == self.run && place.number < self.next
+    pub fn is_valid_position(&self, position: StreamPosition) -> bool {
+        position.run == self.run && position.number < self.next
     }
 
     /// Returns how many events after number `after` were already evicted, and up to `max` of the following events.

@@ -59,44 +59,44 @@ struct SocketSubscriber {
 
 impl SocketSubscriber {
     async fn run(&mut self, mut early: Vec<u8>) -> io::Result<()> {
-        let mut is_here = self.handle_input(&mut early);
+        let mut is_connected = self.handle_input(&mut early);
         self.write().await?;
-        while is_here {
-            let mut goes_on = true;
+        while is_connected {
+            let mut is_open = true;
             tokio::select! {
-                more = self.feed.fill(&mut self.out) => goes_on = more,
+                more = self.feed.fill(&mut self.out) => is_open = more,
                 ready = self.stream.readable() => {
                     ready?;
-                    is_here = self.read()?;
+                    is_connected = self.read()?;
                 }
             }
-            if !goes_on {
+            if !is_open {
                 self.out.push_back(close_frame(&self.feed));
             }
             self.write().await?;
-            is_here &= goes_on;
+            is_connected &= is_open;
         }
         Ok(())
     }
 
     /// Reads and handles the subscriber's control frames. Returns `false` if it has closed the connection.
     fn read(&mut self) -> io::Result<bool> {
-        let mut some = [0; 1024];
-        match self.stream.try_read(&mut some) {
+        let mut buffer = [0; 1024];
+        match self.stream.try_read(&mut buffer) {
             Ok(0) => Ok(false),
-            Ok(n) => Ok(self.handle_input(&mut some[..n])),
+            Ok(n) => Ok(self.handle_input(&mut buffer[..n])),
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(true),
             Err(e) => Err(e),
         }
     }
 
-    fn handle_input(&mut self, some: &mut [u8]) -> bool {
-        let (answer, goes_on) = match self.reader.feed(some) {
+    fn handle_input(&mut self, input: &mut [u8]) -> bool {
+        let (answer, is_open) = match self.reader.feed(input) {
             Ok(fed) => (fed.reply, !fed.closed),
             Err(fault) => (Some(FrameBuf::close_for_error(fault)), false),
         };
         self.out.extend(answer.as_ref().map(bytes));
-        goes_on
+        is_open
     }
 
     async fn write(&mut self) -> io::Result<()> {
@@ -138,8 +138,8 @@ impl SocketSubscriber {
 
 /// Builds the WebSocket close frame, with the reason why the subscription ended.
 pub(super) fn close_frame(feed: &Subscription) -> Bytes {
-    let is_out = feed.recheck.as_ref().is_some_and(|guest| guest.is_revoked);
-    let (why, text) = match (feed.is_closed(), is_out) {
+    let is_revoked = feed.recheck.as_ref().is_some_and(|guest| guest.is_revoked);
+    let (why, text) = match (feed.is_closed(), is_revoked) {
         (true, _) => (CloseCode::GoingAway, "the server is shutting down; reconnect with the last id"),
         (false, true) => (CloseCode::Policy, "access was revoked by a change of control.operators_file"),
         (false, false) => (CloseCode::Policy, "the subscriber is too slow; use a filter"),

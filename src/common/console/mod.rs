@@ -72,13 +72,13 @@ impl Page {
 
     /// Returns the response to a GET of `path`, or `None` if the page has no such file. The status is 304 if
     /// `if_none_match` is the file's ETag.
-    pub fn respond(self, path: &str, known: Option<&HeaderValue>) -> Option<Response<Bytes>> {
+    pub fn respond(self, path: &str, if_none_match: Option<&HeaderValue>) -> Option<Response<Bytes>> {
         let name = if path == "/" { "" } else { path.strip_prefix(DIR).filter(|name| !name.is_empty())? };
         let (_, content_type, bytes) = self.files().iter().chain(&COMMON).find(|(of, ..)| *of == name)?;
         let tag = HeaderValue::from_str(&format!("\"{:08x}\"", crc32fast::hash(bytes))).ok()?;
-        let is_known = known == Some(&tag);
-        let mut response = Response::new(if is_known { Bytes::new() } else { Bytes::from_static(bytes) });
-        if is_known {
+        let is_cached = if_none_match == Some(&tag);
+        let mut response = Response::new(if is_cached { Bytes::new() } else { Bytes::from_static(bytes) });
+        if is_cached {
             *response.status_mut() = StatusCode::NOT_MODIFIED;
         }
         let headers = response.headers_mut();

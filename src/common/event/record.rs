@@ -16,7 +16,7 @@ use crate::sys::fields::FieldReader;
 pub const VERSION: u8 = 1;
 
 const ABSENT: u16 = u16::MAX;
-const HEAD: usize = 8;
+const HEADER_BYTES: usize = 8;
 const FLAG_ID_IS_OURS: u8 = 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -78,7 +78,8 @@ impl<'a> EventRef<'a> {
 /// Returns the number of bytes that [`encode`] appends for `event`.
 pub fn encoded_len(event: &Event) -> usize {
     let optional = |t: &Option<String>| 2 + t.as_ref().map_or(0, String::len);
-    HEAD + 1
+    HEADER_BYTES
+        + 1
         + 1
         + 8
         + (2 + event.id.len())
@@ -96,7 +97,7 @@ pub fn encoded_len(event: &Event) -> usize {
 pub fn encode(event: &Event, out: &mut Vec<u8>) {
     let start = out.len();
     out.reserve(encoded_len(event));
-    out.extend_from_slice(&[0; HEAD]);
+    out.extend_from_slice(&[0; HEADER_BYTES]);
     out.push(VERSION);
     out.push(if event.id_is_ours { FLAG_ID_IS_OURS } else { 0 });
     out.extend_from_slice(&event.time.unix_ns().to_le_bytes());
@@ -115,9 +116,9 @@ pub fn encode(event: &Event, out: &mut Vec<u8>) {
     }
     out.extend_from_slice(&event.data);
     let length = u32::try_from(out.len() - start - 4).unwrap_or(u32::MAX);
-    let crc = crc32fast::hash(&out[start + HEAD..]);
+    let crc = crc32fast::hash(&out[start + HEADER_BYTES..]);
     out[start..start + 4].copy_from_slice(&length.to_le_bytes());
-    out[start + 4..start + HEAD].copy_from_slice(&crc.to_le_bytes());
+    out[start + 4..start + HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// Returns the total length of the record at the start of `bytes`, or `None` if the length field is incomplete.
@@ -130,7 +131,7 @@ pub fn peek_len(bytes: &[u8]) -> Option<usize> {
 /// Decodes the record at the start of `bytes` and returns the event and the record's length.
 pub fn decode(bytes: &[u8]) -> Result<(EventRef<'_>, usize), RecordError> {
     let total = peek_len(bytes).ok_or(RecordError::Short)?;
-    if total < HEAD + 2 {
+    if total < HEADER_BYTES + 2 {
         return Err(RecordError::Malformed);
     }
     let record = bytes.get(4..total).ok_or(RecordError::Short)?;

@@ -20,7 +20,7 @@ const MEMBERS_MAX: usize = 32;
 
 /// When a `tracestate` must be truncated, members longer than this many bytes are removed first (Trace Context
 /// §3.3.1.5).
-const MEMBER_BYTES: usize = 128;
+const LONG_MEMBER_BYTES: usize = 128;
 
 /// Maximum length of the key and of the value of a `tracestate` member (Trace Context §3.3.1.3).
 const WORD_BYTES_MAX: usize = 256;
@@ -142,7 +142,7 @@ fn state<'a>(lists: impl Iterator<Item = &'a str>) -> Option<String> {
     }
     let is_too_long = |members: &[&str]| members.iter().map(|m| m.len() + 1).sum::<usize>() > ATTRIBUTE_BYTES_MAX + 1;
     if is_too_long(&members) {
-        members.retain(|member| member.len() <= MEMBER_BYTES);
+        members.retain(|member| member.len() <= LONG_MEMBER_BYTES);
     }
     while is_too_long(&members) {
         members.pop();

@@ -31,18 +31,18 @@ impl LogThrottle {
     }
 
     fn should_log_at(&self, now: Instant, line: &str) -> bool {
-        let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        told.retain(|known| now.duration_since(known.logged_at) < REPEAT_INTERVAL);
-        if let Some(known) = told.iter_mut().find(|known| known.line == line) {
-            let was_over = now.duration_since(known.last_seen) >= QUIET_PERIOD;
-            (known.last_seen, known.logged_at) = (now, if was_over { now } else { known.logged_at });
-            return was_over;
+        let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        logged.retain(|known| now.duration_since(known.logged_at) < REPEAT_INTERVAL);
+        if let Some(known) = logged.iter_mut().find(|known| known.line == line) {
+            let had_stopped = now.duration_since(known.last_seen) >= QUIET_PERIOD;
+            (known.last_seen, known.logged_at) = (now, if had_stopped { now } else { known.logged_at });
+            return had_stopped;
         }
-        let has_room = told.len() < LINES_MAX;
-        if has_room {
-            told.push(LoggedLine { line: line.to_owned(), logged_at: now, last_seen: now });
+        let has_capacity = logged.len() < LINES_MAX;
+        if has_capacity {
+            logged.push(LoggedLine { line: line.to_owned(), logged_at: now, last_seen: now });
         }
-        has_room
+        has_capacity
     }
 
     /// Clears the history after a recovery, so that the next failure is logged immediately.

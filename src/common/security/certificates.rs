@@ -96,11 +96,11 @@ pub(super) struct FileLabel {
 pub(super) type ExpiryGauges = Family<FileLabel, Gauge>;
 
 /// Replaces all series of the expiry metric with `expiries`.
-pub(super) fn export(ends: &ExpiryGauges, expiries: &[Expiry]) {
-    ends.clear();
+pub(super) fn export(gauges: &ExpiryGauges, expiries: &[Expiry]) {
+    gauges.clear();
     for expiry in expiries {
         let file = expiry.file.display().to_string();
-        ends.get_or_create(&FileLabel { file }).set(expiry.not_after_s);
+        gauges.get_or_create(&FileLabel { file }).set(expiry.not_after_s);
     }
 }
 
@@ -111,13 +111,13 @@ pub struct ClientCertificateMonitor(watch::Sender<Vec<PathBuf>>);
 impl ClientCertificateMonitor {
     /// Spawns the monitoring task with an empty file list. The task runs until `tasks` stops.
     pub fn start(tasks: &Tasks, metrics: &Metrics) -> Self {
-        let ends = ExpiryGauges::default();
+        let gauges = ExpiryGauges::default();
         let help = "Unix time at which a client certificate for Pulsar or a bridged broker expires";
-        metrics.register(|r| r.register("client_certificate_expiry_timestamp_seconds", help, ends.clone()));
-        let (files, wanted) = watch::channel(Vec::new());
+        metrics.register(|r| r.register("client_certificate_expiry_timestamp_seconds", help, gauges.clone()));
+        let (files, receiver) = watch::channel(Vec::new());
         let stopping = tasks.stopping().clone();
         tasks.spawn_contained("client certificates", async move {
-            stopping.run_until_cancelled(monitor(ends, wanted)).await;
+            stopping.run_until_cancelled(monitor(gauges, receiver)).await;
         });
         Self(files)
     }
@@ -128,18 +128,18 @@ impl ClientCertificateMonitor {
 }
 
 /// Rereads the certificate files periodically and when the list changes, and updates the expiry gauges.
-async fn monitor(ends: ExpiryGauges, mut wanted: watch::Receiver<Vec<PathBuf>>) {
-    let mut shown = Vec::new();
+async fn monitor(gauges: ExpiryGauges, mut paths: watch::Receiver<Vec<PathBuf>>) {
+    let mut exported = Vec::new();
     loop {
-        let files = wanted.borrow_and_update().clone();
+        let files = paths.borrow_and_update().clone();
         let expiry = |file: &PathBuf| Expiry::of(file, &read(file).ok()?);
         let found = tokio::task::spawn_blocking(move || files.iter().filter_map(expiry).collect::<Vec<_>>()).await;
         let found = found.unwrap_or_default();
-        if found != shown {
-            export(&ends, &found);
-            shown = found;
+        if found != exported {
+            export(&gauges, &found);
+            exported = found;
         }
-        let changed = tokio::time::timeout(READ_EVERY, wanted.changed()).await;
+        let changed = tokio::time::timeout(READ_EVERY, paths.changed()).await;
         if matches!(changed, Ok(Err(_))) {
             return; // the monitor was dropped
         }

@@ -43,8 +43,8 @@ impl SkewTolerantClientVerifier {
     }
 }
 
-fn warn_clock_behind(then: UnixTime, now: UnixTime) {
-    let behind_s = then.as_secs() - now.as_secs();
+fn warn_clock_behind(adjusted: UnixTime, now: UnixTime) {
+    let behind_s = adjusted.as_secs() - now.as_secs();
     tracing::warn!(behind_s, "this machine's clock is behind, so expired certificates may be accepted; set the clock");
 }
 
@@ -67,10 +67,10 @@ impl ServerCertVerifier for SkewTolerantServerVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let then = validation_time(now, std::iter::once(end_entity).chain(intermediates));
-        let verified = self.0.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, then)?;
-        if then > now {
-            warn_clock_behind(then, now);
+        let adjusted = validation_time(now, std::iter::once(end_entity).chain(intermediates));
+        let verified = self.0.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, adjusted)?;
+        if adjusted > now {
+            warn_clock_behind(adjusted, now);
         }
         Ok(verified)
     }
@@ -117,10 +117,10 @@ impl ClientCertVerifier for SkewTolerantClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let then = validation_time(now, std::iter::once(end_entity).chain(intermediates));
-        let verified = self.verifier.verify_client_cert(end_entity, intermediates, then)?;
-        if then > now && !self.warned.swap(true, Ordering::Relaxed) {
-            warn_clock_behind(then, now);
+        let adjusted = validation_time(now, std::iter::once(end_entity).chain(intermediates));
+        let verified = self.verifier.verify_client_cert(end_entity, intermediates, adjusted)?;
+        if adjusted > now && !self.warned.swap(true, Ordering::Relaxed) {
+            warn_clock_behind(adjusted, now);
         }
         Ok(verified)
     }

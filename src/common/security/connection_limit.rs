@@ -30,8 +30,8 @@ pub struct ConnectionPermit {
 }
 
 impl ConnectionLimit {
-    pub fn new(places: usize) -> Arc<Self> {
-        Arc::new(Self { free: Arc::new(Semaphore::new(places)), taken: Mutex::default() })
+    pub fn new(max_connections: usize) -> Arc<Self> {
+        Arc::new(Self { free: Arc::new(Semaphore::new(max_connections)), taken: Mutex::default() })
     }
 
     pub async fn acquire(&self) -> Result<OwnedSemaphorePermit, AcquireError> {

@@ -42,8 +42,8 @@ impl LocalToken {
     }
 
     /// Checks in constant time whether `presented` is the local token.
-    pub fn matches(&self, shown: &[u8]) -> bool {
-        self.hash.is_some_and(|hash| hash.ct_eq(&hash_of(shown)).into())
+    pub fn matches(&self, presented: &[u8]) -> bool {
+        self.hash.is_some_and(|hash| hash.ct_eq(&hash_of(presented)).into())
     }
 
     /// Returns a hint on where to find the token, for the response to a denied request.

@@ -65,7 +65,7 @@ impl LoginThrottle {
     }
 
     /// Records a failed login for `claimed_identity` and returns the resulting lockout, if any.
-    pub fn failed(&mut self, address: IpAddr, whose: u64, now: Duration) -> Option<Duration> {
+    pub fn failed(&mut self, address: IpAddr, claimed_identity: u64, now: Duration) -> Option<Duration> {
         let source = source(address);
         let earlier = self.remove(source);
         // Reset the count after a quiet period as long as the longest lockout, so that old typos do not add up.
@@ -83,7 +83,8 @@ impl LoginThrottle {
         }
         self.next += 1;
         let age = (now, self.next);
-        let identity = earlier.map_or(Some(whose), |r| r.identity.filter(|other| *other == whose));
+        let identity =
+            earlier.map_or(Some(claimed_identity), |r| r.identity.filter(|other| *other == claimed_identity));
         self.records.insert(source, FailureRecord { failures, identity, until, age });
         self.order.insert(age, source);
         self.wait(address, now)
@@ -92,9 +93,9 @@ impl LoginThrottle {
     /// Clears the failures of `address` after a successful login, but only if all of them were for the same identity.
     ///
     /// Otherwise an attacker could use one valid password to reset the counter while guessing another.
-    pub fn succeeded(&mut self, address: IpAddr, whose: u64) {
+    pub fn succeeded(&mut self, address: IpAddr, identity: u64) {
         let source = source(address);
-        if self.records.get(&source).is_some_and(|record| record.identity == Some(whose)) {
+        if self.records.get(&source).is_some_and(|record| record.identity == Some(identity)) {
             self.remove(source);
         }
     }

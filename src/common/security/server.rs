@@ -135,8 +135,8 @@ impl ServerTls {
     pub fn load(config: impl Into<Tls>, clock: &Clock) -> Result<Self, ServerTlsError> {
         let config = config.into();
         let current = read(&config)?;
-        for trouble in current.validity_errors(clock) {
-            tracing::error!("clients will reject the TLS certificate: {trouble}");
+        for error in current.validity_errors(clock) {
+            tracing::error!("clients will reject the TLS certificate: {error}");
         }
         Ok(Self::with(current, config, clock))
     }
@@ -173,7 +173,7 @@ impl ServerTls {
     /// Watches the TLS files until `tasks` stops, and exports their expiry times. Valid changes apply to new
     /// connections within seconds; invalid files are ignored.
     pub fn watch(&self, tasks: &Tasks, metrics: &Metrics) -> Result<(), ServerTlsError> {
-        let mut looks = ReloadTimer::new().map_err(ServerTlsError::Signal)?;
+        let mut timer = ReloadTimer::new().map_err(ServerTlsError::Signal)?;
         let gauges = TlsMetrics::new(metrics);
         let mut watcher =
             Watcher { shared: self.shared.clone(), files: watched(&self.shared.config), gauges, logged_urgency: 0 };
@@ -183,7 +183,7 @@ impl ServerTls {
         tasks.spawn("TLS files", async move {
             loop {
                 let look = tokio::select! {
-                    look = looks.next() => look,
+                    look = timer.next() => look,
                     () = stopping.cancelled() => return Ok::<(), tokio::task::JoinError>(()),
                 };
                 watcher = tokio::task::spawn_blocking(move || {
@@ -269,8 +269,8 @@ struct Watcher {
 }
 
 impl Watcher {
-    fn poll(&mut self, look: ReloadTrigger) {
-        if self.files.is_due(look) {
+    fn poll(&mut self, trigger: ReloadTrigger) {
+        if self.files.is_due(trigger) {
             self.load();
         }
         let current = self.shared.current();
@@ -294,21 +294,21 @@ impl Watcher {
                 _ => Ok(new),
             }
         });
-        let mut trouble = self.shared.reload_error.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reload_error = self.shared.reload_error.lock().unwrap_or_else(PoisonError::into_inner);
         self.gauges.bad.set(i64::from(read.is_err()));
-        let is_news = self.files.record_result(read.as_ref().err().map(String::as_str));
+        let is_new_error = self.files.record_result(read.as_ref().err().map(String::as_str));
         match read {
             Ok(new) => {
                 certificates::export(&self.gauges.expiry, &new.expiries);
-                *trouble = None;
+                *reload_error = None;
                 *self.shared.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
                 tracing::info!("loaded the TLS certificate; new connections use it");
             }
             Err(reason) => {
-                if is_news {
+                if is_new_error {
                     tracing::error!(reason, "cannot load the changed TLS files; keeping the previous certificate");
                 }
-                *trouble = Some(reason);
+                *reload_error = Some(reason);
             }
         }
     }
@@ -382,18 +382,18 @@ fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, ServerTlsError> {
 }
 
 fn verifier(config: &Tls, expiries: &mut Vec<Expiry>) -> Result<Arc<dyn ClientCertVerifier>, ServerTlsError> {
-    let (Some(path), wanted) = (&config.client_ca_file, config.client_certificates) else {
+    let (Some(path), mode) = (&config.client_ca_file, config.client_certificates) else {
         return Ok(Arc::new(NoClientAuth));
     };
-    if wanted == ClientCertificates::Off {
+    if mode == ClientCertificates::Off {
         return Ok(Arc::new(NoClientAuth));
     }
-    let authorities = tls::ca_certificates(path).map_err(ServerTlsError::ClientCa)?;
-    expiries.extend(Expiry::of(path, &authorities));
+    let ca_certificates = tls::ca_certificates(path).map_err(ServerTlsError::ClientCa)?;
+    expiries.extend(Expiry::of(path, &ca_certificates));
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(authorities);
+    roots.add_parsable_certificates(ca_certificates);
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(ring::default_provider()));
-    let builder = if wanted == ClientCertificates::Optional { builder.allow_unauthenticated() } else { builder };
+    let builder = if mode == ClientCertificates::Optional { builder.allow_unauthenticated() } else { builder };
     let verifier = builder.build().map_err(|e| ServerTlsError::Setup(e.to_string()))?;
     Ok(Arc::new(SkewTolerantClientVerifier::new(verifier)))
 }

@@ -16,9 +16,9 @@ pub struct Backoff {
 impl Backoff {
     /// Records a failure and returns the retry delay. `random` picks a point between 50% and 100% of the nominal delay.
     pub fn after_failure(&mut self, random: u64) -> Duration {
-        let whole = FIRST_MS.saturating_mul(1 << self.failures.min(20)).min(LONGEST_MS);
+        let nominal_ms = FIRST_MS.saturating_mul(1 << self.failures.min(20)).min(LONGEST_MS);
         self.failures = self.failures.saturating_add(1);
-        Duration::from_millis(whole / 2 + random % (whole / 2 + 1))
+        Duration::from_millis(nominal_ms / 2 + random % (nominal_ms / 2 + 1))
     }
 
     /// Resets the delay to its initial value after a success.
@@ -47,9 +47,9 @@ impl Jitter {
     /// Returns a random delay between `max / 8` and `max`.
     ///
     /// The delay does not grow, because attempts are cheap and the goal is to resume quickly once the link is back.
-    pub fn up_to(&mut self, most: Duration) -> Duration {
+    pub fn up_to(&mut self, max: Duration) -> Duration {
         let share = (self.bits() % 1024) as f64 / 1024.0;
-        most.mul_f64(0.125 + 0.875 * share)
+        max.mul_f64(0.125 + 0.875 * share)
     }
 }
 

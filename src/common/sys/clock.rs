@@ -30,7 +30,7 @@ pub struct Clock(Source);
 #[derive(Clone, Debug)]
 enum Source {
     System,
-    Set(Arc<AtomicI64>),
+    Manual(Arc<AtomicI64>),
 }
 
 impl Clock {
@@ -40,8 +40,8 @@ impl Clock {
 
     /// Creates a manual clock fixed at `unix_ms`. Tests change the time through the returned atomic.
     pub fn set_to(unix_ms: i64) -> (Self, Arc<AtomicI64>) {
-        let hand = Arc::new(AtomicI64::new(unix_ms));
-        (Self(Source::Set(hand.clone())), hand)
+        let time_ms = Arc::new(AtomicI64::new(unix_ms));
+        (Self(Source::Manual(time_ms.clone())), time_ms)
     }
 
     /// Returns the milliseconds since the Unix epoch, negative for earlier times.
@@ -52,7 +52,7 @@ impl Clock {
                 Ok(after) => i64::try_from(after.as_millis()).unwrap_or(i64::MAX),
                 Err(before) => -i64::try_from(before.duration().as_millis()).unwrap_or(i64::MAX),
             },
-            Source::Set(hand) => hand.load(Ordering::Relaxed),
+            Source::Manual(time_ms) => time_ms.load(Ordering::Relaxed),
         }
     }
 
@@ -75,7 +75,9 @@ impl Clock {
                 let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
                 u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
             }
-            Source::Set(hand) => u64::try_from(hand.load(Ordering::Relaxed)).unwrap_or(0).saturating_mul(1_000_000),
+            Source::Manual(time_ms) => {
+                u64::try_from(time_ms.load(Ordering::Relaxed)).unwrap_or(0).saturating_mul(1_000_000)
+            }
         }
     }
 }

@@ -73,22 +73,22 @@ impl FileWatcher {
     ///
     /// A failure can clear without any change to the files, for example a shortage of file descriptors or a certificate
     /// that was not valid yet.
-    pub fn is_due(&mut self, look: ReloadTrigger) -> bool {
-        if self.changed() || look == ReloadTrigger::Requested {
+    pub fn is_due(&mut self, trigger: ReloadTrigger) -> bool {
+        if self.changed() || trigger == ReloadTrigger::Requested {
             self.failure = None;
             return true;
         }
-        let Some(trouble) = &mut self.failure else { return false };
-        trouble.polls += 1;
-        trouble.polls >= RETRY_AFTER_POLLS
+        let Some(failure) = &mut self.failure else { return false };
+        failure.polls += 1;
+        failure.polls >= RETRY_AFTER_POLLS
     }
 
     /// Records the outcome of a load: the error, or `None` on success. Returns `true` if it differs from the previous
     /// outcome.
     pub fn record_result(&mut self, reason: Option<&str>) -> bool {
-        let is_news = self.failure.as_ref().map(|trouble| &*trouble.reason) != reason;
+        let has_changed = self.failure.as_ref().map(|failure| &*failure.reason) != reason;
         self.failure = reason.map(|reason| LoadFailure { reason: reason.to_owned(), polls: 0 });
-        is_news
+        has_changed
     }
 }
 

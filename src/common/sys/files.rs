@@ -97,7 +97,7 @@ pub fn replace_private(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
     }
-    let (like, mode) = match fs::metadata(path) {
+    let (owner, mode) = match fs::metadata(path) {
         Ok(old) => {
             let mode = old.mode() & 0o777;
             (old, mode)
@@ -108,11 +108,11 @@ pub fn replace_private(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let mut file = OpenOptions::new().create_new(true).write(true).mode(0o600).open(&temporary)?;
     let written = (|| {
         file.write_all(bytes)?;
-        let made = file.metadata()?;
-        if (made.uid(), made.gid()) != (like.uid(), like.gid()) {
+        let created = file.metadata()?;
+        if (created.uid(), created.gid()) != (owner.uid(), owner.gid()) {
             // Only root can change ownership. Fail instead of silently changing the owner of an existing file.
-            let given = std::os::unix::fs::fchown(&file, Some(like.uid()), Some(like.gid()));
-            given.or_else(|e| if path.exists() { Err(e) } else { Ok(()) })?;
+            let changed_owner = std::os::unix::fs::fchown(&file, Some(owner.uid()), Some(owner.gid()));
+            changed_owner.or_else(|e| if path.exists() { Err(e) } else { Ok(()) })?;
         }
         file.set_permissions(fs::Permissions::from_mode(mode))?;
         file.sync_all()?;

@@ -6,11 +6,11 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Raises the soft open file limit to `requested`, or as far as the hard limit allows, and returns the new limit. Never
 /// lowers the limit.
-pub fn raise_open_files(wanted: u64) -> io::Result<u64> {
+pub fn raise_open_files(requested: u64) -> io::Result<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     // None stands for "unlimited".
     let Some(soft) = current else { return Ok(u64::MAX) };
-    let target = wanted.min(maximum.unwrap_or(u64::MAX));
+    let target = requested.min(maximum.unwrap_or(u64::MAX));
     if target <= soft {
         return Ok(soft);
     }

@@ -17,18 +17,18 @@ impl<T> PerSender<T> {
     /// Returns the state of `sender`, creating it with `new` if none is in use.
     pub fn of(&self, sender: &str, new: impl FnOnce() -> T) -> Arc<T> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(own) = all.get(sender).and_then(Weak::upgrade) {
-            return own;
+        if let Some(state) = all.get(sender).and_then(Weak::upgrade) {
+            return state;
         }
         if all.len() == all.capacity() {
-            all.retain(|_, own| own.strong_count() > 0);
+            all.retain(|_, state| state.strong_count() > 0);
             // Grow the map if most entries are live, so that cleanups stay rare.
             let used = all.len();
             all.reserve(used);
         }
-        let own = Arc::new(new());
-        all.insert(sender.into(), Arc::downgrade(&own));
-        own
+        let state = Arc::new(new());
+        all.insert(sender.into(), Arc::downgrade(&state));
+        state
     }
 
     /// Returns the state of `sender` if it is currently in use.
@@ -39,8 +39,8 @@ impl<T> PerSender<T> {
     /// Folds over the entries that are in use, in arbitrary order.
     pub fn fold<A>(&self, start: A, with: impl Fn(A, &str, &T) -> A) -> A {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let used = all.iter().filter_map(|(sender, own)| Some((sender, own.upgrade()?)));
-        used.fold(start, |sum, (sender, own)| with(sum, sender, &own))
+        let used = all.iter().filter_map(|(sender, state)| Some((sender, state.upgrade()?)));
+        used.fold(start, |sum, (sender, state)| with(sum, sender, &state))
     }
 
     /// Returns the number of entries, including unused ones that have not been cleaned up yet.

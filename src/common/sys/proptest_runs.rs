@@ -21,10 +21,10 @@ pub fn count_case() {
 
 /// Runs a property test, asserts that it executed at least `min_cases` cases, and prints the count (visible with
 /// `--nocapture`).
-pub fn count(test: &str, least: u32, play_all: fn()) {
+pub fn count(test: &str, min_cases: u32, run_test: fn()) {
     CASES_RUN.set(0);
-    play_all();
-    let played = CASES_RUN.get();
-    println!("{test}: {played} histories");
-    assert!(played >= least.into(), "{test} ran {played} cases, expected at least {least}");
+    run_test();
+    let cases_run = CASES_RUN.get();
+    println!("{test}: {cases_run} histories");
+    assert!(cases_run >= min_cases.into(), "{test} ran {cases_run} cases, expected at least {min_cases}");
 }

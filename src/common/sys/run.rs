@@ -9,7 +9,7 @@ use super::service::Service;
 use super::tasks::Tasks;
 
 /// How long runtime shutdown waits for leftover work, such as a thread blocked on the disk.
-const STOP_REST_MAX: Duration = Duration::from_secs(1);
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Exit code after a second stop signal: 128 + SIGINT, following the shell convention.
 const EXIT_ABRUPT: i32 = 130;
@@ -46,7 +46,7 @@ pub fn run(work: impl Future<Output = Result<(), AppError>>) -> Result<(), AppEr
         .build()
         .map_err(|e| AppError::Unavailable(format!("cannot start the async runtime: {e}")))?;
     let result = runtime.block_on(work);
-    runtime.shutdown_timeout(STOP_REST_MAX);
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     result
 }
 

@@ -14,7 +14,7 @@ use std::{env, io, process};
 use rustix::time::{ClockId, clock_gettime};
 
 /// Send timeout, so that a service manager that stops reading cannot block the caller.
-const SEND_MAX: Duration = Duration::from_secs(1);
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum length of the status text. `systemctl status` shows one line, but a broker error can fill a page.
 const STATUS_CHARS_MAX: usize = 300;
@@ -41,7 +41,7 @@ impl NotifySocket {
         };
         let socket = UnixDatagram::unbound()?;
         socket.connect_addr(&address)?;
-        socket.set_write_timeout(Some(SEND_MAX))?;
+        socket.set_write_timeout(Some(SEND_TIMEOUT))?;
         Ok(Self(socket))
     }
 
@@ -95,9 +95,9 @@ pub fn watchdog() -> Option<Duration> {
     watchdog_of(of("WATCHDOG_USEC"), of("WATCHDOG_PID"), process::id())
 }
 
-fn watchdog_of(micros: Option<String>, pid: Option<String>, own: u32) -> Option<Duration> {
+fn watchdog_of(micros: Option<String>, pid: Option<String>, own_pid: u32) -> Option<Duration> {
     // Child processes inherit both variables, so check that they are meant for this process.
-    let ours = pid.is_none_or(|pid| pid.parse() == Ok(own));
+    let ours = pid.is_none_or(|pid| pid.parse() == Ok(own_pid));
     micros.filter(|_| ours)?.parse().ok().filter(|us| *us > 0).map(Duration::from_micros)
 }
 

@@ -31,22 +31,22 @@ impl Service {
         }
         let watchdog = sd_notify::watchdog();
         let every = watchdog.map_or(STATUS_INTERVAL, |within| within / CHECKS_PER_TIMEOUT);
-        let shown = StatusLine(Arc::new(Mutex::new(line())));
-        sd_notify::status(&shown.get());
+        let status = StatusLine(Arc::new(Mutex::new(line())));
+        sd_notify::status(&status.get());
         sd_notify::ready();
         // A dedicated thread, so that a stalled runtime is detected too: each iteration of the task below is watched
         // work.
-        let (told, over) = channel();
-        let (judge, line_now) = (watchdog.map(|within| StallDetector::new(within / 2)), shown.clone());
-        if let Err(error) = tasks::thread("service", move || watch(judge, &line_now, every, &over)) {
+        let (stop_sender, stop_receiver) = channel();
+        let (detector, shared_status) = (watchdog.map(|within| StallDetector::new(within / 2)), status.clone());
+        if let Err(error) = tasks::thread("service", move || watch(detector, &shared_status, every, &stop_receiver)) {
             tracing::error!(%error, "cannot start the thread that sends watchdog keepalives to the service manager");
         }
         let stopping = tasks.stopping().clone();
         tasks.spawn("service line", async move {
             let work = WatchedWork::new("the runtime");
             while !stopping.is_cancelled() {
-                let _turn = work.start();
-                shown.set(line());
+                let _guard = work.start();
+                status.set(line());
                 tokio::select! {
                     () = stopping.cancelled() => {}
                     () = tokio::time::sleep(every) => {}
@@ -54,7 +54,7 @@ impl Service {
             }
             Ok::<(), Infallible>(())
         });
-        Self { _stop: Some(told) }
+        Self { _stop: Some(stop_sender) }
     }
 }
 
@@ -73,10 +73,10 @@ impl StatusLine {
 }
 
 /// Periodically checks for stalls and notifies the service manager, until the sender of `stop` is dropped.
-fn watch(mut judge: Option<StallDetector>, line: &StatusLine, every: Duration, over: &Receiver<Infallible>) {
-    let (mut said, mut ill) = (line.get(), false);
-    while let Err(RecvTimeoutError::Timeout) = over.recv_timeout(every) {
-        let health = judge.as_mut().map_or(Liveness::Healthy, StallDetector::check);
+fn watch(mut detector: Option<StallDetector>, line: &StatusLine, every: Duration, stop: &Receiver<Infallible>) {
+    let (mut last_line, mut was_stalled) = (line.get(), false);
+    while let Err(RecvTimeoutError::Timeout) = stop.recv_timeout(every) {
+        let health = detector.as_mut().map_or(Liveness::Healthy, StallDetector::check);
         let line = match &health {
             Liveness::Healthy => line.get(),
             Liveness::DiskStalled(what, time) => {
@@ -84,15 +84,15 @@ fn watch(mut judge: Option<StallDetector>, line: &StatusLine, every: Duration, o
             }
             Liveness::Stuck(what, time) => format!("stuck: {what} has not finished after {} s", time.as_secs()),
         };
-        if health != Liveness::Healthy && !ill {
+        if health != Liveness::Healthy && !was_stalled {
             tracing::error!("{line}");
         }
-        ill = health != Liveness::Healthy;
-        if line != said {
+        was_stalled = health != Liveness::Healthy;
+        if line != last_line {
             sd_notify::status(&line);
-            said = line;
+            last_line = line;
         }
-        if judge.is_some() && !matches!(health, Liveness::Stuck(..)) {
+        if detector.is_some() && !matches!(health, Liveness::Stuck(..)) {
             sd_notify::alive();
         }
     }

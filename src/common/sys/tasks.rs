@@ -100,19 +100,19 @@ impl Tasks {
     /// Registers `work` with this group and all its ancestors, so that stopping a parent also waits for its children.
     fn track(&self, work: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
         let mut tracked = self.0.tracker.track_future(work).boxed();
-        let mut whole = self.0.parent.as_ref();
-        while let Some(group) = whole {
+        let mut ancestor = self.0.parent.as_ref();
+        while let Some(group) = ancestor {
             tracked = group.0.tracker.track_future(tracked).boxed();
-            whole = group.0.parent.as_ref();
+            ancestor = group.0.parent.as_ref();
         }
         tracked
     }
 
     /// Tells all tasks to stop and waits up to `timeout` for them. Returns `false` if some are still running.
-    pub async fn stop(&self, bound: Duration) -> bool {
+    pub async fn stop(&self, timeout: Duration) -> bool {
         self.0.stop.cancel();
         self.0.tracker.close();
-        tokio::time::timeout(bound, self.0.tracker.wait()).await.is_ok()
+        tokio::time::timeout(timeout, self.0.tracker.wait()).await.is_ok()
     }
 
     /// Takes the first task failure, if any. Later calls return `None`.
@@ -125,8 +125,8 @@ impl Tasks {
             tracing::error!(task = name, reason, "task failed; shutting down");
         }
         self.0.stop.cancel();
-        if let Some(whole) = &self.0.parent {
-            return whole.fail(name, reason);
+        if let Some(parent) = &self.0.parent {
+            return parent.fail(name, reason);
         }
         self.0.failure.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(TaskError { name, reason });
     }

@@ -38,8 +38,8 @@ impl TokenBucket {
 
     pub fn refill(&mut self, now: Duration) {
         // If time stands still or goes backward, the level stays unchanged.
-        let gone = now.saturating_sub(self.refilled_at).as_nanos();
-        let gained = i128::try_from(gone).unwrap_or(i128::MAX).saturating_mul(i128::from(self.rate));
+        let elapsed_ns = now.saturating_sub(self.refilled_at).as_nanos();
+        let gained = i128::try_from(elapsed_ns).unwrap_or(i128::MAX).saturating_mul(i128::from(self.rate));
         self.level = self.level.saturating_add(gained).min(self.level_max());
         self.refilled_at = self.refilled_at.max(now);
     }

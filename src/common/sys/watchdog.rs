@@ -67,8 +67,8 @@ fn now_ms() -> u64 {
 /// Returns the name and age of the longest-running operation, if any.
 pub fn oldest() -> Option<(String, Duration)> {
     let all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
-    let begun = all.iter().filter_map(Weak::upgrade).map(|work| (work.since.load(Ordering::Relaxed), work));
-    let (since, work) = begun.filter(|(since, _)| *since > 0).min_by_key(|(since, _)| *since)?;
+    let start_times = all.iter().filter_map(Weak::upgrade).map(|work| (work.since.load(Ordering::Relaxed), work));
+    let (since, work) = start_times.filter(|(since, _)| *since > 0).min_by_key(|(since, _)| *since)?;
     Some((work.name.clone(), Duration::from_millis(now_ms().saturating_sub(since))))
 }
 

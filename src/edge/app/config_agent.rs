@@ -40,7 +40,7 @@ use tidegate_fleet::report::ReportBody;
 use tidegate_pulsar::wire::Address;
 
 /// Capacity of the channel for results of background jobs. At most one job of each kind is in flight.
-const ANSWERS_MAX: usize = 32;
+const RESULTS_MAX: usize = 32;
 
 /// Time limit for sending the `Leaving` report to the cloud during a graceful shutdown.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
@@ -159,7 +159,7 @@ pub struct AgentInputs {
 
 impl<G: Reconfigurable> ConfigAgent<G> {
     pub fn new(parts: ConfigAgentParts<G>) -> (Self, AgentInputs) {
-        let (results_tx, results) = mpsc::channel(ANSWERS_MAX);
+        let (results_tx, results) = mpsc::channel(RESULTS_MAX);
         let jobs = disk_jobs::start(&parts.tasks, parts.store.clone(), results_tx.clone());
         let (rejected, rejected_commands) = mpsc::channel(link::COMMANDS_MAX);
         // The link has at most `COMMANDS_MAX` unacknowledged commands, so this channel never fills up.
@@ -220,11 +220,11 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         mut self,
         mut hang_up: Signal,
         mut heard: mpsc::Receiver<LinkEvent>,
-        mut ears: AgentInputs,
+        mut receivers: AgentInputs,
     ) -> Result<(), Infallible> {
         let stopping = self.tasks.stopping().clone();
         let mut cluster = self.edge.cluster();
-        let (generation, actions, inputs) = ears.startup;
+        let (generation, actions, inputs) = receivers.startup;
         let applied = match self.running.trial {
             // The gateway started with the committed configuration, so the candidate must still be applied.
             Some(_) => {
@@ -250,10 +250,10 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             let reopen = self.reopen.map(|(at, _)| at);
             tokio::select! {
                 () = stopping.cancelled() => break,
-                Some(input) = ears.results.recv() => self.handle(input).await,
+                Some(input) = receivers.results.recv() => self.handle(input).await,
                 Some(heard) = heard.recv() => self.handle_link_event(heard).await,
-                Some(RejectedCommand { bytes, reason, detail }) = ears.rejected_commands.recv() => self.reject(&bytes, reason, detail),
-                Some(sent) = ears.sent.recv() => self.handle_send_result(sent).await,
+                Some(RejectedCommand { bytes, reason, detail }) = receivers.rejected_commands.recv() => self.reject(&bytes, reason, detail),
+                Some(sent) = receivers.sent.recv() => self.handle_send_result(sent).await,
                 () = self.models.changed() => {
                     self.update_model_link(); // the model agent may have just started
                     self.report_models();
@@ -266,8 +266,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 }
                 () = sleep_until(tick.unwrap_or_else(Instant::now)), if tick.is_some() => self.handle(Input::Tick).await,
                 () = sleep_until(unread.as_ref().map_or_else(Instant::now, |u| u.0)), if unread.is_some() => {
-                    if let Some((_, letter)) = unread {
-                        self.handle_inbox_message(letter).await;
+                    if let Some((_, message)) = unread {
+                        self.handle_inbox_message(message).await;
                     }
                 }
                 () = sleep_until(sample) => self.sample(),
@@ -302,22 +302,22 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     /// Performs `actions` and returns the results that are available immediately. Other results arrive through the
     /// input channel.
     async fn perform(&mut self, actions: VecDeque<Action>) -> Vec<Input> {
-        let mut answers = Vec::new();
+        let mut results = Vec::new();
         for action in actions {
             match action {
                 Action::Persist { write, record } => {
-                    self.submit_disk_job(disk_jobs::DiskJob::Persist { write, record }, &mut answers)
+                    self.submit_disk_job(disk_jobs::DiskJob::Persist { write, record }, &mut results)
                 }
                 Action::WriteSlot { slot, number, digest } => {
                     let document = self.offered.as_ref().filter(|(of, _)| *of == digest).map(|(_, text)| text.clone());
                     self.submit_disk_job(
                         disk_jobs::DiskJob::WriteSlot { slot, number, digest, document },
-                        &mut answers,
+                        &mut results,
                     );
                 }
-                Action::Apply { generation, place } => answers.push(self.apply(generation, place).await),
-                Action::TryFallbackLink { generation, place } => {
-                    answers.extend(self.try_fallback_link(generation, place).await)
+                Action::Apply { generation, source: place } => results.push(self.apply(generation, place).await),
+                Action::TryFallbackLink { generation, source: place } => {
+                    results.extend(self.try_fallback_link(generation, place).await)
                 }
                 Action::Probe { probe } => self.probe(probe),
                 Action::CheckHealth { check } => self.check_health(check),
@@ -328,13 +328,13 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 }
             }
         }
-        answers
+        results
     }
 
-    fn submit_disk_job(&self, job: disk_jobs::DiskJob, answers: &mut Vec<Input>) {
+    fn submit_disk_job(&self, job: disk_jobs::DiskJob, results: &mut Vec<Input>) {
         // The state machine requests only one job of each kind at a time, so the queue has capacity.
         if let Err(e) = self.jobs.try_send(job) {
-            answers.push(e.into_inner().failed("the gateway is stopping"));
+            results.push(e.into_inner().failed("the gateway is stopping"));
         }
     }
 
@@ -424,14 +424,14 @@ async fn cluster_changed(cluster: &mut Option<watch::Receiver<usize>>) {
 }
 
 /// Returns the assignment number if `place` is the candidate on trial.
-fn trial_of(machine: &trial::Machine, place: ConfigSource) -> Option<AssignmentNumber> {
+fn trial_of(machine: &trial::Machine, source: ConfigSource) -> Option<AssignmentNumber> {
     let candidate = machine.record().candidate.as_ref().map(|candidate| candidate.config);
-    candidate.filter(|config| config.source == place).map(|config| config.number)
+    candidate.filter(|config| config.source == source).map(|config| config.number)
 }
 
 /// Returns the trial policy that the local configuration specifies.
-pub fn policy(own: &EdgeConfig) -> TrialPolicy {
-    let downlink = &own.downlink;
+pub fn policy(local: &EdgeConfig) -> TrialPolicy {
+    let downlink = &local.downlink;
     let timeout_ms = Millis::try_from(downlink.trial_timeout.as_millis()).unwrap_or(Millis::MAX);
     let lost_after_ms = Millis::try_from(downlink.lost_after.as_millis()).unwrap_or(Millis::MAX);
     // `health` is always on, because device access is always checked. The operator's health command runs after that

@@ -99,10 +99,10 @@ impl Models {
         let desired = start::load_assignments(&record, &store);
         inference.set_verifier(Arc::new(start::StoreVerifier(store.verified_versions())));
         start::retain(&store, &config.model, publisher.as_ref());
-        let (requests, ordered) = mpsc::channel(REQUESTS_MAX);
-        let (link, linked) = watch::channel(None);
-        let (shows, snapshot) = watch::channel(ModelSnapshot::default());
-        let (progress, progressed) = watch::channel(DownloadProgress::default());
+        let (requests, request_rx) = mpsc::channel(REQUESTS_MAX);
+        let (link, link_rx) = watch::channel(None);
+        let (snapshot_tx, snapshot) = watch::channel(ModelSnapshot::default());
+        let (progress, progress_rx) = watch::channel(DownloadProgress::default());
         let scoring = inference.clone();
         let context = StepContext {
             store: SharedStore::new(store),
@@ -114,12 +114,12 @@ impl Models {
             inference,
             publisher,
         };
-        let keeper = ModelAgent {
+        let agent = ModelAgent {
             desired,
             record,
             context,
-            link: linked,
-            snapshot: shows,
+            link: link_rx,
+            snapshot: snapshot_tx,
             present: Vec::new(),
             origin: Instant::now(),
             scheduler: ModelScheduler::default(),
@@ -129,10 +129,10 @@ impl Models {
         };
         let stopping = tasks.stopping().clone();
         match control_socket::open(&config.node.data_dir) {
-            Ok(door) => {
-                let (orders, stopping) = (requests.clone(), stopping.clone());
+            Ok(listener) => {
+                let (request_channel, stopping) = (requests.clone(), stopping.clone());
                 tasks.spawn_contained("model control socket", async move {
-                    stopping.run_until_cancelled(control_socket::accept_loop(door, orders)).await;
+                    stopping.run_until_cancelled(control_socket::accept_loop(listener, request_channel)).await;
                 });
             }
             Err(reason) => {
@@ -141,7 +141,7 @@ impl Models {
             }
         }
         // A panic in the model agent must not stop event delivery.
-        tasks.spawn_contained("models", keeper.run(found, ordered, progressed, stopping));
+        tasks.spawn_contained("models", agent.run(found, request_rx, progress_rx, stopping));
         Ok(Self { requests, link: Arc::new(link), snapshot, inference: scoring })
     }
 
@@ -199,7 +199,7 @@ impl ModelAgent {
     async fn run(
         mut self,
         found: Vec<StartupFinding>,
-        mut orders: mpsc::Receiver<ModelRequest>,
+        mut request_channel: mpsc::Receiver<ModelRequest>,
         mut progress: watch::Receiver<DownloadProgress>,
         stopping: CancellationToken,
     ) {
@@ -215,7 +215,7 @@ impl ModelAgent {
             self.start_next_step();
             self.publish_snapshot();
             let due = self.due();
-            let proven = async {
+            let verified = async {
                 match &mut proving {
                     Some(proving) => proving.await,
                     None => std::future::pending().await,
@@ -229,14 +229,14 @@ impl ModelAgent {
             };
             tokio::select! {
                 () = stopping.cancelled() => return,
-                Some(order) = orders.recv() => self.handle_request(order).await,
-                damaged = proven => {
+                Some(request) = request_channel.recv() => self.handle_request(request).await,
+                damaged = verified => {
                     proving = None;
                     self.handle_damaged(damaged).await;
                 }
                 ended = ended => self.finish_step(ended).await,
                 Ok(()) = progress.changed() => {}
-                Ok(()) = self.link.changed() => self.interrupt(|wanted| wanted.step == Step::Fetch),
+                Ok(()) = self.link.changed() => self.interrupt(|target| target.step == Step::Fetch),
                 () = sleep_until(due.unwrap_or(self.origin)), if due.is_some() => {}
             }
         }
@@ -265,27 +265,27 @@ impl ModelAgent {
     /// Starts the next step, unless one is already in flight.
     fn start_next_step(&mut self) {
         let now_ms = self.now_ms();
-        if let Some((wanted, _)) = &self.in_flight {
-            let others = self.scheduler.has_other_ready(&self.desired, &wanted.version(), now_ms);
+        if let Some((target, _)) = &self.in_flight {
+            let others = self.scheduler.has_other_ready(&self.desired, &target.version(), now_ms);
             self.context.others_waiting.send_replace(others);
             return;
         }
         let link = self.link.borrow_and_update().clone();
-        let Some(wanted) = self.scheduler.next(&self.desired, now_ms, link.is_some()).cloned() else { return };
-        self.scheduler.start(&self.desired, &wanted.version());
-        let shadowed = self.desired.has_shadow(&wanted.assigned.name);
-        let work = self.context.clone().perform(wanted.clone(), link, self.desired.pinned(), shadowed);
-        self.in_flight = Some((wanted, Box::pin(work)));
+        let Some(target) = self.scheduler.next(&self.desired, now_ms, link.is_some()).cloned() else { return };
+        self.scheduler.start(&self.desired, &target.version());
+        let shadowed = self.desired.has_shadow(&target.assigned.name);
+        let work = self.context.clone().perform(target.clone(), link, self.desired.pinned(), shadowed);
+        self.in_flight = Some((target, Box::pin(work)));
     }
 
     fn interrupt(&mut self, which: impl Fn(&DesiredVersion) -> bool) {
-        if self.in_flight.as_ref().is_some_and(|(wanted, _)| which(wanted)) {
+        if self.in_flight.as_ref().is_some_and(|(target, _)| which(target)) {
             self.in_flight = None;
         }
     }
 
-    async fn handle_request(&mut self, order: ModelRequest) {
-        match order {
+    async fn handle_request(&mut self, request: ModelRequest) {
+        match request {
             ModelRequest::Assign(number, models, answer) => {
                 let (before, present) = (self.desired.clone(), self.present.clone());
                 self.desired.assign(number, &models, |model| is_used(&present, model));
@@ -293,7 +293,7 @@ impl ModelAgent {
                 self.end_shadows().await;
                 // Cancel a fetch that is no longer needed. A trial always runs to its end first, so it stays desired.
                 let desired = self.desired.clone();
-                self.interrupt(|wanted| !desired.contains(wanted));
+                self.interrupt(|target| !desired.contains(target));
                 self.scheduler.clear_delays();
                 // The caller may have stopped waiting.
                 let _ = answer.send(stored);
@@ -314,8 +314,8 @@ impl ModelAgent {
     /// Rolls a model back to its previous version at the request of a local operator. The cloud's latest assignment
     /// then counts as finished.
     async fn roll_back(&mut self, name: ModelName) -> Result<u64, String> {
-        if let Some(wanted) = self.desired.on_trial(&name) {
-            let version = wanted.assigned.version;
+        if let Some(target) = self.desired.on_trial(&name) {
+            let version = target.assigned.version;
             return Err(format!(
                 "version {version} of model {name} is on trial; it is reverted automatically if it is unhealthy"
             ));
@@ -325,9 +325,9 @@ impl ModelAgent {
             let version = store.rollback(&of, &trust)?;
             Ok((version, steps::version_change(store, &of, Some(version))))
         });
-        let (version, switched) = back.await.map_err(|failed| failed.detail().to_owned())?;
+        let (version, change) = back.await.map_err(|failed| failed.detail().to_owned())?;
         tracing::warn!(%name, version, "a local operator rolled the model back to its previous version");
-        self.spawn_hooks(switched);
+        self.spawn_hooks(change);
         let before = self.desired.clone();
         self.desired.rolled_back_locally(&name);
         self.scan().await;
@@ -338,15 +338,15 @@ impl ModelAgent {
 
     /// Handles the outcome of a step. The next step is written to disk before it starts.
     async fn finish_step(&mut self, ended: StepOutcome) {
-        let Some((wanted, _)) = self.in_flight.take() else { return };
-        let (before, this) = (self.desired.clone(), wanted.version());
+        let Some((target, _)) = self.in_flight.take() else { return };
+        let (before, this) = (self.desired.clone(), target.version());
         match ended {
-            StepOutcome::Fetched => self.desired.fetched(&wanted),
-            StepOutcome::Done => self.desired.done(&wanted),
-            StepOutcome::Failing { reason, detail } => self.desired.start_revert(&wanted, reason, &detail),
-            StepOutcome::Reverted => self.desired.reverted(&wanted),
+            StepOutcome::Fetched => self.desired.fetched(&target),
+            StepOutcome::Done => self.desired.done(&target),
+            StepOutcome::Failing { reason, detail } => self.desired.start_revert(&target, reason, &detail),
+            StepOutcome::Reverted => self.desired.reverted(&target),
             StepOutcome::Failed(FetchError::Rejected { reason, detail }) => {
-                self.desired.rejected(&wanted, reason, &detail)
+                self.desired.rejected(&target, reason, &detail)
             }
             StepOutcome::Failed(FetchError::Pack { reason, detail }) => {
                 let attempts = self.scheduler.failed(&this);
@@ -354,7 +354,7 @@ impl ModelAgent {
                     let wait = Duration::from_secs(1 << (attempts - 1)).min(ATTEMPT_WAIT_MAX);
                     return self.retry_later(&this, detail, wait);
                 }
-                self.desired.rejected(&wanted, reason, &detail);
+                self.desired.rejected(&target, reason, &detail);
             }
             StepOutcome::Failed(FetchError::Transient { detail }) => {
                 return self.retry_later(&this, detail, RETRY_DELAY);
@@ -398,7 +398,7 @@ impl ModelAgent {
 
     fn retry_later(&mut self, version: &Version, detail: String, wait: Duration) {
         tracing::warn!(name = %version.0, version = version.1, detail, "cannot process an assigned model yet; retrying in {wait:?}");
-        self.context.progress.send_modify(|progress| progress.waits_for = None);
+        self.context.progress.send_modify(|progress| progress.stall_reason = None);
         let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
         self.scheduler.delay(version, self.now_ms().saturating_add(wait_ms), detail);
     }
@@ -412,12 +412,12 @@ impl ModelAgent {
         damaged.iter().for_each(|(name, version)| self.desired.damaged(name, *version));
         self.scan().await;
         for (name, _) in damaged {
-            let switched = self.context.store.with(move |store| {
+            let change = self.context.store.with(move |store| {
                 let now = store.model_dir(&name)?.active().current;
                 Ok(steps::version_change(store, &name, now))
             });
-            match switched.await {
-                Ok(switched) => self.spawn_hooks(switched),
+            match change.await {
+                Ok(change) => self.spawn_hooks(change),
                 Err(reason) => tracing::error!(?reason, "cannot notify the hooks of a damaged model"),
             }
         }
@@ -426,9 +426,9 @@ impl ModelAgent {
     }
 
     /// Runs a model's hooks in the background.
-    fn spawn_hooks(&self, switched: hooks::VersionChange) {
-        let hands = self.context.clone();
-        self.tasks.spawn_contained("model hook", async move { hands.notify(&switched).await });
+    fn spawn_hooks(&self, change: hooks::VersionChange) {
+        let context = self.context.clone();
+        self.tasks.spawn_contained("model hook", async move { context.notify(&change).await });
     }
 
     /// Writes the desired state to disk. If the write fails, the state is reset to `before`.
@@ -436,18 +436,18 @@ impl ModelAgent {
         if self.desired == before {
             return Ok(());
         }
-        let known: Vec<u64> = before.reports().map(|told| told.seq).collect();
+        let known: Vec<u64> = before.reports().map(|report| report.seq).collect();
         let (path, bytes) = (self.record.clone(), self.desired.encode());
         let written = run_blocking(move || files::replace(&path, &bytes)).await;
         match &written {
             Ok(()) => {
-                for told in self.desired.reports().filter(|told| !known.contains(&told.seq)) {
-                    self.metrics.count_outcome(told);
-                    let (name, version, outcome) = (&told.name, told.version, told.outcome.text());
-                    match told.reason.is_empty() {
+                for report in self.desired.reports().filter(|told| !known.contains(&told.seq)) {
+                    self.metrics.count_outcome(report);
+                    let (name, version, outcome) = (&report.name, report.version, report.outcome.text());
+                    match report.reason.is_empty() {
                         true => tracing::info!(%name, version, outcome, "finished a model assignment"),
                         false => {
-                            tracing::warn!(%name, version, outcome, reason = told.reason, detail = told.detail, "an assigned model version was not activated")
+                            tracing::warn!(%name, version, outcome, reason = report.reason, detail = report.detail, "an assigned model version was not activated")
                         }
                     }
                 }
@@ -465,10 +465,10 @@ impl ModelAgent {
         let found = self.context.store.with(|store| {
             let names = store.names()?;
             let present = names.into_iter().take(MODELS_MAX).map(|name| {
-                let shelf = store.model_dir(&name)?;
-                let active = shelf.active();
+                let dir = store.model_dir(&name)?;
+                let active = dir.active();
                 let (version, previous) = (active.current, active.previous);
-                Ok(ModelStatus { name, version, previous, shadow: shelf.shadow, fetching: None, scores: None })
+                Ok(ModelStatus { name, version, previous, shadow: dir.shadow, fetching: None, scores: None })
             });
             present.collect::<Result<Vec<_>, StoreError>>()
         });
@@ -496,13 +496,13 @@ impl ModelAgent {
         }
         self.metrics.export(&present);
         let reports = self.desired.reports().cloned().collect();
-        let waits_for = self.scheduler.waits_for(&self.desired, self.now_ms()).map(str::to_owned);
-        self.snapshot.send_replace(ModelSnapshot { reports, present, waits_for: progress.waits_for.or(waits_for) });
+        let waits_for = self.scheduler.delay_reason(&self.desired, self.now_ms()).map(str::to_owned);
+        self.snapshot.send_replace(ModelSnapshot { reports, present, waits_for: progress.stall_reason.or(waits_for) });
     }
 
     /// Returns whether `version` still has to be fetched.
     fn needs_fetch(&self, version: &Version) -> bool {
-        self.desired.versions().iter().any(|wanted| wanted.step == Step::Fetch && wanted.version() == *version)
+        self.desired.versions().iter().any(|target| target.step == Step::Fetch && target.version() == *version)
     }
 }
 

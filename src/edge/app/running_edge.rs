@@ -195,8 +195,8 @@ impl RunningEdge {
 
     /// Applies the `[identity]` section atomically.
     async fn set_identity(&mut self, new: &EdgeConfig) -> Result<(), ApplyError> {
-        let (gate, identity) = (self.authenticator.clone(), new.identity.clone());
-        let set = tokio::task::spawn_blocking(move || gate.set(&identity)).await;
+        let (authenticator, identity) = (self.authenticator.clone(), new.identity.clone());
+        let set = tokio::task::spawn_blocking(move || authenticator.set(&identity)).await;
         set.map_err(|e| ApplyError::Failed(format!("cannot read the files of [identity]: {e}")))??;
         // Record the change now, because it stays in effect even if a later step fails.
         let audit_bytes = self.config.identity.audit_bytes;

@@ -101,10 +101,10 @@ impl StartupPlan {
     }
 
     /// Returns the addresses that may receive events at startup, based on where the assignment was found earlier.
-    pub fn address_allowlist(&self, own: &LocalConfig) -> AddressAllowlist {
+    pub fn address_allowlist(&self, local: &LocalConfig) -> AddressAllowlist {
         let document = self.startup.machine.record().committed.source.digest().map(Sha256Digest::from_bytes);
         let found = self.store.as_ref().zip(document).map(|(store, document)| store.verified_addresses(document));
-        verified_addresses::allowlist(own.config(), &self.startup.config, &found.unwrap_or_default())
+        verified_addresses::allowlist(local.config(), &self.startup.config, &found.unwrap_or_default())
     }
 
     /// Starts the model agent and the config agent in the ingest task group.
@@ -156,9 +156,10 @@ impl StartupPlan {
         Ok(())
     }
 
-    fn inbox(&self, own: &LocalConfig) -> Result<Inbox, AppError> {
+    fn inbox(&self, local: &LocalConfig) -> Result<Inbox, AppError> {
         let settled = self.startup.machine.record().settled;
-        open_inbox(own.config(), self.store.as_deref(), settled).map_err(|e| AppError::Setup(format!("downlink: {e}")))
+        open_inbox(local.config(), self.store.as_deref(), settled)
+            .map_err(|e| AppError::Setup(format!("downlink: {e}")))
     }
 
     pub fn log(&self) {

@@ -15,7 +15,7 @@ const COOLDOWN_MAX: Duration = Duration::from_secs(30);
 pub struct CircuitBreaker {
     /// Incremented whenever the circuit opens or a probe starts, so that results of earlier requests are ignored.
     epoch: u64,
-    late: u32,
+    consecutive_late: u32,
     cooldown: Duration,
     open_until: Option<Instant>,
 }
@@ -26,7 +26,7 @@ pub struct BreakerTicket(u64);
 
 impl Default for CircuitBreaker {
     fn default() -> Self {
-        Self { epoch: 0, late: 0, cooldown: COOLDOWN_MIN, open_until: None }
+        Self { epoch: 0, consecutive_late: 0, cooldown: COOLDOWN_MIN, open_until: None }
     }
 }
 
@@ -45,21 +45,21 @@ impl CircuitBreaker {
     }
 
     /// Records whether a request finished in time. Returns `true` if this result opens the circuit.
-    pub fn record(&mut self, asked: BreakerTicket, in_time: bool, now: Instant) -> bool {
-        if asked.0 != self.epoch {
+    pub fn record(&mut self, ticket: BreakerTicket, in_time: bool, now: Instant) -> bool {
+        if ticket.0 != self.epoch {
             return false;
         }
         if in_time {
-            (self.late, self.cooldown, self.open_until) = (0, COOLDOWN_MIN, None);
+            (self.consecutive_late, self.cooldown, self.open_until) = (0, COOLDOWN_MIN, None);
             return false;
         }
-        self.late += 1;
-        if self.open_until.is_none() && self.late < LATE_MAX {
+        self.consecutive_late += 1;
+        if self.open_until.is_none() && self.consecutive_late < LATE_MAX {
             return false;
         }
         // After a failed probe, the cooldown counts from the probe's request, not from its late result.
         self.open_until.get_or_insert(now + self.cooldown);
-        (self.late, self.cooldown) = (0, (self.cooldown * 2).min(COOLDOWN_MAX));
+        (self.consecutive_late, self.cooldown) = (0, (self.cooldown * 2).min(COOLDOWN_MAX));
         self.epoch += 1;
         true
     }

@@ -98,8 +98,8 @@ impl Inference {
     }
 
     /// Installs the verifier, without which no model is loaded. Only the first call has an effect.
-    pub fn set_verifier(&self, proofs: Arc<dyn ModelVerifier>) {
-        let _ = self.0.verifier.set(proofs);
+    pub fn set_verifier(&self, verifier: Arc<dyn ModelVerifier>) {
+        let _ = self.0.verifier.set(verifier);
     }
 
     /// Returns whether `model` is configured to score events.
@@ -127,7 +127,7 @@ impl Inference {
     pub fn start(&self, tasks: &Tasks) {
         let (this, stop) = (self.clone(), tasks.stopping().clone());
         tasks.spawn("inference", async move {
-            let looks = async {
+            let polling = async {
                 loop {
                     tokio::time::sleep(POLL_INTERVAL).await;
                     join_all(this.scorers().iter().map(|scorer| scorer.poll())).await;
@@ -135,7 +135,7 @@ impl Inference {
             };
             tokio::select! {
                 () = stop.cancelled() => Ok::<(), Infallible>(()),
-                never = looks => never,
+                never = polling => never,
             }
         });
     }
@@ -146,11 +146,11 @@ impl Inference {
     /// place if the future is dropped.
     pub async fn configure(&self, edge: &EdgeConfig) {
         let before = self.scorers();
-        let scorer = |wanted: &config::Inference| {
-            let same = before.iter().find(|scorer| scorer.config == *wanted);
+        let scorer = |section: &config::Inference| {
+            let same = before.iter().find(|scorer| scorer.config == *section);
             same.cloned().unwrap_or_else(|| {
                 Arc::new(Scorer::new(
-                    wanted,
+                    section,
                     &self.0.models,
                     (self.0.engine_factory, &self.0.verifier),
                     &self.0.metrics,
@@ -173,17 +173,17 @@ impl Inference {
     ///
     /// The error explains why the version should be reverted. Returns `Ok` immediately if the model is not configured
     /// for inference.
-    pub async fn check(&self, model: &str, version: u64, watched: Duration) -> Result<(), String> {
+    pub async fn check(&self, model: &str, version: u64, observe_for: Duration) -> Result<(), String> {
         for scorer in self.scorers().iter().filter(|scorer| scorer.config.model == model) {
-            scorer.check(version, watched).await?;
+            scorer.check(version, observe_for).await?;
         }
         Ok(())
     }
 
     /// Runs a new shadow version on incoming events for at most `observe_for`, without evaluating the results.
-    pub async fn try_shadow(&self, model: &str, version: u64, watched: Duration) {
+    pub async fn try_shadow(&self, model: &str, version: u64, observe_for: Duration) {
         for scorer in self.scorers().iter().filter(|scorer| scorer.config.model == model) {
-            let _ = scorer.check_shadow(version, watched).await;
+            let _ = scorer.check_shadow(version, observe_for).await;
         }
     }
 

@@ -33,9 +33,9 @@ pub fn open(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, String>
     let declared =
         parsed.input_fact(0).map_err(|e| error_text(&e))?.shape.dims().map(|dim| dim.concretize()).collect::<Vec<_>>();
     let fixed = fixed_rows(&declared, shape.columns)?;
-    let many = if fixed { None } else { prepare(parsed.clone(), shape, true).ok() };
-    let single = many.is_none();
-    let plan = match many {
+    let batched = if fixed { None } else { prepare(parsed.clone(), shape, true).ok() };
+    let single = batched.is_none();
+    let plan = match batched {
         Some(plan) => plan,
         None => prepare(parsed, shape, false)?,
     };
@@ -64,7 +64,7 @@ fn fixed_rows(declared: &[Option<TDim>], columns: usize) -> Result<bool, String>
     }
 }
 
-fn prepare(mut model: InferenceModel, shape: &ModelShape, many: bool) -> Result<RunnableOnnx, String> {
+fn prepare(mut model: InferenceModel, shape: &ModelShape, batched: bool) -> Result<RunnableOnnx, String> {
     match &shape.output {
         Some(name) => model.set_output_names([name]).map_err(|e| error_text(&e))?,
         None => {
@@ -72,7 +72,7 @@ fn prepare(mut model: InferenceModel, shape: &ModelShape, many: bool) -> Result<
             model.set_output_outlets(&[last]).map_err(|e| error_text(&e))?;
         }
     }
-    let rows = if many { model.symbols.sym("N").to_dim() } else { 1.to_dim() };
+    let rows = if batched { model.symbols.sym("N").to_dim() } else { 1.to_dim() };
     let input = InferenceFact::dt_shape(f32::datum_type(), [rows, shape.columns.to_dim()]);
     model
         .with_input_fact(0, input)

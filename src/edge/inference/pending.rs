@@ -70,34 +70,34 @@ struct VersionOutcome {
 }
 
 impl VersionOutcome {
-    fn of(this: Option<&Self>, at: usize) -> Option<ScoreRecord> {
+    fn of(this: Option<&Self>, index: usize) -> Option<ScoreRecord> {
         let this = this?;
-        let found = this.outcomes.binary_search_by_key(&at, |(at, _)| *at).ok()?;
+        let found = this.outcomes.binary_search_by_key(&index, |(at, _)| *at).ok()?;
         let (version, latency_us) = (this.version, this.latency_us);
         this.outcomes.get(found).map(|(_, outcome)| ScoreRecord { version, outcome: *outcome, latency_us })
     }
 }
 
 impl VersionRequest {
-    fn send(worker: &Arc<Worker>, indexes: Vec<usize>, events: &[Event], begun: Instant, deadline: Instant) -> Self {
+    fn send(worker: &Arc<Worker>, indexes: Vec<usize>, events: &[Event], started: Instant, deadline: Instant) -> Self {
         let data = indexes.iter().filter_map(|at| events.get(*at)).map(|event| event.data.clone()).collect();
-        Self { version: worker.version, scores: worker.submit(data, begun, deadline), indexes }
+        Self { version: worker.version, scores: worker.submit(data, started, deadline), indexes }
     }
 
-    async fn wait(self, scorer: &Scorer, meter: &RoleMetrics, begun: Instant) -> VersionOutcome {
+    async fn wait(self, scorer: &Scorer, metrics: &RoleMetrics, started: Instant) -> VersionOutcome {
         let outcomes = match self.scores {
             Err(why) => vec![Err(why); self.indexes.len()],
             Ok(answer) => {
-                let (outcomes, rests) = answer.outcomes().await;
-                meter.seconds.observe(begun.elapsed().as_secs_f64());
-                if rests {
+                let (outcomes, circuit_opened) = answer.outcomes().await;
+                metrics.seconds.observe(started.elapsed().as_secs_f64());
+                if circuit_opened {
                     let (model, version) = (&scorer.config.model, self.version);
                     tracing::warn!(model, version, "the model exceeds latency_max; skipping it temporarily");
                 }
                 outcomes
             }
         };
-        let latency_us = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
+        let latency_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
         VersionOutcome { version: self.version, latency_us, outcomes: self.indexes.into_iter().zip(outcomes).collect() }
     }
 }
@@ -106,16 +106,16 @@ impl PendingEvents {
     pub(super) fn submit(events: Vec<Event>, scorers: &[Arc<Scorer>], node: &str, event_bytes_max: u64) -> Self {
         let started = Instant::now();
         let mut parts: Vec<ScorerBatch> = Vec::new();
-        for (at, event) in events.iter().enumerate() {
+        for (index, event) in events.iter().enumerate() {
             let Some(scorer) = scorers.iter().find(|scorer| scorer.scores_type(&event.ty)) else { continue };
             match parts.iter_mut().find(|part| Arc::ptr_eq(&part.scorer, scorer)) {
-                Some(part) => part.indexes.push(at),
+                Some(part) => part.indexes.push(index),
                 None => parts.push(ScorerBatch {
                     scorer: scorer.clone(),
                     started,
                     active: None,
                     shadow: None,
-                    indexes: vec![at],
+                    indexes: vec![index],
                 }),
             }
         }
@@ -128,12 +128,12 @@ impl PendingEvents {
     /// Waits for the scores, at most until `latency_max`, and returns the annotated events and any alarms.
     pub async fn finish(self) -> ScoredEvents {
         let Self { mut events, parts, node, event_bytes_max } = self;
-        let said = join_all(parts.into_iter().map(ScorerBatch::wait)).await;
+        let results = join_all(parts.into_iter().map(ScorerBatch::wait)).await;
         let mut alarms = Vec::new();
-        for (part, active, shadow) in said {
-            for at in part.indexes {
-                let Some(event) = events.get_mut(at) else { continue };
-                let scores = (VersionOutcome::of(active.as_ref(), at), VersionOutcome::of(shadow.as_ref(), at));
+        for (part, active, shadow) in results {
+            for index in part.indexes {
+                let Some(event) = events.get_mut(index) else { continue };
+                let scores = (VersionOutcome::of(active.as_ref(), index), VersionOutcome::of(shadow.as_ref(), index));
                 alarms.extend(apply_scores(&part.scorer, event, scores, (&node, event_bytes_max)));
             }
         }
@@ -161,12 +161,12 @@ impl ScorerBatch {
     }
 
     async fn wait(self) -> (FinishedBatch, Option<VersionOutcome>, Option<VersionOutcome>) {
-        let Self { scorer, started: begun, active, shadow, indexes: all } = self;
-        let meter = &scorer.metrics;
-        let active: OptionFuture<_> = active.map(|asked| asked.wait(&scorer, &meter.active, begun)).into();
-        let shadow: OptionFuture<_> = shadow.map(|asked| asked.wait(&scorer, &meter.shadow, begun)).into();
+        let Self { scorer, started, active, shadow, indexes } = self;
+        let metrics = &scorer.metrics;
+        let active: OptionFuture<_> = active.map(|request| request.wait(&scorer, &metrics.active, started)).into();
+        let shadow: OptionFuture<_> = shadow.map(|request| request.wait(&scorer, &metrics.shadow, started)).into();
         let (active, shadow) = tokio::join!(active, shadow);
-        (FinishedBatch { scorer, indexes: all }, active, shadow)
+        (FinishedBatch { scorer, indexes }, active, shadow)
     }
 }
 
@@ -179,10 +179,10 @@ fn apply_scores(
     (active, shadow): ActiveAndShadow,
     (node, bytes_max): (&str, u64),
 ) -> Option<Alarm> {
-    let (config, meter) = (&scorer.config, &scorer.metrics);
+    let (config, metrics) = (&scorer.config, &scorer.metrics);
     annotate::strip(event);
     let score = |version, score| Score { model: &config.model, version, score };
-    let counted = |said: Option<ScoreRecord>, role: &RoleMetrics| match said.map(|ran| (ran.version, ran.outcome)) {
+    let counted = |record: Option<ScoreRecord>, role: &RoleMetrics| match record.map(|ran| (ran.version, ran.outcome)) {
         Some((version, Ok(number))) => {
             role.scored.inc();
             Some(score(version, number))
@@ -198,17 +198,17 @@ fn apply_scores(
     let above = config.alarm_above.map(|above| above as f32);
     scorer.count(active, shadow, above);
     let no_model = ScoreRecord { version: 0, outcome: Err(ScoreError::NoModel), latency_us: 0 };
-    let active = counted(active.or(Some(no_model)), &meter.active);
-    let shadow = counted(shadow, &meter.shadow);
+    let active = counted(active.or(Some(no_model)), &metrics.active);
+    let shadow = counted(shadow, &metrics.shadow);
     if (active.is_some() || shadow.is_some()) && !annotate::write(event, active, shadow, bytes_max) {
-        meter.active.unscored(ScoreError::EventFull, 1);
+        metrics.active.unscored(ScoreError::EventFull, 1);
     }
     let is_above = |score: Score<'_>| above.is_some_and(|above| score.score > above);
     if let (Some(active), Some(shadow)) = (active, shadow) {
-        meter.both.compared.inc();
-        meter.both.disagreements.inc_by(u64::from(is_above(active) != is_above(shadow)));
+        metrics.both.compared.inc();
+        metrics.both.disagreements.inc_by(u64::from(is_above(active) != is_above(shadow)));
     }
     let (score, above) = (active.filter(|score| is_above(*score))?, config.alarm_above?);
-    meter.both.alarms.inc();
+    metrics.both.alarms.inc();
     Some(Alarm { event: annotate::alarm(node, &config.alarm_type, event, score, above), scorer: scorer.clone() })
 }

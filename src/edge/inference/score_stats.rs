@@ -22,12 +22,12 @@ impl ScoreStats {
     pub fn count(&mut self, active: Option<ScoreRecord>, shadow: Option<ScoreRecord>, above: Option<f32>) {
         let before = self.pair();
         let scores = &mut self.0;
-        let said =
+        let above_threshold =
             [(&mut scores.active, active), (&mut scores.shadow, shadow)].map(|(run, ran)| record(run, ran, above));
         if self.pair() != before {
             (self.0.compared, self.0.disagreed) = (0, 0);
         }
-        if let [Some(active), Some(shadow)] = said {
+        if let [Some(active), Some(shadow)] = above_threshold {
             self.0.compared += 1;
             self.0.disagreed += u64::from(active != shadow);
         }
@@ -51,8 +51,8 @@ impl ScoreStats {
 }
 
 /// Adds one result to `run`. Returns whether the score exceeds the threshold, or `None` if there is no score.
-fn record(run: &mut Option<VersionScores>, ran: Option<ScoreRecord>, above: Option<f32>) -> Option<bool> {
-    let ScoreRecord { version, outcome, latency_us: held_us } = ran?;
+fn record(run: &mut Option<VersionScores>, result: Option<ScoreRecord>, above: Option<f32>) -> Option<bool> {
+    let ScoreRecord { version, outcome, latency_us } = result?;
     let new = VersionScores { version, ..VersionScores::default() };
     let run = run.get_or_insert(new);
     if run.version != version {
@@ -74,8 +74,8 @@ fn record(run: &mut Option<VersionScores>, ran: Option<ScoreRecord>, above: Opti
             None
         }
     };
-    run.held_us = run.held_us.saturating_add(held_us);
-    run.held_us_max = run.held_us_max.max(held_us);
+    run.held_us = run.held_us.saturating_add(latency_us);
+    run.held_us_max = run.held_us_max.max(latency_us);
     is_above
 }
 

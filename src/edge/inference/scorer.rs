@@ -37,7 +37,7 @@ pub struct Scorer {
     dir: PathBuf,
     engine_factory: EngineFactory,
     verifier: VerifierSlot,
-    setup: WorkerSettings,
+    settings: WorkerSettings,
 }
 
 #[derive(Default)]
@@ -58,9 +58,9 @@ impl Slot {
         self.worker.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set(&self, worker: Option<Arc<Worker>>, meter: &RoleMetrics) {
+    fn set(&self, worker: Option<Arc<Worker>>, metrics: &RoleMetrics) {
         let version = worker.as_ref().map_or(0, |worker| worker.version);
-        meter.version.set(i64::try_from(version).unwrap_or(i64::MAX));
+        metrics.version.set(i64::try_from(version).unwrap_or(i64::MAX));
         *self.worker.write().unwrap_or_else(PoisonError::into_inner) = worker;
     }
 }
@@ -70,24 +70,24 @@ impl Scorer {
     pub fn new(
         config: &Inference,
         models: &Path,
-        (engine_factory, believed): (EngineFactory, &VerifierSlot),
-        meters: &InferenceMetrics,
+        (engine_factory, verifier): (EngineFactory, &VerifierSlot),
+        metrics: &InferenceMetrics,
     ) -> Self {
-        let setup = WorkerSettings {
+        let settings = WorkerSettings {
             fields: FeatureExtractor::new(config),
             batch_max: config.batch_max,
             alive: Arc::new(AtomicUsize::new(0)),
         };
         Self {
             config: config.clone(),
-            metrics: meters.of(&config.model),
+            metrics: metrics.of(&config.model),
             stats: Mutex::default(),
             active: Slot::default(),
             shadow: Slot::default(),
             dir: models.join(&config.model),
             engine_factory,
-            verifier: believed.clone(),
-            setup,
+            verifier: verifier.clone(),
+            settings,
         }
     }
 
@@ -132,16 +132,16 @@ impl Scorer {
     /// `observe_for`.
     ///
     /// The error explains why the version should not be used. The check passes if no events arrive.
-    pub async fn check(&self, version: u64, watched: Duration) -> Result<(), String> {
-        self.check_in(&self.active, version, watched).await
+    pub async fn check(&self, version: u64, observe_for: Duration) -> Result<(), String> {
+        self.check_in(&self.active, version, observe_for).await
     }
 
     /// Like [`Scorer::check`], but for the shadow version.
-    pub async fn check_shadow(&self, version: u64, watched: Duration) -> Result<(), String> {
-        self.check_in(&self.shadow, version, watched).await
+    pub async fn check_shadow(&self, version: u64, observe_for: Duration) -> Result<(), String> {
+        self.check_in(&self.shadow, version, observe_for).await
     }
 
-    async fn check_in(&self, slot: &Slot, version: u64, watched: Duration) -> Result<(), String> {
+    async fn check_in(&self, slot: &Slot, version: u64, observe_for: Duration) -> Result<(), String> {
         self.poll().await;
         let failed = slot.last_load.lock().await.as_ref().and_then(|seen| seen.failed.clone());
         if let Some((_, reason)) = failed {
@@ -152,11 +152,11 @@ impl Scorer {
                 "model version {version} is not verified, or the model's symlink points to another version"
             ));
         };
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let WorkerStats { scored, failed, late } = worker.stats();
             let all = scored + failed + late;
-            if all >= CHECKED_EVENTS || begun.elapsed() >= watched {
+            if all >= CHECKED_EVENTS || started.elapsed() >= observe_for {
                 return match () {
                     () if failed * 2 > all => {
                         Err(format!("the model returned no finite score for {failed} of its first {all} events"))
@@ -175,12 +175,12 @@ impl Scorer {
         }
     }
 
-    async fn poll_link(&self, link: &str, slot: &Slot, meter: &RoleMetrics) {
-        let mut seen = slot.last_load.lock().await;
+    async fn poll_link(&self, link: &str, slot: &Slot, metrics: &RoleMetrics) {
+        let mut last_load = slot.last_load.lock().await;
         let Some(version) = self.link_target(link).await else {
-            if seen.take().is_some() {
+            if last_load.take().is_some() {
                 tracing::info!(model = self.config.model, link, "unloaded the model because its symlink was removed");
-                slot.set(None, meter);
+                slot.set(None, metrics);
             }
             return;
         };
@@ -188,14 +188,14 @@ impl Scorer {
             seen.version == version && seen.failed.as_ref().is_none_or(|(at, _)| at.elapsed() < RETRY_AFTER)
         };
         // An unverified version is checked again at the next poll.
-        if seen.as_ref().is_some_and(done) || !self.is_verified(version) {
+        if last_load.as_ref().is_some_and(done) || !self.is_verified(version) {
             return;
         }
         match self.load(version).await {
             Ok(worker) => {
                 tracing::info!(model = self.config.model, version, link, "model loaded");
-                slot.set(Some(worker), meter);
-                *seen = Some(LoadResult { version, failed: None });
+                slot.set(Some(worker), metrics);
+                *last_load = Some(LoadResult { version, failed: None });
             }
             Err(reason) => {
                 let before = slot.worker().map(|worker| worker.version);
@@ -207,20 +207,20 @@ impl Scorer {
                     still_loaded = before,
                     "cannot load the model version"
                 );
-                meter.load_failures.inc();
-                *seen = Some(LoadResult { version, failed: Some((Instant::now(), reason)) });
+                metrics.load_failures.inc();
+                *last_load = Some(LoadResult { version, failed: Some((Instant::now(), reason)) });
             }
         }
     }
 
     async fn link_target(&self, link: &str) -> Option<u64> {
         let path = self.dir.join(link);
-        let leads_to = tokio::task::spawn_blocking(move || std::fs::read_link(path)).await;
-        leads_to.ok()?.ok()?.to_str()?.parse().ok()
+        let target = tokio::task::spawn_blocking(move || std::fs::read_link(path)).await;
+        target.ok()?.ok()?.to_str()?.parse().ok()
     }
 
     fn is_verified(&self, version: u64) -> bool {
-        self.verifier.get().is_some_and(|proofs| proofs.is_verified(&self.config.model, version))
+        self.verifier.get().is_some_and(|verifier| verifier.is_verified(&self.config.model, version))
     }
 
     /// Returns whether a load has been attempted for the current targets of both symlinks.
@@ -237,17 +237,17 @@ impl Scorer {
     async fn load(&self, version: u64) -> Result<Arc<Worker>, String> {
         let path = self.dir.join(version.to_string()).join(MODEL);
         let shape = ModelShape {
-            columns: self.setup.fields.columns(),
+            columns: self.settings.fields.columns(),
             output: self.config.output.clone(),
             column: self.config.column,
         };
-        let (open, believed, model) = (self.engine_factory, self.verifier.clone(), self.config.model.clone());
+        let (open, verifier, model) = (self.engine_factory, self.verifier.clone(), self.config.model.clone());
         let load = Box::new(move || {
             let bytes = engine::read(&path)?;
-            let proofs = believed.get().ok_or("no model verifier is installed yet")?;
+            let proofs = verifier.get().ok_or("no model verifier is installed yet")?;
             proofs.check(&model, version, &bytes)?;
             open(&bytes, &shape)
         });
-        Worker::start(version, load, self.setup.clone()).await
+        Worker::start(version, load, self.settings.clone()).await
     }
 }

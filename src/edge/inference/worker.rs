@@ -87,21 +87,21 @@ pub struct PendingScores {
 impl Worker {
     /// Spawns a thread that loads the model and warms it up on rows of zeros. If the future is dropped, the thread
     /// exits once loading ends.
-    pub async fn start(version: u64, load: Loader, setup: WorkerSettings) -> Result<Arc<Self>, String> {
-        let alive = ThreadCountGuard::new(&setup.alive)
+    pub async fn start(version: u64, load: Loader, settings: WorkerSettings) -> Result<Arc<Self>, String> {
+        let alive = ThreadCountGuard::new(&settings.alive)
             .ok_or("too many threads of earlier model versions are stuck; restart the gateway")?;
         let (queue, jobs) = sync_channel(QUEUE_MAX);
         let (ready, is_ready) = oneshot::channel();
         let run = move || {
             let _alive = alive;
-            let loaded = catch_panic(|| warm_up(load()?, setup.fields.columns()));
+            let loaded = catch_panic(|| warm_up(load()?, settings.fields.columns()));
             let (engine, result) = match loaded {
                 Ok(engine) => (Some(engine), Ok(())),
                 Err(reason) => (None, Err(reason)),
             };
             let is_awaited = ready.send(result).is_ok();
             if let Some(engine) = engine.filter(|_| is_awaited) {
-                serve(engine, &jobs, &setup);
+                serve(engine, &jobs, &settings);
             }
         };
         thread("inference", run).map_err(|e| format!("cannot start a thread: {e}"))?;
@@ -169,11 +169,11 @@ impl PendingScores {
         let mut outcomes = std::mem::take(&mut *self.outcomes.lock().unwrap_or_else(PoisonError::into_inner));
         outcomes.resize(self.count, None);
         let late = outcomes.iter().any(Option::is_none);
-        let rests = self.worker.breaker().record(self.ticket, !late, Instant::now());
+        let circuit_opened = self.worker.breaker().record(self.ticket, !late, Instant::now());
         let outcomes: Vec<Outcome> =
             outcomes.into_iter().map(|outcome| outcome.unwrap_or(Err(ScoreError::Late))).collect();
         self.worker.count(&outcomes);
-        (outcomes, rests)
+        (outcomes, circuit_opened)
     }
 }
 
@@ -203,17 +203,17 @@ fn warm_up(mut engine: Box<dyn Engine>, columns: usize) -> Result<Box<dyn Engine
     Ok(engine)
 }
 
-fn serve(mut engine: Box<dyn Engine>, jobs: &Receiver<ScoreJob>, setup: &WorkerSettings) {
+fn serve(mut engine: Box<dyn Engine>, jobs: &Receiver<ScoreJob>, settings: &WorkerSettings) {
     while let Ok(first) = jobs.recv() {
         let mut batch = vec![first];
         let mut rows = batch.iter().map(|job| job.rows.len()).sum::<usize>();
-        while rows < setup.batch_max
+        while rows < settings.batch_max
             && let Ok(next) = jobs.try_recv()
         {
             rows += next.rows.len();
             batch.push(next);
         }
-        score(engine.as_mut(), &batch, setup);
+        score(engine.as_mut(), &batch, settings);
         for job in batch {
             // Sending fails if the caller timed out and has already taken the partial results.
             let _ = job.done.send(());
@@ -236,47 +236,47 @@ impl RowSlot<'_> {
     }
 }
 
-fn score(engine: &mut dyn Engine, jobs: &[ScoreJob], setup: &WorkerSettings) {
-    let (mut rows, mut places) = (Vec::new(), Vec::new());
+fn score(engine: &mut dyn Engine, jobs: &[ScoreJob], settings: &WorkerSettings) {
+    let (mut rows, mut slots) = (Vec::new(), Vec::new());
     for job in jobs {
         for (index, data) in job.rows.iter().enumerate() {
             if Instant::now() >= job.deadline {
                 break;
             }
-            let place = RowSlot { job, index };
-            match setup.fields.append_row(data, &mut rows) {
-                Ok(()) => places.push(place),
-                Err(why) => place.set(Err(ScoreError::Features(why))),
+            let slot = RowSlot { job, index };
+            match settings.fields.append_row(data, &mut rows) {
+                Ok(()) => slots.push(slot),
+                Err(why) => slot.set(Err(ScoreError::Features(why))),
             }
-            if places.len() == setup.batch_max {
-                run(engine, &rows, &places, setup);
+            if slots.len() == settings.batch_max {
+                run(engine, &rows, &slots, settings);
                 rows.clear();
-                places.clear();
+                slots.clear();
             }
         }
     }
-    run(engine, &rows, &places, setup);
+    run(engine, &rows, &slots, settings);
 }
 
-fn run(engine: &mut dyn Engine, rows: &[f32], places: &[RowSlot<'_>], setup: &WorkerSettings) {
-    if places.is_empty() {
+fn run(engine: &mut dyn Engine, rows: &[f32], slots: &[RowSlot<'_>], settings: &WorkerSettings) {
+    if slots.is_empty() {
         return;
     }
-    match catch_panic(|| engine::run(engine, rows, places.len())) {
+    match catch_panic(|| engine::run(engine, rows, slots.len())) {
         Ok(scores) => {
-            for (place, score) in places.iter().zip(scores) {
-                place.set(if score.is_finite() { Ok(score) } else { Err(ScoreError::NotFinite) });
+            for (slot, score) in slots.iter().zip(scores) {
+                slot.set(if score.is_finite() { Ok(score) } else { Err(ScoreError::NotFinite) });
             }
         }
-        Err(reason) if places.len() == 1 => {
+        Err(reason) if slots.len() == 1 => {
             tracing::debug!(reason, "the model failed on an event");
-            places.iter().for_each(|place| place.set(Err(ScoreError::Model)));
+            slots.iter().for_each(|slot| slot.set(Err(ScoreError::Model)));
         }
         // One bad row may have failed the whole batch, so retry the rows individually.
         Err(_) => {
-            for (place, row) in places.iter().zip(rows.chunks(setup.fields.columns())) {
-                if Instant::now() < place.job.deadline {
-                    run(engine, row, std::slice::from_ref(place), setup);
+            for (slot, row) in slots.iter().zip(rows.chunks(settings.fields.columns())) {
+                if Instant::now() < slot.job.deadline {
+                    run(engine, row, std::slice::from_ref(slot), settings);
                 }
             }
         }

@@ -74,8 +74,8 @@ impl DeviceActivity {
     pub fn all(&self) -> Vec<Device> {
         let now = self.0.started.elapsed();
         let mut all = Vec::new();
-        for at in 0..SHARDS {
-            all.extend(self.lock(at).iter().map(|(name, entry)| Device {
+        for index in 0..SHARDS {
+            all.extend(self.lock(index).iter().map(|(name, entry)| Device {
                 name: name.to_string(),
                 events: entry.events,
                 ago: now.saturating_sub(entry.last),
@@ -90,8 +90,8 @@ impl DeviceActivity {
         self.0.is_truncated.load(Ordering::Relaxed)
     }
 
-    fn lock(&self, at: usize) -> MutexGuard<'_, HashMap<Box<str>, Entry>> {
-        self.0.shards[at % SHARDS].lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self, index: usize) -> MutexGuard<'_, HashMap<Box<str>, Entry>> {
+        self.0.shards[index % SHARDS].lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -49,7 +49,7 @@ impl Router {
 #[derive(Clone)]
 pub struct Table {
     matching: Vec<(Vec<String>, OutboxWriter)>,
-    rest: OutboxWriter,
+    fallback: OutboxWriter,
 }
 
 impl Table {
@@ -57,11 +57,11 @@ impl Table {
         let writer = |lane: &Lane| outbox.writer(&lane.name).ok_or_else(|| RouterError::Unknown(lane.name.clone()));
         let (last, earlier) = lanes.split_last().ok_or(RouterError::NoLane)?;
         let matching = earlier.iter().map(|l| Ok((l.types.clone(), writer(l)?))).collect::<Result<_, _>>()?;
-        Ok(Self { matching, rest: writer(last)? })
+        Ok(Self { matching, fallback: writer(last)? })
     }
 
     pub fn lane_named(&self, name: &str) -> Option<&OutboxWriter> {
-        self.matching.iter().map(|(_, writer)| writer).chain([&self.rest]).find(|writer| writer.lane() == name)
+        self.matching.iter().map(|(_, writer)| writer).chain([&self.fallback]).find(|writer| writer.lane() == name)
     }
 
     /// Returns the lane `named` by a topic or mapping if it exists, otherwise the lane for the event type `ty`.
@@ -74,7 +74,7 @@ impl Table {
         self.matching
             .iter()
             .find(|(patterns, _)| patterns.is_empty() || patterns.iter().any(|p| matches(p, ty)))
-            .map_or(&self.rest, |(_, writer)| writer)
+            .map_or(&self.fallback, |(_, writer)| writer)
     }
 }
 

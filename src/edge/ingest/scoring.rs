@@ -49,14 +49,14 @@ impl Scoring {
     pub fn score_batch(
         &self,
         mut batch: Batch,
-        asked: Vec<(usize, Event)>,
+        to_score: Vec<(usize, Event)>,
     ) -> impl Future<Output = Batch> + Send + use<> {
         let this = self.clone();
-        let (places, events): (Vec<usize>, Vec<Event>) = asked.into_iter().unzip();
+        let (indexes, events): (Vec<usize>, Vec<Event>) = to_score.into_iter().unzip();
         let pending = self.inference.submit(events);
         async move {
             let events = this.finish(pending).await;
-            batch.replace(places.into_iter().zip(&events));
+            batch.replace(indexes.into_iter().zip(&events));
             batch
         }
     }
@@ -79,9 +79,9 @@ impl Scoring {
                 batches.push((writer.batch(), Vec::new()));
                 batches.len() - 1
             });
-            let Some((batch, of_batch)) = batches.get_mut(at) else { continue };
+            let Some((batch, batch_alarms)) = batches.get_mut(at) else { continue };
             match batch.push(&alarm.event) {
-                Ok(()) => of_batch.push(alarm),
+                Ok(()) => batch_alarms.push(alarm),
                 Err(e) => alarm.record_lost(&e.to_string()),
             }
         }

@@ -17,8 +17,7 @@ pub fn from_headers(headers: &HeaderMap) -> Option<TraceContext> {
 
 /// Parses the trace context from MQTT 5.0 user properties (W3C Trace Context: MQTT protocol).
 pub fn from_properties(user: &[(String, String)]) -> Option<TraceContext> {
-    let all =
-        |wanted: &'static str| user.iter().filter(move |(name, _)| name == wanted).map(|(_, value)| value.as_str());
+    let all = |key: &'static str| user.iter().filter(move |(name, _)| name == key).map(|(_, value)| value.as_str());
     TraceContext::new(all(TRACEPARENT), all(TRACESTATE))
 }
 
@@ -30,8 +29,8 @@ pub fn attach(context: Option<&TraceContext>, event: &mut Event, bytes_max: u64)
         Some(context) => context.apply_to(event, bytes_max),
         None if has_trace_attributes(event) => {}
         None => {
-            if let Some(begun) = spans::sample(event) {
-                begun.apply_to(event, bytes_max);
+            if let Some(sampled) = spans::sample(event) {
+                sampled.apply_to(event, bytes_max);
             }
         }
     }

@@ -105,16 +105,16 @@ pub struct PendingReport {
 }
 
 impl std::convert::From<&PendingReport> for ReportBody {
-    fn from(told: &PendingReport) -> Self {
+    fn from(report: &PendingReport) -> Self {
         Self::Model {
-            seq: told.seq,
-            epoch: told.number.epoch,
-            number: told.number.n,
-            name: told.name.clone(),
-            version: told.version,
-            outcome: told.outcome,
-            reason: told.reason.clone(),
-            detail: told.detail.clone(),
+            seq: report.seq,
+            epoch: report.number.epoch,
+            number: report.number.n,
+            name: report.name.clone(),
+            version: report.version,
+            outcome: report.outcome,
+            reason: report.reason.clone(),
+            detail: report.detail.clone(),
         }
     }
 }
@@ -178,8 +178,8 @@ impl DesiredModels {
                 self.report(&assigned, at, success_outcome(mode), "", "");
             }
         }
-        let over = self.wanted.len().saturating_sub(VERSIONS_MAX);
-        self.wanted.drain(..over);
+        let excess = self.wanted.len().saturating_sub(VERSIONS_MAX);
+        self.wanted.drain(..excess);
     }
 
     /// Counts a process start against every version that was being activated or deactivated.
@@ -187,18 +187,18 @@ impl DesiredModels {
     /// A version on trial may have crashed the previous process, so it is reverted after too many starts. `is_shadow`
     /// returns whether a version is running as the shadow.
     pub fn record_startup(&mut self, is_shadow: impl Fn(&Version) -> bool) {
-        for wanted in &mut self.wanted {
-            let is_tried = match (&wanted.step, wanted.assigned.mode) {
+        for desired in &mut self.wanted {
+            let is_tried = match (&desired.step, desired.assigned.mode) {
                 (Step::Trial, _) => true,
-                (Step::Fetch, Mode::Shadow) if is_shadow(&wanted.version()) => true,
+                (Step::Fetch, Mode::Shadow) if is_shadow(&desired.version()) => true,
                 (Step::Reverting { .. }, _) | (Step::Fetch, Mode::Off) => false,
                 _ => continue,
             };
-            wanted.starts = wanted.starts.saturating_add(1);
-            if is_tried && wanted.starts > STARTS_MAX {
+            desired.starts = desired.starts.saturating_add(1);
+            if is_tried && desired.starts > STARTS_MAX {
                 let detail = format!("the process started more than {STARTS_MAX} times during the trial");
-                wanted.step = Step::Reverting { reason: "too-many-starts".to_owned(), detail };
-                wanted.starts = 0;
+                desired.step = Step::Reverting { reason: "too-many-starts".to_owned(), detail };
+                desired.starts = 0;
             }
         }
     }
@@ -220,8 +220,8 @@ impl DesiredModels {
     }
 
     /// Returns whether `desired` is still part of the desired state, at the same step.
-    pub fn contains(&self, wanted: &DesiredVersion) -> bool {
-        self.wanted.contains(wanted)
+    pub fn contains(&self, desired: &DesiredVersion) -> bool {
+        self.wanted.contains(desired)
     }
 
     pub fn versions(&self) -> &[DesiredVersion] {
@@ -240,39 +240,39 @@ impl DesiredModels {
     }
 
     /// Records that a version was fetched. In active mode, this starts its trial.
-    pub fn fetched(&mut self, of: &DesiredVersion) {
-        let step = if of.assigned.mode == Mode::Active { Step::Trial } else { Step::Fetch };
-        if self.set(of, step) {
-            self.report(&of.assigned, of.number, ModelOutcome::Fetched, "", "");
+    pub fn fetched(&mut self, desired: &DesiredVersion) {
+        let step = if desired.assigned.mode == Mode::Active { Step::Trial } else { Step::Fetch };
+        if self.set(desired, step) {
+            self.report(&desired.assigned, desired.number, ModelOutcome::Fetched, "", "");
         }
     }
 
     /// Records that a version has reached its assigned mode.
-    pub fn done(&mut self, of: &DesiredVersion) {
-        if self.set(of, Step::Done) {
-            self.report(&of.assigned, of.number, success_outcome(of.assigned.mode), "", "");
+    pub fn done(&mut self, desired: &DesiredVersion) {
+        if self.set(desired, Step::Done) {
+            self.report(&desired.assigned, desired.number, success_outcome(desired.assigned.mode), "", "");
         }
     }
 
     /// Records that a version failed and must be reverted.
-    pub fn start_revert(&mut self, of: &DesiredVersion, reason: &str, detail: &str) {
+    pub fn start_revert(&mut self, desired: &DesiredVersion, reason: &str, detail: &str) {
         let step = Step::Reverting { reason: truncate(reason), detail: truncate(detail) };
-        self.set(of, step);
+        self.set(desired, step);
     }
 
     /// Records that the previous version is active again.
-    pub fn reverted(&mut self, of: &DesiredVersion) {
-        if let Step::Reverting { reason, detail } = &of.step
-            && self.set(of, Step::Over)
+    pub fn reverted(&mut self, desired: &DesiredVersion) {
+        if let Step::Reverting { reason, detail } = &desired.step
+            && self.set(desired, Step::Over)
         {
-            self.report(&of.assigned, of.number, ModelOutcome::Reverted, reason, detail);
+            self.report(&desired.assigned, desired.number, ModelOutcome::Reverted, reason, detail);
         }
     }
 
     /// Records that a version was rejected and must not be used.
-    pub fn rejected(&mut self, of: &DesiredVersion, reason: &str, detail: &str) {
-        if self.set(of, Step::Over) {
-            self.report(&of.assigned, of.number, ModelOutcome::Refused, reason, detail);
+    pub fn rejected(&mut self, desired: &DesiredVersion, reason: &str, detail: &str) {
+        if self.set(desired, Step::Over) {
+            self.report(&desired.assigned, desired.number, ModelOutcome::Refused, reason, detail);
         }
     }
 
@@ -304,7 +304,7 @@ impl DesiredModels {
 
     /// Removes report `seq` after the cloud has acknowledged it.
     pub fn acknowledged(&mut self, seq: u64) {
-        self.reports.retain(|told| told.seq != seq);
+        self.reports.retain(|report| report.seq != seq);
     }
 
     /// Encodes the state as one line of JSON followed by its CRC-32.
@@ -324,14 +324,14 @@ impl DesiredModels {
         (bytes.get(end..)? == format!("\n{:08x}\n", crc32fast::hash(json)).as_bytes()).then_some(read)
     }
 
-    fn set(&mut self, of: &DesiredVersion, step: Step) -> bool {
-        let found = self.wanted.iter_mut().find(|wanted| *wanted == of);
+    fn set(&mut self, desired: &DesiredVersion, step: Step) -> bool {
+        let found = self.wanted.iter_mut().find(|wanted| *wanted == desired);
         found.map(|wanted| (wanted.step, wanted.starts) = (step, 0)).is_some()
     }
 
     fn report(
         &mut self,
-        of: &ModelAssignment,
+        assigned: &ModelAssignment,
         number: AssignmentNumber,
         outcome: ModelOutcome,
         reason: &str,
@@ -341,7 +341,7 @@ impl DesiredModels {
         if self.reports.len() >= REPORTS_MAX {
             self.reports.pop_front();
         }
-        let (name, version, seq) = (of.name.clone(), of.version, self.last_report);
+        let (name, version, seq) = (assigned.name.clone(), assigned.version, self.last_report);
         let (reason, detail) = (truncate(reason), truncate(detail));
         self.reports.push_back(PendingReport { seq, number, name, version, outcome, reason, detail });
     }

@@ -109,7 +109,7 @@ pub enum Content {
     Unreadable,
     /// A valid pack message, which carries either a part of the pack header or a piece of the model file.
     Part {
-        place: u32,
+        position: u32,
         /// Whether all chunks expected at this position are now on disk.
         filled: bool,
     },
@@ -189,15 +189,15 @@ impl<'b> Fetch<'b> {
         if let Some(pack) = self.packs.keys().find(|pack| self.bad.get(pack).is_some_and(|bad| *bad >= BAD_MAX)) {
             return FetchAction::Abandon { pack: *pack };
         }
-        let Some((pack, wanted)) = self.packs.first_key_value() else { return FetchAction::Done };
-        let (pack, first) = (*pack, wanted.positions.first().copied().unwrap_or_default());
+        let Some((pack, missing)) = self.packs.first_key_value() else { return FetchAction::Done };
+        let (pack, first) = (*pack, missing.positions.first().copied().unwrap_or_default());
         let Some(reader) = self.reader.filter(|reader| reader.pack == pack && reader.reaches(first)) else {
             return self.read(pack, first);
         };
         // Grant permits only for messages that must be skipped and for consecutive missing positions.
-        let asked_until = reader.next.saturating_add(reader.ahead);
-        let goes_on = asked_until <= first || wanted.positions.contains(&asked_until);
-        if reader.ahead >= self.ahead_max || !goes_on {
+        let requested_until = reader.next.saturating_add(reader.ahead);
+        let needs_next = requested_until <= first || missing.positions.contains(&requested_until);
+        if reader.ahead >= self.ahead_max || !needs_next {
             return FetchAction::Wait { until_ms: None };
         }
         match reserve(self.budget, now_ms) {
@@ -224,8 +224,8 @@ impl<'b> Fetch<'b> {
     /// Drops the reader and charges its outstanding permits to the budget, because the broker may already have sent
     /// those messages.
     fn drop_reader(&mut self) {
-        let held = self.reader.take().map_or(0, |reader| u64::from(reader.ahead) * RESERVE_BYTES);
-        self.budget.finish_reservation(held, held);
+        let reserved = self.reader.take().map_or(0, |reader| u64::from(reader.ahead) * RESERVE_BYTES);
+        self.budget.finish_reservation(reserved, reserved);
     }
 
     /// Handles an event. No timestamp is needed, because the budget was reserved earlier and is refilled by the next
@@ -262,7 +262,7 @@ impl<'b> Fetch<'b> {
 
     fn handle_message(&mut self, reader: ReaderState, content: Content) {
         let pack = reader.pack;
-        let Content::Part { place, filled } = content else {
+        let Content::Part { position: place, filled } = content else {
             // Assume that the unreadable message occupies one position.
             let after = ReaderState { next: reader.next.saturating_add(1), seen: true, ..reader };
             self.reader = Some(after);
@@ -278,17 +278,17 @@ impl<'b> Fetch<'b> {
         let before = reader;
         let reader = ReaderState { next: place.saturating_add(1), seen: true, ..reader };
         self.reader = Some(reader);
-        let Some(wanted) = self.packs.get_mut(&pack) else { return };
-        let first = wanted.positions.first().copied().unwrap_or_default();
-        let was_lacking = match filled {
-            true => wanted.positions.remove(&place),
-            false => wanted.positions.contains(&place),
+        let Some(missing) = self.packs.get_mut(&pack) else { return };
+        let first = missing.positions.first().copied().unwrap_or_default();
+        let was_missing = match filled {
+            true => missing.positions.remove(&place),
+            false => missing.positions.contains(&place),
         };
-        if !was_lacking {
+        if !was_missing {
             let reader = ReaderState { skipped: reader.skipped.saturating_add(1), ..reader };
             self.reader = Some(reader);
             // More unneeded messages than the pack contains means that they are repeating.
-            if reader.skipped > wanted.message_count {
+            if reader.skipped > missing.message_count {
                 return self.handle_miss(reader, SkippedPart::Overshot);
             }
         } else if !filled {

@@ -32,9 +32,13 @@ impl FetchPlan {
                 continue;
             }
             plan.bytes += u64::from(entry.length);
-            if let Some((version, message_count, place)) = locate(index, entry) {
+            if let Some((version, message_count, position)) = locate(index, entry) {
                 let positions = BTreeSet::new();
-                plan.packs.entry(version).or_insert(MissingParts { message_count, positions }).positions.insert(place);
+                plan.packs
+                    .entry(version)
+                    .or_insert(MissingParts { message_count, positions })
+                    .positions
+                    .insert(position);
             }
         }
         plan
@@ -42,12 +46,12 @@ impl FetchPlan {
 
     /// Returns the number of messages to download.
     pub fn messages(&self) -> usize {
-        self.packs.values().map(|wanted| wanted.positions.len()).sum()
+        self.packs.values().map(|missing| missing.positions.len()).sum()
     }
 
     /// Returns whether the message at `position` in this pack contains a missing chunk.
-    pub fn needs(&self, pack: u64, place: u32) -> bool {
-        self.packs.get(&pack).is_some_and(|wanted| wanted.positions.contains(&place))
+    pub fn needs(&self, pack: u64, position: u32) -> bool {
+        self.packs.get(&pack).is_some_and(|missing| missing.positions.contains(&position))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -59,6 +63,6 @@ impl FetchPlan {
 /// index.
 fn locate(index: &ChunkIndex, entry: &Entry) -> Option<(u64, u32, u32)> {
     let pack = index.pack_of(entry)?;
-    let places = pack.heads.checked_add(pack.pieces)?;
-    Some((pack.version, places, pack.heads.checked_add(entry.piece)?))
+    let message_count = pack.heads.checked_add(pack.pieces)?;
+    Some((pack.version, message_count, pack.heads.checked_add(entry.piece)?))
 }

@@ -25,7 +25,7 @@ struct VersionSchedule {
     /// Value of the scheduler's counter when this version last started, or 0 if it never has.
     last_start: u64,
     /// Human-readable reason for the current retry delay.
-    waits_for: Option<String>,
+    delay_reason: Option<String>,
 }
 
 impl ModelScheduler {
@@ -64,15 +64,15 @@ impl ModelScheduler {
 
     /// Records a pack failure and returns the number of consecutive failures.
     pub fn failed(&mut self, version: &Version) -> u32 {
-        let turn = self.versions.entry(version.clone()).or_default();
-        turn.failed = turn.failed.saturating_add(1);
-        turn.failed
+        let schedule = self.versions.entry(version.clone()).or_default();
+        schedule.failed = schedule.failed.saturating_add(1);
+        schedule.failed
     }
 
     /// Delays the next attempt until `not_before_ms`, for the reason `why`.
     pub fn delay(&mut self, version: &Version, not_before_ms: u64, why: String) {
-        let turn = self.versions.entry(version.clone()).or_default();
-        (turn.not_before_ms, turn.waits_for) = (not_before_ms, Some(why));
+        let schedule = self.versions.entry(version.clone()).or_default();
+        (schedule.not_before_ms, schedule.delay_reason) = (not_before_ms, Some(why));
     }
 
     /// Clears the retry state of `version` after one of its steps has finished.
@@ -86,18 +86,18 @@ impl ModelScheduler {
     }
 
     /// Returns the reason for the delay of the first assigned version that is waiting for a retry.
-    pub fn waits_for(&self, desired: &DesiredModels, now_ms: u64) -> Option<&str> {
+    pub fn delay_reason(&self, desired: &DesiredModels, now_ms: u64) -> Option<&str> {
         let waiting = desired.versions().iter().filter(|wanted| self.not_before_ms(wanted) > now_ms);
         let first = waiting.filter_map(|wanted| self.schedule(wanted)).next();
-        first.and_then(|turn| turn.waits_for.as_deref())
+        first.and_then(|turn| turn.delay_reason.as_deref())
     }
 
-    fn schedule(&self, wanted: &DesiredVersion) -> Option<&VersionSchedule> {
-        self.versions.get(&wanted.version())
+    fn schedule(&self, version: &DesiredVersion) -> Option<&VersionSchedule> {
+        self.versions.get(&version.version())
     }
 
-    fn not_before_ms(&self, wanted: &DesiredVersion) -> u64 {
-        self.schedule(wanted).map_or(0, |turn| turn.not_before_ms)
+    fn not_before_ms(&self, version: &DesiredVersion) -> u64 {
+        self.schedule(version).map_or(0, |turn| turn.not_before_ms)
     }
 }
 
@@ -182,7 +182,7 @@ mod tests {
             for _ in 0..10_000 {
                 let Some(wanted) = turns.next(&desired, now_ms, true).cloned() else {
                     let Some(due_ms) = turns.due_ms(&desired, now_ms) else { break };
-                    prop_assert!(due_ms > now_ms && turns.waits_for(&desired, now_ms) == Some("no pack"));
+                    prop_assert!(due_ms > now_ms && turns.delay_reason(&desired, now_ms) == Some("no pack"));
                     if (0..6).all(|n| !can(n) || is_done(&desired, n)) && tries.iter().sum::<u32>() > 50 {
                         break;
                     }
@@ -239,6 +239,6 @@ mod tests {
         assert!(turns.next(&desired, 9, true).is_none() && turns.due_ms(&desired, 9) == Some(10));
         assert_eq!(turns.next(&desired, 10, true), Some(&trial));
         turns.clear_delays();
-        assert_eq!((turns.next(&desired, 0, true), turns.waits_for(&desired, 0)), (Some(&trial), None));
+        assert_eq!((turns.next(&desired, 0, true), turns.delay_reason(&desired, 0)), (Some(&trial), None));
     }
 }

@@ -51,40 +51,40 @@ impl ClusterMonitor {
     }
 
     async fn monitor(self) {
-        let mut choice = ClusterSelector::new(*self.current.borrow(), self.clusters.len(), self.delays);
-        let [least, most] = CHECK_INTERVAL_RANGE;
-        let every = (self.delays.fail_over.min(self.delays.fail_back) / CHECKS_PER_DELAY).clamp(least, most);
-        let (mut stored, mut arrived) = (0, None::<HashMap<String, u64>>);
+        let mut selector = ClusterSelector::new(*self.current.borrow(), self.clusters.len(), self.delays);
+        let [min, max] = CHECK_INTERVAL_RANGE;
+        let every = (self.delays.fail_over.min(self.delays.fail_back) / CHECKS_PER_DELAY).clamp(min, max);
+        let (mut stored, mut at_failover) = (0, None::<HashMap<String, u64>>);
         loop {
             sleep(every).await;
-            let before = choice.current();
+            let before = selector.current();
             let links = self.links.snapshot();
             // While all lanes are paused, a lack of receipts means nothing, so skip the check and the probes. A single
             // paused lane does not affect the others.
             if links.values().all(|link| link.state == LinkState::Paused) {
-                choice.record_progress(true, Instant::now());
+                selector.record_progress(true, Instant::now());
                 continue;
             }
             let confirmed = |lane: &String| self.metrics.of(lane.as_str()).confirmed.get();
             let now = links.keys().map(confirmed).sum();
             let status = self.outbox.status();
-            let says = |lane: &String| {
-                let waits = status.iter().any(|l| l.lane == *lane && l.confirmed < l.last);
-                let had = arrived.as_ref().map(|had| had.get(lane).copied().unwrap_or(0));
-                has_relevant_backlog(waits, confirmed(lane), had)
+            let backlog_of = |lane: &String| {
+                let has_backlog = status.iter().any(|l| l.lane == *lane && l.confirmed < l.last);
+                let had = at_failover.as_ref().map(|had| had.get(lane).copied().unwrap_or(0));
+                has_relevant_backlog(has_backlog, confirmed(lane), had)
             };
-            let is_well = is_idle(links.iter().filter_map(|(lane, link)| Some((link.state, says(lane)?))));
-            choice.record_progress(now != stored || is_well, Instant::now());
+            let idle = is_idle(links.iter().filter_map(|(lane, link)| Some((link.state, backlog_of(lane)?))));
+            selector.record_progress(now != stored || idle, Instant::now());
             stored = now;
-            for (number, cluster) in self.clusters.iter().enumerate().take(choice.current()) {
-                let answers = self.probe(cluster).await;
-                choice.record_probe(number, answers, Instant::now());
+            for (number, cluster) in self.clusters.iter().enumerate().take(selector.current()) {
+                let is_reachable = self.probe(cluster).await;
+                selector.record_probe(number, is_reachable, Instant::now());
             }
-            if choice.current() != before {
-                let (from, to) = (&self.clusters[before].name, &self.clusters[choice.current()].name);
+            if selector.current() != before {
+                let (from, to) = (&self.clusters[before].name, &self.clusters[selector.current()].name);
                 tracing::warn!(from, to, "switching event delivery to another Pulsar cluster");
-                arrived = Some(links.keys().map(|lane| (lane.clone(), confirmed(lane))).collect());
-                self.current.send_replace(choice.current());
+                at_failover = Some(links.keys().map(|lane| (lane.clone(), confirmed(lane))).collect());
+                self.current.send_replace(selector.current());
             }
         }
     }
@@ -107,8 +107,8 @@ impl ClusterMonitor {
 ///
 /// `at_failover` is the lane's `confirmed` count at the last failover. A lane that has made no progress since then has
 /// a problem of its own, and must not force the other lanes from cluster to cluster.
-fn has_relevant_backlog(waits: bool, confirmed: u64, arrived: Option<u64>) -> Option<bool> {
-    (!waits || arrived.is_none_or(|had| confirmed > had)).then_some(waits)
+fn has_relevant_backlog(has_backlog: bool, confirmed: u64, at_failover: Option<u64>) -> Option<bool> {
+    (!has_backlog || at_failover.is_none_or(|had| confirmed > had)).then_some(has_backlog)
 }
 
 /// Returns whether the uplink is connected and simply has nothing to send. `lanes` yields each lane's link state and

@@ -111,14 +111,14 @@ impl DataBudget {
         let [day, month] = &mut used.undated;
         let hours = month.as_secs() / 3600;
         (*day, *month) = (*day + step, *month + step);
-        let is_another = month.as_secs() / 3600 > hours;
+        let is_new_hour = month.as_secs() / 3600 > hours;
         if *day >= DAY {
             (*day, used.day_bytes) = (Duration::ZERO, 0);
         }
         if *month >= MONTH {
             (*month, used.month_bytes) = (Duration::ZERO, 0);
         }
-        is_another
+        is_new_hour
     }
 
     /// Adds `bytes` to the usage. If the date is unknown, they count toward the last known day and month until

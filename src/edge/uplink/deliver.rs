@@ -96,7 +96,7 @@ struct Partition {
     suspect: Option<StoredEvent>,
 }
 
-enum TakeOutcome {
+enum SendOutcome {
     /// The event was accepted for sending, with this encoded size in bytes.
     Sent(usize),
     /// The event must wait, because the in-flight window has no capacity for it.
@@ -131,7 +131,7 @@ impl From<LaneError> for SessionEnd {
 pub struct DeliverySession<'a> {
     lane: &'a LaneTask,
     core: &'a mut Resume,
-    wires: Vec<BrokerConnection>,
+    connections: Vec<BrokerConnection>,
     partitions: Vec<Partition>,
     drivers: FuturesUnordered<BoxFuture<'static, LinkError>>,
     /// Dead letter writes in progress.
@@ -175,13 +175,13 @@ impl<'a> DeliverySession<'a> {
         let message_max = session.connections.iter().map(|c| c.message_max).min().unwrap_or(0);
         let (sender, broker_messages) = mpsc::channel(BROKER_MESSAGES_MAX);
         let drivers = FuturesUnordered::<BoxFuture<'static, LinkError>>::new();
-        let mut wires = Vec::new();
+        let mut connections = Vec::new();
         let now = Instant::now();
         for (index, connection) in session.connections.into_iter().enumerate() {
             let broker = connection.broker.clone();
             let (pipe, driver) = pump::start(connection, index, sender.clone());
             drivers.push(Box::pin(driver));
-            wires.push(BrokerConnection {
+            connections.push(BrokerConnection {
                 pipe,
                 broker,
                 out: BytesMut::new(),
@@ -207,7 +207,7 @@ impl<'a> DeliverySession<'a> {
         Self {
             lane,
             core,
-            wires,
+            connections,
             partitions: session.producers.into_iter().map(partition).collect(),
             drivers,
             dead_letter_writes: FuturesUnordered::new(),
@@ -287,19 +287,19 @@ impl<'a> DeliverySession<'a> {
                 break;
             }
             match self.send_event(&stored)? {
-                TakeOutcome::Sent(bytes) => encoded += bytes,
-                TakeOutcome::NoCapacity => {
+                SendOutcome::Sent(bytes) => encoded += bytes,
+                SendOutcome::NoCapacity => {
                     self.queue.requeue(stored);
                     break;
                 }
-                TakeOutcome::Undeliverable(Undeliverable::Record(reason)) => self.start_dead_letter(stored, reason),
-                TakeOutcome::Undeliverable(Undeliverable::Size(bytes)) => self.too_large(stored, bytes),
+                SendOutcome::Undeliverable(Undeliverable::Record(reason)) => self.start_dead_letter(stored, reason),
+                SendOutcome::Undeliverable(Undeliverable::Size(bytes)) => self.too_large(stored, bytes),
             }
         }
         if !more {
             self.handle(Input::Flush)?;
         }
-        self.wires.iter_mut().for_each(BrokerConnection::flush);
+        self.connections.iter_mut().for_each(BrokerConnection::flush);
         self.update_grant();
         // The data may have compressed better than estimated, leaving part of the grant unused.
         Ok(more || is_limited && self.grant.bytes.min(self.grant.events) > 0)
@@ -314,25 +314,25 @@ impl<'a> DeliverySession<'a> {
     fn update_grant(&mut self) {
         let pending = |wire: &BrokerConnection| wire.queued.saturating_sub(wire.pipe.written.load(Ordering::Relaxed));
         let open: usize = self.partitions.iter().map(|p| p.entries.len()).sum();
-        let given = self.wires.iter().map(pending).sum::<u64>();
+        let given = self.connections.iter().map(pending).sum::<u64>();
         let pending = given + self.on_wire(open) as u64;
         match self.lane.schedule.grant(self.core.outstanding_bytes(), self.late, pending, given + open as u64) {
-            Ok(turn) => {
+            Ok(grant) => {
                 let limits = &self.lane.limits;
                 let batch = limits.batch_bytes.min(self.message_max.saturating_sub(MESSAGE_OVERHEAD));
-                self.core.set_limits(limits.window.min(turn.window), batch.min(turn.batch));
-                self.grant = turn;
+                self.core.set_limits(limits.window.min(grant.window), batch.min(grant.batch));
+                self.grant = grant;
             }
             Err(_) => self.is_paused = true,
         }
     }
 
     /// Encodes one event and passes it to the resume state machine, if there is capacity.
-    fn send_event(&mut self, stored: &StoredEvent) -> Result<TakeOutcome, LaneError> {
+    fn send_event(&mut self, stored: &StoredEvent) -> Result<SendOutcome, LaneError> {
         let seq = stored.seq;
         let event = match record::decode(&stored.record) {
             Ok((event, _)) => event,
-            Err(e) => return Ok(TakeOutcome::Undeliverable(Undeliverable::Record(e.to_string()))),
+            Err(e) => return Ok(SendOutcome::Undeliverable(Undeliverable::Record(e.to_string()))),
         };
         let late_by = self.lane.clock.unix_ms().saturating_sub(stored.accepted_ms);
         let late = seq <= self.backlog_end || late_by > LATE_AFTER.as_millis() as i64;
@@ -345,11 +345,11 @@ impl<'a> DeliverySession<'a> {
         wire::batch_entry(&mut self.entry, &outgoing);
         let bytes = self.entry.len();
         if bytes + MESSAGE_OVERHEAD > self.message_max {
-            return Ok(TakeOutcome::Undeliverable(Undeliverable::Size(bytes)));
+            return Ok(SendOutcome::Undeliverable(Undeliverable::Size(bytes)));
         }
         let partition = super::batch::partition(event.key(), self.partitions.len());
         if !self.core.has_capacity(seq, partition, bytes) {
-            return Ok(TakeOutcome::NoCapacity);
+            return Ok(SendOutcome::NoCapacity);
         }
         let mut effects = std::mem::take(&mut self.effects);
         self.core.handle(Input::Event { seq, partition, bytes }, &mut effects);
@@ -365,7 +365,7 @@ impl<'a> DeliverySession<'a> {
         }
         self.effects = effects;
         self.partitions[partition].spans.extend(span.map(|span| (seq, span)));
-        Ok(TakeOutcome::Sent(bytes))
+        Ok(SendOutcome::Sent(bytes))
     }
 
     fn handle(&mut self, input: Input<'_>) -> Result<(), LaneError> {
@@ -384,7 +384,7 @@ impl<'a> DeliverySession<'a> {
             Effect::SendBatch { partition, batch } => {
                 let sender = self.lane.sender(&self.producer, partition);
                 let p = &mut self.partitions[partition];
-                let out = &mut self.wires[p.wire].out;
+                let out = &mut self.connections[p.wire].out;
                 let (before, range) = (out.len(), (batch.lowest, batch.highest, batch.events));
                 let size = wire::batch(out, &sender, range, &p.entries, self.lane.compression);
                 self.core.written(partition, size);
@@ -397,7 +397,7 @@ impl<'a> DeliverySession<'a> {
                 let _ = self.confirmed.send(through);
             }
             Effect::DeadLetter { partition, seq } => return self.overtaken(partition, seq),
-            Effect::Restart(doubt) => return Err(doubt.into()),
+            Effect::Restart(mismatch) => return Err(mismatch.into()),
             Effect::DedupEnabled => self.lane.set_deduplication(true),
             Effect::DedupDisabled => self.lane.set_deduplication(false),
         }
@@ -408,7 +408,7 @@ impl<'a> DeliverySession<'a> {
     /// too large an event that it accepted before.
     fn send_single(&mut self, partition: usize, seq: Seq) {
         let sender = self.lane.sender(&self.producer, partition);
-        let out = &mut self.wires[self.partitions[partition].wire].out;
+        let out = &mut self.connections[self.partitions[partition].wire].out;
         let before = out.len();
         let size = wire::batch(out, &sender, (seq, seq, 1), &self.entry, self.lane.compression);
         let bytes = out.len() - before;
@@ -430,35 +430,35 @@ impl<'a> DeliverySession<'a> {
         partition.sent.push_back((now, bytes));
     }
 
-    async fn handle_broker_message(&mut self, wire: usize, answer: BrokerMessage) -> Result<(), LaneError> {
+    async fn handle_broker_message(&mut self, wire: usize, broker_message: BrokerMessage) -> Result<(), LaneError> {
         let now = Instant::now();
-        self.wires[wire].keep_alive.received(now);
-        match answer {
+        self.connections[wire].keep_alive.received(now);
+        match broker_message {
             BrokerMessage::Receipt { producer, seq, duplicate } => self.receipt(producer as usize, seq, duplicate, now),
             BrokerMessage::Rejected { producer, seq, code, message } => {
                 let what = format!("event {seq} on {}", self.topic(producer));
-                let error = connection::refused(&self.wires[wire].broker, what, code, message.clone());
+                let error = connection::refused(&self.connections[wire].broker, what, code, message.clone());
                 self.handle_send_error(producer as usize, seq, (code, &message), error)
             }
             BrokerMessage::Closed { producer } => Err(LinkError::Closed {
-                broker: self.wires[wire].broker.clone(),
+                broker: self.connections[wire].broker.clone(),
                 what: "producer",
                 topic: self.topic(producer),
             }
             .into()),
             BrokerMessage::Ping => {
-                frame::command(&mut self.wires[wire].out, &requests::pong());
+                frame::command(&mut self.connections[wire].out, &requests::pong());
                 self.handle_ping(wire, now);
                 Ok(())
             }
             BrokerMessage::Pong => {
-                let took = self.wires[wire].keep_alive.pong(now);
+                let took = self.connections[wire].keep_alive.pong(now);
                 took.into_iter().for_each(|took| self.lane.schedule.pong(took, now));
                 Ok(())
             }
             BrokerMessage::Challenge => {
                 let answer = connection::auth_response(&self.lane.connector.credentials).await?;
-                frame::command(&mut self.wires[wire].out, &answer);
+                frame::command(&mut self.connections[wire].out, &answer);
                 Ok(())
             }
             BrokerMessage::Reply(request, command) => self.reply(wire, request, *command),
@@ -483,7 +483,7 @@ impl<'a> DeliverySession<'a> {
         if let Some((sent, on_wire)) = self.partitions[partition].sent.pop_front() {
             metrics.latency.observe((now - sent).as_secs_f64());
             let bytes = bytes - self.core.outstanding_bytes();
-            let wire = &mut self.wires[self.partitions[partition].wire];
+            let wire = &mut self.connections[self.partitions[partition].wire];
             wire.last_receipt = Some((now - sent, on_wire));
             wire.is_slow = self.lane.schedule.receipt(bytes, now - sent, now);
         }

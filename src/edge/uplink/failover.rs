@@ -35,9 +35,9 @@ impl ClusterSelector {
 
     /// Records a health check of the current cluster. `is_healthy` is `true` if events were confirmed since the last
     /// check, or none are waiting.
-    pub fn record_progress(&mut self, arrives: bool, now: Instant) {
+    pub fn record_progress(&mut self, is_healthy: bool, now: Instant) {
         let since = *self.silent_since.get_or_insert(now);
-        if arrives {
+        if is_healthy {
             self.silent_since = None;
         } else if now.saturating_duration_since(since) >= self.delays.fail_over {
             self.switch_to((self.current + 1) % self.clusters);
@@ -45,9 +45,9 @@ impl ClusterSelector {
     }
 
     /// Records the result of probing a more preferred cluster, and fails back if it has been reachable long enough.
-    pub fn record_probe(&mut self, cluster: usize, answers: bool, now: Instant) {
+    pub fn record_probe(&mut self, cluster: usize, is_reachable: bool, now: Instant) {
         let since = *self.reachable_since[cluster].get_or_insert(now);
-        if !answers {
+        if !is_reachable {
             self.reachable_since[cluster] = None;
         } else if cluster < self.current && now.saturating_duration_since(since) >= self.delays.fail_back {
             self.switch_to(cluster);

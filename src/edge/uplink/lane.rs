@@ -93,24 +93,24 @@ fn duplicate_identity_advice() -> String {
 
 /// Delivers the lane until `stop` is canceled, following failovers between clusters.
 pub async fn run(lane: LaneTask, mut reader: OutboxReader, stop: CancellationToken) -> Result<(), Infallible> {
-    let mut at = lane.current_cluster.clone();
+    let mut current_cluster = lane.current_cluster.clone();
     prepare(&reader, lane.failover_resend, lane.cluster_changed);
     loop {
-        let number = *at.borrow_and_update();
+        let number = *current_cluster.borrow_and_update();
         let Some(cluster) = lane.clusters.get(number) else { break };
-        let here = stop.child_token();
-        let moves = {
-            let mut delivering = std::pin::pin!(deliver_to(&lane, cluster, &mut reader, &here));
+        let cluster_stop = stop.child_token();
+        let cluster_changed = {
+            let mut delivering = std::pin::pin!(deliver_to(&lane, cluster, &mut reader, &cluster_stop));
             tokio::select! {
                 () = &mut delivering => false,
-                Ok(()) = at.changed() => {
-                    here.cancel();
+                Ok(()) = current_cluster.changed() => {
+                    cluster_stop.cancel();
                     delivering.await;
                     true
                 }
             }
         };
-        if !moves {
+        if !cluster_changed {
             break;
         }
         // The previous cluster may have failed before it replicated its latest events.
@@ -121,13 +121,13 @@ pub async fn run(lane: LaneTask, mut reader: OutboxReader, stop: CancellationTok
 }
 
 /// Sets the failover resend window and, if the cluster has changed, rewinds to the start of that window.
-fn prepare(reader: &OutboxReader, repeat: Duration, moved: bool) {
-    if moved {
+fn prepare(reader: &OutboxReader, resend_window: Duration, cluster_changed: bool) {
+    if cluster_changed {
         // Rewind with the old window first, because the new one may be shorter or zero.
         reader.rewind();
     }
-    reader.retain_confirmed(repeat);
-    if moved {
+    reader.retain_confirmed(resend_window);
+    if cluster_changed {
         // Rewind with the new window too: the old one may have been zero, but some confirmed events may still be on
         // disk.
         reader.rewind();
@@ -143,11 +143,11 @@ async fn deliver_to(lane: &LaneTask, cluster: &Cluster, reader: &mut OutboxReade
     let producer = lane.stream.producer(&cluster.name);
     let mut refusals = 0;
     lane.links.update(&lane.name, |l| l.cluster = (lane.clusters.len() > 1).then(|| cluster.name.clone()));
-    for turn in 0.. {
+    for attempt in 0.. {
         let opening = async {
             lane.wait_while_paused().await;
             lane.set_state(LinkState::Connecting);
-            let url = lane.url(cluster, turn, &mut allowed).await?;
+            let url = lane.url(cluster, attempt, &mut allowed).await?;
             Some(open::open(&lane.connector, url, &lane.topic, &producer).await)
         };
         let opened = tokio::select! {
@@ -202,7 +202,7 @@ async fn run_session(
     core.handle(Input::Opened { last: &last, last_durable: backlog_end }, &mut effects);
     for effect in effects {
         match effect {
-            Effect::Restart(doubt) => return SessionEnd::Failed(doubt.into()),
+            Effect::Restart(mismatch) => return SessionEnd::Failed(mismatch.into()),
             Effect::DedupEnabled => lane.set_deduplication(true),
             _ => {}
         }
@@ -218,7 +218,7 @@ async fn run_session(
     if is_new {
         up();
     }
-    let well = async {
+    let stable = async {
         sleep(STABLE_AFTER).await;
         if !is_new {
             up();
@@ -232,7 +232,7 @@ async fn run_session(
     let end = tokio::select! {
         end = delivery.run(queue, stop) => end,
         error = feed(reader, from, chunks, through) => SessionEnd::Failed(error.into()),
-        end = well => end,
+        end = stable => end,
     };
     delivery.wait_for_dead_letters().await;
     drop(delivery);
@@ -287,7 +287,7 @@ impl LaneTask {
     async fn url<'c>(
         &self,
         cluster: &'c Cluster,
-        turn: usize,
+        attempt: usize,
         allowed: &mut watch::Receiver<AddressAllowlist>,
     ) -> Option<&'c str> {
         loop {
@@ -295,7 +295,7 @@ impl LaneTask {
                 let allowed = allowed.borrow_and_update();
                 cluster.urls.iter().map(String::as_str).filter(|url| allowed.allows(url)).collect()
             };
-            if let Some(url) = usable.get(turn % usable.len().max(1)) {
+            if let Some(url) = usable.get(attempt % usable.len().max(1)) {
                 return Some(url);
             }
             self.report_no_allowed_address();
@@ -306,15 +306,15 @@ impl LaneTask {
     /// Waits until no data limit or quiet hours apply. The lane stays disconnected meanwhile, because even an idle
     /// connection uses data.
     async fn wait_while_paused(&self) {
-        while let Err(held) = self.schedule.check_not_paused() {
-            self.report_paused(held);
+        while let Err(reason) = self.schedule.check_not_paused() {
+            self.report_paused(reason);
             sleep(PAUSE_POLL_INTERVAL).await;
         }
     }
 
-    fn report_paused(&self, held: PauseReason) {
+    fn report_paused(&self, reason: PauseReason) {
         self.set_state(LinkState::Paused);
-        let why = held.to_string();
+        let why = reason.to_string();
         let mut is_known = false;
         self.links.update(&self.name, |l| is_known = l.paused_by.replace(why.clone()).as_deref() == Some(&why));
         if !is_known {
@@ -358,14 +358,14 @@ impl LaneTask {
     }
 
     /// Records whether another gateway is trying to deliver with this gateway's identity.
-    pub fn set_duplicate_identity(&self, is_there: bool) {
-        self.metrics.duplicate_identity.set(i64::from(is_there));
-        let mut was_there = false;
+    pub fn set_duplicate_identity(&self, detected: bool) {
+        self.metrics.duplicate_identity.set(i64::from(detected));
+        let mut was_detected = false;
         self.links.update(&self.name, |l| {
-            was_there = l.duplicate_identity.is_some();
-            l.duplicate_identity = is_there.then(duplicate_identity_advice);
+            was_detected = l.duplicate_identity.is_some();
+            l.duplicate_identity = detected.then(duplicate_identity_advice);
         });
-        if is_there && !was_there {
+        if detected && !was_detected {
             tracing::error!(lane = self.name, "{}", duplicate_identity_advice());
         }
     }

@@ -42,18 +42,18 @@ pub async fn open(connector: &Connector, url: &str, topic: &str, name: &str) -> 
     let mut pool = Pool::new(&cluster);
     let topics = partitions(&mut pool, topic).await?;
     let owners = pool.owners(&topics).await?;
-    let mut by_place: HashMap<&BrokerAddress, Vec<usize>> = HashMap::new();
-    for (i, place) in owners.iter().enumerate() {
-        by_place.entry(place).or_default().push(i);
+    let mut by_broker: HashMap<&BrokerAddress, Vec<usize>> = HashMap::new();
+    for (i, broker) in owners.iter().enumerate() {
+        by_broker.entry(broker).or_default().push(i);
     }
     // Connections that were only used for lookups close when the pool is dropped.
-    let groups = by_place.into_iter().map(|(place, indices)| {
-        let pooled = pool.remove(place);
+    let groups = by_broker.into_iter().map(|(broker, indices)| {
+        let pooled = pool.remove(broker);
         let (topics, cluster) = (&topics, &cluster);
         async move {
             let connection = match pooled {
                 Some(connection) => connection,
-                None => cluster.connect(place).await?,
+                None => cluster.connect(broker).await?,
             };
             produce(connection, topics, name, indices).await
         }

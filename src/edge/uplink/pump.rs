@@ -59,7 +59,7 @@ pub struct Pipe {
 pub fn start(
     connection: Connection,
     index: usize,
-    answers: mpsc::Sender<(usize, BrokerMessage)>,
+    messages: mpsc::Sender<(usize, BrokerMessage)>,
 ) -> (Pipe, impl Future<Output = LinkError> + Send) {
     let (frames, queue) = mpsc::unbounded_channel();
     let written = Arc::new(AtomicU64::new(0));
@@ -68,7 +68,7 @@ pub fn start(
     let (reader, writer) = tokio::io::split(io);
     let work = async move {
         tokio::select! {
-            error = read(reader, input, &broker, index, answers) => error,
+            error = read(reader, input, &broker, index, messages) => error,
             reason = write(writer, queue, &written) => LinkError::Lost { broker: broker.clone(), reason },
         }
     };
@@ -103,7 +103,7 @@ async fn read(
     mut input: BytesMut,
     broker: &str,
     index: usize,
-    answers: mpsc::Sender<(usize, BrokerMessage)>,
+    messages: mpsc::Sender<(usize, BrokerMessage)>,
 ) -> LinkError {
     let lost = |reason: String| LinkError::Lost { broker: broker.to_owned(), reason };
     let mut frames = Frames::default();
@@ -116,7 +116,7 @@ async fn read(
                 Err(e) => return LinkError::protocol(broker, e),
             };
             if let Some(answer) = answer
-                && answers.send((index, answer)).await.is_err()
+                && messages.send((index, answer)).await.is_err()
             {
                 return lost("closed by the gateway".to_owned());
             }

@@ -25,9 +25,9 @@ use pulsar::message::proto::ServerError;
 pub const ORDINARY_BYTES: usize = 4 << 10;
 
 /// Returns whether a send error with this code and message means that the Pulsar message is too large.
-pub fn is_too_large(code: i32, words: &str) -> bool {
+pub fn is_too_large(code: i32, message: &str) -> bool {
     ServerError::try_from(code) == Ok(ServerError::NotAllowedError)
-        && words.to_ascii_lowercase().contains("maximum message size")
+        && message.to_ascii_lowercase().contains("maximum message size")
 }
 
 #[cfg(test)]

@@ -191,10 +191,10 @@ impl Partition {
 
     /// Removes and returns the oldest in-flight batch.
     fn pop(&mut self) -> InFlightBatch {
-        let unit = self.in_flight.pop_front().unwrap_or_default();
+        let batch = self.in_flight.pop_front().unwrap_or_default();
         // A batch that might be rejected is always the last one in flight.
         self.may_be_rejected &= !self.in_flight.is_empty();
-        unit
+        batch
     }
 
     fn lowest_unconfirmed(&self) -> Option<Seq> {
@@ -289,11 +289,11 @@ impl Resume {
     /// Records the size of the message that was just sent to `partition`, as the broker measures it.
     pub fn written(&mut self, partition: usize, size: usize) {
         let p = &mut self.partitions[partition];
-        if let Some(unit) = p.in_flight.back_mut() {
-            unit.size = size;
+        if let Some(batch) = p.in_flight.back_mut() {
+            batch.size = size;
             // Resent events up to the broker's `last_sequence_id` have already been overtaken, so holding back later
             // ones would not help.
-            p.may_be_rejected |= size > self.accepted_size_max && unit.lowest > p.last;
+            p.may_be_rejected |= size > self.accepted_size_max && batch.lowest > p.last;
         }
         #[cfg(test)]
         if self.bug == Some(tests::Bug::NoTrial) {
@@ -369,8 +369,8 @@ impl Resume {
         // With deduplication off, the broker never returns a `last_sequence_id`. With it on, that ID covers everything
         // stored earlier.
         let forgot = last.iter().zip(&self.stored).any(|(l, stored)| l.unwrap_or(0) < *stored);
-        let names_one = last.iter().any(Option::is_some);
-        self.dedup = if names_one && !forgot { DedupStatus::Known } else { DedupStatus::Unknown };
+        let has_last = last.iter().any(Option::is_some);
+        self.dedup = if has_last && !forgot { DedupStatus::Known } else { DedupStatus::Unknown };
         if self.dedup == DedupStatus::Known {
             effects.push(Effect::DedupEnabled);
         } else {
@@ -425,7 +425,7 @@ impl Resume {
 
     fn receipt(&mut self, partition: usize, seq: Seq, duplicate: bool, effects: &mut Vec<Effect>) {
         let front = self.partitions.get(partition).and_then(|p| p.in_flight.front().copied());
-        let Some(unit) = front.filter(|u| u.lowest == seq) else {
+        let Some(batch) = front.filter(|u| u.lowest == seq) else {
             let expected = front.map_or(0, |u| u.lowest);
             effects.push(Effect::Restart(StateMismatch::UnexpectedReceipt { partition, got: seq, expected }));
             return;
@@ -437,23 +437,23 @@ impl Resume {
             effects.push(Effect::DeadLetter { partition, seq });
             return;
         }
-        let doubtful = duplicate && unit.events > 1;
+        let doubtful = duplicate && batch.events > 1;
         #[cfg(test)]
         let doubtful = doubtful && self.bug != Some(tests::Bug::Straddle);
         if doubtful {
-            let (lowest, highest) = (unit.lowest, unit.highest);
+            let (lowest, highest) = (batch.lowest, batch.highest);
             effects.push(Effect::Restart(StateMismatch::BatchDropped { partition, lowest, highest }));
             return;
         }
         self.finish_oldest(partition);
         if !duplicate {
-            self.accepted_size_max = self.accepted_size_max.max(unit.size);
+            self.accepted_size_max = self.accepted_size_max.max(batch.size);
         }
-        if !duplicate && unit.bytes >= self.too_large {
+        if !duplicate && batch.bytes >= self.too_large {
             // The topic's size limit must have been raised.
             (self.too_large, self.batch_bytes_max) = (usize::MAX, usize::MAX);
         }
-        self.stored[partition] = self.stored[partition].max(unit.highest);
+        self.stored[partition] = self.stored[partition].max(batch.highest);
         if self.dedup == DedupStatus::Unknown {
             self.dedup = DedupStatus::Testable;
         }
@@ -461,9 +461,9 @@ impl Resume {
     }
 
     fn finish_oldest(&mut self, partition: usize) {
-        let unit = self.partitions[partition].pop();
-        self.outstanding_bytes -= unit.bytes;
-        self.outstanding_events -= unit.events;
+        let batch = self.partitions[partition].pop();
+        self.outstanding_bytes -= batch.bytes;
+        self.outstanding_events -= batch.events;
     }
 
     fn confirm(&mut self, effects: &mut Vec<Effect>) {
@@ -478,22 +478,22 @@ impl Resume {
 
     fn rejected(&mut self, partition: usize, seq: Seq, for_size: bool, effects: &mut Vec<Effect>) {
         let Some(p) = self.partitions.get(partition) else { return };
-        let Some(unit) = p.in_flight.iter().find(|u| (u.lowest..=u.highest).contains(&seq)).copied() else { return };
-        self.accepted_size_max = self.accepted_size_max.min(unit.size.saturating_sub(1));
-        if for_size && unit.events > 1 {
-            self.batch_bytes_max = self.batch_bytes_max.min(unit.bytes / 2);
+        let Some(batch) = p.in_flight.iter().find(|u| (u.lowest..=u.highest).contains(&seq)).copied() else { return };
+        self.accepted_size_max = self.accepted_size_max.min(batch.size.saturating_sub(1));
+        if for_size && batch.events > 1 {
+            self.batch_bytes_max = self.batch_bytes_max.min(batch.bytes / 2);
         }
-        if for_size && unit.suspect && unit.size > ORDINARY_BYTES {
-            self.too_large = self.too_large.min(unit.bytes);
+        if for_size && batch.suspect && batch.size > ORDINARY_BYTES {
+            self.too_large = self.too_large.min(batch.bytes);
             effects.push(Effect::DeadLetter { partition, seq });
             return;
         }
-        let refused = RejectedRange { partition, lowest: unit.lowest, highest: unit.highest, overtaken: None };
+        let refused = RejectedRange { partition, lowest: batch.lowest, highest: batch.highest, overtaken: None };
         self.rejected.retain(|r| !(refused.has(r.partition, r.lowest) && refused.has(r.partition, r.highest)));
         if self.rejected.len() < REJECTED_MAX {
             self.rejected.push(refused);
         } else if let Some(newest) = self.rejected.iter_mut().rev().find(|r| r.partition == partition) {
-            let (lowest, highest) = (newest.lowest.min(unit.lowest), newest.highest.max(unit.highest));
+            let (lowest, highest) = (newest.lowest.min(batch.lowest), newest.highest.max(batch.highest));
             *newest = RejectedRange { lowest, highest, ..refused };
         }
     }

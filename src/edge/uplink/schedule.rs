@@ -132,8 +132,8 @@ impl Schedule {
         self.lanes.len() - 1
     }
 
-    pub fn set_share(&mut self, lane: usize, terms: LaneShare) {
-        self.lanes[lane].share = terms;
+    pub fn set_share(&mut self, lane: usize, share: LaneShare) {
+        self.lanes[lane].share = share;
     }
 
     /// Records that a lane lost its connection. If no lane has data in flight, resets the measurements, because the
@@ -149,12 +149,12 @@ impl Schedule {
     }
 
     /// Updates the load of a lane and returns what it may send next.
-    pub fn grant(&mut self, lane: usize, stand: LaneLoad, now: Instant) -> SendGrant {
+    pub fn grant(&mut self, lane: usize, load: LaneLoad, now: Instant) -> SendGrant {
         self.leak(now);
         let of = &mut self.lanes[lane];
         // The difference is negative if pending bytes were discarded with their connection.
-        let spent = stand.spent as f64 - of.load.spent as f64;
-        of.load = stand;
+        let spent = load.spent as f64 - of.load.spent as f64;
+        of.load = load;
         of.on_link = if self.rate.is_some() { (of.on_link + spent).max(0.0) } else { 0.0 };
         of.on_lane = if of.share.rate.is_some() { (of.on_lane + spent).max(0.0) } else { 0.0 };
         let of = &self.lanes[lane];

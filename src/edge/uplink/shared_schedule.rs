@@ -113,8 +113,8 @@ impl SharedSchedule {
     pub async fn persist_usage(self, stop: CancellationToken) -> Result<(), Infallible> {
         let mut saved = Instant::now();
         loop {
-            let goes_on = stop.run_until_cancelled(sleep(CHECK_INTERVAL)).await.is_some();
-            let unsaved = self.state().unsaved(!goes_on || saved.elapsed() >= SAVE_INTERVAL);
+            let is_running = stop.run_until_cancelled(sleep(CHECK_INTERVAL)).await.is_some();
+            let unsaved = self.state().unsaved(!is_running || saved.elapsed() >= SAVE_INTERVAL);
             if let Some((file, text)) = unsaved {
                 saved = Instant::now();
                 let write = move || files::replace(&file, &text).map_err(|e| format!("{}: {e}", file.display()));
@@ -126,7 +126,7 @@ impl SharedSchedule {
                     );
                 }
             }
-            if !goes_on {
+            if !is_running {
                 return Ok(());
             }
         }
@@ -192,8 +192,8 @@ impl ScheduleState {
 
     /// Returns the path and contents of the usage file if it needs to be written now.
     fn unsaved(&mut self, is_due: bool) -> Option<(PathBuf, Vec<u8>)> {
-        let much = self.smallest()? / SAVE_DIVISOR;
-        if self.unsaved == 0 || !(is_due || self.unsaved >= much) {
+        let threshold = self.smallest()? / SAVE_DIVISOR;
+        if self.unsaved == 0 || !(is_due || self.unsaved >= threshold) {
             return None;
         }
         self.unsaved = 0;
@@ -216,11 +216,11 @@ impl ScheduleHandle {
         pending_max: u64,
     ) -> Result<SendGrant, PauseReason> {
         let mut state = self.shared.state();
-        let stand = LaneLoad { in_flight, late, spent: self.traffic.bytes() + pending };
-        let turn = state.schedule.grant(self.lane, stand, Instant::now());
+        let load = LaneLoad { in_flight, late, spent: self.traffic.bytes() + pending };
+        let grant = state.schedule.grant(self.lane, load, Instant::now());
         let left = state.remaining(self.lane, &self.shared.clock)?;
         let beside = |pending| usize::try_from(left.saturating_sub(pending)).unwrap_or(usize::MAX);
-        Ok(SendGrant { bytes: turn.bytes.min(beside(pending)), events: beside(pending_max), ..turn })
+        Ok(SendGrant { bytes: grant.bytes.min(beside(pending)), events: beside(pending_max), ..grant })
     }
 
     /// Checks that no data limit or quiet hours pause this lane.

@@ -14,14 +14,14 @@ const READ_EVERY: Duration = Duration::from_secs(60);
 
 /// Keeps the `expiry` gauge set to the token's expiry in Unix seconds until `stop`, following token rotation. The value
 /// is 0 if there is no token or no expiry.
-pub async fn watch(credentials: Credentials, end: Gauge, stop: CancellationToken) {
+pub async fn watch(credentials: Credentials, expiry: Gauge, stop: CancellationToken) {
     while !stop.is_cancelled() {
         // Read errors are ignored here, because the lanes report them when they connect.
         let token = credentials.token().await.ok().flatten();
-        end.set(token.as_ref().and_then(credentials::expires_at_s).unwrap_or(0));
+        expiry.set(token.as_ref().and_then(credentials::expires_at_s).unwrap_or(0));
         stop.run_until_cancelled(tokio::time::sleep(READ_EVERY)).await;
     }
-    end.set(0);
+    expiry.set(0);
 }
 
 #[cfg(test)]

@@ -92,17 +92,17 @@ impl fmt::Debug for Document {
 ///
 /// The caller must persist [`DesiredState::accepted`] before acting on the result. If the process stops before that,
 /// the same message is accepted again.
-pub fn verify_inbox_message(bytes: &[u8], situation: &VerifyContext<'_>) -> InboxVerdict {
+pub fn verify_inbox_message(bytes: &[u8], context: &VerifyContext<'_>) -> InboxVerdict {
     let message = match InboxMessage::decode(bytes) {
         Ok(message) => message,
-        Err(refusal) => return InboxVerdict { keyring: None, state: Err(refusal) },
+        Err(rejection) => return InboxVerdict { keyring: None, state: Err(rejection) },
     };
-    let keyring = message.keyring.and_then(|envelope| newer_keyring(envelope, situation.trust));
+    let keyring = message.keyring.and_then(|envelope| newer_keyring(envelope, context.trust));
     let trust = match &keyring {
         Some(Ok((_, newer))) => newer,
-        _ => situation.trust,
+        _ => context.trust,
     };
-    let state = verify_state(message.assignment, message.document, &VerifyContext { trust, ..*situation });
+    let state = verify_state(message.assignment, message.document, &VerifyContext { trust, ..*context });
     InboxVerdict { keyring, state }
 }
 
@@ -113,16 +113,16 @@ fn newer_keyring(envelope: Envelope, trust: &TrustStore) -> Option<Result<(Envel
         Ok(newer) if newer == *trust => None,
         Err(Rejection::KeyringOlder { .. }) => None,
         Ok(newer) => Some(Ok((envelope, newer))),
-        Err(refusal) => Some(Err(refusal)),
+        Err(rejection) => Some(Err(rejection)),
     }
 }
 
 fn verify_state(
     assignment: Envelope,
     document: Option<Envelope>,
-    situation: &VerifyContext<'_>,
+    context: &VerifyContext<'_>,
 ) -> Result<DesiredState, Rejection> {
-    let VerifyContext { node, trust, accepted, now } = *situation;
+    let VerifyContext { node, trust, accepted, now } = *context;
     let verified = trust.verify(assignment, PayloadKind::Assignment)?;
     let assignment = Assignment::of(&verified)?;
     let digest = Sha256Digest::of(verified.payload());

@@ -126,12 +126,12 @@ impl TrustStore {
             Role::Artifact => keyring.artefact_keys.as_slice(),
             Role::Controller => keyring.controller_keys.as_slice(),
         });
-        let own = match role {
+        let configured = match role {
             Role::Root => &self.roots,
             Role::Artifact => &self.artifact,
             Role::Controller => &self.controller,
         };
-        own.iter().chain(added.unwrap_or_default())
+        configured.iter().chain(added.unwrap_or_default())
     }
 
     pub fn is_revoked(&self, id: KeyId) -> bool {
@@ -148,15 +148,15 @@ impl TrustStore {
             return Err(Rejection::WrongType { wanted: kind, found });
         }
         let signed = envelope.signed_bytes();
-        let mut worst: Option<Failure> = None;
+        let mut closest: Option<Failure> = None;
         for signature in envelope.signatures() {
             match self.check(&signed, signature, kind) {
                 Ok(signer) => return Ok(envelope.into_verified(kind, signer)),
-                Err(failure) => worst = Some(worst.map_or(failure, |worst| worst.max(failure))),
+                Err(failure) => closest = Some(closest.map_or(failure, |worst| worst.max(failure))),
             }
         }
         let hints = envelope.signatures().iter().filter_map(|signature| signature.key_id.as_deref());
-        Err(match worst {
+        Err(match closest {
             None => Rejection::Unsigned { what: kind },
             Some(Failure::Unknown) => {
                 let keys = hints.map(|hint| hint.chars().take(ECHO_MAX).collect()).collect();
@@ -164,7 +164,7 @@ impl TrustStore {
             }
             Some(Failure::OtherRole(is, key)) => Rejection::WrongRole { what: kind, key, is },
             Some(Failure::Revoked(key)) => Rejection::RevokedKey { what: kind, key },
-            Some(Failure::Wrong(key)) => Rejection::BadSignature { what: kind, key },
+            Some(Failure::BadSignature(key)) => Rejection::BadSignature { what: kind, key },
         })
     }
 
@@ -179,7 +179,7 @@ impl TrustStore {
             } else if key.verifies(signed, &signature.bytes) {
                 return Ok(key.id());
             } else if hint.is_some() {
-                failures.push(Failure::Wrong(key.id()));
+                failures.push(Failure::BadSignature(key.id()));
             }
         }
         Err(failures)
@@ -211,5 +211,5 @@ pub(crate) enum Failure {
     Unknown,
     OtherRole(Role, KeyId),
     Revoked(KeyId),
-    Wrong(KeyId),
+    BadSignature(KeyId),
 }

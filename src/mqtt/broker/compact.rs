@@ -64,11 +64,11 @@ impl Broker {
                     _ => Position::Session(slot),
                 },
                 Position::Retained(after) => {
-                    let Some(kept) = self.retained.after(after.as_deref()).find(|kept| kept.durable) else {
+                    let Some(retained) = self.retained.after(after.as_deref()).find(|kept| kept.durable) else {
                         return (records, None);
                     };
-                    let (topic, message) = (kept.message.topic.clone(), Some(kept.message.clone()));
-                    bytes += outgoing::bytes(&kept.message);
+                    let (topic, message) = (retained.message.topic.clone(), Some(retained.message.clone()));
+                    bytes += outgoing::bytes(&retained.message);
                     records.push(BrokerRecord::Retained { topic: topic.clone(), message });
                     Position::Retained(Some(topic))
                 }

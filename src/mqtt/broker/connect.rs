@@ -26,12 +26,12 @@ impl Broker {
         now: Millis,
         connection: ConnectionId,
         connect: Connect,
-        who: ClientIdentity,
+        identity: ClientIdentity,
     ) -> BrokerEffects {
-        let mut reaction = BrokerEffects::default();
-        self.run_timers(now, &mut reaction);
+        let mut effects = BrokerEffects::default();
+        self.run_timers(now, &mut effects);
         let version = connect.version;
-        if let Err((reason, why)) = self.accept_connect(now, connection, connect, who, &mut reaction) {
+        if let Err((reason, why)) = self.accept_connect(now, connection, connect, identity, &mut effects) {
             let reason = match (reason, version) {
                 // MQTT 3.1.1 has no such code. Use return code 3, server unavailable.
                 (ReasonCode::QUOTA_EXCEEDED, Version::V311) => ReasonCode::SERVER_UNAVAILABLE,
@@ -41,10 +41,10 @@ impl Broker {
                 }
                 (reason, _) => reason,
             };
-            reaction.replies.push(Packet::Connack(Box::new(Connack::refused(reason))));
-            reaction.close = Some((reason, why));
+            effects.replies.push(Packet::Connack(Box::new(Connack::with_reason(reason))));
+            effects.close = Some((reason, why));
         }
-        reaction
+        effects
     }
 
     fn accept_connect(
@@ -52,65 +52,66 @@ impl Broker {
         now: Millis,
         id: ConnectionId,
         connect: Connect,
-        who: ClientIdentity,
-        reaction: &mut BrokerEffects,
+        identity: ClientIdentity,
+        effects: &mut BrokerEffects,
     ) -> Result<(), (ReasonCode, &'static str)> {
         self.last_started = None;
         if self.connections.contains_key(&id) {
             return Err((ReasonCode::PROTOCOL_ERROR, "second CONNECT"));
         }
-        check(&connect, &who, reaction)?;
-        let (client_id, assigned) = self.client_id(&connect, id, &who.owner);
-        let known = self.slot_of_client(&who.owner, &client_id);
+        check(&connect, &identity, effects)?;
+        let (client_id, assigned) = self.client_id(&connect, id, &identity.owner);
+        let known = self.slot_of_client(&identity.owner, &client_id);
         // The same client ID from before the client had a credential. Anyone could have used that session, so it ends.
-        let nameless = if who.owner.is_empty() { None } else { self.slot_of_client("", &client_id) };
-        if known.or(nameless).is_none() && !self.has_session_capacity(&who.owner) {
+        let anonymous_slot = if identity.owner.is_empty() { None } else { self.slot_of_client("", &client_id) };
+        if known.or(anonymous_slot).is_none() && !self.has_session_capacity(&identity.owner) {
             return Err((ReasonCode::QUOTA_EXCEEDED, "the session limit is reached"));
         }
         let mut will = connect.will.as_ref().map(will);
         if let Some(will) = &mut will {
-            will.rules = Some(who.rules.clone());
+            will.rules = Some(identity.rules.clone());
         }
-        if !self.may_start_session(known, connect.clean_start, (&client_id, &who.owner), will.as_deref()) {
-            self.log_limit_for_client(now, client_id.as_str().into(), LimitKind::Session, "", reaction);
+        if !self.may_start_session(known, connect.clean_start, (&client_id, &identity.owner), will.as_deref()) {
+            self.log_limit_for_client(now, client_id.as_str().into(), LimitKind::Session, "", effects);
             return Err((ReasonCode::QUOTA_EXCEEDED, "not enough memory for the session or its will"));
         }
-        if let Some(slot) = nameless {
-            self.take_over(now, slot, true, reaction);
+        if let Some(slot) = anonymous_slot {
+            self.take_over(now, slot, true, effects);
         }
-        let resumed = known.and_then(|slot| self.take_over(now, slot, connect.clean_start, reaction));
-        let asked = connect.session_expiry_s.unwrap_or(0);
-        let expiry_s = asked.min(self.limits.session_expiry_max_s);
-        let link = self.new_connection(id, &connect, who.rules);
+        let resumed = known.and_then(|slot| self.take_over(now, slot, connect.clean_start, effects));
+        let requested_expiry_s = connect.session_expiry_s.unwrap_or(0);
+        let expiry_s = requested_expiry_s.min(self.limits.session_expiry_max_s);
+        let connection = self.new_connection(id, &connect, identity.rules);
         let slot = match resumed {
             Some(slot) => {
-                self.resume(now, slot, link, expiry_s, will, reaction);
+                self.resume(now, slot, connection, expiry_s, will, effects);
                 slot
             }
             None => {
-                self.make_room_for_session(now, &who.owner, reaction);
-                let slot = self.start_session(client_id.as_str().into(), who.owner, link, expiry_s, will, reaction)?;
+                self.evict_session_if_full(now, &identity.owner, effects);
+                let slot =
+                    self.start_session(client_id.as_str().into(), identity.owner, connection, expiry_s, will, effects)?;
                 self.last_started = Some(slot);
                 slot
             }
         };
-        if reaction.records.is_empty() && self.ended.contains(now, &client_id) {
-            reaction.records.push(BrokerRecord::Time(now));
+        if effects.records.is_empty() && self.ended.contains(now, &client_id) {
+            effects.records.push(BrokerRecord::Time(now));
         }
         self.connections.insert(id, slot);
         if let Some(session) = self.sessions.get_mut(slot) {
             session.bridge = connect.bridge;
         }
-        let mut connack = Connack::refused(ReasonCode::SUCCESS);
+        let mut connack = Connack::with_reason(ReasonCode::SUCCESS);
         connack.session_present = resumed.is_some();
         if connect.version == Version::V5 {
             self.announce(&connect, expiry_s, assigned.then_some(client_id), &mut connack);
         }
-        reaction.replies.push(Packet::Connack(Box::new(connack)));
+        effects.replies.push(Packet::Connack(Box::new(connack)));
         if let Some(session) =
             self.sessions.get_mut(slot).filter(|s| s.outgoing.len() > 0 || !s.retained_deliveries.is_empty())
         {
-            wake(session, reaction);
+            wake(session, effects);
         }
         Ok(())
     }
@@ -141,19 +142,19 @@ impl Broker {
 
     /// Closes the existing connection of a session [MQTT-3.1.4-3], and ends the session on a clean start. Returns the
     /// session if it can be resumed.
-    fn take_over(&mut self, now: Millis, slot: Slot, clean_start: bool, reaction: &mut BrokerEffects) -> Option<Slot> {
+    fn take_over(&mut self, now: Millis, slot: Slot, clean_start: bool, effects: &mut BrokerEffects) -> Option<Slot> {
         let session = self.sessions.get(slot)?;
         let id = session.id;
         if let Some(connection) = &session.connection {
             if !connection.closing {
-                reaction.kick.push((connection.id, ReasonCode::SESSION_TAKEN_OVER));
+                effects.kick.push((connection.id, ReasonCode::SESSION_TAKEN_OVER));
             }
-            self.detach(now, slot, true, reaction);
+            self.detach(now, slot, true, effects);
         }
         // The session is gone if it was not persistent.
         self.by_id.get(&id)?;
         if clean_start {
-            self.end_session(now, slot, reaction);
+            self.end_session(now, slot, effects);
             return None;
         }
         Some(slot)
@@ -188,10 +189,10 @@ impl Broker {
         &mut self,
         now: Millis,
         slot: Slot,
-        link: Box<Connection>,
+        connection: Box<Connection>,
         expiry_s: u32,
         will: Option<Box<Will>>,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         if let Some(at) = session.expires_at.take() {
@@ -200,10 +201,10 @@ impl Broker {
         session.expiry_s = expiry_s;
         self.set_offline_since(slot, None);
         let Some(session) = self.sessions.get_mut(slot) else { return };
-        let rules = link.rules.clone();
-        session.connection = Some(link);
+        let rules = connection.rules.clone();
+        session.connection = Some(connection);
         let id = session.id;
-        reaction.records.push(if expiry_s == 0 {
+        effects.records.push(if expiry_s == 0 {
             // The session now ends with this connection or a restart, so nothing of it is needed on disk.
             session.persistent = false;
             self.ended.add(now, &session.client_id);
@@ -213,17 +214,17 @@ impl Broker {
         });
         let denied = |filter: &str| Filter::parse(filter).is_ok_and(|f| !rules.may_subscribe(f.pattern()));
         let denied: Vec<_> = session.subscriptions.iter().filter(|(f, _)| denied(f)).map(|(f, _)| f.clone()).collect();
-        let has_lost_rights = !denied.is_empty();
+        let has_lost_permissions = !denied.is_empty();
         for filter in denied {
-            self.remove_subscription(slot, &filter, reaction);
-            reaction.denied.push(DeniedOperation::Subscribe(filter.into()));
+            self.remove_subscription(slot, &filter, effects);
+            effects.denied.push(DeniedOperation::Subscribe(filter.into()));
         }
-        if has_lost_rights {
-            self.remove_denied_messages(now, slot, &*rules, reaction);
+        if has_lost_permissions {
+            self.remove_denied_messages(now, slot, &*rules, effects);
         }
         self.update_usage(slot);
         // The previous connection's will must not be published anymore [MQTT-3.1.3-9].
-        self.set_will(slot, will, reaction);
+        self.set_will(slot, will, effects);
     }
 
     fn start_session(
@@ -233,7 +234,7 @@ impl Broker {
         link: Box<Connection>,
         expiry_s: u32,
         will: Option<Box<Will>>,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) -> Result<Slot, (ReasonCode, &'static str)> {
         let id = self.new_session_id();
         let session = Box::new(ClientSession {
@@ -260,9 +261,9 @@ impl Broker {
             eviction_logged_at: None,
         });
         if session.persistent {
-            reaction.records.push(BrokerRecord::Session(Box::new(session.state())));
+            effects.records.push(BrokerRecord::Session(Box::new(session.state())));
         } else if session.is_on_disk() {
-            reaction.background_records.push(BrokerRecord::Session(Box::new(session.state())));
+            effects.background_records.push(BrokerRecord::Session(Box::new(session.state())));
         }
         let name = session.name();
         let slot = self.sessions.insert(session).ok_or((ReasonCode::QUOTA_EXCEEDED, "the session table is full"))?;
@@ -291,8 +292,8 @@ impl Broker {
 /// Validates a CONNECT packet, including whether the identity may publish its will.
 fn check(
     connect: &Connect,
-    who: &ClientIdentity,
-    reaction: &mut BrokerEffects,
+    identity: &ClientIdentity,
+    effects: &mut BrokerEffects,
 ) -> Result<(), (ReasonCode, &'static str)> {
     if connect.authentication_method.is_some() {
         return Err((ReasonCode::BAD_AUTHENTICATION_METHOD, "enhanced authentication is not supported"));
@@ -305,14 +306,14 @@ fn check(
     }
     match &connect.will {
         Some(will) if will.message.topic.starts_with('$') => {
-            reaction.denied.push(DeniedOperation::Publish(will.message.topic.clone()));
+            effects.denied.push(DeniedOperation::Publish(will.message.topic.clone()));
             Err((ReasonCode::TOPIC_NAME_INVALID, "will on a topic that begins with $"))
         }
         Some(will) if topic::check_name(&will.message.topic).is_err() => {
             Err((ReasonCode::TOPIC_NAME_INVALID, "will on a topic with too many levels"))
         }
-        Some(will) if !who.rules.may_publish(&will.message.topic) => {
-            reaction.denied.push(DeniedOperation::Publish(will.message.topic.clone()));
+        Some(will) if !identity.rules.may_publish(&will.message.topic) => {
+            effects.denied.push(DeniedOperation::Publish(will.message.topic.clone()));
             Err((ReasonCode::NOT_AUTHORIZED, "will on a topic that the client may not publish to"))
         }
         Some(sent) if will(sent).bytes > WILL_BYTES_MAX => Err((ReasonCode::PACKET_TOO_LARGE, "the will is too large")),

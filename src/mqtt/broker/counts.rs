@@ -69,13 +69,13 @@ pub struct Client {
 
 impl Broker {
     /// Returns the status of up to `most` clients.
-    pub fn clients(&self, most: usize) -> Vec<Client> {
+    pub fn clients(&self, max: usize) -> Vec<Client> {
         let client = |session: &ClientSession| Client {
             name: if session.owner.is_empty() { session.client_id.clone() } else { session.owner.clone() },
             connected: session.offline_since.is_none(),
             queued: session.outgoing.len(),
         };
-        self.sessions.from(0).take(most).map(|(_, session)| client(session)).collect()
+        self.sessions.from(0).take(max).map(|(_, session)| client(session)).collect()
     }
 
     pub fn counts(&self) -> Counts {

@@ -11,19 +11,19 @@ impl Broker {
     /// Handles a closed connection. Publishes its will unless the client sent DISCONNECT, even if the gateway is
     /// shutting down (MQTT 5.0 §3.1.2.5).
     pub fn closed(&mut self, now: Millis, connection: ConnectionId) -> BrokerEffects {
-        let reaction = self.disconnected(now, connection);
+        let effects = self.disconnected(now, connection);
         self.closing.remove(&connection);
-        reaction
+        effects
     }
 
     /// Handles a closed connection whose messages are still being stored. Calls to [`Self::stored`] may follow, and
     /// then [`Self::closed`].
     pub fn disconnected(&mut self, now: Millis, connection: ConnectionId) -> BrokerEffects {
-        let mut reaction = BrokerEffects::default();
+        let mut effects = BrokerEffects::default();
         if let Some(&slot) = self.connections.get(&connection) {
-            self.detach(now, slot, false, &mut reaction);
+            self.detach(now, slot, false, &mut effects);
         }
-        reaction
+        effects
     }
 
     /// Handles the journal's rejection of records that this connection caused.
@@ -53,9 +53,9 @@ impl Broker {
     /// Expires sessions and retained messages, and publishes delayed wills that are due. Call it at
     /// [`Self::next_deadline`].
     pub fn tick(&mut self, now: Millis) -> BrokerEffects {
-        let mut reaction = BrokerEffects::default();
-        self.run_timers(now, &mut reaction);
-        reaction
+        let mut effects = BrokerEffects::default();
+        self.run_timers(now, &mut effects);
+        effects
     }
 
     /// Returns the time at which [`Self::tick`] must be called next.
@@ -63,21 +63,21 @@ impl Broker {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    pub(super) fn run_timers(&mut self, now: Millis, reaction: &mut BrokerEffects) {
+    pub(super) fn run_timers(&mut self, now: Millis, effects: &mut BrokerEffects) {
         while self.timers.first().is_some_and(|(at, _)| *at <= now)
             && let Some((_, due)) = self.timers.pop_first()
         {
             match due {
-                Timer::Retained(topic) => self.expire_retained(now, &topic, reaction),
+                Timer::Retained(topic) => self.expire_retained(now, &topic, effects),
                 Timer::Will(session) => {
                     if let Some(&slot) = self.by_id.get(&session) {
-                        self.publish_will(now, slot, reaction);
+                        self.publish_will(now, slot, effects);
                     }
                 }
                 Timer::Session(session) => {
                     if let Some(&slot) = self.by_id.get(&session) {
                         self.counts.sessions_expired += 1;
-                        self.end_session(now, slot, reaction);
+                        self.end_session(now, slot, effects);
                     }
                 }
             }
@@ -86,12 +86,12 @@ impl Broker {
 
     /// Detaches the connection from its session, which then ends or waits to be resumed. `is_back` means that a new
     /// connection is taking over.
-    pub(super) fn detach(&mut self, now: Millis, slot: Slot, is_back: bool, reaction: &mut BrokerEffects) {
+    pub(super) fn detach(&mut self, now: Millis, slot: Slot, is_back: bool, effects: &mut BrokerEffects) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let stored: Vec<_> = session.inbound.stored().filter(|_| session.persistent).collect();
         for (packet_id, name) in stored {
             if session.inbound.mark_in_outbox(packet_id, name) {
-                reaction.records.push(BrokerRecord::Stored { session: session.id, packet_id });
+                effects.records.push(BrokerRecord::Stored { session: session.id, packet_id });
             }
         }
         if let Some(connection) = session.connection.take() {
@@ -103,22 +103,22 @@ impl Broker {
         }
         session.outgoing.requeue();
         session.inbound.disconnect();
-        let over = !session.persistent || session.expiry_s == 0;
+        let ends_now = !session.persistent || session.expiry_s == 0;
         self.update_usage(slot);
-        if over {
-            self.end_session(now, slot, reaction);
+        if ends_now {
+            self.end_session(now, slot, effects);
             return;
         }
         if !is_back && !self.stopping {
-            self.reassign_unsent(now, slot, reaction);
+            self.reassign_unsent(now, slot, effects);
         }
-        self.enforce_queue_budget(now, reaction);
-        self.start_expiry(now, slot, reaction);
-        self.delay_will(now, slot, reaction);
+        self.enforce_queue_budget(now, effects);
+        self.start_expiry(now, slot, effects);
+        self.delay_will(now, slot, effects);
     }
 
     /// Marks the session as offline and starts its expiry timer (MQTT 5.0 §3.1.2.11.2).
-    pub(super) fn start_expiry(&mut self, now: Millis, slot: Slot, reaction: &mut BrokerEffects) {
+    pub(super) fn start_expiry(&mut self, now: Millis, slot: Slot, effects: &mut BrokerEffects) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let expiry_s = session.expiry_s;
         session.expires_at = (expiry_s != NEVER).then(|| now + u64::from(expiry_s) * 1000);
@@ -126,17 +126,17 @@ impl Broker {
             self.timers.insert((at, Timer::Session(session.id)));
         }
         let (session, expires_at) = (session.id, session.expires_at);
-        reaction.records.push(BrokerRecord::SessionExpiry { session, expires_at, expiry_s });
+        effects.records.push(BrokerRecord::SessionExpiry { session, expires_at, expiry_s });
         self.set_offline_since(slot, Some(now));
     }
 
     /// Ends a session, publishing its pending will first [MQTT-3.1.3-9].
-    pub(super) fn end_session(&mut self, now: Millis, slot: Slot, reaction: &mut BrokerEffects) {
-        self.publish_will(now, slot, reaction);
+    pub(super) fn end_session(&mut self, now: Millis, slot: Slot, effects: &mut BrokerEffects) {
+        self.publish_will(now, slot, effects);
         let Some(mut session) = self.remove_session(slot) else { return };
-        self.reassign_all(now, &mut session, reaction);
+        self.reassign_all(now, &mut session, effects);
         if session.persistent {
-            reaction.records.push(BrokerRecord::SessionEnded { session: session.id });
+            effects.records.push(BrokerRecord::SessionEnded { session: session.id });
             self.ended.add(now, &session.client_id);
         }
     }
@@ -165,29 +165,29 @@ impl Broker {
     ///
     /// A retained message is written to disk if `keep` is set, and otherwise stays in memory. A message with an invalid
     /// topic name, which a bridge can deliver, is dropped and counted.
-    pub fn publish_own(&mut self, now: Millis, source: Source, mut message: AppMessage, keep: bool) -> BrokerEffects {
-        let mut reaction = BrokerEffects::default();
+    pub fn publish_local(&mut self, now: Millis, source: Source, mut message: AppMessage, keep: bool) -> BrokerEffects {
+        let mut effects = BrokerEffects::default();
         if topic::check_name(&message.topic).is_err() {
             self.counts.dropped.not_allowed += 1;
-            return reaction;
+            return effects;
         }
         // The remaining expiry interval reported by another broker counts from now (MQTT 5.0 §3.3.2.3.3).
         let expiry_s = message.properties.as_ref().and_then(|p| p.message_expiry_s);
         message.expires_at = message.expires_at.or(expiry_s.map(|s| now + u64::from(s) * 1000));
         let message = std::sync::Arc::new(message);
         if message.retain {
-            self.retain(None, &message, keep, &mut reaction);
+            self.retain(None, &message, keep, &mut effects);
         }
-        if let Some((id, to)) = self.route(now, &message, source, &mut reaction) {
-            reaction.records.push(BrokerRecord::Queued { id, message, to, received: None, moved: None });
+        if let Some((id, to)) = self.route(now, &message, source, &mut effects) {
+            effects.records.push(BrokerRecord::Queued { id, message, to, received: None, moved: None });
         }
-        reaction
+        effects
     }
 
     /// Retains a message from the gateway in memory, without delivering it to current subscribers.
-    pub fn retain_own(&mut self, message: AppMessage) -> BrokerEffects {
-        let mut reaction = BrokerEffects::default();
-        self.retain(None, &std::sync::Arc::new(message), false, &mut reaction);
-        reaction
+    pub fn retain_local(&mut self, message: AppMessage) -> BrokerEffects {
+        let mut effects = BrokerEffects::default();
+        self.retain(None, &std::sync::Arc::new(message), false, &mut effects);
+        effects
     }
 }

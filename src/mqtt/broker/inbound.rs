@@ -121,7 +121,7 @@ impl Inbound {
 
     /// Returns the next message to acknowledge, or `None` while the oldest one is still being stored [MQTT-4.6.0-2],
     /// [MQTT-4.6.0-3].
-    pub fn next_answer(&mut self) -> Option<&mut IncomingPublish> {
+    pub fn next_to_acknowledge(&mut self) -> Option<&mut IncomingPublish> {
         loop {
             let id = *self.unanswered.front()?;
             // The entry is gone if PUBREL arrived before the PUBREC was repeated.
@@ -137,7 +137,7 @@ impl Inbound {
     }
 
     /// Queues a repeated acknowledgment for `id` behind all pending ones.
-    pub fn answer_again(&mut self, id: PacketId) {
+    pub fn repeat_ack(&mut self, id: PacketId) {
         if !self.unanswered.contains(&id) {
             self.unanswered.push_back(id);
         }

@@ -469,19 +469,19 @@ impl Broker {
     }
 
     /// Marks the connection as closing, so that the caller closes it and further packets are ignored.
-    fn close(&mut self, slot: Slot, reason: ReasonCode, why: &'static str, reaction: &mut BrokerEffects) {
+    fn close(&mut self, slot: Slot, reason: ReasonCode, why: &'static str, effects: &mut BrokerEffects) {
         if let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) {
             connection.closing = true;
-            reaction.close = Some((reason, why));
+            effects.close = Some((reason, why));
         }
     }
 }
 
 /// Adds the session's connection to the wake list, unless it is already awake or closing.
-fn wake(session: &mut ClientSession, reaction: &mut BrokerEffects) {
+fn wake(session: &mut ClientSession, effects: &mut BrokerEffects) {
     if let Some(connection) = session.connection.as_mut().filter(|c| !c.awake && !c.closing) {
         connection.awake = true;
-        reaction.wake.push(connection.id);
+        effects.wake.push(connection.id);
     }
 }
 

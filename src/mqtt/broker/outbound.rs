@@ -36,22 +36,22 @@ impl Broker {
         max_bytes: usize,
         largest: usize,
     ) -> BrokerEffects {
-        let mut reaction = BrokerEffects::default();
-        let Some(slot) = self.slot_of(connection) else { return reaction };
-        let alias_room = self.may_grow(slot, session_memory::alias_bytes("") + KEPT_TOPIC_BYTES_MAX);
+        let mut effects = BrokerEffects::default();
+        let Some(slot) = self.slot_of(connection) else { return effects };
+        let has_alias_capacity = self.may_grow(slot, session_memory::alias_bytes("") + KEPT_TOPIC_BYTES_MAX);
         if let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) {
-            connection.has_alias_capacity = alias_room;
+            connection.has_alias_capacity = has_alias_capacity;
         }
         let (mut bytes, mut first_sending, mut steps, mut first) = (0, None, STEPS_MAX, true);
         while bytes < max_bytes {
-            self.deliver_retained(now, slot, std::mem::take(&mut first), &mut steps, &mut reaction);
+            self.deliver_retained(now, slot, std::mem::take(&mut first), &mut steps, &mut effects);
             let Some(from) = self.sessions.get(slot).and_then(next) else {
                 if let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) {
                     connection.awake = steps == 0;
                 }
                 if steps == 0 {
                     // Yield to other connections, and continue the search after the wake-up.
-                    reaction.wake.push(connection);
+                    effects.wake.push(connection);
                 }
                 break;
             };
@@ -65,16 +65,16 @@ impl Broker {
                 continue;
             }
             if cost > largest {
-                reaction.needed_bytes = Some(cost);
+                effects.needed_bytes = Some(cost);
                 break;
             }
             match from {
                 QueueKind::Unreliable => {
-                    self.take_unreliable(now, slot, &mut bytes, &mut reaction);
+                    self.take_unreliable(now, slot, &mut bytes, &mut effects);
                     self.update_usage(slot);
                 }
                 QueueKind::Reliable => {
-                    first_sending = self.take_reliable(now, slot, &mut bytes, &mut reaction).or(first_sending);
+                    first_sending = self.take_reliable(now, slot, &mut bytes, &mut effects).or(first_sending);
                 }
             }
         }
@@ -84,9 +84,9 @@ impl Broker {
             // The client remembers the packet ID of a QoS 2 message. If a power failure lost the queue entry, the ID
             // would be reused and the client would discard the new message as a duplicate. So these packets wait until
             // all earlier records are on disk.
-            reaction.records.push(BrokerRecord::OutgoingSent { session, through });
+            effects.records.push(BrokerRecord::OutgoingSent { session, through });
         }
-        reaction
+        effects
     }
 
     /// Drops a client's oldest queued QoS 0 message. Returns `false` if there is none.
@@ -98,7 +98,7 @@ impl Broker {
         dropped
     }
 
-    fn take_unreliable(&mut self, now: Millis, slot: Slot, bytes: &mut usize, reaction: &mut BrokerEffects) {
+    fn take_unreliable(&mut self, now: Millis, slot: Slot, bytes: &mut usize, effects: &mut BrokerEffects) {
         let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) else { return };
         let Some(delivery) = connection.unreliable.pop() else { return };
         if delivery.expired(now) {
@@ -110,7 +110,7 @@ impl Broker {
                 *bytes += len;
                 self.counts.sent += 1;
                 self.counts.sent_bytes += delivery.message.payload.len() as u64;
-                reaction.replies.push(packet);
+                effects.replies.push(packet);
             }
             None => self.counts.dropped.too_large += 1,
         }
@@ -123,11 +123,11 @@ impl Broker {
         now: Millis,
         slot: Slot,
         bytes: &mut usize,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) -> Option<MessageId> {
         if self.is_first_withheld(slot) {
             self.counts.dropped.not_allowed += 1;
-            self.discard_first(slot, reaction);
+            self.discard_first(slot, effects);
             return None;
         }
         let session = self.sessions.get_mut(slot)?;
@@ -135,7 +135,7 @@ impl Broker {
         if first.received {
             let delivery = session.outgoing.queue.pop_front()?;
             if let Some(id) = delivery.packet_id {
-                reaction.replies.push(Packet::Pubrel(ack(id, ReasonCode::SUCCESS)));
+                effects.replies.push(Packet::Pubrel(ack(id, ReasonCode::SUCCESS)));
                 *bytes += PUBREL_BYTES;
             }
             session.outgoing.in_flight.push_back(delivery);
@@ -143,7 +143,7 @@ impl Broker {
         }
         if first.expired(now) {
             self.counts.dropped.expired += 1;
-            self.discard_first(slot, reaction);
+            self.discard_first(slot, effects);
             return None;
         }
         if first.packet_id.is_none() {
@@ -158,7 +158,7 @@ impl Broker {
             // Discard an oversized message as if it had been sent [MQTT-3.1.2-25].
             session.outgoing.queue.push_front(delivery);
             self.counts.dropped.too_large += 1;
-            self.discard_first(slot, reaction);
+            self.discard_first(slot, effects);
             return None;
         };
         *bytes += len;
@@ -166,7 +166,7 @@ impl Broker {
         delivery.sent = true;
         self.counts.sent += 1;
         self.counts.sent_bytes += delivery.message.payload.len() as u64;
-        reaction.replies.push(packet);
+        effects.replies.push(packet);
         session.outgoing.in_flight.push_back(delivery);
         first_sending
     }
@@ -189,9 +189,9 @@ impl Broker {
         })
     }
 
-    fn discard_first(&mut self, slot: Slot, reaction: &mut BrokerEffects) {
+    fn discard_first(&mut self, slot: Slot, effects: &mut BrokerEffects) {
         if let Some(delivery) = self.sessions.get_mut(slot).and_then(|s| s.outgoing.pop()) {
-            self.finish_delivery(slot, &delivery, reaction);
+            self.finish_delivery(slot, &delivery, effects);
         }
     }
 }
@@ -242,10 +242,10 @@ fn packet(
                 && to.has_alias_capacity
                 && message.topic.len() <= KEPT_TOPIC_BYTES_MAX =>
             {
-                let mut teaching = publish.clone();
+                let mut with_alias = publish.clone();
                 let next = u16::try_from(to.aliases_out.len() + 1).ok().and_then(NonZeroU16::new);
-                teaching.properties.get_or_insert_default().topic_alias = next;
-                if let Some(fits) = fitting(to, teaching) {
+                with_alias.properties.get_or_insert_default().topic_alias = next;
+                if let Some(fits) = packet_if_fits(to, with_alias) {
                     to.aliases_out.push(message.topic.clone());
                     to.alias_bytes += session_memory::alias_bytes(&message.topic);
                     return Some(fits);
@@ -254,7 +254,7 @@ fn packet(
             None => {}
         }
     }
-    fitting(to, publish)
+    packet_if_fits(to, publish)
 }
 
 /// Builds the properties of a delivery, except for the topic alias (MQTT 5.0 §3.3.2.3).
@@ -271,7 +271,7 @@ fn properties(now: Millis, delivery: &OutgoingDelivery) -> Option<Box<Properties
     properties
 }
 
-fn fitting(to: &Connection, publish: Publish) -> Option<(Packet, usize)> {
+fn packet_if_fits(to: &Connection, publish: Publish) -> Option<(Packet, usize)> {
     let packet = Packet::Publish(Box::new(publish));
     let bytes = encoded_len(&packet, to.version).ok()?;
     (bytes <= to.max_packet).then_some((packet, bytes))

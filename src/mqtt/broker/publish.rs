@@ -31,16 +31,16 @@ impl Broker {
         connection: ConnectionId,
         publish: Publish,
     ) -> (PublishOutcome, BrokerEffects) {
-        let mut reaction = BrokerEffects::default();
+        let mut effects = BrokerEffects::default();
         let published = match self.slot_of(connection) {
             Some(slot) => {
-                let published = self.handle_publish(now, slot, publish, None, &mut reaction);
+                let published = self.handle_publish(now, slot, publish, None, &mut effects);
                 self.update_usage(slot);
                 published.unwrap_or(PublishOutcome::Answered)
             }
             None => PublishOutcome::Answered,
         };
-        (published, reaction)
+        (published, effects)
     }
 
     /// Rejects a PUBLISH from an MQTT 5.0 client, replying with `reason` for QoS 1 and 2.
@@ -54,14 +54,14 @@ impl Broker {
         publish: Publish,
         reason: ReasonCode,
     ) -> (PublishOutcome, BrokerEffects) {
-        let mut reaction = BrokerEffects::default();
-        let Some(slot) = self.slot_of(connection) else { return (PublishOutcome::Answered, reaction) };
+        let mut effects = BrokerEffects::default();
+        let Some(slot) = self.slot_of(connection) else { return (PublishOutcome::Answered, effects) };
         if self.has_intent(slot, &publish) {
             return self.publish(now, connection, publish);
         }
-        let published = self.handle_publish(now, slot, publish, Some(reason), &mut reaction);
+        let published = self.handle_publish(now, slot, publish, Some(reason), &mut effects);
         self.update_usage(slot);
-        (published.unwrap_or(PublishOutcome::Answered), reaction)
+        (published.unwrap_or(PublishOutcome::Answered), effects)
     }
 
     /// Rejects an oversized PUBLISH whose payload was skipped, keeping acknowledgments in order.
@@ -74,15 +74,15 @@ impl Broker {
         connection: ConnectionId,
         publish: Publish,
     ) -> (Option<Arc<str>>, BrokerEffects) {
-        let mut reaction = BrokerEffects::default();
-        let Some(slot) = self.slot_of(connection) else { return (None, reaction) };
-        let topic = self.resolve_topic(now, slot, &publish, &mut reaction);
+        let mut effects = BrokerEffects::default();
+        let Some(slot) = self.slot_of(connection) else { return (None, effects) };
+        let topic = self.resolve_topic(now, slot, &publish, &mut effects);
         if let Some(topic) = &topic {
             let publish = Publish { topic: topic.clone(), properties: None, ..publish };
-            self.handle_publish(now, slot, publish, Some(ReasonCode::QUOTA_EXCEEDED), &mut reaction);
+            self.handle_publish(now, slot, publish, Some(ReasonCode::QUOTA_EXCEEDED), &mut effects);
         }
         self.update_usage(slot);
-        (topic, reaction)
+        (topic, effects)
     }
 
     /// Returns `true` if an intent exists for this QoS 2 packet. Compares only the packet ID, because the topic may be
@@ -100,33 +100,33 @@ impl Broker {
         now: Millis,
         slot: Slot,
         publish: Publish,
-        refused: Option<ReasonCode>,
-        reaction: &mut BrokerEffects,
+        rejection: Option<ReasonCode>,
+        effects: &mut BrokerEffects,
     ) -> Option<PublishOutcome> {
         self.counts.received += 1;
         self.counts.received_bytes += publish.payload.len() as u64;
-        let topic = self.resolve_topic(now, slot, &publish, reaction)?;
-        let verdict = refused.map_or_else(|| self.check_topic(slot, &topic), Verdict::Reject);
-        if refused.is_none() && !matches!(verdict, Verdict::Accept) {
-            reaction.denied.push(DeniedOperation::Publish(topic.clone()));
+        let topic = self.resolve_topic(now, slot, &publish, effects)?;
+        let verdict = rejection.map_or_else(|| self.check_topic(slot, &topic), Verdict::Reject);
+        if rejection.is_none() && !matches!(verdict, Verdict::Accept) {
+            effects.denied.push(DeniedOperation::Publish(topic.clone()));
         }
         let packet_id = match (publish.qos, publish.packet_id) {
             (QoS::AtMostOnce, _) => None,
             (_, Some(id)) => Some(id),
             (_, None) => {
-                self.close(slot, ReasonCode::MALFORMED_PACKET, "PUBLISH without packet identifier", reaction);
+                self.close(slot, ReasonCode::MALFORMED_PACKET, "PUBLISH without packet identifier", effects);
                 return None;
             }
         };
         let digest = packet_id.map_or(0, |_| record::digest(&topic, &publish.payload));
         if let Some(id) = packet_id
-            && let Some(known) = self.check_duplicate(now, slot, id, publish.qos, digest, reaction)
+            && let Some(known) = self.check_duplicate(now, slot, id, publish.qos, digest, effects)
         {
             return Some(known);
         }
         if let Some(id) = packet_id
             && publish.qos == QoS::ExactlyOnce
-            && !self.spend_quota(slot, id, reaction)
+            && !self.spend_quota(slot, id, effects)
         {
             return None;
         }
@@ -139,24 +139,24 @@ impl Broker {
         };
         let Some(packet_id) = packet_id else {
             let Some(message) = message else {
-                self.counts.dropped.not_allowed += u64::from(refused.is_none());
+                self.counts.dropped.not_allowed += u64::from(rejection.is_none());
                 return None;
             };
-            self.deliver(now, &message, Some(slot), reaction);
+            self.deliver(now, &message, Some(slot), effects);
             return Some(PublishOutcome::New { message, name: None });
         };
         match (verdict, message) {
             (Verdict::Accept, Some(message)) => {
                 let arrival = PublishMeta { packet_id, dup: publish.dup, digest };
-                Some(self.accept_publish(now, slot, arrival, message, reaction))
+                Some(self.accept_publish(now, slot, arrival, message, effects))
             }
             (Verdict::Reject(reason), _) => {
                 let stage = Stage::Rejected(StoreFailure::permanent(reason));
-                self.decline(now, slot, packet_id, publish.qos, stage, reaction);
+                self.decline(now, slot, packet_id, publish.qos, stage, effects);
                 None
             }
             _ => {
-                self.decline(now, slot, packet_id, publish.qos, Stage::Stored, reaction);
+                self.decline(now, slot, packet_id, publish.qos, Stage::Stored, effects);
                 None
             }
         }
@@ -168,19 +168,19 @@ impl Broker {
         now: Millis,
         slot: Slot,
         publish: &Publish,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) -> Option<Arc<str>> {
         let alias = publish.properties.as_deref().and_then(|p| p.topic_alias);
         let Some(alias) = alias else {
             if publish.topic.is_empty() {
-                self.close(slot, ReasonCode::PROTOCOL_ERROR, "PUBLISH with neither topic nor topic alias", reaction);
+                self.close(slot, ReasonCode::PROTOCOL_ERROR, "PUBLISH with neither topic nor topic alias", effects);
                 return None;
             }
             return Some(publish.topic.clone());
         };
         let at = usize::from(alias.get()) - 1;
         if alias.get() > self.limits.topic_alias_max {
-            self.close(slot, ReasonCode::TOPIC_ALIAS_INVALID, "topic alias above the maximum", reaction);
+            self.close(slot, ReasonCode::TOPIC_ALIAS_INVALID, "topic alias above the maximum", effects);
             return None;
         }
         if publish.topic.is_empty() {
@@ -188,11 +188,11 @@ impl Broker {
             let known = connection.aliases_in.get(at).cloned().flatten();
             if known.is_none() {
                 // Reason code 0x94 applies only to aliases that are out of range (§3.3.4, [MQTT-4.13.1-1]).
-                self.close(slot, ReasonCode::PROTOCOL_ERROR, "unknown topic alias", reaction);
+                self.close(slot, ReasonCode::PROTOCOL_ERROR, "unknown topic alias", effects);
             }
             return known;
         }
-        self.learn_alias(now, slot, at, &publish.topic, reaction).then(|| publish.topic.clone())
+        self.learn_alias(now, slot, at, &publish.topic, effects).then(|| publish.topic.clone())
     }
 
     /// Registers a topic alias, or closes the connection and returns `false` if it does not fit. Ignoring the alias
@@ -203,25 +203,25 @@ impl Broker {
         slot: Slot,
         at: usize,
         topic: &Arc<str>,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) -> bool {
         if topic.len() > KEPT_TOPIC_BYTES_MAX {
-            self.close(slot, ReasonCode::QUOTA_EXCEEDED, "topic alias for a topic of more than 1024 bytes", reaction);
+            self.close(slot, ReasonCode::QUOTA_EXCEEDED, "topic alias for a topic of more than 1024 bytes", effects);
             return false;
         }
         let Some(session) = self.sessions.get(slot) else { return false };
         let Some(connection) = session.connection.as_ref() else { return false };
-        let places = (at + 1).saturating_sub(connection.aliases_in.len());
+        let new_slots = (at + 1).saturating_sub(connection.aliases_in.len());
         let old =
             connection.aliases_in.get(at).and_then(|known| known.as_deref()).map_or(0, session_memory::alias_bytes);
-        let new = session_memory::alias_bytes(topic) + places * size_of::<Option<Arc<str>>>();
+        let new = session_memory::alias_bytes(topic) + new_slots * size_of::<Option<Arc<str>>>();
         if !self.may_grow(slot, new.saturating_sub(old)) {
-            self.log_limit(now, slot, LimitKind::Alias, topic, reaction);
-            self.close(slot, ReasonCode::QUOTA_EXCEEDED, "not enough memory for a topic alias", reaction);
+            self.log_limit(now, slot, LimitKind::Alias, topic, effects);
+            self.close(slot, ReasonCode::QUOTA_EXCEEDED, "not enough memory for a topic alias", effects);
             return false;
         }
         let Some(connection) = self.sessions.get_mut(slot).and_then(|s| s.connection.as_mut()) else { return false };
-        if places > 0 {
+        if new_slots > 0 {
             connection.aliases_in.resize(at + 1, None);
         }
         connection.aliases_in[at] = Some(topic.clone());
@@ -264,7 +264,7 @@ impl Broker {
         id: PacketId,
         qos: QoS,
         digest: u64,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) -> Option<PublishOutcome> {
         let session = self.sessions.get_mut(slot)?;
         let incoming = session.inbound.get_mut(id)?;
@@ -272,8 +272,8 @@ impl Broker {
         match incoming.stage {
             Stage::Intended if same => None,
             Stage::Received if same => {
-                session.inbound.answer_again(id);
-                self.send_acks(now, slot, reaction);
+                session.inbound.repeat_ack(id);
+                self.send_acks(now, slot, effects);
                 Some(PublishOutcome::Answered)
             }
             Stage::Received | Stage::Intended => {
@@ -285,14 +285,14 @@ impl Broker {
                     connection.quota = connection.quota.saturating_add(1).min(self.limits.receive_max);
                 }
                 if session.persistent {
-                    reaction.records.push(BrokerRecord::Released { session: session.id, packet_id: id });
+                    effects.records.push(BrokerRecord::Released { session: session.id, packet_id: id });
                 }
                 None
             }
             _ if same => Some(PublishOutcome::Pending),
             _ => {
                 // A packet ID is not free until its exchange has ended [MQTT-2.2.1-3].
-                self.close(slot, ReasonCode::PROTOCOL_ERROR, "packet identifier in use", reaction);
+                self.close(slot, ReasonCode::PROTOCOL_ERROR, "packet identifier in use", effects);
                 Some(PublishOutcome::Answered)
             }
         }
@@ -307,12 +307,12 @@ impl Broker {
     /// QoS 1 is not checked. It completes without the client, and the caller reads no faster than it stores, so
     /// messages beyond the window [MQTT-3.3.4-7] simply wait. MQTT.js sends its whole backlog immediately (seen in
     /// 5.16), and would otherwise be disconnected repeatedly.
-    fn spend_quota(&mut self, slot: Slot, id: PacketId, reaction: &mut BrokerEffects) -> bool {
+    fn spend_quota(&mut self, slot: Slot, id: PacketId, effects: &mut BrokerEffects) -> bool {
         let Some(session) = self.sessions.get_mut(slot) else { return false };
         let unreleased_max = UNRELEASED_FACTOR * usize::from(self.limits.receive_max);
         if session.inbound.exactly_once() >= unreleased_max && !session.inbound.contains(id) {
             let why = "too many QoS 2 messages that were not released";
-            self.close(slot, ReasonCode::RECEIVE_MAXIMUM_EXCEEDED, why, reaction);
+            self.close(slot, ReasonCode::RECEIVE_MAXIMUM_EXCEEDED, why, effects);
             return false;
         }
         let Some(connection) = session.connection.as_mut() else { return false };
@@ -325,12 +325,7 @@ impl Broker {
                 true
             }
             None => {
-                self.close(
-                    slot,
-                    ReasonCode::RECEIVE_MAXIMUM_EXCEEDED,
-                    "more messages in flight than allowed",
-                    reaction,
-                );
+                self.close(slot, ReasonCode::RECEIVE_MAXIMUM_EXCEEDED, "more messages in flight than allowed", effects);
                 false
             }
         }
@@ -343,26 +338,26 @@ impl Broker {
         slot: Slot,
         arrival: PublishMeta,
         message: Arc<AppMessage>,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) -> PublishOutcome {
         let PublishMeta { packet_id, dup, digest } = arrival;
         let (bytes, empty) = (retained::bytes(&message), message.payload.is_empty());
-        let room = !message.retain || self.may_retain(Some(slot), &message.topic, bytes, empty);
+        let fits = !message.retain || self.may_retain(Some(slot), &message.topic, bytes, empty);
         let version = self.sessions.get(slot).and_then(|s| s.connection.as_ref()).map(|c| c.version);
         // A QoS 2 message that already has an event ID may be stored, so rejecting it now could cause a duplicate.
         let again = self.sessions.get(slot).is_some_and(|session| session.inbound.contains(packet_id));
-        if !room && version == Some(Version::V5) && !again {
+        if !fits && version == Some(Version::V5) && !again {
             // Current subscribers still get a QoS 1 message. QoS 2 is withheld, because the client may send it again.
             if message.qos == QoS::AtLeastOnce {
-                self.deliver(now, &message, Some(slot), reaction);
+                self.deliver(now, &message, Some(slot), effects);
             } else {
                 self.counts.dropped.not_retained += 1;
             }
-            self.reject_over_limit(now, slot, (packet_id, &message), LimitKind::Retained, reaction);
+            self.reject_over_limit(now, slot, (packet_id, &message), LimitKind::Retained, effects);
             return PublishOutcome::Answered;
         }
         if message.qos == QoS::ExactlyOnce && !again && !self.may_grow(slot, INCOMING_BYTES) {
-            self.reject_over_limit(now, slot, (packet_id, &message), LimitKind::ExactlyOnce, reaction);
+            self.reject_over_limit(now, slot, (packet_id, &message), LimitKind::ExactlyOnce, effects);
             return PublishOutcome::Answered;
         }
         if message.qos == QoS::AtLeastOnce {
@@ -383,17 +378,17 @@ impl Broker {
             // Only retransmissions have the DUP flag (§3.3.1.1).
             if dup && self.delivered_unstored.take(&session.name(), packet_id, digest) {
                 // Make the acknowledgment wait until the records of the first delivery are on disk.
-                reaction.records.push(BrokerRecord::Time(now));
+                effects.records.push(BrokerRecord::Time(now));
             } else {
-                self.deliver(now, &message, Some(slot), reaction);
+                self.deliver(now, &message, Some(slot), effects);
             }
             return PublishOutcome::New { message, name: None };
         }
-        let name = self.record_intent(slot, packet_id, digest, &message, reaction);
+        let name = self.record_intent(slot, packet_id, digest, &message, effects);
         let incoming = self.sessions.get_mut(slot).and_then(|session| session.inbound.get_mut(packet_id));
         if let Some(incoming) = incoming.filter(|incoming| incoming.in_outbox) {
             incoming.stage = Stage::Stored;
-            self.send_acks(now, slot, reaction);
+            self.send_acks(now, slot, effects);
             return PublishOutcome::Answered;
         }
         PublishOutcome::New { message, name }
@@ -407,18 +402,18 @@ impl Broker {
         slot: Slot,
         (id, message): (PacketId, &AppMessage),
         what: LimitKind,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) {
-        self.log_limit(now, slot, what, &message.topic, reaction);
-        let words = match what {
+        self.log_limit(now, slot, what, &message.topic, effects);
+        let reason_string = match what {
             LimitKind::Retained => {
                 "the limit for retained messages is reached; see mqtt.max_retained, mqtt.max_retained_bytes"
             }
             _ => "the memory limit for session state is reached; see mqtt.max_state_bytes",
         };
-        reaction.reason_strings.push((id, words));
+        effects.reason_strings.push((id, reason_string));
         let stage = Stage::Rejected(StoreFailure::transient(ReasonCode::QUOTA_EXCEEDED));
-        self.decline(now, slot, id, message.qos, stage, reaction);
+        self.decline(now, slot, id, message.qos, stage, effects);
     }
 
     /// Registers a QoS 2 message and returns its event ID, reusing an existing one. Only persistent sessions get event
@@ -429,7 +424,7 @@ impl Broker {
         packet_id: PacketId,
         digest: u64,
         message: &Arc<AppMessage>,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) -> Option<EventId> {
         let session = self.sessions.get_mut(slot)?;
         let known = session.inbound.get_mut(packet_id);
@@ -440,7 +435,7 @@ impl Broker {
             None if session.persistent => {
                 let event_number = self.next_event_number;
                 self.next_event_number = event_number.wrapping_add(1);
-                reaction.records.push(BrokerRecord::Intent { session: session.id, packet_id, event_number, digest });
+                effects.records.push(BrokerRecord::Intent { session: session.id, packet_id, event_number, digest });
                 Some(event_number)
             }
             None => None,
@@ -468,10 +463,10 @@ impl Broker {
         packet_id: PacketId,
         qos: QoS,
         stage: Stage,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) {
-        let over = matches!(stage, Stage::Rejected(unstored) if unstored.reason == ReasonCode::QUOTA_EXCEEDED);
-        self.counts.dropped.not_allowed += u64::from(!over);
+        let is_over_quota = matches!(stage, Stage::Rejected(unstored) if unstored.reason == ReasonCode::QUOTA_EXCEEDED);
+        self.counts.dropped.not_allowed += u64::from(!is_over_quota);
         if let Some(session) = self.sessions.get_mut(slot) {
             let known = session.inbound.get_mut(packet_id).map(|i| (i.event_number, i.digest, i.in_outbox));
             let (event_number, digest, in_outbox) = known.unwrap_or_default();
@@ -487,7 +482,7 @@ impl Broker {
                 message,
             });
         }
-        self.send_acks(now, slot, reaction);
+        self.send_acks(now, slot, effects);
     }
 
     /// Handles the results of storing messages, and sends PUBACK and PUBREC in order of arrival [MQTT-4.6.0-2],
@@ -498,10 +493,10 @@ impl Broker {
         connection: ConnectionId,
         results: &[(PacketId, Result<(), StoreFailure>)],
     ) -> BrokerEffects {
-        let mut reaction = BrokerEffects::default();
+        let mut effects = BrokerEffects::default();
         let Some(slot) = self.slot_of(connection) else {
-            self.stored_late(connection, results, &mut reaction);
-            return reaction;
+            self.stored_late(connection, results, &mut effects);
+            return effects;
         };
         if let Some(session) = self.sessions.get_mut(slot) {
             for &(id, result) in results {
@@ -510,9 +505,9 @@ impl Broker {
                 }
             }
         }
-        self.send_acks(now, slot, &mut reaction);
+        self.send_acks(now, slot, &mut effects);
         self.update_usage(slot);
-        reaction
+        effects
     }
 
     /// Records which QoS 2 messages were stored after their connection closed. The outbox remembers event IDs only for
@@ -521,7 +516,7 @@ impl Broker {
         &mut self,
         connection: ConnectionId,
         results: &[(PacketId, Result<(), StoreFailure>)],
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) {
         let attached = self.connections.get(&connection).and_then(|slot| self.sessions.get(*slot));
         let attached = attached.map(|session| (session.id, session.inbound.storing().collect::<Vec<_>>()));
@@ -532,65 +527,65 @@ impl Broker {
         for (packet_id, _) in results.iter().filter(|(_, result)| result.is_ok()) {
             let name = storing.iter().find(|(id, _)| id == packet_id).map(|(_, name)| *name);
             if name.is_some_and(|name| session.inbound.mark_in_outbox(*packet_id, name)) {
-                reaction.records.push(BrokerRecord::Stored { session: id, packet_id: *packet_id });
+                effects.records.push(BrokerRecord::Stored { session: id, packet_id: *packet_id });
             }
         }
     }
 
     /// Sends all acknowledgments that are ready, in order of arrival.
-    fn send_acks(&mut self, now: Millis, slot: Slot, reaction: &mut BrokerEffects) {
+    fn send_acks(&mut self, now: Millis, slot: Slot, effects: &mut BrokerEffects) {
         while let Some(session) = self.sessions.get_mut(slot) {
             let persistent = session.persistent.then_some(session.id);
             let Some(connection) = session.connection.as_mut().filter(|c| !c.closing) else { return };
-            let Some(incoming) = session.inbound.next_answer() else { return };
+            let Some(incoming) = session.inbound.next_to_acknowledge() else { return };
             let (packet_id, qos, stage) = (incoming.packet_id, incoming.qos, incoming.stage);
             let sent_before = incoming.is_retry;
-            let refused = match (stage, connection.version) {
+            let rejection = match (stage, connection.version) {
                 // MQTT 3.1.1 has no negative acknowledgment, so permanent failures are acknowledged. The caller has
                 // counted them.
-                (Stage::Rejected(unstored), Version::V311) if unstored.is_permanent => None,
-                (Stage::Rejected(unstored), Version::V311) => {
+                (Stage::Rejected(failure), Version::V311) if failure.is_permanent => None,
+                (Stage::Rejected(failure), Version::V311) => {
                     // An acknowledgment would lose the message. Disconnect, so that the client sends it again.
                     self.remember_delivered(slot);
-                    self.close(slot, unstored.reason, "message refused", reaction);
+                    self.close(slot, failure.reason, "message refused", effects);
                     return;
                 }
-                (Stage::Rejected(unstored), Version::V5) if unstored.may_be_stored && sent_before => {
+                (Stage::Rejected(failure), Version::V5) if failure.may_be_stored && sent_before => {
                     // After a rejection the client would resend this as a new message. Disconnect instead, so that the
                     // retransmission keeps its event ID.
                     self.remember_delivered(slot);
-                    self.close(slot, unstored.reason, "cannot determine whether the message was stored", reaction);
+                    self.close(slot, failure.reason, "cannot determine whether the message was stored", effects);
                     return;
                 }
-                (Stage::Rejected(unstored), Version::V5) => Some(unstored.reason),
+                (Stage::Rejected(failure), Version::V5) => Some(failure.reason),
                 _ => None,
             };
-            let reason = refused.unwrap_or(ReasonCode::SUCCESS);
-            if qos == QoS::AtLeastOnce || refused.is_some() {
+            let reason = rejection.unwrap_or(ReasonCode::SUCCESS);
+            if qos == QoS::AtLeastOnce || rejection.is_some() {
                 let incoming = session.inbound.remove(packet_id);
                 let answer = ack(packet_id, reason);
                 if qos == QoS::AtLeastOnce {
-                    reaction.replies.push(Packet::Puback(answer));
+                    effects.replies.push(Packet::Puback(answer));
                     continue;
                 }
                 connection.quota = connection.quota.saturating_add(1).min(self.limits.receive_max);
                 if let (Some(session), Some(_)) = (persistent, incoming.and_then(|i| i.event_number)) {
-                    reaction.records.push(BrokerRecord::Released { session, packet_id });
+                    effects.records.push(BrokerRecord::Released { session, packet_id });
                 }
-                reaction.replies.push(Packet::Pubrec(answer));
+                effects.replies.push(Packet::Pubrec(answer));
                 continue;
             }
             let again = std::mem::replace(&mut incoming.stage, Stage::Received) == Stage::Received;
             let message = incoming.message.take();
-            reaction.replies.push(Packet::Pubrec(ack(packet_id, ReasonCode::SUCCESS)));
+            effects.replies.push(Packet::Pubrec(ack(packet_id, ReasonCode::SUCCESS)));
             let received = persistent.map(|session| (session, packet_id));
             // The publisher may have lost its operator role while the message was being stored.
             let message = message.filter(|message| !self.is_withdrawn(message));
             match (message, received) {
                 _ if again => {}
-                (Some(message), received) => self.deliver_received(now, &message, Some(slot), received, reaction),
+                (Some(message), received) => self.deliver_received(now, &message, Some(slot), received, effects),
                 (None, Some((session, packet_id))) => {
-                    reaction.records.push(BrokerRecord::Received { session, packet_id })
+                    effects.records.push(BrokerRecord::Received { session, packet_id })
                 }
                 (None, None) => {}
             }
@@ -607,14 +602,14 @@ impl Broker {
     }
 
     /// Handles PUBREL, which completes a QoS 2 exchange and frees its packet ID (MQTT 5.0 §4.3.3).
-    pub(super) fn released(&mut self, slot: Slot, packet_id: PacketId, reaction: &mut BrokerEffects) {
+    pub(super) fn released(&mut self, slot: Slot, packet_id: PacketId, effects: &mut BrokerEffects) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let Some(connection) = session.connection.as_mut() else { return };
         let known = session.inbound.get_mut(packet_id).filter(|i| i.qos == QoS::ExactlyOnce).map(|i| i.stage);
         let reason = match (known, connection.version) {
             (Some(Stage::Received | Stage::Intended), _) => ReasonCode::SUCCESS,
             (Some(_), _) => {
-                self.close(slot, ReasonCode::PROTOCOL_ERROR, "PUBREL before PUBREC", reaction);
+                self.close(slot, ReasonCode::PROTOCOL_ERROR, "PUBREL before PUBREC", effects);
                 return;
             }
             (None, Version::V5) => ReasonCode::PACKET_ID_NOT_FOUND,
@@ -624,10 +619,10 @@ impl Broker {
             session.inbound.remove(packet_id);
             connection.quota = connection.quota.saturating_add(1).min(self.limits.receive_max);
             if session.persistent {
-                reaction.records.push(BrokerRecord::Released { session: session.id, packet_id });
+                effects.records.push(BrokerRecord::Released { session: session.id, packet_id });
             }
         }
-        reaction.replies.push(Packet::Pubcomp(ack(packet_id, reason)));
+        effects.replies.push(Packet::Pubcomp(ack(packet_id, reason)));
     }
 }
 

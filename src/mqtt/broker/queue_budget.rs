@@ -113,35 +113,35 @@ impl Broker {
 
     /// Evicts messages until one of `bytes` fits the budget, and returns whether it does. QoS 1 and 2 messages are
     /// evicted only if `reliable` is set.
-    pub(super) fn make_room(
+    pub(super) fn evict_to_fit(
         &mut self,
         now: Millis,
         slot: Slot,
         bytes: usize,
         reliable: bool,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) -> bool {
-        let most = self.limits.max_total_bytes;
+        let max = self.limits.max_total_bytes;
         loop {
-            let Some(booked) = self.sessions.get(slot).map(|session| session.usage) else { return false };
-            let more = booked.added_charge(bytes, self.limits.guaranteed_bytes);
-            if more == 0 || self.queue_budget.charge + more <= most {
+            let Some(usage) = self.sessions.get(slot).map(|session| session.usage) else { return false };
+            let more = usage.added_charge(bytes, self.limits.guaranteed_bytes);
+            if more == 0 || self.queue_budget.charge + more <= max {
                 return true;
             }
-            if more > most || !self.evict(now, booked.charge + more, reliable, reaction) {
+            if more > max || !self.evict(now, usage.charge + more, reliable, effects) {
                 return false;
             }
         }
     }
 
     /// Evicts messages until usage is within the budget, for example after a disconnect or a lowered limit.
-    pub(super) fn enforce_queue_budget(&mut self, now: Millis, reaction: &mut BrokerEffects) {
-        while self.queue_budget.charge > self.limits.max_total_bytes && self.evict(now, 0, true, reaction) {}
+    pub(super) fn enforce_queue_budget(&mut self, now: Millis, effects: &mut BrokerEffects) {
+        while self.queue_budget.charge > self.limits.max_total_bytes && self.evict(now, 0, true, effects) {}
     }
 
     /// Evicts the oldest message of the largest queue. Prefers QoS 0 queues, then offline clients, then clients charged
     /// more than `charge`.
-    fn evict(&mut self, now: Millis, charge: usize, reliable: bool, reaction: &mut BrokerEffects) -> bool {
+    fn evict(&mut self, now: Millis, charge: usize, reliable: bool, effects: &mut BrokerEffects) -> bool {
         if let Some(&(_, slot)) = self.queue_budget.unreliable.last() {
             return self.drop_unreliable(slot);
         }
@@ -162,21 +162,21 @@ impl Broker {
         if session.eviction_logged_at.is_none_or(|at| at + NOTICE_INTERVAL_MS <= now) {
             session.eviction_logged_at = Some(now);
             let (client_id, messages) = (session.client_id.clone(), std::mem::take(&mut session.evicted));
-            reaction.notices.push(Notice::Evicted { client_id, messages });
+            effects.notices.push(Notice::Evicted { client_id, messages });
         }
         self.counts.dropped.total += 1;
         self.queue_budget.evicted += 1;
-        self.finish_delivery(slot, &delivery, reaction);
+        self.finish_delivery(slot, &delivery, effects);
         true
     }
 
     /// Emits a notice when usage crosses the "nearly full" threshold.
-    pub(super) fn warn_if_nearly_full(&mut self, reaction: &mut BrokerEffects) {
+    pub(super) fn warn_if_nearly_full(&mut self, effects: &mut BrokerEffects) {
         let (bytes, bytes_max) = (self.queue_budget.charge, self.limits.max_total_bytes);
         let percent = |percent: usize| bytes_max / 100 * percent;
         if !self.queue_budget.nearly_full && bytes >= percent(NEARLY_FULL.0) && bytes > 0 {
             self.queue_budget.nearly_full = true;
-            reaction.notices.push(Notice::NearlyFull { bytes, bytes_max });
+            effects.notices.push(Notice::NearlyFull { bytes, bytes_max });
         } else if bytes < percent(NEARLY_FULL.1) {
             self.queue_budget.nearly_full = false;
         }
@@ -187,9 +187,9 @@ impl Broker {
     pub(super) fn tracked_and_actual_usage(&self) -> [(usize, usize, usize, usize); 2] {
         let mut there = (0, 0, 0, 0);
         for (_, session) in self.sessions.from(0) {
-            let booked = SessionUsage::of(session, self.limits.guaranteed_bytes);
-            let held = there.3 + self.limits.session_memory.charge(booked.state_bytes);
-            there = (there.0 + booked.messages, there.1 + booked.bytes, there.2 + booked.charge, held);
+            let usage = SessionUsage::of(session, self.limits.guaranteed_bytes);
+            let state_bytes = there.3 + self.limits.session_memory.charge(usage.state_bytes);
+            there = (there.0 + usage.messages, there.1 + usage.bytes, there.2 + usage.charge, state_bytes);
         }
         [
             (

@@ -38,10 +38,10 @@ impl Broker {
             BrokerRecord::Unsubscribed { session, filter } => self.with_session(session, |broker, slot| {
                 broker.remove_subscription(slot, &filter, &mut BrokerEffects::default());
             }),
-            BrokerRecord::Intent { session, packet_id, event_number: name, digest } => {
+            BrokerRecord::Intent { session, packet_id, event_number, digest } => {
                 self.with_session(session, |broker, slot| {
                     if let Some(session) = broker.sessions.get_mut(slot) {
-                        session.inbound.put(qos_2(packet_id, Stage::Intended, Some(name), digest));
+                        session.inbound.put(qos_2(packet_id, Stage::Intended, Some(event_number), digest));
                     }
                 })
             }
@@ -60,12 +60,12 @@ impl Broker {
             BrokerRecord::Queued { id, message, to, received, moved } => {
                 if let Some((session, id)) = moved {
                     self.with_session(session, |broker, slot| {
-                        broker.replace_queue(slot, |outgoing| drop(outgoing.remove(id)));
+                        broker.update_queue(slot, |outgoing| drop(outgoing.remove(id)));
                     });
                 }
                 for waiting in to {
                     self.with_session(waiting.session, |broker, slot| {
-                        broker.restore_waiting(slot, id, &message, waiting)
+                        broker.restore_delivery(slot, id, &message, waiting)
                     });
                 }
                 self.next_message = self.next_message.max(id + 1);
@@ -74,7 +74,7 @@ impl Broker {
                 }
             }
             BrokerRecord::OutgoingSent { session, through } => self.with_session(session, |broker, slot| {
-                broker.replace_queue(slot, |outgoing| outgoing.sent_through(through));
+                broker.update_queue(slot, |outgoing| outgoing.sent_through(through));
             }),
             BrokerRecord::OutgoingReceived { session, id } => self.with_session(session, |broker, slot| {
                 let queued = broker.sessions.get_mut(slot).and_then(|s| s.outgoing.find_queued(id));
@@ -83,7 +83,7 @@ impl Broker {
                 }
             }),
             BrokerRecord::OutgoingDone { session, id } => self.with_session(session, |broker, slot| {
-                broker.replace_queue(slot, |outgoing| drop(outgoing.remove(id)));
+                broker.update_queue(slot, |outgoing| drop(outgoing.remove(id)));
             }),
             BrokerRecord::Retained { topic, message: Some(message) } => {
                 debug_assert_eq!(topic, message.topic);
@@ -102,10 +102,10 @@ impl Broker {
 
     /// Finishes the replay, treating connections of the previous run as closed now. For `downtime_ms`, see
     /// [`PLAUSIBLE_DOWNTIME_MAX_MS`].
-    pub fn finish_restore(&mut self, now: Millis, away_ms: Millis) -> BrokerEffects {
-        let mut reaction = BrokerEffects::default();
-        if away_ms > PLAUSIBLE_DOWNTIME_MAX_MS {
-            self.postpone_expiry(away_ms, &mut reaction);
+    pub fn finish_restore(&mut self, now: Millis, downtime_ms: Millis) -> BrokerEffects {
+        let mut effects = BrokerEffects::default();
+        if downtime_ms > PLAUSIBLE_DOWNTIME_MAX_MS {
+            self.postpone_expiry(downtime_ms, &mut effects);
         }
         let cut_off = |session: &ClientSession| {
             let waits = session.expires_at.is_some() || session.expiry_s == super::session::NEVER;
@@ -115,28 +115,28 @@ impl Broker {
         for (slot, (in_use, has_will)) in slots {
             self.update_usage(slot);
             if in_use {
-                self.start_expiry(now, slot, &mut reaction);
+                self.start_expiry(now, slot, &mut effects);
             }
             if self.sessions.get(slot).is_some_and(|session| session.offline_since.is_none()) {
                 // For sessions that never expire, the time of the disconnect is not recorded.
                 self.set_offline_since(slot, Some(now));
             }
             if has_will {
-                self.delay_will(now, slot, &mut reaction);
+                self.delay_will(now, slot, &mut effects);
             }
         }
-        self.run_timers(now, &mut reaction);
-        self.enforce_queue_budget(now, &mut reaction);
-        self.warn_if_nearly_full(&mut reaction);
-        reaction
+        self.run_timers(now, &mut effects);
+        self.enforce_queue_budget(now, &mut effects);
+        self.warn_if_nearly_full(&mut effects);
+        effects
     }
 
-    fn postpone_expiry(&mut self, by_ms: Millis, reaction: &mut BrokerEffects) {
-        let waiting = self.sessions.from(0).filter_map(|(slot, s)| Some((slot, s.id, s.expires_at?, s.expiry_s)));
-        for (slot, session, at, expiry_s) in waiting.collect::<Vec<_>>() {
+    fn postpone_expiry(&mut self, by_ms: Millis, effects: &mut BrokerEffects) {
+        let expiring = self.sessions.from(0).filter_map(|(slot, s)| Some((slot, s.id, s.expires_at?, s.expiry_s)));
+        for (slot, session, at, expiry_s) in expiring.collect::<Vec<_>>() {
             let expires_at = Some(at.saturating_add(by_ms));
             self.set_expiry(slot, expires_at, expiry_s);
-            reaction.records.push(BrokerRecord::SessionExpiry { session, expires_at, expiry_s });
+            effects.records.push(BrokerRecord::SessionExpiry { session, expires_at, expiry_s });
         }
     }
 
@@ -146,7 +146,7 @@ impl Broker {
     /// A retransmission is then acknowledged even if the outbox has forgotten the ID by that time. The other messages
     /// keep their IDs, since their outcome is unknown.
     pub fn resolve_intents(&mut self, is_stored: impl Fn(&str, EventId) -> bool) -> BrokerEffects {
-        let mut reaction = BrokerEffects::default();
+        let mut effects = BrokerEffects::default();
         let slots: Vec<_> = self.sessions.from(0).map(|(slot, _)| slot).collect();
         for slot in slots {
             let Some(session) = self.sessions.get_mut(slot).filter(|session| session.persistent) else { continue };
@@ -154,11 +154,11 @@ impl Broker {
             for Intent { packet_id, event_number: number, .. } in unresolved {
                 let name = EventId { session: session.id, number };
                 if is_stored(&session.client_id, name) && session.inbound.mark_in_outbox(packet_id, number) {
-                    reaction.records.push(BrokerRecord::Stored { session: session.id, packet_id });
+                    effects.records.push(BrokerRecord::Stored { session: session.id, packet_id });
                 }
             }
         }
-        reaction
+        effects
     }
 
     fn restored_slot(&self, session: SessionId) -> Option<Slot> {
@@ -186,7 +186,7 @@ impl Broker {
         let outgoing = match self.restored_slot(state.session) {
             Some(slot) if state.queue_continues => {
                 let last = state.queue.last().map_or(0, |(id, ..)| *id);
-                self.replace_queue(slot, |outgoing| outgoing.clear_through(Some(last)));
+                self.update_queue(slot, |outgoing| outgoing.clear_through(Some(last)));
                 let outgoing = self.sessions.get_mut(slot).map(|s| std::mem::take(&mut s.outgoing)).unwrap_or_default();
                 self.update_usage(slot);
                 outgoing
@@ -201,10 +201,10 @@ impl Broker {
             self.remove_session(slot);
         }
         let mut inbound = Inbound::default();
-        for Intent { packet_id, event_number: name, digest, stored } in state.intents {
-            inbound.put(qos_2(packet_id, Stage::Intended, Some(name), digest));
+        for Intent { packet_id, event_number, digest, stored } in state.intents {
+            inbound.put(qos_2(packet_id, Stage::Intended, Some(event_number), digest));
             if stored {
-                inbound.mark_in_outbox(packet_id, name);
+                inbound.mark_in_outbox(packet_id, event_number);
             }
         }
         for (packet_id, digest) in state.received {
@@ -243,8 +243,8 @@ impl Broker {
         for (options, id) in state.subscriptions {
             self.restore_subscription(slot, &options, id);
         }
-        for (id, message, waiting) in state.queue {
-            self.restore_waiting(slot, id, &message, waiting);
+        for (id, message, queued) in state.queue {
+            self.restore_delivery(slot, id, &message, queued);
         }
         self.restore_will(slot, state.will.map(|(message, delay_s, due_at)| Will::new(message, delay_s, due_at)));
     }
@@ -276,24 +276,24 @@ impl Broker {
         self.subscriptions.insert(parsed, slot, options);
     }
 
-    fn restore_waiting(&mut self, slot: Slot, id: MessageId, message: &Arc<AppMessage>, waiting: QueuedDelivery) {
-        let id = waiting.id.unwrap_or(id);
+    fn restore_delivery(&mut self, slot: Slot, id: MessageId, message: &Arc<AppMessage>, queued: QueuedDelivery) {
+        let id = queued.id.unwrap_or(id);
         self.next_message = self.next_message.max(id + 1);
         // Share the filter string between deliveries. The subscription is restored before its messages.
         let known = |share: &Arc<str>| Some(self.subscriptions.group(Filter::parse(share).ok()?)?.filter().clone());
         let delivery = OutgoingDelivery {
             id,
             message: message.clone(),
-            qos: waiting.qos,
-            retain: waiting.retain,
-            packet_id: waiting.packet_id,
+            qos: queued.qos,
+            retain: queued.retain,
+            packet_id: queued.packet_id,
             // A QoS 1 message may have been sent, which is all that DUP claims (MQTT 5.0 §3.3.1.1).
-            sent: waiting.qos == QoS::AtLeastOnce || waiting.sent,
-            received: waiting.received,
-            subscription_ids: waiting.subscription_ids.into(),
-            share: waiting.share.map(|share| known(&share).unwrap_or(share)),
+            sent: queued.qos == QoS::AtLeastOnce || queued.sent,
+            received: queued.received,
+            subscription_ids: queued.subscription_ids.into(),
+            share: queued.share.map(|share| known(&share).unwrap_or(share)),
         };
-        self.replace_queue(slot, |outgoing| outgoing.restore(delivery));
+        self.update_queue(slot, |outgoing| outgoing.restore(delivery));
     }
 
     fn restore_will(&mut self, slot: Slot, will: Option<Box<Will>>) {
@@ -308,7 +308,7 @@ impl Broker {
     }
 
     /// Applies `change` to a session's outgoing queue and updates its usage.
-    fn replace_queue(&mut self, slot: Slot, change: impl FnOnce(&mut OutgoingQueue)) {
+    fn update_queue(&mut self, slot: Slot, change: impl FnOnce(&mut OutgoingQueue)) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         change(&mut session.outgoing);
         self.update_usage(slot);

@@ -61,13 +61,13 @@ impl Broker {
         if old.is_some_and(|old| message_bytes <= old) {
             return true;
         }
-        let own = self.owner(from).and_then(|owner| self.retained_by.get(&owner)).copied().unwrap_or_default();
+        let usage = self.owner(from).and_then(|owner| self.retained_by.get(&owner)).copied().unwrap_or_default();
         let messages_left = self.limits.max_retained.saturating_sub(self.retained.len());
         let bytes_left = self.limits.max_retained_bytes.saturating_sub(self.retained.bytes());
-        let has_share = SHARE.allows(own.bytes as u64 + 1, bytes_left as u64);
+        let has_share = SHARE.allows(usage.bytes as u64 + 1, bytes_left as u64);
         match old {
             None => {
-                let may_have_more = SHARE.allows(own.messages as u64 + 1, messages_left as u64);
+                let may_have_more = SHARE.allows(usage.messages as u64 + 1, messages_left as u64);
                 has_share && may_have_more && message_bytes <= bytes_left
             }
             // Replacements get more leeway: a rejection would leave a stale value that subscribers take for the newest.
@@ -91,11 +91,11 @@ impl Broker {
 
     /// Returns `false` if a retained message's publisher was disabled or removed, or may no longer publish it. The
     /// message stays stored, since that can change again.
-    pub(super) fn may_deliver_retained(&self, kept: &RetainedMessage) -> bool {
-        let topic = &kept.message.topic;
-        match &kept.message.publisher {
+    pub(super) fn may_deliver_retained(&self, retained: &RetainedMessage) -> bool {
+        let topic = &retained.message.topic;
+        match &retained.message.publisher {
             // Messages from the gateway itself are always allowed.
-            _ if !kept.durable => true,
+            _ if !retained.durable => true,
             Some(publisher) => self.authority.is_still_valid(publisher, topic),
             None => device_of(topic).is_none_or(|device| !self.authority.is_blocked(device)),
         }
@@ -113,11 +113,11 @@ impl Broker {
         from: Option<Slot>,
         message: &Arc<AppMessage>,
         durable: bool,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) -> bool {
         let bytes = bytes(message);
         if message.payload.is_empty() {
-            self.forget_retained(&message.topic, reaction);
+            self.forget_retained(&message.topic, effects);
             return true;
         }
         if durable && !self.may_retain(from, &message.topic, bytes, false) {
@@ -127,7 +127,7 @@ impl Broker {
         let was_durable = self.put_retained(self.owner(from), message.clone(), durable);
         if durable || was_durable {
             let message_if_durable = durable.then(|| message.clone());
-            reaction.records.push(BrokerRecord::Retained { topic: message.topic.clone(), message: message_if_durable });
+            effects.records.push(BrokerRecord::Retained { topic: message.topic.clone(), message: message_if_durable });
         }
         true
     }
@@ -150,8 +150,8 @@ impl Broker {
         let (topic, expires_at) = (message.topic.clone(), message.expires_at);
         let since = self.new_message_id();
         if let Some(owner) = &owner {
-            let own = self.retained_by.entry(owner.clone()).or_default();
-            *own = RetainedUsage { messages: own.messages + 1, bytes: own.bytes + bytes };
+            let usage = self.retained_by.entry(owner.clone()).or_default();
+            *usage = RetainedUsage { messages: usage.messages + 1, bytes: usage.bytes + bytes };
         }
         let Some(old) = self.retained.set(&topic, RetainedMessage { message, durable, since, owner }, bytes) else {
             return false;
@@ -166,38 +166,38 @@ impl Broker {
     }
 
     /// Deletes the retained message of a topic without notifying subscribers.
-    pub fn forget_retained(&mut self, topic: &Arc<str>, reaction: &mut BrokerEffects) {
+    pub fn forget_retained(&mut self, topic: &Arc<str>, effects: &mut BrokerEffects) {
         let Some(old) = self.retained.remove(topic) else { return };
         self.release_retained_usage(&old);
         if let Some(at) = old.message.expires_at {
             self.timers.remove(&(at, Timer::Retained(topic.clone())));
         }
         if old.durable {
-            reaction.records.push(BrokerRecord::Retained { topic: topic.clone(), message: None });
+            effects.records.push(BrokerRecord::Retained { topic: topic.clone(), message: None });
         }
     }
 
     /// Deletes the retained message of a topic if it belongs to `owner`.
-    pub(super) fn forget_retained_of(&mut self, owner: &str, topic: &Arc<str>, reaction: &mut BrokerEffects) {
-        if self.retained.get(topic).is_some_and(|(kept, _)| kept.owner.as_deref() == Some(owner)) {
-            self.forget_retained(topic, reaction);
+    pub(super) fn forget_retained_of(&mut self, owner: &str, topic: &Arc<str>, effects: &mut BrokerEffects) {
+        if self.retained.get(topic).is_some_and(|(retained, _)| retained.owner.as_deref() == Some(owner)) {
+            self.forget_retained(topic, effects);
         }
     }
 
     /// Subtracts a removed message from its owner's usage.
     fn release_retained_usage(&mut self, old: &RetainedMessage) {
         let Some(owner) = &old.owner else { return };
-        let Some(own) = self.retained_by.get_mut(owner) else { return };
-        *own = RetainedUsage { messages: own.messages - 1, bytes: own.bytes - bytes(&old.message) };
-        if own.messages == 0 {
+        let Some(usage) = self.retained_by.get_mut(owner) else { return };
+        *usage = RetainedUsage { messages: usage.messages - 1, bytes: usage.bytes - bytes(&old.message) };
+        if usage.messages == 0 {
             self.retained_by.remove(owner);
         }
     }
 
-    pub(super) fn expire_retained(&mut self, now: Millis, topic: &Arc<str>, reaction: &mut BrokerEffects) {
-        let expired = |kept: &RetainedMessage| kept.message.expires_at.is_some_and(|at| at <= now);
-        if self.retained.get(topic).is_some_and(|(kept, _)| expired(kept)) {
-            self.forget_retained(topic, reaction);
+    pub(super) fn expire_retained(&mut self, now: Millis, topic: &Arc<str>, effects: &mut BrokerEffects) {
+        let expired = |retained: &RetainedMessage| retained.message.expires_at.is_some_and(|at| at <= now);
+        if self.retained.get(topic).is_some_and(|(retained, _)| expired(retained)) {
+            self.forget_retained(topic, effects);
             self.counts.dropped.expired += 1;
         }
     }

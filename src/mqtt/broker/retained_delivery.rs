@@ -56,43 +56,43 @@ impl RetainedDeliveries {
     }
 
     pub fn remove(&mut self, filter: &str) {
-        if let Some(pull) = self.by_filter.remove(filter) {
-            self.ahead -= pull.ahead.len();
+        if let Some(delivery) = self.by_filter.remove(filter) {
+            self.ahead -= delivery.ahead.len();
         }
     }
 
     /// Starts the delivery for `filter`, restarting it if one is in progress.
     fn start(&mut self, filter: &str, options: SubscriptionOptions, before: MessageId) {
         self.remove(filter);
-        let pull = RetainedDelivery { options, cursor: Cursor::default(), before, ahead: Vec::new() };
-        self.by_filter.insert(filter.into(), pull);
+        let delivery = RetainedDelivery { options, cursor: Cursor::default(), before, ahead: Vec::new() };
+        self.by_filter.insert(filter.into(), delivery);
     }
 
     /// Returns the delivery that is currently being served.
     fn first(&self) -> Option<(&str, &RetainedDelivery)> {
-        self.by_filter.first_key_value().map(|(filter, pull)| (&**filter, pull))
+        self.by_filter.first_key_value().map(|(filter, delivery)| (&**filter, delivery))
     }
 
     fn finish_first(&mut self) {
-        if let Some((_, pull)) = self.by_filter.pop_first() {
-            self.ahead -= pull.ahead.len();
+        if let Some((_, delivery)) = self.by_filter.pop_first() {
+            self.ahead -= delivery.ahead.len();
         }
     }
 
     /// Returns the delivery for `filter` if it has yet to send the message retained on `topic`.
     fn pending_for(&self, filter: &str, topic: &str, since: MessageId) -> Option<&RetainedDelivery> {
-        let owes = |pull: &&RetainedDelivery| {
-            since < pull.before
+        let is_pending = |delivery: &&RetainedDelivery| {
+            since < delivery.before
                 && matches(filter, topic)
-                && !pull.ahead.contains(&since)
-                && !pull.cursor.has_passed(topic)
+                && !delivery.ahead.contains(&since)
+                && !delivery.cursor.has_passed(topic)
         };
-        self.by_filter.get(filter).filter(owes)
+        self.by_filter.get(filter).filter(is_pending)
     }
 
     fn mark_sent_ahead(&mut self, filter: &str, since: MessageId) {
-        if let Some(pull) = self.by_filter.get_mut(filter) {
-            pull.ahead.push(since);
+        if let Some(delivery) = self.by_filter.get_mut(filter) {
+            delivery.ahead.push(since);
             self.ahead += 1;
         }
     }
@@ -100,7 +100,7 @@ impl RetainedDeliveries {
 
 /// The result of an attempt to queue the next retained message.
 enum DeliveryStep {
-    Some,
+    Queued,
     /// The queue is full, or the search used up its steps.
     Later,
     /// The current subscription has received all its retained messages.
@@ -114,7 +114,7 @@ impl Broker {
         &mut self,
         slot: Slot,
         subscriptions: Vec<(String, SubscriptionOptions)>,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) {
         let before = self.new_message_id();
         let Some(session) = self.sessions.get_mut(slot) else { return };
@@ -124,7 +124,7 @@ impl Broker {
             }
         }
         if !session.retained_deliveries.is_empty() {
-            super::wake(session, reaction);
+            super::wake(session, effects);
         }
     }
 
@@ -134,29 +134,29 @@ impl Broker {
         &mut self,
         now: Millis,
         slot: Slot,
-        anyway: bool,
+        force: bool,
         steps: &mut usize,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) {
-        let mut anyway = anyway;
+        let mut force = force;
         while *steps > 0 {
             let Some(session) = self.sessions.get(slot) else { return };
-            let (Some((_, pull)), Some(connection)) =
+            let (Some((_, delivery)), Some(connection)) =
                 (session.retained_deliveries.first(), session.connection.as_ref())
             else {
                 return;
             };
-            let room = match pull.options.qos {
+            let fits = match delivery.options.qos {
                 QoS::AtMostOnce => connection.unreliable.messages.is_empty(),
                 _ => session.outgoing.len() < connection.window && connection.unreliable.messages.is_empty(),
             };
-            let reliable = pull.options.qos != QoS::AtMostOnce;
-            if !(room || anyway && reliable) {
+            let reliable = delivery.options.qos != QoS::AtMostOnce;
+            if !(fits || force && reliable) {
                 return;
             }
-            anyway = false;
-            match self.deliver_next_retained(now, slot, steps, reaction) {
-                DeliveryStep::Some => {}
+            force = false;
+            match self.deliver_next_retained(now, slot, steps, effects) {
+                DeliveryStep::Queued => {}
                 DeliveryStep::Later => return,
                 DeliveryStep::Done => {
                     if let Some(session) = self.sessions.get_mut(slot) {
@@ -172,27 +172,27 @@ impl Broker {
         now: Millis,
         slot: Slot,
         steps: &mut usize,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) -> DeliveryStep {
         let Some(session) = self.sessions.get(slot) else { return DeliveryStep::Later };
-        let Some((filter, pull)) = session.retained_deliveries.first() else { return DeliveryStep::Later };
+        let Some((filter, delivery)) = session.retained_deliveries.first() else { return DeliveryStep::Later };
         let Ok(filter) = Filter::parse(filter) else { return DeliveryStep::Done };
-        let mut cursor = pull.cursor.clone();
-        let wanted = |kept: &RetainedMessage| {
-            kept.since < pull.before
-                && !pull.ahead.contains(&kept.since)
-                && kept.message.expires_at.is_none_or(|at| at > now)
-                && !is_denied(&self.limits.deny_subscribe, &session.owner, &kept.message.topic)
-                && self.may_deliver_retained(kept)
+        let mut cursor = delivery.cursor.clone();
+        let is_deliverable = |retained: &RetainedMessage| {
+            retained.since < delivery.before
+                && !delivery.ahead.contains(&retained.since)
+                && retained.message.expires_at.is_none_or(|at| at > now)
+                && !is_denied(&self.limits.deny_subscribe, &session.owner, &retained.message.topic)
+                && self.may_deliver_retained(retained)
         };
         let found = loop {
             match self.retained.next(filter, &mut cursor, steps) {
-                Some(kept) if wanted(kept) => break Some(kept.message.clone()),
+                Some(retained) if is_deliverable(retained) => break Some(retained.message.clone()),
                 Some(_) => {}
                 None => break None,
             }
         };
-        let options = pull.options;
+        let options = delivery.options;
         let Some(message) = found else {
             if *steps > 0 {
                 return DeliveryStep::Done;
@@ -201,12 +201,12 @@ impl Broker {
             return DeliveryStep::Later;
         };
         let bytes = outgoing::bytes(&message) + ID_BYTES * usize::from(options.id.is_some());
-        if options.qos.min(message.qos) != QoS::AtMostOnce && !self.make_room_for_retained(now, slot, bytes, reaction) {
+        if options.qos.min(message.qos) != QoS::AtMostOnce && !self.evict_to_fit_retained(now, slot, bytes, effects) {
             return DeliveryStep::Later;
         }
         self.move_cursor(slot, cursor);
-        self.queue_retained(slot, options, message, reaction);
-        DeliveryStep::Some
+        self.queue_retained(slot, options, message, effects);
+        DeliveryStep::Queued
     }
 
     /// Queues a pending retained message on the topic of `live` first, so that the older value cannot follow the newer
@@ -218,27 +218,28 @@ impl Broker {
         now: Millis,
         slot: Slot,
         live: &AppMessage,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) {
         let Some(session) = self.sessions.get(slot).filter(|session| !session.retained_deliveries.is_empty()) else {
             return;
         };
-        let Some((kept, _)) = self.retained.get(&live.topic).filter(|(kept, _)| self.may_deliver_retained(kept)) else {
+        let Some((retained, _)) = self.retained.get(&live.topic).filter(|(kept, _)| self.may_deliver_retained(kept))
+        else {
             return;
         };
-        let (since, message) = (kept.since, kept.message.clone());
+        let (since, message) = (retained.since, retained.message.clone());
         if message.expires_at.is_some_and(|at| at <= now) {
             return;
         }
         for filter in session.forms.filters(&message.topic) {
             let Some(options) = self.options_if_pending(slot, &filter, since, &message, live) else { continue };
-            if !self.make_room(now, slot, outgoing::bytes(&message), false, reaction) {
+            if !self.evict_to_fit(now, slot, outgoing::bytes(&message), false, effects) {
                 return;
             }
             if let Some(session) = self.sessions.get_mut(slot) {
                 session.retained_deliveries.mark_sent_ahead(&filter, since);
             }
-            self.queue_retained(slot, options, message.clone(), reaction);
+            self.queue_retained(slot, options, message.clone(), effects);
         }
     }
 
@@ -253,16 +254,16 @@ impl Broker {
         live: &AppMessage,
     ) -> Option<SubscriptionOptions> {
         let session = self.sessions.get(slot)?;
-        let pull = session.retained_deliveries.pending_for(filter, &message.topic, since)?;
+        let delivery = session.retained_deliveries.pending_for(filter, &message.topic, since)?;
         let (queue, limits) = (&session.outgoing, &self.limits);
         let ids = ID_BYTES * (1 + session.forms.matches());
         let bytes = outgoing::bytes(message) + outgoing::bytes(live) + ids;
-        let room = match pull.options.qos.min(message.qos) {
+        let fits = match delivery.options.qos.min(message.qos) {
             QoS::AtMostOnce => session.connected(),
             _ if !session.connected() && live.qos == QoS::AtMostOnce => false,
             _ => queue.len() + 1 < limits.max_queued && queue.bytes + bytes <= limits.max_queued_bytes,
         };
-        (room && session.retained_deliveries.ahead < AHEAD_MAX).then_some(pull.options)
+        (fits && session.retained_deliveries.ahead < AHEAD_MAX).then_some(delivery.options)
     }
 
     fn queue_retained(
@@ -270,15 +271,15 @@ impl Broker {
         slot: Slot,
         options: SubscriptionOptions,
         message: Arc<AppMessage>,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) {
         let (id, qos) = (self.new_message_id(), options.qos.min(message.qos));
         let ids = options.id.iter().map(|id| id.get()).collect();
         let offer = NewDelivery { id, message: &message, qos, retain: true, ids, share: None };
         if qos == QoS::AtMostOnce {
-            self.queue_unreliable(slot, offer, reaction);
-        } else if let Some(waiting) = self.queue(slot, offer, reaction) {
-            reaction.records.push(BrokerRecord::Queued { id, message, to: vec![waiting], received: None, moved: None });
+            self.queue_unreliable(slot, offer, effects);
+        } else if let Some(waiting) = self.queue(slot, offer, effects) {
+            effects.records.push(BrokerRecord::Queued { id, message, to: vec![waiting], received: None, moved: None });
         }
     }
 
@@ -286,13 +287,13 @@ impl Broker {
     ///
     /// QoS 1 and 2 messages of other clients are evicted only if this session's queue is empty. With a full budget,
     /// retained messages thus go out one at a time, and wait if nothing can be evicted.
-    fn make_room_for_retained(&mut self, now: Millis, slot: Slot, bytes: usize, reaction: &mut BrokerEffects) -> bool {
+    fn evict_to_fit_retained(&mut self, now: Millis, slot: Slot, bytes: usize, effects: &mut BrokerEffects) -> bool {
         let first = self.sessions.get(slot).is_some_and(|session| session.outgoing.len() == 0);
         // A message larger than the whole budget is sent once the budget is unused.
         let alone = first && self.queue_budget.charge == 0;
-        let room = alone || self.has_queue_capacity(slot, bytes) && self.make_room(now, slot, bytes, first, reaction);
-        reaction.poll_later |= first && !room;
-        room
+        let fits = alone || self.has_queue_capacity(slot, bytes) && self.evict_to_fit(now, slot, bytes, first, effects);
+        effects.poll_later |= first && !fits;
+        fits
     }
 
     fn move_cursor(&mut self, slot: Slot, cursor: Cursor) {

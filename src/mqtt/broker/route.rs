@@ -74,9 +74,9 @@ impl Broker {
         now: Millis,
         message: &Arc<AppMessage>,
         from: Option<Slot>,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) {
-        self.deliver_received(now, message, from, None, reaction);
+        self.deliver_received(now, message, from, None, effects);
     }
 
     /// Like [`Self::deliver`], but records the QoS 2 receipt in `received` atomically with the queue entries.
@@ -86,20 +86,20 @@ impl Broker {
         message: &Arc<AppMessage>,
         from: Option<Slot>,
         received: Option<(SessionId, PacketId)>,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) {
         if message.retain
-            && !self.retain(from, message, true, reaction)
+            && !self.retain(from, message, true, effects)
             && let Some(slot) = from
         {
-            self.log_limit(now, slot, LimitKind::Retained, &message.topic, reaction);
+            self.log_limit(now, slot, LimitKind::Retained, &message.topic, effects);
         }
         let source = from.map_or(Source::Gateway, Source::Client);
-        match (self.route(now, message, source, reaction), received) {
+        match (self.route(now, message, source, effects), received) {
             (Some((id, to)), _) => {
-                reaction.records.push(BrokerRecord::Queued { id, message: message.clone(), to, received, moved: None });
+                effects.records.push(BrokerRecord::Queued { id, message: message.clone(), to, received, moved: None });
             }
-            (None, Some((session, packet_id))) => reaction.records.push(BrokerRecord::Received { session, packet_id }),
+            (None, Some((session, packet_id))) => effects.records.push(BrokerRecord::Received { session, packet_id }),
             (None, None) => {}
         }
     }
@@ -111,13 +111,13 @@ impl Broker {
         now: Millis,
         message: &Arc<AppMessage>,
         source: Source,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) -> Option<(MessageId, Vec<QueuedDelivery>)> {
         let mut targets = std::mem::take(&mut self.targets);
         self.find_targets(message, source, &mut targets);
         let mut on_disk = None;
         for target in targets.iter().filter(|target| target.share.is_none()) {
-            self.deliver_retained_ahead(now, target.slot, message, reaction);
+            self.deliver_retained_ahead(now, target.slot, message, effects);
         }
         if !targets.is_empty() {
             let id = self.new_message_id();
@@ -134,7 +134,7 @@ impl Broker {
                     ids: target.ids,
                     share: target.share,
                 };
-                let waiting = self.offer(now, target.slot, offer, reaction);
+                let waiting = self.offer(now, target.slot, offer, effects);
                 to.extend(waiting.map(|waiting| QueuedDelivery { id: own, ..waiting }));
             }
             if evicted != self.queue_budget.evicted() {
@@ -162,22 +162,22 @@ impl Broker {
         self.subscriptions.matches(&message.topic, |found| match found {
             Match::Each(subscribers) => {
                 let own = |slot| source == Source::Client(slot);
-                let wanted =
+                let is_recipient =
                     |(slot, options): &&(Slot, SubscriptionOptions)| !(options.no_local && own(*slot)) && open(*slot);
-                let wanted = subscribers.iter().filter(wanted);
-                targets.extend(wanted.map(|(slot, options)| Target::new(*slot, options, None)));
+                let recipients = subscribers.iter().filter(is_recipient);
+                targets.extend(recipients.map(|(slot, options)| Target::new(*slot, options, None)));
             }
             Match::OneOf { filter, members } => {
                 let bytes = bytes + filter.len();
-                let able = members.iter().filter_map(|member| Some((sessions.get(member.0)?, member)));
-                let able = able.filter(|(session, (slot, options))| {
+                let eligible = members.iter().filter_map(|member| Some((sessions.get(member.0)?, member)));
+                let eligible = eligible.filter(|(session, (slot, options))| {
                     let reliable = session.persistent && options.qos.min(message.qos) != QoS::AtMostOnce;
                     (session.connected() || reliable) && open(*slot)
                 });
-                let next = able.min_by_key(|(session, (slot, options))| {
+                let next = eligible.min_by_key(|(session, (slot, options))| {
                     let qos = options.qos.min(message.qos);
-                    let has_room = shared_subscriptions::has_capacity(session, qos, bytes, limits);
-                    shared_subscriptions::member_rank(session, has_room, chosen.contains(slot))
+                    let has_capacity_left = shared_subscriptions::has_capacity(session, qos, bytes, limits);
+                    shared_subscriptions::member_rank(session, has_capacity_left, chosen.contains(slot))
                 });
                 if let Some((_, (slot, options))) = next {
                     turns.push(*slot);
@@ -196,12 +196,12 @@ impl Broker {
             // The stable sort keeps the deterministic order of the filters.
             targets.sort_by_key(|target| (target.slot, target.share.is_some()));
             let sessions = &self.sessions;
-            let of_each = |slot| sessions.get(slot).is_some_and(|s| s.client_id.starts_with(NODE_RED_PREFIX));
+            let needs_copy_per_id = |slot| sessions.get(slot).is_some_and(|s| s.client_id.starts_with(NODE_RED_PREFIX));
             targets.dedup_by(|later, earlier| {
                 let same = later.slot == earlier.slot
                     && later.share.is_none()
                     && earlier.share.is_none()
-                    && (later.ids.is_empty() || earlier.ids.is_empty() || !of_each(later.slot));
+                    && (later.ids.is_empty() || earlier.ids.is_empty() || !needs_copy_per_id(later.slot));
                 if same {
                     earlier.merge(later);
                 }
@@ -217,10 +217,10 @@ impl Broker {
         now: Millis,
         slot: Slot,
         offer: NewDelivery<'_>,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) -> Option<QueuedDelivery> {
         if offer.qos == QoS::AtMostOnce {
-            self.offer_unreliable(now, slot, offer, reaction);
+            self.offer_unreliable(now, slot, offer, effects);
             return None;
         }
         let session = self.sessions.get_mut(slot)?;
@@ -229,17 +229,17 @@ impl Broker {
         }
         let bytes = offer.bytes();
         if !self.has_queue_capacity(slot, bytes) {
-            self.drop_expired(now, slot, reaction);
+            self.drop_expired(now, slot, effects);
             if !self.has_queue_capacity(slot, bytes) {
                 self.counts.dropped.full += 1;
                 return None;
             }
         }
-        if !self.make_room(now, slot, bytes, true, reaction) {
+        if !self.evict_to_fit(now, slot, bytes, true, effects) {
             self.counts.dropped.total += 1;
             return None;
         }
-        self.queue(slot, offer, reaction)
+        self.queue(slot, offer, effects)
     }
 
     /// Queues a QoS 1 or 2 message without checking the byte limits.
@@ -247,7 +247,7 @@ impl Broker {
         &mut self,
         slot: Slot,
         offer: NewDelivery<'_>,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) -> Option<QueuedDelivery> {
         let session = self.sessions.get_mut(slot)?;
         let mut delivery = OutgoingDelivery::new(offer);
@@ -260,9 +260,9 @@ impl Broker {
         }
         let waiting = session.persistent.then(|| delivery.to_record(session.id));
         session.outgoing.push(delivery);
-        wake(session, reaction);
+        wake(session, effects);
         self.update_usage(slot);
-        self.warn_if_nearly_full(reaction);
+        self.warn_if_nearly_full(effects);
         waiting
     }
 
@@ -278,7 +278,7 @@ impl Broker {
 
     /// Queues a QoS 0 message for a connected client. A slow client loses its oldest QoS 0 messages, so that it does
     /// not affect others.
-    fn offer_unreliable(&mut self, now: Millis, slot: Slot, offer: NewDelivery<'_>, reaction: &mut BrokerEffects) {
+    fn offer_unreliable(&mut self, now: Millis, slot: Slot, offer: NewDelivery<'_>, effects: &mut BrokerEffects) {
         let bytes = offer.bytes();
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let Some(connection) = session.connection.as_mut() else { return };
@@ -288,29 +288,29 @@ impl Broker {
             self.counts.dropped.slow += 1;
         }
         self.update_usage(slot);
-        if !self.make_room(now, slot, bytes, false, reaction) {
+        if !self.evict_to_fit(now, slot, bytes, false, effects) {
             self.counts.dropped.slow += 1;
             return;
         }
-        self.queue_unreliable(slot, offer, reaction);
+        self.queue_unreliable(slot, offer, effects);
     }
 
     /// Queues a QoS 0 message without checking the limits.
-    pub(super) fn queue_unreliable(&mut self, slot: Slot, offer: NewDelivery<'_>, reaction: &mut BrokerEffects) {
+    pub(super) fn queue_unreliable(&mut self, slot: Slot, offer: NewDelivery<'_>, effects: &mut BrokerEffects) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let Some(connection) = session.connection.as_mut() else { return };
         connection.unreliable.push(OutgoingDelivery::new(offer));
-        wake(session, reaction);
+        wake(session, effects);
         self.update_usage(slot);
     }
 
     /// Drops expired messages from a session's queue to make room.
-    fn drop_expired(&mut self, now: Millis, slot: Slot, reaction: &mut BrokerEffects) {
+    fn drop_expired(&mut self, now: Millis, slot: Slot, effects: &mut BrokerEffects) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let before = session.outgoing.len();
         for id in session.outgoing.drop_expired(now) {
             if session.persistent {
-                reaction.records.push(BrokerRecord::OutgoingDone { session: session.id, id });
+                effects.records.push(BrokerRecord::OutgoingDone { session: session.id, id });
             }
         }
         let gone = before - session.outgoing.len();
@@ -319,10 +319,10 @@ impl Broker {
     }
 
     /// Updates usage and the journal after a message was removed from a session's queue.
-    pub(super) fn finish_delivery(&mut self, slot: Slot, delivery: &OutgoingDelivery, reaction: &mut BrokerEffects) {
+    pub(super) fn finish_delivery(&mut self, slot: Slot, delivery: &OutgoingDelivery, effects: &mut BrokerEffects) {
         self.update_usage(slot);
         if let Some(session) = self.sessions.get(slot).filter(|s| s.persistent) {
-            reaction.records.push(BrokerRecord::OutgoingDone { session: session.id, id: delivery.id });
+            effects.records.push(BrokerRecord::OutgoingDone { session: session.id, id: delivery.id });
         }
     }
 }

@@ -78,15 +78,15 @@ impl LimitKind {
 #[derive(Clone, Copy, Debug)]
 pub struct MemoryLimit {
     /// Bytes guaranteed to each session.
-    pub own: usize,
+    pub guaranteed: usize,
     /// Bytes that all sessions together may use beyond their guaranteed shares.
     pub shared: usize,
 }
 
 impl MemoryLimit {
     /// Returns the part of a session's usage that counts against the common pool.
-    pub(super) fn charge(self, held: usize) -> usize {
-        held.saturating_sub(self.own)
+    pub(super) fn charge(self, state_bytes: usize) -> usize {
+        state_bytes.saturating_sub(self.guaranteed)
     }
 
     /// Returns `true` if a session may grow from `old` to `new` bytes. `charged` is the total usage of the common pool,
@@ -142,14 +142,15 @@ impl Broker {
         &self,
         known: Option<Slot>,
         clean: bool,
-        names_of: (&str, &str),
+        names: (&str, &str),
         will: Option<&Will>,
     ) -> bool {
         let known = known.and_then(|slot| self.sessions.get(slot));
         let old = known.map_or(0, |session| session.usage.state_bytes);
-        let kept = known.filter(|_| !clean).map(|session| old - session.will.as_ref().map_or(0, |will| will.bytes));
-        let new = kept.unwrap_or_else(|| base_bytes(names_of.0, names_of.1)) + will.map_or(0, |will| will.bytes);
-        self.limits.session_memory.allows(self.queue_budget.state_bytes, self.owners.state_bytes(names_of.1), old, new)
+        let resumed_bytes =
+            known.filter(|_| !clean).map(|session| old - session.will.as_ref().map_or(0, |will| will.bytes));
+        let new = resumed_bytes.unwrap_or_else(|| base_bytes(names.0, names.1)) + will.map_or(0, |will| will.bytes);
+        self.limits.session_memory.allows(self.queue_budget.state_bytes, self.owners.state_bytes(names.1), old, new)
     }
 
     /// Emits a notice that a limit rejected a client's request, at most once a minute per kind of limit.
@@ -159,10 +160,10 @@ impl Broker {
         slot: Slot,
         what: LimitKind,
         name: &str,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) {
         if let Some(client_id) = self.sessions.get(slot).map(|session| session.client_id.clone()) {
-            self.log_limit_for_client(now, client_id, what, name, reaction);
+            self.log_limit_for_client(now, client_id, what, name, effects);
         }
     }
 
@@ -172,13 +173,13 @@ impl Broker {
         client_id: Arc<str>,
         what: LimitKind,
         name: &str,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) {
-        let told = &mut self.limits_logged_at[what as usize];
-        if told.is_none_or(|at| at + NOTICE_INTERVAL_MS <= now) {
-            *told = Some(now);
+        let logged_at = &mut self.limits_logged_at[what as usize];
+        if logged_at.is_none_or(|at| at + NOTICE_INTERVAL_MS <= now) {
+            *logged_at = Some(now);
             let name = name.chars().take(NAME_CHARS_MAX).collect();
-            reaction.notices.push(Notice::Limited { what, name, client_id });
+            effects.notices.push(Notice::Limited { what, name, client_id });
         }
     }
 }

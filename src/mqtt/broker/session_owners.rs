@@ -36,10 +36,10 @@ impl SessionOwners {
     }
 
     /// Removes a session. `offline_since` is `None` if its client is connected.
-    pub fn remove_session(&mut self, owner: &Arc<str>, slot: Slot, absent_since: Option<Millis>) {
+    pub fn remove_session(&mut self, owner: &Arc<str>, slot: Slot, offline_since: Option<Millis>) {
         self.change(owner, |sessions| {
             sessions.all = sessions.all.saturating_sub(1);
-            absent_since.map(|since| sessions.offline.remove(&(since, slot)));
+            offline_since.map(|since| sessions.offline.remove(&(since, slot)));
         });
     }
 
@@ -69,8 +69,8 @@ impl SessionOwners {
 
     /// Updates the identity's memory usage after that of one session changed from `old` to `new`.
     pub fn update_state_bytes(&mut self, owner: &str, old: usize, new: usize) {
-        if let Some(Sessions { state_bytes: held, .. }) = self.by_owner.get_mut(owner) {
-            *held = *held - old + new;
+        if let Some(Sessions { state_bytes, .. }) = self.by_owner.get_mut(owner) {
+            *state_bytes = *state_bytes - old + new;
         }
     }
 
@@ -86,8 +86,8 @@ impl SessionOwners {
     /// Chooses the session to evict for `newcomer`: the longest-offline one of the identity with the most sessions. If
     /// the new session makes `newcomer` tie for the most, one of its own is chosen.
     pub fn eviction_candidate(&self, newcomer: &str) -> Option<Slot> {
-        let (most, owner) = self.ranked.last()?;
-        let own = self.by_owner.get(newcomer).filter(|own| !own.offline.is_empty() && own.all + 1 >= *most);
+        let (max, owner) = self.ranked.last()?;
+        let own = self.by_owner.get(newcomer).filter(|own| !own.offline.is_empty() && own.all + 1 >= *max);
         own.or_else(|| self.by_owner.get(owner))?.offline.first().map(|&(_, slot)| slot)
     }
 
@@ -114,12 +114,12 @@ impl Broker {
 
     /// Evicts an offline session if the session limit is reached. Connected sessions are never evicted, whereas an
     /// offline client learns of the loss when it reconnects.
-    pub(super) fn make_room_for_session(&mut self, now: Millis, owner: &str, reaction: &mut BrokerEffects) {
+    pub(super) fn evict_session_if_full(&mut self, now: Millis, owner: &str, effects: &mut BrokerEffects) {
         if self.sessions.len() < self.limits.max_sessions {
             return;
         }
         if let Some(slot) = self.owners.eviction_candidate(owner) {
-            self.evict_session(now, slot, reaction);
+            self.evict_session(now, slot, effects);
         }
     }
 
@@ -132,7 +132,7 @@ impl Broker {
         now: Millis,
         slot: Slot,
         filter: Filter<'_>,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) -> bool {
         let Some(session) = self.sessions.get(slot) else { return false };
         let (owner, more, own) = (session.owner.clone(), session.forms.added_matches(filter), session.forms.matches());
@@ -144,13 +144,13 @@ impl Broker {
             let absent =
                 self.owners.by_owner.get(&owner).and_then(|sessions| sessions.offline_subscribers.first().copied());
             let Some((_, absent)) = absent else { return false };
-            self.evict_session(now, absent, reaction);
+            self.evict_session(now, absent, effects);
         }
         true
     }
 
     /// Evicts an offline session and counts its undelivered messages as dropped.
-    fn evict_session(&mut self, now: Millis, slot: Slot, reaction: &mut BrokerEffects) {
+    fn evict_session(&mut self, now: Millis, slot: Slot, effects: &mut BrokerEffects) {
         let Some(session) = self.sessions.get(slot) else { return };
         let (client_id, owner) = (session.client_id.clone(), session.owner.clone());
         // Messages of shared subscriptions are reassigned, and expired ones do not count as lost.
@@ -158,13 +158,13 @@ impl Broker {
             |delivery: &&OutgoingDelivery| delivery.share.is_none() && !delivery.received && !delivery.expired(now);
         let lost = session.waiting().filter(is_lost).count();
         self.counts.dropped.total += lost as u64;
-        self.end_session(now, slot, reaction);
+        self.end_session(now, slot, effects);
         self.counts.sessions_evicted += 1;
         self.unlogged_evictions += 1;
         if self.evictions_logged_at.is_none_or(|at| at + NOTICE_INTERVAL_MS <= now) {
             self.evictions_logged_at = Some(now);
             let sessions = std::mem::take(&mut self.unlogged_evictions);
-            reaction.notices.push(Notice::SessionEnded { client_id, owner, sessions });
+            effects.notices.push(Notice::SessionEnded { client_id, owner, sessions });
         }
     }
 
@@ -174,8 +174,8 @@ impl Broker {
         let old = std::mem::replace(&mut session.offline_since, since);
         if old != since {
             self.owners.update_offline_since(&session.owner, slot, old, since);
-            let listens = since.filter(|_| !session.subscriptions.is_empty());
-            self.owners.update_offline_subscriber(&session.owner, slot, old, listens);
+            let subscriber_since = since.filter(|_| !session.subscriptions.is_empty());
+            self.owners.update_offline_subscriber(&session.owner, slot, old, subscriber_since);
         }
     }
 
@@ -188,8 +188,8 @@ impl Broker {
             owners.update_matches(&session.owner, 0, session.forms.matches());
             owners.update_state_bytes(&session.owner, 0, self.limits.session_memory.charge(session.usage.state_bytes));
             owners.update_offline_since(&session.owner, slot, None, session.offline_since);
-            let listens = session.offline_since.filter(|_| !session.subscriptions.is_empty());
-            owners.update_offline_subscriber(&session.owner, slot, None, listens);
+            let subscriber_since = session.offline_since.filter(|_| !session.subscriptions.is_empty());
+            owners.update_offline_subscriber(&session.owner, slot, None, subscriber_since);
             if session.connected() == session.offline_since.is_some() {
                 return false;
             }

@@ -29,14 +29,14 @@ pub(super) fn has_capacity(session: &ClientSession, qos: QoS, bytes: usize, limi
 /// Members with a full queue come last, so that a stalled one cannot swallow messages. Of the rest, members with an
 /// open window come first, then other connected ones, then offline ones. Ties go to the shortest queue, then to the
 /// least recently chosen member.
-pub(super) fn member_rank(session: &ClientSession, has_room: bool, chosen_already: bool) -> impl Ord + use<> {
+pub(super) fn member_rank(session: &ClientSession, has_capacity_left: bool, chosen_already: bool) -> impl Ord + use<> {
     let waiting = session.outgoing.len();
     let (class, load) = match session.connection.as_ref().filter(|connection| !connection.closing) {
         Some(connection) if waiting < connection.window => (0, waiting + connection.unreliable.messages.len()),
         Some(connection) => (1, waiting + connection.unreliable.messages.len()),
         None => (2, waiting),
     };
-    (!has_room, class, chosen_already, load, session.shared_turn)
+    (!has_capacity_left, class, chosen_already, load, session.shared_turn)
 }
 
 /// The members of a group that can take over messages. They are tried round-robin, offline ones last.
@@ -62,15 +62,15 @@ impl Broker {
     ///
     /// QoS 2 messages that were sent must not be reassigned [MQTT-4.8.2-5]. QoS 1 messages should be, even if they were
     /// sent (§4.8.2).
-    pub(super) fn reassign_all(&mut self, now: Millis, session: &mut ClientSession, reaction: &mut BrokerEffects) {
+    pub(super) fn reassign_all(&mut self, now: Millis, session: &mut ClientSession, effects: &mut BrokerEffects) {
         let free = |d: &OutgoingDelivery| d.qos == QoS::AtLeastOnce || d.is_unseen();
-        let leaver = DepartedMember::Ended { session: session.id, persistent: session.persistent };
-        let mut heirs = HashMap::new();
+        let departed = DepartedMember::Ended { session: session.id, persistent: session.persistent };
+        let mut candidates = HashMap::new();
         for delivery in std::mem::take(&mut session.outgoing.queue) {
             if free(&delivery)
                 && !delivery.expired(now)
-                && let Some(heirs) = self.group_members(now, &delivery, leaver, &mut heirs)
-                && self.reassign(now, &delivery, leaver, heirs, reaction).is_err()
+                && let Some(candidates) = self.group_members(now, &delivery, departed, &mut candidates)
+                && self.reassign(now, &delivery, departed, candidates, effects).is_err()
             {
                 self.counts.dropped.full += 1;
             }
@@ -81,19 +81,19 @@ impl Broker {
     ///
     /// Sent messages wait for the client to return, which is required for QoS 2 [MQTT-4.8.2-4] and allowed for QoS 1
     /// (§4.8.2).
-    pub(super) fn reassign_unsent(&mut self, now: Millis, slot: Slot, reaction: &mut BrokerEffects) {
+    pub(super) fn reassign_unsent(&mut self, now: Millis, slot: Slot, effects: &mut BrokerEffects) {
         let Some(session) = self.sessions.get(slot).filter(|s| s.persistent && !s.connected()) else { return };
-        let leaver = DepartedMember::Offline(session.id);
+        let departed = DepartedMember::Offline(session.id);
         let free = |d: &&OutgoingDelivery| d.share.is_some() && d.is_unseen() && !d.expired(now);
         let free: Vec<_> = session.outgoing.queue.iter().filter(free).map(|d| d.id).collect();
-        let mut heirs = HashMap::new();
+        let mut candidates = HashMap::new();
         for id in free {
             // The message may have been evicted to make room for the earlier ones.
             let Some(session) = self.sessions.get_mut(slot) else { return };
             let Some(delivery) = session.outgoing.remove(id) else { continue };
             self.update_usage(slot);
-            let passed = match self.group_members(now, &delivery, leaver, &mut heirs) {
-                Some(heirs) => self.reassign(now, &delivery, leaver, heirs, reaction),
+            let passed = match self.group_members(now, &delivery, departed, &mut candidates) {
+                Some(candidates) => self.reassign(now, &delivery, departed, candidates, effects),
                 None => Err(()),
             };
             if passed.is_err()
@@ -112,26 +112,26 @@ impl Broker {
         now: Millis,
         slot: Slot,
         rules: &dyn TopicPermissions,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) {
         let Some(session) = self.sessions.get(slot) else { return };
-        let leaver = DepartedMember::Ended { session: session.id, persistent: session.persistent };
+        let departed = DepartedMember::Ended { session: session.id, persistent: session.persistent };
         let free = |d: &&OutgoingDelivery| d.qos == QoS::AtLeastOnce || d.is_unseen();
         let free = session.outgoing.queue.iter().filter(free);
         let lost: Vec<_> = free.filter(|d| !rules.may_subscribe(&d.message.topic)).map(|d| d.id).collect();
-        let mut heirs = HashMap::new();
+        let mut candidates = HashMap::new();
         for id in lost {
             // The message may have been evicted to make room for the earlier ones.
             let Some(session) = self.sessions.get_mut(slot) else { return };
             let Some(delivery) = session.outgoing.remove(id) else { continue };
             self.update_usage(slot);
             if !delivery.expired(now)
-                && let Some(heirs) = self.group_members(now, &delivery, leaver, &mut heirs)
-                && self.reassign(now, &delivery, leaver, heirs, reaction).is_err()
+                && let Some(candidates) = self.group_members(now, &delivery, departed, &mut candidates)
+                && self.reassign(now, &delivery, departed, candidates, effects).is_err()
             {
                 self.counts.dropped.full += 1;
             }
-            self.finish_delivery(slot, &delivery, reaction);
+            self.finish_delivery(slot, &delivery, effects);
         }
     }
 
@@ -140,30 +140,30 @@ impl Broker {
         &self,
         now: Millis,
         delivery: &OutgoingDelivery,
-        leaver: DepartedMember,
+        departed: DepartedMember,
         known: &'a mut HashMap<Arc<str>, GroupMembers>,
     ) -> Option<&'a mut GroupMembers> {
         let share = delivery.share.as_ref()?;
         if !known.contains_key(share) {
             let group = self.subscriptions.group(Filter::parse(share).ok()?)?;
-            let mut heirs =
+            let mut candidates =
                 GroupMembers { filter: group.filter().clone(), online: VecDeque::new(), offline: VecDeque::new() };
             for &(slot, options) in group.members() {
                 let Some(session) = self.sessions.get(slot) else { continue };
                 // Skip sessions that are about to be removed: many can expire at the same time.
                 let lasts = session.expires_at.is_none_or(|at| at > now);
                 let open = session.connection.as_ref().is_some_and(|connection| !connection.closing);
-                match leaver {
+                match departed {
                     DepartedMember::Offline(id) if id == session.id || !session.persistent || !open => {}
                     DepartedMember::Offline(_) if options.qos == QoS::AtMostOnce => {}
-                    _ if open => heirs.online.push_back((slot, options)),
+                    _ if open => candidates.online.push_back((slot, options)),
                     _ if session.persistent && lasts && options.qos != QoS::AtMostOnce => {
-                        heirs.offline.push_back((slot, options));
+                        candidates.offline.push_back((slot, options));
                     }
                     _ => {}
                 }
             }
-            known.insert(share.clone(), heirs);
+            known.insert(share.clone(), candidates);
         }
         known.get_mut(share)
     }
@@ -174,13 +174,13 @@ impl Broker {
         &mut self,
         now: Millis,
         delivery: &OutgoingDelivery,
-        leaver: DepartedMember,
-        heirs: &mut GroupMembers,
-        reaction: &mut BrokerEffects,
+        departed: DepartedMember,
+        candidates: &mut GroupMembers,
+        effects: &mut BrokerEffects,
     ) -> Result<(), ()> {
         let message = &delivery.message;
-        let bytes = outgoing::bytes(message) + outgoing::extra_bytes(&[0], Some(&heirs.filter));
-        for members in [&mut heirs.online, &mut heirs.offline] {
+        let bytes = outgoing::bytes(message) + outgoing::extra_bytes(&[0], Some(&candidates.filter));
+        for members in [&mut candidates.online, &mut candidates.offline] {
             for _ in 0..members.len() {
                 let Some((slot, options)) = members.pop_front() else { break };
                 let qos = options.qos.min(message.qos);
@@ -192,7 +192,9 @@ impl Broker {
                 if !has_capacity(session, qos, bytes, &self.limits) {
                     continue;
                 }
-                if matches!(leaver, DepartedMember::Offline(_)) && !self.make_room(now, slot, bytes, false, reaction) {
+                if matches!(departed, DepartedMember::Offline(_))
+                    && !self.evict_to_fit(now, slot, bytes, false, effects)
+                {
                     return Err(()); // the message can stay in its queue, so evict nothing for it
                 }
                 let offer = NewDelivery {
@@ -201,13 +203,13 @@ impl Broker {
                     qos,
                     retain: message.retain && options.retain_as_published,
                     ids: options.id.iter().map(|id| id.get()).collect(),
-                    share: Some(heirs.filter.clone()),
+                    share: Some(candidates.filter.clone()),
                 };
                 let id = offer.id;
                 members.push_back((slot, options));
                 // `None` means that nothing goes to disk, or that the budget was full and `offer` counted the drop.
-                if let Some(waiting) = self.offer(now, slot, offer, reaction) {
-                    reaction.records.push(moved(id, message, waiting, leaver, delivery.id));
+                if let Some(waiting) = self.offer(now, slot, offer, effects) {
+                    effects.records.push(moved(id, message, waiting, departed, delivery.id));
                 }
                 return Ok(());
             }
@@ -220,10 +222,10 @@ fn moved(
     id: MessageId,
     message: &Arc<AppMessage>,
     waiting: QueuedDelivery,
-    leaver: DepartedMember,
+    departed: DepartedMember,
     old: MessageId,
 ) -> BrokerRecord {
-    let from = match leaver {
+    let from = match departed {
         DepartedMember::Offline(session) | DepartedMember::Ended { session, persistent: true } => Some(session),
         DepartedMember::Ended { persistent: false, .. } => None,
     };

@@ -20,31 +20,31 @@ const HIDDEN: ReasonCode = ReasonCode::UNSPECIFIED;
 /// The positions of one filter's entries in the lists of retained deliveries and journal records.
 #[derive(Default)]
 struct FilterPositions {
-    pull: Option<usize>,
+    delivery: Option<usize>,
     record: Option<usize>,
 }
 
 /// Appends `item`, or overwrites the earlier entry for the same filter.
-fn put<T>(list: &mut Vec<T>, place: &mut Option<usize>, item: T) {
-    match place.and_then(|at| list.get_mut(at)) {
+fn put<T>(list: &mut Vec<T>, position: &mut Option<usize>, item: T) {
+    match position.and_then(|at| list.get_mut(at)) {
         Some(known) => *known = item,
         None => {
-            *place = Some(list.len());
+            *position = Some(list.len());
             list.push(item);
         }
     }
 }
 
 impl Broker {
-    pub(super) fn subscribe(&mut self, now: Millis, slot: Slot, subscribe: Subscribe, reaction: &mut BrokerEffects) {
+    pub(super) fn subscribe(&mut self, now: Millis, slot: Slot, subscribe: Subscribe, effects: &mut BrokerEffects) {
         let mut reasons = Vec::with_capacity(subscribe.filters.len());
         let mut with_retained: Vec<(String, SubscriptionOptions)> = Vec::new();
         // A filter repeated thousands of times in one packet must produce only one record and one retained delivery.
-        let mut places: HashMap<String, FilterPositions> = HashMap::new();
+        let mut positions: HashMap<String, FilterPositions> = HashMap::new();
         let shared_no_local =
             |f: &FilterOptions| f.no_local && Filter::parse(&f.filter).is_ok_and(|f| f.group().is_some());
         if subscribe.filters.iter().any(shared_no_local) {
-            self.close(slot, ReasonCode::PROTOCOL_ERROR, "no local with a shared subscription", reaction); // [MQTT-3.8.3-4]
+            self.close(slot, ReasonCode::PROTOCOL_ERROR, "no local with a shared subscription", effects); // [MQTT-3.8.3-4]
             return;
         }
         let bridge = self.sessions.get(slot).is_some_and(|session| session.bridge);
@@ -56,7 +56,7 @@ impl Broker {
                 filter.retain_as_published = true;
             }
             let options = SubscriptionOptions::new(&filter, subscribe.subscription_id);
-            match self.add_subscription(now, slot, &filter.filter, options, reaction) {
+            match self.add_subscription(now, slot, &filter.filter, options, effects) {
                 Ok(new) => {
                     reasons.push(ReasonCode(filter.qos as u8));
                     let send = match filter.retain_handling {
@@ -64,27 +64,27 @@ impl Broker {
                         RetainHandling::SendIfNew => new,
                         RetainHandling::DoNotSend => false,
                     };
-                    let place = places.entry(filter.filter.clone()).or_default();
+                    let position = positions.entry(filter.filter.clone()).or_default();
                     if send {
-                        let pull = (filter.filter.clone(), options);
-                        put(&mut with_retained, &mut place.pull, pull);
+                        let delivery = (filter.filter.clone(), options);
+                        put(&mut with_retained, &mut position.delivery, delivery);
                     }
                     if let Some(session) = self.sessions.get(slot).filter(|s| s.persistent) {
                         let (session, subscription_id) = (session.id, subscribe.subscription_id);
                         let record = BrokerRecord::Subscribed { session, options: filter, subscription_id };
-                        put(&mut reaction.records, &mut place.record, record);
+                        put(&mut effects.records, &mut position.record, record);
                     }
                 }
                 Err(reason) => {
                     reasons.push(reason);
                     if [ReasonCode::NOT_AUTHORIZED, HIDDEN].contains(&reason) {
-                        reaction.denied.push(DeniedOperation::Subscribe(filter.filter));
+                        effects.denied.push(DeniedOperation::Subscribe(filter.filter));
                     }
                 }
             }
         }
-        reaction.replies.push(Packet::Suback(SubscriptionAck { packet_id: subscribe.packet_id, reasons }));
-        self.start_retained_deliveries(slot, with_retained, reaction);
+        effects.replies.push(Packet::Suback(SubscriptionAck { packet_id: subscribe.packet_id, reasons }));
+        self.start_retained_deliveries(slot, with_retained, effects);
     }
 
     /// Adds a subscription, or updates the options of an existing one [MQTT-3.8.4-3]. Returns `true` if it is new.
@@ -94,7 +94,7 @@ impl Broker {
         slot: Slot,
         filter: &str,
         options: SubscriptionOptions,
-        reaction: &mut BrokerEffects,
+        effects: &mut BrokerEffects,
     ) -> Result<bool, ReasonCode> {
         let parsed = Filter::parse(filter).map_err(|_| ReasonCode::TOPIC_FILTER_INVALID)?;
         let session = self.sessions.get_mut(slot).ok_or(ReasonCode::UNSPECIFIED)?;
@@ -110,15 +110,15 @@ impl Broker {
             Err(at) => {
                 let limited = if !self.may_grow(slot, session_memory::subscription_bytes(filter, parsed.levels())) {
                     Some(LimitKind::Subscription)
-                } else if !self.may_match(now, slot, parsed, reaction) {
+                } else if !self.may_match(now, slot, parsed, effects) {
                     Some(LimitKind::Overlap)
                 } else {
                     None
                 };
                 if let Some(limited) = limited {
                     // Most clients ignore the SUBACK code, so log the rejection for the operator.
-                    self.log_limit(now, slot, limited, filter, reaction);
-                    reaction.denied.push(DeniedOperation::Limited(filter.to_owned()));
+                    self.log_limit(now, slot, limited, filter, effects);
+                    effects.denied.push(DeniedOperation::Limited(filter.to_owned()));
                     return Err(ReasonCode::QUOTA_EXCEEDED);
                 }
                 self.put_subscription(slot, at, parsed, filter, options);
@@ -146,22 +146,22 @@ impl Broker {
         self.owners.update_matches(&session.owner, before, session.forms.matches());
     }
 
-    pub(super) fn unsubscribe(&mut self, slot: Slot, unsubscribe: &Unsubscribe, reaction: &mut BrokerEffects) {
+    pub(super) fn unsubscribe(&mut self, slot: Slot, unsubscribe: &Unsubscribe, effects: &mut BrokerEffects) {
         let mut reasons = Vec::with_capacity(unsubscribe.filters.len());
         for filter in &unsubscribe.filters {
             reasons.push(if Filter::parse(filter).is_err() {
                 ReasonCode::TOPIC_FILTER_INVALID
-            } else if self.remove_subscription(slot, filter, reaction) {
+            } else if self.remove_subscription(slot, filter, effects) {
                 ReasonCode::SUCCESS
             } else {
                 ReasonCode::NO_SUBSCRIPTION_EXISTED
             });
         }
-        reaction.replies.push(Packet::Unsuback(SubscriptionAck { packet_id: unsubscribe.packet_id, reasons }));
+        effects.replies.push(Packet::Unsuback(SubscriptionAck { packet_id: unsubscribe.packet_id, reasons }));
     }
 
     /// Removes a subscription, and returns `true` if it existed.
-    pub(super) fn remove_subscription(&mut self, slot: Slot, filter: &str, reaction: &mut BrokerEffects) -> bool {
+    pub(super) fn remove_subscription(&mut self, slot: Slot, filter: &str, effects: &mut BrokerEffects) -> bool {
         let Some(session) = self.sessions.get_mut(slot) else { return false };
         let Ok(at) = session.subscriptions.binary_search_by(|(f, _)| (**f).cmp(filter)) else { return false };
         session.subscriptions.remove(at);
@@ -179,7 +179,7 @@ impl Broker {
         }
         session.retained_deliveries.remove(filter);
         if session.persistent {
-            reaction.records.push(BrokerRecord::Unsubscribed { session: session.id, filter: filter.to_owned() });
+            effects.records.push(BrokerRecord::Unsubscribed { session: session.id, filter: filter.to_owned() });
         }
         self.update_usage(slot);
         true

@@ -8,7 +8,7 @@ use super::{Broker, BrokerEffects, LastWill, Timer, WithheldWill};
 
 impl Broker {
     /// Replaces or clears a session's will, and records the change.
-    pub(super) fn set_will(&mut self, slot: Slot, will: Option<Box<Will>>, reaction: &mut BrokerEffects) {
+    pub(super) fn set_will(&mut self, slot: Slot, will: Option<Box<Will>>, effects: &mut BrokerEffects) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let old = std::mem::replace(&mut session.will, will);
         if let Some(at) = old.as_ref().and_then(|old| old.due_at) {
@@ -16,7 +16,7 @@ impl Broker {
         }
         if session.persistent && (old.is_some() || session.will.is_some()) {
             let will = session.will.as_ref();
-            reaction.records.push(BrokerRecord::Will {
+            effects.records.push(BrokerRecord::Will {
                 session: session.id,
                 will: will.map(|will| (will.message.clone(), will.delay_s)),
                 due_at: will.and_then(|will| will.due_at),
@@ -25,32 +25,32 @@ impl Broker {
             // No reply waits for these records, so a departing client's last messages are stored even while the journal
             // is failing.
             if old.is_some_and(|old| old.message.retain) {
-                reaction.background_records.push(BrokerRecord::SessionEnded { session: session.id });
+                effects.background_records.push(BrokerRecord::SessionEnded { session: session.id });
             }
             if session.is_on_disk() {
-                reaction.background_records.push(BrokerRecord::Session(Box::new(session.state())));
+                effects.background_records.push(BrokerRecord::Session(Box::new(session.state())));
             }
         }
         self.update_usage(slot);
     }
 
     /// Publishes the will of a closed connection, or schedules it if it has a delay [MQTT-3.1.2-8].
-    pub(super) fn delay_will(&mut self, now: Millis, slot: Slot, reaction: &mut BrokerEffects) {
+    pub(super) fn delay_will(&mut self, now: Millis, slot: Slot, effects: &mut BrokerEffects) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let Some(will) = session.will.as_ref() else { return };
         let due_at = now + u64::from(will.delay_s) * 1000;
         if due_at <= now || session.expires_at.is_some_and(|at| at <= now) {
-            self.publish_will(now, slot, reaction);
+            self.publish_will(now, slot, effects);
             return;
         }
         let rules = will.rules.clone();
         let will = Box::new(Will { rules, ..*Will::new(will.message.clone(), will.delay_s, Some(due_at)) });
         self.timers.insert((due_at, Timer::Will(session.id)));
-        self.set_will(slot, Some(will), reaction);
+        self.set_will(slot, Some(will), effects);
     }
 
     /// Publishes the session's will, provided that its identity may still publish to the topic.
-    pub(super) fn publish_will(&mut self, now: Millis, slot: Slot, reaction: &mut BrokerEffects) {
+    pub(super) fn publish_will(&mut self, now: Millis, slot: Slot, effects: &mut BrokerEffects) {
         let Some(session) = self.sessions.get(slot) else { return };
         let Some(will) = session.will.as_ref() else { return };
         let (message, bytes) = (will.message.clone(), will.bytes);
@@ -63,10 +63,10 @@ impl Broker {
             self.counts.dropped.not_allowed += 1;
             if message.retain {
                 // The will would have replaced a retained value such as "online", which is now stale.
-                self.forget_retained_of(&owner, &message.topic, reaction);
+                self.forget_retained_of(&owner, &message.topic, effects);
             }
-            reaction.withheld.push(WithheldWill { owner, client_id, topic: message.topic.clone() });
-            self.set_will(slot, None, reaction);
+            effects.withheld.push(WithheldWill { owner, client_id, topic: message.topic.clone() });
+            self.set_will(slot, None, effects);
             return;
         }
         let expiry_s = message.properties.as_ref().and_then(|p| p.message_expiry_s);
@@ -79,9 +79,9 @@ impl Broker {
             message
         };
         self.counts.wills += 1;
-        self.deliver(now, &message, Some(slot), reaction);
-        reaction.published.push(LastWill { message, client_id, owner, bytes });
+        self.deliver(now, &message, Some(slot), effects);
+        effects.published.push(LastWill { message, client_id, owner, bytes });
         // Clear the will last, so that a power failure repeats it rather than losing it.
-        self.set_will(slot, None, reaction);
+        self.set_will(slot, None, effects);
     }
 }

@@ -25,7 +25,7 @@ use mqtt_protocol_core::mqtt::result_code::{
 
 use super::error::{ErrorReply, PacketError, ProtocolViolation, forbidden, malformed, violation};
 use super::properties::{self, DOES_NOT_BELONG, PropertyBlock};
-use super::reader::{ENDLESS, OVERLONG, PacketReader};
+use super::reader::{LENGTH_TOO_LONG, OVERLONG, PacketReader};
 use super::{Ack, Disconnect, Packet, ReasonCode, Version};
 
 pub use oversized::Oversized;
@@ -120,7 +120,7 @@ impl Decoder {
                 self.check_size(Header { kind, flags, length: 1 + bytes, body, overlong }).map(Some)
             }
             None if lengths.len() < 4 => Ok(None),
-            None => Err(self.reject(kind, ENDLESS)),
+            None => Err(self.reject(kind, LENGTH_TOO_LONG)),
         }
     }
 
@@ -136,7 +136,7 @@ impl Decoder {
     /// Checks that the packet type and flags are allowed in the connection's current state (MQTT 5.0 §2.1.2, §2.1.3).
     fn admit(&self, kind: PacketKind, flags: u8) -> Result<(), ProtocolViolation> {
         const FLAGS: ProtocolViolation = malformed("wrong flags in the fixed header (MQTT 5.0 §2.1.3, 3.1.1 §2.2.2)");
-        let wanted = match kind {
+        let expected_flags = match kind {
             PacketKind::Publish => return self.connected().and_then(|()| publish::check_flags(flags)),
             PacketKind::Reserved => return Err(malformed("packet type 0 (MQTT 5.0 §2.1.2, 3.1.1 §2.2.1)")),
             PacketKind::Auth if self.version == Some(Version::V311) => {
@@ -153,7 +153,7 @@ impl Decoder {
             (PacketKind::Connect, Some(_)) => return Err(forbidden("a second CONNECT (MQTT 5.0 §3.1, 3.1.1 §3.1)")),
             _ => self.connected()?,
         }
-        if flags == wanted { Ok(()) } else { Err(FLAGS) }
+        if flags == expected_flags { Ok(()) } else { Err(FLAGS) }
     }
 
     fn connected(&self) -> Result<(), ProtocolViolation> {
@@ -218,21 +218,21 @@ fn remaining_length(lengths: &[u8]) -> Option<(usize, usize)> {
 }
 
 fn reject(version: Option<Version>, kind: PacketKind, fault: ProtocolViolation) -> PacketError {
-    let answer = if version == Some(Version::V5) { ErrorReply::Disconnect } else { ErrorReply::NoReply };
-    PacketError { packet: kind.name(), reason: fault.reason, what: Cow::Borrowed(fault.what), answer }
+    let reply = if version == Some(Version::V5) { ErrorReply::Disconnect } else { ErrorReply::NoReply };
+    PacketError { packet: kind.name(), reason: fault.reason, what: Cow::Borrowed(fault.what), reply }
 }
 
 /// Builds the error for an invalid CONNECT. MQTT 3.1.1 sends a CONNACK only if a return code fits, and otherwise just
 /// closes (MQTT-3.1.4-1).
 fn reject_connect(fault: ProtocolViolation, version: Option<Version>) -> PacketError {
-    let answer = match (version, fault.reason) {
+    let reply = match (version, fault.reason) {
         (Some(Version::V5), _) => ErrorReply::Connack(Version::V5),
         (Some(Version::V311), ReasonCode::UNSUPPORTED_PROTOCOL_VERSION | ReasonCode::CLIENT_ID_NOT_VALID) => {
             ErrorReply::Connack(Version::V311)
         }
         _ => ErrorReply::NoReply,
     };
-    PacketError { packet: PacketKind::Connect.name(), reason: fault.reason, what: Cow::Borrowed(fault.what), answer }
+    PacketError { packet: PacketKind::Connect.name(), reason: fault.reason, what: Cow::Borrowed(fault.what), reply }
 }
 
 const REASON: ProtocolViolation = forbidden("the reason code is not valid for this packet type (MQTT 5.0 §2.4)");

@@ -48,7 +48,7 @@ pub struct PacketError {
     pub reason: ReasonCode,
     /// The violated rule, with its section in the standard.
     pub what: Cow<'static, str>,
-    pub answer: ErrorReply,
+    pub reply: ErrorReply,
 }
 
 impl PacketError {
@@ -56,11 +56,12 @@ impl PacketError {
     /// reason string (MQTT 5.0 §3.1.2.11.7).
     pub fn reply_packet(&self) -> Option<(Packet, Version)> {
         let reason_string = Some(self.what.clone().into_owned());
-        match self.answer {
+        match self.reply {
             ErrorReply::NoReply => None,
-            ErrorReply::Connack(version) => {
-                Some((Packet::Connack(Box::new(Connack { reason_string, ..Connack::refused(self.reason) })), version))
-            }
+            ErrorReply::Connack(version) => Some((
+                Packet::Connack(Box::new(Connack { reason_string, ..Connack::with_reason(self.reason) })),
+                version,
+            )),
             ErrorReply::Disconnect => {
                 let disconnect = Disconnect { reason: self.reason, session_expiry_s: None, reason_string };
                 Some((Packet::Disconnect(Box::new(disconnect)), Version::V5))
@@ -71,7 +72,7 @@ impl PacketError {
 
 impl Connack {
     /// Creates a CONNACK that carries only the reason code.
-    pub fn refused(reason: ReasonCode) -> Self {
+    pub fn with_reason(reason: ReasonCode) -> Self {
         Self {
             session_present: false,
             reason,

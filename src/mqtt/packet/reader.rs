@@ -36,9 +36,9 @@ impl<'a> PacketReader<'a> {
 
     #[inline]
     pub(super) fn take(&mut self, count: usize) -> Result<&'a [u8], ProtocolViolation> {
-        const CUT: ProtocolViolation =
+        const TRUNCATED: ProtocolViolation =
             malformed("a field extends beyond the end of its packet or property block (MQTT 5.0 §2.1.4, §2.2.2.1)");
-        let (taken, rest) = self.rest.split_at_checked(count).ok_or(CUT)?;
+        let (taken, rest) = self.rest.split_at_checked(count).ok_or(TRUNCATED)?;
         self.rest = rest;
         Ok(taken)
     }
@@ -89,7 +89,7 @@ impl<'a> PacketReader<'a> {
                 return if byte == 0 && shift > 0 { Err(OVERLONG) } else { Ok(value) };
             }
         }
-        Err(ENDLESS)
+        Err(LENGTH_TOO_LONG)
     }
 
     /// Reads length-prefixed binary data (MQTT 5.0 §1.5.6).
@@ -140,7 +140,7 @@ impl<'a> PacketReader<'a> {
 /// §2.2.3).
 pub(super) const OVERLONG: ProtocolViolation =
     malformed("a length is encoded in more bytes than necessary (MQTT 5.0 §1.5.5)");
-pub(super) const ENDLESS: ProtocolViolation =
+pub(super) const LENGTH_TOO_LONG: ProtocolViolation =
     malformed("a length is encoded in more than four bytes (MQTT 5.0 §1.5.5, 3.1.1 §2.2.3)");
 
 impl QoS {

@@ -141,8 +141,8 @@ impl RecordReader<'_> {
         Ok(std::array::from_fn(|i| byte >> i & 1 == 1))
     }
 
-    fn optional<T>(&mut self, is_there: bool, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<Option<T>> {
-        is_there.then(|| read(self)).transpose()
+    fn optional<T>(&mut self, is_present: bool, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<Option<T>> {
+        is_present.then(|| read(self)).transpose()
     }
 
     /// Reads a counted list. The vector grows as items are read, so a corrupt count cannot cause a large allocation.

@@ -24,10 +24,10 @@ pub fn encode(record: &BrokerRecord) -> Vec<u8> {
             w.id(*session);
             w.bytes(filter.as_bytes());
         }
-        BrokerRecord::Intent { session, packet_id, event_number: name, digest } => {
+        BrokerRecord::Intent { session, packet_id, event_number, digest } => {
             w.id(*session);
             w.packet_id(*packet_id);
-            w.number(*name);
+            w.number(*event_number);
             w.id(*digest);
         }
         BrokerRecord::Received { session, packet_id }
@@ -77,17 +77,17 @@ pub fn encode(record: &BrokerRecord) -> Vec<u8> {
 }
 
 fn version_of(record: &BrokerRecord) -> u8 {
-    let names = |message: &AppMessage| message.publisher.is_some();
+    let has_publisher = |message: &AppMessage| message.publisher.is_some();
     let has_ids = |to: &[QueuedDelivery]| to.iter().any(|waiting| waiting.id.is_some());
     match record {
         BrokerRecord::Queued { message, .. }
         | BrokerRecord::Retained { message: Some(message), .. }
         | BrokerRecord::Will { will: Some((message, _)), .. }
-            if names(message) =>
+            if has_publisher(message) =>
         {
             VERSION
         }
-        BrokerRecord::Session(state) if state.queue.iter().any(|(_, message, _)| names(message)) => VERSION,
+        BrokerRecord::Session(state) if state.queue.iter().any(|(_, message, _)| has_publisher(message)) => VERSION,
         BrokerRecord::Queued { to, .. } if has_ids(to) => VERSION_TWICE,
         _ => VERSION_DEFAULT,
     }
@@ -219,9 +219,9 @@ impl RecordWriter {
         self.count(s.subscriptions.len());
         s.subscriptions.iter().for_each(|(options, id)| self.subscription(options, *id));
         self.count(s.intents.len());
-        for Intent { packet_id, event_number: name, digest, stored } in &s.intents {
+        for Intent { packet_id, event_number, digest, stored } in &s.intents {
             self.packet_id(*packet_id);
-            self.number(*name);
+            self.number(*event_number);
             self.id(*digest);
             self.flags(&[*stored]);
         }

@@ -77,8 +77,8 @@ prop_compose! {
 }
 
 prop_compose! {
-    fn intent()(packet_id in packet_id(), name in any::<u64>(), digest in any::<u64>(), stored in any::<bool>()) -> Intent {
-        Intent { packet_id, event_number: name, digest, stored }
+    fn intent()(packet_id in packet_id(), event_number in any::<u64>(), digest in any::<u64>(), stored in any::<bool>()) -> Intent {
+        Intent { packet_id, event_number, digest, stored }
     }
 }
 
@@ -109,10 +109,10 @@ fn record() -> impl Strategy<Value = BrokerRecord> {
             subscription_id
         }),
         (id(), text()).prop_map(|(session, filter)| BrokerRecord::Unsubscribed { session, filter }),
-        (id(), packet_id(), id(), id()).prop_map(|(session, packet_id, name, digest)| BrokerRecord::Intent {
+        (id(), packet_id(), id(), id()).prop_map(|(session, packet_id, event_number, digest)| BrokerRecord::Intent {
             session,
             packet_id,
-            event_number: name,
+            event_number,
             digest
         }),
         (id(), packet_id()).prop_map(|(session, packet_id)| BrokerRecord::Received { session, packet_id }),

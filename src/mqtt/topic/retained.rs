@@ -51,15 +51,15 @@ impl<V> Retained<V> {
     pub fn set(&mut self, topic: &str, value: V, bytes: usize) -> Option<V> {
         let old = self.by_levels.insert(levels(topic).into(), (value, bytes));
         self.bytes += bytes;
-        self.taken(old)
+        self.release_bytes(old)
     }
 
     pub fn remove(&mut self, topic: &str) -> Option<V> {
         let old = self.by_levels.remove(levels(topic).as_str());
-        self.taken(old)
+        self.release_bytes(old)
     }
 
-    fn taken(&mut self, old: Option<(V, usize)>) -> Option<V> {
+    fn release_bytes(&mut self, old: Option<(V, usize)>) -> Option<V> {
         old.map(|(value, bytes)| {
             self.bytes -= bytes;
             value

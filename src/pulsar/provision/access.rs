@@ -64,22 +64,22 @@ pub fn grant(
     role: &str,
     dry_run: bool,
 ) -> Result<Vec<RolePermissions>, ProvisionError> {
-    at_each(config, node, |admin, rights| {
-        let (mut changed, mut left) = (Vec::new(), Vec::new());
-        for right in rights {
-            let mut actions = actions(admin, &right, role)?;
-            if actions.iter().any(|action| action == right.action) {
-                left.push(right);
+    for_each_cluster(config, node, |admin, permissions| {
+        let (mut changed, mut unchanged) = (Vec::new(), Vec::new());
+        for permission in permissions {
+            let mut actions = actions(admin, &permission, role)?;
+            if actions.iter().any(|action| action == permission.action) {
+                unchanged.push(permission);
                 continue;
             }
             // The request replaces the role's actions, so include the existing ones.
-            actions.push(right.action.to_owned());
+            actions.push(permission.action.to_owned());
             if !dry_run {
-                permit(admin, &right, role, &actions)?;
+                permit(admin, &permission, role, &actions)?;
             }
-            changed.push(right);
+            changed.push(permission);
         }
-        Ok((changed, left))
+        Ok((changed, unchanged))
     })
 }
 
@@ -101,51 +101,51 @@ fn permit(admin: &Admin, right: &Permission, role: &str, actions: &[String]) -> 
 ///
 /// The topics are then unloaded so that the change takes effect immediately. Other gateways reconnect within a second.
 pub fn revoke(config: &CloudConfig, node: &str, role: &str) -> Result<Vec<RolePermissions>, ProvisionError> {
-    at_each(config, node, |admin, rights| {
-        let (mut changed, mut left) = (Vec::new(), Vec::new());
-        for right in rights {
-            if actions(admin, &right, role)?.is_empty() {
+    for_each_cluster(config, node, |admin, permissions| {
+        let (mut changed, mut unchanged) = (Vec::new(), Vec::new());
+        for permission in permissions {
+            if actions(admin, &permission, role)?.is_empty() {
                 continue;
             }
-            match admin.delete(&format!("{}/permissions/{}", right.path, encode(role))) {
+            match admin.delete(&format!("{}/permissions/{}", permission.path, encode(role))) {
                 // Pulsar returns 412 for "Permissions are not set at the topic level".
                 Ok(()) | Err(AdminError::Refused { status: 412, .. }) => {}
                 Err(e) => return Err(e),
             }
-            match actions(admin, &right, role)?.is_empty() {
-                true => changed.push(right),
-                false => left.push(right),
+            match actions(admin, &permission, role)?.is_empty() {
+                true => changed.push(permission),
+                false => unchanged.push(permission),
             }
         }
-        for right in changed.iter().filter(|right| right.is_topic()) {
-            match admin.change(&Change { verb: Verb::Put, path: format!("{}/unload", right.path), body: None }) {
+        for permission in changed.iter().filter(|right| right.is_topic()) {
+            match admin.change(&Change { verb: Verb::Put, path: format!("{}/unload", permission.path), body: None }) {
                 // A 404 means that the topic has never been used.
                 Ok(_) | Err(AdminError::Refused { status: 404, .. }) => {}
                 Err(e) => return Err(e),
             }
         }
-        Ok((changed, left))
+        Ok((changed, unchanged))
     })
 }
 
-fn at_each(
+fn for_each_cluster(
     config: &CloudConfig,
     node: &str,
     mut change: impl FnMut(&Admin, Vec<Permission>) -> Result<(Vec<Permission>, Vec<Permission>), AdminError>,
 ) -> Result<Vec<RolePermissions>, ProvisionError> {
     let DesiredSetup { tenant, clusters, .. } = DesiredSetup::from_config(config)?;
     let lanes: Vec<String> = config.lanes.iter().map(|lane| lane.name.clone()).collect();
-    let access = |(at, admin): (&ClusterEndpoint, Admin)| {
-        let (changed, unchanged) =
-            change(&admin, required_permissions(&tenant, &lanes, node)).map_err(|error| access_error(at, error))?;
-        Ok(RolePermissions { cluster: at.name.clone(), changed, unchanged })
+    let access = |(endpoint, admin): (&ClusterEndpoint, Admin)| {
+        let (changed, unchanged) = change(&admin, required_permissions(&tenant, &lanes, node))
+            .map_err(|error| access_error(endpoint, error))?;
+        Ok(RolePermissions { cluster: endpoint.name.clone(), changed, unchanged })
     };
     clusters.iter().zip(connect(&clusters, &config.pulsar)?).map(access).collect()
 }
 
 /// Returns the actions that `role` has on the resource, including those inherited from the namespace.
-fn actions(admin: &Admin, right: &Permission, role: &str) -> Result<Vec<String>, AdminError> {
-    let path = format!("{}/permissions", right.path);
+fn actions(admin: &Admin, permission: &Permission, role: &str) -> Result<Vec<String>, AdminError> {
+    let path = format!("{}/permissions", permission.path);
     let mut all: BTreeMap<String, Vec<String>> = admin.get(&path)?.unwrap_or_default();
     Ok(all.remove(role).unwrap_or_default())
 }

@@ -95,37 +95,37 @@ pub fn provision(
     wait: Duration,
     progress: &mut dyn Progress,
 ) -> Result<Summary, ProvisionError> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let desired = DesiredSetup { grow, ..DesiredSetup::from_config(config)? };
     let clusters = Clusters::connect(&desired, &config.pulsar)?;
     let mut summary = Summary::default();
-    let mut seen = clusters.observe_all(wait, progress)?;
-    let mut next = plan(&desired, &seen).map_err(ProvisionError::Conflicts)?;
+    let mut observed = clusters.observe_all(wait, progress)?;
+    let mut next = plan(&desired, &observed).map_err(ProvisionError::Conflicts)?;
     progress.planned(&desired.clusters, &next);
     summary.warnings = next.warnings.len();
     if dry_run {
         summary.steps = next.steps.len();
         return Ok(summary);
     }
-    let mut settling = None;
+    let mut converging_since = None;
     while !(next.steps.is_empty() && next.waiting.is_empty()) {
-        if let Some(since) = settling {
+        if let Some(since) = converging_since {
             if Instant::elapsed(&since) > CONVERGENCE_TIMEOUT {
                 return Err(ProvisionError::NotConverged(describe_remaining(next)));
             }
             std::thread::sleep(ROUND_PAUSE);
         }
         match clusters.apply(&next, &mut summary, progress) {
-            Err(ProvisionError::Step { cluster, error, .. }) if error.may_be_starting() && begun.elapsed() < wait => {
+            Err(ProvisionError::Step { cluster, error, .. }) if error.may_be_starting() && started.elapsed() < wait => {
                 progress.retrying(&cluster, &error);
                 std::thread::sleep(REACH_PAUSE);
                 continue;
             }
             applied => applied?,
         }
-        settling = settling.or_else(|| Some(Instant::now()));
-        seen = clusters.observe_all(Duration::ZERO, progress)?;
-        next = plan(&desired, &seen).map_err(ProvisionError::Conflicts)?;
+        converging_since = converging_since.or_else(|| Some(Instant::now()));
+        observed = clusters.observe_all(Duration::ZERO, progress)?;
+        next = plan(&desired, &observed).map_err(ProvisionError::Conflicts)?;
     }
     Ok(summary)
 }
@@ -133,15 +133,15 @@ pub fn provision(
 /// Creates an admin client for each of `clusters`, in the same order.
 pub(super) fn connect(clusters: &[ClusterEndpoint], pulsar: &cloud::Pulsar) -> Result<Vec<Admin>, ProvisionError> {
     let credentials = Credentials::from(pulsar);
-    let connect = |at: &ClusterEndpoint| {
-        let admin = Admin::new(&at.admin, &credentials, pulsar.ca_file.as_deref());
-        admin.map_err(|error| access_error(at, error))
+    let connect = |endpoint: &ClusterEndpoint| {
+        let admin = Admin::new(&endpoint.admin, &credentials, pulsar.ca_file.as_deref());
+        admin.map_err(|error| access_error(endpoint, error))
     };
     clusters.iter().map(connect).collect()
 }
 
-pub(super) fn access_error(at: &ClusterEndpoint, error: AdminError) -> ProvisionError {
-    ProvisionError::Access { cluster: at.name.clone(), error: Box::new(error) }
+pub(super) fn access_error(endpoint: &ClusterEndpoint, error: AdminError) -> ProvisionError {
+    ProvisionError::Access { cluster: endpoint.name.clone(), error: Box::new(error) }
 }
 
 fn describe_remaining(plan: ProvisionPlan) -> Vec<String> {
@@ -161,20 +161,20 @@ impl<'a> Clusters<'a> {
 
     /// Reads the current state of all clusters, before any of them is changed.
     fn observe_all(&self, wait: Duration, progress: &mut dyn Progress) -> Result<Vec<Observed>, ProvisionError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut all = Vec::with_capacity(self.admins.len());
-        for (at, admin) in self.desired.clusters.iter().zip(&self.admins) {
-            let seen = loop {
+        for (endpoint, admin) in self.desired.clusters.iter().zip(&self.admins) {
+            let observed = loop {
                 match observe(admin, self.desired) {
-                    Ok(seen) => break seen,
-                    Err(e) if e.class() == ErrorClass::Retry && begun.elapsed() < wait => {
-                        progress.retrying(&at.name, &e);
+                    Ok(observed) => break observed,
+                    Err(e) if e.class() == ErrorClass::Retry && started.elapsed() < wait => {
+                        progress.retrying(&endpoint.name, &e);
                         std::thread::sleep(REACH_PAUSE);
                     }
-                    Err(error) => return Err(access_error(at, error)),
+                    Err(error) => return Err(access_error(endpoint, error)),
                 }
             };
-            all.push(seen);
+            all.push(observed);
         }
         Ok(all)
     }
@@ -187,7 +187,7 @@ impl<'a> Clusters<'a> {
     ) -> Result<(), ProvisionError> {
         for (n, step) in plan.steps.iter().enumerate() {
             let cluster = &self.desired.clusters[step.cluster_index].name;
-            let begun = Instant::now();
+            let started = Instant::now();
             progress.step_started(n + 1, plan.steps.len(), cluster, step);
             change(&self.admins[step.cluster_index], step).map_err(|error| ProvisionError::Step {
                 cluster: cluster.clone(),
@@ -196,7 +196,7 @@ impl<'a> Clusters<'a> {
                 done: summary.steps,
             })?;
             summary.steps += 1;
-            progress.step_finished(begun.elapsed());
+            progress.step_finished(started.elapsed());
         }
         Ok(())
     }

@@ -51,36 +51,36 @@ pub enum Conflict {
 }
 
 /// Returns all conflicts between the desired state and the observed clusters.
-pub(super) fn conflicts(desired: &DesiredSetup, seen: &[Observed]) -> Vec<Conflict> {
+pub(super) fn conflicts(desired: &DesiredSetup, observed: &[Observed]) -> Vec<Conflict> {
     let mut all = Vec::new();
-    for (here, seen) in desired.clusters.iter().zip(seen) {
-        let itself = seen.broker.as_ref().and_then(|b| b.cluster.clone());
-        let known = || seen.known.keys().cloned().collect::<Vec<_>>().join(", ");
+    for (cluster, observed) in desired.clusters.iter().zip(observed) {
+        let itself = observed.broker.as_ref().and_then(|b| b.cluster.clone());
+        let known = || observed.known.keys().cloned().collect::<Vec<_>>().join(", ");
         let found = match itself {
-            Some(name) if name == here.name => None,
+            Some(name) if name == cluster.name => None,
             Some(name) => Some(name),
-            None => (!seen.known.contains_key(&here.name)).then(|| format!("one of {}", known())),
+            None => (!observed.known.contains_key(&cluster.name)).then(|| format!("one of {}", known())),
         };
         if let Some(found) = found {
-            all.push(Conflict::OtherCluster { admin: here.admin.clone(), name: here.name.clone(), found });
+            all.push(Conflict::OtherCluster { admin: cluster.admin.clone(), name: cluster.name.clone(), found });
             continue;
         }
         for name in &desired.names {
-            if !seen.known.contains_key(name) && desired.clusters.iter().all(|c| &c.name != name) {
-                all.push(Conflict::UnknownCluster { at: here.name.clone(), name: name.clone() });
+            if !observed.known.contains_key(name) && desired.clusters.iter().all(|c| &c.name != name) {
+                all.push(Conflict::UnknownCluster { at: cluster.name.clone(), name: name.clone() });
             }
         }
         for topic in &desired.topics {
-            let Some(there) = seen.topics.get(&topic.name) else { continue };
-            let at = here.name.clone();
+            let Some(existing) = observed.topics.get(&topic.name) else { continue };
+            let at = cluster.name.clone();
             let full = || format!("{}/{}/{}", desired.tenant, names::TELEMETRY, topic.name);
-            match (topic.partitions, there.partitions) {
+            match (topic.partitions, existing.partitions) {
                 (Some(_), 0) => all.push(Conflict::NotPartitioned { topic: full(), at }),
-                (Some(wanted), actual) if actual > wanted => {
-                    all.push(Conflict::Shrink { lane: topic.lane.clone(), at, actual, desired: wanted });
+                (Some(expected), actual) if actual > expected => {
+                    all.push(Conflict::Shrink { lane: topic.lane.clone(), at, actual, desired: expected });
                 }
-                (Some(wanted), actual) if actual < wanted && !desired.grow => {
-                    all.push(Conflict::Grow { lane: topic.lane.clone(), at, actual, desired: wanted });
+                (Some(expected), actual) if actual < expected && !desired.grow => {
+                    all.push(Conflict::Grow { lane: topic.lane.clone(), at, actual, desired: expected });
                 }
                 (None, n) if n > 0 => all.push(Conflict::Partitioned { topic: full(), at }),
                 _ => {}

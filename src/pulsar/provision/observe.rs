@@ -126,31 +126,31 @@ pub struct Replicator {
 }
 
 pub fn observe(admin: &Admin, desired: &DesiredSetup) -> Result<Observed, AdminError> {
-    let mut seen = Observed { broker: broker(admin)?, ..Observed::default() };
+    let mut observed = Observed { broker: broker(admin)?, ..Observed::default() };
     for name in admin.get::<Vec<String>>("clusters")?.unwrap_or_default() {
         if let Some(data) = admin.get(&format!("clusters/{}", encode(&name)))? {
-            seen.known.insert(name, data);
+            observed.known.insert(name, data);
         }
     }
     let tenant = encode(&desired.tenant);
-    seen.tenant = admin.get(&format!("tenants/{tenant}"))?;
-    if seen.tenant.is_none() {
-        return Ok(seen);
+    observed.tenant = admin.get(&format!("tenants/{tenant}"))?;
+    if observed.tenant.is_none() {
+        return Ok(observed);
     }
     for namespace in &desired.namespaces {
         if let Some(policies) = admin.get(&format!("namespaces/{tenant}/{}", encode(&namespace.name)))? {
-            seen.namespaces.insert(namespace.name.clone(), policies);
+            observed.namespaces.insert(namespace.name.clone(), policies);
         }
     }
-    if let Some(policies) = seen.namespaces.get(names::TELEMETRY) {
+    if let Some(policies) = observed.namespaces.get(names::TELEMETRY) {
         let replicated = policies.replication_clusters.len() > 1;
         for topic in &desired.topics {
             if let Some(found) = observe_topic(admin, &tenant, &topic.name, replicated)? {
-                seen.topics.insert(topic.name.clone(), found);
+                observed.topics.insert(topic.name.clone(), found);
             }
         }
     }
-    Ok(seen)
+    Ok(observed)
 }
 
 fn observe_topic(admin: &Admin, tenant: &str, name: &str, replicated: bool) -> Result<Option<Topic>, AdminError> {

@@ -17,9 +17,9 @@ pub struct Cluster {
 
 impl Cluster {
     /// Connects to a broker, given either the service address or the result of a topic lookup.
-    pub async fn connect(&self, place: &BrokerAddress) -> Result<Connection, LinkError> {
-        let connected = self.connector.connect(&place.0, place.1.as_deref()).await;
-        connected.map_err(|error| if place.0 == self.service.0 { error } else { error.for_owner() })
+    pub async fn connect(&self, address: &BrokerAddress) -> Result<Connection, LinkError> {
+        let connected = self.connector.connect(&address.0, address.1.as_deref()).await;
+        connected.map_err(|error| if address.0 == self.service.0 { error } else { error.for_owner() })
     }
 
     /// Looks up the broker that owns `topic` and connects to it.
@@ -40,15 +40,15 @@ impl<'c> Pool<'c> {
     }
 
     /// Returns the pooled connection to a broker, and opens one if necessary.
-    pub async fn connection(&mut self, place: &BrokerAddress) -> Result<&mut Connection, LinkError> {
-        if !self.connections.contains_key(place) {
-            self.connections.insert(place.clone(), self.cluster.connect(place).await?);
+    pub async fn connection(&mut self, address: &BrokerAddress) -> Result<&mut Connection, LinkError> {
+        if !self.connections.contains_key(address) {
+            self.connections.insert(address.clone(), self.cluster.connect(address).await?);
         }
-        self.connections.get_mut(place).ok_or_else(|| requests::unexpected(&place.0.authority()))
+        self.connections.get_mut(address).ok_or_else(|| requests::unexpected(&address.0.authority()))
     }
 
-    pub fn remove(&mut self, place: &BrokerAddress) -> Option<Connection> {
-        self.connections.remove(place)
+    pub fn remove(&mut self, address: &BrokerAddress) -> Option<Connection> {
+        self.connections.remove(address)
     }
 
     /// Returns the number of partitions of `topic`, or 0 if it is not partitioned or does not exist.
@@ -64,10 +64,10 @@ impl<'c> Pool<'c> {
         let lookups = topics.iter().map(|topic| Lookup::new(&self.cluster.service, topic));
         let mut lookups: Vec<(usize, Lookup)> = lookups.enumerate().collect();
         while let Some((_, lookup)) = lookups.first() {
-            let place = lookup.next().clone();
+            let address = lookup.next().clone();
             let (here, mut others): (Vec<_>, Vec<_>) =
-                lookups.into_iter().partition(|(_, lookup)| *lookup.next() == place);
-            let connection = self.connection(&place).await?;
+                lookups.into_iter().partition(|(_, lookup)| *lookup.next() == address);
+            let connection = self.connection(&address).await?;
             let numbered = here.iter().map(|(_, lookup)| (connection.next_id(), lookup));
             let requests = numbered.map(|(id, lookup)| (id, lookup.request(id))).collect();
             let answers = connection.requests("looking up the topic", requests).await?;

@@ -64,7 +64,7 @@ const OUTPUT_BYTES_MAX: usize = 2 << 20;
 const READ_BYTES: usize = 2 << 10;
 
 /// Maximum capacity of an empty buffer, in bytes. A larger buffer is freed.
-const BUFFER_KEPT_BYTES: usize = 4 << 10;
+const IDLE_BUFFER_BYTES_MAX: usize = 4 << 10;
 
 /// Pulsar's default ports.
 const PORT: u16 = 6650;
@@ -475,7 +475,7 @@ impl Connection {
             Ok(None) => {}
             Err(e) => return Poll::Ready(Event::Lost(LinkError::protocol(&self.broker, e))),
         }
-        if self.input.is_empty() && self.input.capacity() > self.read_bytes.max(BUFFER_KEPT_BYTES) {
+        if self.input.is_empty() && self.input.capacity() > self.read_bytes.max(IDLE_BUFFER_BYTES_MAX) {
             self.input = BytesMut::new();
         }
         self.input.reserve(self.frames.missing(&self.input).max(self.read_bytes));
@@ -495,7 +495,7 @@ impl Connection {
             self.output.advance(written);
             self.is_unflushed = true;
         }
-        if self.output.capacity() > BUFFER_KEPT_BYTES {
+        if self.output.capacity() > IDLE_BUFFER_BYTES_MAX {
             self.output = BytesMut::new();
         }
         if self.is_unflushed {
@@ -516,7 +516,7 @@ impl Connection {
         }
         loop {
             self.input.clear();
-            self.input.reserve(BUFFER_KEPT_BYTES);
+            self.input.reserve(IDLE_BUFFER_BYTES_MAX);
             if ready!(poll_read_buf(Pin::new(&mut self.io), cx, &mut self.input)).unwrap_or(0) == 0 {
                 return Poll::Ready(());
             }

@@ -64,9 +64,9 @@ pub enum Frame {
 #[derive(Debug)]
 pub struct Entry {
     /// The broker's MESSAGE command, which carries the consumer ID and the message ID.
-    pub to: CommandMessage,
+    pub command: CommandMessage,
     /// Number of permits that the broker counts for this entry ([`permits`](super::permits)); `None` if it cannot be read.
-    pub counted: Option<i32>,
+    pub permits: Option<i32>,
     /// The entry's content, or the error that made it unreadable.
     pub payload: Result<Payload, EntryError>,
 }
@@ -119,8 +119,8 @@ impl Frames {
         let mut command = BaseCommand::decode(&command[..]).map_err(|e| WireError(e.to_string()))?;
         Ok(Some(match command.message.take() {
             Some(to) => {
-                let (counted, payload) = read_message(rest);
-                Frame::Entry(Box::new(Entry { to, counted, payload }))
+                let (permits, payload) = read_message(rest);
+                Frame::Entry(Box::new(Entry { command: to, permits, payload }))
             }
             None => Frame::Command(Box::new(command)),
         }))
@@ -141,18 +141,18 @@ impl Frames {
         let size_at = after_command + if magic == MAGIC_CRC32C.to_be_bytes() { 6 } else { 0 };
         let metadata_at = size_at + 4;
         let Some(metadata_size) = u32_at(input, size_at) else { return Ok(None) };
-        let mut counted = None;
+        let mut permits = None;
         let mut head = metadata_at;
         if metadata_size <= HEAD_BYTES_MAX {
             head += metadata_size;
             let Some(metadata) = input.get(metadata_at..head) else { return Ok(None) };
-            counted = Some(batch_size(metadata));
+            permits = Some(batch_size(metadata));
         }
         input.advance(head);
         self.skip = (size + 4).saturating_sub(head);
         let max = self.entry_bytes_max.unwrap_or(0);
         let payload = Err(EntryError::TooLarge { bytes: size, max });
-        Ok(Some(Frame::Entry(Box::new(Entry { to, counted, payload }))))
+        Ok(Some(Frame::Entry(Box::new(Entry { command: to, permits, payload }))))
     }
 }
 
@@ -221,7 +221,7 @@ pub fn entry(out: &mut BytesMut, to: CommandMessage, metadata: &[u8], data: &[u8
 pub fn next_command(input: &mut BytesMut) -> Result<Option<BaseCommand>, WireError> {
     Ok(Frames::default().next(input)?.map(|frame| match frame {
         Frame::Command(command) => *command,
-        Frame::Entry(entry) => BaseCommand { message: Some(entry.to), ..BaseCommand::default() },
+        Frame::Entry(entry) => BaseCommand { message: Some(entry.command), ..BaseCommand::default() },
     }))
 }
 

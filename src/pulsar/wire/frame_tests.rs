@@ -64,7 +64,7 @@ fn seen(bytes: &[u8], pieces: &[usize]) -> (Vec<String>, usize) {
                 Frame::Command(command) => format!("command {}", command.r#type),
                 Frame::Entry(entry) => {
                     let payload = entry.payload.map(|payload| payload.data.len()).map_err(|e| e.reason());
-                    format!("{} {:?} {payload:?}", entry.to.message_id.entry_id, entry.counted)
+                    format!("{} {:?} {payload:?}", entry.command.message_id.entry_id, entry.permits)
                 }
             });
         }
@@ -142,7 +142,7 @@ fn only_a_whole_message_with_unreadable_metadata_is_taken_for_unreadable() {
     let mut input = bad.clone();
     input.extend_from_slice(&with_key(b"next"));
     let entry = next_entry(&mut input).unwrap();
-    let id = entry.to.message_id;
+    let id = entry.command.message_id;
     assert!((id.ledger_id, id.entry_id) == (3, 5) && matches!(entry.payload, Err(EntryError::Damaged(_))));
     assert!(next_entry(&mut input).unwrap().payload.is_ok() && input.is_empty());
 }
@@ -165,7 +165,7 @@ fn what_a_batch_is_counted_for_is_found_whatever_else_is_there() {
             for size in [9, 3 << 20] {
                 let bytes = delivered(1, &metadata, &vec![7; size]);
                 for mut bytes in [without_checksum(&bytes), bytes] {
-                    let counted = next_entry(&mut bytes).unwrap().counted;
+                    let counted = next_entry(&mut bytes).unwrap().permits;
                     assert_eq!(counted, Some(count.unwrap_or(1)), "{size} bytes");
                 }
             }

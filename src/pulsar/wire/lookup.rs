@@ -57,12 +57,12 @@ impl Lookup {
     /// Handles the response from `broker`. Returns the topic's owner, or `None` if the lookup was redirected.
     pub fn handle_response(&mut self, broker: &str, answer: BaseCommand) -> Result<Option<BrokerAddress>, LinkError> {
         match parse_response(broker, &self.service, &self.topic, answer)? {
-            LookupResult::Found(place) => Ok(Some(place)),
+            LookupResult::Found(address) => Ok(Some(address)),
             LookupResult::Redirect(..) if self.redirects == REDIRECTS_MAX => {
                 Err(LinkError::Redirects { topic: self.topic.clone(), limit: REDIRECTS_MAX })
             }
-            LookupResult::Redirect(place, authoritative) => {
-                (self.next, self.authoritative) = (place, authoritative);
+            LookupResult::Redirect(address, authoritative) => {
+                (self.next, self.authoritative) = (address, authoritative);
                 self.redirects += 1;
                 Ok(None)
             }
@@ -98,14 +98,14 @@ fn parse_response(
     };
     let mut owner = Address::parse(url)?;
     owner.tls |= service.0.tls;
-    let place = match answer.proxy_through_service_url.unwrap_or(false) {
+    let address = match answer.proxy_through_service_url.unwrap_or(false) {
         true => (service.0.clone(), Some(owner.authority())),
         false if owner == service.0 => service.clone(),
         false => (owner, None),
     };
     Ok(match answer.response() {
-        LookupType::Redirect => LookupResult::Redirect(place, answer.authoritative.unwrap_or(false)),
-        _ => LookupResult::Found(place),
+        LookupType::Redirect => LookupResult::Redirect(address, answer.authoritative.unwrap_or(false)),
+        _ => LookupResult::Found(address),
     })
 }
 

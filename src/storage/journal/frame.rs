@@ -61,8 +61,8 @@ impl Header {
         out[8..12].copy_from_slice(&VERSION.to_le_bytes());
         out[12..16].copy_from_slice(&self.previous_len.to_le_bytes());
         let words = [self.number, self.salt, self.previous, self.void_below, self.rewrite];
-        for (place, word) in out[16..56].chunks_exact_mut(8).zip(words) {
-            place.copy_from_slice(&word.to_le_bytes());
+        for (field, word) in out[16..56].chunks_exact_mut(8).zip(words) {
+            field.copy_from_slice(&word.to_le_bytes());
         }
         out[56..60].copy_from_slice(&self.carried.to_le_bytes());
         let crc = CRC32C.checksum(&out[..60]);
@@ -124,10 +124,10 @@ pub fn seal(frames: &mut [u8], salt: u64, offset: u32, settled: u32) {
 }
 
 /// Returns the total size and the number of the leading frames that fit into the given number of bytes.
-pub fn fitting(frames: &[u8], room: usize) -> (usize, u64) {
+pub fn fitting(frames: &[u8], capacity: usize) -> (usize, u64) {
     let (mut at, mut count) = (0, 0);
     while let Some(len) = frames.get(at..at + FRAME_LEN).map(|f| FRAME_LEN + u32_at(f, 0) as usize)
-        && at + len <= room.min(frames.len())
+        && at + len <= capacity.min(frames.len())
     {
         at += len;
         count += 1;

@@ -90,7 +90,7 @@ impl Log {
     /// Syncs the open segment if it has unsynced writes.
     pub fn sync(&mut self) -> io::Result<()> {
         match &mut self.open {
-            Some(segment) if segment.unsynced() => segment.sync(&self.metrics),
+            Some(segment) if segment.has_unsynced_records() => segment.sync(&self.metrics),
             _ => Ok(()),
         }
     }
@@ -134,12 +134,12 @@ impl Log {
     }
 
     fn end(&self) -> LogEnd {
-        self.open.as_ref().map_or(self.tail, |s| LogEnd { number: s.number, len: s.settled })
+        self.open.as_ref().map_or(self.tail, |s| LogEnd { number: s.number, len: s.durable_len })
     }
 
     fn retire(&mut self) {
         if let Some(old) = self.open.take() {
-            self.tail = LogEnd { number: old.number, len: old.settled };
+            self.tail = LogEnd { number: old.number, len: old.durable_len };
             self.sealed.push(SealedSegment { number: old.number, bytes: old.len.into(), damaged: false });
         }
     }
@@ -248,7 +248,7 @@ impl Log {
     }
 
     pub fn unsynced(&self) -> bool {
-        self.open.as_ref().is_some_and(Segment::unsynced)
+        self.open.as_ref().is_some_and(Segment::has_unsynced_records)
     }
 
     pub fn needs_sync_marker(&self) -> bool {

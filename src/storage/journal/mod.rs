@@ -83,7 +83,7 @@ pub struct Progress {
     /// Whether the journal needs a compaction, so that [`Journal::compact`] would start one.
     pub compaction_due: bool,
     /// Whether the journal is closed and its writer thread has finished.
-    pub ended: bool,
+    pub finished: bool,
 }
 
 /// The reason why records were not appended. The change that they describe must not be acknowledged.
@@ -253,7 +253,7 @@ impl Journal {
 
     /// Waits until a compaction is due. Returns `false` if the journal was closed instead. Cancel-safe.
     pub async fn compaction_due(&self) -> bool {
-        let due = |p: &Progress| (p.compaction_due || p.ended).then_some(p.compaction_due && !p.ended);
+        let due = |p: &Progress| (p.compaction_due || p.finished).then_some(p.compaction_due && !p.finished);
         wait(self.0.shared.durable.subscribe(), |p| due(p).map(Ok)).await.unwrap_or(false)
     }
 
@@ -270,7 +270,7 @@ impl Journal {
     /// Syncs all records and stops the writer thread. A hung disk blocks this call, so use a timeout. Cancel-safe.
     pub async fn close(&self) {
         self.0.shared.close();
-        let _ = wait(self.0.shared.durable.subscribe(), |p| p.ended.then_some(Ok(()))).await;
+        let _ = wait(self.0.shared.durable.subscribe(), |p| p.finished.then_some(Ok(()))).await;
         // Setting `ended` is the thread's last action, so the join returns quickly.
         let thread = self.0.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(thread) = thread {
@@ -302,7 +302,7 @@ impl Compaction {
 
     /// Waits until the queue has capacity for more records, or the journal fails or is closed. Cancel-safe.
     pub async fn wait_for_capacity(&self) {
-        self.shared.wait_for_capacity(|| !self.shared.lock().half_full()).await;
+        self.shared.wait_for_capacity(|| !self.shared.lock().is_half_full()).await;
     }
 
     /// Completes the compaction after all live records were appended. Once the returned position is durable, the old

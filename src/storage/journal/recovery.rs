@@ -143,11 +143,11 @@ impl RecoveredLog {
                 kept.bytes = bytes.len() as u64;
                 let found = frame::scan(&bytes, header, end);
                 kept.damaged = !found.damage.is_empty();
-                for place in &found.damage {
+                for range in &found.damage {
                     self.report(
                         &path,
-                        place.start,
-                        place.len(),
+                        range.start,
+                        range.len(),
                         "the bytes are corrupt, and the records in them are lost",
                     );
                 }
@@ -191,10 +191,10 @@ impl RecoveredLog {
         dir: &Path,
         headers: &mut Headers,
         why: &str,
-        counts_not: impl Fn(u64, &Result<Header, String>) -> bool,
+        is_obsolete: impl Fn(u64, &Result<Header, String>) -> bool,
     ) {
         headers.retain(|number, header| {
-            let goes = counts_not(*number, header);
+            let goes = is_obsolete(*number, header);
             if goes {
                 let path = dir.join(segment::name(*number));
                 let bytes = fs::metadata(&path).map_or(0, |m| m.len());

@@ -21,7 +21,7 @@ pub struct Segment {
     /// Offset of the end of the last record. A sync marker may follow it.
     records_end: u32,
     /// Length of the file's prefix that counts as durable, in bytes.
-    pub(super) settled: u32,
+    pub(super) durable_len: u32,
     /// The largest durable length that has been recorded in a frame header, in bytes.
     marked_durable: u32,
 }
@@ -52,7 +52,7 @@ impl Segment {
             salt: header.salt,
             len,
             records_end: len,
-            settled: len,
+            durable_len: len,
             marked_durable: HEADER_LEN as u32,
         })
     }
@@ -69,11 +69,11 @@ impl Segment {
     /// Seals and writes whole frames with a single write. After an error the segment must not be written again.
     pub fn write(&mut self, frames: &mut [u8]) -> io::Result<()> {
         let bytes = u32::try_from(frames.len()).map_err(io::Error::other)?;
-        frame::seal(frames, self.salt, self.len, self.settled);
+        frame::seal(frames, self.salt, self.len, self.durable_len);
         faults::check(&self.path, faults::FileOperation::Write)?;
         self.file.write_all(frames)?;
         self.len += bytes;
-        (self.records_end, self.marked_durable) = (self.len, self.settled);
+        (self.records_end, self.marked_durable) = (self.len, self.durable_len);
         Ok(())
     }
 
@@ -85,30 +85,30 @@ impl Segment {
         Ok(())
     }
 
-    pub fn unsynced(&self) -> bool {
-        self.settled < self.records_end
+    pub fn has_unsynced_records(&self) -> bool {
+        self.durable_len < self.records_end
     }
 
     /// Syncs all writes to disk. After an error the segment must not be written again, because the kernel may have
     /// dropped the dirty pages.
-    pub fn sync(&mut self, meter: &JournalMetrics) -> io::Result<()> {
+    pub fn sync(&mut self, metrics: &JournalMetrics) -> io::Result<()> {
         let start = Instant::now();
         faults::check(&self.path, faults::FileOperation::Sync)?;
         self.file.sync_data()?;
-        meter.sync_seconds.observe(start.elapsed().as_secs_f64());
+        metrics.sync_seconds.observe(start.elapsed().as_secs_f64());
         faults::synced(&self.path, self.len);
-        self.settled = self.len;
+        self.durable_len = self.len;
         Ok(())
     }
 
     /// Treats all written bytes as durable without syncing them, for journals with `durable = false`.
     pub fn assume_durable(&mut self) {
-        self.settled = self.len;
+        self.durable_len = self.len;
     }
 
     /// Returns whether a sync has made bytes durable that no frame header records as durable yet.
     pub fn needs_sync_marker(&self) -> bool {
-        self.marked_durable < self.settled
+        self.marked_durable < self.durable_len
     }
 }
 

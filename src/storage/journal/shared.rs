@@ -68,22 +68,22 @@ pub struct JournalState {
     compaction: Option<u64>,
     compactions_started: u64,
     /// Written and queued bytes that the running or next compaction supersedes.
-    history: u64,
+    old_log_bytes: u64,
     /// Bytes written or queued since the running compaction started.
-    fresh: u64,
+    new_log_bytes: u64,
     /// Bytes that the running compaction itself appended, as opposed to concurrent changes.
     compacted_bytes: u64,
     /// Size of the live records at the last compaction, in bytes; 0 if unknown.
     live_bytes: u64,
     /// The caller's estimate of the total bytes that the running compaction will write.
-    expected: u64,
+    expected_bytes: u64,
     /// Size limit in bytes. It applies separately to the log before a compaction and to the log written since its
     /// start.
     pub disk_limit: u64,
     pub segments: usize,
     pub damaged: bool,
     /// Number of queued appends that wakes the writer thread; 0 if it is awake.
-    pub sleeping_for: usize,
+    pub wake_at: usize,
     /// Number of times the writer thread checked for work.
     #[cfg(test)]
     pub polls: u64,
@@ -121,15 +121,15 @@ impl SharedJournal {
                 phase: Phase::Healthy,
                 compaction: None,
                 compactions_started: 0,
-                history: 0,
-                fresh: 0,
+                old_log_bytes: 0,
+                new_log_bytes: 0,
                 compacted_bytes: 0,
                 live_bytes: 0,
-                expected: 0,
+                expected_bytes: 0,
                 disk_limit: 0,
                 segments: 0,
                 damaged: false,
-                sleeping_for: 0,
+                wake_at: 0,
                 #[cfg(test)]
                 polls: 0,
                 killed: false,
@@ -147,7 +147,7 @@ impl SharedJournal {
     }
 
     /// Queues `records` for the writer thread. Records that belong to a compaction are passed with its ID.
-    pub fn append<R: AsRef<[u8]>>(&self, records: &[R], piece: Option<u64>) -> Result<Position, AppendError> {
+    pub fn append<R: AsRef<[u8]>>(&self, records: &[R], compaction_id: Option<u64>) -> Result<Position, AppendError> {
         let mut bytes = 0;
         for record in records {
             let len = record.as_ref().len();
@@ -160,7 +160,7 @@ impl SharedJournal {
         records.iter().for_each(|r| frame::push(&mut frames, r.as_ref()));
 
         let mut state = self.lock();
-        state.may_append(piece)?;
+        state.may_append(compaction_id)?;
         if frames.is_empty() {
             return Ok(Position(state.appended));
         }
@@ -171,9 +171,9 @@ impl SharedJournal {
             self.wake(state);
             return Err(refused);
         }
-        let position = state.enqueue(frames, records.len() as u64, piece);
+        let position = state.enqueue(frames, records.len() as u64, compaction_id);
         state.appends += 1;
-        if state.sleeping_for > 0 && state.appends >= state.sleeping_for {
+        if state.wake_at > 0 && state.appends >= state.wake_at {
             self.wake(state);
         }
         Ok(position)
@@ -186,7 +186,7 @@ impl SharedJournal {
         let mut state = self.lock();
         if position.0 > state.sync_requested {
             state.sync_requested = position.0.min(state.appended);
-            if state.sleeping_for == 1 {
+            if state.wake_at == 1 {
                 self.wake(state);
             }
         }
@@ -205,7 +205,8 @@ impl SharedJournal {
         }
         state.compactions_started += 1;
         let number = state.compactions_started;
-        (state.compaction, state.fresh, state.compacted_bytes, state.expected) = (Some(number), 0, 0, expected);
+        (state.compaction, state.new_log_bytes, state.compacted_bytes, state.expected_bytes) =
+            (Some(number), 0, 0, expected);
         self.update_progress(|p| (p.failing, p.compaction_due) = (None, false)); // under the lock, so that it cannot overwrite an update from the writer thread
         self.wake(state);
         Some(number)
@@ -233,7 +234,8 @@ impl SharedJournal {
         if state.phase == Phase::Rewriting {
             state.phase = Phase::Incomplete("the rewrite of the journal was abandoned".into());
         } else {
-            (state.compaction, state.history, state.fresh) = (None, state.history + state.fresh, 0);
+            (state.compaction, state.old_log_bytes, state.new_log_bytes) =
+                (None, state.old_log_bytes + state.new_log_bytes, 0);
             state.requests.push_back(WriterRequest::Abandon);
         }
         self.wake(state);
@@ -254,11 +256,12 @@ impl SharedJournal {
             differs(&before, p)
         };
         self.written.send_if_modified(|p| {
-            apply(p, |a, b| (a.written, &a.failing, a.ended) != (b.written, &b.failing, b.ended))
+            apply(p, |a, b| (a.written, &a.failing, a.finished) != (b.written, &b.failing, b.finished))
         });
         self.durable.send_if_modified(|p| {
             apply(p, |a, b| {
-                (a.durable, &a.failing, a.ended, a.compaction_due) != (b.durable, &b.failing, b.ended, b.compaction_due)
+                (a.durable, &a.failing, a.finished, a.compaction_due)
+                    != (b.durable, &b.failing, b.finished, b.compaction_due)
             })
         });
     }
@@ -276,26 +279,26 @@ impl SharedJournal {
     }
 
     /// Waits until the given predicate reports that the journal has capacity.
-    pub async fn wait_for_capacity(&self, there_is: impl Fn() -> bool) {
+    pub async fn wait_for_capacity(&self, has_capacity: impl Fn() -> bool) {
         loop {
-            let told = self.capacity.notified();
-            if there_is() {
+            let notified = self.capacity.notified();
+            if has_capacity() {
                 return;
             }
             // Poll as well, because free disk space changes without a notification.
-            let _ = tokio::time::timeout(CAPACITY_POLL_INTERVAL, told).await;
+            let _ = tokio::time::timeout(CAPACITY_POLL_INTERVAL, notified).await;
         }
     }
 
     fn wake(&self, mut state: MutexGuard<'_, JournalState>) {
-        state.sleeping_for = 0;
+        state.wake_at = 0;
         drop(state);
         self.changed.notify_one();
     }
 }
 
 impl JournalState {
-    fn may_append(&self, piece: Option<u64>) -> Result<(), AppendError> {
+    fn may_append(&self, compaction_id: Option<u64>) -> Result<(), AppendError> {
         if self.closed {
             return Err(AppendError::Closed);
         }
@@ -305,7 +308,7 @@ impl JournalState {
                 return Err(AppendError::Failing { reason: reason.clone() });
             }
         }
-        match piece {
+        match compaction_id {
             Some(number) if self.compaction != Some(number) => Err(AppendError::Superseded),
             _ => Ok(()),
         }
@@ -323,7 +326,7 @@ impl JournalState {
 
     /// Returns the bytes that count against the disk limit.
     fn used(&self) -> u64 {
-        if self.compaction.is_some() { self.fresh } else { self.history }
+        if self.compaction.is_some() { self.new_log_bytes } else { self.old_log_bytes }
     }
 
     /// Returns whether callers should apply backpressure. That is the case when the queue is half full, or usage is
@@ -335,9 +338,10 @@ impl JournalState {
         if self.closed || !matches!(self.phase, Phase::Healthy | Phase::Rewriting) {
             return false;
         }
-        let to_come = if self.compaction.is_some() { self.expected.saturating_sub(self.compacted_bytes) } else { 0 };
+        let to_come =
+            if self.compaction.is_some() { self.expected_bytes.saturating_sub(self.compacted_bytes) } else { 0 };
         let due = self.compaction_threshold(settings);
-        self.half_full() || self.used() + to_come > due + (self.disk_limit - due) / 2
+        self.is_half_full() || self.used() + to_come > due + (self.disk_limit - due) / 2
     }
 
     /// Returns the reason why the journal currently cannot make appends durable, if it is failing.
@@ -350,15 +354,15 @@ impl JournalState {
     }
 
     /// Queues frames that have passed the capacity checks.
-    pub fn enqueue(&mut self, frames: Vec<u8>, count: u64, piece: Option<u64>) -> Position {
+    pub fn enqueue(&mut self, frames: Vec<u8>, count: u64, compaction_id: Option<u64>) -> Position {
         let bytes = frames.len();
         self.queued_bytes += bytes;
         self.appended += count;
         match self.compaction {
-            Some(_) => self.fresh += bytes as u64,
-            None => self.history += bytes as u64,
+            Some(_) => self.new_log_bytes += bytes as u64,
+            None => self.old_log_bytes += bytes as u64,
         }
-        if piece.is_some() {
+        if compaction_id.is_some() {
             self.compacted_bytes += bytes as u64;
         }
         match self.requests.back_mut() {
@@ -373,21 +377,21 @@ impl JournalState {
 
     /// Removes all queued requests. The flag is `true` if callers may be waiting for capacity.
     pub fn drain(&mut self) -> (VecDeque<WriterRequest>, bool) {
-        let was_half_full = self.half_full();
+        let was_half_full = self.is_half_full();
         self.queued_bytes = 0;
         self.appends = 0;
         (std::mem::take(&mut self.requests), was_half_full)
     }
 
-    pub fn half_full(&self) -> bool {
+    pub fn is_half_full(&self) -> bool {
         self.queued_bytes > QUEUE_BYTES_MAX / 2
     }
 
     /// Returns whether the log is damaged, has too many small segments, or is much larger than its live records.
     fn compaction_due(&self, settings: &Settings) -> bool {
-        let full = usize::try_from(self.history / settings.segment_bytes_max).unwrap_or(usize::MAX);
+        let full = usize::try_from(self.old_log_bytes / settings.segment_bytes_max).unwrap_or(usize::MAX);
         let small = self.segments.saturating_sub(2 * full);
-        self.damaged || self.history >= self.compaction_threshold(settings) || small > SEGMENTS_MAX
+        self.damaged || self.old_log_bytes >= self.compaction_threshold(settings) || small > SEGMENTS_MAX
     }
 
     /// Returns the size of the log, in bytes, at which a compaction is due.
@@ -402,7 +406,7 @@ impl JournalState {
     /// Records a completed compaction. `history` is the log's new size on disk.
     pub fn on_compacted(&mut self, history: u64) {
         let queued: u64 = self.queued_bytes as u64;
-        (self.live_bytes, self.history, self.fresh) = (self.compacted_bytes, history + queued, 0);
+        (self.live_bytes, self.old_log_bytes, self.new_log_bytes) = (self.compacted_bytes, history + queued, 0);
         (self.compaction, self.damaged) = (None, false);
         if self.phase == Phase::Rewriting {
             self.phase = Phase::Healthy;
@@ -412,12 +416,12 @@ impl JournalState {
     /// Drops the queue and enters the failing phase until `retry_at`. `history` is the log's size on disk.
     pub fn failed(&mut self, reason: Arc<str>, retry_at: Instant, history: u64) {
         self.drain();
-        (self.history, self.fresh, self.compaction) = (history, 0, None);
+        (self.old_log_bytes, self.new_log_bytes, self.compaction) = (history, 0, None);
         self.phase = Phase::Failing(reason, retry_at);
     }
 
     pub fn init(&mut self, history: u64, share: u64, segments: usize, damaged: bool) {
-        (self.history, self.disk_limit, self.segments, self.damaged) = (history, share, segments, damaged);
+        (self.old_log_bytes, self.disk_limit, self.segments, self.damaged) = (history, share, segments, damaged);
     }
 }
 
@@ -434,7 +438,7 @@ impl Progress {
         match &self.failing {
             _ if reached => Some(Ok(())),
             Some(reason) => Some(Err(JournalError::Failing { reason: reason.clone() })),
-            None if self.ended => Some(Err(JournalError::Closed)),
+            None if self.finished => Some(Err(JournalError::Closed)),
             None => None,
         }
     }

@@ -46,9 +46,9 @@ pub struct TimelineState {
 
 impl TimelineState {
     /// Adds a stored sample. Call it in the order of the records.
-    pub fn add_sample(&mut self, reading: TimeSample) {
-        self.at_least(reading.line_ms);
-        self.last = Some(reading);
+    pub fn add_sample(&mut self, sample: TimeSample) {
+        self.at_least(sample.line_ms);
+        self.last = Some(sample);
     }
 
     /// Records that the timeline had reached at least `line_ms`.

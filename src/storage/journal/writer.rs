@@ -48,7 +48,7 @@ impl Drop for ExitGuard {
         let mut state = self.0.lock();
         state.closed = true;
         state.drain();
-        self.0.update_progress(|p| p.ended = true);
+        self.0.update_progress(|p| p.finished = true);
         drop(state);
         self.0.capacity.notify_waiters();
     }
@@ -84,15 +84,15 @@ impl Writer {
         let last = ExitGuard(self.shared.clone());
         let work = WatchedWork::new(format!("journal {}", self.log.dir.display()));
         loop {
-            let turn = self.wait_for_work();
+            let batch = self.wait_for_work();
             let _piece = work.start();
             if self.shared.lock().killed {
                 break;
             }
-            let closed = turn.closed;
+            let closed = batch.closed;
             // Catch panics: the thread is joined only on close, so if it died, the journal would accept appends and
             // never confirm them.
-            let done = catch_unwind(AssertUnwindSafe(|| self.process(turn)));
+            let done = catch_unwind(AssertUnwindSafe(|| self.process(batch)));
             let done = done.unwrap_or_else(|panic| Err(io::Error::other(panic_message(panic.as_ref()))));
             if let Err(e) = done {
                 self.fail(&e.to_string());
@@ -106,14 +106,14 @@ impl Writer {
         drop(last);
     }
 
-    fn process(&mut self, turn: WriterWork) -> io::Result<()> {
+    fn process(&mut self, batch: WriterWork) -> io::Result<()> {
         let start = Instant::now();
-        match turn.phase {
-            Phase::Failing(_, at) if at <= start && !turn.closed => return self.try_again(),
+        match batch.phase {
+            Phase::Failing(_, at) if at <= start && !batch.closed => return self.retry_disk(),
             Phase::Failing(..) | Phase::Ready(_) => return Ok(()),
             _ => {}
         }
-        for chunk in turn.requests {
+        for chunk in batch.requests {
             match chunk {
                 WriterRequest::Records(mut frames, count) => {
                     self.log.write(&mut frames)?;
@@ -130,24 +130,24 @@ impl Writer {
         }
         self.publish_written();
         // Check again, because the caller may have requested a sync during the write.
-        let wanted = turn.sync_requested.max(self.shared.lock().sync_requested) > self.durable;
-        let held = matches!(turn.phase, Phase::Incomplete(_));
+        let sync_requested = batch.sync_requested.max(self.shared.lock().sync_requested) > self.durable;
+        let is_incomplete = matches!(batch.phase, Phase::Incomplete(_));
         let overdue = self.due.is_some_and(|d| d <= Instant::now());
-        if self.log.unsynced() && (wanted || overdue || turn.closed || held) {
+        if self.log.unsynced() && (sync_requested || overdue || batch.closed || is_incomplete) {
             self.log.sync()?;
             self.due = None;
-        } else if self.log.needs_sync_marker() && (overdue || turn.closed) {
+        } else if self.log.needs_sync_marker() && (overdue || batch.closed) {
             self.log.write_sync_marker()?;
             self.due = None;
         }
-        if turn.closed && self.log.needs_sync_marker() {
+        if batch.closed && self.log.needs_sync_marker() {
             self.log.write_sync_marker()?;
         }
         self.publish_durable();
-        if let Phase::Incomplete(reason) = turn.phase {
+        if let Phase::Incomplete(reason) = batch.phase {
             return Err(io::Error::other(reason.to_string()));
         }
-        self.gather = Gather::after(turn.appends, start.elapsed());
+        self.gather = Gather::after(batch.appends, start.elapsed());
         if self.due.is_none() && (self.log.unsynced() || self.log.needs_sync_marker()) {
             self.due = Some(Instant::now() + SYNC_AFTER);
         }
@@ -203,7 +203,7 @@ impl Writer {
         self.shared.capacity.notify_waiters();
     }
 
-    fn try_again(&mut self) -> io::Result<()> {
+    fn retry_disk(&mut self) -> io::Result<()> {
         self.log.begin_rewrite()?;
         let mut state = self.shared.lock();
         if let Phase::Failing(reason, _) = &state.phase {
@@ -231,18 +231,18 @@ impl Writer {
                 state.polls += 1;
             }
             let busy = self.has_work(&state, now);
-            if busy && let Some(Gather { appends, timeout: at_most }) = self.gather.take() {
+            if busy && let Some(Gather { appends, timeout }) = self.gather.take() {
                 if state.appends < appends && !state.closed && state.phase == Phase::Healthy {
-                    state = Self::sleep(&shared, state, appends, Some(at_most));
+                    state = Self::sleep(&shared, state, appends, Some(timeout));
                 }
                 continue;
             }
             if busy {
                 let (sync_requested, closed, phase, appends) =
                     (state.sync_requested, state.closed, state.phase.clone(), state.appends);
-                let (requests, had_no_room) = state.drain();
+                let (requests, was_half_full) = state.drain();
                 drop(state);
-                if had_no_room {
+                if was_half_full {
                     shared.capacity.notify_waiters();
                 }
                 return WriterWork { requests, appends, sync_requested, closed, phase };
@@ -254,8 +254,8 @@ impl Writer {
                 // loop.
                 Phase::Ready(_) | Phase::Rewriting | Phase::Incomplete(_) => None,
             };
-            let at_most = until.map(|u| u.saturating_duration_since(now));
-            state = Self::sleep(&shared, state, 1, at_most);
+            let timeout = until.map(|u| u.saturating_duration_since(now));
+            state = Self::sleep(&shared, state, 1, timeout);
         }
     }
 
@@ -267,8 +267,8 @@ impl Writer {
                 Phase::Incomplete(_) => true,
                 Phase::Rewriting => !state.requests.is_empty(),
                 Phase::Healthy => {
-                    let wanted = state.sync_requested > self.durable;
-                    !state.requests.is_empty() || wanted || self.due.is_some_and(|d| d <= now)
+                    let sync_requested = state.sync_requested > self.durable;
+                    !state.requests.is_empty() || sync_requested || self.due.is_some_and(|d| d <= now)
                 }
             }
     }
@@ -277,17 +277,17 @@ impl Writer {
         shared: &'a SharedJournal,
         mut state: MutexGuard<'a, JournalState>,
         appends: usize,
-        at_most: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> MutexGuard<'a, JournalState> {
-        state.sleeping_for = appends;
-        let asleep = |s: &mut JournalState| s.sleeping_for > 0;
-        let mut state = match at_most {
-            Some(at_most) => {
-                shared.changed.wait_timeout_while(state, at_most, asleep).unwrap_or_else(PoisonError::into_inner).0
+        state.wake_at = appends;
+        let asleep = |s: &mut JournalState| s.wake_at > 0;
+        let mut state = match timeout {
+            Some(timeout) => {
+                shared.changed.wait_timeout_while(state, timeout, asleep).unwrap_or_else(PoisonError::into_inner).0
             }
             None => shared.changed.wait_while(state, asleep).unwrap_or_else(PoisonError::into_inner),
         };
-        state.sleeping_for = 0;
+        state.wake_at = 0;
         state
     }
 }

@@ -27,10 +27,10 @@ use tidegate_common::event::record;
 /// to blob files, which it never syncs.
 pub const VALUE_BYTES_MAX: usize = 14 * 1024;
 
-pub const HEAD: usize = 60;
+pub const HEADER_LEN: usize = 60;
 
 /// Maximum payload of one block, in bytes.
-pub const PAYLOAD_BYTES_MAX: usize = VALUE_BYTES_MAX - HEAD;
+pub const PAYLOAD_BYTES_MAX: usize = VALUE_BYTES_MAX - HEADER_LEN;
 
 /// Maximum size of an event record in bytes, limited by the 16-bit part count.
 pub const RECORD_BYTES_MAX: usize = PAYLOAD_BYTES_MAX * u16::MAX as usize;
@@ -51,7 +51,7 @@ const IDENTITY_OFFSET: usize = 12;
 const COMPRESSED_VALUES: usize = 4;
 
 /// Size in bytes of the sequence number and time that precede each event in a scattered block.
-const SCATTERED_HEAD: usize = 16;
+const SCATTERED_PREFIX_LEN: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockHeader {
@@ -72,7 +72,7 @@ pub struct BlockHeader {
     /// Length of the stored payload, in bytes.
     pub payload: usize,
     /// Length of the payload after decryption and decompression, in bytes.
-    pub opened: usize,
+    pub decoded_len: usize,
     /// Flags for compression and encryption; 0 for a plain payload.
     pub form: u8,
 }
@@ -85,7 +85,7 @@ impl BlockHeader {
 
     /// Returns the size of the block in bytes, including its header.
     pub fn total(&self) -> usize {
-        HEAD + self.payload
+        HEADER_LEN + self.payload
     }
 }
 
@@ -190,17 +190,17 @@ impl<'a> Packer<'a> {
     }
 
     fn push(&mut self, seq: Seq, accepted_ms: i64, record: &[u8]) {
-        let bytes = if self.scattered { SCATTERED_HEAD + record.len() } else { record.len() };
+        let bytes = if self.scattered { SCATTERED_PREFIX_LEN + record.len() } else { record.len() };
         if bytes > self.safe_payload_len() {
             self.close();
             self.push_parts(seq, accepted_ms, record);
             return;
         }
-        if self.open.len() + bytes > HEAD + self.capacity {
+        if self.open.len() + bytes > HEADER_LEN + self.capacity {
             self.close();
         }
         if self.count == 0 {
-            self.open.resize(HEAD, 0);
+            self.open.resize(HEADER_LEN, 0);
             (self.span.0, self.accepted_ms) = (seq, accepted_ms);
         }
         if self.scattered {
@@ -219,8 +219,8 @@ impl<'a> Packer<'a> {
         // The writer rejects records larger than RECORD_BYTES_MAX.
         let parts = u16::try_from(record.len().div_ceil(sure)).unwrap_or(u16::MAX);
         for (part, payload) in (0..parts).zip(record.chunks(sure)) {
-            let mut bytes = Vec::with_capacity(HEAD + payload.len());
-            bytes.resize(HEAD, 0);
+            let mut bytes = Vec::with_capacity(HEADER_LEN + payload.len());
+            bytes.resize(HEADER_LEN, 0);
             bytes.extend_from_slice(payload);
             let fits = self.finish(bytes, 1, (part, parts));
             debug_assert!(fits.is_ok());
@@ -235,18 +235,18 @@ impl<'a> Packer<'a> {
         if let Err((head, payload)) = self.finish(open, count, (0, 1)) {
             // The payload did not compress enough, so repack it into smaller blocks.
             let sure = self.safe_payload_len();
-            let room = std::mem::replace(&mut self.capacity, sure);
+            let capacity = std::mem::replace(&mut self.capacity, sure);
             let events = events(&head, &payload).unwrap_or_default(); // cannot fail: we just encoded it
             events.iter().for_each(|event| self.push(event.seq, event.accepted_ms, &event.record));
             self.close();
-            self.capacity = room;
+            self.capacity = capacity;
         }
     }
 
     /// Encodes the buffered payload as a block. Returns the header and payload instead if the block would exceed
     /// [`VALUE_BYTES_MAX`].
     fn finish(&mut self, open: Vec<u8>, count: u32, part: (u16, u16)) -> Result<(), (BlockHeader, Bytes)> {
-        let len = open.len() - HEAD;
+        let len = open.len() - HEADER_LEN;
         let mut head = BlockHeader {
             first: self.span.0,
             last: self.span.1,
@@ -256,17 +256,17 @@ impl<'a> Packer<'a> {
             group: if self.scattered { self.span } else { self.group.span() },
             accepted_ms: self.accepted_ms,
             payload: len,
-            opened: len,
+            decoded_len: len,
             form: 0,
         };
         let (first, last) = self.span;
         if self.sealer.is_plain() {
-            let bytes = Bytes::from(self.sign(&head, open));
-            let payload = bytes.slice(HEAD..);
+            let bytes = Bytes::from(self.write_with_checksum(&head, open));
+            let payload = bytes.slice(HEADER_LEN..);
             self.out.push(EncodedBlock { first, last, part, bytes, payload });
             return Ok(());
         }
-        let payload = Bytes::from(open).slice(HEAD..);
+        let payload = Bytes::from(open).slice(HEADER_LEN..);
         let small = self.sealer.compress(&payload);
         let body = small.as_deref().unwrap_or(&payload);
         (head.payload, head.form) = (body.len() + self.sealer.added_bytes(), self.sealer.form(small.is_some()));
@@ -274,16 +274,16 @@ impl<'a> Packer<'a> {
             return Err((head, payload));
         }
         let mut bytes = Vec::with_capacity(head.total());
-        bytes.resize(HEAD, 0);
+        bytes.resize(HEADER_LEN, 0);
         self.write(&head, &mut bytes);
         self.sealer.put(body, &mut bytes, IDENTITY_OFFSET);
-        let bytes = Bytes::from(self.sign(&head, bytes));
+        let bytes = Bytes::from(self.write_with_checksum(&head, bytes));
         self.out.push(EncodedBlock { first, last, part, bytes, payload });
         Ok(())
     }
 
     /// Writes the block's header, including the checksum.
-    fn sign(&self, head: &BlockHeader, mut bytes: Vec<u8>) -> Vec<u8> {
+    fn write_with_checksum(&self, head: &BlockHeader, mut bytes: Vec<u8>) -> Vec<u8> {
         self.write(head, &mut bytes);
         let crc = crc32fast::hash(&bytes[8..]);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
@@ -306,7 +306,7 @@ impl<'a> Packer<'a> {
         bytes[12..14].copy_from_slice(&[kind, head.form]);
         bytes[14..16].copy_from_slice(&head.part.1.to_le_bytes());
         bytes[16..18].copy_from_slice(&head.part.0.to_le_bytes());
-        bytes[18..20].copy_from_slice(&short(if plain { 0 } else { head.opened }));
+        bytes[18..20].copy_from_slice(&short(if plain { 0 } else { head.decoded_len }));
         bytes[20..24].copy_from_slice(&long(head.events));
         bytes[24..32].copy_from_slice(&self.group.tag.to_le_bytes());
         bytes[32..40].copy_from_slice(&head.first.to_le_bytes());
@@ -320,13 +320,13 @@ impl<'a> Packer<'a> {
 pub fn parse(bytes: &[u8], tag: u64) -> Result<BlockHeader, BlockError> {
     let start = &bytes[..bytes.len().min(4)];
     let Some(version) = MAGIC.iter().position(|magic| magic.starts_with(start)) else { return Err(BlockError::Magic) };
-    let mut rest = FieldReader(bytes.get(4..HEAD).ok_or(BlockError::Short)?);
+    let mut rest = FieldReader(bytes.get(4..HEADER_LEN).ok_or(BlockError::Short)?);
     let crc = u32::from_le_bytes(rest.take());
     let payload = u32::from_le_bytes(rest.take()) as usize;
     if payload > PAYLOAD_BYTES_MAX {
         return Err(BlockError::Malformed);
     }
-    let body = bytes.get(8..HEAD + payload).ok_or(BlockError::Short)?;
+    let body = bytes.get(8..HEADER_LEN + payload).ok_or(BlockError::Short)?;
     if crc32fast::hash(body) != crc {
         return Err(BlockError::Checksum);
     }
@@ -334,7 +334,7 @@ pub fn parse(bytes: &[u8], tag: u64) -> Result<BlockHeader, BlockError> {
     let parts = u16::from_le_bytes(rest.take());
     let part = u16::from_le_bytes(rest.take());
     let opened = usize::from(u16::from_le_bytes(rest.take()));
-    let (form, opened) = if version == 0 { (0, payload) } else { (form, opened) };
+    let (form, decoded_len) = if version == 0 { (0, payload) } else { (form, opened) };
     let count = u32::from_le_bytes(rest.take());
     if u64::from_le_bytes(rest.take()) != tag {
         return Err(BlockError::Foreign);
@@ -350,21 +350,21 @@ pub fn parse(bytes: &[u8], tag: u64) -> Result<BlockHeader, BlockError> {
     let whole = (kind == KIND_EVENTS || scattered) && parts == 1 && part == 0;
     let piece = kind == KIND_PART && parts > 1 && part < parts && count == 1;
     let ordered = 0 < group && group <= first && first <= last && last <= group_last;
-    if !(whole || piece) || !ordered || (form == 0 && opened != payload) {
+    if !(whole || piece) || !ordered || (form == 0 && decoded_len != payload) {
         return Err(BlockError::Malformed);
     }
     let (events, last) = (u64::from(count), if scattered { group_last } else { last });
     let (part, group) = ((part, parts), (group, group_last));
-    Ok(BlockHeader { first, last, events, scattered, part, group, accepted_ms, payload, opened, form })
+    Ok(BlockHeader { first, last, events, scattered, part, group, accepted_ms, payload, decoded_len, form })
 }
 
 /// Decrypts and decompresses the payload of a block that [`parse`] has accepted.
 pub fn open(block: &Bytes, head: &BlockHeader, codec: &Codec) -> Result<Bytes, UnsealError> {
-    let stored = block.slice(HEAD..head.total());
+    let stored = block.slice(HEADER_LEN..head.total());
     if head.form == 0 {
         return Ok(stored);
     }
-    codec.open(head.form, head.opened, &block[IDENTITY_OFFSET..HEAD], &stored).map(Bytes::from)
+    codec.open(head.form, head.decoded_len, &block[IDENTITY_OFFSET..HEADER_LEN], &stored).map(Bytes::from)
 }
 
 /// Splits a decoded payload into events without copying. Returns `None` if the payload does not match the header.
@@ -373,9 +373,9 @@ pub fn events(head: &BlockHeader, payload: &Bytes) -> Option<Vec<StoredEvent>> {
     let mut next = (head.first, head.accepted_ms);
     while at < payload.len() {
         if head.scattered {
-            let mut before = FieldReader(payload.get(at..at + SCATTERED_HEAD)?);
+            let mut before = FieldReader(payload.get(at..at + SCATTERED_PREFIX_LEN)?);
             next = (u64::from_le_bytes(before.take()), i64::from_le_bytes(before.take()));
-            at += SCATTERED_HEAD;
+            at += SCATTERED_PREFIX_LEN;
         }
         let end = at.checked_add(record::peek_len(&payload[at..])?)?;
         if end > payload.len() {
@@ -450,7 +450,7 @@ mod tests {
             assert_eq!((head.first, head.last, head.part), (block.first, block.last, block.part));
             assert_eq!(head.total(), block.bytes.len());
             let payload = open(&block.bytes, &head, codec).unwrap();
-            assert_eq!((&payload, payload.len()), (&block.payload, head.opened));
+            assert_eq!((&payload, payload.len()), (&block.payload, head.decoded_len));
             if head.is_part() {
                 if head.part.0 == 0 {
                     out.push((head.first, Vec::new()));
@@ -511,7 +511,7 @@ mod tests {
     fn an_encrypted_block_opens_in_its_place_alone() {
         let codec = &codecs()[2];
         let block = pack(&group(7, 1), codec.sealer(), std::iter::once(&record(20, 1)[..])).remove(0).bytes;
-        for at in IDENTITY_OFFSET + 2..HEAD {
+        for at in IDENTITY_OFFSET + 2..HEADER_LEN {
             let mut moved = block.to_vec();
             moved[at] ^= 1;
             let crc = crc32fast::hash(&moved[8..]);

@@ -72,40 +72,40 @@ impl BlockIndex {
     }
 
     /// Returns the headers of all blocks, in sequence order.
-    pub fn heads(&self) -> impl DoubleEndedIterator<Item = &BlockHeader> {
+    pub fn headers(&self) -> impl DoubleEndedIterator<Item = &BlockHeader> {
         self.locations.iter().map(|p| &p.head)
     }
 
     /// Returns the decoded size of all blocks' payloads, in bytes.
     pub fn payload_bytes(&self) -> u64 {
-        self.heads().map(|h| h.opened as u64).sum()
+        self.headers().map(|h| h.decoded_len as u64).sum()
     }
 
     /// Returns the ID of the key that the segment is encrypted with, if any. There is only one, because a single
     /// process writes the whole segment.
     pub fn key(&self) -> io::Result<Option<KeyId>> {
-        let Some(place) = self.locations.first() else { return Ok(None) };
+        let Some(location) = self.locations.first() else { return Ok(None) };
         let file = File::open(&self.path)?;
-        let stored = read_at(&file, place.offset + block::HEAD as u64, place.head.payload as u64)?;
-        Ok(codec::key_of(place.head.form, &stored))
+        let stored = read_at(&file, location.offset + block::HEADER_LEN as u64, location.head.payload as u64)?;
+        Ok(codec::key_of(location.head.form, &stored))
     }
 
     /// Drops blocks that have a valid checksum but fail authentication, which indicates tampering.
     pub fn remove_forged(&mut self, codec: &Codec) {
         let Ok(file) = File::open(&self.path) else { return };
-        let places = std::mem::take(&mut self.locations).into_iter();
-        let genuine = |place: &BlockLocation| {
-            let block = read_at(&file, place.offset, place.head.total() as u64).ok();
-            block.is_none_or(|block| block::open(&block, &place.head, codec) != Err(codec::UnsealError::Changed))
+        let locations = std::mem::take(&mut self.locations).into_iter();
+        let genuine = |location: &BlockLocation| {
+            let block = read_at(&file, location.offset, location.head.total() as u64).ok();
+            block.is_none_or(|block| block::open(&block, &location.head, codec) != Err(codec::UnsealError::Changed))
         };
-        self.locations = complete(places.filter(genuine));
+        self.locations = complete(locations.filter(genuine));
     }
 
     /// Returns the sequence ranges within `range` that no block covers.
     pub fn missing(&self, range: RangeInclusive<Seq>) -> Vec<SeqRange> {
         let mut gaps = Vec::new();
         let mut next = *range.start();
-        for head in self.heads().filter(|h| h.last >= *range.start() && h.first <= *range.end()) {
+        for head in self.headers().filter(|h| h.last >= *range.start() && h.first <= *range.end()) {
             if head.first > next {
                 gaps.push((next, head.first - 1));
             }
@@ -120,7 +120,7 @@ impl BlockIndex {
     /// Returns how many events of a thinned segment are damaged: neither indexed nor among the `absent` ones that
     /// thinning removed from `range`.
     pub fn count_damaged(&self, range: SeqRange, absent: u64) -> u64 {
-        let present: u64 = self.heads().filter(|head| head.part.0 == 0).map(|head| head.events).sum();
+        let present: u64 = self.headers().filter(|head| head.part.0 == 0).map(|head| head.events).sum();
         (range.1 - range.0 + 1).saturating_sub(absent + present)
     }
 
@@ -146,12 +146,12 @@ impl BlockIndex {
         let start = self.locations[at].offset;
         let limit = (max_bytes + block::VALUE_BYTES_MAX).min(CHUNK_BYTES) as u64;
         // Also limit the decoded size, because compressed blocks expand many times in memory.
-        let mut opened = self.locations[at].head.opened;
+        let mut opened = self.locations[at].head.decoded_len;
         let mut end = at + 1;
         while let Some(next) = self.locations.get(end) {
             let previous = &self.locations[end - 1];
             let follows = next.offset >= previous.offset + previous.head.total() as u64;
-            opened += next.head.opened;
+            opened += next.head.decoded_len;
             let fits =
                 next.offset + next.head.total() as u64 <= start + limit && opened <= max_bytes + block::VALUE_BYTES_MAX;
             // All parts of a large event belong in one run, whatever its size.
@@ -167,12 +167,12 @@ impl BlockIndex {
     fn read_run(
         &self,
         file: &File,
-        places: &[BlockLocation],
+        locations: &[BlockLocation],
         from: Seq,
         codec: &Codec,
         out: &mut Vec<StoredEvent>,
     ) -> io::Result<()> {
-        let Some((first, last)) = places.first().zip(places.last()) else { return Ok(()) };
+        let Some((first, last)) = locations.first().zip(locations.last()) else { return Ok(()) };
         let span = (last.offset + last.head.total() as u64).checked_sub(first.offset);
         let chunk = match span {
             // If this read fails, read each block separately: the unreadable page may lie between blocks.
@@ -182,18 +182,18 @@ impl BlockIndex {
             _ => None, // a large event, or one whose parts sled has moved
         };
         let mut whole = Vec::new();
-        for place in places {
+        for location in locations {
             let bytes = match &chunk {
-                Some((start, bytes)) if place.offset >= *start => {
+                Some((start, bytes)) if location.offset >= *start => {
                     // The offset is within the chunk, because the blocks of a run are consecutive.
-                    let at = usize::try_from(place.offset - start).unwrap_or(usize::MAX).min(bytes.len());
-                    bytes.slice(at..(at + place.head.total()).min(bytes.len()))
+                    let at = usize::try_from(location.offset - start).unwrap_or(usize::MAX).min(bytes.len());
+                    bytes.slice(at..(at + location.head.total()).min(bytes.len()))
                 }
-                _ => read_at(file, place.offset, place.head.total() as u64)?,
+                _ => read_at(file, location.offset, location.head.total() as u64)?,
             };
             // Validate again: since indexing, the disk may have failed or thinning may have replaced the segment.
             let head = block::parse(&bytes, self.tag).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
-            if head != place.head {
+            if head != location.head {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     "the block changed after the segment was indexed",
@@ -260,14 +260,14 @@ fn each_block(file: &File, tag: u64, read: ReadAt, mut seen: impl FnMut(u64, Blo
         let mut at = 0;
         while at < filled {
             match block::find(&buffer[..filled], at, tag) {
-                BlockSearch::Block(place, head) => {
-                    seen(start + place as u64, head);
-                    at = place + head.total();
+                BlockSearch::Block(found_at, head) => {
+                    seen(start + found_at as u64, head);
+                    at = found_at + head.total();
                 }
                 // At the end of the file, an incomplete block can never be completed, so skip it.
-                BlockSearch::More(place) if got == 0 => at = place + 1,
-                BlockSearch::More(place) => {
-                    at = place;
+                BlockSearch::More(found_at) if got == 0 => at = found_at + 1,
+                BlockSearch::More(found_at) => {
+                    at = found_at;
                     break;
                 }
             }
@@ -282,13 +282,13 @@ fn each_block(file: &File, tag: u64, read: ReadAt, mut seen: impl FnMut(u64, Blo
 }
 
 /// Drops the parts of large events that are incomplete.
-fn complete(places: impl Iterator<Item = BlockLocation>) -> Vec<BlockLocation> {
+fn complete(locations: impl Iterator<Item = BlockLocation>) -> Vec<BlockLocation> {
     let mut out: Vec<BlockLocation> = Vec::new();
     let mut parts = 0_usize; // number of parts of an incomplete event at the end of `out`
-    for place in places {
-        let (part, of) = place.head.part;
+    for location in locations {
+        let (part, of) = location.head.part;
         let continues = parts == usize::from(part)
-            && (parts == 0 || out.last().is_some_and(|p| p.head.first == place.head.first && p.head.part.1 == of));
+            && (parts == 0 || out.last().is_some_and(|p| p.head.first == location.head.first && p.head.part.1 == of));
         if !continues {
             out.truncate(out.len() - parts);
             parts = 0;
@@ -296,7 +296,7 @@ fn complete(places: impl Iterator<Item = BlockLocation>) -> Vec<BlockLocation> {
                 continue;
             }
         }
-        out.push(place);
+        out.push(location);
         parts = if part + 1 == of { 0 } else { parts + 1 };
     }
     out.truncate(out.len() - parts);

@@ -76,15 +76,15 @@ impl CheckpointFile {
     }
 
     /// Writes the checkpoint to the current slot without syncing.
-    pub fn write(&mut self, mark: &Checkpoint) -> io::Result<()> {
+    pub fn write(&mut self, checkpoint: &Checkpoint) -> io::Result<()> {
         self.generation += 1;
         let mut bytes = Vec::with_capacity(SLOT_BYTES);
         bytes.extend_from_slice(&[0; 4]);
         bytes.extend_from_slice(&self.generation.to_le_bytes());
-        bytes.extend_from_slice(&mark.last.to_le_bytes());
-        bytes.extend_from_slice(&mark.confirmed.to_le_bytes());
+        bytes.extend_from_slice(&checkpoint.last.to_le_bytes());
+        bytes.extend_from_slice(&checkpoint.confirmed.to_le_bytes());
         // Earlier releases know only 1 (clean) and treat any other value as not clean.
-        bytes.push(if mark.clean { 1 } else { 2 * u8::from(mark.lax) });
+        bytes.push(if checkpoint.clean { 1 } else { 2 * u8::from(checkpoint.lax) });
         bytes.extend_from_slice(&self.boot);
         let crc = crc32fast::hash(&bytes[4..]);
         bytes[..4].copy_from_slice(&crc.to_le_bytes());
@@ -128,9 +128,9 @@ impl Slot {
 /// Reads both slots and returns them with the index of the newer one.
 fn read_slots(file: &File) -> io::Result<([Option<Slot>; 2], Option<u8>)> {
     let mut slots = [None, None];
-    for (slot, place) in slots.iter_mut().zip([0, SLOT_BYTES as u64]) {
+    for (slot, offset) in slots.iter_mut().zip([0, SLOT_BYTES as u64]) {
         let mut bytes = [0; SLOT_LEN];
-        match file.read_exact_at(&mut bytes, place) {
+        match file.read_exact_at(&mut bytes, offset) {
             Ok(()) => *slot = Slot::parse(&bytes),
             Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {}
             // Treat a bad block like a torn slot. The disk remaps it on the next write.

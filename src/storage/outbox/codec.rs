@@ -112,8 +112,8 @@ impl Codec {
 
     /// Decrypts and decompresses `stored`, which must yield `plain` bytes. The associated data must match the data that
     /// was authenticated when it was encrypted.
-    pub fn open(&self, form: u8, plain: usize, place: &[u8], stored: &[u8]) -> Result<Vec<u8>, UnsealError> {
-        let opened = if form & ENCRYPTED == 0 { stored.to_vec() } else { self.decrypt(place, stored)? };
+    pub fn open(&self, form: u8, plain: usize, associated: &[u8], stored: &[u8]) -> Result<Vec<u8>, UnsealError> {
+        let opened = if form & ENCRYPTED == 0 { stored.to_vec() } else { self.decrypt(associated, stored)? };
         let opened = if form & COMPRESSED == 0 {
             opened
         } else {
@@ -122,16 +122,20 @@ impl Codec {
         if opened.len() == plain { Ok(opened) } else { Err(UnsealError::Changed) }
     }
 
-    fn decrypt(&self, place: &[u8], stored: &[u8]) -> Result<Vec<u8>, UnsealError> {
+    fn decrypt(&self, associated: &[u8], stored: &[u8]) -> Result<Vec<u8>, UnsealError> {
         let (id, rest) = stored.split_first_chunk().ok_or(UnsealError::Changed)?;
         let (salt, rest) = rest.split_first_chunk().ok_or(UnsealError::Changed)?;
         let (number, rest) = rest.split_first_chunk().ok_or(UnsealError::Changed)?;
         let id = KeyId(u32::from_le_bytes(*id));
         let key = self.keys.as_ref().and_then(|keys| keys.find(id)).ok_or(UnsealError::Key(id))?;
         let mut opened = rest.to_vec();
-        let lock = CommitKey::new(key, *salt);
+        let commit_key = CommitKey::new(key, *salt);
         let nonce = nonce(u32::from_le_bytes(*number));
-        let len = lock.key.open_in_place(nonce, Aad::from(place), &mut opened).map_err(|_| UnsealError::Changed)?.len();
+        let len = commit_key
+            .key
+            .open_in_place(nonce, Aad::from(associated), &mut opened)
+            .map_err(|_| UnsealError::Changed)?
+            .len();
         opened.truncate(len);
         Ok(opened)
     }
@@ -198,17 +202,17 @@ impl Sealer<'_> {
 
     /// Appends `body` to `out`, encrypted if there is a key. The existing bytes of `out`, from the given offset on, are
     /// authenticated as associated data.
-    pub fn put(&mut self, body: &[u8], out: &mut Vec<u8>, place: usize) {
-        let Some(lock) = &self.key else { return out.extend_from_slice(body) };
-        let said = out.len();
-        out.extend_from_slice(&lock.id.0.to_le_bytes());
-        out.extend_from_slice(&lock.salt);
+    pub fn put(&mut self, body: &[u8], out: &mut Vec<u8>, associated_from: usize) {
+        let Some(commit_key) = &self.key else { return out.extend_from_slice(body) };
+        let prefix_len = out.len();
+        out.extend_from_slice(&commit_key.id.0.to_le_bytes());
+        out.extend_from_slice(&commit_key.salt);
         out.extend_from_slice(&self.number.to_le_bytes());
         let start = out.len();
         out.extend_from_slice(body);
         let (before, text) = out.split_at_mut(start);
-        let place = Aad::from(&before[place..said]);
-        let tag = lock.key.seal_in_place_separate_tag(nonce(self.number), place, text);
+        let associated = Aad::from(&before[associated_from..prefix_len]);
+        let tag = commit_key.key.seal_in_place_separate_tag(nonce(self.number), associated, text);
         out.extend_from_slice(
             tag.expect("an event has at most 4 MiB, far below the cipher's limit of 256 GB").as_ref(),
         );

@@ -171,8 +171,8 @@ impl Queue {
         let mut state = self.wait(self.lock(), 1, IDLE_MAX);
         if !self.wait.is_zero() && !state.waiting.is_empty() {
             state = self.wait(state, QUEUE_APPENDS_MAX, self.wait);
-        } else if let Some(Gather { appends, timeout: at_most }) = gather {
-            state = self.wait(state, appends, at_most);
+        } else if let Some(Gather { appends, timeout }) = gather {
+            state = self.wait(state, appends, timeout);
         }
         if state.waiting.is_empty() && state.closed {
             return None;
@@ -194,13 +194,13 @@ impl Queue {
         &self,
         mut state: MutexGuard<'a, QueueState>,
         appends: usize,
-        at_most: Duration,
+        timeout: Duration,
     ) -> MutexGuard<'a, QueueState> {
         state.wake_at = appends;
         let few = |s: &mut QueueState| {
             s.waiting.len() < appends && s.bytes < GROUP_BYTES_MAX && !s.closed && !s.flush_requested
         };
-        self.changed.wait_timeout_while(state, at_most, few).unwrap_or_else(PoisonError::into_inner).0
+        self.changed.wait_timeout_while(state, timeout, few).unwrap_or_else(PoisonError::into_inner).0
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
@@ -222,28 +222,28 @@ impl Drop for ExitGuard<'_> {
 pub fn run(lane: &Arc<OutboxLane>, window: DedupWindow) {
     let _last = ExitGuard(&lane.queue);
     let sampler = Sampler::new(lane.settings.segment_bytes_max);
-    let stores = SegmentWriter::new(lane.clone());
-    let mut committer = Committer { lane: lane.clone(), stores, window, sampler, started: Instant::now() };
+    let segments = SegmentWriter::new(lane.clone());
+    let mut committer = Committer { lane: lane.clone(), segments, window, sampler, started: Instant::now() };
     let (work, mut gather) = (WatchedWork::new(format!("commit of lane {}", lane.name)), None);
     while let Some(group) = lane.queue.take(gather) {
         let _piece = work.start();
         let appends = group.len();
         let start = Instant::now();
         let turn = catch_unwind(AssertUnwindSafe(|| match group.is_empty() {
-            true => committer.stores.idle(),
+            true => committer.segments.idle(),
             false => committer.commit(group),
         }));
         if let Err(panic) = turn {
-            committer.stores.abandon_commit(panic.as_ref());
+            committer.segments.abandon_commit(panic.as_ref());
         }
         gather = Gather::after(appends, start.elapsed());
     }
-    committer.stores.seal();
+    committer.segments.seal();
 }
 
 struct Committer {
     lane: Arc<OutboxLane>,
-    stores: SegmentWriter,
+    segments: SegmentWriter,
     window: DedupWindow,
     sampler: Sampler,
     started: Instant,
@@ -269,13 +269,13 @@ impl Committer {
             if append.position.as_ref().is_some_and(PipelinePosition::is_refused) {
                 // Report `Busy` rather than `Full`: we have not checked whether its events are already stored.
                 let lane = self.lane.name.clone();
-                self.answer_refusal(append, AppendError::Busy { lane });
+                self.send_rejection(append, AppendError::Busy { lane });
                 continue;
             }
             let taken = new.len();
             let receipt = self.plan(&append, planned.len(), &mut next, &mut fresh, &mut new);
             let bytes = new[taken..].iter().map(|(_, i)| append.record(*i).len() as u64).sum();
-            match self.stores.admit(bytes, append.sender.as_deref()) {
+            match self.segments.admit(bytes, append.sender.as_deref()) {
                 Ok(()) => planned.push(PlannedReply { append, receipt }),
                 Err(error) => {
                     // Roll back the sequence numbers and fingerprints of the rejected append.
@@ -292,7 +292,7 @@ impl Committer {
         let group = Group { tag: self.lane.settings.tag, first, len, accepted_ms: self.lane.clock.unix_ms() };
         let blocks = block::pack(&group, self.lane.settings.codec.sealer(), records);
         let named = !fresh.is_empty();
-        match self.stores.commit(&blocks, group.accepted_ms, named) {
+        match self.segments.commit(&blocks, group.accepted_ms, named) {
             Ok(()) => {
                 for (event, seq) in fresh {
                     self.window.insert(event, seq, now_ms);
@@ -363,13 +363,13 @@ impl Committer {
             CommitError::OverShare(reason) => AppendError::OverShare { lane, reason },
             CommitError::Disk(reason) => AppendError::Disk { lane, reason },
         };
-        self.answer_refusal(append, error);
+        self.send_rejection(append, error);
     }
 
-    fn answer_refusal(&self, append: AppendRequest, error: AppendError) {
+    fn send_rejection(&self, append: AppendRequest, error: AppendError) {
         self.lane.metrics.refused.inc_by(append.fingerprints.len() as u64);
-        if let Some(place) = &append.position {
-            place.refuse();
+        if let Some(position) = &append.position {
+            position.refuse();
         }
         let _ = append.reply.send(Err(error));
     }

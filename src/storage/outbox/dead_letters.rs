@@ -187,21 +187,21 @@ impl DeadLetterDir {
 
     /// Reads a dead letter's header without decoding its event.
     pub fn info(&self, letter: &DeadLetter) -> io::Result<DeadLetterInfo> {
-        self.read_header(letter).map(|(about, _)| about)
+        self.read_header(letter).map(|(info, _)| info)
     }
 
     /// Returns the ID of the key that a dead letter's event is encrypted with, if any.
     pub fn key(&self, letter: &DeadLetter) -> io::Result<Option<KeyId>> {
-        let (about, stored) = self.read_header(letter)?;
-        Ok(about.sealed.and_then(|(form, _)| codec::key_of(form, &stored)))
+        let (info, stored) = self.read_header(letter)?;
+        Ok(info.sealed.and_then(|(form, _)| codec::key_of(form, &stored)))
     }
 
     /// Reads a dead letter's header and the first bytes of its stored event.
     fn read_header(&self, letter: &DeadLetter) -> io::Result<(DeadLetterInfo, Vec<u8>)> {
         let mut head = Vec::new();
         fs::File::open(self.path(letter))?.take(HEAD_BYTES_MAX as u64).read_to_end(&mut head)?;
-        let (about, end): (DeadLetterInfo, usize) = metadata::unframe_start(&head).ok_or_else(|| damaged(letter))?;
-        Ok((about, head.split_off(end)))
+        let (info, end): (DeadLetterInfo, usize) = metadata::unframe_start(&head).ok_or_else(|| damaged(letter))?;
+        Ok((info, head.split_off(end)))
     }
 
     /// Deletes a dead letter and syncs the directory.

@@ -130,7 +130,7 @@ pub struct DedupWindow {
     /// The insertion indexes of each sender's entries, oldest first.
     by_sender: HashMap<Sender, VecDeque<u64>>,
     /// The few senders that exceed their share of the window.
-    greedy: Vec<Sender>,
+    over_share: Vec<Sender>,
 }
 
 impl DedupWindow {
@@ -144,7 +144,7 @@ impl DedupWindow {
             order: BTreeMap::new(),
             count: 0,
             by_sender: HashMap::new(),
-            greedy: Vec::new(),
+            over_share: Vec::new(),
         }
     }
 
@@ -166,7 +166,7 @@ impl DedupWindow {
         let held = self.by_sender.entry(event.sender).or_default();
         held.push_back(self.count);
         if held.len() == self.entries_max / SHARES + 1 {
-            self.greedy.push(event.sender);
+            self.over_share.push(event.sender);
         }
         self.count += 1;
     }
@@ -182,20 +182,20 @@ impl DedupWindow {
 
     /// Evicts the oldest entry of the largest sender over its share, or else the oldest entry overall.
     fn evict_one(&mut self) {
-        let most = self.greedy.iter().max_by_key(|sender| self.by_sender.get(*sender).map_or(0, VecDeque::len));
+        let largest = self.over_share.iter().max_by_key(|sender| self.by_sender.get(*sender).map_or(0, VecDeque::len));
         let oldest = || self.order.first_key_value().map(|(_, (_, event))| event.sender);
-        if let Some(sender) = most.copied().or_else(oldest) {
+        if let Some(sender) = largest.copied().or_else(oldest) {
             self.forget_oldest_of(sender);
         }
     }
 
     fn forget_oldest_of(&mut self, sender: Sender) {
         let Some(held) = self.by_sender.get_mut(&sender) else { return };
-        if let Some((_, event)) = held.pop_front().and_then(|place| self.order.remove(&place)) {
+        if let Some((_, event)) = held.pop_front().and_then(|index| self.order.remove(&index)) {
             self.seen.remove(&event);
         }
         if held.len() == self.entries_max / SHARES {
-            self.greedy.retain(|greedy| *greedy != sender);
+            self.over_share.retain(|greedy| *greedy != sender);
         }
         if held.is_empty() {
             self.by_sender.remove(&sender);
@@ -263,7 +263,7 @@ mod tests {
         window.expire(99);
         assert_eq!(window.seen.len(), 1000);
         window.expire(100);
-        assert!(window.seen.is_empty() && window.by_sender.is_empty() && window.greedy.is_empty());
+        assert!(window.seen.is_empty() && window.by_sender.is_empty() && window.over_share.is_empty());
     }
 
     #[test]

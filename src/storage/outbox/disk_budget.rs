@@ -14,7 +14,7 @@ const FREE_BYTES_MIN: u64 = 16 << 20;
 
 /// Divisor of the disk budget. Drained segments are kept for deduplication only while at most half of the budget is
 /// used.
-const KEEP_PART: u64 = 2;
+const RETENTION_DIVISOR: u64 = 2;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OutOfSpace {
@@ -104,7 +104,7 @@ impl DiskBudget {
     /// Returns whether space is so low that drained segments should be deleted, even if deduplication could still use
     /// them.
     pub fn is_under_pressure(&self) -> bool {
-        self.used() > self.max() / KEEP_PART || self.free().is_some_and(|free| free < 2 * self.free_min())
+        self.used() > self.max() / RETENTION_DIVISOR || self.free().is_some_and(|free| free < 2 * self.free_min())
     }
 
     /// Reserves `bytes` for a commit. The error names the limit that was reached.

@@ -59,14 +59,14 @@ pub struct Evictor {
 /// The count and latest time of consecutive evictions that freed no space on the file system.
 #[derive(Debug, Default)]
 struct FutileEvictions {
-    times: u32,
+    count: u32,
     last: Option<Instant>,
 }
 
 impl FutileEvictions {
     fn record(&mut self, lane: &str) {
-        (self.times, self.last) = (self.times.saturating_add(1), Some(Instant::now()));
-        if self.times > QUICK_RETRIES_MAX {
+        (self.count, self.last) = (self.count.saturating_add(1), Some(Instant::now()));
+        if self.count > QUICK_RETRIES_MAX {
             tracing::error!(
                 lane,
                 pause = ?self.pause(),
@@ -77,7 +77,7 @@ impl FutileEvictions {
     }
 
     fn pause(&self) -> Duration {
-        match self.times.checked_sub(QUICK_RETRIES_MAX + 1) {
+        match self.count.checked_sub(QUICK_RETRIES_MAX + 1) {
             None => QUICK_RETRY_PAUSE,
             Some(doublings) => PAUSE_MIN.saturating_mul(1 << doublings.min(16)).min(PAUSE_MAX),
         }
@@ -114,17 +114,17 @@ impl Evictor {
         reserved: u64,
         sender: Option<&str>,
     ) -> Result<(), OutOfSpace> {
-        let wants = lane.policy();
-        let mut in_vain = self.futile.lock().unwrap_or_else(PoisonError::into_inner);
+        let requester = lane.policy();
+        let mut futile = self.futile.lock().unwrap_or_else(PoisonError::into_inner);
         let mut short = match lane.reserve(bytes, reserved, sender) {
             Ok(()) => return Ok(()), // another thread has just freed space
             Err(short) => short,
         };
         let mut lanes = self.lanes();
-        lanes.retain(|lane| lane.policy().yields_to(&wants));
+        lanes.retain(|lane| lane.policy().yields_to(&requester));
         let free = || files::free_bytes(&lane.settings.dir).unwrap_or(0);
         for _ in 0..STEPS_MAX {
-            if short.file_system && in_vain.is_pausing() {
+            if short.file_system && futile.is_pausing() {
                 return Err(short);
             }
             let (free_before, used) = (free(), lane.budget.used());
@@ -132,13 +132,13 @@ impl Evictor {
             let helps = |other: &&Arc<OutboxLane>| !short.lane_limit || other.name == lane.name;
             let helping: Vec<&Arc<OutboxLane>> = lanes.iter().filter(helps).collect();
             helping.iter().for_each(|lane| maintenance::reclaim(lane));
-            let offers: Vec<(EvictionPolicy, Vec<EvictionCandidate>)> =
+            let candidates: Vec<(EvictionPolicy, Vec<EvictionCandidate>)> =
                 helping.iter().map(|l| (l.policy(), l.eviction_candidates())).collect();
-            let there: u64 = offers.iter().flat_map(|(_, offers)| offers).map(|offer| offer.disk).sum();
-            let next = eviction_policy::choose_lane(&offers).filter(|_| there >= short.missing);
-            let step = next.and_then(|at| Some((*helping.get(at)?, offers.get(at)?)));
-            if let Some((lane, (policy, offers))) = step
-                && let Some(step) = eviction_policy::choose_step(policy.on_full, offers)
+            let evictable: u64 = candidates.iter().flat_map(|(_, offers)| offers).map(|candidate| candidate.disk).sum();
+            let next = eviction_policy::choose_lane(&candidates).filter(|_| evictable >= short.missing);
+            let step = next.and_then(|at| Some((*helping.get(at)?, candidates.get(at)?)));
+            if let Some((lane, (policy, candidates))) = step
+                && let Some(step) = eviction_policy::choose_step(policy.on_full, candidates)
                 && let Err(e) = lane.evict_segment(step)
             {
                 tracing::error!(lane = lane.name, error = %e, "cannot evict old events");
@@ -146,19 +146,19 @@ impl Evictor {
             }
             short = match lane.reserve(bytes, reserved, sender) {
                 Ok(()) => {
-                    *in_vain = FutileEvictions::default();
+                    *futile = FutileEvictions::default();
                     return Ok(());
                 }
                 Err(short) if step.is_none() => return Err(short),
                 Err(short) => short,
             };
-            let given = used.saturating_sub(lane.budget.used());
-            if short.file_system && given > 0 {
-                let has_room = || free() >= free_before + given / FREED_DIVISOR;
+            let evicted = used.saturating_sub(lane.budget.used());
+            if short.file_system && evicted > 0 {
+                let has_capacity = || free() >= free_before + evicted / FREED_DIVISOR;
                 let synced = || files::sync_file_system(&lane.settings.dir).is_ok();
-                match has_room() || (synced() && has_room()) {
-                    true => *in_vain = FutileEvictions::default(),
-                    false => in_vain.record(&lane.name),
+                match has_capacity() || (synced() && has_capacity()) {
+                    true => *futile = FutileEvictions::default(),
+                    false => futile.record(&lane.name),
                 }
                 short = match lane.reserve(bytes, reserved, sender) {
                     Ok(()) => return Ok(()),
@@ -188,12 +188,12 @@ impl OutboxLane {
         let _alone = self.removal_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let first = step.segment();
         // The segment may have been drained or started to be read since it was chosen.
-        let Some(store) = self.state().begin_eviction(first) else { return Ok(()) };
+        let Some(segment) = self.state().begin_eviction(first) else { return Ok(()) };
         self.close(first);
         let done = match step {
-            EvictionStep::Drop(_) => self.drop_segment(&store),
+            EvictionStep::Drop(_) => self.drop_segment(&segment),
             EvictionStep::Thin(_) | EvictionStep::ThinLargest(_) | EvictionStep::DropLargest(_) => {
-                self.thin_segment(&store, step)
+                self.thin_segment(&segment, step)
             }
         };
         self.state().evicting = None;
@@ -201,12 +201,12 @@ impl OutboxLane {
         done
     }
 
-    fn drop_segment(&self, store: &SegmentInfo) -> io::Result<()> {
+    fn drop_segment(&self, segment: &SegmentInfo) -> io::Result<()> {
         if self.state().cursor.unsynced().is_some() {
             // Otherwise recovery would report the confirmed events before the gap as lost.
             self.sync_checkpoint(false)?;
         }
-        let (gap, events) = self.unconfirmed_in(store);
+        let (gap, events) = self.unconfirmed_in(segment);
         tracing::warn!(
             lane = self.name,
             first = gap.0,
@@ -219,11 +219,11 @@ impl OutboxLane {
             self.record_loss(loss, || Ok(()))?;
         }
         let gone = {
-            let mut book = self.state();
-            book.cursor.lose(gap);
-            book.remove(store.first)
+            let mut state = self.state();
+            state.cursor.lose(gap);
+            state.remove(segment.first)
         };
-        let dir = self.segment_dir(store.first);
+        let dir = self.segment_dir(segment.first);
         if segment::remove(&dir) {
             self.budget.release(gone.map_or(0, |gone| gone.disk));
         } else {
@@ -255,9 +255,9 @@ impl OutboxLane {
     }
 
     /// Records damage to a thinned segment. Only the number of lost events is known, not their sequence numbers.
-    fn report_thinned_damage(&self, store: &SegmentInfo, index: &BlockIndex) -> io::Result<()> {
-        let gap = (store.first, store.summary.last);
-        let damaged = index.count_damaged(gap, store.summary.absent);
+    fn report_thinned_damage(&self, segment: &SegmentInfo, index: &BlockIndex) -> io::Result<()> {
+        let gap = (segment.first, segment.summary.last);
+        let damaged = index.count_damaged(gap, segment.summary.absent);
         if damaged == 0 {
             return Ok(());
         }
@@ -272,33 +272,33 @@ impl OutboxLane {
             Loss { events: damaged, ..Loss::all(gap, LossReason::Thinned, self.clock.unix_ms()) },
             || Ok(()),
         )?;
-        if let Some(store) = self.state().segments.iter_mut().find(|s| s.first == store.first) {
-            (store.summary.absent, store.sealed) = (store.summary.absent + damaged, false);
+        if let Some(segment) = self.state().segments.iter_mut().find(|s| s.first == segment.first) {
+            (segment.summary.absent, segment.sealed) = (segment.summary.absent + damaged, false);
         }
         Ok(())
     }
 
     /// Returns the unconfirmed range of a segment and the number of events in it.
-    fn unconfirmed_in(&self, store: &SegmentInfo) -> (SeqRange, u64) {
+    fn unconfirmed_in(&self, segment: &SegmentInfo) -> (SeqRange, u64) {
         let (gap, unknown) = {
-            let book = self.state();
-            let gap = (store.first.max(book.cursor.confirmed() + 1), store.summary.last);
-            (gap, book.cursor.unknown(gap))
+            let state = self.state();
+            let gap = (segment.first.max(state.cursor.confirmed() + 1), segment.summary.last);
+            (gap, state.cursor.unknown(gap))
         };
         let all = unknown.iter().map(|gap| gap.1 - gap.0 + 1).sum();
-        if store.summary.absent == 0 {
+        if segment.summary.absent == 0 {
             return (gap, all);
         }
-        let counted = self.count_in(store, &unknown);
-        (gap, counted.unwrap_or_else(|_| all.saturating_sub(store.summary.absent_after(store.first, gap.0 - 1))))
+        let counted = self.count_in(segment, &unknown);
+        (gap, counted.unwrap_or_else(|_| all.saturating_sub(segment.summary.absent_after(segment.first, gap.0 - 1))))
     }
 
     /// Counts the events of a segment that lie within `gaps`.
-    fn count_in(&self, store: &SegmentInfo, gaps: &[SeqRange]) -> io::Result<u64> {
-        let mut index = BlockIndex::build(&self.segment_dir(store.first), self.settings.tag)?;
-        index.restrict(store.first..=store.summary.last);
-        self.report_damage(store.first, &index, store.first..=store.summary.last)?;
-        let (mut next, mut count) = (store.first, 0);
+    fn count_in(&self, segment: &SegmentInfo, gaps: &[SeqRange]) -> io::Result<u64> {
+        let mut index = BlockIndex::build(&self.segment_dir(segment.first), self.settings.tag)?;
+        index.restrict(segment.first..=segment.summary.last);
+        self.report_damage(segment.first, &index, segment.first..=segment.summary.last)?;
+        let (mut next, mut count) = (segment.first, 0);
         loop {
             let events = index.read(next, READ_BYTES, &self.settings.codec)?;
             let Some(last) = events.last() else { return Ok(count) };
@@ -308,40 +308,41 @@ impl OutboxLane {
         }
     }
 
-    fn thin_segment(&self, store: &SegmentInfo, step: EvictionStep) -> io::Result<()> {
+    fn thin_segment(&self, segment: &SegmentInfo, step: EvictionStep) -> io::Result<()> {
         // A larger copy is not worthwhile or exceeds the headroom (see `Outbox::set_policies`). A full segment may be
         // slightly larger than the headroom assumes.
-        let full = store.disk.min(self.settings.segment_bytes_max);
+        let full = segment.disk.min(self.settings.segment_bytes_max);
         let disk_max = if step.thins() { full / 4 * 3 } else { full / 2 };
         if self.budget.reserve_from_headroom(disk_max).is_err() {
             if !step.thins() {
-                return self.drop_segment(store);
+                return self.drop_segment(segment);
             }
-            self.stop_thinning(store.first);
+            self.stop_thinning(segment.first);
             return Ok(());
         }
-        let made = self.settings.dir.join(THINNED);
-        let halved = self.write_thinned(store, &made, disk_max, step);
-        if let Ok(Some(ThinnedSegment { summary: SegmentSummary { payload: 0, .. }, .. })) = &halved {
+        let copy_dir = self.settings.dir.join(THINNED);
+        let thinned = self.write_thinned(segment, &copy_dir, disk_max, step);
+        if let Ok(Some(ThinnedSegment { summary: SegmentSummary { payload: 0, .. }, .. })) = &thinned {
             self.budget.release(disk_max);
-            let _ = fs::remove_dir_all(&made);
-            return self.drop_segment(store);
+            let _ = fs::remove_dir_all(&copy_dir);
+            return self.drop_segment(segment);
         }
-        let settled = halved.and_then(|halved| halved.map(|halved| self.replace(store, &made, halved)).transpose());
+        let settled =
+            thinned.and_then(|halved| halved.map(|halved| self.replace(segment, &copy_dir, halved)).transpose());
         match settled {
-            Ok(Some(halved)) => {
-                self.budget.release((disk_max + store.disk).saturating_sub(halved.disk));
-                let mut seal = halved.summary;
+            Ok(Some(thinned)) => {
+                self.budget.release((disk_max + segment.disk).saturating_sub(thinned.disk));
+                let mut seal = thinned.summary;
                 let held = Arc::new(SegmentUsage::restore(&self.usage, std::mem::take(&mut seal.holdings)));
-                if let Some(known) = self.state().segments.iter_mut().find(|s| s.first == store.first) {
-                    (known.summary, known.disk, known.sealed, known.usage) = (seal, halved.disk, true, held);
+                if let Some(known) = self.state().segments.iter_mut().find(|s| s.first == segment.first) {
+                    (known.summary, known.disk, known.sealed, known.usage) = (seal, thinned.disk, true, held);
                 }
                 Ok(())
             }
             other => {
                 self.budget.release(disk_max);
-                let _ = fs::remove_dir_all(&made);
-                self.stop_thinning(store.first);
+                let _ = fs::remove_dir_all(&copy_dir);
+                self.stop_thinning(segment.first);
                 other.map(drop)
             }
         }
@@ -349,9 +350,9 @@ impl OutboxLane {
 
     /// Excludes a segment from further thinning, so that it is eventually deleted as a whole.
     fn stop_thinning(&self, first: Seq) {
-        if let Some(store) = self.state().segments.iter_mut().find(|s| s.first == first) {
-            store.summary.halvings = THIN_COUNT_MAX;
-            store.usage.forget_devices();
+        if let Some(segment) = self.state().segments.iter_mut().find(|s| s.first == first) {
+            segment.summary.halvings = THIN_COUNT_MAX;
+            segment.usage.forget_devices();
         }
     }
 
@@ -359,32 +360,32 @@ impl OutboxLane {
     /// or removes no event.
     fn write_thinned(
         &self,
-        store: &SegmentInfo,
-        made: &Path,
+        segment: &SegmentInfo,
+        copy_dir: &Path,
         disk_max: u64,
         step: EvictionStep,
     ) -> io::Result<Option<ThinnedSegment>> {
-        let mut index = BlockIndex::build(&self.segment_dir(store.first), self.settings.tag)?;
-        index.restrict(store.first..=store.summary.last);
+        let mut index = BlockIndex::build(&self.segment_dir(segment.first), self.settings.tag)?;
+        index.restrict(segment.first..=segment.summary.last);
         let first_left = self.state().cursor.confirmed() + 1;
-        self.report_damage(store.first, &index, store.first.max(first_left)..=store.summary.last)?;
-        let _ = fs::remove_dir_all(made);
-        fs::create_dir(made)?;
-        let mut out = BufWriter::new(File::create(made.join(block_index::FILE))?);
-        let (mut halver, mut next) = (Thinner::default(), first_left);
+        self.report_damage(segment.first, &index, segment.first.max(first_left)..=segment.summary.last)?;
+        let _ = fs::remove_dir_all(copy_dir);
+        fs::create_dir(copy_dir)?;
+        let mut out = BufWriter::new(File::create(copy_dir.join(block_index::FILE))?);
+        let (mut thinner, mut next) = (Thinner::default(), first_left);
         let (mut bytes, mut payload, mut kept, mut lost) = (segment::OVERHEAD_BYTES, 0, 0, 0);
         let largest = self.usage.largest_devices();
         let is_spared = |device: &str| step.targets_largest() && !largest.contains(usage::truncate_name(device));
-        let mut keeps = |device: &str| is_spared(device) || (step.thins() && halver.keeps(device));
-        let (holders, held, mut sampler) =
+        let mut keeps = |device: &str| is_spared(device) || (step.thins() && thinner.keeps(device));
+        let (lane_usage, held, mut sampler) =
             (LaneUsage::default(), SegmentUsage::default(), Sampler::for_remainder(disk_max));
         loop {
             let mut events = index.read(next, READ_BYTES, &self.settings.codec)?;
             let Some(last) = events.last() else { break };
             next = last.seq + 1;
             {
-                let book = self.state();
-                events.retain(|stored| !book.cursor.is_gone(stored.seq));
+                let state = self.state();
+                events.retain(|stored| !state.cursor.is_gone(stored.seq));
             }
             let before = events.len() as u64;
             events.retain(|s| {
@@ -392,7 +393,7 @@ impl OutboxLane {
                 let keeps = keeps(event.key());
                 let sample = if keeps { sampler.advance(s.record.len() as u64) } else { 0 };
                 if sample > 0 {
-                    held.charge(&holders, None, event.key(), sample);
+                    held.charge(&lane_usage, None, event.key(), sample);
                 }
                 keeps
             });
@@ -408,17 +409,17 @@ impl OutboxLane {
             }
         }
         let file = out.into_inner().map_err(io::IntoInnerError::into_error)?;
-        let span = store.summary.last + 1 - store.first;
-        let halvings = store.summary.halvings + u8::from(step.thins());
-        let mut senders = store.usage.summary().senders;
+        let span = segment.summary.last + 1 - segment.first;
+        let halvings = segment.summary.halvings + u8::from(step.thins());
+        let mut senders = segment.usage.summary().senders;
         // A device that sends its own events is also their sender, so remove that usage too.
         senders.retain(|(sender, _)| step.thins() || is_spared(sender));
         let holdings = UsageSummary { senders, ..held.summary() }.scaled_to(bytes);
-        let summary = SegmentSummary { payload, absent: span - kept, halvings, holdings, ..store.summary.clone() };
-        summary.write(made, self.settings.codec.encrypts())?;
+        let summary = SegmentSummary { payload, absent: span - kept, halvings, holdings, ..segment.summary.clone() };
+        summary.write(copy_dir, self.settings.codec.encrypts())?;
         if self.settings.durable {
             file.sync_all()?;
-            files::sync_dir(made)?;
+            files::sync_dir(copy_dir)?;
         }
         Ok((lost > 0).then_some(ThinnedSegment { summary, disk: bytes, lost }))
     }
@@ -440,18 +441,18 @@ impl OutboxLane {
     }
 
     /// Records the removed events in the loss log, then replaces the old segment with its thinned copy.
-    fn replace(&self, store: &SegmentInfo, made: &Path, halved: ThinnedSegment) -> io::Result<ThinnedSegment> {
-        let gap = (store.first, store.summary.last);
-        let loss = Loss { events: halved.lost, ..Loss::all(gap, LossReason::Thinned, self.clock.unix_ms()) };
+    fn replace(&self, segment: &SegmentInfo, copy_dir: &Path, thinned: ThinnedSegment) -> io::Result<ThinnedSegment> {
+        let gap = (segment.first, segment.summary.last);
+        let loss = Loss { events: thinned.lost, ..Loss::all(gap, LossReason::Thinned, self.clock.unix_ms()) };
         tracing::warn!(
             lane = self.name,
             first = gap.0,
             last = gap.1,
-            events = halved.lost,
+            events = thinned.lost,
             "the disk budget is exhausted; thinning old events"
         );
         let named = self.settings.dir.join(thinned_name(&loss));
-        fs::rename(made, &named)?;
+        fs::rename(copy_dir, &named)?;
         if self.settings.durable {
             files::sync_dir(&self.settings.dir)?;
         }
@@ -463,7 +464,7 @@ impl OutboxLane {
         if settled.is_err() && !is_entered {
             let _ = fs::remove_dir_all(&named);
         }
-        settled.map(|()| halved)
+        settled.map(|()| thinned)
     }
 }
 
@@ -474,11 +475,11 @@ fn thinned_name(loss: &Loss) -> String {
 
 /// Replaces the original segment with its thinned copy, and syncs the lane's directory.
 fn swap_in(lane_dir: &Path, named: &Path, loss: &Loss) -> io::Result<()> {
-    let place = lane_dir.join(segment::dir_name(loss.first));
-    if !segment::remove(&place) {
-        return Err(io::Error::other(format!("cannot remove {}", place.display())));
+    let target = lane_dir.join(segment::dir_name(loss.first));
+    if !segment::remove(&target) {
+        return Err(io::Error::other(format!("cannot remove {}", target.display())));
     }
-    fs::rename(named, &place)?;
+    fs::rename(named, &target)?;
     files::sync_dir(lane_dir)
 }
 

@@ -97,32 +97,35 @@ impl EvictionStep {
 /// Returns the index of the lane to evict from. Among lanes with candidates, it picks the lowest priority, then the
 /// most evictable bytes.
 pub fn choose_lane(lanes: &[(EvictionPolicy, Vec<EvictionCandidate>)]) -> Option<usize> {
-    let weight = |(policy, offers): &(EvictionPolicy, Vec<EvictionCandidate>)| {
-        (policy.priority, offers.iter().map(|o| o.disk).sum::<u64>())
+    let weight = |(policy, candidates): &(EvictionPolicy, Vec<EvictionCandidate>)| {
+        (policy.priority, candidates.iter().map(|o| o.disk).sum::<u64>())
     };
-    let willing = lanes.iter().enumerate().filter(|(_, (_, offers))| !offers.is_empty());
+    let willing = lanes.iter().enumerate().filter(|(_, (_, candidates))| !candidates.is_empty());
     willing.max_by_key(|(_, lane)| weight(lane)).map(|(at, _)| at)
 }
 
 /// Chooses the next eviction step for a lane. The candidates must be sorted oldest first.
-pub fn choose_step(on_full: OnFull, offers: &[EvictionCandidate]) -> Option<EvictionStep> {
+pub fn choose_step(on_full: OnFull, candidates: &[EvictionCandidate]) -> Option<EvictionStep> {
     // Rewriting a segment is not worthwhile if the largest devices fill less than half of it.
     let of_largest: Vec<EvictionCandidate> =
-        offers.iter().filter(|o| o.largest >= o.disk.div_ceil(2)).copied().collect();
+        candidates.iter().filter(|o| o.largest >= o.disk.div_ceil(2)).copied().collect();
     let spares_others = !of_largest.is_empty();
-    let offers = if spares_others { &of_largest[..] } else { offers };
-    let (oldest, newest) = (offers.first()?, offers.last()?);
-    let all: u64 = offers.iter().map(|offer| offer.disk).sum();
+    let candidates = if spares_others { &of_largest[..] } else { candidates };
+    let (oldest, newest) = (candidates.first()?, candidates.last()?);
+    let all: u64 = candidates.iter().map(|candidate| candidate.disk).sum();
     let mut before = 0;
-    let older = offers.iter().take_while(|offer| {
-        before += offer.disk;
-        (before - offer.disk) * 2 < all
+    let older = candidates.iter().take_while(|candidate| {
+        before += candidate.disk;
+        (before - candidate.disk) * 2 < all
     });
     // Ranks segments by how much more detail they have than their age allows. The oldest wins a tie.
-    let excess = |offer: &&EvictionCandidate| {
-        (u128::from(newest.first - offer.first + 1) << THIN_COUNT_MAX >> offer.thin_count, Reverse(offer.first))
+    let excess = |candidate: &&EvictionCandidate| {
+        (
+            u128::from(newest.first - candidate.first + 1) << THIN_COUNT_MAX >> candidate.thin_count,
+            Reverse(candidate.first),
+        )
     };
-    let fullest = older.filter(|offer| offer.thin_count < THIN_COUNT_MAX).max_by_key(excess);
+    let fullest = older.filter(|candidate| candidate.thin_count < THIN_COUNT_MAX).max_by_key(excess);
     match (on_full, fullest) {
         (OnFull::Refuse, _) => None,
         (OnFull::Thin, Some(offer)) if spares_others => Some(EvictionStep::ThinLargest(offer.first)),

@@ -31,18 +31,19 @@ impl FreeSpaceCache {
         bytes: u64,
         keep: u64,
         now: Instant,
-        ask: impl FnOnce() -> Option<u64>,
+        query: impl FnOnce() -> Option<u64>,
     ) -> Result<(), u64> {
         let floor = keep.saturating_add(bytes);
         let far = floor.saturating_add(MARGIN_BYTES);
-        let known = |look: &FreeSpaceSample| look.left >= far && now.saturating_duration_since(look.at) < CACHE_TTL;
+        let known =
+            |sample: &FreeSpaceSample| sample.left >= far && now.saturating_duration_since(sample.at) < CACHE_TTL;
         if !self.0.as_ref().is_some_and(known) {
-            self.0 = ask().map(|left| FreeSpaceSample { at: now, left });
+            self.0 = query().map(|left| FreeSpaceSample { at: now, left });
         }
         match &mut self.0 {
-            Some(look) if look.left < floor => Err(look.left),
-            Some(look) => {
-                look.left -= bytes;
+            Some(sample) if sample.left < floor => Err(sample.left),
+            Some(sample) => {
+                sample.left -= bytes;
                 Ok(())
             }
             None => Ok(()),
@@ -51,13 +52,13 @@ impl FreeSpaceCache {
 
     /// Returns the free bytes at the last query, minus the reservations since.
     pub fn left(&self) -> Option<u64> {
-        self.0.as_ref().map(|look| look.left)
+        self.0.as_ref().map(|sample| sample.left)
     }
 
     /// Subtracts bytes that were written without a reservation.
     pub fn spend(&mut self, bytes: u64) {
-        if let Some(look) = &mut self.0 {
-            look.left = look.left.saturating_sub(bytes);
+        if let Some(sample) = &mut self.0 {
+            sample.left = sample.left.saturating_sub(bytes);
         }
     }
 }

@@ -31,7 +31,7 @@ pub struct Inspection {
 pub struct InspectedLane {
     pub status: LaneStatus,
     /// Number of segments (sled databases) on disk.
-    pub stores: usize,
+    pub segments: usize,
     /// Number of lost events beyond the confirmed position.
     pub lost: u64,
 }
@@ -42,8 +42,8 @@ pub(super) fn exists(data_dir: &Path) -> Result<bool, OpenError> {
         Ok(found) => Ok(found.is_dir()),
         Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(false),
         Err(e) => {
-            let way_out = "run this as root or as the gateway's user";
-            Err(OpenError(format!("cannot read {}: {e}; {way_out}", data_dir.display())))
+            let remedy = "run this as root or as the gateway's user";
+            Err(OpenError(format!("cannot read {}: {e}; {remedy}", data_dir.display())))
         }
     }
 }
@@ -80,45 +80,46 @@ fn claim(data_dir: &Path) -> Result<Option<DirLock>, OpenError> {
         Err(_) => matches!(LockHolder::of(data_dir), Ok(LockHolder::Process(_))),
     };
     if is_taken {
-        let way_out = "to query that process, pass its configuration file with --config and omit --data-dir";
-        return Err(OpenError(format!("{} is in use by another running process; {way_out}", data_dir.display())));
+        let remedy = "to query that process, pass its configuration file with --config and omit --data-dir";
+        return Err(OpenError(format!("{} is in use by another running process; {remedy}", data_dir.display())));
     }
     Ok(lock.ok().flatten())
 }
 
 fn scan_named_lane(dir: &Path, name: &str, identity: &Identity) -> Result<LaneScan, OpenError> {
-    let place = dir.join(name);
-    scan_lane(&place, identity.tag(name))
-        .map_err(|e| OpenError(format!("cannot read lane {name} in {}: {e}", place.display())))
+    let path = dir.join(name);
+    scan_lane(&path, identity.tag(name))
+        .map_err(|e| OpenError(format!("cannot read lane {name} in {}: {e}", path.display())))
 }
 
 fn lane(name: &str, found: &LaneScan) -> InspectedLane {
-    let (mut cursor, mut ledger) = (found.cursor(), found.loss_log.0.clone());
+    let (mut cursor, mut loss_log) = (found.cursor(), found.loss_log.0.clone());
     for (gap, _) in &found.lost {
         cursor.lose(*gap);
-        ledger.add(Loss::all(*gap, LossReason::Damaged, 0));
+        loss_log.add(Loss::all(*gap, LossReason::Damaged, 0));
     }
-    let holders = LaneUsage::default();
-    let seals = found.segments.iter().filter_map(|store| store.summary.as_ref());
-    let _held: Vec<SegmentUsage> = seals.map(|seal| SegmentUsage::restore(&holders, seal.holdings.clone())).collect();
-    let waiting = found.segments.iter().filter_map(|s| s.summary.as_ref().map(|seal| (s.first, seal)));
-    let waiting: Vec<_> = waiting.filter(|(_, seal)| seal.last > cursor.confirmed()).collect();
-    let absent: u64 = waiting.iter().map(|(first, seal)| seal.absent_after(*first, cursor.confirmed())).sum();
+    let lane_usage = LaneUsage::default();
+    let seals = found.segments.iter().filter_map(|segment| segment.summary.as_ref());
+    let _held: Vec<SegmentUsage> =
+        seals.map(|summary| SegmentUsage::restore(&lane_usage, summary.holdings.clone())).collect();
+    let waiting = found.segments.iter().filter_map(|s| s.summary.as_ref().map(|summary| (s.first, summary)));
+    let waiting: Vec<_> = waiting.filter(|(_, summary)| summary.last > cursor.confirmed()).collect();
+    let absent: u64 = waiting.iter().map(|(first, summary)| summary.absent_after(*first, cursor.confirmed())).sum();
     let status = LaneStatus {
         lane: name.to_owned(),
         last: found.last,
         confirmed: cursor.confirmed(),
         backlog_events: cursor.waiting(found.last).saturating_sub(absent),
-        backlog_bytes: waiting.iter().map(|(first, seal)| seal.payload_after(*first, cursor.confirmed())).sum(),
-        oldest_ms: waiting.first().map(|(_, seal)| seal.oldest_ms),
+        backlog_bytes: waiting.iter().map(|(first, summary)| summary.payload_after(*first, cursor.confirmed())).sum(),
+        oldest_ms: waiting.first().map(|(_, summary)| summary.oldest_ms),
         disk_bytes: found.segments.iter().map(|s| s.disk).sum(),
         dead_letters: 0,
-        largest_devices: holders.top_devices(TOP_DEVICES),
+        largest_devices: lane_usage.top_devices(TOP_DEVICES),
         refusing: None,
-        lost: ledger.sums(),
+        lost: loss_log.totals(),
     };
     let lost = found.last.saturating_sub(cursor.confirmed()) - status.backlog_events;
-    InspectedLane { status, stores: found.segments.len(), lost }
+    InspectedLane { status, segments: found.segments.len(), lost }
 }
 
 /// Updates the outbox at `dir` to the format that `codec` writes. Fails if `codec` cannot decrypt the backlog or the
@@ -142,11 +143,11 @@ pub fn prepare_format(
         check_letters(letters, &gone)?;
         // Delete only after all checks have passed. If a key is missing by mistake and is restored, these segments are
         // useful again.
-        for store in &delivered {
-            if !segment::remove(store) {
+        for segment in &delivered {
+            if !segment::remove(segment) {
                 return Err(OpenError(format!(
                     "cannot remove {}, a delivered segment whose key is no longer in outbox.key_file",
-                    store.display()
+                    segment.display()
                 )));
             }
         }
@@ -166,10 +167,11 @@ fn check_keys(dir: &Path, tag: u64, known: &[KeyId]) -> Result<Vec<PathBuf>, Ope
     let failed = |e| OpenError(format!("cannot read {}: {e}", dir.display()));
     let found = scan_lane(dir, tag).map_err(failed)?;
     let mut delivered = Vec::new();
-    for store in &found.segments {
-        let Some(seal) = &store.summary else { continue };
-        let place = dir.join(segment::dir_name(store.first));
-        let (waits, key) = (seal.last > found.confirmed, BlockIndex::build(&place, tag).and_then(|index| index.key()));
+    for segment in &found.segments {
+        let Some(summary) = &segment.summary else { continue };
+        let path = dir.join(segment::dir_name(segment.first));
+        let (waits, key) =
+            (summary.last > found.confirmed, BlockIndex::build(&path, tag).and_then(|index| index.key()));
         match key {
             Err(e) if waits => return Err(failed(e)),
             Ok(Some(key)) if waits && !known.contains(&key) => {
@@ -179,7 +181,7 @@ fn check_keys(dir: &Path, tag: u64, known: &[KeyId]) -> Result<Vec<PathBuf>, Ope
                     dir.display()
                 )));
             }
-            Ok(Some(key)) if !known.contains(&key) => delivered.push(place),
+            Ok(Some(key)) if !known.contains(&key) => delivered.push(path),
             _ => {}
         }
     }
@@ -230,9 +232,9 @@ pub fn abandoned(dir: &Path, identity: &Identity, known: &[String]) -> Result<Ve
             );
             abandoned.push(name);
         } else if found.confirmed >= found.last {
-            let stores = found.segments.iter().map(|store| segment::dir_name(store.first));
-            for store in stores.chain([SPARE.to_owned()]) {
-                segment::remove(&dir.join(&name).join(store));
+            let segments = found.segments.iter().map(|segment| segment::dir_name(segment.first));
+            for segment in segments.chain([SPARE.to_owned()]) {
+                segment::remove(&dir.join(&name).join(segment));
             }
         }
     }

@@ -213,8 +213,8 @@ impl OutboxLane {
     }
 
     /// Hands a full, flushed segment to the maintenance thread, which closes it.
-    pub fn retire(&self, store: ActiveSegment) {
-        self.retired.lock().unwrap_or_else(PoisonError::into_inner).push(store);
+    pub fn retire(&self, segment: ActiveSegment) {
+        self.retired.lock().unwrap_or_else(PoisonError::into_inner).push(segment);
         self.settings.maintenance.wake();
     }
 
@@ -230,17 +230,17 @@ impl OutboxLane {
     /// still open.
     pub fn drop_retired(&self) {
         let _alone = self.removal_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let stores = std::mem::take(&mut *self.retired.lock().unwrap_or_else(PoisonError::into_inner));
-        drop(stores);
+        let segments = std::mem::take(&mut *self.retired.lock().unwrap_or_else(PoisonError::into_inner));
+        drop(segments);
     }
 
     /// Closes the database of a full segment before its removal. The caller must hold `removal_lock`.
     pub fn close(&self, first: Seq) {
         let mut retired = self.retired.lock().unwrap_or_else(PoisonError::into_inner);
-        let at = retired.iter().position(|store| store.first() == first);
-        let store = at.map(|at| retired.swap_remove(at));
+        let at = retired.iter().position(|segment| segment.first() == first);
+        let segment = at.map(|at| retired.swap_remove(at));
         drop(retired);
-        drop(store);
+        drop(segment);
     }
 
     /// Writes the lane's checkpoint without syncing. `clean` declares that no more writes follow.
@@ -248,11 +248,11 @@ impl OutboxLane {
         let mut file = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
         // A non-durable lane that has stored nothing yet counts as clean, because a power cut cannot lose any events.
         let clean = clean || !self.settings.durable && !self.used.load(Ordering::Acquire);
-        let mark = {
-            let book = self.state();
-            Checkpoint { last: book.last, confirmed: book.cursor.confirmed(), clean, lax: !self.settings.durable }
+        let checkpoint = {
+            let state = self.state();
+            Checkpoint { last: state.last, confirmed: state.cursor.confirmed(), clean, lax: !self.settings.durable }
         };
-        file.write(&mark)
+        file.write(&checkpoint)
     }
 
     /// Writes the lane's checkpoint, and syncs it if the lane is durable.
@@ -317,22 +317,22 @@ impl OutboxLane {
     /// Durably records `loss` in the loss log, then runs `then` before any other loss can be recorded.
     pub fn record_loss(&self, loss: Loss, then: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let mut lines = self.loss_log_lines.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut ledger = {
-            let book = self.state();
-            let mut ledger = book.loss_log.clone();
-            ledger.fold(book.cursor.synced(), loss_log::ENTRIES_MAX);
-            ledger
+        let mut loss_log = {
+            let state = self.state();
+            let mut loss_log = state.loss_log.clone();
+            loss_log.merge_closest(state.cursor.synced(), loss_log::ENTRIES_MAX);
+            loss_log
         };
-        if *lines > 2 * ledger.losses().len() + LOSS_LOG_SLACK_LINES {
-            match write_loss_log(&self.settings.dir, &ledger) {
-                Ok(()) => *lines = ledger.losses().len(),
+        if *lines > 2 * loss_log.losses().len() + LOSS_LOG_SLACK_LINES {
+            match write_loss_log(&self.settings.dir, &loss_log) {
+                Ok(()) => *lines = loss_log.losses().len(),
                 Err(e) => tracing::warn!(lane = self.name, error = %e, "cannot compact the loss log"),
             }
         }
         add_loss(&self.settings.dir, &loss)?;
         *lines += 1;
-        ledger.add(loss);
-        self.state().loss_log = ledger;
+        loss_log.add(loss);
+        self.state().loss_log = loss_log;
         self.metrics.lose(loss.reason, loss.events);
         then()
     }
@@ -380,43 +380,43 @@ impl OutboxLane {
 
     /// Charges `bytes` to the sender and the device of the event `seq`.
     pub fn charge(&self, seq: Seq, sender: Option<&str>, device: &str, bytes: u64) {
-        let book = self.state();
-        let at = book.segments.partition_point(|store| store.summary.last < seq);
-        if let Some(store) = book.segments.get(at) {
+        let state = self.state();
+        let at = state.segments.partition_point(|segment| segment.summary.last < seq);
+        if let Some(segment) = state.segments.get(at) {
             // Scale by the segment's compression ratio.
-            let disk = u128::from(bytes) * u128::from(store.disk) / u128::from(store.summary.payload.max(1));
-            store.usage.charge(&self.usage, sender, device, u64::try_from(disk).unwrap_or(bytes).min(bytes));
+            let disk = u128::from(bytes) * u128::from(segment.disk) / u128::from(segment.summary.payload.max(1));
+            segment.usage.charge(&self.usage, sender, device, u64::try_from(disk).unwrap_or(bytes).min(bytes));
         }
     }
 
     pub fn status(&self) -> LaneStatus {
         let dead_letters = self.settings.dead_letters.count(&self.name);
-        let book = self.state();
-        let confirmed = book.cursor.confirmed();
+        let state = self.state();
+        let confirmed = state.cursor.confirmed();
         LaneStatus {
             lane: self.name.clone(),
-            last: book.last,
+            last: state.last,
             confirmed,
-            backlog_events: book.waiting(),
-            backlog_bytes: book.segments.iter().map(|s| s.summary.payload_after(s.first, confirmed)).sum(),
-            oldest_ms: book.accepted_ms(confirmed + 1),
-            disk_bytes: book.segments.iter().map(|s| s.disk).sum(),
+            backlog_events: state.waiting(),
+            backlog_bytes: state.segments.iter().map(|s| s.summary.payload_after(s.first, confirmed)).sum(),
+            oldest_ms: state.accepted_ms(confirmed + 1),
+            disk_bytes: state.segments.iter().map(|s| s.disk).sum(),
             dead_letters,
             largest_devices: self.usage.top_devices(TOP_DEVICES),
-            refusing: book.refusing.clone(),
-            lost: book.loss_log.sums(),
+            refusing: state.refusing.clone(),
+            lost: state.loss_log.totals(),
         }
     }
 }
 
 /// Fails if a sender's disk usage exceeds its fair share, given that `left` bytes are still free.
-fn check_fair_share(sender: &str, held: u64, left: u64) -> Result<(), OutOfSpace> {
-    let missing = usage::missing(held, left);
+fn check_fair_share(sender: &str, used: u64, left: u64) -> Result<(), OutOfSpace> {
+    let missing = usage::missing(used, left);
     if missing == 0 {
         return Ok(());
     }
     let reason = format!(
-        "{sender} has used up its share of the disk: it holds {held} bytes, and the last {left} are reserved for \
+        "{sender} has used up its share of the disk: it holds {used} bytes, and the last {left} are reserved for \
          other senders; wait until the uplink has delivered more events, or raise max_bytes"
     );
     Err(OutOfSpace { reason, missing, share: true, ..OutOfSpace::default() })
@@ -437,41 +437,41 @@ impl LaneState {
     /// Returns when the first event at or after `seq` was accepted. Exact for cached events, otherwise interpolated
     /// within the segment.
     fn accepted_ms(&self, seq: Seq) -> Option<i64> {
-        let store = self.segments.iter().find(|s| s.summary.last >= seq)?;
+        let segment = self.segments.iter().find(|s| s.summary.last >= seq)?;
         let recent = self.tail.get(self.tail.partition_point(|t| t.head.last < seq));
         match recent.filter(|recent| recent.head.first <= seq) {
             Some(recent) => Some(recent.head.accepted_ms),
-            None => Some(store.summary.accepted_ms(store.first, seq)),
+            None => Some(segment.summary.accepted_ms(segment.first, seq)),
         }
     }
 
     /// Returns the segments that can be evicted: full, not drained and not in flight. `largest` names the lane's
     /// largest devices.
     pub fn eviction_candidates(&self, largest: &HashSet<Box<str>>) -> Vec<EvictionCandidate> {
-        let offer = |s: &SegmentInfo| EvictionCandidate {
+        let candidate = |s: &SegmentInfo| EvictionCandidate {
             first: s.first,
             disk: s.disk,
             thin_count: s.summary.halvings,
             largest: s.usage.bytes_of(largest),
         };
-        self.segments.iter().filter(|s| self.is_evictable(s)).map(offer).collect()
+        self.segments.iter().filter(|s| self.is_evictable(s)).map(candidate).collect()
     }
 
-    fn is_evictable(&self, store: &SegmentInfo) -> bool {
-        let grows = self.active && self.segments.back().is_some_and(|newest| newest.first == store.first);
-        !grows && store.first > self.reading && store.summary.last > self.cursor.confirmed()
+    fn is_evictable(&self, segment: &SegmentInfo) -> bool {
+        let grows = self.active && self.segments.back().is_some_and(|newest| newest.first == segment.first);
+        !grows && segment.first > self.reading && segment.summary.last > self.cursor.confirmed()
     }
 
     /// Blocks readers from a segment that is about to be evicted. Returns `None` if the segment is no longer evictable.
     pub fn begin_eviction(&mut self, first: Seq) -> Option<SegmentInfo> {
-        let store = self.segments.iter().find(|s| s.first == first).filter(|s| self.is_evictable(s))?.clone();
+        let segment = self.segments.iter().find(|s| s.first == first).filter(|s| self.is_evictable(s))?.clone();
         self.evicting = Some(first);
-        while self.tail.front().is_some_and(|recent| recent.head.first <= store.summary.last)
+        while self.tail.front().is_some_and(|recent| recent.head.first <= segment.summary.last)
             && let Some(recent) = self.tail.pop_front()
         {
             self.tail_bytes -= recent.payload.len();
         }
-        Some(store)
+        Some(segment)
     }
 
     pub fn remove(&mut self, first: Seq) -> Option<SegmentInfo> {
@@ -493,14 +493,14 @@ impl LaneState {
     /// Locates the events at or after `from` and marks them as in flight. Returns about `max_bytes` of them if they are
     /// cached.
     pub fn locate(&mut self, from: Seq, max_bytes: usize) -> ReadSource {
-        let place = self.find(from, max_bytes);
-        let last = match &place {
+        let source = self.find(from, max_bytes);
+        let last = match &source {
             ReadSource::Memory(recent) => recent.last().map_or(0, |r| r.head.last),
             ReadSource::Segment(_, last) => *last,
             ReadSource::Pending => 0,
         };
         self.reading = self.reading.max(last);
-        place
+        source
     }
 
     fn find(&self, from: Seq, max_bytes: usize) -> ReadSource {
@@ -511,15 +511,15 @@ impl LaneState {
             let start = self.tail.partition_point(|t| t.head.last < from);
             let mut bytes = 0;
             let recent = self.tail.iter().skip(start).take_while(|t| {
-                let wanted = bytes < max_bytes;
+                let is_needed = bytes < max_bytes;
                 bytes += t.payload.len();
-                wanted
+                is_needed
             });
             let recent: Vec<_> = recent.cloned().collect();
             return if recent.is_empty() { ReadSource::Pending } else { ReadSource::Memory(recent) };
         }
         let at = self.segments.partition_point(|s| s.summary.last < from);
-        let store = self.segments.get(at).filter(|s| self.evicting != Some(s.first));
-        store.map_or(ReadSource::Pending, |s| ReadSource::Segment(s.first, s.summary.last))
+        let segment = self.segments.get(at).filter(|s| self.evicting != Some(s.first));
+        segment.map_or(ReadSource::Pending, |s| ReadSource::Segment(s.first, s.summary.last))
     }
 }

@@ -67,23 +67,23 @@ impl LaneScan {
 pub fn scan_lane(dir: &Path, tag: u64) -> io::Result<LaneScan> {
     let read = checkpoint::CheckpointFile::peek(dir)?;
     let firsts = list_segments(dir)?;
-    let mark = read.map(|r| r.checkpoint).unwrap_or_default();
+    let checkpoint = read.map(|r| r.checkpoint).unwrap_or_default();
     let exact = read.is_some_and(|r| r.exact);
     let reserved = read_reserve(dir).unwrap_or(0);
-    let mut out = LaneScan { reserved, after_power_cut: !exact, lax: mark.lax, ..LaneScan::default() };
+    let mut out = LaneScan { reserved, after_power_cut: !exact, lax: checkpoint.lax, ..LaneScan::default() };
     // The checkpoint is on disk before any reservation. If it is missing, any reserved sequence number may be in use.
     let mut damaged = read.is_none() && (!firsts.is_empty() || out.reserved > 0);
     for (i, &first) in firsts.iter().enumerate() {
-        let place = dir.join(segment::dir_name(first));
+        let path = dir.join(segment::dir_name(first));
         let end = firsts.get(i + 1).map(|next| next - 1);
-        let (found, whole) = scan_segment(&place, first, end, tag, mark.last)?;
+        let (found, whole) = scan_segment(&path, first, end, tag, checkpoint.last)?;
         // Damage to older segments is detected below, by their missing sequence numbers.
         damaged |= !whole && end.is_none();
         out.segments.push(found);
     }
     let kept = out.segments.iter().filter_map(|s| s.summary.as_ref()).map(|s| s.last).max().unwrap_or(0);
-    out.last = kept.max(mark.last).max(mark.confirmed);
-    damaged |= kept < mark.last && !exact && mark.last > mark.confirmed;
+    out.last = kept.max(checkpoint.last).max(checkpoint.confirmed);
+    damaged |= kept < checkpoint.last && !exact && checkpoint.last > checkpoint.confirmed;
     if damaged && !exact {
         out.last = out.last.max(out.reserved);
     }
@@ -95,7 +95,7 @@ pub fn scan_lane(dir: &Path, tag: u64) -> io::Result<LaneScan> {
     out.loss_log = read_loss_log(dir, out.last);
     // Never reuse sequence numbers in the loss log, even if the process stopped before updating the checkpoint.
     out.last = out.loss_log.0.losses().iter().map(|loss| loss.last).fold(out.last, Seq::max);
-    out.lost = find_lost(&out, mark.last, dir, tag);
+    out.lost = find_lost(&out, checkpoint.last, dir, tag);
     Ok(out)
 }
 
@@ -117,28 +117,28 @@ pub fn list_segments(dir: &Path) -> io::Result<Vec<Seq>> {
 
 /// Scans one segment directory, and also returns whether the segment's file is intact.
 fn scan_segment(
-    place: &Path,
+    path: &Path,
     first: Seq,
     end: Option<Seq>,
     tag: u64,
     acknowledged: Seq,
 ) -> io::Result<(ScannedSegment, bool)> {
-    let disk = segment::disk_bytes(place);
-    if let Some(seal) = SegmentSummary::read(place).filter(|s| s.last >= first && end.is_none_or(|end| s.last <= end)) {
+    let disk = segment::disk_bytes(path);
+    if let Some(seal) = SegmentSummary::read(path).filter(|s| s.last >= first && end.is_none_or(|end| s.last <= end)) {
         return Ok((ScannedSegment { first, summary: Some(seal), sealed: true, disk }, true));
     }
     let nothing = ScannedSegment { first, summary: None, sealed: false, disk };
     // A segment is renamed only after its file was written, so an empty file was truncated.
-    let has_file = fs::metadata(place.join(FILE)).is_ok_and(|m| m.len() > 0);
-    let mut index = match BlockIndex::build(place, tag) {
+    let has_file = fs::metadata(path.join(FILE)).is_ok_and(|m| m.len() > 0);
+    let mut index = match BlockIndex::build(path, tag) {
         Ok(index) => index,
         Err(e) if is_damage(&e) => return Ok((nothing, false)),
-        Err(e) => return Err(io::Error::new(e.kind(), format!("cannot read the segment {}: {e}", place.display()))),
+        Err(e) => return Err(io::Error::new(e.kind(), format!("cannot read the segment {}: {e}", path.display()))),
     };
     index.restrict(first..=end.unwrap_or(Seq::MAX));
     let last = end.unwrap_or_else(|| newest_end(&index, first, acknowledged));
     index.restrict(first..=last);
-    let (Some(oldest), Some(newest)) = (index.heads().next(), index.heads().next_back()) else {
+    let (Some(oldest), Some(newest)) = (index.headers().next(), index.headers().next_back()) else {
         return Ok((nothing, has_file));
     };
     let whole = index.missing(first..=newest.last).is_empty();
@@ -169,7 +169,7 @@ pub fn is_damage(error: &io::Error) -> bool {
 /// otherwise only up to `acknowledged`. If it began in the previous segment, that part was on disk before this segment
 /// was renamed.
 fn newest_end(index: &BlockIndex, first: Seq, acknowledged: Seq) -> Seq {
-    let newest_group = index.heads().map(|h| h.group).max();
+    let newest_group = index.headers().map(|h| h.group).max();
     let Some((group_first, group_last)) = newest_group else { return acknowledged };
     let floor = acknowledged.max(group_first.max(first) - 1);
     let is_complete = group_last > floor && index.missing(floor + 1..=group_last).is_empty();
@@ -177,35 +177,35 @@ fn newest_end(index: &BlockIndex, first: Seq, acknowledged: Seq) -> Seq {
 }
 
 /// Returns the sequence ranges that are unconfirmed, but in neither a segment nor the loss log.
-fn find_lost(survey: &LaneScan, acknowledged: Seq, dir: &Path, tag: u64) -> Vec<(SeqRange, &'static str)> {
+fn find_lost(scan: &LaneScan, acknowledged: Seq, dir: &Path, tag: u64) -> Vec<(SeqRange, &'static str)> {
     let mut lost = Vec::new();
-    let mut next = survey.confirmed + 1;
-    for store in &survey.segments {
-        let Some(seal) = &store.summary else { continue };
-        if store.first > next {
-            lost.push(((next, store.first - 1), "the segment that held the events is damaged or missing"));
+    let mut next = scan.confirmed + 1;
+    for segment in &scan.segments {
+        let Some(summary) = &segment.summary else { continue };
+        if segment.first > next {
+            lost.push(((next, segment.first - 1), "the segment that held the events is damaged or missing"));
         }
-        if !store.sealed
-            && seal.last >= next
-            && let Ok(mut index) = BlockIndex::build(&dir.join(segment::dir_name(store.first)), tag)
+        if !segment.sealed
+            && summary.last >= next
+            && let Ok(mut index) = BlockIndex::build(&dir.join(segment::dir_name(segment.first)), tag)
         {
-            index.restrict(store.first..=seal.last);
-            let holes = index.missing(next.max(store.first)..=seal.last);
+            index.restrict(segment.first..=summary.last);
+            let holes = index.missing(next.max(segment.first)..=summary.last);
             lost.extend(holes.into_iter().map(|gap| (gap, "the blocks that held the events are damaged")));
         }
-        next = next.max(seal.last + 1);
+        next = next.max(summary.last + 1);
     }
     if acknowledged >= next {
         lost.push(((next, acknowledged), "the events were acknowledged but are no longer on disk"));
         next = acknowledged + 1;
     }
-    if survey.last >= next {
+    if scan.last >= next {
         lost.push((
-            (next, survey.last),
+            (next, scan.last),
             "the newest segment is damaged and may have held events with these sequence numbers, which will not be \
              reused",
         ));
     }
-    let known = survey.cursor();
+    let known = scan.cursor();
     lost.into_iter().flat_map(|(gap, why)| known.unknown(gap).into_iter().map(move |gap| (gap, why))).collect()
 }

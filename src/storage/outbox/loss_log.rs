@@ -119,8 +119,8 @@ impl LossLog {
 
     /// Merges the closest entries with the same reason until the number of entries that end at or before `behind` is
     /// within the given limit.
-    pub fn fold(&mut self, behind: Seq, most: usize) {
-        while self.losses.iter().filter(|loss| loss.last <= behind).count() > most
+    pub fn merge_closest(&mut self, behind: Seq, max: usize) {
+        while self.losses.iter().filter(|loss| loss.last <= behind).count() > max
             && let Some((at, next)) = self.nearest(behind)
         {
             let gone = self.losses.remove(next);
@@ -154,7 +154,7 @@ impl LossLog {
     }
 
     /// Returns the number of lost events for each reason that has any.
-    pub fn sums(&self) -> Vec<(LossReason, u64)> {
+    pub fn totals(&self) -> Vec<(LossReason, u64)> {
         LossReason::ALL
             .into_iter()
             .map(|reason| (reason, self.lost(reason)))
@@ -203,7 +203,7 @@ mod tests {
             losses.rotate_left(turn);
             let mut ledger = LossLog::default();
             losses.iter().for_each(|loss| ledger.add(*loss));
-            ledger.fold(behind, 8);
+            ledger.merge_closest(behind, 8);
             for reason in LossReason::ALL {
                 let sum: u64 = losses.iter().filter(|l| l.reason == reason).map(|l| l.events).sum();
                 prop_assert_eq!(ledger.lost(reason), sum);

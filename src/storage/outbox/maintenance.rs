@@ -54,33 +54,33 @@ impl MaintenanceSignal {
         self.changed.notify_all();
     }
 
-    fn wait(&self, at_most: Duration) -> bool {
-        let rung = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+    fn wait(&self, timeout: Duration) -> bool {
+        let pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
         let quiet = |r: &mut PendingSignals| !r.wake && !r.stop;
-        let (mut rung, _) =
-            self.changed.wait_timeout_while(rung, at_most, quiet).unwrap_or_else(PoisonError::into_inner);
-        rung.wake = false;
-        rung.stop
+        let (mut pending, _) =
+            self.changed.wait_timeout_while(pending, timeout, quiet).unwrap_or_else(PoisonError::into_inner);
+        pending.wake = false;
+        pending.stop
     }
 }
 
 /// Runs maintenance passes over all lanes until [`MaintenanceSignal::stop`] is called.
 pub fn run(
     lanes: &RwLock<Vec<Arc<OutboxLane>>>,
-    meters: &OutboxMetrics,
-    bell: &MaintenanceSignal,
-    scale: &WearTracker,
+    metrics: &OutboxMetrics,
+    signal: &MaintenanceSignal,
+    wear_tracker: &WearTracker,
 ) {
-    let (work, mut turns, mut weighed) =
-        (WatchedWork::new("outbox maintenance"), Vec::<LaneTimers>::new(), scale.schedule());
+    let (work, mut timers, mut wear_schedule) =
+        (WatchedWork::new("outbox maintenance"), Vec::<LaneTimers>::new(), wear_tracker.schedule());
     loop {
         let piece = work.start();
         // Lanes are only ever appended, so their indexes are stable.
         let lanes = lanes.read().unwrap_or_else(PoisonError::into_inner).clone();
-        turns.resize_with(lanes.len(), || LaneTimers { synced: Instant::now(), unprepared: None });
-        for (lane, turn) in lanes.iter().zip(&mut turns) {
+        timers.resize_with(lanes.len(), || LaneTimers { synced: Instant::now(), prepare_failed_at: None });
+        for (lane, lane_timers) in lanes.iter().zip(&mut timers) {
             // sled can panic on its assertions. If this thread died, disk space would never be freed again.
-            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| maintain(lane, turn))) {
+            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| maintain(lane, lane_timers))) {
                 tracing::error!(
                     lane = lane.name,
                     reason = panic_message(panic.as_ref()),
@@ -89,12 +89,12 @@ pub fn run(
             }
         }
         if let Some(lane) = lanes.first() {
-            meters.room.set(lane.budget.free_ratio());
+            metrics.room.set(lane.budget.free_ratio());
         }
-        meters.count_fsyncs();
-        scale.tick(&mut weighed, &lanes, meters);
+        metrics.count_fsyncs();
+        wear_tracker.tick(&mut wear_schedule, &lanes, metrics);
         drop(piece);
-        if bell.wait(TICK) {
+        if signal.wait(TICK) {
             return;
         }
     }
@@ -104,31 +104,31 @@ struct LaneTimers {
     /// When the confirmed position was last synced.
     synced: Instant,
     /// When preparing the next segment last failed.
-    unprepared: Option<Instant>,
+    prepare_failed_at: Option<Instant>,
 }
 
-fn maintain(lane: &OutboxLane, LaneTimers { synced, unprepared }: &mut LaneTimers) {
+fn maintain(lane: &OutboxLane, LaneTimers { synced, prepare_failed_at: unprepared }: &mut LaneTimers) {
     lane.drop_retired();
     if unprepared.is_none_or(|at| at.elapsed() >= PREPARE_RETRY) {
         prepare(lane, unprepared);
     }
     seal(lane);
-    let pressed = lane.budget.is_under_pressure();
-    if lane.state().cursor.unsynced().is_some() && (pressed || synced.elapsed() >= SYNC_EVERY) {
+    let under_pressure = lane.budget.is_under_pressure();
+    if lane.state().cursor.unsynced().is_some() && (under_pressure || synced.elapsed() >= SYNC_EVERY) {
         *synced = Instant::now();
         sync_position(lane);
     }
-    remove_drained(lane, pressed);
+    remove_drained(lane, under_pressure);
     lane.metrics.export(&lane.status(), lane.clock.unix_ms());
 }
 
 /// Creates the next segment shortly before it is needed, and reserves its sequence numbers.
 fn prepare(lane: &OutboxLane, unprepared: &mut Option<Instant>) {
     let (soon, last, first) = {
-        let book = lane.state();
-        let growing = book.segments.back().filter(|_| book.active);
-        let soon = (growing.is_none() || book.half_full) && book.refusing.is_none();
-        (soon, book.last, growing.map_or(book.last + 1, |s| s.first))
+        let state = lane.state();
+        let growing = state.segments.back().filter(|_| state.active);
+        let soon = (growing.is_none() || state.half_full) && state.refusing.is_none();
+        (soon, state.last, growing.map_or(state.last + 1, |s| s.first))
     };
     let mut spare = lane.spare.lock().unwrap_or_else(PoisonError::into_inner);
     if !soon || spare.is_some() {
@@ -157,34 +157,34 @@ pub fn seal(lane: &OutboxLane) {
     // The lock keeps eviction from replacing a segment while it is being sealed.
     let _alone = lane.removal_lock.lock().unwrap_or_else(PoisonError::into_inner);
     let unsealed: Vec<_> = {
-        let book = lane.state();
-        let growing = usize::from(book.active);
-        let full = book.segments.len().saturating_sub(growing);
+        let state = lane.state();
+        let growing = usize::from(state.active);
+        let full = state.segments.len().saturating_sub(growing);
         let sealed = |s: &SegmentInfo| {
             s.usage.forget_small();
             SegmentSummary { holdings: s.usage.summary(), ..s.summary.clone() }
         };
-        book.segments.iter().take(full).filter(|s| !s.sealed).map(|s| (s.first, sealed(s))).collect()
+        state.segments.iter().take(full).filter(|s| !s.sealed).map(|s| (s.first, sealed(s))).collect()
     };
-    for (first, seal) in unsealed {
-        if let Err(e) = seal.write(&lane.segment_dir(first), lane.settings.codec.encrypts()) {
+    for (first, summary) in unsealed {
+        if let Err(e) = summary.write(&lane.segment_dir(first), lane.settings.codec.encrypts()) {
             tracing::debug!(lane = lane.name, error = %e, "cannot write a segment's summary; the next startup will scan the segment instead");
             return;
         }
-        if let Some(store) = lane.state().segments.iter_mut().find(|s| s.first == first) {
-            store.sealed = true;
+        if let Some(segment) = lane.state().segments.iter_mut().find(|s| s.first == first) {
+            segment.sealed = true;
         }
     }
 }
 
 /// Measures the last segment's disk usage again, because a failed commit may have written an unknown amount.
 pub fn recount(lane: &OutboxLane) {
-    let mut book = lane.state();
-    if let Some(store) = book.segments.back_mut() {
-        let disk = segment::disk_bytes(&lane.segment_dir(store.first));
-        lane.budget.add(disk.saturating_sub(store.disk));
-        lane.budget.release(store.disk.saturating_sub(disk));
-        store.disk = disk;
+    let mut state = lane.state();
+    if let Some(segment) = state.segments.back_mut() {
+        let disk = segment::disk_bytes(&lane.segment_dir(segment.first));
+        lane.budget.add(disk.saturating_sub(segment.disk));
+        lane.budget.release(segment.disk.saturating_sub(disk));
+        segment.disk = disk;
     }
 }
 
@@ -206,43 +206,43 @@ fn sync_position(lane: &OutboxLane) {
 }
 
 /// Removes drained segments that are no longer needed.
-fn remove_drained(lane: &OutboxLane, pressed: bool) {
+fn remove_drained(lane: &OutboxLane, under_pressure: bool) {
     let _alone = lane.removal_lock.lock().unwrap_or_else(PoisonError::into_inner);
-    let next = || pop_drained(lane, &mut lane.state(), pressed);
+    let next = || pop_drained(lane, &mut lane.state(), under_pressure);
     let mut stuck = Vec::new();
-    while let Some(store) = next() {
-        lane.close(store.first);
-        let dir = lane.segment_dir(store.first);
+    while let Some(segment) = next() {
+        lane.close(segment.first);
+        let dir = lane.segment_dir(segment.first);
         if segment::remove(&dir) {
-            lane.budget.release(store.disk);
-            lane.state().stuck.remove(&store.first);
+            lane.budget.release(segment.disk);
+            lane.state().stuck.remove(&segment.first);
         } else {
             // Log only the first failure for each segment.
-            if lane.state().stuck.insert(store.first) {
+            if lane.state().stuck.insert(segment.first) {
                 tracing::warn!(dir = %dir.display(), "cannot remove a drained outbox segment; retrying");
             }
-            stuck.push(store);
+            stuck.push(segment);
         }
     }
     // Keep the segments that could not be removed, for example on a read-only file system. They still use space, and
     // the next pass retries.
-    let mut book = lane.state();
-    stuck.into_iter().rev().for_each(|store| book.segments.push_front(store));
+    let mut state = lane.state();
+    stuck.into_iter().rev().for_each(|segment| state.segments.push_front(segment));
 }
 
 /// Removes the oldest segment from the lane's state and returns it, if it is drained and no longer needed.
-fn pop_drained(lane: &OutboxLane, book: &mut LaneState, pressed: bool) -> Option<SegmentInfo> {
-    let confirmed = book.cursor.synced();
-    let growing = usize::from(book.active);
-    let full = book.segments.len().saturating_sub(growing);
-    let drained = book.segments.iter().take(full).take_while(|s| s.summary.last <= confirmed);
+fn pop_drained(lane: &OutboxLane, state: &mut LaneState, under_pressure: bool) -> Option<SegmentInfo> {
+    let confirmed = state.cursor.synced();
+    let growing = usize::from(state.active);
+    let full = state.segments.len().saturating_sub(growing);
+    let drained = state.segments.iter().take(full).take_while(|s| s.summary.last <= confirmed);
     let kept: u64 = drained.map(|s| s.disk).sum();
-    let oldest = book.segments.front().filter(|s| full > 0 && s.summary.last <= confirmed)?;
+    let oldest = state.segments.front().filter(|s| full > 0 && s.summary.last <= confirmed)?;
     let in_window = oldest.summary.named && oldest.newest.elapsed() < lane.settings.window;
-    if (in_window || book.redelivery.needs(oldest.summary.last)) && kept <= KEEP_BYTES_MAX && !pressed {
+    if (in_window || state.redelivery.needs(oldest.summary.last)) && kept <= KEEP_BYTES_MAX && !under_pressure {
         return None;
     }
-    book.segments.pop_front()
+    state.segments.pop_front()
 }
 
 #[cfg(test)]

@@ -66,11 +66,11 @@ fn first_format() -> u32 {
 impl Identity {
     /// Reads the identity of the outbox in `dir`. Returns `None` if there is no outbox yet.
     pub fn read(dir: &Path) -> Result<Option<Self>, OpenError> {
-        let (mut there, mut later) = (false, None);
+        let (mut exists, mut later) = (false, None);
         for name in IDENTITY {
             match fs::read(dir.join(name)) {
                 Ok(bytes) => {
-                    there = true;
+                    exists = true;
                     match Self::parse(&bytes) {
                         Ok(Some(identity)) => return Ok(Some(identity)),
                         Ok(None) => {}
@@ -80,14 +80,14 @@ impl Identity {
                 }
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 // A bad block: the file will be restored from the other copy.
-                Err(e) if is_damage(&e) => there = true,
+                Err(e) if is_damage(&e) => exists = true,
                 Err(e) => return Err(OpenError(format!("cannot read {}: {e}", dir.join(name).display()))),
             }
         }
         if let Some(format) = later {
             return Err(too_new(dir, format));
         }
-        if !there && !has_segments(dir) {
+        if !exists && !has_segments(dir) {
             return Ok(None);
         }
         Err(OpenError(format!(
@@ -135,9 +135,9 @@ impl Identity {
 
     /// Returns the tag that marks the blocks of `lane`.
     pub fn tag(&self, lane: &str) -> u64 {
-        let own = u64::from_str_radix(&self.tag, 16).unwrap_or_default();
+        let base = u64::from_str_radix(&self.tag, 16).unwrap_or_default();
         // Mix in the lane name (FNV-1a) to detect a lane directory that was copied over another.
-        lane.bytes().fold(own ^ 0xcbf2_9ce4_8422_2325, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3))
+        lane.bytes().fold(base ^ 0xcbf2_9ce4_8422_2325, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3))
     }
 }
 
@@ -155,7 +155,7 @@ fn has_segments(dir: &Path) -> bool {
         .filter_map(|lane| fs::read_dir(lane.path()).ok())
         .flatten()
         .flatten()
-        .any(|store| super::segment::parse_dir_name(&store.file_name().to_string_lossy()).is_some())
+        .any(|segment| super::segment::parse_dir_name(&segment.file_name().to_string_lossy()).is_some())
 }
 
 /// Reads the highest sequence number that may be in use. Numbers are reserved durably before they are assigned.
@@ -245,14 +245,14 @@ impl SegmentSummary {
 pub fn read_loss_log(lane_dir: &Path, last: Seq) -> (LossLog, Vec<String>) {
     let text = fs::read(lane_dir.join(LOSS_LOG)).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
-    let (mut ledger, mut damaged) = (LossLog::default(), Vec::new());
+    let (mut loss_log, mut damaged) = (LossLog::default(), Vec::new());
     for line in text.lines().filter(|line| !line.is_empty()) {
         match read_line(line).filter(|(loss, is_proven)| *is_proven || loss.last <= last) {
-            Some((loss, _)) => ledger.add(loss),
+            Some((loss, _)) => loss_log.add(loss),
             None => damaged.push(line.to_owned()),
         }
     }
-    (ledger, damaged)
+    (loss_log, damaged)
 }
 
 /// Returns the last loss in the loss log file, or `None` if there is none or its line is damaged.
@@ -289,8 +289,8 @@ pub fn add_loss(lane_dir: &Path, loss: &Loss) -> io::Result<()> {
 }
 
 /// Rewrites the loss log file with one line per entry, unless it already has that content.
-pub fn write_loss_log(lane_dir: &Path, ledger: &LossLog) -> io::Result<()> {
-    let (path, bytes) = (lane_dir.join(LOSS_LOG), ledger.losses().iter().flat_map(line).collect::<Vec<u8>>());
+pub fn write_loss_log(lane_dir: &Path, loss_log: &LossLog) -> io::Result<()> {
+    let (path, bytes) = (lane_dir.join(LOSS_LOG), loss_log.losses().iter().flat_map(line).collect::<Vec<u8>>());
     if fs::read(&path).unwrap_or_default() == bytes { Ok(()) } else { files::replace(&path, &bytes) }
 }
 

@@ -289,8 +289,8 @@ impl Outbox {
         let opened: Vec<_> = names.iter().map(|name| context.open(name, names.len())).collect::<Result<_, _>>()?;
         if durable {
             // A killed process may have created these directories without syncing their entries.
-            for place in [&context.dir, data] {
-                files::sync_dir(place).map_err(|e| dir_error("sync", place, &e))?;
+            for path in [&context.dir, data] {
+                files::sync_dir(path).map_err(|e| dir_error("sync", path, &e))?;
             }
         }
         let mut opened = opened;
@@ -346,12 +346,12 @@ impl Outbox {
         let mut rest = 0;
         for lane in lanes_open {
             let policy = lanes.iter().find(|l| l.name == lane.name).map(EvictionPolicy::from).unwrap_or_default();
-            let store = lane.settings.segment_bytes_max;
+            let segment_bytes = lane.settings.segment_bytes_max;
             rest = rest.max(match policy.on_full {
                 OnFull::Refuse => 0,
                 // Headroom for the smaller segment that replaces an old one: see `OutboxLane::thin_segment`.
-                OnFull::DropOldest => store / 2 + next_stores,
-                OnFull::Thin => store,
+                OnFull::DropOldest => segment_bytes / 2 + next_stores,
+                OnFull::Thin => segment_bytes,
             });
             lane.set_policy(policy);
         }
@@ -360,11 +360,11 @@ impl Outbox {
 
     /// Returns a lane's losses, merged into about the given number of ranges. Only ranges with the same reason are
     /// merged, so there may be a few more.
-    pub fn losses(&self, lane: &str, most: usize) -> Vec<Loss> {
-        let ledger = self.0.lane(lane).map(|lane| lane.state().loss_log.clone());
-        let mut ledger = ledger.unwrap_or_default();
-        ledger.fold(Seq::MAX, most);
-        ledger.losses().to_vec()
+    pub fn losses(&self, lane: &str, max: usize) -> Vec<Loss> {
+        let loss_log = self.0.lane(lane).map(|lane| lane.state().loss_log.clone());
+        let mut loss_log = loss_log.unwrap_or_default();
+        loss_log.merge_closest(Seq::MAX, max);
+        loss_log.losses().to_vec()
     }
 
     /// Returns the outbox's random ID, as 16 hexadecimal characters. A replaced disk gets a new one.
@@ -464,10 +464,11 @@ impl Inner {
     }
 
     fn spawn_maintenance(&self) -> std::io::Result<()> {
-        let (lanes, meters, bell) =
+        let (lanes, metrics, signal) =
             (self.lanes.clone(), self.context.metrics.clone(), self.context.maintenance.clone());
-        let scale = self.context.wear_tracker.clone();
-        self.threads().push(tasks::thread("outbox-keeper", move || maintenance::run(&lanes, &meters, &bell, &scale))?);
+        let wear_tracker = self.context.wear_tracker.clone();
+        self.threads()
+            .push(tasks::thread("outbox-keeper", move || maintenance::run(&lanes, &metrics, &signal, &wear_tracker))?);
         Ok(())
     }
 
@@ -526,8 +527,8 @@ fn thread_error(error: &std::io::Error) -> OpenError {
 }
 
 fn dir_error(what: &str, dir: &Path, error: &std::io::Error) -> OpenError {
-    let way_out = "set node.data_dir to a directory on a writable disk that this user can write to";
-    OpenError(format!("cannot {what} {}: {error}; {way_out}", dir.display()))
+    let remedy = "set node.data_dir to a directory on a writable disk that this user can write to";
+    OpenError(format!("cannot {what} {}: {error}; {remedy}", dir.display()))
 }
 
 /// Locks the data directory against other processes.

@@ -82,15 +82,15 @@ impl DamageMap {
     }
 
     /// Adds the events that the segment's summary lists but its `index` lacks.
-    fn compare(&mut self, first: Seq, seal: &SegmentSummary, index: &BlockIndex) {
-        if seal.absent == 0 {
-            let missing = index.missing(first..=seal.last);
+    fn compare(&mut self, first: Seq, summary: &SegmentSummary, index: &BlockIndex) {
+        if summary.absent == 0 {
+            let missing = index.missing(first..=summary.last);
             return missing.into_iter().for_each(|gap| self.add(gap, "the blocks that held the events are damaged"));
         }
         // For a thinned segment, only the number of missing events is known, not their sequence numbers.
-        let events = index.count_damaged((first, seal.last), seal.absent);
+        let events = index.count_damaged((first, summary.last), summary.absent);
         let why = "blocks of a thinned segment are damaged".to_owned();
-        self.ranges.extend((events > 0).then_some(Damage { gap: (first, seal.last), events, why }));
+        self.ranges.extend((events > 0).then_some(Damage { gap: (first, summary.last), events, why }));
     }
 }
 
@@ -140,11 +140,11 @@ impl OfflineOutbox {
         let found = self.scan(lane).map_err(failed)?;
         let (cursor, mut damaged) = (found.cursor(), DamageMap::of(&found));
         let from = if which == EventSelection::All { from } else { from.max(cursor.confirmed() + 1) };
-        for store in &found.segments {
-            let Some(seal) = store.summary.as_ref().filter(|seal| seal.last >= from) else { continue };
-            let mut next = from.max(store.first);
-            let read = self.index(lane, store).and_then(|index| {
-                damaged.compare(store.first, seal, &index);
+        for segment in &found.segments {
+            let Some(summary) = segment.summary.as_ref().filter(|seal| seal.last >= from) else { continue };
+            let mut next = from.max(segment.first);
+            let read = self.index(lane, segment).and_then(|index| {
+                damaged.compare(segment.first, summary, &index);
                 self.each(&index, next, |stored| {
                     next = stored.seq + 1;
                     match which == EventSelection::Waiting && cursor.is_gone(stored.seq) {
@@ -157,7 +157,7 @@ impl OfflineOutbox {
                 Ok(flow) if flow.is_break() => break,
                 Ok(_) => {}
                 Err(e) if is_damage(&e) || e.kind() == io::ErrorKind::InvalidData => {
-                    damaged.add((next, seal.last), &e.to_string());
+                    damaged.add((next, summary.last), &e.to_string());
                 }
                 // The operator can fix other errors, such as a missing key or permission.
                 Err(e) => return Err(failed(e)),
@@ -174,10 +174,10 @@ impl OfflineOutbox {
         let lost = found.loss_log.0.losses().iter().map(|loss| loss.events).sum();
         let mut out = VerifyReport { segments: found.segments.len() as u64, lost, ..VerifyReport::default() };
         let mut damaged = DamageMap::of(&found);
-        for store in &found.segments {
-            let Some(seal) = &store.summary else { continue };
+        for segment in &found.segments {
+            let Some(summary) = &segment.summary else { continue };
             let (mut events, mut bad) = (0, Vec::new());
-            let read = self.index(lane, store).and_then(|index| {
+            let read = self.index(lane, segment).and_then(|index| {
                 let count = |stored: &StoredEvent| {
                     match record::decode(&stored.record) {
                         Ok(_) => (events, out.bytes) = (events + 1, out.bytes + stored.record.len() as u64),
@@ -185,13 +185,13 @@ impl OfflineOutbox {
                     }
                     ControlFlow::Continue(())
                 };
-                self.each(&index, store.first, count).map(|_| index)
+                self.each(&index, segment.first, count).map(|_| index)
             });
             out.events += events;
             bad.iter().for_each(|(seq, why)| damaged.add((*seq, *seq), why));
             match read {
-                Err(e) => damaged.add((store.first, seal.last), &e.to_string()),
-                Ok(index) => damaged.compare(store.first, seal, &index),
+                Err(e) => damaged.add((segment.first, summary.last), &e.to_string()),
+                Ok(index) => damaged.compare(segment.first, summary, &index),
             }
         }
         out.damaged = damaged.ranges;
@@ -204,15 +204,15 @@ impl OfflineOutbox {
         let (dir, tag) = (self.dir.join(lane), self.identity.tag(lane));
         let mut found = scan_lane(&dir, tag)?;
         let mut end = found.last;
-        for store in found.segments.iter_mut().rev() {
-            let range = store.first..=std::mem::replace(&mut end, store.first.saturating_sub(1));
-            if store.summary.is_some() {
+        for segment in found.segments.iter_mut().rev() {
+            let range = segment.first..=std::mem::replace(&mut end, segment.first.saturating_sub(1));
+            if segment.summary.is_some() {
                 continue;
             }
-            let Ok(mut index) = BlockIndex::salvage(&dir.join(segment::dir_name(store.first)), tag) else { continue };
+            let Ok(mut index) = BlockIndex::salvage(&dir.join(segment::dir_name(segment.first)), tag) else { continue };
             index.restrict(range);
-            let Some(last) = index.heads().next_back().map(|head| head.last) else { continue };
-            store.summary = Some(SegmentSummary { last, ..SegmentSummary::default() });
+            let Some(last) = index.headers().next_back().map(|head| head.last) else { continue };
+            segment.summary = Some(SegmentSummary { last, ..SegmentSummary::default() });
             let lost = std::mem::take(&mut found.lost).into_iter();
             found.lost = lost
                 .flat_map(|(gap, why)| index.missing(gap.0..=gap.1).into_iter().map(move |gap| (gap, why)))
@@ -221,10 +221,10 @@ impl OfflineOutbox {
         Ok(found)
     }
 
-    fn index(&self, lane: &str, store: &ScannedSegment) -> io::Result<BlockIndex> {
-        let place = self.dir.join(lane).join(segment::dir_name(store.first));
-        let mut index = BlockIndex::salvage(&place, self.identity.tag(lane))?;
-        index.restrict(store.first..=store.summary.as_ref().map_or(Seq::MAX, |seal| seal.last));
+    fn index(&self, lane: &str, segment: &ScannedSegment) -> io::Result<BlockIndex> {
+        let path = self.dir.join(lane).join(segment::dir_name(segment.first));
+        let mut index = BlockIndex::salvage(&path, self.identity.tag(lane))?;
+        index.restrict(segment.first..=segment.summary.as_ref().map_or(Seq::MAX, |summary| summary.last));
         index.remove_forged(&self.codec);
         Ok(index)
     }

@@ -64,8 +64,8 @@ impl OutboxReader {
             let grew = lane.changed.notified();
             tokio::pin!(grew);
             grew.as_mut().enable();
-            let place = self.lane.state().locate(from, max_bytes);
-            match place {
+            let source = self.lane.state().locate(from, max_bytes);
+            match source {
                 ReadSource::Memory(blocks) => {
                     let mut events = Vec::new();
                     for block in &blocks {
@@ -77,8 +77,8 @@ impl OutboxReader {
                         Some(next) => from = next,
                     }
                 }
-                ReadSource::Segment(store, last) => {
-                    let (events, through) = self.read_segment(store, last, from, max_bytes.max(AHEAD_BYTES)).await?;
+                ReadSource::Segment(segment, last) => {
+                    let (events, through) = self.read_segment(segment, last, from, max_bytes.max(AHEAD_BYTES)).await?;
                     if events.is_empty() {
                         // The rest of this segment is damaged, or the segment was removed. Continue after `through`
                         // rather than `last`, because the segment may have grown since it was indexed.
@@ -99,14 +99,14 @@ impl OutboxReader {
     fn buffer(&mut self, events: Vec<StoredEvent>) -> Option<Seq> {
         let next = events.last().map(|last| last.seq + 1);
         self.ahead = events.into();
-        let book = self.lane.state();
+        let state = self.lane.state();
         // During a redelivery, only the loss log knows which events were discarded. Ignore merged entries, whose ranges
         // also contain delivered events.
         let first = self.ahead.front().map_or(Seq::MAX, |first| first.seq);
-        let again = first <= book.cursor.confirmed();
-        let whole = book.loss_log.losses().iter().filter(|loss| loss.events == loss.last - loss.first + 1);
-        let given_up: Vec<_> = whole.map(Loss::gap).filter(|gap| again && gap.1 >= first).collect();
-        let is_gone = |seq| book.cursor.is_gone(seq) || given_up.iter().any(|gap| (gap.0..=gap.1).contains(&seq));
+        let again = first <= state.cursor.confirmed();
+        let whole = state.loss_log.losses().iter().filter(|loss| loss.events == loss.last - loss.first + 1);
+        let discarded: Vec<_> = whole.map(Loss::gap).filter(|gap| again && gap.1 >= first).collect();
+        let is_gone = |seq| state.cursor.is_gone(seq) || discarded.iter().any(|gap| (gap.0..=gap.1).contains(&seq));
         self.ahead.retain(|stored| !is_gone(stored.seq));
         next.filter(|_| self.ahead.is_empty())
     }
@@ -144,14 +144,14 @@ impl OutboxReader {
     /// Confirms that Pulsar has stored all events up to and including `through`, so their space can be freed. The
     /// position never moves backward.
     pub fn confirm(&self, through: Seq) {
-        let mut book = self.lane.state();
-        let (last, before) = (book.last, book.cursor.confirmed());
-        book.cursor.raise(through, last);
-        let confirmed = book.cursor.confirmed();
+        let mut state = self.lane.state();
+        let (last, before) = (state.last, state.cursor.confirmed());
+        state.cursor.raise(through, last);
+        let confirmed = state.cursor.confirmed();
         if confirmed > before {
-            book.redelivery.confirmed(confirmed, Instant::now());
+            state.redelivery.confirmed(confirmed, Instant::now());
         }
-        book.redelivery.arrived(through);
+        state.redelivery.arrived(through);
     }
 
     /// Retains the events confirmed within `keep` before the latest confirmation, as far as disk space allows.
@@ -161,16 +161,16 @@ impl OutboxReader {
 
     /// Rewinds the lane, so that the retained confirmed events are read again before the unconfirmed ones.
     pub fn rewind(&self) {
-        let mut book = self.lane.state();
-        let confirmed = book.cursor.confirmed();
-        book.redelivery.rewind(confirmed);
+        let mut state = self.lane.state();
+        let confirmed = state.cursor.confirmed();
+        state.redelivery.rewind(confirmed);
     }
 
     /// Returns the first sequence number to read: the start of a running redelivery, or else the first unconfirmed
     /// event.
     pub fn read_start(&self) -> Seq {
-        let book = self.lane.state();
-        book.redelivery.read_start(book.cursor.confirmed() + 1)
+        let state = self.lane.state();
+        state.redelivery.read_start(state.cursor.confirmed() + 1)
     }
 
     /// Returns the first unconfirmed sequence number, or one past the last event if all are confirmed. The uplink's
@@ -188,17 +188,17 @@ impl OutboxReader {
     /// lost.
     async fn read_segment(
         &mut self,
-        store: Seq,
+        segment: Seq,
         last: Seq,
         from: Seq,
         bytes: usize,
     ) -> Result<(Vec<StoredEvent>, Seq), ReadError> {
-        let halvings = self.lane.thin_count(store);
-        let known = self.index.take().filter(|k| k.segment == store && k.through >= from && k.thin_count == halvings);
+        let halvings = self.lane.thin_count(segment);
+        let known = self.index.take().filter(|k| k.segment == segment && k.through >= from && k.thin_count == halvings);
         let lane = self.lane.clone();
         let work = move || -> io::Result<(Option<IndexedSegment>, Vec<StoredEvent>)> {
             let attempt = |known: Option<IndexedSegment>, doubt| -> io::Result<_> {
-                let known = known.map_or_else(|| index_segment(&lane, store, last, from, doubt), Ok)?;
+                let known = known.map_or_else(|| index_segment(&lane, segment, last, from, doubt), Ok)?;
                 let events = known.index.read(from, bytes, &lane.settings.codec)?;
                 Ok((Some(known), events))
             };
@@ -209,9 +209,9 @@ impl OutboxReader {
             match read {
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {
                     // The segment was drained or evicted. If the lane still lists it, something else deleted it.
-                    let listed = lane.state().segments.iter().any(|s| s.first == store);
+                    let listed = lane.state().segments.iter().any(|s| s.first == segment);
                     if listed {
-                        lane.lose((from.max(store), last), "the segment that held the events is missing");
+                        lane.lose((from.max(segment), last), "the segment that held the events is missing");
                     }
                     Ok((None, Vec::new()))
                 }
@@ -233,11 +233,17 @@ impl OutboxReader {
 
 /// Indexes a segment and reports the events that are missing from `from` on. Optionally also decodes every block to
 /// verify it.
-fn index_segment(lane: &OutboxLane, segment: Seq, last: Seq, from: Seq, doubt: bool) -> io::Result<IndexedSegment> {
+fn index_segment(
+    lane: &OutboxLane,
+    segment: Seq,
+    last: Seq,
+    from: Seq,
+    verify_blocks: bool,
+) -> io::Result<IndexedSegment> {
     let thin_count = lane.thin_count(segment);
     let mut index = BlockIndex::build(&lane.segment_dir(segment), lane.settings.tag)?;
     index.restrict(segment..=last);
-    if doubt {
+    if verify_blocks {
         index.remove_forged(&lane.settings.codec);
     }
     lane.report_damage(segment, &index, from.max(segment)..=last)?;

@@ -32,7 +32,7 @@ const DAMAGED: &str = "damaged-";
 
 /// Minimum time span before the last event for which event IDs are recovered at startup, even if the deduplication
 /// window is shorter.
-const RECALL_MIN: Duration = Duration::from_secs(600);
+const ID_RECOVERY_MIN: Duration = Duration::from_secs(600);
 
 /// A lane after startup recovery, with its deduplication state.
 pub struct RecoveredLane {
@@ -48,7 +48,7 @@ pub fn open_lane(
     settings: Settings,
     clock: &Clock,
     budget: &Arc<DiskBudget>,
-    meter: LaneMetrics,
+    metrics: LaneMetrics,
     fingerprints: &Fingerprints,
 ) -> Result<RecoveredLane, OpenError> {
     let dir = settings.dir.clone();
@@ -57,21 +57,30 @@ pub fn open_lane(
     remove_leftovers(&dir).and_then(|()| eviction::recover_thinning(&dir)).map_err(|e| failed("clean up", e))?;
     let mut found = scan_lane(&dir, settings.tag).map_err(|e| failed("read", e))?;
     remove_evicted(&dir, &mut found);
-    let (mark, _) = CheckpointFile::open(&dir).map_err(|e| failed("write the checkpoint in", e))?;
+    let (checkpoint, _) = CheckpointFile::open(&dir).map_err(|e| failed("write the checkpoint in", e))?;
     budget.add(quarantine_unreadable(&dir, &found).map_err(|e| failed("move a damaged segment aside in", e))?);
     // Checkpoints of earlier releases do not record the durability mode, so assume the current setting.
     if found.after_power_cut && (found.lax || !settings.durable) {
         found.skip_reserved();
     }
     let now_ms = clock.unix_ms();
-    meter.lose(LossReason::Damaged, record_losses(name, &dir, &mut found, now_ms));
-    let book = build_state(&found, now_ms);
-    budget.add(LANE_BYTES + book.segments.iter().map(|s| s.disk).sum::<u64>());
-    let (window, last) = rebuild_window(&book, &settings, now_ms, fingerprints);
+    metrics.lose(LossReason::Damaged, record_losses(name, &dir, &mut found, now_ms));
+    let state = build_state(&found, now_ms);
+    budget.add(LANE_BYTES + state.segments.iter().map(|s| s.disk).sum::<u64>());
+    let (window, last) = rebuild_window(&state, &settings, now_ms, fingerprints);
     let clock = clock.clone();
-    let (ledger_lines, reserved) = (found.loss_log.0.losses().len(), found.reserved);
-    let lane =
-        OutboxLane::new(name.to_owned(), settings, clock, budget.clone(), meter, mark, book, ledger_lines, reserved);
+    let (loss_log_lines, reserved) = (found.loss_log.0.losses().len(), found.reserved);
+    let lane = OutboxLane::new(
+        name.to_owned(),
+        settings,
+        clock,
+        budget.clone(),
+        metrics,
+        checkpoint,
+        state,
+        loss_log_lines,
+        reserved,
+    );
     restore_usage(&lane);
     lane.reconcile_dead_letters().map_err(|e| failed("write the loss log in", e))?;
     lane.sync_initial_checkpoint().map_err(|e| failed("write the checkpoint in", e))?;
@@ -87,7 +96,7 @@ fn remove_leftovers(dir: &Path) -> io::Result<()> {
         let entry = entry?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        if name.starts_with(segment::GONE) {
+        if name.starts_with(segment::REMOVING_PREFIX) {
             segment::clear(&entry.path());
         } else if name == SPARE && !segment::clear(&entry.path()) {
             // Move it out of the way, because the next prepared segment needs this name.
@@ -100,29 +109,31 @@ fn remove_leftovers(dir: &Path) -> io::Result<()> {
 /// Removes segments whose eviction was recorded but not completed before the process stopped.
 fn remove_evicted(dir: &Path, found: &mut LaneScan) {
     let (cursor, confirmed) = (found.cursor(), found.confirmed);
-    found.segments.retain(|store| {
-        let given_up = |seal: &SegmentSummary| seal.last > confirmed && cursor.covers((store.first, seal.last));
-        !store.summary.as_ref().is_some_and(given_up) || !segment::remove(&dir.join(segment::dir_name(store.first)))
+    found.segments.retain(|segment| {
+        let discarded =
+            |summary: &SegmentSummary| summary.last > confirmed && cursor.covers((segment.first, summary.last));
+        !segment.summary.as_ref().is_some_and(discarded)
+            || !segment::remove(&dir.join(segment::dir_name(segment.first)))
     });
 }
 
 /// Adds the losses found by the scan to the loss log, and returns the number of lost events. Writes once, because there
 /// may be thousands of gaps.
 fn record_losses(lane: &str, dir: &Path, found: &mut LaneScan, now_ms: i64) -> u64 {
-    let (ledger, damaged) = &mut found.loss_log;
+    let (loss_log, damaged) = &mut found.loss_log;
     for line in damaged.iter() {
         tracing::error!(lane, entry = line.as_str(), "ignoring a damaged entry in the loss log");
     }
-    let before = ledger.lost(LossReason::Damaged);
+    let before = loss_log.lost(LossReason::Damaged);
     for (gap, reason) in &found.lost {
         tracing::error!(lane, first = gap.0, last = gap.1, reason, "stored events are lost and will not be delivered");
-        ledger.add(Loss::all(*gap, LossReason::Damaged, now_ms));
+        loss_log.add(Loss::all(*gap, LossReason::Damaged, now_ms));
     }
     // The events are gone even if the loss log cannot be written.
-    if let Err(e) = write_loss_log(dir, ledger) {
+    if let Err(e) = write_loss_log(dir, loss_log) {
         tracing::error!(lane, error = %e, "cannot write the loss log");
     }
-    ledger.lost(LossReason::Damaged) - before
+    loss_log.lost(LossReason::Damaged) - before
 }
 
 /// Removes unreadable segments, but keeps the newest for inspection. Returns the disk space that the kept segment uses.
@@ -145,9 +156,9 @@ fn quarantine_unreadable(dir: &Path, found: &LaneScan) -> io::Result<u64> {
         }
     }
     let Some(newest) = newest else { return Ok(kept) };
-    for store in damaged() {
-        let name = segment::dir_name(store.first);
-        if store.first == newest.first {
+    for segment in damaged() {
+        let name = segment::dir_name(segment.first);
+        if segment.first == newest.first {
             let aside = dir.join(format!("{DAMAGED}{name}"));
             fs::rename(dir.join(&name), &aside)?;
             kept += segment::disk_bytes(&aside);
@@ -159,8 +170,8 @@ fn quarantine_unreadable(dir: &Path, found: &LaneScan) -> io::Result<u64> {
 }
 
 fn build_state(found: &LaneScan, now_ms: i64) -> LaneState {
-    let stores = found.segments.iter().filter_map(|s| s.summary.clone().map(|seal| (s, seal)));
-    let stores = stores.map(|(s, summary)| SegmentInfo {
+    let segments = found.segments.iter().filter_map(|s| s.summary.clone().map(|seal| (s, seal)));
+    let segments = segments.map(|(s, summary)| SegmentInfo {
         first: s.first,
         disk: s.disk,
         sealed: s.sealed,
@@ -168,17 +179,17 @@ fn build_state(found: &LaneScan, now_ms: i64) -> LaneState {
         summary,
         usage: Arc::default(),
     });
-    LaneState::new(stores.collect(), found.last, found.cursor(), found.loss_log.0.clone())
+    LaneState::new(segments.collect(), found.last, found.cursor(), found.loss_log.0.clone())
 }
 
 /// Restores the disk usage per sender and device from the segment summaries. Summaries of earlier releases have no such
 /// data.
 fn restore_usage(lane: &OutboxLane) {
     let mut unsealed = Vec::new();
-    for store in &mut lane.state().segments {
-        store.usage = Arc::new(SegmentUsage::restore(&lane.usage, std::mem::take(&mut store.summary.holdings)));
-        if !store.sealed {
-            unsealed.push((store.first, store.summary.last));
+    for segment in &mut lane.state().segments {
+        segment.usage = Arc::new(SegmentUsage::restore(&lane.usage, std::mem::take(&mut segment.summary.holdings)));
+        if !segment.sealed {
+            unsealed.push((segment.first, segment.summary.last));
         }
     }
     for (first, last) in unsealed {
@@ -218,42 +229,42 @@ fn instant_ago(ms: i64) -> Instant {
 /// Rebuilds the deduplication window from the newest segments, within its limits. Also returns the IDs of the events
 /// stored last, even after a downtime longer than the window.
 fn rebuild_window(
-    book: &LaneState,
+    state: &LaneState,
     settings: &Settings,
     now_ms: i64,
     fingerprints: &Fingerprints,
 ) -> (DedupWindow, Vec<Fingerprint>) {
     let mut window = DedupWindow::new(settings.window, ENTRIES_MAX);
     let span_ms = i64::try_from(settings.window.as_millis()).unwrap_or(i64::MAX);
-    let recall_ms = span_ms.max(i64::try_from(RECALL_MIN.as_millis()).unwrap_or(i64::MAX));
-    let last_ms = book.segments.back().map_or(now_ms, |store| store.summary.newest_ms);
+    let recall_ms = span_ms.max(i64::try_from(ID_RECOVERY_MIN.as_millis()).unwrap_or(i64::MAX));
+    let last_ms = state.segments.back().map_or(now_ms, |segment| segment.summary.newest_ms);
     let mut seen: Vec<Vec<IdentifiedEvent>> = Vec::new();
     let (mut bytes, mut events) = (0, 0);
-    for store in book.segments.iter().rev() {
-        let old = |now_ms| age_ms(store.summary.newest_ms, now_ms);
-        let wanted = old(now_ms) < span_ms || old(last_ms) < recall_ms;
-        if bytes >= KEEP_BYTES_MAX || events >= ENTRIES_MAX || !wanted {
+    for segment in state.segments.iter().rev() {
+        let old = |now_ms| age_ms(segment.summary.newest_ms, now_ms);
+        let is_needed = old(now_ms) < span_ms || old(last_ms) < recall_ms;
+        if bytes >= KEEP_BYTES_MAX || events >= ENTRIES_MAX || !is_needed {
             break;
         }
-        if store.summary.named {
-            match identified_events(settings, store, now_ms, fingerprints) {
+        if segment.summary.named {
+            match identified_events(settings, segment, now_ms, fingerprints) {
                 Ok(names) => {
                     events += names.len();
                     seen.push(names);
                 }
                 Err(e) => {
-                    tracing::warn!(store = store.first, error = %e, "cannot read the IDs of stored events; repeats of them will not be deduplicated")
+                    tracing::warn!(store = segment.first, error = %e, "cannot read the IDs of stored events; repeats of them will not be deduplicated")
                 }
             }
-            bytes += store.disk;
+            bytes += segment.disk;
         }
     }
     let mut last = Vec::new();
-    for IdentifiedEvent { ago_ms, seq, events, id: name } in seen.into_iter().rev().flatten() {
+    for IdentifiedEvent { ago_ms, seq, events, id } in seen.into_iter().rev().flatten() {
         if ago_ms < span_ms {
             events.into_iter().for_each(|event| window.insert(event, seq, -ago_ms));
         }
-        last.push(name);
+        last.push(id);
     }
     (window, last)
 }
@@ -271,14 +282,14 @@ struct IdentifiedEvent {
 /// Reads the events of a segment that have sender-assigned IDs.
 fn identified_events(
     settings: &Settings,
-    store: &SegmentInfo,
+    segment: &SegmentInfo,
     now_ms: i64,
     fingerprints: &Fingerprints,
 ) -> io::Result<Vec<IdentifiedEvent>> {
-    let mut index = BlockIndex::build(&settings.dir.join(segment::dir_name(store.first)), settings.tag)?;
-    index.restrict(store.first..=store.summary.last);
+    let mut index = BlockIndex::build(&settings.dir.join(segment::dir_name(segment.first)), settings.tag)?;
+    index.restrict(segment.first..=segment.summary.last);
     let mut names = Vec::new();
-    let mut from = store.first;
+    let mut from = segment.first;
     loop {
         let events = index.read(from, dedup_window::READ_BYTES, &settings.codec)?;
         let Some(last) = events.last() else { return Ok(names) };

@@ -194,12 +194,12 @@ pub fn disk_bytes(dir: &Path) -> u64 {
 }
 
 /// Name prefix of a directory that is being removed. The next startup deletes any that a crash leaves behind.
-pub const GONE: &str = "gone-";
+pub const REMOVING_PREFIX: &str = "gone-";
 
 /// Removes a directory atomically by renaming it first. Returns `false` if it still exists under its name.
 pub fn remove(dir: &Path) -> bool {
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
-    let gone = dir.with_file_name(format!("{GONE}{name}"));
+    let gone = dir.with_file_name(format!("{REMOVING_PREFIX}{name}"));
     if gone.exists() {
         let _ = fs::remove_dir_all(&gone);
     }
@@ -226,9 +226,9 @@ pub fn clear(dir: &Path) -> bool {
 
 /// Verifies with a real flush that sled's sync goes through our sync barrier.
 pub fn prove_barrier(dir: &Path) -> io::Result<()> {
-    let place = dir.join("self-test");
+    let path = dir.join("self-test");
     let before = sync_barrier::counts();
-    let flushed = PreparedSegment::create(&place, false).and_then(|spare| {
+    let flushed = PreparedSegment::create(&path, false).and_then(|spare| {
         catch_panic(move || {
             spare.db.get()?.insert("barrier", "reached").map_err(io_error)?;
             spare.db.flush()?;
@@ -239,8 +239,8 @@ pub fn prove_barrier(dir: &Path) -> io::Result<()> {
     match flushed {
         Ok(spare) => spare.discard(),
         Err(e) => {
-            let _ = fs::remove_dir_all(&place);
-            let message = format!("cannot write and sync in {}: {e}; events cannot be stored there", place.display());
+            let _ = fs::remove_dir_all(&path);
+            let message = format!("cannot write and sync in {}: {e}; events cannot be stored there", path.display());
             return Err(io::Error::new(e.kind(), message));
         }
     }

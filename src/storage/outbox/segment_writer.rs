@@ -96,14 +96,14 @@ impl SegmentWriter {
         {
             return Err(error.clone());
         }
-        let wanted = bytes + bytes / 8 + APPEND_OVERHEAD_BYTES;
-        let reserved = self.lane.reserve(wanted, self.reserved, sender).or_else(|_| {
+        let needed = bytes + bytes / 8 + APPEND_OVERHEAD_BYTES;
+        let reserved = self.lane.reserve(needed, self.reserved, sender).or_else(|_| {
             maintenance::reclaim(&self.lane);
-            self.lane.settings.evictor.reserve(&self.lane, wanted, self.reserved, sender)
+            self.lane.settings.evictor.reserve(&self.lane, needed, self.reserved, sender)
         });
         match reserved {
             Ok(()) => {
-                self.reserved += wanted;
+                self.reserved += needed;
                 Ok(())
             }
             Err(OutOfSpace { reason, share: true, .. }) => {
@@ -239,14 +239,14 @@ impl SegmentWriter {
         let recent = cached_blocks(blocks, accepted_ms);
         let store_bytes_max = self.lane.settings.segment_bytes_max;
         let half_full = self.active.as_ref().is_some_and(|a| a.is_half_full(store_bytes_max));
-        let mut book = self.lane.state();
+        let mut state = self.lane.state();
         for entry in filled {
-            let grows = book.active && book.segments.back().is_some_and(|s| s.first == entry.first);
+            let grows = state.active && state.segments.back().is_some_and(|s| s.first == entry.first);
             if !grows {
                 let summary = SegmentSummary { oldest_ms: accepted_ms, ..SegmentSummary::default() };
                 let counted = self.counted.min(entry.disk);
                 let (newest, usage) = (Instant::now(), Arc::default());
-                book.segments.push_back(SegmentInfo {
+                state.segments.push_back(SegmentInfo {
                     first: entry.first,
                     summary,
                     disk: counted,
@@ -255,32 +255,32 @@ impl SegmentWriter {
                     usage,
                 });
             }
-            if let Some(store) = book.segments.back_mut() {
-                store.summary.last = entry.last;
-                store.summary.payload += entry.payload;
-                store.summary.newest_ms = accepted_ms;
-                store.summary.named |= named;
-                store.newest = Instant::now();
+            if let Some(segment) = state.segments.back_mut() {
+                segment.summary.last = entry.last;
+                segment.summary.payload += entry.payload;
+                segment.summary.newest_ms = accepted_ms;
+                segment.summary.named |= named;
+                segment.newest = Instant::now();
                 // The commit's reservation covers the segment's growth; release_reservation() returns the rest.
-                let grown = entry.disk.saturating_sub(store.disk);
+                let grown = entry.disk.saturating_sub(segment.disk);
                 // A partly filled last page is written again by the next commit.
-                let pages = entry.disk.div_ceil(PAGE_BYTES) - store.disk.min(entry.disk) / PAGE_BYTES;
+                let pages = entry.disk.div_ceil(PAGE_BYTES) - segment.disk.min(entry.disk) / PAGE_BYTES;
                 self.lane.metrics.written_bytes.inc_by(pages * PAGE_BYTES);
-                store.disk += grown;
+                segment.disk += grown;
                 let covered = grown.min(self.reserved);
                 self.reserved -= covered;
                 self.lane.budget.add(grown - covered);
             }
         }
         self.counted = 0;
-        book.active = true;
-        book.half_full = half_full;
-        book.refusing = None;
+        state.active = true;
+        state.half_full = half_full;
+        state.refusing = None;
         if let Some(last) = blocks.last() {
-            book.last = last.last;
+            state.last = last.last;
         }
-        recent.into_iter().for_each(|r| book.cache_block(r));
-        drop(book);
+        recent.into_iter().for_each(|r| state.cache_block(r));
+        drop(state);
         self.failed = None;
         if let Err(e) = self.lane.write_checkpoint(false) {
             tracing::warn!(lane = self.lane.name, error = %e, "cannot write the lane's checkpoint");
@@ -308,10 +308,10 @@ impl SegmentWriter {
             );
         }
         let acknowledged = {
-            let mut book = self.lane.state();
-            book.active = false;
-            book.refusing = Some(failure.reason().to_owned());
-            book.last
+            let mut state = self.lane.state();
+            state.active = false;
+            state.refusing = Some(failure.reason().to_owned());
+            state.last
         };
         // sled may wait for its own threads here, but they have already failed.
         drop(self.active.take());
@@ -379,7 +379,7 @@ fn head(block: &EncodedBlock, payload: &Bytes, accepted_ms: i64) -> BlockHeader 
         group: (first, last),
         accepted_ms,
         payload: bytes,
-        opened: bytes,
+        decoded_len: bytes,
         form: 0,
     }
 }

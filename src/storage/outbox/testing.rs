@@ -63,9 +63,9 @@ impl HungLane {
             evictor: Arc::default(),
         };
         let budget = Arc::new(DiskBudget::new(dir.path().into(), config.outbox.max_bytes));
-        let meter = OutboxMetrics::new(&Metrics::default()).lane(name);
+        let metrics = OutboxMetrics::new(&Metrics::default()).lane(name);
         let fingerprints = Fingerprints::default();
-        let opened = recovery::open_lane(name, settings, &Clock::system(), &budget, meter, &fingerprints);
+        let opened = recovery::open_lane(name, settings, &Clock::system(), &budget, metrics, &fingerprints);
         let lane = opened.map_err(|e| e.to_string()).unwrap().lane;
         Self { lane, fingerprints, _dir: dir }
     }

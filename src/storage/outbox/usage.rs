@@ -43,8 +43,8 @@ pub type BytesByName = Vec<(Box<str>, u64)>;
 
 /// Returns how many bytes must be freed before a sender with the given usage may append again, if `free` bytes are
 /// left.
-pub fn missing(held: u64, free: u64) -> u64 {
-    SHARE.min_free(held).saturating_sub(free)
+pub fn missing(used: u64, free: u64) -> u64 {
+    SHARE.min_free(used).saturating_sub(free)
 }
 
 /// Selects the events whose sender and device are charged for disk usage.
@@ -89,15 +89,15 @@ pub struct LaneUsage {
 impl LaneUsage {
     /// Returns the estimated bytes on disk of the events from `sender`.
     pub fn used_by(&self, sender: &str) -> u64 {
-        self.senders.get(truncate_name(sender)).map_or(0, |held| held.load(Ordering::Relaxed))
+        self.senders.get(truncate_name(sender)).map_or(0, |used| used.load(Ordering::Relaxed))
     }
 
     /// Returns the devices that use at least half as much space as the largest one. With even usage, these are all
     /// devices.
     pub fn largest_devices(&self) -> HashSet<Box<str>> {
-        let most = self.devices.fold(0, |most, _, held| held.load(Ordering::Relaxed).max(most));
-        self.devices.fold(HashSet::new(), |mut largest, device, held| {
-            if most > 0 && held.load(Ordering::Relaxed) >= most.div_ceil(2) {
+        let max = self.devices.fold(0, |most, _, used| used.load(Ordering::Relaxed).max(most));
+        self.devices.fold(HashSet::new(), |mut largest, device, used| {
+            if max > 0 && used.load(Ordering::Relaxed) >= max.div_ceil(2) {
                 largest.insert(device.into());
             }
             largest
@@ -106,11 +106,11 @@ impl LaneUsage {
 
     /// Returns the `count` devices with the highest disk usage, largest first.
     pub fn top_devices(&self, count: usize) -> BytesByName {
-        self.devices.fold(BytesByName::new(), |mut top, device, held| {
-            let held = held.load(Ordering::Relaxed);
-            let at = top.partition_point(|(_, other)| *other >= held);
-            if at < count && held > 0 {
-                top.insert(at, (device.into(), held));
+        self.devices.fold(BytesByName::new(), |mut top, device, used| {
+            let used = used.load(Ordering::Relaxed);
+            let at = top.partition_point(|(_, other)| *other >= used);
+            if at < count && used > 0 {
+                top.insert(at, (device.into(), used));
                 top.truncate(count);
             }
             top
@@ -168,23 +168,29 @@ impl Drop for UsageEntry {
 
 impl SegmentUsage {
     /// Adds the usage of a segment that was found on disk or rewritten to the lane's totals.
-    pub fn restore(holders: &LaneUsage, holdings: UsageSummary) -> Self {
-        let held = Self::default();
+    pub fn restore(lane_usage: &LaneUsage, holdings: UsageSummary) -> Self {
+        let usage = Self::default();
         {
-            let mut parts = held.parts();
-            holdings.senders.iter().for_each(|(name, bytes)| add(&mut parts.senders, &holders.senders, name, *bytes));
-            holdings.devices.iter().for_each(|(name, bytes)| add(&mut parts.devices, &holders.devices, name, *bytes));
+            let mut parts = usage.parts();
+            holdings
+                .senders
+                .iter()
+                .for_each(|(name, bytes)| add(&mut parts.senders, &lane_usage.senders, name, *bytes));
+            holdings
+                .devices
+                .iter()
+                .for_each(|(name, bytes)| add(&mut parts.devices, &lane_usage.devices, name, *bytes));
         }
-        held
+        usage
     }
 
     /// Charges `bytes` to the device, and to the sender unless the gateway itself created the event.
-    pub fn charge(&self, holders: &LaneUsage, sender: Option<&str>, device: &str, bytes: u64) {
+    pub fn charge(&self, lane_usage: &LaneUsage, sender: Option<&str>, device: &str, bytes: u64) {
         let mut parts = self.parts();
         if let Some(sender) = sender {
-            add(&mut parts.senders, &holders.senders, sender, bytes);
+            add(&mut parts.senders, &lane_usage.senders, sender, bytes);
         }
-        add(&mut parts.devices, &holders.devices, device, bytes);
+        add(&mut parts.devices, &lane_usage.devices, device, bytes);
     }
 
     /// Stops tracking senders and devices with an insignificant share of the full segment.
@@ -217,10 +223,10 @@ impl SegmentUsage {
     }
 }
 
-fn add(parts: &mut Vec<UsageEntry>, holders: &PerSender<AtomicU64>, name: &str, bytes: u64) {
+fn add(parts: &mut Vec<UsageEntry>, lane_usage: &PerSender<AtomicU64>, name: &str, bytes: u64) {
     let name = truncate_name(name);
     if !parts.iter().any(|part| *part.name == *name) && parts.len() < NAMES_MAX {
-        parts.push(UsageEntry { name: name.into(), bytes: 0, total: holders.of(name, AtomicU64::default) });
+        parts.push(UsageEntry { name: name.into(), bytes: 0, total: lane_usage.of(name, AtomicU64::default) });
     }
     if let Some(part) = parts.iter_mut().find(|part| *part.name == *name) {
         part.bytes += bytes;

@@ -91,12 +91,12 @@ struct DiskWriteCounter {
 
 impl DiskWriteCounter {
     /// Adds the increase of the kernel's write counter since the last reading, and returns the total in bytes.
-    fn count(&mut self, told: u64) -> u64 {
-        let anew = (told + COUNTED_BYTES_MAX).checked_sub(self.last_value);
+    fn count(&mut self, value: u64) -> u64 {
+        let anew = (value + COUNTED_BYTES_MAX).checked_sub(self.last_value);
         // The counter is read often, so a jump of over half its range means another disk rather than a wraparound.
         let anew = anew.filter(|more| *more < COUNTED_BYTES_MAX / 2);
-        self.written += told.checked_sub(self.last_value).or(anew).unwrap_or(0);
-        self.last_value = told;
+        self.written += value.checked_sub(self.last_value).or(anew).unwrap_or(0);
+        self.last_value = value;
         self.written
     }
 }
@@ -141,16 +141,16 @@ impl WearTracker {
     }
 
     /// Updates the disk write metric and saves the statistics, each when it is due.
-    pub fn tick(&self, turns: &mut WearSchedule, lanes: &[Arc<OutboxLane>], meters: &OutboxMetrics) {
-        if turns.sampled.elapsed() < SAMPLE_INTERVAL {
+    pub fn tick(&self, schedule: &mut WearSchedule, lanes: &[Arc<OutboxLane>], metrics: &OutboxMetrics) {
+        if schedule.sampled.elapsed() < SAMPLE_INTERVAL {
             return;
         }
-        turns.sampled = Instant::now();
+        schedule.sampled = Instant::now();
         let written = self.disk_written().unwrap_or(0);
-        meters.disk_written_bytes.inc_by(written.saturating_sub(turns.seen));
-        turns.seen = turns.seen.max(written);
-        if turns.saved.elapsed() >= SAVE_INTERVAL {
-            turns.saved = turns.sampled;
+        metrics.disk_written_bytes.inc_by(written.saturating_sub(schedule.seen));
+        schedule.seen = schedule.seen.max(written);
+        if schedule.saved.elapsed() >= SAVE_INTERVAL {
+            schedule.saved = schedule.sampled;
             self.save(lanes);
         }
     }

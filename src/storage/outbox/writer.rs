@@ -51,16 +51,16 @@ impl OutboxWriter {
     }
 
     /// Appends events like [`OutboxWriter::append`], with trace spans that start at the given instant.
-    pub async fn append_since(&self, begun: Instant, events: Vec<Event>) -> Result<AppendReceipt, AppendError> {
-        self.put(Some(begun), events).await
+    pub async fn append_since(&self, started: Instant, events: Vec<Event>) -> Result<AppendReceipt, AppendError> {
+        self.put(Some(started), events).await
     }
 
-    async fn put(&self, begun: Option<Instant>, events: Vec<Event>) -> Result<AppendReceipt, AppendError> {
+    async fn put(&self, started: Option<Instant>, events: Vec<Event>) -> Result<AppendReceipt, AppendError> {
         if events.is_empty() {
             return Ok(AppendReceipt { accepted: 0, repeated: 0, first: 0, last: 0 });
         }
         let mut batch = self.batch();
-        batch.started = begun;
+        batch.started = started;
         batch.records.reserve_exact(events.iter().map(record::encoded_len).sum());
         events.iter().try_for_each(|event| batch.push(event))?;
         drop(events);
@@ -125,7 +125,7 @@ impl Batch {
         let name = || fingerprints.of_event(&Content::of(event)).by(*sender);
         self.fingerprints.push((!event.id_is_ours).then(name));
         self.spans.extend(spans::ingest(event).map(|span| match self.started {
-            Some(begun) => span.since(begun),
+            Some(started) => span.since(started),
             None => span,
         }));
         Ok(())
@@ -152,7 +152,7 @@ impl Batch {
         let (old, ends) = (take(&mut self.records), take(&mut self.ends));
         let mut from = 0;
         for (at, end) in ends.into_iter().enumerate() {
-            match events.next_if(|(place, _)| *place == at) {
+            match events.next_if(|(position, _)| *position == at) {
                 Some((_, event)) => record::encode(event, &mut self.records),
                 None => self.records.extend_from_slice(old.get(from..end).unwrap_or_default()),
             }
@@ -186,8 +186,8 @@ impl Batch {
     }
 
     /// Submits the batch as one of several pipelined appends, which fail together after the first rejection.
-    pub fn submit_in(&mut self, place: &PipelinePosition) -> Result<PendingAppend, AppendError> {
-        self.enqueue(Some(place.clone()))
+    pub fn submit_in(&mut self, position: &PipelinePosition) -> Result<PendingAppend, AppendError> {
+        self.enqueue(Some(position.clone()))
     }
 
     pub fn flush(&self) {

@@ -205,12 +205,12 @@ impl StateTable {
         }
         let app = staged.keys().next().map(|key| &key.app);
         let Some(app) = app.filter(|app| **app != self.anonymous) else { return Ok(()) };
-        let own = self.apps.get(app).copied().unwrap_or_default();
-        if more > less && !SHARE.allows(own.bytes + more - less, bytes_max + less - self.bytes - more) {
+        let usage = self.apps.get(app).copied().unwrap_or_default();
+        if more > less && !SHARE.allows(usage.bytes + more - less, bytes_max + less - self.bytes - more) {
             return Err(WriteError::ShareUsed { limit: "state.max_bytes" });
         }
         let keys_left = (keys_max + gone).saturating_sub(self.values.len() + made);
-        if made > gone && !SHARE.allows((own.keys + made - gone) as u64, keys_left as u64) {
+        if made > gone && !SHARE.allows((usage.keys + made - gone) as u64, keys_left as u64) {
             return Err(WriteError::ShareUsed { limit: "state.max_keys" });
         }
         Ok(())
@@ -220,9 +220,9 @@ impl StateTable {
         if let Some(old) = self.values.remove(&key) {
             let bytes = weight(&key, &old);
             self.bytes -= bytes;
-            if let Some(own) = self.apps.get_mut(&key.app) {
-                *own = Counts { keys: own.keys - 1, bytes: own.bytes - bytes };
-                if own.keys == 0 {
+            if let Some(usage) = self.apps.get_mut(&key.app) {
+                *usage = Counts { keys: usage.keys - 1, bytes: usage.bytes - bytes };
+                if usage.keys == 0 {
                     self.apps.remove(&key.app);
                 }
             }
@@ -235,8 +235,8 @@ impl StateTable {
         let value = Value { bytes, revision, expires };
         let bytes = weight(&key, &value);
         self.bytes += bytes;
-        let own = self.apps.entry(key.app.clone()).or_default();
-        *own = Counts { keys: own.keys + 1, bytes: own.bytes + bytes };
+        let usage = self.apps.entry(key.app.clone()).or_default();
+        *usage = Counts { keys: usage.keys + 1, bytes: usage.bytes + bytes };
         if let Some(at) = expires {
             self.deadlines.insert((at, key.clone()));
         }
@@ -276,8 +276,8 @@ impl JournaledState for StateTable {
         record.encode()
     }
 
-    fn time_record(reading: TimeSample) -> StateRecord {
-        StateRecord::Time(reading)
+    fn time_record(sample: TimeSample) -> StateRecord {
+        StateRecord::Time(sample)
     }
 
     fn live_bytes(&self) -> u64 {
@@ -306,7 +306,7 @@ fn check_condition(key: &Key, condition: Condition, current: Option<&Value>) -> 
         Condition::Always => Ok(()),
         Condition::Absent if current.is_none() => Ok(()),
         Condition::Absent => Err(WriteError::Exists { name: name() }),
-        Condition::Revision(wanted) if current.is_some_and(|value| value.revision == wanted) => Ok(()),
+        Condition::Revision(expected) if current.is_some_and(|value| value.revision == expected) => Ok(()),
         Condition::Revision(_) => Err(WriteError::Changed { name: name() }),
     }
 }

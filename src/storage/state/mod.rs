@@ -129,13 +129,13 @@ impl StateStore {
     /// Applies `writes` atomically and in order, and returns once they are on disk. Dropping the future does not undo
     /// them.
     pub async fn write(&self, writes: Vec<Write>) -> Result<(), StateError> {
-        let Inner { keys, metrics: meters, .. } = &*self.0;
+        let Inner { keys, metrics, .. } = &*self.0;
         if !keys.journal().has_capacity() {
             let _ = tokio::time::timeout(CAPACITY_WAIT_MAX, keys.journal().wait_for_capacity()).await;
         }
         let changed = keys.change(|core, now| {
             let written = core.write(now, writes);
-            meters.export(core.counts());
+            metrics.export(core.counts());
             match written {
                 Ok(record) => (Ok(()), record.into_iter().collect()),
                 Err(refused) => (Err(refused), Vec::new()),

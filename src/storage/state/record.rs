@@ -71,9 +71,9 @@ impl StateRecord {
                 out.u8(REVISION);
                 out.u64(*given);
             }
-            Self::Time(reading) => {
+            Self::Time(sample) => {
                 out.u8(TIME);
-                out.0.extend_from_slice(&reading.encode());
+                out.0.extend_from_slice(&sample.encode());
             }
         }
         out.0

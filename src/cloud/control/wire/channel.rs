@@ -92,25 +92,25 @@ impl MultiplexedConnection {
     }
 
     async fn exchange(&self, key: Key, frames: BytesMut) -> Result<BaseCommand, ExchangeError> {
-        let (reply, tells) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let answer = async {
             self.requests
                 .send(PendingRequest { key, frames, reply })
                 .await
                 .map_err(|_| ExchangeError::ConnectionLost)?;
-            tells.await.map_err(|_| ExchangeError::ConnectionLost)
+            response.await.map_err(|_| ExchangeError::ConnectionLost)
         };
         tokio::time::timeout(RESPONSE_TIMEOUT, answer).await.unwrap_or(Err(ExchangeError::Timeout))
     }
 }
 
-async fn run(mut connection: Connection, mut orders: mpsc::Receiver<PendingRequest>) {
+async fn run(mut connection: Connection, mut requests: mpsc::Receiver<PendingRequest>) {
     let mut waiting = HashMap::<Key, oneshot::Sender<BaseCommand>>::new();
     let ended = loop {
-        let has_room = connection.output().len() < GATHER_BYTES;
+        let has_capacity = connection.output().len() < GATHER_BYTES;
         tokio::select! {
             biased;
-            order = orders.recv(), if has_room => {
+            order = requests.recv(), if has_capacity => {
                 let Some(PendingRequest { key, frames, reply }) = order else { return };
                 connection.output().extend_from_slice(&frames);
                 waiting.insert(key, reply);
@@ -126,7 +126,7 @@ async fn run(mut connection: Connection, mut orders: mpsc::Receiver<PendingReque
         }
     };
     // Close before failing the waiters, so that an immediate retry does not get this dead connection.
-    orders.close();
+    requests.close();
     tracing::debug!(reason = %ended, "a broker connection for inbox writes was closed");
 }
 
@@ -142,8 +142,8 @@ fn dispatch(waiting: &mut HashMap<Key, oneshot::Sender<BaseCommand>>, command: B
     } else {
         return;
     };
-    if let Some(told) = waiting.remove(&key) {
-        let _ = told.send(command);
+    if let Some(reply) = waiting.remove(&key) {
+        let _ = reply.send(command);
     }
 }
 

@@ -73,8 +73,8 @@ impl Consumer {
         let (entries, waiting) = mpsc::unbounded_channel();
         let (commands, ordered) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let memory = Arc::new(Semaphore::new(WAITING_KIB_MAX));
-        let pump = ConsumerDriver { connection, topic: topic.to_owned(), entries, memory, commands: ordered };
-        (Self { waiting, commands, permits: Permits::new(permits), closing }, pump)
+        let driver = ConsumerDriver { connection, topic: topic.to_owned(), entries, memory, commands: ordered };
+        (Self { waiting, commands, permits: Permits::new(permits), closing }, driver)
     }
 
     /// Returns the next entry, or `None` if the connection has closed. Cancel safe.
@@ -95,15 +95,15 @@ impl Consumer {
 
     /// Grants the broker more permits. If the command queue is full, the next call makes up for it.
     fn grant_permits(&mut self) {
-        while let Ok(room) = self.commands.try_reserve() {
+        while let Ok(slot) = self.commands.try_reserve() {
             let Some(more) = self.permits.more() else { return };
-            room.send(more);
+            slot.send(more);
         }
     }
 
     /// Acknowledges the entry at `position` and all earlier entries.
-    pub async fn acknowledge(&mut self, place: EntryId) {
-        self.send_command(acknowledgment(place)).await;
+    pub async fn acknowledge(&mut self, position: EntryId) {
+        self.send_command(acknowledgment(position)).await;
     }
 
     /// Requests redelivery of all unacknowledged entries. Ignored while an entry is being received.
@@ -148,10 +148,10 @@ impl ConsumerDriver {
                 // The only request on this connection is the one that closes the consumer.
                 Some(Frame::Command(command)) if command.success.is_some() => return Ok(()),
                 Some(Frame::Entry(entry)) => {
-                    let (came, counted) = topic::unpack_entry(&self.connection.broker, *entry)?;
-                    let room = self.reserve_memory(came.1.as_ref().map_or(0, bytes)).await?;
+                    let (raw, counted) = topic::unpack_entry(&self.connection.broker, *entry)?;
+                    let reservation = self.reserve_memory(raw.1.as_ref().map_or(0, bytes)).await?;
                     // The send fails only if the consumer was dropped, which also ends this loop.
-                    let _ = self.entries.send(BufferedEntry { entry: came, counted, _reservation: room });
+                    let _ = self.entries.send(BufferedEntry { entry: raw, counted, _reservation: reservation });
                 }
                 _ => {}
             }

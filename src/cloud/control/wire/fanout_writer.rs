@@ -123,8 +123,8 @@ impl FanoutWriter {
     }
 
     async fn attempt(&self, topic: &str, message: &OutgoingMessage, is_due: IsDue<'_>) -> Result<(), SendFailure> {
-        let place = self.find(topic).await?;
-        let channel = self.channel(&place).await?;
+        let address = self.find(topic).await?;
+        let channel = self.channel(&address).await?;
         let (producer_id, name) = (channel.next_id(), &self.0.name);
         let broker = channel.broker.clone();
         let request = |id| producer(topic, producer_id, id, name, ProducerAccessMode::Shared);
@@ -192,34 +192,34 @@ impl FanoutWriter {
     }
 
     /// Returns the connection to a broker, reconnecting if it was lost.
-    async fn channel(&self, place: &BrokerAddress) -> Result<MultiplexedConnection, SendError> {
-        let way = {
-            let mut places = self.0.brokers.lock().unwrap_or_else(PoisonError::into_inner);
-            if places.len() >= BROKERS_MAX && !places.contains_key(place) {
-                places.clear();
+    async fn channel(&self, address: &BrokerAddress) -> Result<MultiplexedConnection, SendError> {
+        let link = {
+            let mut brokers = self.0.brokers.lock().unwrap_or_else(PoisonError::into_inner);
+            if brokers.len() >= BROKERS_MAX && !brokers.contains_key(address) {
+                brokers.clear();
             }
-            places.entry(place.clone()).or_default().clone()
+            brokers.entry(address.clone()).or_default().clone()
         };
         // Concurrent callers wait here while the connection is being made.
-        let mut way = way.lock().await;
-        match &*way {
+        let mut link = link.lock().await;
+        match &*link {
             BrokerLink::Up(channel) if channel.is_open() => return Ok(channel.clone()),
             BrokerLink::Down(since, why) if since.elapsed() < DOWN_FOR => return Err(SendError::Link(why.clone())),
             _ => {}
         }
-        match self.0.cluster.brokers().connect(place).await {
+        match self.0.cluster.brokers().connect(address).await {
             Ok(connection) => {
                 let (channel, work) = MultiplexedConnection::new(connection);
                 let stop = self.0.tasks.stopping().clone();
                 self.0.tasks.spawn_contained("inboxes", async move {
                     stop.run_until_cancelled(work).await;
                 });
-                *way = BrokerLink::Up(channel.clone());
+                *link = BrokerLink::Up(channel.clone());
                 Ok(channel)
             }
             Err(e) => {
                 let why = error_text(e);
-                *way = BrokerLink::Down(Instant::now(), why.clone());
+                *link = BrokerLink::Down(Instant::now(), why.clone());
                 Err(SendError::Link(why))
             }
         }
@@ -234,8 +234,8 @@ impl FanoutWriter {
     }
 }
 
-fn no_answer(broker: &str, step: &str, none: &ExchangeError) -> SendError {
-    match none {
+fn no_answer(broker: &str, step: &str, error: &ExchangeError) -> SendError {
+    match error {
         ExchangeError::Timeout => {
             SendError::Topic(format!("{broker}: {step} took longer than {} s", RESPONSE_TIMEOUT.as_secs()))
         }

@@ -35,8 +35,8 @@ impl LeaderLease {
     /// Returns whether the lease is certainly still valid. It is not if the broker has been silent too long, as after a
     /// long process pause.
     pub fn is_certain(&self) -> bool {
-        let heard = *self.last_received.lock().unwrap_or_else(PoisonError::into_inner);
-        !self.lost.is_cancelled() && heard.elapsed() <= SILENCE_MAX
+        let last_received = *self.last_received.lock().unwrap_or_else(PoisonError::into_inner);
+        !self.lost.is_cancelled() && last_received.elapsed() <= SILENCE_MAX
     }
 
     /// Returns a token that is canceled when leadership is lost.
@@ -62,22 +62,22 @@ impl LeaderElection {
     pub async fn run(
         self,
         stop: CancellationToken,
-        held: impl Fn(LeaderLease) + Send,
-        waits: impl Fn(Option<String>) + Send,
+        on_elected: impl Fn(LeaderLease) + Send,
+        on_retry: impl Fn(Option<String>) + Send,
     ) {
         let mut backoff = Backoff::default();
         while !stop.is_cancelled() {
-            let over = stop.child_token();
-            let ended = stop.run_until_cancelled(self.hold(&over, &held, &mut backoff)).await;
-            over.cancel();
+            let lost = stop.child_token();
+            let ended = stop.run_until_cancelled(self.hold(&lost, &on_elected, &mut backoff)).await;
+            lost.cancel();
             let wait = match ended {
                 None => return,
                 Some(Err(e)) if !e.is_taken() => {
-                    waits(Some(e.to_string()));
+                    on_retry(Some(e.to_string()));
                     backoff.after_failure(random::bits())
                 }
                 Some(_) => {
-                    waits(None);
+                    on_retry(None);
                     backoff.reset();
                     // Add jitter, so that processes do not all retry at the same time.
                     RETRY_INTERVAL / 2 + Duration::from_millis(random::bits() % 500)
@@ -89,18 +89,18 @@ impl LeaderElection {
 
     async fn hold(
         &self,
-        over: &CancellationToken,
-        held: &(impl Fn(LeaderLease) + Send),
+        lost: &CancellationToken,
+        on_elected: &(impl Fn(LeaderLease) + Send),
         backoff: &mut Backoff,
     ) -> Result<(), TopicError> {
         let (mut connection, _) = open_producer(&self.cluster, &self.topic, ProducerAccessMode::Exclusive).await?;
         let received = |connection: &Connection| Instant::from_std(connection.last_received());
-        let heard = Arc::new(Mutex::new(received(&connection)));
+        let last_received = Arc::new(Mutex::new(received(&connection)));
         backoff.reset();
-        held(LeaderLease { lost: over.clone(), last_received: heard.clone() });
+        on_elected(LeaderLease { lost: lost.clone(), last_received: last_received.clone() });
         loop {
             let frame = connection.next().await?;
-            *heard.lock().unwrap_or_else(PoisonError::into_inner) = received(&connection);
+            *last_received.lock().unwrap_or_else(PoisonError::into_inner) = received(&connection);
             if let Some(Frame::Command(command)) = frame
                 && command.close_producer.is_some()
             {

@@ -54,7 +54,7 @@ pub(super) const CONSUMER: u64 = 1;
 /// A message read from a control topic.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    pub place: EntryId,
+    pub position: EntryId,
     pub key: Option<String>,
     pub properties: Vec<(String, String)>,
     /// Publish time according to the sender, in Unix milliseconds.
@@ -81,8 +81,8 @@ pub enum Start {
 }
 
 impl From<Option<EntryId>> for Start {
-    fn from(place: Option<EntryId>) -> Self {
-        place.map_or(Self::First, Self::At)
+    fn from(position: Option<EntryId>) -> Self {
+        position.map_or(Self::First, Self::At)
     }
 }
 
@@ -145,10 +145,10 @@ impl EntryReader {
                 Ok(None)
             }
             Some(Frame::Entry(entry)) => {
-                let (came, counted) = topic::unpack_entry(&self.connection.broker, *entry)?;
+                let (raw, counted) = topic::unpack_entry(&self.connection.broker, *entry)?;
                 self.permits.used(counted);
-                (self.last, self.is_at_end) = (Some(came.0), false);
-                Ok(Some(came))
+                (self.last, self.is_at_end) = (Some(raw.0), false);
+                Ok(Some(raw))
             }
         }
     }
@@ -206,18 +206,18 @@ async fn read(
     if is_caught_up {
         take(TopicEvent::CaughtUp);
     }
-    let (mut news, mut is_told) = (Instant::now(), false);
+    let (mut last_received, mut is_reported) = (Instant::now(), false);
     loop {
-        if let Some((place, payload)) = entries.next().await? {
-            if Some(place) > *last {
-                *last = Some(place);
+        if let Some((position, payload)) = entries.next().await? {
+            if Some(position) > *last {
+                *last = Some(position);
                 // An unreadable entry cannot come from Tidegate, so skip it.
                 if let Ok(payload) = payload {
-                    take(TopicEvent::Message(entry(place, payload)));
+                    take(TopicEvent::Message(entry(position, payload)));
                 }
             }
             backoff.reset();
-            (news, is_told) = (Instant::now(), false);
+            (last_received, is_reported) = (Instant::now(), false);
         }
         if is_caught_up {
             continue;
@@ -225,22 +225,22 @@ async fn read(
         if reached(*last) || entries.is_at_end {
             is_caught_up = true;
             take(TopicEvent::CaughtUp);
-        } else if news.elapsed() > SILENT_MAX {
+        } else if last_received.elapsed() > SILENT_MAX {
             return Err(entries.silent(SILENT_MAX));
-        } else if news.elapsed() > SLOW_AFTER && !is_told {
-            is_told = true;
+        } else if last_received.elapsed() > SLOW_AFTER && !is_reported {
+            is_reported = true;
             take(TopicEvent::Problem(entries.silent(SLOW_AFTER).to_string()));
         }
     }
 }
 
 /// Fetches the single message at `position`. Returns `None` if it is gone or unreadable.
-pub async fn fetch(cluster: &Cluster, topic: &str, place: EntryId) -> Result<Option<Entry>, TopicError> {
-    let mut entries = EntryReader::open(cluster, topic, Start::At(place), 1).await?;
-    let begun = Instant::now();
-    while begun.elapsed() < SLOW_AFTER {
-        if let Some((came, payload)) = entries.next().await? {
-            return Ok(payload.ok().filter(|_| came == place).map(|payload| entry(place, payload)));
+pub async fn fetch(cluster: &Cluster, topic: &str, position: EntryId) -> Result<Option<Entry>, TopicError> {
+    let mut entries = EntryReader::open(cluster, topic, Start::At(position), 1).await?;
+    let started = Instant::now();
+    while started.elapsed() < SLOW_AFTER {
+        if let Some((found, payload)) = entries.next().await? {
+            return Ok(payload.ok().filter(|_| found == position).map(|payload| entry(position, payload)));
         }
     }
     Ok(None)
@@ -256,30 +256,30 @@ pub async fn read_all(
 ) -> Result<(), TopicError> {
     let mut entries = EntryReader::open(cluster, topic, Start::First, permits).await?;
     let Some(end) = entries.end().await? else { return Ok(()) };
-    let mut news = Instant::now();
+    let mut last_received = Instant::now();
     loop {
-        if let Some((place, payload)) = entries.next().await? {
-            if payload.is_ok_and(|payload| take(entry(place, payload)).is_break()) || place >= end {
+        if let Some((position, payload)) = entries.next().await? {
+            if payload.is_ok_and(|payload| take(entry(position, payload)).is_break()) || position >= end {
                 return Ok(());
             }
-            news = Instant::now();
+            last_received = Instant::now();
         }
         if entries.is_at_end {
             return Ok(());
         }
-        if news.elapsed() > SILENT_MAX {
+        if last_received.elapsed() > SILENT_MAX {
             return Err(entries.silent(SILENT_MAX));
         }
     }
 }
 
-fn entry(place: EntryId, payload: Payload) -> Entry {
+fn entry(position: EntryId, payload: Payload) -> Entry {
     // A batch of one is still a batch: its payload starts with per-message metadata.
     let is_batch = payload.metadata.num_messages_in_batch.is_some();
     let is_plain = !is_batch && payload.metadata.compression.unwrap_or(0) == 0 && !payload.is_opaque();
     let Payload { metadata, data } = payload;
     Entry {
-        place,
+        position,
         key: metadata.partition_key,
         properties: metadata.properties.into_iter().map(|p| (p.key, p.value)).collect(),
         published_ms: metadata.publish_time,
@@ -308,7 +308,7 @@ async fn subscribe(connection: &mut Connection, topic: &str, start: Start) -> Re
 /// 4.0.7, `AbstractDispatcherSingleActiveConsumer.pickAndScheduleActiveConsumer`).
 pub async fn unacknowledged(cluster: &Cluster, topic: &str, name: &str) -> Result<Option<EntryId>, TopicError> {
     let mut connection = Box::pin(cluster.connect_to(topic)).await?;
-    let onlooker = CommandSubscribe {
+    let observer = CommandSubscribe {
         subscription: name.to_owned(),
         sub_type: SubType::Failover as i32,
         consumer_name: Some(format!("tidegate-looks-{}", random::hex16())),
@@ -317,7 +317,7 @@ pub async fn unacknowledged(cluster: &Cluster, topic: &str, name: &str) -> Resul
         initial_position: Some(InitialPosition::Earliest as i32),
         ..CommandSubscribe::default()
     };
-    start_subscription(&mut connection, topic, onlooker).await?;
+    start_subscription(&mut connection, topic, observer).await?;
     let acknowledged =
         last_message(&mut connection, topic).await?.and_then(|found| found.consumer_mark_delete_position);
     // Entry -1 (in an unsigned field) means that nothing in the ledger is acknowledged. Ledger -1 means nothing at all.
@@ -363,10 +363,10 @@ async fn last_message(
 }
 
 /// Builds a cumulative acknowledgment up to and including `position`.
-pub(super) fn acknowledgment(place: EntryId) -> BaseCommand {
-    requests::ack(CONSUMER, AckType::Cumulative, id(place))
+pub(super) fn acknowledgment(position: EntryId) -> BaseCommand {
+    requests::ack(CONSUMER, AckType::Cumulative, id(position))
 }
 
-fn id(place: EntryId) -> MessageIdData {
-    MessageIdData { ledger_id: place.ledger, entry_id: place.entry, ..MessageIdData::default() }
+fn id(position: EntryId) -> MessageIdData {
+    MessageIdData { ledger_id: position.ledger, entry_id: position.entry, ..MessageIdData::default() }
 }

@@ -94,7 +94,10 @@ pub type RawEntry = (EntryId, Result<Payload, EntryError>);
 
 /// Returns an entry and the number of permits that the broker counts for it. Fails if the entry was damaged in transit; the
 /// broker sends it again on a new connection.
-pub(super) fn unpack_entry(broker: &str, Entry { to, counted, payload }: Entry) -> Result<(RawEntry, i32), LinkError> {
+pub(super) fn unpack_entry(
+    broker: &str,
+    Entry { command: to, permits: counted, payload }: Entry,
+) -> Result<(RawEntry, i32), LinkError> {
     if payload == Err(EntryError::Checksum)
         && !CHECKSUM_HISTORY.lock().unwrap_or_else(PoisonError::into_inner).is_persistent(&to.message_id)
     {
@@ -121,9 +124,9 @@ static CHECKSUM_HISTORY: Mutex<ChecksumHistory> = Mutex::new(ChecksumHistory { l
 impl ChecksumHistory {
     /// Records a checksum failure, and returns whether a redelivery would presumably fail too.
     fn is_persistent(&mut self, id: &MessageIdData) -> bool {
-        let place = Some((id.ledger_id, id.entry_id));
-        self.found_in_topic |= self.last == place;
-        self.last = place;
+        let position = Some((id.ledger_id, id.entry_id));
+        self.found_in_topic |= self.last == position;
+        self.last = position;
         self.found_in_topic
     }
 }

@@ -33,16 +33,16 @@ impl TopicRange {
     /// Returns the next entry (a message or a batch), or `None` at the end of the range. Must not be called again after
     /// a cancellation.
     pub async fn next(&mut self) -> Result<Option<RawEntry>, TopicError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         while self.end.is_some() && self.last < self.end {
-            if let Some(came) = self.entries.next().await? {
-                self.last = Some(came.0);
-                return Ok(Some(came));
+            if let Some(entry) = self.entries.next().await? {
+                self.last = Some(entry.0);
+                return Ok(Some(entry));
             }
             if self.entries.is_at_end {
                 return Ok(None);
             }
-            if begun.elapsed() > SILENT_MAX {
+            if started.elapsed() > SILENT_MAX {
                 return Err(self.entries.silent(SILENT_MAX));
             }
         }

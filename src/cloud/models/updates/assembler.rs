@@ -66,7 +66,7 @@ pub enum Step {
     /// Skip the part, because it is a duplicate or its update is closed.
     Skip,
     /// The part is a manifest and opens its update. Holds the name of the update that was closed to make room, if any.
-    Begin(Option<String>),
+    Start(Option<String>),
     /// The part is the next piece of the file. Holds whether it is the last one.
     Data(bool),
     /// Earlier parts are missing, so the update is closed.
@@ -104,11 +104,11 @@ impl UpdateAssembler {
             None if part.part == 0 => {
                 let full = self.open.len() >= OPEN_MAX;
                 let silent = self.open.iter().min_by_key(|(_, open)| open.last_part_ms).map(|(name, _)| name.clone());
-                let over = silent.filter(|_| full);
-                over.iter().for_each(|name| self.close(name));
+                let evicted = silent.filter(|_| full);
+                evicted.iter().for_each(|name| self.close(name));
                 let open = OpenUpdate { parts: part.parts, next: 1, first: at, last_part_ms: now_ms };
                 self.open.insert(part.update.clone(), open);
-                Step::Begin(over)
+                Step::Start(evicted)
             }
             _ => {
                 self.close(&part.update);
@@ -129,10 +129,10 @@ impl UpdateAssembler {
     /// Closes the updates that have been idle for too long, and returns their names.
     pub fn close_idle(&mut self, now_ms: u64) -> Vec<String> {
         let is_silent = |open: &OpenUpdate| now_ms.saturating_sub(open.last_part_ms) > SILENT_MS_MAX;
-        let over: Vec<String> =
+        let expired: Vec<String> =
             self.open.iter().filter(|(_, open)| is_silent(open)).map(|(name, _)| name.clone()).collect();
-        over.iter().for_each(|name| self.close(name));
-        over
+        expired.iter().for_each(|name| self.close(name));
+        expired
     }
 
     /// Records that all messages of an entry have been handled.
@@ -171,14 +171,14 @@ mod tests {
     #[test]
     fn parts_come_in_order_or_not_at_all() {
         let mut desk = UpdateAssembler::default();
-        assert_eq!(desk.handle(&part("a", 0, 3), at(0), 0), Step::Begin(None));
+        assert_eq!(desk.handle(&part("a", 0, 3), at(0), 0), Step::Start(None));
         assert_eq!(desk.handle(&part("a", 1, 3), at(1), 0), Step::Data(false));
         assert_eq!(desk.handle(&part("a", 1, 3), at(2), 0), Step::Skip);
         assert_eq!(desk.handle(&part("a", 2, 3), at(3), 0), Step::Data(true));
         desk.close("a");
         assert_eq!(desk.handle(&part("a", 0, 3), at(4), 0), Step::Skip);
         assert_eq!(desk.handle(&part("b", 1, 3), at(5), 0), Step::Gap);
-        assert_eq!(desk.handle(&part("c", 0, 3), at(6), 0), Step::Begin(None));
+        assert_eq!(desk.handle(&part("c", 0, 3), at(6), 0), Step::Start(None));
         assert_eq!(desk.handle(&part("c", 2, 3), at(7), 0), Step::Gap);
         assert_eq!(desk.handle(&part("c", 1, 3), at(8), 0), Step::Skip);
         assert!(desk.open.is_empty());
@@ -188,10 +188,10 @@ mod tests {
     fn who_is_silent_gives_way() {
         let mut desk = UpdateAssembler::default();
         for n in 0..OPEN_MAX as u64 {
-            assert_eq!(desk.handle(&part(&format!("u{n}"), 0, 9), at(n), 100 - n), Step::Begin(None));
+            assert_eq!(desk.handle(&part(&format!("u{n}"), 0, 9), at(n), 100 - n), Step::Start(None));
         }
         let last = format!("u{}", OPEN_MAX - 1);
-        assert_eq!(desk.handle(&part("more", 0, 9), at(9), 100), Step::Begin(Some(last)));
+        assert_eq!(desk.handle(&part("more", 0, 9), at(9), 100), Step::Start(Some(last)));
         assert_eq!(desk.close_idle(SILENT_MS_MAX + 99), ["u2"], "the one that was heard at 98");
     }
 
@@ -226,7 +226,7 @@ mod tests {
                 now += ms;
                 let name = format!("u{update}");
                 let step = desk.handle(&part(&name, n, 4), at(entry), now);
-                if let Step::Begin(out) = &step {
+                if let Step::Start(out) = &step {
                     out.iter().for_each(|out| _ = firsts.remove(out));
                     firsts.insert(name.clone(), at(entry));
                 }

@@ -29,10 +29,10 @@ pub struct Committer {
 
 impl Committer {
     /// Stores `batch` and the checkpoint in one transaction.
-    pub async fn run(&self, client: &Client, batch: &Batch, account: &CheckpointRows) -> Result<CommitStats, Error> {
+    pub async fn run(&self, client: &Client, batch: &Batch, checkpoint: &CheckpointRows) -> Result<CommitStats, Error> {
         let mut done = CommitStats { bytes: batch.bytes(), ..CommitStats::default() };
         if batch.len() > 0 {
-            match self.commit_pipelined(client, batch.part(0..batch.len()), account).await? {
+            match self.commit_pipelined(client, batch.part(0..batch.len()), checkpoint).await? {
                 Ok(()) => return Ok(done),
                 Err(e) if is_row_error(&e) => client.batch_execute("rollback").await?,
                 Err(e) => return Err(e),
@@ -40,7 +40,7 @@ impl Committer {
         }
         client.batch_execute(BEGIN).await?;
         self.store(client, batch, &mut done).await?;
-        self.store_checkpoint(client, account).await?;
+        self.store_checkpoint(client, checkpoint).await?;
         client.batch_execute("commit").await?;
         Ok(done)
     }
@@ -54,12 +54,12 @@ impl Committer {
         &self,
         client: &Client,
         rows: Bytes,
-        account: &CheckpointRows,
+        checkpoint: &CheckpointRows,
     ) -> Result<Result<(), Error>, Error> {
         let ((), copy) = try_join(client.batch_execute(BEGIN), client.copy_in(&self.statements.store)).await?;
         let mut copy: Pin<&mut CopyInSink<Bytes>> = pin!(copy);
         copy.send(rows).await?;
-        Ok(try_join3(copy.finish(), self.store_checkpoint(client, account), client.batch_execute("commit"))
+        Ok(try_join3(copy.finish(), self.store_checkpoint(client, checkpoint), client.batch_execute("commit"))
             .await
             .map(|_| ()))
     }
@@ -133,9 +133,9 @@ impl Committer {
         Ok(())
     }
 
-    async fn store_checkpoint(&self, client: &Client, account: &CheckpointRows) -> Result<(), Error> {
+    async fn store_checkpoint(&self, client: &Client, checkpoint: &CheckpointRows) -> Result<(), Error> {
         let CheckpointRows { names, numbers: [delivered, missing, first, last, twice, late, last_ms], states } =
-            account;
+            checkpoint;
         let (subscription, lane) = (&self.subscription, &self.lane);
         let row: [&(dyn ToSql + Sync); 11] =
             [subscription, lane, names, delivered, missing, first, last, twice, late, last_ms, states];
@@ -152,15 +152,15 @@ pub struct CheckpointRows {
 
 impl CheckpointRows {
     /// Collects the checkpoint header and the streams that changed since the last commit.
-    pub fn of(account: &Checkpoint) -> Self {
+    pub fn of(checkpoint: &Checkpoint) -> Self {
         let mut head = Vec::new();
-        account.save_head(&mut head);
+        checkpoint.save_head(&mut head);
         let whole = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
         // The checkpoint header uses the empty stream name, and counts the events that belong to no stream.
         let (mut names, mut states) = (vec![String::new()], vec![head]);
         let mut numbers: [Vec<i64>; 7] = std::array::from_fn(|_| vec![0]);
-        numbers[0] = vec![whole(account.without_stream)];
-        for (name, stream, state) in account.audit.changed() {
+        numbers[0] = vec![whole(checkpoint.without_stream)];
+        for (name, stream, state) in checkpoint.audit.changed() {
             names.push(name.to_owned());
             states.push(state);
             let of_stream = [

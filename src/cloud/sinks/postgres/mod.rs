@@ -105,9 +105,9 @@ pub fn open(
     let (url, table) = (config.url.clone(), config.table.clone());
     let failed = |action| failed(config, action);
     let mut session = DbSession::open(config, runtime, stopping).map_err(failed("cannot connect"))?;
-    let look =
+    let probe =
         session.wait(async |client| Ok((schema::encoding(client).await?, schema::version(client, &table).await?)));
-    let (encoding, version) = look.map_err(failed("cannot query the encoding"))?;
+    let (encoding, version) = probe.map_err(failed("cannot query the encoding"))?;
     if encoding != "UTF8" {
         if version == 0 {
             return Err(PostgresError::Encoding { url, encoding }.into());
@@ -131,17 +131,17 @@ pub fn open(
     };
     let read = session.wait(async |client| schema::load_checkpoint(client, &table, subscription, lane).await);
     let kept = read.map_err(failed("cannot read the checkpoint"))?;
-    let account = kept.map_or(Ok(Checkpoint::default()), |(head, streams)| Checkpoint::from_parts(head, &streams));
-    let account = account.map_err(|source| PostgresError::Checkpoint { url, table: table.clone(), source })?;
+    let checkpoint = kept.map_or(Ok(Checkpoint::default()), |(head, streams)| Checkpoint::from_parts(head, &streams));
+    let checkpoint = checkpoint.map_err(|source| PostgresError::Checkpoint { url, table: table.clone(), source })?;
     if !is_ours {
-        return Ok(OpenOutcome::OwnedByOther(account));
+        return Ok(OpenOutcome::OwnedByOther(checkpoint));
     }
     let statements = session.wait(async |client| Statements::prepare(client, &table).await);
     let statements = statements.map_err(failed("cannot prepare the statements"))?;
     let commit = Committer { statements, table, subscription: subscription.to_owned(), lane: lane.to_owned() };
     let (commit, config) = (Arc::new(commit), config.clone());
     let sink = Table { session: Some(session), committing: None, commit, config, rows: Rows::default() };
-    Ok(OpenOutcome::Owned(Box::new(sink), account))
+    Ok(OpenOutcome::Owned(Box::new(sink), checkpoint))
 }
 
 impl LaneSink for Table {
@@ -168,16 +168,17 @@ impl LaneSink for Table {
     /// Pings the database. The lane's lock ends with the session, so a lost session lets another process take over.
     fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
         let mut session = self.session()?;
-        let asked = session.wait(async |client| client.batch_execute("").await);
-        asked.map_err(failed(&self.config, "cannot ping the server"))?;
+        let ping = session.wait(async |client| client.batch_execute("").await);
+        ping.map_err(failed(&self.config, "cannot ping the server"))?;
         self.session = Some(session);
         Ok(None)
     }
 
-    fn commit(&mut self, account: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
+    fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError> {
         let (session, commit) = (self.session()?, self.commit.clone());
-        let (batch, account) = (self.rows.take(), CheckpointRows::of(account));
-        let committing = session.spawn(move |client| async move { commit.run(client, &batch, &account).await }.boxed());
+        let (batch, checkpoint) = (self.rows.take(), CheckpointRows::of(checkpoint));
+        let committing =
+            session.spawn(move |client| async move { commit.run(client, &batch, &checkpoint).await }.boxed());
         self.committing = Some(committing);
         Ok(None)
     }

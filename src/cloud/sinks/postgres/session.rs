@@ -91,9 +91,9 @@ struct ShutdownTimer {
 
 impl ShutdownTimer {
     /// Completes when the grace period `grace` has passed since shutdown was requested.
-    async fn after(&self, last: Duration) {
+    async fn after(&self, grace: Duration) {
         self.requested.cancelled().await;
-        sleep_until(*self.since.get_or_init(Instant::now) + last).await;
+        sleep_until(*self.since.get_or_init(Instant::now) + grace).await;
     }
 }
 
@@ -134,11 +134,11 @@ impl DbSession {
     /// Like [`DbSession::wait`], but with `grace` as the grace period during shutdown.
     pub fn wait_with_grace<T>(
         &mut self,
-        last: Duration,
+        grace: Duration,
         work: impl AsyncFnOnce(&Client) -> Result<T, Error>,
     ) -> Result<T, SessionError> {
-        let Self { client, driver, runtime, shutdown: ending } = self;
-        runtime.block_on(drive((driver, ending), last, work(client)))
+        let Self { client, driver, runtime, shutdown } = self;
+        runtime.block_on(drive((driver, shutdown), grace, work(client)))
     }
 
     /// Runs `work` in the background. [`RunningQuery::wait`] returns the session.
@@ -148,8 +148,8 @@ impl DbSession {
     ) -> RunningQuery<T> {
         let runtime = self.runtime.clone();
         let task = tasks::spawn_for_result(&runtime, async move {
-            let Self { client, driver, shutdown: ending, .. } = &mut self;
-            let done = drive((driver, ending), SHUTDOWN_GRACE, work(client)).await?;
+            let Self { client, driver, shutdown, .. } = &mut self;
+            let done = drive((driver, shutdown), SHUTDOWN_GRACE, work(client)).await?;
             Ok((self, done))
         });
         RunningQuery { task, result: None, runtime }
@@ -181,8 +181,8 @@ impl<T> RunningQuery<T> {
 
     /// Blocks until the work has finished, and returns the session with the result.
     pub fn wait(self) -> QueryResult<T> {
-        let Self { task, result: ended, runtime } = self;
-        match ended.unwrap_or_else(|| runtime.block_on(task)) {
+        let Self { task, result, runtime } = self;
+        match result.unwrap_or_else(|| runtime.block_on(task)) {
             Ok(done) => done,
             Err(e) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),
             Err(_) => Err(SessionError::ShuttingDown),
@@ -193,7 +193,7 @@ impl<T> RunningQuery<T> {
 /// Awaits `work` while driving the connection. `grace` is the grace period during shutdown.
 async fn drive<T>(
     (driver, ending): (&mut Driver, &ShutdownTimer),
-    last: Duration,
+    grace: Duration,
     work: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, SessionError> {
     tokio::select! {
@@ -202,7 +202,7 @@ async fn drive<T>(
         // `work` would only report a closed connection, whereas the driver knows the cause.
         ended = driver => Err(ended.err().map_or(SessionError::Closed, SessionError::Database)),
         () = tokio::time::sleep(RESPONSE_TIMEOUT) => Err(SessionError::Timeout(RESPONSE_TIMEOUT)),
-        () = ending.after(last) => Err(SessionError::ShuttingDown),
+        () = ending.after(grace) => Err(SessionError::ShuttingDown),
     }
 }
 
@@ -223,11 +223,11 @@ fn password(sink: &PostgresSink) -> Result<Option<String>, SessionError> {
 
 /// Formats a PostgreSQL error on one line, with its detail, hint and SQLSTATE.
 pub fn error_text(error: &Error) -> String {
-    let Some(told) = error.as_db_error() else {
+    let Some(db_error) = error.as_db_error() else {
         // `tokio-postgres` leaves the cause out of its own message.
         return error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"));
     };
-    let more = [told.detail(), told.hint()].into_iter().flatten();
-    let all: Vec<&str> = std::iter::once(told.message()).chain(more).collect();
-    format!("{} ({})", all.join("; ").replace('\n', " "), told.code().code())
+    let more = [db_error.detail(), db_error.hint()].into_iter().flatten();
+    let all: Vec<&str> = std::iter::once(db_error.message()).chain(more).collect();
+    format!("{} ({})", all.join("; ").replace('\n', " "), db_error.code().code())
 }

@@ -54,8 +54,8 @@ pub fn start(tasks: &Tasks, collector: Collector, clock: &Clock, metrics: &Metri
     let (sent, dropped) = (Counter::default(), Counter::default());
     // The float-to-integer cast saturates, so a sample rate of 1.0 is safe.
     let sampled_below = (collector.sample * u64::MAX as f64) as u64;
-    let outlet = SpanQueue { queue, dropped: dropped.clone(), clock: clock.clone(), sampled_below };
-    if SPAN_QUEUE.set(outlet).is_err() {
+    let span_queue = SpanQueue { queue, dropped: dropped.clone(), clock: clock.clone(), sampled_below };
+    if SPAN_QUEUE.set(span_queue).is_err() {
         return;
     }
     metrics.register(|r| {
@@ -135,11 +135,11 @@ impl Exporter {
             let agent = agent.map_or_else(|| client(&collector.load_tls), Ok)?;
             post(&agent, &url, collector.token_file.as_deref(), &body, count).map(|()| agent)
         });
-        let refused = match posted.await.unwrap_or_else(|e| Err(ExportError::Permanent(e.to_string(), count))) {
+        let rejected_count = match posted.await.unwrap_or_else(|e| Err(ExportError::Permanent(e.to_string(), count))) {
             Ok(agent) => {
                 self.agent = Some(agent);
-                let (silent, refusing) = (take(&mut self.unreachable), take(&mut self.rejecting));
-                if silent || refusing {
+                let (was_unreachable, was_rejecting) = (take(&mut self.unreachable), take(&mut self.rejecting));
+                if was_unreachable || was_rejecting {
                     tracing::info!(url = self.url, "the trace collector is accepting spans again");
                 }
                 0
@@ -167,8 +167,8 @@ impl Exporter {
                 refused
             }
         };
-        self.sent.inc_by((count - refused) as u64);
-        self.dropped.inc_by(refused as u64);
+        self.sent.inc_by((count - rejected_count) as u64);
+        self.dropped.inc_by(rejected_count as u64);
         spans.clear();
         None
     }
@@ -185,9 +185,9 @@ async fn collect_batch(queue: &mut mpsc::Receiver<FinishedSpan>, spans: &mut Vec
     let _ = timeout(BATCH_DELAY, more).await;
 }
 
-fn client(trust: &TlsConfigLoader) -> Result<Agent, ExportError> {
+fn client(load_tls: &TlsConfigLoader) -> Result<Agent, ExportError> {
     let agent = Agent::config_builder()
-        .tls_config(trust().map_err(transient)?)
+        .tls_config(load_tls().map_err(transient)?)
         .http_status_as_error(false)
         // A redirect would turn the POST into a GET without the spans, and its response would be mistaken for success.
         .max_redirects(0)
@@ -208,21 +208,22 @@ fn post(agent: &Agent, url: &str, token_file: Option<&Path>, body: &[u8], spans:
     if let Some(path) = token_file {
         request = request.header("authorization", authorization(path).map_err(transient)?);
     }
-    let answer = request.header("content-encoding", "gzip").send(&packed[..]);
-    let mut answer = answer.map_err(|e| transient(e.to_string()))?;
+    let result = request.header("content-encoding", "gzip").send(&packed[..]);
+    let mut response = result.map_err(|e| transient(e.to_string()))?;
     // The status code decides the outcome even if the body cannot be read.
-    let said = answer.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().unwrap_or_default();
-    match answer.status().as_u16() {
-        200..=299 => match otlp::rejected_spans(&said) {
+    let response_body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().unwrap_or_default();
+    match response.status().as_u16() {
+        200..=299 => match otlp::rejected_spans(&response_body) {
             Some((refused, reason)) => Err(ExportError::Permanent(reason, refused.min(spans))),
             None => Ok(()),
         },
         // The status codes that OTLP defines as retryable ("Retryable Response Codes").
-        status @ (429 | 502..=504) => {
-            Err(ExportError::Transient(format!("the collector returned HTTP {status}"), retry_after(answer.headers())))
-        }
+        status @ (429 | 502..=504) => Err(ExportError::Transient(
+            format!("the collector returned HTTP {status}"),
+            retry_after(response.headers()),
+        )),
         status => {
-            let reason = otlp::error_message(&said).map_or_else(String::new, |reason| format!(": {reason}"));
+            let reason = otlp::error_message(&response_body).map_or_else(String::new, |reason| format!(": {reason}"));
             Err(ExportError::Permanent(format!("the collector returned HTTP {status}{reason}"), spans))
         }
     }

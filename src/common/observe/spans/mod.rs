@@ -133,8 +133,8 @@ const fn span_queue() -> Option<&'static SpanQueue> {
 
 /// Starts a new trace for an untraced event, with the probability set by `trace.sample`.
 pub fn sample(event: &Event) -> Option<TraceContext> {
-    let outlet = span_queue().filter(|outlet| outlet.sampled_below > 0)?;
-    (random::bits() < outlet.sampled_below).then(|| {
+    let queue = span_queue().filter(|outlet| outlet.sampled_below > 0)?;
+    (random::bits() < queue.sampled_below).then(|| {
         let mut trace = [0; 16];
         trace[..8].copy_from_slice(&random::bits().to_be_bytes());
         trace[8..].copy_from_slice(&random::bits().to_be_bytes());
@@ -158,18 +158,18 @@ pub fn uplink(event: &EventRef<'_>) -> Option<Span> {
 }
 
 /// Starts the cloud span of an event consumed from Pulsar, if its trace is sampled.
-pub fn cloud(subject: TracedEvent<'_>) -> Option<Span> {
-    start_span(Step::Cloud, subject)
+pub fn cloud(event: TracedEvent<'_>) -> Option<Span> {
+    start_span(Step::Cloud, event)
 }
 
-fn start_span(step: Step, subject: TracedEvent<'_>) -> Option<Span> {
-    let outlet = span_queue()?;
-    let start = SpanStart::new(step, subject)?;
-    let Ok(slot) = outlet.queue.clone().try_reserve_owned() else {
-        outlet.dropped.inc();
+fn start_span(step: Step, event: TracedEvent<'_>) -> Option<Span> {
+    let queue = span_queue()?;
+    let start = SpanStart::new(step, event)?;
+    let Ok(slot) = queue.queue.clone().try_reserve_owned() else {
+        queue.dropped.inc();
         return None;
     };
-    Some(Span { start, started: Instant::now(), clock: outlet.clock.clone(), slot })
+    Some(Span { start, started: Instant::now(), clock: queue.clock.clone(), slot })
 }
 
 impl<'a> TracedEvent<'a> {
@@ -189,9 +189,9 @@ impl<'a> TracedEvent<'a> {
 
 impl SpanStart {
     /// Derives the span and parent IDs for `step`. Returns `None` if the trace context is invalid or not sampled.
-    fn new(step: Step, subject: TracedEvent<'_>) -> Option<Self> {
-        let before = TraceParent::parse(subject.traceparent).filter(TraceParent::is_sampled)?;
-        let id_below = |parent| span_id(before.trace, parent, subject.source, subject.id);
+    fn new(step: Step, event: TracedEvent<'_>) -> Option<Self> {
+        let before = TraceParent::parse(event.traceparent).filter(TraceParent::is_sampled)?;
+        let id_below = |parent| span_id(before.trace, parent, event.source, event.id);
         let ingest = || match id_below(NO_PARENT) {
             root if root == before.span => (root, None),
             _ => (id_below(before.span), Some(before.span)),
@@ -205,10 +205,10 @@ impl SpanStart {
             step,
             context: before.with_span(span),
             parent,
-            tracestate: subject.tracestate.unwrap_or_default().to_owned(),
-            id: subject.id.to_owned(),
-            source: subject.source.to_owned(),
-            ty: subject.ty.to_owned(),
+            tracestate: event.tracestate.unwrap_or_default().to_owned(),
+            id: event.id.to_owned(),
+            source: event.source.to_owned(),
+            ty: event.ty.to_owned(),
         })
     }
 }

@@ -154,43 +154,43 @@ pub fn request(sender: &ServiceIdentity, spans: &[FinishedSpan]) -> Vec<u8> {
 
 /// Returns the number of rejected spans and the reason from a partial success response. These spans must not be
 /// retried.
-pub fn rejected_spans(answer: &[u8]) -> Option<(usize, String)> {
-    let PartialSuccess { rejected_spans, error_message } = Response::decode(answer).ok()?.partial_success?;
+pub fn rejected_spans(body: &[u8]) -> Option<(usize, String)> {
+    let PartialSuccess { rejected_spans, error_message } = Response::decode(body).ok()?.partial_success?;
     let rejected = usize::try_from(rejected_spans).ok().filter(|rejected| *rejected > 0)?;
     Some((rejected, error_message))
 }
 
 /// Extracts the message from an OTLP error response, if it has one.
-pub fn error_message(answer: &[u8]) -> Option<String> {
-    RpcStatus::decode(answer).ok().map(|refusal| refusal.message).filter(|message| !message.is_empty())
+pub fn error_message(body: &[u8]) -> Option<String> {
+    RpcStatus::decode(body).ok().map(|refusal| refusal.message).filter(|message| !message.is_empty())
 }
 
 impl From<&FinishedSpan> for Span {
-    fn from(ended: &FinishedSpan) -> Self {
-        let FinishedSpan { start: facts, lane, seq, error, end_ns: at_ns, duration: took } = ended;
-        let (name, kind) = match facts.step {
+    fn from(span: &FinishedSpan) -> Self {
+        let FinishedSpan { start, lane, seq, error, end_ns, duration } = span;
+        let (name, kind) = match start.step {
             Step::Ingest => ("ingest", SERVER),
             Step::Uplink => ("uplink", PRODUCER),
             Step::Cloud => ("cloud", CONSUMER),
         };
         // Attribute names follow OpenTelemetry's semantic conventions for CloudEvents, except `tidegate.*`.
         let mut attributes = vec![
-            text("cloudevents.event_id", &facts.id),
-            text("cloudevents.event_source", &facts.source),
-            text("cloudevents.event_type", &facts.ty),
+            text("cloudevents.event_id", &start.id),
+            text("cloudevents.event_source", &start.source),
+            text("cloudevents.event_type", &start.ty),
             text("tidegate.lane", lane),
         ];
         let seq = seq.and_then(|seq| i64::try_from(seq).ok());
         attributes.extend(seq.map(|seq| key_value("tidegate.seq", Value::Number(seq))));
         Self {
-            trace_id: facts.context.trace.to_vec(),
-            span_id: facts.context.span.to_vec(),
-            trace_state: facts.tracestate.clone(),
-            parent_span_id: facts.parent.map_or_else(Vec::new, |parent| parent.to_vec()),
+            trace_id: start.context.trace.to_vec(),
+            span_id: start.context.span.to_vec(),
+            trace_state: start.tracestate.clone(),
+            parent_span_id: start.parent.map_or_else(Vec::new, |parent| parent.to_vec()),
             name: name.to_owned(),
             kind,
-            start_time_unix_nano: at_ns.saturating_sub(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX)),
-            end_time_unix_nano: *at_ns,
+            start_time_unix_nano: end_ns.saturating_sub(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)),
+            end_time_unix_nano: *end_ns,
             attributes,
             status: error.clone().map(|message| Status { message, code: ERROR }),
         }

@@ -12,23 +12,23 @@ use tidegate_fleet::artifact::TrustStore;
 impl<G: Reconfigurable> ConfigAgent<G> {
     /// Loads the configuration from its source and applies it to the gateway. Returns the result as an input for the
     /// trial state machine.
-    pub(super) async fn apply(&mut self, generation: u64, place: ConfigSource) -> Input {
-        let trial = trial_of(&self.machine, place);
-        self.running = RunningConfig::new(place, generation, trial);
-        let what = probe::describe(&place);
+    pub(super) async fn apply(&mut self, generation: u64, source: ConfigSource) -> Input {
+        let trial = trial_of(&self.machine, source);
+        self.running = RunningConfig::new(source, generation, trial);
+        let what = probe::describe(&source);
         match trial {
             Some(number) => tracing::info!(%number, "starting a trial of {what}"),
             None => tracing::info!("applying the settings of {what}"),
         }
-        let applied = match self.load(self.local.clone(), place).await {
+        let applied = match self.load(self.local.clone(), source).await {
             Ok((config, warnings)) => {
                 warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
                 let same = self.settings == self.settings_of(&config);
                 // Keep the addresses that the fallback search verified with these same settings.
-                if let Some(looked) = self.fallback_search.take().filter(|_| same) {
-                    self.verified_addresses = looked.verified_addresses;
+                if let Some(search) = self.fallback_search.take().filter(|_| same) {
+                    self.verified_addresses = search.verified_addresses;
                 }
-                self.apply_config(config, place, trial.is_some(), same).await
+                self.apply_config(config, source, trial.is_some(), same).await
             }
             Err(reason) => Err(reason),
         };
@@ -56,12 +56,12 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     async fn apply_config(
         &mut self,
         config: EdgeConfig,
-        place: ConfigSource,
+        source: ConfigSource,
         on_trial: bool,
         same: bool,
     ) -> Result<Changes, String> {
         if !same {
-            self.verified_addresses = if on_trial { Vec::new() } else { self.stored_addresses(place) };
+            self.verified_addresses = if on_trial { Vec::new() } else { self.stored_addresses(source) };
         }
         if on_trial {
             return self.edge.apply_provisionally(config).await;
@@ -95,10 +95,10 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             return None;
         }
         self.running.trial = None;
-        let kept = self.edge.commit().await;
+        let committed = self.edge.commit().await;
         self.update_model_link();
         self.save_verified_addresses().await;
-        let detail = kept.err()?;
+        let detail = committed.err()?;
         tracing::error!(reason = detail, "cannot apply the committed configuration");
         Some(Input::NotApplied { generation, detail })
     }
@@ -106,11 +106,11 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     /// Loads the document from its slot and applies it on top of the given local configuration.
     pub(super) async fn load(
         &self,
-        own: LocalConfig,
-        place: ConfigSource,
+        local: LocalConfig,
+        source: ConfigSource,
     ) -> Result<(EdgeConfig, Vec<Warning>), String> {
-        let Some(store) = self.store.clone() else { return Ok((own.config().clone(), Vec::new())) };
-        let load = move || store::load(&own, store.slots(), &place);
+        let Some(store) = self.store.clone() else { return Ok((local.config().clone(), Vec::new())) };
+        let load = move || store::load(&local, store.slots(), &source);
         tokio::task::spawn_blocking(load).await.unwrap_or_else(|e| Err(format!("cannot read the document: {e}")))
     }
 
@@ -161,9 +161,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         };
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         let before = std::mem::replace(&mut self.local, own);
-        let (place, on_trial) = (self.running.source, self.running.trial.is_some());
+        let (source, on_trial) = (self.running.source, self.running.trial.is_some());
         let same = self.settings_of(self.edge.desired_config()) == self.settings_of(&config);
-        match self.apply_config(config, place, on_trial, same).await {
+        match self.apply_config(config, source, on_trial, same).await {
             Ok(changes) => {
                 self.apply_local_changes(&changes);
                 let now = changes.applied_live().join(", ");

@@ -35,8 +35,8 @@ pub(super) struct PendingInboxMessage {
 }
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    pub(super) async fn handle_link_event(&mut self, heard: LinkEvent) {
-        match heard {
+    pub(super) async fn handle_link_event(&mut self, event: LinkEvent) {
+        match event {
             LinkEvent::Connected { generation } if generation == self.connection.generation => {
                 self.connection.up = true;
                 self.reporter.link_up();
@@ -50,14 +50,14 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             }
             // Ignore events from link settings that are no longer in use.
             LinkEvent::Connected { .. } | LinkEvent::Disconnected { .. } => {}
-            LinkEvent::Inbox { generation, at, bytes } => {
-                self.handle_inbox_message(PendingInboxMessage { generation, address: at, bytes }).await
+            LinkEvent::Inbox { generation, at: address, bytes } => {
+                self.handle_inbox_message(PendingInboxMessage { generation, address, bytes }).await
             }
             LinkEvent::Empty { generation, at } => self.verify_address(generation, at, None).await,
-            LinkEvent::Command { bytes, ack: taken } => {
+            LinkEvent::Command { bytes, ack } => {
                 // Without keys no command can be verified, so it stays in Pulsar until keys are configured.
                 if self.inbox.is_open()
-                    && let Err(e) = self.commands.try_send((bytes, taken))
+                    && let Err(e) = self.commands.try_send((bytes, ack))
                 {
                     tracing::warn!(reason = %e, "cannot queue a device command; it stays in Pulsar and will be redelivered");
                 }
@@ -106,33 +106,33 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     }
 
     /// Verifies and handles an inbox message. If its contents cannot be stored, the message is retried later.
-    pub(super) async fn handle_inbox_message(&mut self, letter: PendingInboxMessage) {
+    pub(super) async fn handle_inbox_message(&mut self, message: PendingInboxMessage) {
         self.pending_message = None;
         if self.reopen.is_some() {
             // Keep the message until the store has been opened.
-            self.pending_message = Some((Instant::now() + RETRY_DELAY, letter));
+            self.pending_message = Some((Instant::now() + RETRY_DELAY, message));
             return;
         }
         if !self.inbox.is_open() || self.store.is_none() {
             return;
         }
         let settled = self.machine.record().settled;
-        let InboxOutcome { keyring, request: asks, rejections: refused } =
-            self.inbox.read(&letter.bytes, settled, trusted_now(&self.clock));
+        let InboxOutcome { keyring, request, rejections } =
+            self.inbox.read(&message.bytes, settled, trusted_now(&self.clock));
         if let Some((envelope, trust)) = keyring {
             let version = trust.keyring_version();
             if let Err(reason) = self.write_to_store("the keyring", move |store| store.save_keyring(&envelope)).await {
                 // The rest of the message may depend on this keyring, so it must wait too.
-                return self.retry_later(letter, format!("keyring {version}: {reason}"));
+                return self.retry_later(message, format!("keyring {version}: {reason}"));
             }
             tracing::info!(version, "switched to a newer keyring");
             self.publish_trust(trust.clone());
             self.inbox.set_trust(trust);
         }
-        refused.into_iter().for_each(|refusal| self.report_rejection(refusal.code(), refusal.to_string()));
+        rejections.into_iter().for_each(|refusal| self.report_rejection(refusal.code(), refusal.to_string()));
         // Record the address first, so that a new trial starts with the link known to be up.
-        self.verify_address(letter.generation, letter.address.clone(), asks.number()).await;
-        let stored = match asks {
+        self.verify_address(message.generation, message.address.clone(), request.number()).await;
+        let stored = match request {
             InboxRequest::Try(offer) => {
                 let number = offer.assignment.assignment_number();
                 self.accept_assignment(*offer).await.map_err(|reason| format!("assignment {number}: {reason}"))
@@ -144,15 +144,15 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             InboxRequest::Nothing => Ok(()),
         };
         if let Err(reason) = stored {
-            self.retry_later(letter, reason);
+            self.retry_later(message, reason);
         }
     }
 
     /// Schedules a retry of a message that could not be stored. The cloud gets one report per message, which is not a
     /// final decision.
-    fn retry_later(&mut self, letter: PendingInboxMessage, reason: String) {
-        self.reject(&letter.bytes, NOT_STORED, format!("{reason}; retrying every {RETRY_DELAY:?}"));
-        self.pending_message = Some((Instant::now() + RETRY_DELAY, letter));
+    fn retry_later(&mut self, message: PendingInboxMessage, reason: String) {
+        self.reject(&message.bytes, NOT_STORED, format!("{reason}; retrying every {RETRY_DELAY:?}"));
+        self.pending_message = Some((Instant::now() + RETRY_DELAY, message));
     }
 
     /// Stores a new, verified assignment and offers it to the trial. Fails if the assignment cannot be stored.
@@ -169,8 +169,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         if let (Some(document), Some(digest)) = (document, digest) {
             self.remember_version(digest, Some(document.version));
             let text = Bytes::from(document.text);
-            let (own, checked, now) = (self.local.clone(), text.clone(), self.edge.desired_config().uplink.clone());
-            let check = tokio::task::spawn_blocking(move || validate_document::<G>(&own, &checked, &now));
+            let (local, checked, now) = (self.local.clone(), text.clone(), self.edge.desired_config().uplink.clone());
+            let check = tokio::task::spawn_blocking(move || validate_document::<G>(&local, &checked, &now));
             let checked = check.await.unwrap_or_else(|e| Err(format!("cannot validate the document: {e}")));
             if let Err(detail) = checked {
                 self.handle(Input::Rejected { number, detail }).await;
@@ -200,11 +200,11 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 
 /// Checks that a document can go on trial: it is valid on top of the local configuration, needs no restart, and the
 /// files that it refers to exist.
-fn validate_document<G: Reconfigurable>(own: &LocalConfig, text: &[u8], now: &Uplink) -> Result<(), String> {
+fn validate_document<G: Reconfigurable>(local: &LocalConfig, text: &[u8], now: &Uplink) -> Result<(), String> {
     let text = std::str::from_utf8(text).map_err(|_| "the document is not valid UTF-8".to_owned())?;
     let overlaid =
-        own.with(PushedDocument { name: DOCUMENT, text }).map_err(|errors| store::one_line(&errors.to_string()))?;
-    let changes = Changes::between(own.config(), &overlaid.config);
+        local.with(PushedDocument { name: DOCUMENT, text }).map_err(|errors| store::one_line(&errors.to_string()))?;
+    let changes = Changes::between(local.config(), &overlaid.config);
     if !changes.needs_restart.is_empty() {
         let keys = changes.needs_restart.join("; ");
         return Err(format!("the document cannot go on trial, because these keys need a restart: {keys}"));

@@ -78,8 +78,8 @@ fn check_rejections(before: &AccessCounts, now: &AccessCounts, watched: Duration
         let more = n.saturating_sub(before.rejected.get(*reason).copied().unwrap_or(0));
         (more > 0).then(|| format!("{more} x {reason}"))
     };
-    let tells = |(reason, _): &(&&'static str, &u64)| **reason != QUOTA || watched >= QUOTA_OBSERVATION_MIN;
-    let refused: Vec<String> = now.rejected.iter().filter(tells).filter_map(since).collect();
+    let is_conclusive = |(reason, _): &(&&'static str, &u64)| **reason != QUOTA || watched >= QUOTA_OBSERVATION_MIN;
+    let refused: Vec<String> = now.rejected.iter().filter(is_conclusive).filter_map(since).collect();
     if refused.is_empty() {
         return Ok(());
     }
@@ -122,15 +122,15 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     /// before the timeout.
     pub(super) fn check_device_access(&self) -> impl Future<Output = Result<(), String>> + Send + 'static {
         let left = self.machine.left_ms(self.now()).map(|ms| Duration::from_millis(ms) * 3 / 4);
-        let asked = self
+        let pending = self
             .running
             .access_baseline
             .clone()
             .zip(left)
-            .map(|(visits, left)| self.edge.device_access().check(visits, left));
+            .map(|(baseline, left)| self.edge.device_access().check(baseline, left));
         async move {
-            match asked {
-                Some(asked) => asked.await,
+            match pending {
+                Some(pending) => pending.await,
                 None => Ok(()),
             }
         }

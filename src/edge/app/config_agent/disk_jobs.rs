@@ -49,12 +49,12 @@ impl DiskJob {
 
 /// Spawns a task that runs jobs in order until the sender is dropped. A record being written at shutdown is still
 /// completed.
-pub fn start(tasks: &Tasks, store: Option<Arc<ConfigStore>>, answers: mpsc::Sender<Input>) -> mpsc::Sender<DiskJob> {
+pub fn start(tasks: &Tasks, store: Option<Arc<ConfigStore>>, results: mpsc::Sender<Input>) -> mpsc::Sender<DiskJob> {
     let (jobs, mut queue) = mpsc::channel::<DiskJob>(JOBS_MAX);
     tasks.spawn("pushed configuration writer", async move {
         while let Some(job) = queue.recv().await {
             let Some(store) = store.clone() else {
-                let _ = answers.send(job.failed("the gateway was started with --ignore-pushed")).await;
+                let _ = results.send(job.failed("the gateway was started with --ignore-pushed")).await;
                 continue;
             };
             let written = tokio::task::spawn_blocking(move || {
@@ -67,7 +67,7 @@ pub fn start(tasks: &Tasks, store: Option<Arc<ConfigStore>>, answers: mpsc::Send
             match written.await {
                 Ok(answer) => {
                     // The receiver is gone only if the process is stopping.
-                    let _ = answers.send(answer).await;
+                    let _ = results.send(answer).await;
                 }
                 Err(panic) => return Err(panic),
             }

@@ -16,27 +16,27 @@ pub(super) struct FallbackSearch {
 impl<G: Reconfigurable> ConfigAgent<G> {
     /// Switches the control link to the Pulsar settings of another configuration, or back to the running one. Returns
     /// an input if those settings cannot be tried.
-    pub(super) async fn try_fallback_link(&mut self, generation: u64, place: ConfigSource) -> Option<Input> {
-        let what = probe::describe(&place);
-        let own = self.settings_of(self.edge.desired_config());
-        if place == self.running.source {
+    pub(super) async fn try_fallback_link(&mut self, generation: u64, source: ConfigSource) -> Option<Input> {
+        let what = probe::describe(&source);
+        let current = self.settings_of(self.edge.desired_config());
+        if source == self.running.source {
             tracing::info!(
                 "the fallback settings did not reach the cloud; the control link returns to the Pulsar settings of \
                  {what}"
             );
             self.fallback_search = None;
             self.running.generation = generation;
-            self.set_link(own, generation);
+            self.set_link(current, generation);
             return None;
         }
-        let loaded = self.load(self.local.clone(), place).await;
+        let loaded = self.load(self.local.clone(), source).await;
         let settings = loaded.map(|(config, _)| self.settings_of(&config));
-        let not_there = |detail: String| Some(Input::NotApplied { generation, detail });
+        let not_applied = |detail: String| Some(Input::NotApplied { generation, detail });
         match settings {
-            Err(reason) => not_there(reason),
-            Ok(None) => not_there("the fallback configuration has no Pulsar address".to_owned()),
-            Ok(settings) if settings == own => {
-                not_there("the fallback configuration has the same link settings".to_owned())
+            Err(reason) => not_applied(reason),
+            Ok(None) => not_applied("the fallback configuration has no Pulsar address".to_owned()),
+            Ok(settings) if settings == current => {
+                not_applied("the fallback configuration has the same link settings".to_owned())
             }
             Ok(settings) => {
                 tracing::warn!("the control link has been down for a long time; trying the Pulsar settings of {what}");

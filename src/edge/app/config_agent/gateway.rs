@@ -81,8 +81,8 @@ pub trait Reconfigurable: Send + Sync + 'static {
     fn device_access(&self) -> DeviceAccess;
 
     /// Runs the operator's health command (`downlink.health_command`).
-    fn health(&self, own: &Downlink) -> impl Future<Output = Result<(), String>> + Send + 'static {
-        let (command, time) = (own.health_command.clone(), own.health_timeout);
+    fn health(&self, local: &Downlink) -> impl Future<Output = Result<(), String>> + Send + 'static {
+        let (command, time) = (local.health_command.clone(), local.health_timeout);
         async move { health::run(&command, time).await }
     }
 }

@@ -45,24 +45,24 @@ impl ModelReports {
     }
 
     /// Uses the model agent if it has already started. Otherwise [`Self::changed`] waits for it.
-    pub(super) fn from_receiver(mut coming: oneshot::Receiver<Option<Models>>) -> Self {
-        match coming.try_recv() {
-            Err(TryRecvError::Empty) => Self { starting: Some(coming), ..Self::new(None) },
+    pub(super) fn from_receiver(mut receiver: oneshot::Receiver<Option<Models>>) -> Self {
+        match receiver.try_recv() {
+            Err(TryRecvError::Empty) => Self { starting: Some(receiver), ..Self::new(None) },
             found => Self::new(found.ok().flatten()),
         }
     }
 
     /// Completes when the model agent starts or publishes a new snapshot.
     pub(super) async fn changed(&mut self) {
-        if let Some(coming) = &mut self.starting {
-            let came = coming.await.ok().flatten();
-            *self = Self { unstored: self.unstored, ..Self::new(came) };
+        if let Some(receiver) = &mut self.starting {
+            let agent = receiver.await.ok().flatten();
+            *self = Self { unstored: self.unstored, ..Self::new(agent) };
             if self.models.is_some() {
                 return;
             }
         }
         let changed = match &mut self.models {
-            Some((_, shown)) => shown.changed().await.is_ok(),
+            Some((_, snapshot)) => snapshot.changed().await.is_ok(),
             None => false,
         };
         if !changed {
@@ -119,8 +119,8 @@ impl ModelReports {
 
     /// Returns the status of all models, and the reason why a download is delayed, if any.
     pub(super) fn status(&self) -> (Vec<ModelStatus>, Option<String>) {
-        self.models.as_ref().map_or_else(Default::default, |(models, shown)| {
-            let ModelSnapshot { mut present, waits_for, .. } = shown.borrow().clone();
+        self.models.as_ref().map_or_else(Default::default, |(models, snapshot)| {
+            let ModelSnapshot { mut present, waits_for, .. } = snapshot.borrow().clone();
             present.iter_mut().for_each(|model| model.scores = models.scores(&model.name));
             (present, waits_for)
         })
@@ -128,8 +128,8 @@ impl ModelReports {
 
     /// Returns the shortened report interval that applies after a model change, or `None` for the normal interval.
     pub(super) fn report_interval(&self) -> Option<Duration> {
-        let (models, shown) = self.models.as_ref()?;
-        let is_scored = shown.borrow().present.iter().any(|model| models.scores(&model.name).is_some());
+        let (models, snapshot) = self.models.as_ref()?;
+        let is_scored = snapshot.borrow().present.iter().any(|model| models.scores(&model.name).is_some());
         let since = self.changed_at.filter(|_| is_scored)?.elapsed();
         FAST_REPORT_SCHEDULE.iter().find(|(until, _)| since < *until).map(|(_, every)| *every)
     }
@@ -181,17 +181,17 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 
     /// Sends new model reports to the cloud, and triggers a presence report if the status of a model has changed.
     pub(super) fn report_models(&mut self) {
-        let Some((_, shown)) = &mut self.models.models else { return };
-        let ModelSnapshot { reports, present, .. } = shown.borrow_and_update().clone();
-        let mut told_up_to = self.models.queued_seq;
-        for told in reports.iter().filter(|told| told.seq > self.models.queued_seq) {
-            let report = self.report(ReportBody::from(told));
-            if !self.reporter.send(report, reporter::ReportKind::Model(told.seq)) {
+        let Some((_, snapshot)) = &mut self.models.models else { return };
+        let ModelSnapshot { reports, present, .. } = snapshot.borrow_and_update().clone();
+        let mut queued_up_to = self.models.queued_seq;
+        for pending in reports.iter().filter(|told| told.seq > self.models.queued_seq) {
+            let report = self.report(ReportBody::from(pending));
+            if !self.reporter.send(report, reporter::ReportKind::Model(pending.seq)) {
                 break; // the rest is sent with the next presence report
             }
-            told_up_to = told.seq;
+            queued_up_to = pending.seq;
         }
-        self.models.queued_seq = told_up_to;
+        self.models.queued_seq = queued_up_to;
         // Download progress alone does not trigger a report; it is sent with the next regular one.
         let settled: Vec<ModelStatus> =
             present.into_iter().map(|model| ModelStatus { fetching: None, ..model }).collect();

@@ -36,42 +36,42 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     }
 
     async fn committed(&self) -> Option<EdgeConfig> {
-        let (own, store) = (self.local.clone(), self.store.clone()?);
-        let place = self.machine.record().committed.source;
-        let load = move || store::load(&own, store.slots(), &place).ok();
+        let (local, store) = (self.local.clone(), self.store.clone()?);
+        let source = self.machine.record().committed.source;
+        let load = move || store::load(&local, store.slots(), &source).ok();
         let (config, _) = tokio::task::spawn_blocking(load).await.ok().flatten()?;
         Some(config)
     }
 
     /// Starts a probe that waits for receipts, and cancels the previous probe.
     pub(super) fn probe(&mut self, number: u64) {
-        let RunningConfig { marks, cancel: over, cancel_probe: probe_over, generation, .. } = &mut self.running;
-        probe_over.cancel();
-        *probe_over = over.child_token();
+        let RunningConfig { marks, cancel, cancel_probe, generation, .. } = &mut self.running;
+        cancel_probe.cancel();
+        *cancel_probe = cancel.child_token();
         let Some(marks) = marks else { return };
         let event = event(&self.local.config().node.id, *generation, self.clock.unix_ms());
-        let stop = probe_over.clone();
-        let asked = self.edge.probe(marks, ProbeRequest { number, event, results: self.inputs.clone() });
+        let stop = cancel_probe.clone();
+        let run = self.edge.probe(marks, ProbeRequest { number, event, results: self.inputs.clone() });
         self.tasks.spawn_contained("probe", async move {
-            stop.run_until_cancelled(asked).await;
+            stop.run_until_cancelled(run).await;
         });
     }
 
     /// Starts the device access check, followed by the operator's health command.
     pub(super) fn check_health(&mut self, check: u64) {
-        let (doors, command) = (self.check_device_access(), self.edge.health(&self.local.config().downlink));
+        let (access, command) = (self.check_device_access(), self.edge.health(&self.local.config().downlink));
         let run = async move {
-            doors.await?;
+            access.await?;
             command.await
         };
-        let (over, answers) = (self.running.cancel.clone(), self.inputs.clone());
+        let (cancel, results) = (self.running.cancel.clone(), self.inputs.clone());
         self.tasks.spawn_contained("health check", async move {
-            let Some(result) = over.run_until_cancelled(run).await else { return };
+            let Some(result) = cancel.run_until_cancelled(run).await else { return };
             let answer = match result {
                 Ok(()) => Input::Healthy { check },
                 Err(detail) => Input::Unhealthy { check, detail },
             };
-            let _ = answers.send(answer).await;
+            let _ = results.send(answer).await;
         });
     }
 }
@@ -100,8 +100,8 @@ impl<G: Reconfigurable> Drop for RunningConfig<G> {
 }
 
 /// Describes a configuration source for log messages.
-pub(super) fn describe(place: &ConfigSource) -> String {
-    match place.digest() {
+pub(super) fn describe(source: &ConfigSource) -> String {
+    match source.digest() {
         None => "the local configuration".to_owned(),
         Some(digest) => format!("document {}", super::sha256(&digest)),
     }

@@ -26,14 +26,14 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     /// Tries to open the store. Resumes from the stored state on success, and schedules another attempt otherwise.
     pub(super) async fn reopen(&mut self) {
         let Some((_, waited)) = self.reopen else { return };
-        let (own, policy) = (self.local.clone(), policy(self.local.config()));
+        let (local, policy) = (self.local.clone(), policy(self.local.config()));
         let open = move || -> Result<(StartupConfig, ConfigStore), String> {
-            let store = ConfigStore::open(&own.config().node.data_dir).map_err(|e| e.to_string())?;
-            let begun = choose_startup_config(&own, &store, policy, G::check).map_err(|e| e.to_string())?;
-            Ok((begun, store))
+            let store = ConfigStore::open(&local.config().node.data_dir).map_err(|e| e.to_string())?;
+            let startup = choose_startup_config(&local, &store, policy, G::check).map_err(|e| e.to_string())?;
+            Ok((startup, store))
         };
         let resumed = match run_blocking(open).await {
-            Ok((begun, store)) => self.resume(begun, store).await,
+            Ok((startup, store)) => self.resume(startup, store).await,
             Err(reason) => Err(reason),
         };
         if let Err(reason) = resumed {
@@ -44,24 +44,24 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     }
 
     /// Resumes from the stored trial state as at startup, but on a gateway that is already running.
-    async fn resume(&mut self, begun: StartupConfig, store: ConfigStore) -> Result<(), String> {
-        let settled = begun.machine.record().settled;
+    async fn resume(&mut self, startup: StartupConfig, store: ConfigStore) -> Result<(), String> {
+        let settled = startup.machine.record().settled;
         let inbox = open_inbox(self.local.config(), Some(&store), settled).map_err(|e| e.to_string())?;
         tracing::info!(dir = %store.dir().display(), "opened the store for pushed configuration; pushed documents are accepted again");
         let store = Arc::new(store);
         self.jobs = disk_jobs::start(&self.tasks, Some(store.clone()), self.inputs.clone());
         (self.store, self.inbox, self.reopen) = (Some(store), inbox, None);
         self.publish_trust(self.inbox.trust().clone());
-        let StartupConfig { machine, source: place, generation, inputs, actions, decided_from, .. } = begun;
+        let StartupConfig { machine, source, generation, inputs, actions, decided_from, .. } = startup;
         (self.machine, self.next_decision) = (machine, decided_from);
-        debug_assert_eq!(trial_of(&self.machine, place).is_some(), begun.on_trial);
-        let applied = self.apply(generation, place).await;
+        debug_assert_eq!(trial_of(&self.machine, source).is_some(), startup.on_trial);
+        let applied = self.apply(generation, source).await;
         self.perform(actions).await;
         for input in inputs.into_iter().chain([applied]) {
             self.handle(input).await;
         }
-        if let Some((_, letter)) = self.pending_message.take() {
-            self.handle_inbox_message(letter).await;
+        if let Some((_, message)) = self.pending_message.take() {
+            self.handle_inbox_message(message).await;
         }
         Ok(())
     }

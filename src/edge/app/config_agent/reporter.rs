@@ -63,7 +63,7 @@ impl Reporter {
     /// Spawns the task that sends reports through `link`, and returns a receiver for the results.
     pub fn start(tasks: &Tasks, link: Link) -> (Self, mpsc::Receiver<SentReport>) {
         let (queue, mut reports) = mpsc::channel::<(GatewayReport, ReportKind)>(QUEUE_MAX);
-        let (sent, told) = mpsc::channel(1);
+        let (sent, reported) = mpsc::channel(1);
         let stopping = tasks.stopping().clone();
         tasks.spawn_contained("reports", async move {
             while let Some((report, kind)) = reports.recv().await {
@@ -73,18 +73,18 @@ impl Reporter {
                 }
             }
         });
-        (Self { queue, unsent_rejections: VecDeque::new(), presence_due: None, lost: None }, told)
+        (Self { queue, unsent_rejections: VecDeque::new(), presence_due: None, lost: None }, reported)
     }
 
     /// Queues a report for sending. Returns `false` if the queue is full.
     pub fn send(&mut self, report: GatewayReport, kind: ReportKind) -> bool {
         let sent = self.queue.try_send((report, kind));
-        let there_was = sent.is_ok();
+        let queued = sent.is_ok();
         if let Err(e) = sent {
             let (report, kind) = e.into_inner();
             self.handle_unsent(report, kind);
         }
-        there_was
+        queued
     }
 
     fn handle_unsent(&mut self, report: GatewayReport, kind: ReportKind) {
@@ -186,7 +186,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     /// Reports lost events if the list has changed or [`LOSS_REPORT_INTERVAL`] has passed.
     fn report_losses(&mut self) {
         let losses = self.edge.lost();
-        let is_known = |(at, told): &(Instant, Vec<LostEvents>)| *told == losses && at.elapsed() < LOSS_REPORT_INTERVAL;
+        let is_known =
+            |(at, reported): &(Instant, Vec<LostEvents>)| *reported == losses && at.elapsed() < LOSS_REPORT_INTERVAL;
         if losses.is_empty() || self.reporter.lost.as_ref().is_some_and(is_known) {
             return;
         }

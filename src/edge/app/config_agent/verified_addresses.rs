@@ -16,15 +16,15 @@ use tidegate_pulsar::wire::Address;
 ///
 /// The addresses of all clusters in the local configuration are trusted without a control topic. If no keys are
 /// configured, no assignment can ever be found, so all addresses are allowed.
-pub fn allowlist(own: &EdgeConfig, config: &EdgeConfig, proven: &[Address]) -> AddressAllowlist {
-    let keys = &own.downlink;
-    let believes_nobody = keys.root_keys.is_empty() && keys.artifact_keys.is_empty() && keys.controller_keys.is_empty();
-    let mut ours = addresses(own);
-    if believes_nobody || addresses(config).iter().all(|address| ours.contains(address)) {
+pub fn allowlist(local: &EdgeConfig, config: &EdgeConfig, verified: &[Address]) -> AddressAllowlist {
+    let keys = &local.downlink;
+    let has_no_keys = keys.root_keys.is_empty() && keys.artifact_keys.is_empty() && keys.controller_keys.is_empty();
+    let mut allowed = addresses(local);
+    if has_no_keys || addresses(config).iter().all(|address| allowed.contains(address)) {
         return AddressAllowlist::All;
     }
-    ours.extend_from_slice(proven);
-    AddressAllowlist::Only(ours)
+    allowed.extend_from_slice(verified);
+    AddressAllowlist::Only(allowed)
 }
 
 fn addresses(config: &EdgeConfig) -> Vec<Address> {
@@ -39,8 +39,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     }
 
     /// Returns the verified addresses that are stored on disk for a document.
-    pub(super) fn stored_addresses(&self, place: ConfigSource) -> Vec<Address> {
-        let stored = self.store.as_ref().zip(place.digest());
+    pub(super) fn stored_addresses(&self, source: ConfigSource) -> Vec<Address> {
+        let stored = self.store.as_ref().zip(source.digest());
         stored.map(|(store, digest)| store.verified_addresses(sha256(&digest))).unwrap_or_default()
     }
 
@@ -69,8 +69,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             return;
         };
         self.connection.seen = self.connection.seen.max(number);
-        if let Some(looking) = &mut self.fallback_search {
-            looking.verified_addresses.push(at);
+        if let Some(search) = &mut self.fallback_search {
+            search.verified_addresses.push(at);
             return self.notify_if_connected().await;
         }
         let is_new = !self.verified_addresses.contains(&at);

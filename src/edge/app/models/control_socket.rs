@@ -49,19 +49,19 @@ pub(super) fn open(data_dir: &Path) -> io::Result<UnixListener> {
 }
 
 /// Accepts connections and serves them one at a time.
-pub(super) async fn accept_loop(door: UnixListener, orders: mpsc::Sender<ModelRequest>) {
+pub(super) async fn accept_loop(listener: UnixListener, requests: mpsc::Sender<ModelRequest>) {
     loop {
-        let Ok((stream, _)) = door.accept().await else {
+        let Ok((stream, _)) = listener.accept().await else {
             tokio::time::sleep(REQUEST_TIMEOUT).await; // out of file descriptors
             continue;
         };
-        if let Err(reason) = serve(stream, &orders).await {
+        if let Err(reason) = serve(stream, &requests).await {
             tracing::debug!(%reason, "a client of the model control socket disconnected or timed out");
         }
     }
 }
 
-async fn serve(stream: UnixStream, orders: &mpsc::Sender<ModelRequest>) -> io::Result<()> {
+async fn serve(stream: UnixStream, requests: &mpsc::Sender<ModelRequest>) -> io::Result<()> {
     let (read, mut write) = stream.into_split();
     let mut line = String::new();
     timeout(REQUEST_TIMEOUT, tokio::io::BufReader::new(read.take(LINE_BYTES_MAX)).read_line(&mut line)).await??;
@@ -70,7 +70,7 @@ async fn serve(stream: UnixStream, orders: &mpsc::Sender<ModelRequest>) -> io::R
         Some(name) => {
             let (answer, answered) = oneshot::channel();
             let stopping = || Err("the gateway is stopping".to_owned());
-            match orders.send(ModelRequest::Rollback(name, answer)).await {
+            match requests.send(ModelRequest::Rollback(name, answer)).await {
                 Ok(()) => answered.await.unwrap_or_else(|_| stopping()),
                 Err(_) => stopping(),
             }
@@ -83,7 +83,7 @@ async fn serve(stream: UnixStream, orders: &mpsc::Sender<ModelRequest>) -> io::R
 /// Asks the gateway running on `data_dir` to roll back a model, and returns the version that is now active. Blocks.
 pub fn request_rollback(data_dir: &Path, name: &ModelName) -> Result<u64, String> {
     let path = path(data_dir);
-    let asked = || {
+    let exchange = || {
         let mut stream = net::UnixStream::connect(&path)?;
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
@@ -92,7 +92,7 @@ pub fn request_rollback(data_dir: &Path, name: &ModelName) -> Result<u64, String
         BufReader::new(stream.take(64 << 10)).read_line(&mut line)?;
         Ok::<_, io::Error>(line)
     };
-    let line = asked().map_err(|e| format!("cannot reach the running gateway at {}: {e}", path.display()))?;
+    let line = exchange().map_err(|e| format!("cannot reach the running gateway at {}: {e}", path.display()))?;
     let answer: Value =
         serde_json::from_str(&line).map_err(|_| "the gateway closed the connection before responding".to_owned())?;
     match (answer["version"].as_u64(), answer["error"].as_str()) {

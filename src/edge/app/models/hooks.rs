@@ -45,10 +45,10 @@ impl VersionChange {
 }
 
 /// Builds the retained MQTT message that announces the active version.
-pub fn retained(topic: &str, switched: &VersionChange) -> Retained {
+pub fn retained(topic: &str, change: &VersionChange) -> Retained {
     Retained {
         topic: topic.to_owned(),
-        payload: Bytes::from(switched.json().to_string()),
+        payload: Bytes::from(change.json().to_string()),
         content_type: Some("application/json".to_owned()),
         user: Vec::new(),
         expires_in_ms: None,
@@ -56,25 +56,25 @@ pub fn retained(topic: &str, switched: &VersionChange) -> Retained {
 }
 
 /// Runs the model's hook command, posts to its URL and publishes to its topic, in that order.
-pub async fn notify(model: &Model, switched: &VersionChange, publisher: &dyn Publisher) -> Result<(), String> {
+pub async fn notify(model: &Model, change: &VersionChange, publisher: &dyn Publisher) -> Result<(), String> {
     let until = Instant::now() + model.health_timeout;
-    health::run_with(&model.hook, &switched.variables(), model.health_timeout, TIMEOUT_KEY).await?;
+    health::run_with(&model.hook, &change.variables(), model.health_timeout, TIMEOUT_KEY).await?;
     if let Some(url) = model.http.clone() {
-        let (body, left) = (switched.json().to_string(), until.saturating_duration_since(Instant::now()));
+        let (body, left) = (change.json().to_string(), until.saturating_duration_since(Instant::now()));
         run_blocking(move || post(&url, &body, left)).await?;
     }
     let Some(topic) = &model.topic else { return Ok(()) };
-    let published = timeout_at(until, publisher.publish(retained(topic, switched))).await;
+    let published = timeout_at(until, publisher.publish(retained(topic, change))).await;
     let published = published.unwrap_or_else(|_| Err(format!("the message was not stored within {TIMEOUT_KEY}")));
     published.map_err(|why| format!("cannot publish to {topic}: {why}"))
 }
 
 /// Repeats the health command until it succeeds or `model.health_timeout` has passed since `started`.
-pub async fn check(model: &Model, switched: &VersionChange, begun: Instant) -> Result<(), String> {
-    let until = begun + model.health_timeout;
+pub async fn check(model: &Model, change: &VersionChange, started: Instant) -> Result<(), String> {
+    let until = started + model.health_timeout;
     loop {
         let left = until.saturating_duration_since(Instant::now());
-        let Err(why) = health::run_with(&model.health, &switched.variables(), left, TIMEOUT_KEY).await else {
+        let Err(why) = health::run_with(&model.health, &change.variables(), left, TIMEOUT_KEY).await else {
             return Ok(());
         };
         if until.saturating_duration_since(Instant::now()) <= CHECK_INTERVAL {

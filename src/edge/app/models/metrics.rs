@@ -30,8 +30,8 @@ tidegate_common::metrics! {
 }
 
 impl ModelMetrics {
-    pub fn count_outcome(&self, told: &PendingReport) {
-        self.outcomes.get_or_create(&Outcome { outcome: told.outcome.text() }).inc();
+    pub fn count_outcome(&self, report: &PendingReport) {
+        self.outcomes.get_or_create(&Outcome { outcome: report.outcome.text() }).inc();
     }
 
     /// Updates the gauges. Label cardinality is bounded, because model names come from a limited number of directories.

@@ -39,7 +39,7 @@ pub fn start_with_retry(
     tasks: &Tasks,
     start: impl Fn() -> Result<Option<Models>, StoreError> + Send + Sync + 'static,
 ) -> oneshot::Receiver<Option<Models>> {
-    let (started, coming) = oneshot::channel();
+    let (started, receiver) = oneshot::channel();
     match start() {
         Ok(models) => drop(started.send(models)),
         Err(error) => {
@@ -54,7 +54,7 @@ pub fn start_with_retry(
             });
         }
     }
-    coming
+    receiver
 }
 
 /// Retries `start` with backoff until it succeeds.
@@ -83,10 +83,10 @@ pub fn verify_only(
     let (mut store, found) = ModelStore::open(&config.node.data_dir, config.models.max_bytes)?;
     found.iter().for_each(|found| tracing::error!("{found}"));
     inference.set_verifier(Arc::new(StoreVerifier(store.verified_versions())));
-    let proven = tokio::task::spawn_blocking(move || {
+    let verified = tokio::task::spawn_blocking(move || {
         for name in store.names()? {
-            let shelf = store.model_dir(&name)?;
-            for version in shelf.active().current.into_iter().chain(shelf.shadow) {
+            let dir = store.model_dir(&name)?;
+            for version in dir.active().current.into_iter().chain(dir.shadow) {
                 if let Err(e) = store.verify(&name, version, &trust) {
                     tracing::error!("{e}");
                 }
@@ -95,7 +95,7 @@ pub fn verify_only(
         Ok::<(), StoreError>(())
     });
     tasks.spawn_contained("model verification", async move {
-        if let Ok(Err(error)) = proven.await {
+        if let Ok(Err(error)) = verified.await {
             tracing::error!(%error, "cannot list the models on disk");
         }
     });
@@ -106,7 +106,7 @@ pub fn verify_only(
 pub(super) fn retain(store: &ModelStore<Files>, models: &[Model], publisher: &dyn Publisher) {
     for model in models {
         let (Some(topic), Some(name)) = (&model.topic, ModelName::parse(&model.name)) else { continue };
-        let current = store.model_dir(&name).ok().and_then(|shelf| shelf.active().current);
+        let current = store.model_dir(&name).ok().and_then(|dir| dir.active().current);
         let retained = hooks::retained(topic, &steps::version_change(store, &name, current));
         if let Err(reason) = publisher.retain(retained) {
             tracing::error!(
@@ -124,7 +124,7 @@ pub(super) fn retain(store: &ModelStore<Files>, models: &[Model], publisher: &dy
 pub(super) fn load_assignments(record: &Path, store: &ModelStore<Files>) -> DesiredModels {
     let before = read(record);
     let mut desired = before.clone();
-    desired.record_startup(|(name, version)| store.model_dir(name).is_ok_and(|shelf| shelf.shadow == Some(*version)));
+    desired.record_startup(|(name, version)| store.model_dir(name).is_ok_and(|dir| dir.shadow == Some(*version)));
     if desired != before
         && let Err(reason) = files::replace(record, &desired.encode())
     {

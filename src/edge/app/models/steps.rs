@@ -59,16 +59,16 @@ impl StepContext {
     /// Runs the current step of a desired version. If the future is dropped halfway, the step is repeated later.
     pub async fn perform(
         self,
-        wanted: DesiredVersion,
+        desired: DesiredVersion,
         link: Option<Settings>,
         keep: BTreeSet<Version>,
         shadowed: bool,
     ) -> StepOutcome {
-        let ended = match (&wanted.step, wanted.assigned.mode) {
-            (Step::Trial, _) => self.activate(&wanted, shadowed).await,
-            (Step::Reverting { .. }, _) => self.revert(&wanted).await,
-            (Step::Fetch, Mode::Off) => self.switch_off(&wanted, shadowed).await,
-            (Step::Fetch, mode) => self.fetch(&wanted, link, keep, mode).await,
+        let ended = match (&desired.step, desired.assigned.mode) {
+            (Step::Trial, _) => self.activate(&desired, shadowed).await,
+            (Step::Reverting { .. }, _) => self.revert(&desired).await,
+            (Step::Fetch, Mode::Off) => self.switch_off(&desired, shadowed).await,
+            (Step::Fetch, mode) => self.fetch(&desired, link, keep, mode).await,
             // These steps need no work, and the scheduler never selects them.
             (Step::Done | Step::Over, _) => Ok(StepOutcome::Done),
         };
@@ -77,7 +77,7 @@ impl StepContext {
 
     async fn fetch(
         &self,
-        wanted: &DesiredVersion,
+        desired: &DesiredVersion,
         link: Option<Settings>,
         keep: BTreeSet<Version>,
         mode: Mode,
@@ -86,40 +86,40 @@ impl StepContext {
         let job = FetchJob {
             store: self.store.clone(),
             link: link.ok_or_else(no_link)?,
-            assigned: wanted.assigned.clone(),
+            assigned: desired.assigned.clone(),
             trust: Arc::clone(&self.trust.borrow()),
             keep,
-            format: self.inference.uses(wanted.assigned.name.as_str()).then_some(Format::Onnx),
+            format: self.inference.uses(desired.assigned.name.as_str()).then_some(Format::Onnx),
             budget: self.fetch_budget.clone(),
             progress: self.progress.clone(),
             others_waiting: self.others_waiting.subscribe(),
         };
-        let proven = fetch(&job).await?;
+        let verified = fetch(&job).await?;
         if mode != Mode::Shadow {
             return Ok(StepOutcome::Fetched);
         }
-        self.store.with(move |store| store.set_shadow(&proven.name().clone(), Some(&proven))).await?;
+        self.store.with(move |store| store.set_shadow(&verified.name().clone(), Some(&verified))).await?;
         // Run the shadow version now, so that a crash happens before the step is recorded as done.
-        self.inference.try_shadow(wanted.assigned.name.as_str(), wanted.assigned.version, OBSERVATION_TIME).await;
+        self.inference.try_shadow(desired.assigned.name.as_str(), desired.assigned.version, OBSERVATION_TIME).await;
         Ok(StepOutcome::Done)
     }
 
-    async fn activate(&self, wanted: &DesiredVersion, shadowed: bool) -> Result<StepOutcome, FetchError> {
-        let (name, version) = (wanted.assigned.name.clone(), wanted.assigned.version);
+    async fn activate(&self, desired: &DesiredVersion, shadowed: bool) -> Result<StepOutcome, FetchError> {
+        let (name, version) = (desired.assigned.name.clone(), desired.assigned.version);
         let trust = Arc::clone(&self.trust.borrow());
         let activated = self.store.with(move |store| {
-            let proven = match store.verified(&name, version) {
-                Some(proven) => proven,
+            let verified = match store.verified(&name, version) {
+                Some(verified) => verified,
                 None => store.verify(&name, version, &trust)?,
             };
-            store.activate(&proven)?;
+            store.activate(&verified)?;
             if !shadowed {
                 store.set_shadow(&name, None)?;
             }
             Ok(version_change(store, &name, Some(version)))
         });
-        let switched = match activated.await {
-            Ok(switched) => switched,
+        let change = match activated.await {
+            Ok(change) => change,
             // The version was verified earlier, but is now missing or damaged on disk.
             Err(FetchError::Rejected { reason, detail }) => return Ok(StepOutcome::Failing { reason, detail }),
             Err(
@@ -129,74 +129,74 @@ impl StepContext {
             }
         };
         // Check the version before the hooks announce it.
-        if let Err(detail) = self.inference.check(&switched.name, version, OBSERVATION_TIME).await {
+        if let Err(detail) = self.inference.check(&change.name, version, OBSERVATION_TIME).await {
             return Ok(StepOutcome::Failing { reason: "unhealthy", detail });
         }
-        let Some(model) = self.hooks_of(&switched) else { return Ok(StepOutcome::Done) };
-        let begun = Instant::now();
-        if let Err(detail) = hooks::notify(model, &switched, self.publisher.as_ref()).await {
+        let Some(model) = self.hooks_of(&change) else { return Ok(StepOutcome::Done) };
+        let started = Instant::now();
+        if let Err(detail) = hooks::notify(model, &change, self.publisher.as_ref()).await {
             return Ok(StepOutcome::Failing { reason: "hook-failed", detail });
         }
-        match hooks::check(model, &switched, begun).await {
+        match hooks::check(model, &change, started).await {
             Ok(()) => Ok(StepOutcome::Done),
             Err(detail) => Ok(StepOutcome::Failing { reason: "unhealthy", detail }),
         }
     }
 
     /// Reverts to the previous version, or deactivates the model if there is none.
-    async fn revert(&self, wanted: &DesiredVersion) -> Result<StepOutcome, FetchError> {
-        let (name, version) = (wanted.assigned.name.clone(), wanted.assigned.version);
-        if wanted.assigned.mode == Mode::Shadow {
+    async fn revert(&self, desired: &DesiredVersion) -> Result<StepOutcome, FetchError> {
+        let (name, version) = (desired.assigned.name.clone(), desired.assigned.version);
+        if desired.assigned.mode == Mode::Shadow {
             self.store.with(move |store| store.set_shadow(&name, None)).await?;
             return Ok(StepOutcome::Reverted);
         }
         let trust = Arc::clone(&self.trust.borrow());
-        let switched = self.store.with(move |store| {
+        let change = self.store.with(move |store| {
             if store.model_dir(&name)?.active().current == Some(version) {
                 roll_back_or_deactivate(store, &name, &trust)?;
             }
             let now = store.model_dir(&name)?.active().current;
             Ok(version_change(store, &name, now))
         });
-        self.notify_unless_stuck(wanted, &switched.await?).await;
+        self.notify_unless_stuck(desired, &change.await?).await;
         Ok(StepOutcome::Reverted)
     }
 
-    async fn switch_off(&self, wanted: &DesiredVersion, shadowed: bool) -> Result<StepOutcome, FetchError> {
-        let name = wanted.assigned.name.clone();
-        let switched = self.store.with(move |store| {
+    async fn switch_off(&self, desired: &DesiredVersion, shadowed: bool) -> Result<StepOutcome, FetchError> {
+        let name = desired.assigned.name.clone();
+        let change = self.store.with(move |store| {
             store.deactivate(&name)?;
             if !shadowed {
                 store.set_shadow(&name, None)?;
             }
             Ok(version_change(store, &name, None))
         });
-        self.notify_unless_stuck(wanted, &switched.await?).await;
+        self.notify_unless_stuck(desired, &change.await?).await;
         Ok(StepOutcome::Done)
     }
 
-    async fn notify_unless_stuck(&self, wanted: &DesiredVersion, switched: &VersionChange) {
-        if wanted.is_stuck() {
+    async fn notify_unless_stuck(&self, desired: &DesiredVersion, change: &VersionChange) {
+        if desired.is_stuck() {
             tracing::error!(
-                model = switched.name,
+                model = change.name,
                 "skipping the model's hooks, because the process exited during every earlier attempt"
             );
             return;
         }
-        self.notify(switched).await;
+        self.notify(change).await;
     }
 
-    fn hooks_of(&self, switched: &VersionChange) -> Option<&Model> {
-        self.hooks.iter().find(|model| model.name == switched.name)
+    fn hooks_of(&self, change: &VersionChange) -> Option<&Model> {
+        self.hooks.iter().find(|model| model.name == change.name)
     }
 
     /// Runs the hooks for a change that is already final. A failure is only logged.
-    pub async fn notify(&self, switched: &VersionChange) {
-        let Some(model) = self.hooks_of(switched) else { return };
-        if let Err(detail) = hooks::notify(model, switched, self.publisher.as_ref()).await {
-            let version = switched.version.as_ref().map(|(version, _)| *version);
+    pub async fn notify(&self, change: &VersionChange) {
+        let Some(model) = self.hooks_of(change) else { return };
+        if let Err(detail) = hooks::notify(model, change, self.publisher.as_ref()).await {
+            let version = change.version.as_ref().map(|(version, _)| *version);
             tracing::error!(
-                model = switched.name,
+                model = change.name,
                 version,
                 detail,
                 "a model hook failed, so programs may not know about the version change"
@@ -230,7 +230,7 @@ impl StepContext {
     /// Verifies one version. Returns `true` if it was damaged and has been deactivated.
     async fn verify_one(&self, name: &ModelName, version: u64, role: Role) -> bool {
         let (of, trust) = (name.clone(), Arc::clone(&self.trust.borrow()));
-        let proven = self.store.with(move |store| {
+        let verified = self.store.with(move |store| {
             Ok(match store.verify(&of, version, &trust) {
                 Err(e @ StoreError::Damaged { .. }) => {
                     tracing::error!("{e}");
@@ -247,7 +247,7 @@ impl StepContext {
                 Ok(_) => false,
             })
         });
-        proven.await.unwrap_or_else(|reason| {
+        verified.await.unwrap_or_else(|reason| {
             tracing::error!(%name, version, ?reason, "cannot deactivate a damaged model version");
             false
         })
@@ -278,6 +278,6 @@ fn roll_back_or_deactivate(
 
 pub fn version_change(store: &ModelStore<Files>, name: &ModelName, version: Option<u64>) -> VersionChange {
     let version = version.map(|version| (version, store.version_path(name, version)));
-    let previous = store.model_dir(name).ok().and_then(|shelf| shelf.active().previous).filter(|_| version.is_some());
+    let previous = store.model_dir(name).ok().and_then(|dir| dir.active().previous).filter(|_| version.is_some());
     VersionChange { name: name.to_string(), version, previous }
 }

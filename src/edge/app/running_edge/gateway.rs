@@ -125,11 +125,11 @@ impl Reconfigurable for RunningEdge {
     }
 
     fn device_access(&self) -> DeviceAccess {
-        let (outbox, gate, probes) = (self.outbox.clone(), self.authenticator.clone(), self.probes.clone());
+        let (outbox, authenticator, probes) = (self.outbox.clone(), self.authenticator.clone(), self.probes.clone());
         DeviceAccess::new(move || {
             let stored: u64 = outbox.status().iter().map(|lane| lane.last).sum();
             let accepted = stored.saturating_sub(probes.load(Ordering::Relaxed));
-            AccessCounts { accepted, rejected: gate.denials() }
+            AccessCounts { accepted, rejected: authenticator.denials() }
         })
     }
 
@@ -141,13 +141,13 @@ impl Reconfigurable for RunningEdge {
             Some(ProbedLane { writer, acknowledged: mark.acknowledged.clone(), from: mark.from, event })
         };
         let lanes: Vec<ProbedLane> = from.iter().filter_map(lane).collect();
-        let asked = ProbeRun {
+        let run = ProbeRun {
             lanes,
             probes: self.probes.clone(),
             outbox: self.outbox.clone(),
             links: self.uplink.links().clone(),
         };
-        asked.until_acknowledged(probe)
+        run.until_acknowledged(probe)
     }
 }
 
@@ -170,16 +170,16 @@ struct ProbedLane {
 impl ProbeRun {
     /// Acknowledges the probe once every lane has a receipt. Until then, reports why a receipt is missing.
     async fn until_acknowledged(mut self, probe: ProbeRequest) {
-        let mut told = None;
-        for look in 1_u32.. {
+        let mut reported = None;
+        for poll in 1_u32.. {
             self.lanes.retain(|lane| lane.acknowledged.events() <= lane.from);
             if self.lanes.is_empty() {
                 return probe.acknowledged().await;
             }
             let refused = self.append().await.err();
-            let reason = refused.or_else(|| (look % POLLS_PER_REPORT == 0).then(|| self.failure()).flatten());
-            if let Some(detail) = reason.filter(|reason| told.as_ref() != Some(reason)) {
-                told = Some(detail.clone());
+            let reason = refused.or_else(|| (poll % POLLS_PER_REPORT == 0).then(|| self.failure()).flatten());
+            if let Some(detail) = reason.filter(|reason| reported.as_ref() != Some(reason)) {
+                reported = Some(detail.clone());
                 probe.report_delay(detail).await;
             }
             tokio::time::sleep(POLL_INTERVAL).await;

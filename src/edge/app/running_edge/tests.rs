@@ -24,17 +24,17 @@ const MIB: u64 = 1 << 20;
 /// Starts a gateway with `config` and no Pulsar.
 fn running(config: &EdgeConfig) -> RunningEdge {
     let (clock, metrics, tasks) = (Clock::system(), Metrics::default(), Tasks::new());
-    let Components { outbox, router, broker: hub, forwarder: upstream, bridges: bridging, inference, .. } =
+    let Components { outbox, router, broker, forwarder, bridges, inference, .. } =
         Components::open(config, &clock, &metrics, (&tasks, &Authenticator::open())).unwrap();
     RunningEdge {
         outbox,
         router,
-        forwarder: upstream,
+        forwarder,
         uplink: Uplink::new(Links::default(), clock, &metrics),
-        bridges: bridging,
+        bridges,
         inference,
         authenticator: Authenticator::open(),
-        broker: hub,
+        broker,
         certificates: ClientCertificateMonitor::start(&tasks, &metrics),
         http: Settings::new(&config.http),
         logs: Logs::none(),

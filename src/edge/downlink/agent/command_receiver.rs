@@ -43,22 +43,22 @@ impl CommandReceiver {
     ///
     /// Rejected commands are acknowledged too, or Pulsar would redeliver them forever. A command that cannot be written
     /// to disk is retried, and blocks later commands.
-    pub async fn run(self, mut heard: mpsc::Receiver<(Bytes, CommandAck)>, stopping: CancellationToken) {
-        let mut orders = Vec::new();
-        while let Some(1..) = stopping.run_until_cancelled(heard.recv_many(&mut orders, COMMANDS_MAX)).await {
+    pub async fn run(self, mut incoming: mpsc::Receiver<(Bytes, CommandAck)>, stopping: CancellationToken) {
+        let mut batch = Vec::new();
+        while let Some(1..) = stopping.run_until_cancelled(incoming.recv_many(&mut batch, COMMANDS_MAX)).await {
             // Every command gets its sequence number before any of them waits for the disk, so they share one sync.
-            let all = join_all(orders.drain(..).map(|(bytes, taken)| self.handle(bytes, taken)));
+            let all = join_all(batch.drain(..).map(|(bytes, ack)| self.handle(bytes, ack)));
             if stopping.run_until_cancelled(all).await.is_none() {
                 return;
             }
         }
     }
 
-    async fn handle(&self, bytes: Bytes, taken: CommandAck) {
+    async fn handle(&self, bytes: Bytes, ack: CommandAck) {
         if let Err((reason, detail)) = self.store(&bytes).await {
             let _ = self.rejected.send(RejectedCommand { bytes, reason, detail }).await;
         }
-        taken.done();
+        ack.done();
     }
 
     async fn store(&self, bytes: &[u8]) -> Result<(), (&'static str, String)> {
@@ -84,11 +84,11 @@ impl CommandReceiver {
     }
 
     fn verify(&self, bytes: &[u8]) -> Result<Request, (&'static str, String)> {
-        let told = |refusal: Rejection| (refusal.code(), refusal.to_string());
-        let unreadable = |why: String| told(Rejection::Malformed { what: PayloadKind::Command, why });
+        let describe = |refusal: Rejection| (refusal.code(), refusal.to_string());
+        let unreadable = |why: String| describe(Rejection::Malformed { what: PayloadKind::Command, why });
         let envelope = Envelope::decode(bytes).map_err(|e| unreadable(e.to_string()))?;
         let trust = self.trust.borrow().clone();
-        let command = trust.verify(envelope, PayloadKind::Command).and_then(|v| Command::of(&v)).map_err(told)?;
+        let command = trust.verify(envelope, PayloadKind::Command).and_then(|v| Command::of(&v)).map_err(describe)?;
         let expires_in: Duration =
             command.remaining_lifetime(&self.node, trusted_now(&self.clock)).map_err(|refusal| {
                 (refusal.code(), format!("command {:?} for device {:?}: {refusal}", command.id, command.device))

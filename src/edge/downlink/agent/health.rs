@@ -82,8 +82,8 @@ async fn read_prefix(from: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>) {
     let Some(mut from) = from else { return };
     let mut buffer = [0; 1024];
     while let Ok(n @ 1..) = from.read(&mut buffer).await {
-        let room = OUTPUT_BYTES_MAX.saturating_sub(kept.len()).min(n);
-        kept.extend_from_slice(buffer.get(..room).unwrap_or_default());
+        let count = OUTPUT_BYTES_MAX.saturating_sub(kept.len()).min(n);
+        kept.extend_from_slice(buffer.get(..count).unwrap_or_default());
     }
 }
 

@@ -60,17 +60,21 @@ impl Inbox {
     /// stored keyring is no longer valid.
     pub fn new(
         node: &str,
-        own: &Downlink,
+        local: &Downlink,
         keyring: Option<Envelope>,
         accepted: LastAccepted,
     ) -> Result<(Self, Option<Rejection>), KeyError> {
-        let (trust, refused) = with_keyring(TrustStore::new(own)?, keyring);
+        let (trust, refused) = with_keyring(TrustStore::new(local)?, keyring);
         Ok((Self { node: node.to_owned(), trust, accepted, reported: VecDeque::new() }, refused))
     }
 
     /// Replaces the locally configured keys. Returns a rejection if the stored keyring is no longer valid with them.
-    pub fn set_local_keys(&mut self, own: &Downlink, keyring: Option<Envelope>) -> Result<Option<Rejection>, KeyError> {
-        let (trust, refused) = with_keyring(TrustStore::new(own)?, keyring);
+    pub fn set_local_keys(
+        &mut self,
+        local: &Downlink,
+        keyring: Option<Envelope>,
+    ) -> Result<Option<Rejection>, KeyError> {
+        let (trust, refused) = with_keyring(TrustStore::new(local)?, keyring);
         self.trust = trust;
         Ok(refused)
     }
@@ -100,13 +104,13 @@ impl Inbox {
     /// `settled` is the highest assignment number known to the trial. An accepted assignment with a higher number was
     /// interrupted by a restart, and is requested again.
     pub fn read(&mut self, bytes: &[u8], settled: AssignmentNumber, now: Option<Timestamp>) -> InboxOutcome {
-        let taken = self.accepted;
-        let accepted = match taken.assignment_number() > settled {
-            true => LastAccepted::new(taken.assignment_number().previous(), None),
-            false => taken,
+        let last = self.accepted;
+        let accepted = match last.assignment_number() > settled {
+            true => LastAccepted::new(last.assignment_number().previous(), None),
+            false => last,
         };
-        let situation = VerifyContext { node: &self.node, trust: &self.trust, accepted, now };
-        let InboxVerdict { keyring, state } = verify_inbox_message(bytes, &situation);
+        let context = VerifyContext { node: &self.node, trust: &self.trust, accepted, now };
+        let InboxVerdict { keyring, state } = verify_inbox_message(bytes, &context);
         let mut rejections = Vec::new();
         let keyring = keyring.and_then(|keyring| keyring.map_err(|refusal| rejections.push(refusal)).ok());
         // An assignment that was accepted before it expired is not rejected when it is redelivered later.
@@ -125,14 +129,14 @@ impl Inbox {
             state => state,
         };
         let request = match state {
-            Ok(offer) if offer.accepted.assignment_number() == taken.assignment_number() && offer.accepted != taken => {
-                rejections.push(Rejection::NumberReused { number: taken.assignment_number() });
+            Ok(offer) if offer.accepted.assignment_number() == last.assignment_number() && offer.accepted != last => {
+                rejections.push(Rejection::NumberReused { number: last.assignment_number() });
                 InboxRequest::Nothing
             }
             Ok(offer) => InboxRequest::Try(Box::new(offer)),
             Err(Rejection::Replayed { number }) => InboxRequest::ReportAgain(number),
-            Err(Rejection::NumberReused { number }) if number < taken.assignment_number() => {
-                rejections.push(Rejection::Older { number, accepted: taken.assignment_number() });
+            Err(Rejection::NumberReused { number }) if number < last.assignment_number() => {
+                rejections.push(Rejection::Older { number, accepted: last.assignment_number() });
                 InboxRequest::Nothing
             }
             Err(refusal) => {
@@ -169,11 +173,11 @@ impl Inbox {
 }
 
 /// Extends the locally configured keys with the stored keyring, unless that keyring is no longer valid.
-fn with_keyring(own: TrustStore, keyring: Option<Envelope>) -> (TrustStore, Option<Rejection>) {
-    match keyring.map(|keyring| own.with_keyring(keyring)) {
-        None => (own, None),
+fn with_keyring(local: TrustStore, keyring: Option<Envelope>) -> (TrustStore, Option<Rejection>) {
+    match keyring.map(|keyring| local.with_keyring(keyring)) {
+        None => (local, None),
         Some(Ok(trust)) => (trust, None),
-        Some(Err(refusal)) => (own, Some(refusal)),
+        Some(Err(refusal)) => (local, Some(refusal)),
     }
 }
 

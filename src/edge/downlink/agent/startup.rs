@@ -34,10 +34,10 @@ pub struct StartupConfig {
 
 impl StartupConfig {
     /// Uses only the local configuration, regardless of what is on disk.
-    pub fn local(machine: Machine, own: &LocalConfig) -> Self {
+    pub fn local(machine: Machine, local: &LocalConfig) -> Self {
         Self {
             machine,
-            config: own.config().clone(),
+            config: local.config().clone(),
             source: ConfigSource::Local,
             on_trial: false,
             // Applying the local configuration is the state machine's first action.
@@ -57,7 +57,7 @@ impl StartupConfig {
 /// be counted in the record before a document on trial is loaded. Fails if the disk cannot be read, in which case the
 /// committed configuration is unknown.
 pub fn choose_startup_config(
-    own: &LocalConfig,
+    local: &LocalConfig,
     store: &ConfigStore,
     policy: TrialPolicy,
     check: impl Fn(&EdgeConfig) -> Result<(), String>,
@@ -77,22 +77,22 @@ pub fn choose_startup_config(
                         Input::NotPersisted { write }
                     }
                 }),
-                Action::Apply { generation, place } => {
-                    let loaded = store::load(own, store.slots(), &place).and_then(|(config, warnings)| {
+                Action::Apply { generation, source } => {
+                    let loaded = store::load(local, store.slots(), &source).and_then(|(config, warnings)| {
                         // The local configuration is the last resort, so it is not checked here.
-                        let checked = if place == ConfigSource::Local { Ok(()) } else { check(&config) };
+                        let checked = if source == ConfigSource::Local { Ok(()) } else { check(&config) };
                         checked.map(|()| (config, warnings))
                     });
                     match loaded {
                         Ok((config, warnings)) => {
                             later.append(&mut actions);
                             let on_trial =
-                                machine.record().candidate.as_ref().is_some_and(|c| c.config.source == place);
-                            let before = on_trial.then(|| committed(own, store, &machine, &check));
+                                machine.record().candidate.as_ref().is_some_and(|c| c.config.source == source);
+                            let before = on_trial.then(|| committed(local, store, &machine, &check));
                             return Ok(StartupConfig {
                                 machine,
                                 config: before.unwrap_or(config),
-                                source: place,
+                                source,
                                 on_trial,
                                 generation,
                                 warnings,
@@ -120,24 +120,24 @@ pub fn choose_startup_config(
 
 /// Loads the committed configuration, falling back to the local one if that fails.
 fn committed(
-    own: &LocalConfig,
+    local: &LocalConfig,
     store: &ConfigStore,
     machine: &Machine,
     check: impl Fn(&EdgeConfig) -> Result<(), String>,
 ) -> EdgeConfig {
-    let loaded = store::load(own, store.slots(), &machine.record().committed.source);
+    let loaded = store::load(local, store.slots(), &machine.record().committed.source);
     let loaded = loaded.and_then(|(config, _)| check(&config).map(|()| config));
     loaded.unwrap_or_else(|reason| {
         tracing::error!(reason, "cannot load the committed document; falling back to the local configuration");
-        own.config().clone()
+        local.config().clone()
     })
 }
 
 /// Builds the inbox verifier from the locally configured keys, the stored keyring and the last accepted assignment.
-pub fn inbox(own: &EdgeConfig, store: Option<&ConfigStore>, settled: AssignmentNumber) -> Result<Inbox, KeyError> {
+pub fn inbox(local: &EdgeConfig, store: Option<&ConfigStore>, settled: AssignmentNumber) -> Result<Inbox, KeyError> {
     let (accepted, keyring) = store.map_or((None, None), |store| (store.accepted(), store.keyring()));
     let accepted = accepted.unwrap_or_else(|| accepted_after_loss(settled));
-    let (inbox, refused) = Inbox::new(&own.node.id, &own.downlink, keyring, accepted)?;
+    let (inbox, refused) = Inbox::new(&local.node.id, &local.downlink, keyring, accepted)?;
     if let Some(refusal) = refused {
         tracing::warn!(%refusal, "the stored keyring is no longer valid and is ignored");
     }

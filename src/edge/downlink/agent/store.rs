@@ -40,13 +40,13 @@ pub const DOCUMENT: &str = "document";
 const ACCEPTED_BYTES_MAX: usize = 4096;
 
 /// Maximum size of the `proven` file: enough for sixteen long URLs per document.
-const PROVEN_BYTES_MAX: usize = 64 * 1024;
+const VERIFIED_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum size of the `models` file, which holds part of an assignment and its number.
 const MODELS_BYTES_MAX: usize = 2 * ASSIGNMENT_BYTES_MAX;
 
 /// Number of documents whose verified addresses are kept: two for the slots, and two that may be assigned again.
-const PROVEN_MAX: usize = 4;
+const VERIFIED_DOCUMENTS_MAX: usize = 4;
 
 /// Disk space reserved for two documents of maximum size and the small files. A document that fixes a full disk, for
 /// example by shrinking the outbox, must still fit.
@@ -188,26 +188,26 @@ impl ConfigStore {
 
     /// Returns the addresses at which the assignment of `document` was found.
     pub fn verified_addresses(&self, document: Sha256Digest) -> Vec<Address> {
-        let found = self.all_verified_addresses().into_iter().find(|proven| proven.document == document);
-        let urls = found.map(|proven| proven.addresses).unwrap_or_default();
+        let found = self.all_verified_addresses().into_iter().find(|entry| entry.document == document);
+        let urls = found.map(|entry| entry.addresses).unwrap_or_default();
         urls.iter().filter_map(|url| Address::parse(url).ok()).collect()
     }
 
     /// Durably stores the addresses at which the assignment of `document` was found.
     pub fn save_verified_addresses(&self, document: Sha256Digest, addresses: &[Address]) -> io::Result<()> {
-        let proven = VerifiedAddresses { document, addresses: addresses.iter().map(ToString::to_string).collect() };
+        let entry = VerifiedAddresses { document, addresses: addresses.iter().map(ToString::to_string).collect() };
         let mut all = self.all_verified_addresses();
-        if all.first() == Some(&proven) {
+        if all.first() == Some(&entry) {
             return Ok(());
         }
         all.retain(|other| other.document != document);
-        all.insert(0, proven);
-        all.truncate(PROVEN_MAX);
+        all.insert(0, entry);
+        all.truncate(VERIFIED_DOCUMENTS_MAX);
         files::replace(&self.dir.join("proven"), &serde_json::to_vec(&all)?)
     }
 
     fn all_verified_addresses(&self) -> Vec<VerifiedAddresses> {
-        let bytes = self.read("proven", PROVEN_BYTES_MAX).unwrap_or_default();
+        let bytes = self.read("proven", VERIFIED_BYTES_MAX).unwrap_or_default();
         if bytes.is_empty() {
             return Vec::new();
         }
@@ -260,11 +260,12 @@ pub fn peek(data_dir: &Path) -> io::Result<Option<(Slots, SlotContents)>> {
 }
 
 /// Loads a document from its slot and applies it on top of the local configuration. Errors are single-line messages.
-pub fn load(own: &LocalConfig, slots: &Slots, place: &ConfigSource) -> Result<(EdgeConfig, Vec<Warning>), String> {
-    let ConfigSource::Slot { slot, digest } = place else { return Ok((own.config().clone(), Vec::new())) };
+pub fn load(local: &LocalConfig, slots: &Slots, source: &ConfigSource) -> Result<(EdgeConfig, Vec<Warning>), String> {
+    let ConfigSource::Slot { slot, digest } = source else { return Ok((local.config().clone(), Vec::new())) };
     let bytes = slots.read(*slot, digest).map_err(|e| e.to_string())?;
     let text = std::str::from_utf8(&bytes).map_err(|_| "the document is not UTF-8".to_owned())?;
-    let overlaid = own.with(PushedDocument { name: DOCUMENT, text }).map_err(|errors| one_line(&errors.to_string()))?;
+    let overlaid =
+        local.with(PushedDocument { name: DOCUMENT, text }).map_err(|errors| one_line(&errors.to_string()))?;
     Ok((overlaid.config, overlaid.warnings))
 }
 
@@ -303,7 +304,7 @@ mod tests {
             ),
             (1, 0)
         );
-        assert_eq!(store.all_verified_addresses().len(), PROVEN_MAX);
+        assert_eq!(store.all_verified_addresses().len(), VERIFIED_DOCUMENTS_MAX);
         assert!(matches!(ConfigStore::open(dir.path()), Err(StoreError::InUse(_))));
         assert_eq!(peek(dir.path()).unwrap().unwrap().1.record, Ok(None));
         let mode = fs::metadata(store.dir()).unwrap().permissions().mode();

@@ -295,11 +295,11 @@ impl CommandQueue {
 
     /// Releases a claim obtained through [`AnswerDecision::Report`]. Set `maybe_stored` if the event may have been
     /// stored despite a failure.
-    pub fn release(&mut self, subject: &CommandRef, doubtful: bool) {
+    pub fn release(&mut self, subject: &CommandRef, maybe_stored: bool) {
         let key = (subject.device.clone(), subject.id.clone());
         if let Some(claimed) = self.claims.get_mut(&key) {
             claimed.active = claimed.active.saturating_sub(1);
-            claimed.maybe_stored |= doubtful;
+            claimed.maybe_stored |= maybe_stored;
             if claimed.active == 0 && !claimed.maybe_stored {
                 self.claims.remove(&key);
             }
@@ -343,9 +343,9 @@ impl CommandQueue {
     }
 
     /// Returns up to `max` expired or canceled commands whose result event is not stored yet.
-    pub fn unreported(&self, most: usize) -> Vec<Arc<FinishedCommand>> {
+    pub fn unreported(&self, max: usize) -> Vec<Arc<FinishedCommand>> {
         let closed = |(seq, (device, _)): (&u64, &Key)| self.devices.get(device)?.closed.get(seq).cloned();
-        self.unreported.iter().take(most).filter_map(closed).collect()
+        self.unreported.iter().take(max).filter_map(closed).collect()
     }
 
     /// Records that the result event of an expired or canceled command has been stored.
@@ -547,18 +547,18 @@ impl CommandQueue {
             return Ok(());
         }
         let mut freed = 0;
-        let mut go = Vec::new();
+        let mut victims = Vec::new();
         for (seq, (device, id)) in self.eviction_order(now) {
             if freed >= needed {
                 break;
             }
             freed += self.devices.get(device).and_then(|d| d.closed.get(&seq)).map_or(0, |c| c.cost());
-            go.push((device.clone(), id.clone()));
+            victims.push((device.clone(), id.clone()));
         }
         if freed < needed {
             return Err(CommandRejection::Full { bytes: self.bytes, max });
         }
-        go.iter().for_each(|key| self.evict(key));
+        victims.iter().for_each(|key| self.evict(key));
         Ok(())
     }
 
@@ -568,9 +568,9 @@ impl CommandQueue {
         let old = old.filter(|(_, (expires, _))| *expires <= now);
         let old: Vec<Key> = old.map(|(_, (_, key))| key.clone()).collect();
         old.iter().for_each(|key| self.evict(key));
-        let over = self.remembered.len().saturating_sub(REMEMBERED_MAX);
-        if over > 0 {
-            let first: Vec<Key> = self.eviction_order(now).take(over).map(|(_, key)| key.clone()).collect();
+        let excess = self.remembered.len().saturating_sub(REMEMBERED_MAX);
+        if excess > 0 {
+            let first: Vec<Key> = self.eviction_order(now).take(excess).map(|(_, key)| key.clone()).collect();
             first.iter().for_each(|key| self.evict(key));
         }
     }

@@ -182,12 +182,12 @@ impl Commands {
         if let Some(reason) = newer {
             return Err(OpenError::Version { dir, reason });
         }
-        let line = RunningTimeline::resume(core.time(), clock);
-        core.finish_restore(line.now());
-        let meters = metrics::CommandMetrics::new(metrics);
-        meters.export(&core.counts());
+        let timeline = RunningTimeline::resume(core.time(), clock);
+        core.finish_restore(timeline.now());
+        let command_metrics = metrics::CommandMetrics::new(metrics);
+        command_metrics.export(&core.counts());
         Ok(Self(Arc::new(Inner {
-            queue: PersistentState::new(core, journal, line),
+            queue: PersistentState::new(core, journal, timeline),
             clock: clock.clone(),
             node: config.node.id.clone(),
             expiry: commands.expiry,
@@ -197,7 +197,7 @@ impl Commands {
             topics: Topics::new(config),
             watchers: watch::Watchers::default(),
             mirror: mqtt_mirror::Changes::default(),
-            metrics: meters,
+            metrics: command_metrics,
         })))
     }
 

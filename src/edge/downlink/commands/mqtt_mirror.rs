@@ -166,11 +166,12 @@ pub fn start(commands: &Commands, publisher: &dyn Publisher) {
 
 /// Publishes `changes` in order. Items that fail are queued again, and the last error is returned.
 async fn publish_all(commands: &Commands, publisher: &dyn Publisher, changes: Vec<DirtyItem>) -> Result<(), String> {
-    let look = |core: &CommandQueue, _: Millis| changes.iter().map(|change| change.current(core)).collect::<Vec<_>>();
-    let shown = match commands.0.read(look).await {
-        Ok(there) => {
-            let each = changes.iter().zip(there);
-            join_all(each.map(|(change, there)| publish_one(commands, publisher, change, there))).await
+    let read_current =
+        |core: &CommandQueue, _: Millis| changes.iter().map(|change| change.current(core)).collect::<Vec<_>>();
+    let shown = match commands.0.read(read_current).await {
+        Ok(current) => {
+            let each = changes.iter().zip(current);
+            join_all(each.map(|(change, current)| publish_one(commands, publisher, change, current))).await
         }
         Err(e) => vec![Err(e.to_string()); changes.len()],
     };
@@ -188,10 +189,10 @@ async fn publish_one(
     commands: &Commands,
     publisher: &dyn Publisher,
     change: &DirtyItem,
-    there: Option<MirroredItem>,
+    current: Option<MirroredItem>,
 ) -> Result<(), String> {
     let (topics, now) = (&commands.0.topics, commands.0.queue.timeline().now());
-    match there {
+    match current {
         Some(MirroredItem::Command(command)) if command.expires > now => {
             let (device, id) = (&command.device, &command.id);
             let message =

@@ -73,11 +73,11 @@ impl Topics {
 /// Matches the start of `topic` against `template`, and returns the device name and the remaining levels.
 fn match_template<'a>(template: &str, topic: &'a str) -> Option<(&'a str, Option<&'a str>)> {
     let (mut device, mut rest) = (None, Some(topic));
-    for wanted in template.split('/') {
+    for expected in template.split('/') {
         let (level, more) = rest?.split_once('/').map_or((rest?, None), |(level, more)| (level, Some(more)));
-        let fits = match wanted {
+        let fits = match expected {
             DEVICE => *device.get_or_insert(level) == level,
-            _ => wanted == level,
+            _ => expected == level,
         };
         if !fits {
             return None;

@@ -254,8 +254,8 @@ impl LinkCore {
 
     /// Closes all channels and connections, so that the broker releases their consumer and producer names immediately.
     pub fn close(&mut self, out: &mut Vec<Effect>) {
-        for part in LinkChannel::ALL {
-            self.close_channel(part, out);
+        for channel in LinkChannel::ALL {
+            self.close_channel(channel, out);
         }
         out.extend(self.connections.drain(..).map(|w| if w.up { Effect::Finish(w.id) } else { Effect::Drop(w.id) }));
         self.fail_reports(&ReportError::Down("the link settings changed, or the process is stopping".to_owned()), out);
@@ -292,13 +292,13 @@ impl LinkCore {
             out.extend(requests::restore_permits(id, permits).map(|flow| send(wire, flow)));
         }
         self.request_backlog(now, out);
-        for part in LinkChannel::ALL {
-            match &self.slot(part).state {
-                ChannelState::Waiting(until) if *until <= now => self.start_opening(part, now, out),
+        for channel in LinkChannel::ALL {
+            match &self.slot(channel).state {
+                ChannelState::Waiting(until) if *until <= now => self.start_opening(channel, now, out),
                 ChannelState::Opening(step) if step.deadline().is_some_and(|at| at <= now) => {
                     let step = step.description();
-                    let broker = self.broker_of(part);
-                    self.fail(part, LinkError::Timeout { broker, step, limit: REQUEST_TIMEOUT }, now, out);
+                    let broker = self.broker_of(channel);
+                    self.fail(channel, LinkError::Timeout { broker, step, limit: REQUEST_TIMEOUT }, now, out);
                 }
                 _ => {}
             }
@@ -315,7 +315,7 @@ impl LinkCore {
             }
             keep
         });
-        let open = |part| matches!(self.slot(part).state, ChannelState::Open { .. });
+        let open = |channel| matches!(self.slot(channel).state, ChannelState::Open { .. });
         let connected = open(LinkChannel::Inbox) && open(LinkChannel::Reports);
         if connected && !self.connected {
             out.push(Effect::Connected);
@@ -326,32 +326,32 @@ impl LinkCore {
     fn handle_connected(&mut self, wire: u64, now: Instant, out: &mut Vec<Effect>) {
         let Some(found) = self.connections.iter_mut().find(|w| w.id == wire) else { return };
         (found.up, found.keep_alive) = (true, KeepAlive::new(now));
-        for part in LinkChannel::ALL {
-            if self.slot(part).state.wire() == Some(wire) {
-                self.proceed(part, now, out);
+        for channel in LinkChannel::ALL {
+            if self.slot(channel).state.wire() == Some(wire) {
+                self.proceed(channel, now, out);
             }
         }
     }
 
     fn handle_lost(&mut self, wire: u64, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
         let Some(at) = self.connections.iter().position(|w| w.id == wire) else { return };
-        let place = self.connections.swap_remove(at).address;
-        let error = if self.settings.addresses.contains(&place.0) { error } else { error.for_owner() };
+        let address = self.connections.swap_remove(at).address;
+        let error = if self.settings.addresses.contains(&address.0) { error } else { error.for_owner() };
         self.attempt = self.attempt.wrapping_add(1);
         let (soon, random) = (now + self.jitter.up_to(self.settings.retry_max), self.jitter.bits());
         let text = error.to_string();
-        for part in LinkChannel::ALL {
-            let slot = self.slot_mut(part);
+        for channel in LinkChannel::ALL {
+            let slot = self.slot_mut(channel);
             if slot.state.wire() != Some(wire) {
                 continue;
             }
             // Back off if a lookup led to the failed broker. Each attempt starts with a lookup, and thousands of
             // gateways would overload the remaining brokers.
-            let was_sent_there = matches!(&slot.state, ChannelState::Opening(step) if step.was_sent_to(&place));
+            let was_redirected = matches!(&slot.state, ChannelState::Opening(step) if step.was_redirected_to(&address));
             slot.reset_backoff_if_steady(now);
             slot.state =
-                ChannelState::Waiting(if was_sent_there { now + slot.backoff.after_failure(random) } else { soon });
-            self.reset_channel(part, &text, out);
+                ChannelState::Waiting(if was_redirected { now + slot.backoff.after_failure(random) } else { soon });
+            self.reset_channel(channel, &text, out);
         }
         self.last_error = Some(text);
         out.push(Effect::Failed(None, error));
@@ -367,46 +367,46 @@ impl LinkCore {
         let until = now + self.jitter.up_to(self.settings.retry_max);
         let error = LinkError::NoAssignment { broker: service.authority() };
         let text = error.to_string();
-        for part in LinkChannel::ALL {
-            self.close_channel(part, out);
-            self.slot_mut(part).state = ChannelState::Waiting(until);
-            self.reset_channel(part, &text, out);
+        for channel in LinkChannel::ALL {
+            self.close_channel(channel, out);
+            self.slot_mut(channel).state = ChannelState::Waiting(until);
+            self.reset_channel(channel, &text, out);
         }
         self.last_error = Some(text);
         out.push(Effect::Failed(None, error));
     }
 
     /// Closes a channel at the broker and schedules a retry, leaving the other channels open.
-    fn fail(&mut self, part: LinkChannel, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
-        self.close_channel(part, out);
-        self.schedule_retry(part, error, now, out);
+    fn fail(&mut self, channel: LinkChannel, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
+        self.close_channel(channel, out);
+        self.schedule_retry(channel, error, now, out);
     }
 
     /// Schedules a retry of a channel, which must already be closed at the broker.
-    fn schedule_retry(&mut self, part: LinkChannel, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
+    fn schedule_retry(&mut self, channel: LinkChannel, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
         let random = self.jitter.bits();
-        let slot = self.slot_mut(part);
+        let slot = self.slot_mut(channel);
         slot.reset_backoff_if_steady(now);
         slot.state = ChannelState::Waiting(now + slot.backoff.after_failure(random));
         let text = error.to_string();
-        self.reset_channel(part, &text, out);
+        self.reset_channel(channel, &text, out);
         self.last_error = Some(text);
-        out.push(Effect::Failed(Some(part), error));
+        out.push(Effect::Failed(Some(channel), error));
     }
 
     /// Asks the broker to close the channel's consumer or producer, if it may exist.
-    fn close_channel(&mut self, part: LinkChannel, out: &mut Vec<Effect>) {
-        let Some((wire, id)) = self.slot(part).state.at_broker() else { return };
+    fn close_channel(&mut self, channel: LinkChannel, out: &mut Vec<Effect>) {
+        let Some((wire, id)) = self.slot(channel).state.at_broker() else { return };
         let request = self.next_id();
-        let close = match part {
+        let close = match channel {
             LinkChannel::Reports => requests::close_producer(id, request),
             LinkChannel::Inbox | LinkChannel::Commands => requests::close_consumer(id, request),
         };
         out.push(send(wire, close));
     }
 
-    fn reset_channel(&mut self, part: LinkChannel, why: &str, out: &mut Vec<Effect>) {
-        match part {
+    fn reset_channel(&mut self, channel: LinkChannel, why: &str, out: &mut Vec<Effect>) {
+        match channel {
             LinkChannel::Inbox => self.search = LastMessageSearch::default(),
             LinkChannel::Commands => self.unacked.disconnected(),
             LinkChannel::Reports => self.fail_reports(&ReportError::Down(why.to_owned()), out),
@@ -438,33 +438,33 @@ impl LinkCore {
             self.handle_backlog(&left, now, out);
         } else if let Some(request) = response_id(&command) {
             let of = |slot: &ChannelSlot| matches!(&slot.state, ChannelState::Opening(step) if step.is_answered_by(wire, request));
-            if let Some(part) = LinkChannel::ALL.into_iter().find(|part| of(self.slot(*part))) {
-                self.handle_response(part, command, now, out);
+            if let Some(channel) = LinkChannel::ALL.into_iter().find(|part| of(self.slot(*part))) {
+                self.handle_response(channel, command, now, out);
             }
         }
     }
 
     /// Handles the broker closing a consumer or producer. IDs are unique across both kinds.
     fn handle_closed(&mut self, wire: u64, id: u64, now: Instant, out: &mut Vec<Effect>) {
-        for part in LinkChannel::ALL {
-            if self.slot(part).state.at_broker() == Some((wire, id)) {
-                let topic = self.slot(part).topic.clone();
-                let error = LinkError::Closed { broker: self.broker_of(part), what: part.client_kind(), topic };
-                self.schedule_retry(part, error, now, out);
+        for channel in LinkChannel::ALL {
+            if self.slot(channel).state.at_broker() == Some((wire, id)) {
+                let topic = self.slot(channel).topic.clone();
+                let error = LinkError::Closed { broker: self.broker_of(channel), what: channel.client_kind(), topic };
+                self.schedule_retry(channel, error, now, out);
             }
         }
     }
 
-    fn slot(&self, part: LinkChannel) -> &ChannelSlot {
-        &self.slots[part as usize]
+    fn slot(&self, channel: LinkChannel) -> &ChannelSlot {
+        &self.slots[channel as usize]
     }
 
-    fn slot_mut(&mut self, part: LinkChannel) -> &mut ChannelSlot {
-        &mut self.slots[part as usize]
+    fn slot_mut(&mut self, channel: LinkChannel) -> &mut ChannelSlot {
+        &mut self.slots[channel as usize]
     }
 
-    fn broker_of(&self, part: LinkChannel) -> String {
-        let wire = self.slot(part).state.wire();
+    fn broker_of(&self, channel: LinkChannel) -> String {
+        let wire = self.slot(channel).state.wire();
         self.connections.iter().find(|w| Some(w.id) == wire).map_or_else(String::new, |w| w.address.0.authority())
     }
 

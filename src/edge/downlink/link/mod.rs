@@ -137,8 +137,8 @@ pub struct CommandAck(Option<Box<dyn FnOnce(bool) + Send>>);
 
 impl CommandAck {
     /// Creates a handle that calls `on_finish` exactly once: with `true` if acknowledged, with `false` if dropped.
-    pub fn new(tell: impl FnOnce(bool) + Send + 'static) -> Self {
-        Self(Some(Box::new(tell)))
+    pub fn new(on_finish: impl FnOnce(bool) + Send + 'static) -> Self {
+        Self(Some(Box::new(on_finish)))
     }
 
     /// Acknowledges the command to Pulsar. Call this once the command is in the journal.
@@ -147,8 +147,8 @@ impl CommandAck {
     }
 
     fn finish(&mut self, done: bool) {
-        if let Some(tell) = self.0.take() {
-            tell(done);
+        if let Some(on_finish) = self.0.take() {
+            on_finish(done);
         }
     }
 }
@@ -215,18 +215,18 @@ pub struct Link {
 
 impl Link {
     /// Spawns the link's task. It does not connect until [`Link::set`] is called.
-    pub fn start(tasks: &Tasks, clock: Clock, meters: ControlLinkMetrics) -> (Self, mpsc::Receiver<LinkEvent>) {
-        let (wanted, target) = watch::channel(LinkTarget::default());
-        let (reports, orders) = mpsc::channel(REPORTS_MAX);
+    pub fn start(tasks: &Tasks, clock: Clock, metrics: ControlLinkMetrics) -> (Self, mpsc::Receiver<LinkEvent>) {
+        let (desired, target) = watch::channel(LinkTarget::default());
+        let (reports, report_rx) = mpsc::channel(REPORTS_MAX);
         // Capacity 1 keeps the next event ready. Later events wait in `Pending`, where newer ones replace older ones.
-        let (events, hears) = mpsc::channel(1);
+        let (events, event_rx) = mpsc::channel(1);
         let status = Status::default();
         let stop = tasks.stopping().clone();
         tasks.spawn(
             "control link",
-            run::run(run::TaskChannels { target, reports: orders, events }, status.clone(), clock, meters, stop),
+            run::run(run::TaskChannels { target, reports: report_rx, events }, status.clone(), clock, metrics, stop),
         );
-        (Self { target: Arc::new(wanted), reports, status, key: Arc::default() }, hears)
+        (Self { target: Arc::new(desired), reports, status, key: Arc::default() }, event_rx)
     }
 
     /// Switches the link to `settings`, or turns it off for `None`. Later events carry `generation`.
@@ -234,13 +234,13 @@ impl Link {
     /// If the settings changed, the old connection is closed first. Otherwise it is kept, and reported as connected
     /// under the new generation.
     pub fn set(&self, settings: Option<Settings>, generation: u64) {
-        self.target.send_modify(|wanted| (wanted.settings, wanted.generation) = (settings, generation));
+        self.target.send_modify(|desired| (desired.settings, desired.generation) = (settings, generation));
     }
 
     /// Tries the next configured address, if there is one. Call this when the current inbox has no assignment for this
     /// gateway.
     pub fn try_next_address(&self) {
-        self.target.send_modify(|wanted| wanted.address_changes = wanted.address_changes.wrapping_add(1));
+        self.target.send_modify(|desired| desired.address_changes = desired.address_changes.wrapping_add(1));
     }
 
     pub fn has_signing_key(&self) -> bool {

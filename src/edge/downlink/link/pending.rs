@@ -29,12 +29,12 @@ impl Pending {
         (self.inbox, self.unreadable) = (Some((at, bytes)), None);
     }
 
-    pub fn set_unreadable(&mut self, unfit: EntryError) {
-        self.unreadable = Some(unfit);
+    pub fn set_unreadable(&mut self, error: EntryError) {
+        self.unreadable = Some(error);
     }
 
-    pub fn push_command(&mut self, bytes: Bytes, taken: CommandAck) {
-        self.commands.push_back((bytes, taken));
+    pub fn push_command(&mut self, bytes: Bytes, ack: CommandAck) {
+        self.commands.push_back((bytes, ack));
     }
 
     pub fn is_empty(&self) -> bool {
@@ -54,8 +54,8 @@ impl Pending {
             Some((at, None)) => return Some(LinkEvent::Empty { generation, at }),
             None => {}
         }
-        if let Some(unfit) = self.unreadable.take() {
-            return Some(LinkEvent::Unreadable { generation, reason: unfit.reason(), detail: unfit.to_string() });
+        if let Some(error) = self.unreadable.take() {
+            return Some(LinkEvent::Unreadable { generation, reason: error.reason(), detail: error.to_string() });
         }
         let (bytes, ack) = self.commands.pop_front()?;
         // Free the queue's buffer, which would otherwise keep the capacity of the largest burst.

@@ -72,14 +72,14 @@ struct Task {
 
 /// Runs the link until `stop` is canceled or the other ends of its channels are dropped.
 pub(super) async fn run(
-    mut ends: TaskChannels,
+    mut channels: TaskChannels,
     status: Status,
     clock: Clock,
-    meters: ControlLinkMetrics,
+    metrics: ControlLinkMetrics,
     stop: CancellationToken,
 ) -> Result<(), Infallible> {
     let (settle, mut settled) = mpsc::unbounded_channel();
-    let mut task = Task::new(settle, status, clock, meters);
+    let mut task = Task::new(settle, status, clock, metrics);
     loop {
         let Task { connections: wires, async_tasks: chores, core, pending, generation, .. } = &mut task;
         let deadlines = core.as_ref().and_then(LinkCore::deadline).into_iter().chain(wires.deadline());
@@ -87,14 +87,14 @@ pub(super) async fn run(
         let (wire, event) = tokio::select! {
             biased;
             () = stop.cancelled() => break,
-            () = ends.events.closed() => break,
-            changed = ends.target.changed() => {
+            () = channels.events.closed() => break,
+            changed = channels.target.changed() => {
                 let Ok(()) = changed else { break };
-                let wanted = ends.target.borrow_and_update().clone();
-                task.set(wanted).await;
+                let target = channels.target.borrow_and_update().clone();
+                task.set(target).await;
                 continue;
             }
-            permit = ends.events.reserve(), if !pending.is_empty() => {
+            permit = channels.events.reserve(), if !pending.is_empty() => {
                 if let (Ok(permit), Some(heard)) = (permit, pending.next(*generation)) {
                     permit.send(heard);
                 }
@@ -106,7 +106,7 @@ pub(super) async fn run(
                 }
                 continue;
             }
-            order = ends.reports.recv() => {
+            order = channels.reports.recv() => {
                 let Some(order) = order else { break };
                 task.report(order);
                 continue;
@@ -280,11 +280,11 @@ impl Task {
         });
     }
 
-    fn report(&mut self, order: ReportRequest) {
+    fn report(&mut self, request: ReportRequest) {
         self.last_report += 1;
-        self.answers.insert(self.last_report, order.answer);
+        self.answers.insert(self.last_report, request.answer);
         if self.core.is_some() {
-            self.handle(Input::Report(self.last_report, order.bytes));
+            self.handle(Input::Report(self.last_report, request.bytes));
         } else {
             self.answer(self.last_report, Err(ReportError::Off));
         }
@@ -301,10 +301,10 @@ impl Task {
         }
     }
 
-    async fn set(&mut self, wanted: LinkTarget) {
-        let moves = std::mem::replace(&mut self.address_changes, wanted.address_changes) != wanted.address_changes;
-        self.generation = wanted.generation;
-        if wanted.settings.as_ref() == self.core.as_ref().map(LinkCore::settings) {
+    async fn set(&mut self, target: LinkTarget) {
+        let moves = std::mem::replace(&mut self.address_changes, target.address_changes) != target.address_changes;
+        self.generation = target.generation;
+        if target.settings.as_ref() == self.core.as_ref().map(LinkCore::settings) {
             match &self.core {
                 Some(core) if core.is_connected() => self.pending.set_state(Ok(())),
                 // Report the next failure again for the new generation.
@@ -317,7 +317,7 @@ impl Task {
             return;
         }
         self.close().await;
-        let Some(settings) = wanted.settings else {
+        let Some(settings) = target.settings else {
             self.set_state(LinkState::Off);
             self.pending.set_state(Err(ReportError::Off.to_string()));
             return;
@@ -369,11 +369,11 @@ impl Task {
     fn record_failure(&mut self, part: Option<LinkChannel>, error: &LinkError) -> String {
         let (text, now, class) = (error.to_string(), self.clock.unix_ms(), error.class());
         self.metrics.error(class);
-        let said = (part, text.clone());
-        let repeated = self.logged.contains(&said);
+        let entry = (part, text.clone());
+        let repeated = self.logged.contains(&entry);
         if !repeated {
             self.logged.truncate(LOGGED_MAX - 1);
-            self.logged.push_front(said);
+            self.logged.push_front(entry);
         }
         self.status.update(|s| {
             s.last_error = Some(text.clone());

@@ -23,7 +23,7 @@ pub struct Incoming {
 }
 
 impl From<Entry> for Incoming {
-    fn from(Entry { to, counted, payload }: Entry) -> Self {
+    fn from(Entry { command: to, permits: counted, payload }: Entry) -> Self {
         // If the checksum is wrong, the number of messages may be wrong too.
         let permits = counted.filter(|_| payload != Err(EntryError::Checksum));
         let messages = payload.and_then(|payload| payload.messages(&LIMITS));

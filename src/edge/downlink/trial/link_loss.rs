@@ -22,7 +22,7 @@ use super::record::{Config, ConfigFailureReason, ConfigSource, Failure, Outcome,
 use super::{Action, AssignmentNumber, Millis};
 
 /// Maximum interval between two attempts with fallback settings.
-pub const AWAY_MS_MAX: Millis = 24 * 3_600_000;
+pub const FALLBACK_DELAY_MS_MAX: Millis = 24 * 3_600_000;
 
 /// Maximum time that one step adds to the offline time, because nothing could connect while the machine was suspended.
 const STEP_MS_MAX: Millis = 60_000;
@@ -39,7 +39,7 @@ pub(super) struct FallbackLink {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LinkLoss {
     /// Time up to which the record includes the offline time.
-    stepped: Millis,
+    counted_until: Millis,
     /// The offline time that was last written to disk.
     saved_ms: Millis,
     pub fallback: Option<FallbackLink>,
@@ -57,7 +57,7 @@ impl Machine {
     fn can_fall_back(&self) -> bool {
         matches!(self.phase, Phase::Idle | Phase::Waiting { .. })
             && self.record.committed.source != ConfigSource::Local
-            && self.running.place == self.record.committed.source
+            && self.running.source == self.record.committed.source
             && self.running.proof.applied
             && !self.running.candidate
     }
@@ -67,14 +67,14 @@ impl Machine {
         doubled(
             self.policy.lost_after_ms,
             u32::from(self.record.fallback_attempts),
-            AWAY_MS_MAX.max(self.policy.lost_after_ms),
+            FALLBACK_DELAY_MS_MAX.max(self.policy.lost_after_ms),
         )
     }
 
     /// Adds up the offline time, and saves it four times per fallback delay.
     pub(super) fn count_offline_time(&mut self, now: Millis) {
-        let step = now.saturating_sub(self.link_loss.stepped).min(STEP_MS_MAX);
-        self.link_loss.stepped = now.max(self.link_loss.stepped);
+        let step = now.saturating_sub(self.link_loss.counted_until).min(STEP_MS_MAX);
+        self.link_loss.counted_until = now.max(self.link_loss.counted_until);
         if !self.can_fall_back() || self.running.proof.connected || self.link_loss.fallback.is_some() {
             return;
         }
@@ -100,7 +100,7 @@ impl Machine {
     /// Starts a fallback attempt when one is due, and moves on to the next configuration when an attempt times out.
     pub(super) fn advance_fallback(&mut self, now: Millis) {
         match self.link_loss.fallback {
-            Some(look) if look.until <= now => self.try_next_fallback(now, Some(look.config.source)),
+            Some(fallback) if fallback.until <= now => self.try_next_fallback(now, Some(fallback.config.source)),
             Some(_) => {}
             None if self.can_fall_back()
                 && !self.running.proof.connected
@@ -117,19 +117,19 @@ impl Machine {
 
     /// Moves on to the next configuration, because the current fallback settings are unusable.
     pub(super) fn skip_fallback(&mut self, now: Millis, generation: u64) {
-        if let Some(look) = self.link_loss.fallback.filter(|look| look.generation == generation) {
-            self.try_next_fallback(now, Some(look.config.source));
+        if let Some(fallback) = self.link_loss.fallback.filter(|look| look.generation == generation) {
+            self.try_next_fallback(now, Some(fallback.config.source));
         }
     }
 
     fn try_next_fallback(&mut self, now: Millis, before: Option<ConfigSource>) {
         let local = Config { number: AssignmentNumber::default(), source: ConfigSource::Local };
-        let places = self.record.previous.into_iter().chain([local]);
-        let mut places = places.filter(|config| config.source != self.record.committed.source);
+        let candidates = self.record.previous.into_iter().chain([local]);
+        let mut candidates = candidates.filter(|config| config.source != self.record.committed.source);
         let next = match before {
-            None => places.next(),
+            None => candidates.next(),
             Some(ConfigSource::Local) => None,
-            Some(ConfigSource::Slot { .. }) => places.find(|config| config.source == ConfigSource::Local),
+            Some(ConfigSource::Slot { .. }) => candidates.find(|config| config.source == ConfigSource::Local),
         };
         let generation = self.next_id();
         self.link_loss.fallback = next.map(|config| {
@@ -140,30 +140,32 @@ impl Machine {
             // No configuration is left to try, so the link returns to its normal settings.
             self.running.generation = generation;
         }
-        let place = next.map_or(self.running.place, |config| config.source);
-        self.actions.push(Action::TryFallbackLink { generation, place });
+        let place = next.map_or(self.running.source, |config| config.source);
+        self.actions.push(Action::TryFallbackLink { generation, source: place });
     }
 
     /// Commits the fallback configuration whose settings reached the cloud.
     pub(super) fn commit_fallback(&mut self, generation: u64) {
-        let Some(look) = self.link_loss.fallback.filter(|look| look.generation == generation) else { return };
-        let is_held = look.config.source == ConfigSource::Local || self.record.previous == Some(look.config);
+        let Some(fallback) = self.link_loss.fallback.filter(|look| look.generation == generation) else { return };
+        let is_held = fallback.config.source == ConfigSource::Local || self.record.previous == Some(fallback.config);
         if !self.can_fall_back() || !is_held {
             return;
         }
-        let dead = std::mem::replace(&mut self.record.committed, look.config);
+        let dead = std::mem::replace(&mut self.record.committed, fallback.config);
         self.record.previous = Some(dead);
         (self.record.offline_ms, self.record.fallback_attempts, self.link_loss.saved_ms) = (0, 0, 0);
         let known = self.running.proof.last_detail();
-        let instead = match look.config.source {
+        let instead = match fallback.config.source {
             ConfigSource::Local => "running the local configuration instead".to_owned(),
-            ConfigSource::Slot { .. } => format!("running the document of assignment {} instead", look.config.number),
+            ConfigSource::Slot { .. } => {
+                format!("running the document of assignment {} instead", fallback.config.number)
+            }
         };
         let failure = Failure::new(ConfigFailureReason::LinkLost, format!("{instead}; {known}"));
         self.record.report(dead.number, Outcome::Fallback, Some(failure));
-        if look.config.number > dead.number {
+        if fallback.config.number > dead.number {
             // This configuration was itself replaced by an earlier fallback, so report it as committed again.
-            self.record.report(look.config.number, Outcome::Committed, None);
+            self.record.report(fallback.config.number, Outcome::Committed, None);
         }
         self.mark_changed();
         self.apply_committed();
@@ -171,13 +173,13 @@ impl Machine {
 
     /// Returns the next time at which [`Machine::advance_fallback`] must run or the offline time must be updated.
     pub(super) fn fallback_deadline(&self) -> Option<Millis> {
-        if let Some(look) = self.link_loss.fallback {
-            return Some(look.until);
+        if let Some(fallback) = self.link_loss.fallback {
+            return Some(fallback.until);
         }
         if !self.can_fall_back() {
             return None;
         }
         let left = self.fallback_delay().saturating_sub(self.record.offline_ms);
-        (!self.running.proof.connected).then(|| self.link_loss.stepped.saturating_add(left.clamp(1, STEP_MS_MAX)))
+        (!self.running.proof.connected).then(|| self.link_loss.counted_until.saturating_add(left.clamp(1, STEP_MS_MAX)))
     }
 }

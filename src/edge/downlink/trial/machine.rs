@@ -5,7 +5,7 @@ use super::proof::{Evidence, TrialCheck};
 use super::record::{Candidate, ConfigFailureReason, ConfigSource, Failure, Outcome, Slot, Stage, TrialRecord};
 use super::{
     Action, AssignmentNumber, Input, Millis, OfferedConfig, REPORT_RETRY_MS, RETRY_MS_FIRST, RETRY_MS_MAX, STEP_MS_MAX,
-    TURN_MS_FIRST, TURN_MS_MAX, TrialPolicy,
+    TRIAL_INTERVAL_MS_FIRST, TRIAL_INTERVAL_MS_MAX, TrialPolicy,
 };
 
 /// State machine that decides which configuration runs, and when a candidate is committed or reverted.
@@ -41,7 +41,7 @@ pub(super) enum Phase {
     /// The candidate is running or about to run.
     Trial {
         /// Time up to which the record includes the trial's elapsed time.
-        stepped: Millis,
+        counted_until: Millis,
         /// The elapsed time that was last written to disk.
         saved_ms: Millis,
     },
@@ -55,7 +55,7 @@ pub(super) enum Phase {
     /// The candidate waits for its next trial.
     Waiting {
         /// Time of the next trial, even if the committed configuration has not reached Pulsar by then.
-        turn: Millis,
+        next_trial: Millis,
     },
 }
 
@@ -78,7 +78,7 @@ pub(super) struct Disk {
 #[derive(Debug)]
 pub(super) struct Running {
     pub generation: u64,
-    pub place: ConfigSource,
+    pub source: ConfigSource,
     /// Whether the running configuration is the candidate.
     pub candidate: bool,
     pub proof: Evidence,
@@ -107,7 +107,7 @@ impl Machine {
             disk: Disk { durable_reports: if stored { reports } else { 0 }, ..Disk::default() },
             running: Running {
                 generation: 0,
-                place: ConfigSource::Local,
+                source: ConfigSource::Local,
                 candidate: false,
                 proof: Evidence::new(1),
                 failures: 0,
@@ -139,7 +139,7 @@ impl Machine {
 
     /// Returns the time left for the candidate to prove itself, or `None` if no trial is running.
     pub fn left_ms(&self, now: Millis) -> Option<Millis> {
-        let Phase::Trial { stepped, .. } = self.phase else { return None };
+        let Phase::Trial { counted_until: stepped, .. } = self.phase else { return None };
         let used = self.used_ms().saturating_add(now.saturating_sub(stepped).min(STEP_MS_MAX));
         Some(self.policy.timeout_ms.saturating_sub(used))
     }
@@ -151,7 +151,7 @@ impl Machine {
 
     /// Returns the source of the configuration in the most recent [`Action::Apply`].
     pub fn running(&self) -> ConfigSource {
-        self.running.place
+        self.running.source
     }
 
     /// Returns whether `generation` is still running and is not on trial. After a trial, this requires a durable
@@ -175,18 +175,18 @@ impl Machine {
     /// Returns the latest time for the next [`Input::Tick`], or `None` if no timer is pending.
     pub fn deadline(&self) -> Option<Millis> {
         let phase = match self.phase {
-            Phase::Trial { stepped, .. } => {
+            Phase::Trial { counted_until: stepped, .. } => {
                 let used = self.used_ms();
                 Some(stepped.saturating_add(self.policy.timeout_ms.saturating_sub(used).clamp(1, STEP_MS_MAX)))
             }
             Phase::Watching { until } => Some(until),
-            Phase::Waiting { turn } => Some(turn),
+            Phase::Waiting { next_trial: turn } => Some(turn),
             _ => None,
         };
         let health = self.policy.health && self.running.candidate;
-        let asks = self.needs_proof().then(|| self.running.proof.deadline(health)).flatten();
+        let checks = self.needs_proof().then(|| self.running.proof.deadline(health)).flatten();
         let reports = (self.running.proof.connected && !self.record.reports.is_empty()).then_some(self.reports_due);
-        [phase, asks, reports, self.disk.retry, self.running.retry, self.fallback_deadline()]
+        [phase, checks, reports, self.disk.retry, self.running.retry, self.fallback_deadline()]
             .into_iter()
             .flatten()
             .min()
@@ -211,7 +211,7 @@ impl Machine {
             Input::NotPersisted { write } => self.not_persisted(now, write),
             Input::Applied { generation } if generation == self.running.generation => {
                 self.running.proof.applied = true;
-                if !self.running.candidate && self.running.place == self.record.committed.source {
+                if !self.running.candidate && self.running.source == self.record.committed.source {
                     self.report_recovery();
                 }
             }
@@ -273,7 +273,7 @@ impl Machine {
             Phase::Trial { .. } if self.used_ms() >= self.policy.timeout_ms => self.handle_timeout(now),
             Phase::Watching { .. } | Phase::Waiting { .. } if proof.acknowledged => self.handle_link_proven(),
             Phase::Watching { until } if until <= now => self.schedule_next_trial(now),
-            Phase::Waiting { turn } if turn <= now => self.start_trial(false),
+            Phase::Waiting { next_trial: turn } if turn <= now => self.start_trial(false),
             _ => {}
         }
         if self.running.retry.is_some_and(|at| at <= now) && !self.running.candidate {
@@ -296,7 +296,7 @@ impl Machine {
     /// trial by less than the time that it has already had.
     fn count_time(&mut self, now: Millis) {
         let every = self.policy.timeout_ms / 4;
-        let Phase::Trial { stepped, saved_ms } = &mut self.phase else { return };
+        let Phase::Trial { counted_until: stepped, saved_ms } = &mut self.phase else { return };
         let Some(candidate) = &mut self.record.candidate else { return };
         candidate.used_ms = candidate.used_ms.saturating_add(now.saturating_sub(*stepped).min(STEP_MS_MAX));
         *stepped = now.max(*stepped);
@@ -328,7 +328,7 @@ impl Machine {
             self.record.settled = assigned.number;
             self.record.report(assigned.number, Outcome::Committed, None);
             self.mark_changed();
-            if self.running.place != self.record.committed.source {
+            if self.running.source != self.record.committed.source {
                 self.running.failures = 0;
                 self.apply_committed();
             }
@@ -392,7 +392,7 @@ impl Machine {
         match self.phase {
             Phase::Beginning(needed) | Phase::Counting(needed) if write >= needed => {
                 let Some(candidate) = &self.record.candidate else { return };
-                self.phase = Phase::Trial { stepped: now, saved_ms: candidate.used_ms };
+                self.phase = Phase::Trial { counted_until: now, saved_ms: candidate.used_ms };
                 let place = candidate.config.source;
                 self.apply(place, true);
             }
@@ -469,13 +469,13 @@ impl Machine {
         self.apply(self.record.committed.source, false);
     }
 
-    pub(super) fn apply(&mut self, place: ConfigSource, candidate: bool) {
+    pub(super) fn apply(&mut self, source: ConfigSource, candidate: bool) {
         let generation = self.next_id();
         let failures = if candidate { 0 } else { self.running.failures };
         let proof = Evidence::new(self.next_number);
-        self.running = Running { generation, place, candidate, proof, failures, retry: None };
+        self.running = Running { generation, source, candidate, proof, failures, retry: None };
         self.link_loss.fallback = None;
-        self.actions.push(Action::Apply { generation, place });
+        self.actions.push(Action::Apply { generation, source });
     }
 
     /// Falls back to the local configuration because the committed one cannot be applied. The committed one is retried
@@ -484,7 +484,7 @@ impl Machine {
         let committed = self.record.committed;
         let retry = now.saturating_add(doubled(RETRY_MS_FIRST, self.running.failures, RETRY_MS_MAX));
         let failures = self.running.failures.saturating_add(1);
-        if self.running.place == committed.source && committed.source != ConfigSource::Local {
+        if self.running.source == committed.source && committed.source != ConfigSource::Local {
             if self.running.failures == 0 {
                 let failure = Failure::new(ConfigFailureReason::NotApplied, detail);
                 self.record.report(committed.number, Outcome::Fallback, Some(failure));
@@ -518,11 +518,11 @@ impl Disk {
 }
 
 /// Returns `first` doubled `times` times, capped at `max`.
-pub(super) fn doubled(first: Millis, times: u32, most: Millis) -> Millis {
-    first.saturating_mul(1 << times.min(20)).min(most)
+pub(super) fn doubled(first: Millis, times: u32, max: Millis) -> Millis {
+    first.saturating_mul(1 << times.min(20)).min(max)
 }
 
 /// Returns how long the committed configuration runs before the candidate's next trial.
-pub(super) fn next_trial_delay(turns: u8) -> Millis {
-    doubled(TURN_MS_FIRST, u32::from(turns), TURN_MS_MAX)
+pub(super) fn next_trial_delay(offline_attempts: u8) -> Millis {
+    doubled(TRIAL_INTERVAL_MS_FIRST, u32::from(offline_attempts), TRIAL_INTERVAL_MS_MAX)
 }

@@ -104,11 +104,11 @@ pub const RETRY_MS_FIRST: Millis = 1_000;
 pub const RETRY_MS_MAX: Millis = 60_000;
 
 /// Initial interval between trials while neither configuration reaches Pulsar. It doubles up to [`TRIAL_INTERVAL_MS_MAX`].
-pub const TURN_MS_FIRST: Millis = 10 * 60_000;
+pub const TRIAL_INTERVAL_MS_FIRST: Millis = 10 * 60_000;
 
 /// Maximum interval between trials while neither configuration reaches Pulsar. Two small writes per hour do not wear
 /// out an SD card.
-pub const TURN_MS_MAX: Millis = 60 * 60_000;
+pub const TRIAL_INTERVAL_MS_MAX: Millis = 60 * 60_000;
 
 /// Timeouts and required checks of a trial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -191,17 +191,14 @@ pub enum Action {
     Apply {
         /// Increases with every applied configuration. Results for earlier generations are ignored.
         generation: u64,
-        place: ConfigSource,
+        source: ConfigSource,
     },
     /// Switch only the control link to the Pulsar settings of `source`.
     ///
     /// Respond with [`Input::Connected`] once the link reaches the cluster that holds the assignment, or with
     /// [`Input::NotApplied`] if the settings are unavailable or already in use. If `source` is the running
     /// configuration, the link returns to its normal settings under this generation.
-    TryFallbackLink {
-        generation: u64,
-        place: ConfigSource,
-    },
+    TryFallbackLink { generation: u64, source: ConfigSource },
     /// Send a probe event to test that Pulsar stores events with this configuration.
     Probe { probe: u64 },
     /// Run the device access check and the operator's health command.

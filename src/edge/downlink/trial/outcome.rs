@@ -102,6 +102,6 @@ impl Machine {
     /// either.
     pub(super) fn schedule_next_trial(&mut self, now: Millis) {
         let Some(candidate) = &self.record.candidate else { return };
-        self.phase = Phase::Waiting { turn: now.saturating_add(next_trial_delay(candidate.offline_attempts)) };
+        self.phase = Phase::Waiting { next_trial: now.saturating_add(next_trial_delay(candidate.offline_attempts)) };
     }
 }

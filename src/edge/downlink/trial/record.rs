@@ -145,8 +145,8 @@ impl fmt::Display for Failure {
 }
 
 /// Truncates `text` to at most `max` bytes at a character boundary.
-fn truncate(text: &str, most: usize) -> &str {
-    (0..=most.min(text.len())).rev().find_map(|at| text.get(..at)).unwrap_or_default()
+fn truncate(text: &str, max: usize) -> &str {
+    (0..=max.min(text.len())).rev().find_map(|at| text.get(..at)).unwrap_or_default()
 }
 
 /// The final result of an assignment.

@@ -24,8 +24,8 @@ pub struct SlotContents {
 }
 
 impl SlotContents {
-    fn holds(&self, place: &ConfigSource) -> bool {
-        match *place {
+    fn holds(&self, source: &ConfigSource) -> bool {
+        match *source {
             ConfigSource::Local => true,
             ConfigSource::Slot { slot, digest } => {
                 let [a, b] = &self.slots;
@@ -95,8 +95,8 @@ impl Machine {
         candidate.grounded = false;
         if candidate.stage == Stage::Waiting {
             let soon = self.policy.timeout_ms.saturating_add(self.policy.control_ms);
-            let turn = now.saturating_add(next_trial_delay(candidate.offline_attempts).min(soon));
-            self.phase = Phase::Waiting { turn };
+            let next_trial = now.saturating_add(next_trial_delay(candidate.offline_attempts).min(soon));
+            self.phase = Phase::Waiting { next_trial };
             return;
         }
         if candidate.starts >= STARTS_MAX {

@@ -97,8 +97,8 @@ pub struct Codec(pub BridgeVersion);
 
 impl Codec {
     /// Encodes a CONNECT that requests a persistent session.
-    pub fn connect(self, login: ConnectOptions, out: &mut BytesMut) -> Result<(), CodecError> {
-        let ConnectOptions { client_id, keep_alive_s: keep_alive, credentials, receive_max } = login;
+    pub fn connect(self, options: ConnectOptions, out: &mut BytesMut) -> Result<(), CodecError> {
+        let ConnectOptions { client_id, keep_alive_s: keep_alive, credentials, receive_max } = options;
         match self.0 {
             BridgeVersion::V311 => {
                 let mut connect = v4::Connect::new(client_id);
@@ -271,13 +271,13 @@ fn from_v4(packet: V4Packet) -> Result<Incoming, CodecError> {
         V4Packet::ConnAck(connack) => match connack.code {
             Code::Success => Incoming::Connected { session_present: connack.session_present, keep_alive_s: None },
             code => {
-                let way_out = match code {
+                let remedy = match code {
                     Code::BadUserNamePassword | Code::NotAuthorized => REMEDY_CREDENTIALS,
                     Code::BadClientId => REMEDY_CLIENT_ID,
                     Code::RefusedProtocolVersion => REMEDY_VERSION,
                     Code::ServiceUnavailable | Code::Success => REMEDY_WAIT,
                 };
-                Incoming::Rejected(format!("{code:?}"), way_out)
+                Incoming::Rejected(format!("{code:?}"), remedy)
             }
         },
         V4Packet::Publish(publish) => Incoming::Message(Box::new(IncomingPublish {
@@ -344,7 +344,7 @@ fn connack_v5(connack: v5::ConnAck) -> Incoming {
         let keep_alive_s = connack.properties.and_then(|p| p.server_keep_alive);
         return Incoming::Connected { session_present: connack.session_present, keep_alive_s };
     }
-    let way_out = match connack.code {
+    let remedy = match connack.code {
         Code::BadUserNamePassword | Code::NotAuthorized | Code::Banned | Code::BadAuthenticationMethod => {
             REMEDY_CREDENTIALS
         }
@@ -353,7 +353,7 @@ fn connack_v5(connack: v5::ConnAck) -> Incoming {
         _ => REMEDY_WAIT,
     };
     let words = connack.properties.and_then(|p| p.reason_string).map_or(String::new(), |words| format!(" ({words})"));
-    Incoming::Rejected(format!("{:?}{words}", connack.code), way_out)
+    Incoming::Rejected(format!("{:?}{words}", connack.code), remedy)
 }
 
 fn delivery_v5(publish: v5::Publish) -> Result<IncomingPublish, CodecError> {

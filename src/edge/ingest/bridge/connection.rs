@@ -134,12 +134,12 @@ impl Connection {
                 Box::new(secure.map_err(|e| handshake(e.to_string()))?)
             }
         };
-        let asked = Duration::from_secs(u64::from(login.keep_alive_s));
+        let requested_keep_alive = Duration::from_secs(u64::from(login.keep_alive_s));
         let mut connection = Self::new(url, codec, stream);
         codec.connect(login, &mut connection.writer.output).map_err(|bad| connection.codec_error(bad))?;
         match connection.read_connack().await {
             Ok(Incoming::Connected { session_present, keep_alive_s }) => {
-                let keep_alive = keep_alive_s.map_or(asked, |s| Duration::from_secs(u64::from(s)));
+                let keep_alive = keep_alive_s.map_or(requested_keep_alive, |s| Duration::from_secs(u64::from(s)));
                 connection.session_present = session_present;
                 connection.keep_alive = Some(keep_alive).filter(|k| !k.is_zero());
                 connection.schedule_ping();
@@ -353,8 +353,8 @@ impl Connection {
         BridgeError::Lost { url: self.url.clone(), reason }
     }
 
-    fn codec_error(&self, bad: CodecError) -> BridgeError {
-        match bad {
+    fn codec_error(&self, error: CodecError) -> BridgeError {
+        match error {
             CodecError::TooLarge(bytes) => {
                 self.lost(format!("the broker sent an oversized packet of {bytes} bytes that is not a PUBLISH"))
             }

@@ -38,7 +38,7 @@ pub fn is_ours(message: &AppMessage, node: &str) -> bool {
 #[derive(Debug, Default)]
 pub struct LoopDetector {
     since: Duration,
-    times: HashMap<u64, u32>,
+    counts: HashMap<u64, u32>,
     reported: bool,
 }
 
@@ -48,12 +48,12 @@ impl LoopDetector {
     pub fn record(&mut self, digest: u64, now: Duration) -> bool {
         if now.saturating_sub(self.since) >= SPAN {
             (self.since, self.reported) = (now, false);
-            self.times.clear();
+            self.counts.clear();
         }
-        let room = self.times.len() < COUNTED_MAX;
-        let times = match self.times.entry(digest) {
+        let has_capacity = self.counts.len() < COUNTED_MAX;
+        let times = match self.counts.entry(digest) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) if room => new.insert(0),
+            Entry::Vacant(new) if has_capacity => new.insert(0),
             Entry::Vacant(_) => return false,
         };
         *times = times.saturating_add(1);
@@ -87,7 +87,7 @@ mod tests {
         let at = ms(200_000);
         let noticed: Vec<_> = (0..300).filter(|_| rounds.record(2, at)).collect();
         assert_eq!(noticed, [100]);
-        assert!((0..5_000).all(|n| !rounds.record(n, at)) && rounds.times.len() <= COUNTED_MAX);
+        assert!((0..5_000).all(|n| !rounds.record(n, at)) && rounds.counts.len() <= COUNTED_MAX);
         assert_eq!((0..300).filter(|_| rounds.record(2, at + SPAN)).count(), 1);
     }
 }

@@ -119,9 +119,9 @@ impl BridgeManager {
         let report =
             status::BridgeReporter::new(&bridge.name, self.statuses.clone(), self.clock.clone(), &self.metrics);
         // Neither channel can overflow, because `run` limits unstored messages to `in_flight`.
-        let room = usize::from(bridge.in_flight);
-        let (jobs, queue) = mpsc::channel(room);
-        let (done, stored) = mpsc::channel(room);
+        let capacity = usize::from(bridge.in_flight);
+        let (jobs, queue) = mpsc::channel(capacity);
+        let (done, stored) = mpsc::channel(capacity);
         let store = store::BridgeWriter {
             upstream: self.upstream.clone(),
             origin: self.upstream.origin("", &bridge.name).trusted(),
@@ -129,7 +129,7 @@ impl BridgeManager {
             node: config.node.id.clone(),
             report: report.clone(),
             jobs: queue,
-            in_flight: room,
+            in_flight: capacity,
             done,
             stopping: tasks.stopping().clone(),
         };

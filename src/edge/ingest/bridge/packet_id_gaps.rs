@@ -22,21 +22,21 @@ impl PacketIdTracker {
     /// earlier connection.
     pub fn record(&mut self, id: u16, dup: bool) -> u32 {
         // Packet IDs wrap from 65,535 to 1.
-        let left_out = (u32::from(id) + ID_COUNT - 1 - u32::from(self.last) % ID_COUNT) % ID_COUNT;
-        if left_out > 0 && dup {
+        let skipped = (u32::from(id) + ID_COUNT - 1 - u32::from(self.last) % ID_COUNT) % ID_COUNT;
+        if skipped > 0 && dup {
             return 0;
         }
         self.last = id;
-        if left_out == 0 {
+        if skipped == 0 {
             self.consecutive = self.consecutive.saturating_add(1);
             return 0;
         }
         // A gap of more than half the ID space cannot be distinguished from a step backward.
-        if self.consecutive < CONSECUTIVE_MIN || left_out > ID_COUNT / 2 {
+        if self.consecutive < CONSECUTIVE_MIN || skipped > ID_COUNT / 2 {
             self.consecutive = 0;
             return 0;
         }
-        left_out
+        skipped
     }
 }
 

@@ -66,50 +66,50 @@ enum ConnectionEnd {
 
 /// Runs the bridge, reconnecting as needed, until `context.stopping` is canceled.
 pub async fn run(
-    setup: BridgeContext,
+    context: BridgeContext,
     jobs: mpsc::Sender<StoreJob>,
     stored: mpsc::Receiver<Vec<MessageTicket>>,
 ) -> Result<(), Infallible> {
-    let stopping = setup.stopping.clone();
-    let mut taking = BridgeSession {
+    let stopping = context.stopping.clone();
+    let mut session = BridgeSession {
         window: AckWindow::default(),
-        ids: are_disjoint(&setup.bridge.topics).then(PacketIdTracker::default),
+        ids: are_disjoint(&context.bridge.topics).then(PacketIdTracker::default),
         jobs,
         stored,
         unstored: HashMap::new(),
         unstored_bytes: 0,
         id_seed: random::bits(),
-        report: setup.report.clone(),
-        in_flight: usize::from(setup.bridge.in_flight),
-        node: setup.node.clone(),
+        report: context.report.clone(),
+        in_flight: usize::from(context.bridge.in_flight),
+        node: context.node.clone(),
         loop_detector: LoopDetector::default(),
         started: Instant::now(),
     };
     let mut backoff = Backoff::default();
     loop {
-        let begun = Instant::now();
-        let end = run_connection(&setup, &mut taking).await;
-        setup.report.connected(false);
-        if begun.elapsed() >= STABLE_AFTER {
+        let connected_at = Instant::now();
+        let end = run_connection(&context, &mut session).await;
+        context.report.connected(false);
+        if connected_at.elapsed() >= STABLE_AFTER {
             backoff.reset();
         }
         match end {
             ConnectionEnd::Stopped => return Ok(()),
             ConnectionEnd::Stalled => {
                 tracing::info!(
-                    bridge = setup.bridge.name,
+                    bridge = context.bridge.name,
                     "reconnecting to fetch messages that the remote broker may have dropped but considers sent"
                 );
                 continue;
             }
-            ConnectionEnd::Failed(error) => setup.report.failed(&error),
+            ConnectionEnd::Failed(error) => context.report.failed(&error),
         }
         let mut wait = pin!(backoff.wait());
         loop {
             tokio::select! {
                 biased;
                 () = stopping.cancelled() => return Ok(()),
-                Some(tickets) = taking.stored.recv() => taking.mark_stored(&tickets),
+                Some(tickets) = session.stored.recv() => session.mark_stored(&tickets),
                 () = &mut wait => break,
             }
         }
@@ -117,36 +117,36 @@ pub async fn run(
 }
 
 /// Opens one connection and runs it until it ends.
-async fn run_connection(setup: &BridgeContext, taking: &mut BridgeSession) -> ConnectionEnd {
+async fn run_connection(context: &BridgeContext, session: &mut BridgeSession) -> ConnectionEnd {
     let opening = async {
-        let (bridge, node) = (setup.bridge.clone(), setup.node.clone());
+        let (bridge, node) = (context.bridge.clone(), context.node.clone());
         let read = tokio::task::spawn_blocking(move || options::read(&bridge, &node)).await;
         let ended =
-            |e: tokio::task::JoinError| BridgeError::Lost { url: setup.bridge.url.clone(), reason: e.to_string() };
+            |e: tokio::task::JoinError| BridgeError::Lost { url: context.bridge.url.clone(), reason: e.to_string() };
         Connection::open(read.map_err(ended)??).await
     };
     let mut opening = pin!(opening);
     let mut connection = loop {
         tokio::select! {
             biased;
-            () = setup.stopping.cancelled() => return ConnectionEnd::Stopped,
-            Some(tickets) = taking.stored.recv() => taking.mark_stored(&tickets),
+            () = context.stopping.cancelled() => return ConnectionEnd::Stopped,
+            Some(tickets) = session.stored.recv() => session.mark_stored(&tickets),
             opened = &mut opening => match opened {
                 Ok(connection) => break connection,
                 Err(e) => return ConnectionEnd::Failed(e),
             },
         }
     };
-    let mut link = SubscriptionSync { setup, plan: SubscriptionPlan::default() };
-    if let Err(e) = link.start(&mut connection, taking).await {
+    let mut link = SubscriptionSync { setup: context, plan: SubscriptionPlan::default() };
+    if let Err(e) = link.start(&mut connection, session).await {
         return ConnectionEnd::Failed(e);
     }
-    let end = receive(&mut link, taking, &mut connection).await.unwrap_or_else(ConnectionEnd::Failed);
+    let end = receive(&mut link, session, &mut connection).await.unwrap_or_else(ConnectionEnd::Failed);
     if !matches!(end, ConnectionEnd::Stopped) {
-        let _ = tokio::time::timeout(CATCH_UP, drain_read_ahead(taking, &mut connection)).await;
+        let _ = tokio::time::timeout(CATCH_UP, drain_read_ahead(session, &mut connection)).await;
     }
     if !matches!(end, ConnectionEnd::Failed(_)) {
-        let _ = tokio::time::timeout(FINISH_TIMEOUT, finish(taking, connection)).await;
+        let _ = tokio::time::timeout(FINISH_TIMEOUT, finish(session, connection)).await;
     }
     end
 }
@@ -154,74 +154,74 @@ async fn run_connection(setup: &BridgeContext, taking: &mut BridgeSession) -> Co
 /// Receives messages and acknowledges stored ones, until shutdown or until a reconnect is needed.
 async fn receive(
     link: &mut SubscriptionSync<'_>,
-    taking: &mut BridgeSession,
+    session: &mut BridgeSession,
     connection: &mut Connection,
 ) -> Result<ConnectionEnd, BridgeError> {
     let earliest = Instant::now() + STABLE_AFTER;
     // After a possible drop: the time of the next reconnect check, and the number of checks so far.
-    let (mut look, mut looks) = (None, 0);
+    let (mut next_check, mut checks) = (None, 0);
     loop {
-        let room = taking.has_capacity();
+        let has_capacity = session.has_capacity();
         tokio::select! {
             biased;
             () = link.setup.stopping.cancelled() => return Ok(ConnectionEnd::Stopped),
-            Some(tickets) = taking.stored.recv() => taking.mark_stored(&tickets),
+            Some(tickets) = session.stored.recv() => session.mark_stored(&tickets),
             // This branch precedes the input branch so that constant traffic cannot starve it.
-            () = until(look) => {
-                if !taking.is_stuck() {
-                    looks += 1;
+            () = until(next_check) => {
+                if !session.is_stuck() {
+                    checks += 1;
                 }
-                let is_due = connection.stalled && looks >= CATCH_UPS_MAX;
-                if is_due || (taking.unstored.is_empty() && connection.is_idle(CATCH_UP)) {
+                let is_due = connection.stalled && checks >= CATCH_UPS_MAX;
+                if is_due || (session.unstored.is_empty() && connection.is_idle(CATCH_UP)) {
                     return Ok(ConnectionEnd::Stalled);
                 }
-                look = Some(Instant::now() + CATCH_UP);
+                next_check = Some(Instant::now() + CATCH_UP);
             }
-            incoming = connection.next(room) => match incoming? {
+            incoming = connection.next(has_capacity) => match incoming? {
                 Incoming::Message(delivery) => {
-                    connection.fell_behind |= taking.detect_gap(&delivery);
-                    taking.accept(*delivery);
+                    connection.fell_behind |= session.detect_gap(&delivery);
+                    session.accept(*delivery);
                 }
                 Incoming::Oversized(delivery, bytes) => {
-                    connection.fell_behind |= taking.detect_gap(&delivery);
-                    taking.reject_oversized(&delivery, bytes);
+                    connection.fell_behind |= session.detect_gap(&delivery);
+                    session.reject_oversized(&delivery, bytes);
                 }
                 Incoming::Subscribed(granted) => link.handle_suback(&granted).await,
-                Incoming::Released(packet_id) => taking.window.released(packet_id),
+                Incoming::Released(packet_id) => session.window.released(packet_id),
                 Incoming::Closed(reason) => return Err(connection.lost(reason)),
                 Incoming::PingResponse | Incoming::Unsubscribed | Incoming::Connected { .. } | Incoming::Rejected(..) => {}
             },
         }
-        if (connection.stalled || connection.fell_behind) && look.is_none() {
-            look = Some(earliest.max(Instant::now() + CATCH_UP));
+        if (connection.stalled || connection.fell_behind) && next_check.is_none() {
+            next_check = Some(earliest.max(Instant::now() + CATCH_UP));
         }
-        connection.acknowledge(&mut taking.window)?;
-        taking.report.unacknowledged(taking.window.len());
+        connection.acknowledge(&mut session.window)?;
+        session.report.unacknowledged(session.window.len());
     }
 }
 
 /// Passes the read-ahead messages to the writer after a connection ends, because QoS 0 messages are not redelivered.
 /// Sends no acknowledgments, as the connection may be gone.
-async fn drain_read_ahead(taking: &mut BridgeSession, connection: &mut Connection) {
+async fn drain_read_ahead(session: &mut BridgeSession, connection: &mut Connection) {
     loop {
-        while !taking.can_store() {
-            let Some(tickets) = taking.stored.recv().await else { return };
-            taking.mark_stored(&tickets);
+        while !session.can_store() {
+            let Some(tickets) = session.stored.recv().await else { return };
+            session.mark_stored(&tickets);
         }
         let Some(delivery) = connection.read_ahead() else { return };
-        taking.accept(delivery);
+        session.accept(delivery);
     }
 }
 
 /// Waits for the remaining messages to be stored, acknowledges them to prevent redelivery, and closes the connection.
-async fn finish(taking: &mut BridgeSession, mut connection: Connection) {
-    while connection.acknowledge(&mut taking.window).is_ok() {
-        if taking.unstored.is_empty() {
+async fn finish(session: &mut BridgeSession, mut connection: Connection) {
+    while connection.acknowledge(&mut session.window).is_ok() {
+        if session.unstored.is_empty() {
             let _ = connection.close().await;
             return;
         }
         tokio::select! {
-            Some(tickets) = taking.stored.recv() => taking.mark_stored(&tickets),
+            Some(tickets) = session.stored.recv() => session.mark_stored(&tickets),
             // With `false`, this only writes pending output and returns on an error.
             _ = connection.next(false) => return,
         }
@@ -235,15 +235,15 @@ struct SubscriptionSync<'s> {
 }
 
 impl SubscriptionSync<'_> {
-    async fn start(&mut self, connection: &mut Connection, taking: &mut BridgeSession) -> Result<(), BridgeError> {
-        let BridgeContext { bridge, subscriptions: note, report, .. } = self.setup;
+    async fn start(&mut self, connection: &mut Connection, session: &mut BridgeSession) -> Result<(), BridgeError> {
+        let BridgeContext { bridge, subscriptions, report, .. } = self.setup;
         let session_present = connection.session_present;
-        taking.window.connected(session_present);
+        session.window.connected(session_present);
         if !session_present {
-            taking.ids = taking.ids.take().map(|_| PacketIdTracker::default());
+            session.ids = session.ids.take().map(|_| PacketIdTracker::default());
         }
-        let (planned, wanted) = (note.clone(), bridge.topics.clone());
-        let planned = tokio::task::spawn_blocking(move || (planned.exists(), planned.plan(session_present, &wanted)));
+        let (planned, topics) = (subscriptions.clone(), bridge.topics.clone());
+        let planned = tokio::task::spawn_blocking(move || (planned.exists(), planned.plan(session_present, &topics)));
         let everything =
             |_| (false, SubscriptionPlan { subscribe: bridge.topics.clone(), ..SubscriptionPlan::default() });
         let (subscribed_before, plan) = planned.await.unwrap_or_else(everything);
@@ -294,8 +294,8 @@ impl SubscriptionSync<'_> {
     /// Saves the granted subscriptions. If that fails, the next connection subscribes again and may receive retained
     /// messages twice.
     async fn save(&self) {
-        let (note, topics) = (self.setup.subscriptions.clone(), self.plan.kept.clone());
-        if let Ok(Err(e)) = tokio::task::spawn_blocking(move || note.write(&topics)).await {
+        let (record, topics) = (self.setup.subscriptions.clone(), self.plan.kept.clone());
+        if let Ok(Err(e)) = tokio::task::spawn_blocking(move || record.write(&topics)).await {
             tracing::warn!(
                 bridge = self.setup.bridge.name,
                 "cannot save the bridge's subscriptions to {}: {e}",

@@ -121,25 +121,25 @@ impl BridgeWriter {
     ///
     /// Jobs that could not be stored remain in `jobs`, and the cause is returned.
     async fn store(&mut self, jobs: &mut Vec<StoreJob>, mut more: bool) -> Option<AppendError> {
-        let mut under_way = InFlightStores::default();
-        self.submit(jobs, &mut under_way, more).await;
+        let mut in_flight = InFlightStores::default();
+        self.submit(jobs, &mut in_flight, more).await;
         loop {
             tokio::select! {
-                Some((of_append, answer)) = under_way.next_result() => match answer {
+                Some((of_append, answer)) = in_flight.next_result() => match answer {
                     Ok(_) => self.finish(&of_append).await,
-                    Err(e) => under_way.reject(of_append, e),
+                    Err(e) => in_flight.reject(of_append, e),
                 },
-                came = self.jobs.recv_many(jobs, ROUND_MAX),
-                    if more && under_way.failed.is_none() && !under_way.sent.is_empty() =>
+                received = self.jobs.recv_many(jobs, ROUND_MAX),
+                    if more && in_flight.failed.is_none() && !in_flight.sent.is_empty() =>
                 {
-                    more = came > 0;
+                    more = received > 0;
                     self.publish_locally(jobs).await;
-                    self.submit(jobs, &mut under_way, more).await;
+                    self.submit(jobs, &mut in_flight, more).await;
                 }
                 else => break,
             }
         }
-        let InFlightStores { rejected: mut refused, failed, .. } = under_way;
+        let InFlightStores { rejected: mut refused, failed, .. } = in_flight;
         if !matches!(failed, None | Some(AppendError::Busy { .. })) {
             // Drop QoS 0 messages: they carry no delivery guarantee, and holding them would block the others.
             let (lost, kept): (Vec<StoreJob>, _) =
@@ -162,11 +162,11 @@ impl BridgeWriter {
     }
 
     /// Drains `jobs`, converts them to events and submits the appends. Unless `more` is set, commits immediately.
-    async fn submit(&self, jobs: &mut Vec<StoreJob>, under_way: &mut InFlightStores, more: bool) {
+    async fn submit(&self, jobs: &mut Vec<StoreJob>, in_flight: &mut InFlightStores, more: bool) {
         let mut done = Vec::new();
         let mut lanes: Vec<LaneBatch> = Vec::new();
         // Count messages that are not forwarded too, because they are acknowledged in order behind the stored ones.
-        under_way.waiting += jobs.len();
+        in_flight.waiting += jobs.len();
         for job in jobs.drain(..) {
             match self.add(&mut lanes, &job) {
                 Ok(Some(lane)) => lane.jobs.push(job),
@@ -180,19 +180,19 @@ impl BridgeWriter {
         self.finish(&done).await;
         let scoring = self.upstream.rules();
         for lane in lanes.iter_mut().filter(|lane| !lane.to_score.is_empty()) {
-            let (asked, empty) = (std::mem::take(&mut lane.to_score), lane.batch.emptied());
+            let (to_score, empty) = (std::mem::take(&mut lane.to_score), lane.batch.emptied());
             // Submit the batches of all lanes for scoring before awaiting any of them.
             lane.scored =
-                Some(Box::pin(scoring.scoring().score_batch(std::mem::replace(&mut lane.batch, empty), asked)));
+                Some(Box::pin(scoring.scoring().score_batch(std::mem::replace(&mut lane.batch, empty), to_score)));
         }
         for lane in &mut lanes {
             if let Some(scored) = lane.scored.take() {
                 lane.batch = scored.await;
             }
         }
-        lanes.into_iter().filter(|lane| !lane.batch.is_empty()).for_each(|lane| under_way.submit(lane));
-        if !more || under_way.waiting >= self.in_flight.min(WAITING_MAX) {
-            under_way.flush();
+        lanes.into_iter().filter(|lane| !lane.batch.is_empty()).for_each(|lane| in_flight.submit(lane));
+        if !more || in_flight.waiting >= self.in_flight.min(WAITING_MAX) {
+            in_flight.flush();
         }
     }
 
@@ -256,10 +256,10 @@ struct InFlightStores {
 impl InFlightStores {
     fn submit(&mut self, mut lane: LaneBatch) {
         let new = || (lane.writer.clone(), PipelinePosition::default());
-        let (_, place) = self.lanes.entry(lane.writer.lane().to_owned()).or_insert_with(new);
-        match lane.batch.submit_in(place) {
+        let (_, position) = self.lanes.entry(lane.writer.lane().to_owned()).or_insert_with(new);
+        match lane.batch.submit_in(position) {
             Ok(receipt) => {
-                *place = place.next();
+                *position = position.next();
                 self.sent.push_back((receipt, lane.jobs));
             }
             Err(e) => self.reject(lane.jobs, e),

@@ -39,13 +39,13 @@ impl SubscriptionRecord {
     }
 
     /// Returns the changes needed to subscribe to exactly the `configured` topics. Performs blocking I/O.
-    pub fn plan(&self, session_present: bool, wanted: &[String]) -> SubscriptionPlan {
+    pub fn plan(&self, session_present: bool, configured: &[String]) -> SubscriptionPlan {
         let text = std::fs::read_to_string(&self.path).unwrap_or_default();
         let mut lines = text.lines();
         let same = session_present && lines.next() == Some(HEAD) && lines.next() == Some(&self.session);
-        let had: Vec<&str> = if same { lines.collect() } else { Vec::new() };
-        let (kept, subscribe) = wanted.iter().cloned().partition(|topic| had.contains(&topic.as_str()));
-        let gone = had.iter().filter(|topic| !wanted.iter().any(|w| w == *topic));
+        let subscribed: Vec<&str> = if same { lines.collect() } else { Vec::new() };
+        let (kept, subscribe) = configured.iter().cloned().partition(|topic| subscribed.contains(&topic.as_str()));
+        let gone = subscribed.iter().filter(|topic| !configured.iter().any(|w| w == *topic));
         SubscriptionPlan { subscribe, unsubscribe: gone.map(|&topic| topic.to_owned()).collect(), kept }
     }
 

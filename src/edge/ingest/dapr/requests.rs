@@ -152,26 +152,26 @@ fn tag<'de, D: Deserializer<'de>>(json: D) -> Result<Option<Tag>, D::Error> {
 
 /// Parses the body of `POST /v1.0/state/{store}`, an array of keys and values, into writes. `metadata` comes from the
 /// query string.
-pub fn save(space: &KeyScope, metadata: &Metadata, body: &[u8]) -> Result<Vec<Write>, Rejection> {
+pub fn save(scope: &KeyScope, metadata: &Metadata, body: &[u8]) -> Result<Vec<Write>, Rejection> {
     let Items(items) = parse(body, "an array such as [{\"key\":\"k\",\"value\":1}]")?;
     let write = |(i, item): (usize, Item<'_>)| {
-        space.set(item, metadata, &Metadata::default()).map_err(|refusal| refusal.at(Some(ItemPosition::Index(i))))
+        scope.set(item, metadata, &Metadata::default()).map_err(|refusal| refusal.at(Some(ItemPosition::Index(i))))
     };
     items.into_iter().enumerate().map(write).collect()
 }
 
 /// Parses the body of `POST /v1.0/state/{store}/transaction` into writes.
-pub fn transaction(space: &KeyScope, metadata: &Metadata, body: &[u8]) -> Result<Vec<Write>, Rejection> {
-    let Transaction { operations, metadata: of_all } = parse(
+pub fn transaction(scope: &KeyScope, metadata: &Metadata, body: &[u8]) -> Result<Vec<Write>, Rejection> {
+    let Transaction { operations, metadata: transaction_metadata } = parse(
         body,
         "an object such as {\"operations\":[{\"operation\":\"upsert\",\"request\":{\"key\":\"k\",\"value\":1}}]}",
     )?;
     let write = |(i, Operation { operation, request }): (usize, Operation<'_>)| {
         let write = match operation.as_str() {
-            "upsert" => space.set(request, metadata, &of_all),
+            "upsert" => scope.set(request, metadata, &transaction_metadata),
             "delete" => {
                 let Item { key, etag, .. } = request;
-                space.delete(&key, etag.as_ref().map(Tag::text))
+                scope.delete(&key, etag.as_ref().map(Tag::text))
             }
             other => Err(Rejection::new(
                 RejectionKind::BadRequest,
@@ -184,9 +184,9 @@ pub fn transaction(space: &KeyScope, metadata: &Metadata, body: &[u8]) -> Result
 }
 
 /// Parses the body of `POST /v1.0/state/{store}/bulk` into the requested keys.
-pub fn requested_keys(space: &KeyScope, body: &[u8]) -> Result<Vec<Key>, Rejection> {
+pub fn requested_keys(scope: &KeyScope, body: &[u8]) -> Result<Vec<Key>, Rejection> {
     let BulkGetRequest { keys } = parse(body, "an object such as {\"keys\":[\"a\",\"b\"]}")?;
-    keys.iter().map(|key| space.key(key)).collect()
+    keys.iter().map(|key| scope.key(key)).collect()
 }
 
 impl KeyScope {
@@ -212,7 +212,7 @@ impl KeyScope {
 
     /// Builds a write that sets one key. As in Dapr, the `call` metadata overrides the item's, which overrides the
     /// transaction's (`fallback`).
-    fn set(&self, item: Item<'_>, call: &Metadata, of_all: &Metadata) -> Result<Write, Rejection> {
+    fn set(&self, item: Item<'_>, call: &Metadata, fallback: &Metadata) -> Result<Write, Rejection> {
         let Item { key, value, etag, metadata, options } = item;
         let concurrency = options.and_then(|options| options.concurrency).unwrap_or_default();
         let condition = match revision(etag.as_ref().map(Tag::text))? {
@@ -220,7 +220,7 @@ impl KeyScope {
             None if concurrency == Concurrency::FirstWrite => Condition::Absent,
             None => Condition::Always,
         };
-        let metadata = call.or(&metadata).or(of_all);
+        let metadata = call.or(&metadata).or(fallback);
         let ttl = metadata.ttl_seconds().map_err(|reason| Rejection::new(RejectionKind::BadRequest, reason))?;
         // Copy the value, because a slice would keep the whole request body alive.
         let value = Bytes::copy_from_slice(value.map_or("null", RawValue::get).as_bytes());
@@ -249,12 +249,12 @@ fn revision(etag: Option<&str>) -> Result<Option<u64>, Rejection> {
     bare.parse().map(Some).map_err(wrong)
 }
 
-fn parse<'a, T: Deserialize<'a>>(body: &'a [u8], wanted: &str) -> Result<T, Rejection> {
-    serde_json::from_str(json_text(body)?).map_err(|e| malformed_body(wanted, &e))
+fn parse<'a, T: Deserialize<'a>>(body: &'a [u8], expected: &str) -> Result<T, Rejection> {
+    serde_json::from_str(json_text(body)?).map_err(|e| malformed_body(expected, &e))
 }
 
-fn malformed_body(wanted: &str, e: &serde_json::Error) -> Rejection {
-    Rejection::new(RejectionKind::MalformedBody, format!("the body is not {wanted}: {e}"))
+fn malformed_body(expected: &str, e: &serde_json::Error) -> Rejection {
+    Rejection::new(RejectionKind::MalformedBody, format!("the body is not {expected}: {e}"))
 }
 
 #[derive(Debug)]

@@ -47,9 +47,9 @@ pub fn text(body: &[u8]) -> Result<&str, Rejection> {
 /// Converts a serde_json error into a rejection that includes the line and column.
 pub fn rejection(e: &serde_json::Error) -> Rejection {
     let kind = if e.is_data() { RejectionKind::InvalidEvent } else { RejectionKind::MalformedBody };
-    let words = e.to_string();
+    let message = e.to_string();
     // Strip serde_json's position suffix, which is added again below in our own format.
-    let reason = words.split(" at line ").next().unwrap_or(&words);
+    let reason = message.split(" at line ").next().unwrap_or(&message);
     if e.line() == 0 {
         return Rejection::new(kind, reason.to_owned());
     }

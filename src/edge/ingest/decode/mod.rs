@@ -117,7 +117,7 @@ impl Context {
     /// Applies the defaults and validates the event. `ty` is the type to use if neither the event nor the request has
     /// one.
     fn finish(&self, draft: PartialEvent, ty: Option<&str>) -> Result<Event, Rejection> {
-        let subject = self.subject_of(draft.subject)?;
+        let subject = self.resolve_subject(draft.subject)?;
         let ty = draft.ty.or_else(|| self.ty.clone()).or_else(|| ty.map(str::to_owned)).ok_or_else(|| {
             Rejection::new(RejectionKind::InvalidEvent, "attribute \"type\" is missing; CloudEvents 1.0 requires it")
         })?;
@@ -142,8 +142,8 @@ impl Context {
         Ok(event)
     }
 
-    fn subject_of(&self, named: Option<String>) -> Result<Option<String>, Rejection> {
-        match (&self.device, named) {
+    fn resolve_subject(&self, requested: Option<String>) -> Result<Option<String>, Rejection> {
+        match (&self.device, requested) {
             (Some(device), Some(named)) if *device != named => Err(Rejection::new(
                 RejectionKind::SubjectMismatch,
                 format!(
@@ -247,14 +247,14 @@ fn lines(context: &Context, body: &Bytes) -> Result<Decoded, Rejection> {
         if events.len() == context.max_events {
             return Err(too_many(context.max_events));
         }
-        let event = one_line(context, &body.slice_ref(line)).map_err(|e| e.at(Some(ItemPosition::Line(number))))?;
+        let event = decode_line(context, &body.slice_ref(line)).map_err(|e| e.at(Some(ItemPosition::Line(number))))?;
         events.push(event);
         numbers.push(number);
     }
     if events.is_empty() { Err(no_event()) } else { Ok(Decoded { events, positions: ItemPositions::Lines(numbers) }) }
 }
 
-fn one_line(context: &Context, line: &Bytes) -> Result<Event, Rejection> {
+fn decode_line(context: &Context, line: &Bytes) -> Result<Event, Rejection> {
     if json::peek(line)?.has_specversion {
         return structured::one(context, line);
     }

@@ -56,20 +56,20 @@ impl Listener {
         let sockets = [Some((self.socket, None)), self.tls_socket.map(|socket| (socket, tls))];
         let sockets: Vec<_> = sockets.into_iter().flatten().collect();
         // Each port holds a connection permit while it waits for the next client, so add one permit per extra port.
-        let places = ConnectionLimit::new(connections_max + sockets.len() - 1);
+        let limit = ConnectionLimit::new(connections_max + sockets.len() - 1);
         for (socket, tls) in sockets {
             tracing::info!(address = %socket.local_addr(), tls = tls.is_some(), connections_max, "listening for HTTP connections");
-            let (group, shared, server, places) = (tasks.clone(), shared.clone(), server.clone(), places.clone());
+            let (group, shared, server, limit) = (tasks.clone(), shared.clone(), server.clone(), limit.clone());
             tasks.spawn("http accept", async move {
                 let errors = &shared.counters.accept_errors;
-                let connection = |stream, peer, place| {
+                let connection = |stream, peer, permit| {
                     let connection = server.connection(stream, peer, tls.clone());
                     group.spawn_contained("http connection", async move {
-                        let _place = place;
+                        let _permit = permit;
                         connection.await;
                     });
                 };
-                socket.accept(places, &shared.stopping, errors, connection).await
+                socket.accept(limit, &shared.stopping, errors, connection).await
             });
         }
     }

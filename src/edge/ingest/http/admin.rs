@@ -92,8 +92,8 @@ fn warp_reply(page: Page) -> warp::reply::Response {
 }
 
 /// Serves a static file of the status page, or 404.
-fn static_file(method: &Method, path: FullPath, known: Option<HeaderValue>) -> Page {
-    match console::Page::Edge.respond(path.as_str(), known.as_ref()) {
+fn static_file(method: &Method, path: FullPath, if_none_match: Option<HeaderValue>) -> Page {
+    match console::Page::Edge.respond(path.as_str(), if_none_match.as_ref()) {
         None => not_found(path.as_str()),
         Some(file) if [Method::GET, Method::HEAD].contains(method) => file.map(Full::new),
         Some(_) => problem::method_not_allowed("GET, HEAD"),
@@ -290,8 +290,8 @@ fn status(shared: &ServerState) -> Page {
     let now_ms = gateway.clock.unix_ms();
     let lanes = gateway.outbox.status().into_iter().map(|lane| {
         let link = links.remove(&lane.lane).unwrap_or_default();
-        let pace = shared.history.rates(&lane.lane);
-        lane_of(lane, link, pace, now_ms)
+        let rates = shared.history.rates(&lane.lane);
+        lane_view(lane, link, rates, now_ms)
     });
     let http = gateway.http.current();
     json(
@@ -306,7 +306,7 @@ fn status(shared: &ServerState) -> Page {
             wear: gateway.outbox.wear(),
             commands: command_status(&gateway.commands.counts()),
             bridges: gateway.bridges.snapshot(),
-            mqtt: gateway.local.as_ref().map(|local| mqtt_of(&local.counts())),
+            mqtt: gateway.local.as_ref().map(|local| mqtt_status(&local.counts())),
             identity: gateway.authenticator.status(),
             tls: gateway.tls.as_ref().map(ServerTls::status),
             downlink: gateway.downlink.snapshot(),
@@ -325,7 +325,7 @@ fn status(shared: &ServerState) -> Page {
     )
 }
 
-fn mqtt_of(counts: &Counts) -> Mqtt {
+fn mqtt_status(counts: &Counts) -> Mqtt {
     Mqtt {
         connections: counts.connections,
         sessions: counts.sessions,
@@ -337,9 +337,9 @@ fn mqtt_of(counts: &Counts) -> Mqtt {
     }
 }
 
-fn lane_of(lane: LaneStatus, link: LinkStatus, pace: Option<[f64; 2]>, now_ms: i64) -> LaneView {
-    let drains =
-        pace.map(|[taken, delivered]| delivered - taken).filter(|less| *less > 0.0 || lane.backlog_events == 0);
+fn lane_view(lane: LaneStatus, link: LinkStatus, rates: Option<[f64; 2]>, now_ms: i64) -> LaneView {
+    let drain_rate =
+        rates.map(|[taken, delivered]| delivered - taken).filter(|less| *less > 0.0 || lane.backlog_events == 0);
     LaneView {
         name: lane.lane,
         last_seq: lane.last,
@@ -349,9 +349,9 @@ fn lane_of(lane: LaneStatus, link: LinkStatus, pace: Option<[f64; 2]>, now_ms: i
         oldest_accepted_unix_ms: lane.oldest_ms,
         // A clock that was set back must not show an age of centuries.
         oldest_age_seconds: lane.oldest_ms.map(|ms| u64::try_from(now_ms.saturating_sub(ms)).unwrap_or(0) / 1000),
-        accepted_per_second: pace.map(|[taken, _]| taken),
-        delivered_per_second: pace.map(|[_, delivered]| delivered),
-        drained_in_seconds: drains.map(|less| (lane.backlog_events as f64 / less.max(f64::MIN_POSITIVE)) as u64),
+        accepted_per_second: rates.map(|[taken, _]| taken),
+        delivered_per_second: rates.map(|[_, delivered]| delivered),
+        drained_in_seconds: drain_rate.map(|less| (lane.backlog_events as f64 / less.max(f64::MIN_POSITIVE)) as u64),
         disk_bytes: lane.disk_bytes,
         largest_devices: lane
             .largest_devices

@@ -75,8 +75,8 @@ fn append(whole: &mut Vec<u8>, chunk: &Bytes, max_bytes: u64, lease: &mut Memory
 /// Growing by half keeps copying cheap. The step is capped so that it reserves little more of the budget than the body
 /// needs, and stops just past `max_bytes`.
 pub fn growth_step(length: usize, max_bytes: u64) -> usize {
-    let room = usize::try_from(max_bytes).unwrap_or(usize::MAX).saturating_sub(length).saturating_add(1);
-    (length / 2).clamp(GROWTH_BYTES_MIN, GROWTH_BYTES_MAX).min(room)
+    let remaining = usize::try_from(max_bytes).unwrap_or(usize::MAX).saturating_sub(length).saturating_add(1);
+    (length / 2).clamp(GROWTH_BYTES_MIN, GROWTH_BYTES_MAX).min(remaining)
 }
 
 /// Minimum growth of a body buffer, in bytes. With 16 KiB, four thousand unfinished two-byte bodies would exhaust

@@ -40,10 +40,14 @@ impl ClientAuth {
     }
 
     /// Authenticates a request with these headers. Failed logins are already in the audit log when this returns.
-    pub async fn authenticate(&self, gate: &Authenticator, headers: &HeaderMap) -> Result<Identity, Rejection> {
-        let mut shown = headers.get_all(AUTHORIZATION).iter();
-        let authorization = shown.next();
-        if shown.next().is_some() {
+    pub async fn authenticate(
+        &self,
+        authenticator: &Authenticator,
+        headers: &HeaderMap,
+    ) -> Result<Identity, Rejection> {
+        let mut values = headers.get_all(AUTHORIZATION).iter();
+        let authorization = values.next();
+        if values.next().is_some() {
             return Err(Rejection::new(RejectionKind::BadRequest, "more than one Authorization header; send one"));
         }
         if let Some(identity) = self.cached_identity(authorization) {
@@ -59,12 +63,12 @@ impl ClientAuth {
             // Cross-site requests are rejected separately, in `cross_site`.
             foreign_page: false,
         };
-        let identity = gate.authenticate(presented).await.map_err(|denied| rejection(&denied))?;
+        let identity = authenticator.authenticate(presented).await.map_err(|denied| rejection(&denied))?;
         // Release the previous identity's connection slot first, since this may be the same device with a new token.
         *self.cached.lock().unwrap_or_else(PoisonError::into_inner) = None;
-        let place = gate.open_connection(&identity, false).map_err(|denied| rejection(&denied))?;
-        let known = CachedIdentity { authorization: authorization.cloned(), identity: identity.clone(), _guard: place };
-        *self.cached.lock().unwrap_or_else(PoisonError::into_inner) = Some(known);
+        let guard = authenticator.open_connection(&identity, false).map_err(|denied| rejection(&denied))?;
+        let entry = CachedIdentity { authorization: authorization.cloned(), identity: identity.clone(), _guard: guard };
+        *self.cached.lock().unwrap_or_else(PoisonError::into_inner) = Some(entry);
         Ok(identity)
     }
 
@@ -78,18 +82,18 @@ impl ClientAuth {
     /// Requires operator access, which is granted by role, to local clients, and to everyone in open mode.
     pub async fn require_operator(
         &self,
-        gate: &Authenticator,
+        authenticator: &Authenticator,
         headers: &HeaderMap,
         what: &str,
     ) -> Result<(), Rejection> {
-        if gate.is_open() || self.is_local() {
+        if authenticator.is_open() || self.is_local() {
             return Ok(());
         }
-        let identity = self.authenticate(gate, headers).await?;
+        let identity = self.authenticate(authenticator, headers).await?;
         if identity.is_operator() {
             return Ok(());
         }
-        gate.record_denied_action(&identity, &DeniedAction::Operator(what));
+        authenticator.record_denied_action(&identity, &DeniedAction::Operator(what));
         Err(Rejection::new(
             RejectionKind::Forbidden,
             format!("{what} is for operators (role = \"operator\" in the devices file)"),
@@ -174,9 +178,10 @@ pub fn wrong_subject(identity: &Identity, subject: &str) -> Rejection {
     )
 }
 
-pub fn over_quota(wait: QuotaExceeded) -> Rejection {
-    let detail = format!("the quota of {} is exceeded; nothing was stored, wait {} s", wait.limit, seconds(wait.time));
-    Rejection::new(RejectionKind::QuotaExceeded, detail).with_retry_after(Some(wait.time))
+pub fn over_quota(exceeded: QuotaExceeded) -> Rejection {
+    let detail =
+        format!("the quota of {} is exceeded; nothing was stored, wait {} s", exceeded.limit, seconds(exceeded.time));
+    Rejection::new(RejectionKind::QuotaExceeded, detail).with_retry_after(Some(exceeded.time))
 }
 
 #[cfg(test)]

@@ -148,11 +148,11 @@ fn denied(device: &str, action: Action) -> identity::DeniedAction<'_> {
 /// Handles a request whose path is a [`Target`]. The returned flag is `true` if part of the body was left unread.
 pub async fn serve(shared: &Arc<ServerState>, who: &Identity, request: Request<Incoming>) -> (HttpResponse, bool) {
     let (head, mut body) = request.into_parts();
-    let answered = answer(shared, who, &head, &mut body).await;
+    let result = handle(shared, who, &head, &mut body).await;
     // `is_end_stream` is never true for a chunked body, but a successful POST or PUT has read it completely.
-    let taken = answered.is_ok() && matches!(head.method, Method::POST | Method::PUT);
-    let body_left = !taken && !body.is_end_stream();
-    let response = answered.unwrap_or_else(|refusal| {
+    let body_read = result.is_ok() && matches!(head.method, Method::POST | Method::PUT);
+    let body_left = !body_read && !body.is_end_stream();
+    let response = result.unwrap_or_else(|refusal| {
         shared.counters.count_rejection(refusal.kind);
         tracing::debug!(path = head.uri.path(), status = refusal.kind.info().status, %refusal, "rejected a request");
         let mut response = problem::respond(&refusal);
@@ -164,7 +164,7 @@ pub async fn serve(shared: &Arc<ServerState>, who: &Identity, request: Request<I
     (response, body_left)
 }
 
-async fn answer(
+async fn handle(
     shared: &Arc<ServerState>,
     who: &Identity,
     head: &Parts,
@@ -190,9 +190,9 @@ async fn answer(
     let response = match (&head.method, target) {
         (&Method::GET, Target::All(_)) => return device::all(shared, who, device, head).await,
         (&Method::POST, Target::All(_)) => operator::post(shared, who, device, head, body).await?,
-        (&Method::GET, Target::One(_, id)) => device::one(shared, who, device, &id_of(id)?, head).await?,
-        (&Method::DELETE, Target::One(_, id)) => operator::cancel(shared, device, &id_of(id)?).await?,
-        (&Method::POST, Target::Result(_, id)) => device::result(shared, who, device, &id_of(id)?, body).await?,
+        (&Method::GET, Target::One(_, id)) => device::one(shared, who, device, &parse_id(id)?, head).await?,
+        (&Method::DELETE, Target::One(_, id)) => operator::cancel(shared, device, &parse_id(id)?).await?,
+        (&Method::POST, Target::Result(_, id)) => device::result(shared, who, device, &parse_id(id)?, body).await?,
         (&Method::GET, Target::Config(_)) => config::get(shared, who, device, head).await?,
         (&Method::PUT, Target::Config(_)) => config::put(shared, who, device, head, body).await?,
         (&Method::DELETE, Target::Config(_)) => config::delete(shared, device, head).await?,
@@ -205,7 +205,7 @@ fn whole(response: Response<Full<Bytes>>) -> HttpResponse {
     response.map(Either::Left)
 }
 
-fn id_of(encoded: &str) -> Result<Cow<'_, str>, Rejection> {
+fn parse_id(encoded: &str) -> Result<Cow<'_, str>, Rejection> {
     let id = url::decode_path(encoded)?;
     check_id(&id).map_err(|e| Rejection::new(RejectionKind::BadRequest, e))?;
     Ok(id)
@@ -213,7 +213,7 @@ fn id_of(encoded: &str) -> Result<Cow<'_, str>, Rejection> {
 
 /// Reads a body of at most `bytes_max` bytes and charges it to the quota. Compression is not supported, because these
 /// bodies are small.
-async fn body_of(
+async fn read_small_body(
     shared: &ServerState,
     who: &Identity,
     body: &mut Incoming,
@@ -251,7 +251,7 @@ fn query<const N: usize>(head: &Parts, names: [&str; N]) -> Result<[Option<Strin
 }
 
 /// Parses `?wait=` and caps it at `commands.max_wait`.
-fn wait_of(shared: &ServerState, wait: Option<&str>) -> Result<Duration, Rejection> {
+fn parse_wait(shared: &ServerState, wait: Option<&str>) -> Result<Duration, Rejection> {
     let Some(text) = wait else { return Ok(Duration::ZERO) };
     let wait = parse_duration(text)
         .map_err(|e| Rejection::new(RejectionKind::BadRequest, format!("invalid wait parameter: {e}")))?;
@@ -267,7 +267,7 @@ struct ListenerPermit {
 impl ListenerPermit {
     fn acquire(shared: &ServerState, who: &Identity) -> Result<Self, Rejection> {
         let listeners = &shared.listeners;
-        let place = listeners.try_acquire().and_then(|free| listeners.assign(free, who.peer())).ok_or_else(|| {
+        let permit = listeners.try_acquire().and_then(|free| listeners.assign(free, who.peer())).ok_or_else(|| {
             Rejection::new(
                 RejectionKind::TooManyListeners,
                 format!(
@@ -279,7 +279,7 @@ impl ListenerPermit {
         })?;
         let gauge = shared.counters.listeners_open.clone();
         gauge.inc();
-        Ok(Self { _permit: place, gauge })
+        Ok(Self { _permit: permit, gauge })
     }
 }
 
@@ -296,18 +296,18 @@ async fn long_poll<T, F: Future<Output = Result<Option<T>, CommandError>>>(
     who: &Identity,
     device: &str,
     wait: Duration,
-    look: impl Fn() -> F,
+    check: impl Fn() -> F,
 ) -> Result<Option<T>, Rejection> {
     if wait.is_zero() {
-        return with_commit_timeout(look()).await;
+        return with_commit_timeout(check()).await;
     }
-    let _place = ListenerPermit::acquire(shared, who)?;
+    let _permit = ListenerPermit::acquire(shared, who)?;
     let mut watch = shared.gateway.commands.subscribe(device);
     // Use a child token, because with the shared token every wake-up of every connection would take the same lock.
     let stopping = shared.stopping.child_token();
     let end = Instant::now() + wait;
     loop {
-        let found = with_commit_timeout(look()).await?;
+        let found = with_commit_timeout(check()).await?;
         if who.is_revoked() {
             return Err(client::revoked());
         }

@@ -156,9 +156,9 @@ async fn handle_request(
     } else if commands::Target::parse(request.uri().path()).is_some() {
         match caller.authenticate(&shared.gateway.authenticator, request.headers()).await {
             Ok(identity) => commands::serve(&shared, &identity, request).await,
-            Err(refusal) => {
-                shared.counters.count_rejection(refusal.kind);
-                (problem::respond(&refusal).map(Either::Left), !request.body().is_end_stream())
+            Err(rejection) => {
+                shared.counters.count_rejection(rejection.kind);
+                (problem::respond(&rejection).map(Either::Left), !request.body().is_end_stream())
             }
         }
     } else if dapr::is_dapr_path(request.uri().path()) {
@@ -170,9 +170,9 @@ async fn handle_request(
                 let Ok(response) = pages.call(request).await;
                 (response.map(|body| Either::Right(body.map_err(Into::into).boxed_unsync())), has_body)
             }
-            Err(refusal) => {
-                shared.counters.count_rejection(refusal.kind);
-                (problem::respond(&refusal).map(Either::Left), has_body)
+            Err(rejection) => {
+                shared.counters.count_rejection(rejection.kind);
+                (problem::respond(&rejection).map(Either::Left), has_body)
             }
         }
     };

@@ -25,8 +25,8 @@ pub fn check(headers: &HeaderMap) -> Result<(), Rejection> {
     let refuse =
         |why| Err(Rejection::new(RejectionKind::Forbidden, format!("this request was sent by a browser {why}")));
     let (scheme, from) = origin.and_then(|origin| origin.split_once("://")).unwrap_or_default();
-    let is_own = origin.is_none() || from.eq_ignore_ascii_case(host);
-    if !is_own || site.is_some_and(|site| !["same-origin", "none"].contains(&site)) {
+    let is_same_host = origin.is_none() || from.eq_ignore_ascii_case(host);
+    if !is_same_host || site.is_some_and(|site| !["same-origin", "none"].contains(&site)) {
         return refuse("for a page of another site; use curl or tidegate command");
     }
     if headers.contains_key(AUTHORIZATION) || scheme == "https" || is_address(host) {
@@ -42,7 +42,7 @@ pub fn is_foreign_page(headers: &HeaderMap) -> bool {
     let Some(origin) = text(ORIGIN.as_str()) else { return false };
     let host = text(HOST.as_str()).unwrap_or_default();
     let (scheme, from) = origin.split_once("://").unwrap_or_default();
-    !name_of(from).eq_ignore_ascii_case(name_of(host)) || scheme != "https" && !is_address(host)
+    !strip_port(from).eq_ignore_ascii_case(strip_port(host)) || scheme != "https" && !is_address(host)
 }
 
 /// Returns `true` if `host` (with optional port) is safe from DNS rebinding: an IP address, localhost or a `.local`
@@ -50,11 +50,11 @@ pub fn is_foreign_page(headers: &HeaderMap) -> bool {
 ///
 /// `.local` names are resolved only on the local link (RFC 6762 §3).
 fn is_address(host: &str) -> bool {
-    let name = name_of(host).to_ascii_lowercase();
+    let name = strip_port(host).to_ascii_lowercase();
     name == "localhost" || name.ends_with(".local") || name.parse::<IpAddr>().is_ok()
 }
 
-fn name_of(host: &str) -> &str {
+fn strip_port(host: &str) -> &str {
     match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((address, _)) => address,
         None => host.split_once(':').map_or(host, |(name, _)| name),

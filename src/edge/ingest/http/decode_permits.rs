@@ -32,8 +32,8 @@ impl DecodePermits {
 
     pub async fn acquire(&self, sender: &str) -> Result<DecodePermit, AcquireError> {
         // Take the sender's permit first, so that a flooding sender has only that many entries in the global queue.
-        let own = self.per_sender.of(sender, || Semaphore::new(self.max)).acquire_owned().await?;
-        Ok(DecodePermit { _global: self.global.clone().acquire_owned().await?, _per_sender: own })
+        let sender_permit = self.per_sender.of(sender, || Semaphore::new(self.max)).acquire_owned().await?;
+        Ok(DecodePermit { _global: self.global.clone().acquire_owned().await?, _per_sender: sender_permit })
     }
 }
 

@@ -56,7 +56,7 @@ pub fn respond(shared: &ServerState, method: &Method, query: &str) -> Page {
     }
     match name_filter(query) {
         Ok(part) => json(StatusCode::OK, &list(shared, &part)),
-        Err(refusal) => problem::respond(&refusal),
+        Err(rejection) => problem::respond(&rejection),
     }
 }
 
@@ -71,25 +71,24 @@ fn name_filter(query: &str) -> Result<String, Rejection> {
 
 fn list(shared: &ServerState, part: &str) -> DeviceList {
     let gateway = &shared.gateway;
-    let heard = gateway.router.device_activity();
+    let activity = gateway.router.device_activity();
     let fits = |name: &str| part.is_empty() || name.to_lowercase().contains(part);
     let mut all: BTreeMap<String, DeviceView> = BTreeMap::new();
-    for Device { name, events, ago } in heard.all().into_iter().filter(|device| fits(&device.name)) {
-        let known =
-            DeviceView { name: name.clone(), events, seconds_ago: Some(ago.as_secs()), ..DeviceView::default() };
-        all.insert(name, known);
+    for Device { name, events, ago } in activity.all().into_iter().filter(|device| fits(&device.name)) {
+        let view = DeviceView { name: name.clone(), events, seconds_ago: Some(ago.as_secs()), ..DeviceView::default() };
+        all.insert(name, view);
     }
     let named = |name: &str| DeviceView { name: name.to_owned(), ..DeviceView::default() };
     gateway.authenticator.for_each_device(|name, is_operator, disabled| {
         if fits(name) {
-            let known = all.entry(name.to_owned()).or_insert_with(|| named(name));
-            (known.role, known.disabled) = (Some(if is_operator { "operator" } else { "device" }), disabled);
+            let view = all.entry(name.to_owned()).or_insert_with(|| named(name));
+            (view.role, view.disabled) = (Some(if is_operator { "operator" } else { "device" }), disabled);
         }
     });
     let clients = gateway.local.as_ref().map(|local| local.clients(CLIENTS_MAX)).unwrap_or_default();
     for client in clients.iter().filter(|client| fits(&client.name)) {
-        let known = all.entry(client.name.to_string()).or_insert_with(|| named(&client.name));
-        let mqtt = known.mqtt.get_or_insert_default();
+        let view = all.entry(client.name.to_string()).or_insert_with(|| named(&client.name));
+        let mqtt = view.mqtt.get_or_insert_default();
         (mqtt.connected, mqtt.queued) = (mqtt.connected | client.connected, mqtt.queued + client.queued);
     }
     let mut devices: Vec<DeviceView> = all.into_values().collect();
@@ -97,5 +96,5 @@ fn list(shared: &ServerState, part: &str) -> DeviceList {
     devices.sort_by_key(|known| Reverse(known.seconds_ago.map(Reverse)));
     let left_out = devices.len().saturating_sub(LISTED_MAX);
     devices.truncate(LISTED_MAX);
-    DeviceList { devices, left_out, forgotten: heard.is_truncated() }
+    DeviceList { devices, left_out, forgotten: activity.is_truncated() }
 }

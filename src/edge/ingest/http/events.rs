@@ -76,28 +76,28 @@ pub async fn post(
     caller: &ClientAuth,
     request: Request<Incoming>,
 ) -> (Response<Full<Bytes>>, bool) {
-    let begun = Instant::now();
+    let started = Instant::now();
     let (head, mut body) = request.into_parts();
-    let taken = read_request(shared, caller, &head, &mut body).await;
+    let job = read_request(shared, caller, &head, &mut body).await;
     // `is_end_stream` is never true for a chunked body, so also check whether the request was read completely.
-    let body_left = taken.is_err() && !body.is_end_stream();
-    let stored = match taken {
-        Ok(work) => store(shared, work, begun).await,
-        Err(refusal) => Err(refusal),
+    let body_left = job.is_err() && !body.is_end_stream();
+    let stored = match job {
+        Ok(work) => store(shared, work, started).await,
+        Err(rejection) => Err(rejection),
     };
     let response = match stored {
         Ok(receipt) => accepted(&receipt),
-        Err(refusal) => {
-            shared.counters.count_rejection(refusal.kind);
-            let facts = refusal.kind.info();
-            if facts.status == StatusCode::PAYLOAD_TOO_LARGE.as_u16() {
-                shared.gateway.authenticator.count_denied(facts.slug);
+        Err(rejection) => {
+            shared.counters.count_rejection(rejection.kind);
+            let info = rejection.kind.info();
+            if info.status == StatusCode::PAYLOAD_TOO_LARGE.as_u16() {
+                shared.gateway.authenticator.count_denied(info.slug);
             }
-            tracing::debug!(path = head.uri.path(), status = refusal.kind.info().status, %refusal, "rejected a request");
-            problem::respond(&refusal)
+            tracing::debug!(path = head.uri.path(), status = rejection.kind.info().status, %rejection, "rejected a request");
+            problem::respond(&rejection)
         }
     };
-    shared.counters.duration.observe(begun.elapsed().as_secs_f64());
+    shared.counters.duration.observe(started.elapsed().as_secs_f64());
     (response, body_left)
 }
 
@@ -122,10 +122,10 @@ async fn read_request(
 
 /// Decodes the body and appends its events to the outbox.
 async fn store(shared: &ServerState, mut work: DecodeJob, started: Instant) -> Result<LaneReceipt, Rejection> {
-    let (identity, came) = (work.identity.clone(), RequestTrace { started, trace: work.trace.take() });
+    let (identity, request_trace) = (work.identity.clone(), RequestTrace { started, trace: work.trace.take() });
     let (decoded, lease) =
         if work.is_light() { work.run() } else { run_blocking(shared, &identity, move || work.run()).await }?;
-    append_events(shared, &identity, (decoded, came), lease, None).await
+    append_events(shared, &identity, (decoded, request_trace), lease, None).await
 }
 
 pub(super) struct RequestTrace {
@@ -139,15 +139,15 @@ pub(super) struct RequestTrace {
 pub(super) async fn append_events(
     shared: &ServerState,
     identity: &Identity,
-    (decoded, came): (Decoded, RequestTrace),
+    (decoded, request_trace): (Decoded, RequestTrace),
     mut lease: MemoryReservation,
     lane: Option<&str>,
 ) -> Result<LaneReceipt, Rejection> {
     let writer = check(shared, identity, &decoded, lane)?.sent_by(&identity.sender());
-    let Decoded { mut events, positions: places } = decoded;
-    events.iter_mut().for_each(|event| trace::attach(came.trace.as_ref(), event, writer.record_bytes_max()));
-    let heard = shared.gateway.router.device_activity();
-    events.iter().for_each(|event| heard.record(event.key()));
+    let Decoded { mut events, positions } = decoded;
+    events.iter_mut().for_each(|event| trace::attach(request_trace.trace.as_ref(), event, writer.record_bytes_max()));
+    let activity = shared.gateway.router.device_activity();
+    events.iter().for_each(|event| activity.record(event.key()));
     let data_bytes: usize = events.iter().map(|e| e.data.len()).sum();
     admit(shared, identity, events.len(), data_bytes)?;
     if events.len() > 1 {
@@ -161,8 +161,8 @@ pub(super) async fn append_events(
         local.wait_for_capacity().await;
     }
     let events = shared.gateway.scoring.score(events).await;
-    let durable = match tokio::time::timeout(COMMIT_TIMEOUT, writer.append_since(came.started, events)).await {
-        Ok(result) => result.map_err(|e| outbox_rejection(e, &places))?,
+    let durable = match tokio::time::timeout(COMMIT_TIMEOUT, writer.append_since(request_trace.started, events)).await {
+        Ok(result) => result.map_err(|e| outbox_rejection(e, &positions))?,
         Err(_) => return Err(disk_slow(writer.lane())),
     };
     if let Some((local, messages)) = local.filter(|_| durable.repeated < durable.accepted) {
@@ -175,9 +175,9 @@ pub(super) async fn append_events(
     Ok(LaneReceipt { durable, writer })
 }
 
-fn outbox_rejection(e: AppendError, places: &ItemPositions) -> Rejection {
+fn outbox_rejection(e: AppendError, positions: &ItemPositions) -> Rejection {
     let position = match e {
-        AppendError::TooLarge { index, .. } => places.get(index),
+        AppendError::TooLarge { index, .. } => positions.get(index),
         _ => None,
     };
     Rejection { position, ..Rejection::from(e) }
@@ -359,9 +359,9 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Rejection> + Send + 'static,
 ) -> Result<T, Rejection> {
     let closed = || Rejection::new(RejectionKind::Internal, "internal error while decoding the body; please report it");
-    let turn = shared.decode_permits.acquire(&identity.sender()).await.map_err(|_| closed())?;
+    let permit = shared.decode_permits.acquire(&identity.sender()).await.map_err(|_| closed())?;
     let done = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
+        let _permit = permit;
         work()
     });
     done.await.unwrap_or_else(|_| Err(closed()))

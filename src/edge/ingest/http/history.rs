@@ -83,11 +83,11 @@ impl History {
     fn add(&self, at_s: u64, lanes: &[LaneStatus], links: &Links) {
         let links = links.snapshot();
         let mut rings = self.rings.lock().unwrap_or_else(PoisonError::into_inner);
-        for (of, ring) in rings.iter_mut().zip(RINGS) {
+        for (by_lane, ring) in rings.iter_mut().zip(RINGS) {
             // Drop the history of lanes that were removed.
-            of.retain(|name, _| lanes.iter().any(|lane| lane.lane == *name));
+            by_lane.retain(|name, _| lanes.iter().any(|lane| lane.lane == *name));
             for lane in lanes {
-                let points = of.entry(lane.lane.clone()).or_default();
+                let points = by_lane.entry(lane.lane.clone()).or_default();
                 if points.back().is_some_and(|last| at_s < last.at_s + ring.step_s) {
                     continue;
                 }

@@ -73,11 +73,11 @@ impl MemoryReservation {
     pub fn grow(&mut self, more: usize) -> Result<(), Exhausted> {
         let inner = &self.budget.0;
         let more = more as u64;
-        let taken = inner.used.fetch_add(more, Ordering::Relaxed).saturating_add(more);
-        let own =
+        let used = inner.used.fetch_add(more, Ordering::Relaxed).saturating_add(more);
+        let sender_used =
             self.sender_bytes.as_ref().map_or(0, |own| own.fetch_add(more, Ordering::Relaxed).saturating_add(more));
-        let has_others = own > self.bytes.saturating_add(more);
-        if inner.max.checked_sub(taken).is_none_or(|left| has_others && !SHARE.allows(own, left)) {
+        let has_others = sender_used > self.bytes.saturating_add(more);
+        if inner.max.checked_sub(used).is_none_or(|left| has_others && !SHARE.allows(sender_used, left)) {
             self.subtract(more);
             return Err(if self.bytes.saturating_add(more) > inner.max {
                 Exhausted::Permanent
@@ -113,8 +113,8 @@ impl MemoryReservation {
 
     fn subtract(&self, bytes: u64) {
         self.budget.0.used.fetch_sub(bytes, Ordering::Relaxed);
-        if let Some(own) = &self.sender_bytes {
-            own.fetch_sub(bytes, Ordering::Relaxed);
+        if let Some(sender_bytes) = &self.sender_bytes {
+            sender_bytes.fetch_sub(bytes, Ordering::Relaxed);
         }
     }
 }

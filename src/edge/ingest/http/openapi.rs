@@ -28,36 +28,36 @@ struct Operation {
 /// Marker for a request body that accepts all of the event media types.
 const EVENTS: &str = "events";
 
-const SENDER: &[(&str, &str)] = &[
+const EVENT_DEFAULTS: &[(&str, &str)] = &[
     ("type", "Default type for events that have none"),
     ("subject", "Default subject (the device) for events that have none"),
     ("source", "Default source for events that have none"),
 ];
 const WAIT: (&str, &str) = ("wait", "Maximum time to wait for a change, such as 30s");
-const STORED: &str = "400 401 403 408 413 415 429 500 503";
-const OF_COMMANDS: &str = "400 401 403 404 408 409 413 415 429 500 503 507";
-const OF_CHANGED_CONFIG: &str = "400 401 403 404 408 409 412 413 415 429 500 503 507";
-const FOR_OPERATORS: &str = "401 403 429 503";
+const INGEST_ERRORS: &str = "400 401 403 408 413 415 429 500 503";
+const COMMAND_ERRORS: &str = "400 401 403 404 408 409 413 415 429 500 503 507";
+const CONFIG_CHANGE_ERRORS: &str = "400 401 403 404 408 409 412 413 415 429 500 503 507";
+const OPERATOR_ERRORS: &str = "401 403 429 503";
 
 const OPERATIONS: &[Operation] = &[
     Operation {
         route: "POST /v1/events",
         id: "postEvents",
         text: "Stores events on disk atomically. Events acknowledged with 202 are delivered to Pulsar",
-        query: SENDER,
+        query: EVENT_DEFAULTS,
         body: EVENTS,
         responses: "202 Accepted",
-        rejections: STORED,
+        rejections: INGEST_ERRORS,
     },
     Operation {
         route: "POST /v1/devices/{device}/events",
         id: "postEventsOfDevice",
         text: "Stores events of one device. Any JSON value can be the data. An event resent with the same source, id \
              and content is stored once",
-        query: SENDER,
+        query: EVENT_DEFAULTS,
         body: EVENTS,
         responses: "202 Accepted",
-        rejections: STORED,
+        rejections: INGEST_ERRORS,
     },
     Operation {
         route: "GET /v1/devices/{device}/commands",
@@ -67,7 +67,7 @@ const OPERATIONS: &[Operation] = &[
         query: &[WAIT, ("after", "ID of the last command that the device has received")],
         body: "",
         responses: "200 Commands",
-        rejections: OF_COMMANDS,
+        rejections: COMMAND_ERRORS,
     },
     Operation {
         route: "POST /v1/devices/{device}/commands",
@@ -77,7 +77,7 @@ const OPERATIONS: &[Operation] = &[
         query: &[],
         body: "CommandOrder",
         responses: "200 Command, 201 Command",
-        rejections: OF_COMMANDS,
+        rejections: COMMAND_ERRORS,
     },
     Operation {
         route: "GET /v1/devices/{device}/commands/{id}",
@@ -86,7 +86,7 @@ const OPERATIONS: &[Operation] = &[
         query: &[WAIT],
         body: "",
         responses: "200 Command",
-        rejections: OF_COMMANDS,
+        rejections: COMMAND_ERRORS,
     },
     Operation {
         route: "DELETE /v1/devices/{device}/commands/{id}",
@@ -95,7 +95,7 @@ const OPERATIONS: &[Operation] = &[
         query: &[],
         body: "",
         responses: "200 Command",
-        rejections: OF_COMMANDS,
+        rejections: COMMAND_ERRORS,
     },
     Operation {
         route: "POST /v1/devices/{device}/commands/{id}/result",
@@ -104,7 +104,7 @@ const OPERATIONS: &[Operation] = &[
         query: &[],
         body: "Result",
         responses: "200 Answered",
-        rejections: OF_COMMANDS,
+        rejections: COMMAND_ERRORS,
     },
     Operation {
         route: "GET /v1/devices/{device}/config",
@@ -113,7 +113,7 @@ const OPERATIONS: &[Operation] = &[
         query: &[WAIT],
         body: "",
         responses: "200 */*, 304",
-        rejections: OF_COMMANDS,
+        rejections: COMMAND_ERRORS,
     },
     Operation {
         route: "PUT /v1/devices/{device}/config",
@@ -122,7 +122,7 @@ const OPERATIONS: &[Operation] = &[
         query: &[],
         body: "*/*",
         responses: "200 ConfigSet, 201 ConfigSet",
-        rejections: OF_CHANGED_CONFIG,
+        rejections: CONFIG_CHANGE_ERRORS,
     },
     Operation {
         route: "DELETE /v1/devices/{device}/config",
@@ -131,7 +131,7 @@ const OPERATIONS: &[Operation] = &[
         query: &[],
         body: "",
         responses: "204",
-        rejections: OF_CHANGED_CONFIG,
+        rejections: CONFIG_CHANGE_ERRORS,
     },
     Operation {
         route: "GET /v1/devices",
@@ -149,7 +149,7 @@ const OPERATIONS: &[Operation] = &[
         query: &[],
         body: "",
         responses: "200 Status",
-        rejections: FOR_OPERATORS,
+        rejections: OPERATOR_ERRORS,
     },
     Operation {
         route: "GET /v1/status/history",
@@ -159,7 +159,7 @@ const OPERATIONS: &[Operation] = &[
         query: &[],
         body: "",
         responses: "200 History",
-        rejections: FOR_OPERATORS,
+        rejections: OPERATOR_ERRORS,
     },
     Operation {
         route: "GET /metrics",
@@ -168,7 +168,7 @@ const OPERATIONS: &[Operation] = &[
         query: &[],
         body: "",
         responses: "200 application/openmetrics-text",
-        rejections: FOR_OPERATORS,
+        rejections: OPERATOR_ERRORS,
     },
     Operation {
         route: "GET /healthz",
@@ -281,9 +281,9 @@ fn events() -> Value {
     })
 }
 
-fn parameter(name: &str, place: &str, text: &str) -> Value {
+fn parameter(name: &str, location: &str, text: &str) -> Value {
     let schema = json!({ "type": "string", "minLength": 1 });
-    json!({ "name": name, "in": place, "required": place == "path", "description": text, "schema": schema })
+    json!({ "name": name, "in": location, "required": location == "path", "description": text, "schema": schema })
 }
 
 fn operation(operation: &Operation, path: &str) -> Value {

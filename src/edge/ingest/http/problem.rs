@@ -34,22 +34,22 @@ struct Document<'a> {
 }
 
 /// Renders a rejection as a problem document, with the status and headers of its kind.
-pub fn respond(refusal: &Rejection) -> Response<Full<Bytes>> {
-    let facts = refusal.kind.info();
+pub fn respond(rejection: &Rejection) -> Response<Full<Bytes>> {
+    let info = rejection.kind.info();
     let document = Document {
-        r#type: format!("{TYPE_PREFIX}{}", facts.slug),
-        title: facts.title,
-        status: facts.status,
-        detail: &refusal.detail,
-        index: refusal.position.and_then(|p| if let ItemPosition::Index(i) = p { Some(i) } else { None }),
-        line: refusal.position.and_then(|p| if let ItemPosition::Line(n) = p { Some(n) } else { None }),
+        r#type: format!("{TYPE_PREFIX}{}", info.slug),
+        title: info.title,
+        status: info.status,
+        detail: &rejection.detail,
+        index: rejection.position.and_then(|p| if let ItemPosition::Index(i) = p { Some(i) } else { None }),
+        line: rejection.position.and_then(|p| if let ItemPosition::Line(n) = p { Some(n) } else { None }),
     };
-    let status = StatusCode::from_u16(facts.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let status = StatusCode::from_u16(info.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let mut response = full_response(status, "application/problem+json", to_json(&document));
-    if let Some(seconds) = refusal.retry_after_s.or(facts.retry_after_s.map(u64::from)) {
+    if let Some(seconds) = rejection.retry_after_s.or(info.retry_after_s.map(u64::from)) {
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));
     }
-    match refusal.kind {
+    match rejection.kind {
         RejectionKind::Unauthorized => set(&mut response, WWW_AUTHENTICATE, CHALLENGE),
         RejectionKind::UnsupportedEncoding => set(&mut response, ACCEPT_ENCODING, inflate::ACCEPTED),
         RejectionKind::UnsupportedMediaType => set(&mut response, HeaderName::from_static("accept-post"), ACCEPT_POST),

@@ -122,11 +122,11 @@ impl AuditLog {
     /// Logs the number of suppressed entries for each expired sampling window.
     fn flush(&self, now: Duration) {
         let Some(lines) = &self.0.lines else { return };
-        let over = self.0.limiter.lock().unwrap_or_else(PoisonError::into_inner).close_windows(now);
-        for left_out in over {
-            let Key { reason, source, device } = left_out.key;
+        let suppressed = self.0.limiter.lock().unwrap_or_else(PoisonError::into_inner).close_windows(now);
+        for window in suppressed {
+            let Key { reason, source, device } = window.key;
             let entry = Entry { reason, source, device: device.as_deref(), ..Entry::default() };
-            self.send(lines, &self.line(&entry, Some(left_out.count)));
+            self.send(lines, &self.line(&entry, Some(window.count)));
         }
     }
 

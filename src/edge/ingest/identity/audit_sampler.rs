@@ -46,8 +46,8 @@ pub struct SuppressedCount {
 impl AuditSampler {
     /// Records a denial, and returns `true` if it should be written to the log.
     pub fn record(&mut self, key: Key, now: Duration) -> bool {
-        if let Some(left_out) = self.windows.get_mut(&key) {
-            *left_out += 1;
+        if let Some(suppressed) = self.windows.get_mut(&key) {
+            *suppressed += 1;
             return false;
         }
         if now.saturating_sub(self.lines_since) >= WINDOW {

@@ -156,8 +156,8 @@ impl Authenticator {
     pub fn start(tasks: &Tasks, config: &EdgeConfig, clock: Clock, metrics: &Metrics) -> Result<Self, IdentityError> {
         let counters = IdentityMetrics::new(metrics);
         let mut files = reload::watched(&config.identity);
-        let filled = DevicesFileGuard::open(&config.node.data_dir);
-        let read = reload::read(&config.identity, &filled).ok();
+        let file_guard = DevicesFileGuard::open(&config.node.data_dir);
+        let read = reload::read(&config.identity, &file_guard).ok();
         let is_bad = read.is_none();
         let state = read.unwrap_or_else(|| AuthSnapshot {
             policy: Arc::new(IdentityPolicy::new(&config.identity)),
@@ -168,15 +168,15 @@ impl Authenticator {
         let lost = counters.audit_lost.clone();
         let audit = AuditLog::start(tasks, dir, config.identity.audit_bytes, clock.clone(), lost);
         let local_token = LocalToken::load(&config.node.data_dir);
-        let gate = Self::new(config, clock, counters, state, filled, local_token, audit)?;
+        let authenticator = Self::new(config, clock, counters, state, file_guard, local_token, audit)?;
         if is_bad {
             tracing::error!(
                 "started with an invalid [identity] file; clients that depend on it are denied until it is fixed"
             );
-            files = gate.check_files(files, ReloadTrigger::Requested);
+            files = authenticator.check_files(files, ReloadTrigger::Requested);
         }
-        reload::watch(tasks, gate.clone(), files)?;
-        Ok(gate)
+        reload::watch(tasks, authenticator.clone(), files)?;
+        Ok(authenticator)
     }
 
     /// Creates an authenticator for tests, which allows everything and writes no audit log.
@@ -185,9 +185,9 @@ impl Authenticator {
             (EdgeConfig::default(), Clock::system(), IdentityMetrics::new(&Metrics::default()));
         let open = edge::Identity { mode: Some(IdentityMode::Open), ..edge::Identity::default() };
         let state = AuthSnapshot { policy: Arc::new(IdentityPolicy::new(&open)), ..AuthSnapshot::default() };
-        let (filled, local_token) = Default::default();
-        let gate = Self::new(&config, clock, counters, state, filled, local_token, AuditLog::disabled());
-        gate.expect("the test system provides randomness")
+        let (file_guard, local_token) = Default::default();
+        let authenticator = Self::new(&config, clock, counters, state, file_guard, local_token, AuditLog::disabled());
+        authenticator.expect("the test system provides randomness")
     }
 
     fn new(
@@ -271,10 +271,10 @@ impl Authenticator {
 
     /// Calls `visit` for each device in the devices file, with its name, whether it is an operator, and whether it is
     /// disabled.
-    pub fn for_each_device(&self, mut look: impl FnMut(&str, bool, bool)) {
+    pub fn for_each_device(&self, mut visit: impl FnMut(&str, bool, bool)) {
         let state = self.state();
         let devices = state.directory.all().map(|listed| &listed.device);
-        devices.for_each(|device| look(&device.name, device.role == Role::Operator, device.disabled));
+        devices.for_each(|device| visit(&device.name, device.role == Role::Operator, device.disabled));
     }
 
     pub fn status(&self) -> IdentityStatus {
@@ -291,7 +291,7 @@ impl Authenticator {
     pub async fn authenticate(&self, presented: PresentedCredentials<'_>) -> Result<Identity, Denied> {
         let presented = PresentedCredentials { peer: presented.peer.to_canonical(), ..presented };
         let mut rounds = 0;
-        let (state, judged) = loop {
+        let (state, result) = loop {
             let state = self.state();
             let who = match self.check_credentials(&state, &presented).await {
                 Ok(who) => who,
@@ -301,16 +301,16 @@ impl Authenticator {
             let identity = self.identity(&state, who, &presented);
             // If the files changed meanwhile, check again. After `ROUNDS_MAX` attempts, revoke the identity so that the
             // client reconnects.
-            let settled = Arc::ptr_eq(&state, &self.state());
-            if settled || rounds == ROUNDS_MAX {
-                if !settled && !identity.name().is_empty() {
+            let is_current = Arc::ptr_eq(&state, &self.state());
+            if is_current || rounds == ROUNDS_MAX {
+                if !is_current && !identity.name().is_empty() {
                     identity.revoke();
                 }
                 break (state, Ok((credential, identity)));
             }
             rounds += 1;
         };
-        match judged {
+        match result {
             Ok((credential, identity)) => {
                 self.0.counters.admitted(credential);
                 Ok(identity)
@@ -337,16 +337,16 @@ impl Authenticator {
     ///
     /// HTTP and MQTT share the limit. Anonymous clients are exempt, because they all have the same name. `is_takeover`
     /// allows one extra connection that replaces an old one, so that a device with a hung connection can reconnect.
-    pub fn open_connection(&self, identity: &Identity, instead: bool) -> Result<ConnectionGuard, Denied> {
-        let (Some(max), Some(meter)) = (identity.0.connections_max, &identity.0.quota) else {
+    pub fn open_connection(&self, identity: &Identity, is_takeover: bool) -> Result<ConnectionGuard, Denied> {
+        let (Some(max), Some(device_quota)) = (identity.0.connections_max, &identity.0.quota) else {
             return Ok(ConnectionGuard(None));
         };
-        if meter
+        if device_quota
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .open_connection(max.saturating_add(usize::from(instead)))
+            .open_connection(max.saturating_add(usize::from(is_takeover)))
         {
-            return Ok(ConnectionGuard(Some(meter.clone())));
+            return Ok(ConnectionGuard(Some(device_quota.clone())));
         }
         let denied = Denied::TooManyConnections { max };
         self.record_denial(identity, denied.reason(), None);
@@ -477,11 +477,11 @@ impl Authenticator {
         }
         self.not_locked_out(presented)?;
         let stored = listed.and_then(|listed| listed.device.password.as_deref());
-        let right = match stored {
+        let is_valid = match stored {
             Some(stored) if self.0.password_cache.has(stored, secret) => true,
             _ => self.hash(presented, stored, secret).await?,
         };
-        match listed.filter(|_| right) {
+        match listed.filter(|_| is_valid) {
             Some(listed) => {
                 let mut throttle = self.0.throttle.lock().unwrap_or_else(PoisonError::into_inner);
                 throttle.succeeded(presented.peer, self.0.user_hash(presented));
@@ -502,16 +502,16 @@ impl Authenticator {
         stored: Option<&str>,
         secret: &[u8],
     ) -> Result<bool, Denied> {
-        let turn = {
+        let permit = {
             let _waiting = HashQueueSlot::enter(&self.0.waiting).ok_or(Denied::Busy { wait: BUSY_WAIT })?;
             self.0.hashing.clone().acquire_owned().await.map_err(|_| Denied::Busy { wait: BUSY_WAIT })?
         };
         // Other logins from this address may have failed while this one was queued.
         self.not_locked_out(presented)?;
-        let (shared, peer, whose) = (self.0.clone(), presented.peer, self.0.user_hash(presented));
+        let (shared, peer, user_key) = (self.0.clone(), presented.peer, self.0.user_hash(presented));
         let (stored, secret) = (stored.map(str::to_owned), secret.to_vec());
         let done = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             shared.counters.passwords_hashed.inc();
             // An overlong password is rejected, but still hashed so that it takes the same time.
             let fits = secret.len() <= secrets::PASSWORD_BYTES_MAX;
@@ -519,7 +519,7 @@ impl Authenticator {
             let right = secrets::verify_password(secret, stored.as_deref()) && fits;
             match stored.filter(|_| right) {
                 Some(stored) => shared.password_cache.add(&stored, secret),
-                None => shared.record_failed_login(peer, whose),
+                None => shared.record_failed_login(peer, user_key),
             }
             right
         });
@@ -555,18 +555,18 @@ impl Authenticator {
     }
 
     fn identity(&self, state: &AuthSnapshot, who: Principal, presented: &PresentedCredentials<'_>) -> Identity {
-        let (shared, terms) = (&self.0, &state.policy);
-        let (open, defaults) = (terms.open, &terms.defaults);
+        let (shared, policy) = (&self.0, &state.policy);
+        let (open, defaults) = (policy.open, &policy.defaults);
         let open_rights = || defaults.open.clone();
-        let mut made = Inner {
+        let mut inner = Inner {
             name: Arc::from(""),
             peer: presented.peer,
             permissions: open_rights(),
             topics: shared.topics.clone(),
-            operator: terms.everyone_is_operator() || matches!(who, Principal::LocalOperator),
+            operator: policy.everyone_is_operator() || matches!(who, Principal::LocalOperator),
             entry: None,
-            policy: terms.clone(),
-            revoked: terms.revoked.child_token(),
+            policy: policy.clone(),
+            revoked: policy.revoked.child_token(),
             is_revoked: AtomicBool::new(false),
             quota: None,
             quotas: shared.quotas.clone(),
@@ -574,41 +574,41 @@ impl Authenticator {
             connections_max: None,
         };
         let mut rates = defaults.rates;
-        let mut guest = None;
+        let mut tracking = None;
         match who {
             Principal::Anonymous | Principal::LocalOperator => {
                 // Anonymous clients get one quota per address. The NUL prefix cannot collide with a device name.
                 if rates.is_limited() || shared.quotas.has_total_limit() {
-                    made.quota = Some(shared.quotas.get_or_insert(&format!("\0{}", presented.peer).into(), rates));
-                    made.rate_limited = true;
+                    inner.quota = Some(shared.quotas.get_or_insert(&format!("\0{}", presented.peer).into(), rates));
+                    inner.rate_limited = true;
                 }
-                return Identity(Arc::new(made));
+                return Identity(Arc::new(inner));
             }
             Principal::Device { listed, expires_ms, .. } => {
-                made.name = listed.device.name.as_str().into();
+                inner.name = listed.device.name.as_str().into();
                 rates = listed.device.rates(rates);
                 if !open {
-                    made.permissions = defaults.device_permissions(&listed);
+                    inner.permissions = defaults.device_permissions(&listed);
                 }
-                made.operator |= listed.device.role == Role::Operator;
-                made.revoked = listed.revoked().child_token();
-                guest = expires_ms.map(|expires| (true, Some(expires)));
-                made.entry = Some(listed);
+                inner.operator |= listed.device.role == Role::Operator;
+                inner.revoked = listed.revoked().child_token();
+                tracking = expires_ms.map(|expires| (true, Some(expires)));
+                inner.entry = Some(listed);
             }
             Principal::Unlisted { name, granted, credential, expires_ms } => {
-                made.name = name.into();
-                made.operator |= granted.role == Role::Operator;
+                inner.name = name.into();
+                inner.operator |= granted.role == Role::Operator;
                 if !open {
-                    made.permissions = defaults.jwt_permissions(granted);
+                    inner.permissions = defaults.jwt_permissions(granted);
                 }
-                guest = guest.or(Some((credential == "jwt", expires_ms)));
+                tracking = tracking.or(Some((credential == "jwt", expires_ms)));
             }
         }
-        made.quota = Some(shared.quotas.get_or_insert(&made.name, rates));
-        made.rate_limited = rates.is_limited() || shared.quotas.has_total_limit();
-        made.connections_max = Some(terms.config.max_connections);
-        let identity = Identity(Arc::new(made));
-        if let Some((by_token, expires_ms)) = guest {
+        inner.quota = Some(shared.quotas.get_or_insert(&inner.name, rates));
+        inner.rate_limited = rates.is_limited() || shared.quotas.has_total_limit();
+        inner.connections_max = Some(policy.config.max_connections);
+        let identity = Identity(Arc::new(inner));
+        if let Some((by_token, expires_ms)) = tracking {
             let listed_as = identity.shared_name();
             shared.track(TokenIdentity { identity: Arc::downgrade(&identity.0), by_token, expires_ms, listed_as });
         }
@@ -633,18 +633,18 @@ impl AuthenticatorInner {
         self.hasher.hash_one(presented.user)
     }
 
-    fn record_failed_login(&self, peer: std::net::IpAddr, whose: u64) {
+    fn record_failed_login(&self, peer: std::net::IpAddr, user_key: u64) {
         let mut throttle = self.throttle.lock().unwrap_or_else(PoisonError::into_inner);
-        throttle.failed(peer, whose, self.started.elapsed());
+        throttle.failed(peer, user_key, self.started.elapsed());
     }
 
-    fn track(&self, guest: TokenIdentity) {
-        let mut guests = self.token_identities.lock().unwrap_or_else(PoisonError::into_inner);
-        if guests.all.len() >= guests.sweep_at.max(TOKEN_IDENTITIES_SWEEP_AT) {
-            guests.all.retain(|guest| guest.identity.strong_count() > 0);
-            guests.sweep_at = guests.all.len() * 2;
+    fn track(&self, entry: TokenIdentity) {
+        let mut tracked = self.token_identities.lock().unwrap_or_else(PoisonError::into_inner);
+        if tracked.all.len() >= tracked.sweep_at.max(TOKEN_IDENTITIES_SWEEP_AT) {
+            tracked.all.retain(|guest| guest.identity.strong_count() > 0);
+            tracked.sweep_at = tracked.all.len() * 2;
         }
-        guests.all.push(guest);
+        tracked.all.push(entry);
     }
 
     /// Revokes identities whose JWT has expired.
@@ -654,20 +654,20 @@ impl AuthenticatorInner {
     pub(super) fn revoke_stale(&self, files_changed: bool, keys_changed: bool) {
         let now_ms = self.clock.unix_ms();
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner).clone();
-        let mut guests = self.token_identities.lock().unwrap_or_else(PoisonError::into_inner);
-        guests.all.retain(|guest| {
-            let Some(inner) = guest.identity.upgrade() else { return false };
+        let mut tracked = self.token_identities.lock().unwrap_or_else(PoisonError::into_inner);
+        tracked.all.retain(|entry| {
+            let Some(inner) = entry.identity.upgrade() else { return false };
             let listed_now = || {
                 let directory = &state.directory;
-                directory.named(&guest.listed_as).is_some() || directory.with_certificate(&guest.listed_as).is_some()
+                directory.named(&entry.listed_as).is_some() || directory.with_certificate(&entry.listed_as).is_some()
             };
-            let over = guest.expires_ms.is_some_and(|at| now_ms >= at)
-                || (keys_changed && guest.by_token)
+            let is_stale = entry.expires_ms.is_some_and(|at| now_ms >= at)
+                || (keys_changed && entry.by_token)
                 || (files_changed && inner.entry.is_none() && listed_now());
-            if over {
+            if is_stale {
                 Identity(inner).revoke();
             }
-            !over
+            !is_stale
         });
         let failed = self.throttle.lock().unwrap_or_else(PoisonError::into_inner).addresses();
         self.counters.addresses_failed.set(i64::try_from(failed).unwrap_or(i64::MAX));

@@ -24,10 +24,10 @@ impl Authenticator {
     pub fn withdraw_commands(&self, tasks: &Tasks, commands: &Commands) {
         let mut changes = self.0.changes.subscribe();
         commands.withdraw(|sender| self.may_command(sender));
-        let (gate, commands, stopping) = (self.clone(), commands.clone(), tasks.stopping().clone());
+        let (authenticator, commands, stopping) = (self.clone(), commands.clone(), tasks.stopping().clone());
         tasks.spawn("commands of revoked operators", async move {
             while let Some(Ok(())) = stopping.run_until_cancelled(changes.changed()).await {
-                commands.withdraw(|sender| gate.may_command(sender));
+                commands.withdraw(|sender| authenticator.may_command(sender));
             }
             Ok::<(), Infallible>(())
         });
@@ -97,8 +97,8 @@ impl AuthSnapshot {
     /// Looks up the current permissions of `owner`. An empty name means an anonymous client.
     fn current_access(&self, owner: &str) -> CurrentAccess {
         let (defaults, open) = (&self.policy.defaults, self.policy.open);
-        let (listed, everybody_operates) = (self.directory.named(owner), self.policy.everyone_is_operator());
-        let is_shut_out = match listed {
+        let (listed, all_are_operators) = (self.directory.named(owner), self.policy.everyone_is_operator());
+        let is_denied = match listed {
             _ if owner.is_empty() => !open,
             Some(listed) => listed.device.disabled,
             // If the devices file has been unreadable since startup, it might disable this name.
@@ -106,9 +106,9 @@ impl AuthSnapshot {
         };
         // An anonymous owner can only have acted as an operator by using the local token.
         let is_operator =
-            everybody_operates || owner.is_empty() || listed.is_some_and(|listed| listed.device.role == Role::Operator);
+            all_are_operators || owner.is_empty() || listed.is_some_and(|listed| listed.device.role == Role::Operator);
         match listed {
-            _ if is_shut_out => CurrentAccess::Denied,
+            _ if is_denied => CurrentAccess::Denied,
             None if self.keys.is_some() && !is_operator => CurrentAccess::ByToken,
             _ if open => CurrentAccess::Granted(defaults.open.clone(), is_operator),
             Some(listed) => CurrentAccess::Granted(defaults.device_permissions(listed), is_operator),

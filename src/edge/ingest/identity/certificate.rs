@@ -21,18 +21,18 @@ pub enum CertificateNameError {
 ///
 /// Expiry is checked here because resumed TLS sessions are not verified again. The start of validity is not checked,
 /// because a trusted CA signed the certificate and the gateway's clock may be behind.
-pub fn name(der: &[u8], which: CertificateName, now_ms: i64) -> Result<String, CertificateNameError> {
+pub fn name(der: &[u8], field: CertificateName, now_ms: i64) -> Result<String, CertificateNameError> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).map_err(|_| CertificateNameError::Damaged)?;
     if (now_ms / 1000).max(EARLIEST_S as i64) > certificate.validity().not_after.timestamp() {
         return Err(CertificateNameError::Expired);
     }
-    let (found, lacks) = match which {
+    let (found, field_name) = match field {
         CertificateName::CommonName => (common_name(&certificate), "common name"),
         // Host names are case-insensitive (RFC 4343).
         CertificateName::Dns => (alternative(&certificate, dns).map(|name| name.to_ascii_lowercase()), "DNS name"),
         CertificateName::Uri => (alternative(&certificate, uri), "URI"),
     };
-    found.filter(|name| is_valid_name(name)).ok_or(CertificateNameError::MissingName(lacks))
+    found.filter(|name| is_valid_name(name)).ok_or(CertificateNameError::MissingName(field_name))
 }
 
 /// Returns the common name if there is exactly one. With several, it is unclear which one the CA has validated.

@@ -50,16 +50,16 @@ pub struct LoadedDevices {
 impl DevicesFileGuard {
     /// Reads the record from `data_dir`, with blocking I/O. A missing record counts as empty.
     pub fn open(data_dir: &Path) -> Self {
-        let note = data_dir.join(NAME);
-        let noted = std::fs::read(&note).map(|bytes| NameRecord::read(&bytes)).unwrap_or_default();
-        Self { record_path: Some(note), record: Mutex::new(noted) }
+        let path = data_dir.join(NAME);
+        let noted = std::fs::read(&path).map(|bytes| NameRecord::read(&bytes)).unwrap_or_default();
+        Self { record_path: Some(path), record: Mutex::new(noted) }
     }
 
     /// Reads the devices file at `path` and updates the record, with blocking I/O.
     pub fn load(&self, path: &Path) -> Result<LoadedDevices, DevicesError> {
         let text = devices_file::read_text(path)?;
-        let mut noted = self.record.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_known = noted.file.as_deref() == Some(path);
+        let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_known = record.file.as_deref() == Some(path);
         if text.is_empty() && is_known {
             let reason = "is empty, possibly after a power cut, but listed devices before; restore it, or add a line such as \
                  \"# nobody\" if it should be empty";
@@ -70,10 +70,10 @@ impl DevicesFileGuard {
             tracing::warn!("{warning}");
         }
         let names: HashSet<&str> = devices.iter().flat_map(names_of).collect();
-        let is_news = noted.add(&names);
-        if is_news || !devices.is_empty() && !is_known {
-            noted.file = Some(path.to_owned());
-            if let Err(error) = self.write(&noted) {
+        let has_new_names = record.add(&names);
+        if has_new_names || !devices.is_empty() && !is_known {
+            record.file = Some(path.to_owned());
+            if let Err(error) = self.write(&record) {
                 tracing::warn!(
                     %error,
                     "cannot save the list of known devices; after a restart, an emptied devices file will not be \
@@ -81,15 +81,15 @@ impl DevicesFileGuard {
                 );
             }
         }
-        let removed = noted.names.iter().filter(|name| !names.contains(&***name)).cloned().collect();
+        let removed = record.names.iter().filter(|name| !names.contains(&***name)).cloned().collect();
         drop(names);
         Ok(LoadedDevices { devices, removed })
     }
 
-    fn write(&self, noted: &NameRecord) -> io::Result<()> {
-        let Some(note) = &self.record_path else { return Ok(()) };
-        note.parent().map_or(Ok(()), files::create_data_dir)?;
-        files::replace(note, &noted.bytes())
+    fn write(&self, record: &NameRecord) -> io::Result<()> {
+        let Some(path) = &self.record_path else { return Ok(()) };
+        path.parent().map_or(Ok(()), files::create_data_dir)?;
+        files::replace(path, &record.bytes())
     }
 }
 

@@ -77,11 +77,11 @@ impl Directory {
             }
             next.by_name.insert(listed.device.name.as_str().into(), listed);
         }
-        let is_over = |old: &&Arc<DeviceEntry>| {
+        let is_replaced = |old: &&Arc<DeviceEntry>| {
             !next.by_name.get(old.device.name.as_str()).is_some_and(|new| Arc::ptr_eq(new, old))
         };
-        let over = self.0.by_name.values().filter(is_over).cloned().collect();
-        (Self(Arc::new(next)), over)
+        let replaced = self.0.by_name.values().filter(is_replaced).cloned().collect();
+        (Self(Arc::new(next)), replaced)
     }
 
     pub fn named(&self, name: &str) -> Option<&Arc<DeviceEntry>> {

@@ -119,7 +119,7 @@ impl Keys {
     }
 
     /// Returns `true` if both key sets were loaded from identical file contents.
-    pub fn same(&self, other: &Self) -> bool {
+    pub fn is_same(&self, other: &Self) -> bool {
         self.pem == other.pem
     }
 
@@ -173,10 +173,10 @@ impl Keys {
 }
 
 /// Returns `true` if the `aud` claim, a string or a list of strings (RFC 7519 §4.1.3), contains `ours`.
-fn is_audience(claim: Option<&Value>, ours: &str) -> bool {
+fn is_audience(claim: Option<&Value>, audience: &str) -> bool {
     match claim {
-        Some(Value::String(one)) => one == ours,
-        Some(Value::Array(many)) => many.iter().any(|one| one.as_str() == Some(ours)),
+        Some(Value::String(one)) => one == audience,
+        Some(Value::Array(many)) => many.iter().any(|one| one.as_str() == Some(audience)),
         _ => false,
     }
 }

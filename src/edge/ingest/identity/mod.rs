@@ -266,7 +266,7 @@ impl Identity {
     /// Charges the device's quota and the gateway-wide quota. The error contains the time to wait.
     pub fn admit(&self, events: usize, bytes: usize) -> Result<(), QuotaExceeded> {
         match &self.0.quota {
-            Some(meter) if self.0.rate_limited => self.0.quotas.admit(meter, events, bytes),
+            Some(quota) if self.0.rate_limited => self.0.quotas.admit(quota, events, bytes),
             _ => Ok(()),
         }
     }
@@ -277,13 +277,13 @@ impl Identity {
     }
 }
 
-fn may_publish(name: &str, rights: &Permissions, is_operator: bool, (topics, topic): (&Topics, &str)) -> bool {
-    rights.may_publish(name, topic)
+fn may_publish(name: &str, permissions: &Permissions, is_operator: bool, (topics, topic): (&Topics, &str)) -> bool {
+    permissions.may_publish(name, topic)
         && match topics.owner(topic) {
             TopicOwner::GatewayOnly => false,
             TopicOwner::Anybody => true,
             TopicOwner::Gateway => is_operator,
-            TopicOwner::Device(device) => is_operator || rights.may_use_subject(name, device),
+            TopicOwner::Device(device) => is_operator || permissions.may_use_subject(name, device),
         }
 }
 
@@ -307,8 +307,8 @@ pub struct ConnectionGuard(Option<SharedQuota>);
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        if let Some(meter) = &self.0 {
-            meter.lock().unwrap_or_else(PoisonError::into_inner).close_connection();
+        if let Some(quota) = &self.0 {
+            quota.lock().unwrap_or_else(PoisonError::into_inner).close_connection();
         }
     }
 }

@@ -89,8 +89,8 @@ impl DeviceQuota {
     }
 
     /// Counts a new connection and returns `true`, unless `max` connections are already open.
-    pub fn open_connection(&mut self, most: usize) -> bool {
-        let free = self.connections < most;
+    pub fn open_connection(&mut self, max: usize) -> bool {
+        let free = self.connections < max;
         self.connections += usize::from(free);
         free
     }

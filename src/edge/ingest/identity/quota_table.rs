@@ -45,23 +45,23 @@ impl QuotaTable {
     pub fn get_or_insert(&self, name: &Arc<str>, rates: Rates) -> SharedQuota {
         let now = self.now();
         let mut table = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(meter) = table.get(name) {
-            meter.lock().unwrap_or_else(PoisonError::into_inner).set(rates, now);
-            return meter.clone();
+        if let Some(quota) = table.get(name) {
+            quota.lock().unwrap_or_else(PoisonError::into_inner).set(rates, now);
+            return quota.clone();
         }
         if table.len() >= SWEEP_AT {
             sweep(&mut table, now);
         }
-        let meter = Arc::new(Mutex::new(DeviceQuota::new(rates, now)));
-        table.insert(name.clone(), meter.clone());
-        meter
+        let quota = Arc::new(Mutex::new(DeviceQuota::new(rates, now)));
+        table.insert(name.clone(), quota.clone());
+        quota
     }
 
     /// Charges both the device's quota and the gateway-wide quota, or neither if one is exceeded.
-    pub fn admit(&self, meter: &SharedQuota, events: usize, bytes: usize) -> Result<(), QuotaExceeded> {
-        let mut meter = meter.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn admit(&self, quota: &SharedQuota, events: usize, bytes: usize) -> Result<(), QuotaExceeded> {
+        let mut quota = quota.lock().unwrap_or_else(PoisonError::into_inner);
         let mut total = self.total();
-        admit(&mut meter, total.as_mut(), self.now(), events as u64, bytes as u64)
+        admit(&mut quota, total.as_mut(), self.now(), events as u64, bytes as u64)
     }
 
     /// Returns `true` if a gateway-wide quota is configured.
@@ -72,10 +72,10 @@ impl QuotaTable {
 
 /// Evicts quotas that are unreferenced and idle. If the table is still full, evicts all unreferenced ones.
 fn sweep(table: &mut HashMap<Arc<str>, SharedQuota>, now: Duration) {
-    let held = |meter: &SharedQuota| Arc::strong_count(meter) > 1;
-    table.retain(|_, m| held(m) || !m.lock().unwrap_or_else(PoisonError::into_inner).is_idle(now));
+    let is_referenced = |quota: &SharedQuota| Arc::strong_count(quota) > 1;
+    table.retain(|_, m| is_referenced(m) || !m.lock().unwrap_or_else(PoisonError::into_inner).is_idle(now));
     if table.len() >= SWEEP_AT {
-        table.retain(|_, m| held(m));
+        table.retain(|_, m| is_referenced(m));
     }
 }
 

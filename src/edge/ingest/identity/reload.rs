@@ -53,13 +53,13 @@ pub struct IdentityStatus {
     pub jwt_key_file_error: Option<String>,
 }
 
-pub(super) fn status(gate: &Authenticator) -> IdentityStatus {
-    let trouble = gate.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner).clone();
+pub(super) fn status(authenticator: &Authenticator) -> IdentityStatus {
+    let errors = authenticator.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner).clone();
     IdentityStatus {
-        mode: if gate.is_open() { "open" } else { "required" },
-        devices: gate.0.state.read().unwrap_or_else(PoisonError::into_inner).directory.len(),
-        devices_file_error: trouble.devices,
-        jwt_key_file_error: trouble.keys,
+        mode: if authenticator.is_open() { "open" } else { "required" },
+        devices: authenticator.0.state.read().unwrap_or_else(PoisonError::into_inner).directory.len(),
+        devices_file_error: errors.devices,
+        jwt_key_file_error: errors.keys,
     }
 }
 
@@ -79,8 +79,8 @@ pub(super) fn watched(config: &Identity) -> WatchedFiles {
 }
 
 /// Loads the devices file and the JWT key file into a new snapshot.
-pub(super) fn read(config: &Identity, filled: &DevicesFileGuard) -> Result<AuthSnapshot, IdentityError> {
-    let loaded = config.devices_file.as_deref().map(|path| filled.load(path)).transpose()?;
+pub(super) fn read(config: &Identity, file_guard: &DevicesFileGuard) -> Result<AuthSnapshot, IdentityError> {
+    let loaded = config.devices_file.as_deref().map(|path| file_guard.load(path)).transpose()?;
     let keys = read_keys(config)?.map(Arc::new);
     let directory = loaded.map_or_else(Directory::default, |loaded| Directory::default().next(loaded).0);
     Ok(AuthSnapshot { directory, keys, policy: Arc::new(IdentityPolicy::new(config)) })
@@ -92,13 +92,13 @@ fn read_keys(config: &Identity) -> Result<Option<Keys>, KeyError> {
 
 /// Spawns the task that reloads changed files and revokes expired identities until `tasks` stops.
 pub(super) fn watch(tasks: &Tasks, gate: Authenticator, files: WatchedFiles) -> Result<(), IdentityError> {
-    let mut looks = ReloadTimer::new()?;
+    let mut timer = ReloadTimer::new()?;
     let stopping = tasks.stopping().clone();
     tasks.spawn("identity files", async move {
         let mut files = files;
         loop {
             let look = tokio::select! {
-                look = looks.next() => look,
+                look = timer.next() => look,
                 () = stopping.cancelled() => return Ok(()),
             };
             let gate = gate.clone();
@@ -112,16 +112,16 @@ pub(super) fn watch(tasks: &Tasks, gate: Authenticator, files: WatchedFiles) -> 
 }
 
 impl Authenticator {
-    pub(super) fn check_files(&self, mut files: WatchedFiles, look: ReloadTrigger) -> WatchedFiles {
+    pub(super) fn check_files(&self, mut files: WatchedFiles, trigger: ReloadTrigger) -> WatchedFiles {
         let state = self.0.state.read().unwrap_or_else(PoisonError::into_inner).clone();
         let config = &state.policy.config;
-        let others = [&config.devices_file, &config.jwt_key_file] != files.paths.each_ref();
-        if others {
+        let paths_changed = [&config.devices_file, &config.jwt_key_file] != files.paths.each_ref();
+        if paths_changed {
             files = watched(config);
         }
-        let look = if others { ReloadTrigger::Requested } else { look };
+        let trigger = if paths_changed { ReloadTrigger::Requested } else { trigger };
         // Poll both watchers unconditionally, without short-circuiting.
-        let (devices, keys) = (files.devices.is_due(look), files.keys.is_due(look));
+        let (devices, keys) = (files.devices.is_due(trigger), files.keys.is_due(trigger));
         let devices_changed = devices && self.load_devices(&state, &mut files.devices);
         let keys_changed = keys && self.load_keys(&state, &mut files.keys);
         self.0.revoke_stale(devices_changed, keys_changed);
@@ -129,67 +129,67 @@ impl Authenticator {
     }
 
     /// Reloads the devices file. Returns `true` if a new version took effect.
-    fn load_devices(&self, asked: &AuthSnapshot, file: &mut FileWatcher) -> bool {
-        let Some(path) = &asked.policy.config.devices_file else { return false };
+    fn load_devices(&self, snapshot: &AuthSnapshot, file: &mut FileWatcher) -> bool {
+        let Some(path) = &snapshot.policy.config.devices_file else { return false };
         let read = self.0.devices_file_guard.load(path).map_err(|e| e.to_string());
-        let is_news = file.record_result(read.as_ref().err().map(String::as_str));
-        let mut trouble = self.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_new_error = file.record_result(read.as_ref().err().map(String::as_str));
+        let mut errors = self.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner);
         self.0.counters.file_bad("devices", read.is_err());
         let loaded = match read {
             Ok(loaded) => loaded,
             Err(reason) => {
-                if is_news {
+                if is_new_error {
                     tracing::error!(%reason, "cannot load the devices file; keeping the previous list of devices");
                 }
-                trouble.devices = Some(reason);
+                errors.devices = Some(reason);
                 return false;
             }
         };
-        trouble.devices = None;
-        drop(trouble);
-        let (over, directory) = {
+        errors.devices = None;
+        drop(errors);
+        let (replaced, directory) = {
             let mut state = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
-            if !Arc::ptr_eq(&state.policy, &asked.policy) {
+            if !Arc::ptr_eq(&state.policy, &snapshot.policy) {
                 // The configuration changed meanwhile, and its devices file is already loaded.
                 return false;
             }
-            let (directory, over) = state.directory.next(loaded);
+            let (directory, replaced) = state.directory.next(loaded);
             *state = Arc::new(AuthSnapshot {
                 directory: directory.clone(),
                 keys: state.keys.clone(),
                 policy: state.policy.clone(),
             });
             self.0.counters.devices.set(i64::try_from(state.directory.len()).unwrap_or(i64::MAX));
-            (over, directory)
+            (replaced, directory)
         };
         // Revoke only after the swap, so that a client that reconnects immediately sees the new state.
-        for listed in &over {
+        for listed in &replaced {
             listed.revoke();
         }
         self.0.changes.send_replace(());
-        self.0.counters.revoked.inc_by(over.len() as u64);
-        tracing::info!(devices = directory.len(), changed_or_removed = over.len(), "reloaded the devices file");
-        log_removed(&over, &directory);
+        self.0.counters.revoked.inc_by(replaced.len() as u64);
+        tracing::info!(devices = directory.len(), changed_or_removed = replaced.len(), "reloaded the devices file");
+        log_removed(&replaced, &directory);
         true
     }
 
     /// Reloads the JWT key file. Returns `true` if different keys took effect.
-    fn load_keys(&self, asked: &AuthSnapshot, file: &mut FileWatcher) -> bool {
-        let Some(path) = &asked.policy.config.jwt_key_file else { return false };
-        let read = read_keys(&asked.policy.config).map_err(|e| e.to_string());
-        let is_news = file.record_result(read.as_ref().err().map(String::as_str));
-        let mut trouble = self.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner);
+    fn load_keys(&self, snapshot: &AuthSnapshot, file: &mut FileWatcher) -> bool {
+        let Some(path) = &snapshot.policy.config.jwt_key_file else { return false };
+        let read = read_keys(&snapshot.policy.config).map_err(|e| e.to_string());
+        let is_new_error = file.record_result(read.as_ref().err().map(String::as_str));
+        let mut errors = self.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner);
         self.0.counters.file_bad("jwt-key", read.is_err());
         match read {
             Ok(keys) => {
-                trouble.keys = None;
-                drop(trouble);
+                errors.keys = None;
+                drop(errors);
                 let mut state = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
-                if !Arc::ptr_eq(&state.policy, &asked.policy) {
+                if !Arc::ptr_eq(&state.policy, &snapshot.policy) {
                     return false;
                 }
                 if let (Some(old), Some(new)) = (&state.keys, &keys)
-                    && old.same(new)
+                    && old.is_same(new)
                 {
                     return false;
                 }
@@ -199,10 +199,10 @@ impl Authenticator {
                 true
             }
             Err(reason) => {
-                if is_news {
+                if is_new_error {
                     tracing::error!(%reason, "cannot load the JWT key file; keeping the previous keys");
                 }
-                trouble.keys = Some(reason);
+                errors.keys = Some(reason);
                 false
             }
         }
@@ -211,9 +211,9 @@ impl Authenticator {
 
 /// Logs the devices that were removed from the file, because the operator may expect that their certificates still
 /// work.
-fn log_removed(over: &[Arc<DeviceEntry>], directory: &Directory) {
+fn log_removed(replaced: &[Arc<DeviceEntry>], directory: &Directory) {
     let is_removed = |listed: &&Arc<DeviceEntry>| directory.named(&listed.device.name).is_none();
-    let mut names: Vec<&str> = over.iter().filter(is_removed).map(|listed| &*listed.device.name).collect();
+    let mut names: Vec<&str> = replaced.iter().filter(is_removed).map(|listed| &*listed.device.name).collect();
     if names.is_empty() {
         return;
     }

@@ -2,7 +2,7 @@
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Level {
-    Exactly(Box<str>),
+    Literal(Box<str>),
     Any,
 }
 
@@ -25,7 +25,7 @@ impl Filter {
         let level = |level: &str| match level {
             "+" => Level::Any,
             named if name_of(named).is_some() => Level::Any,
-            exactly => Level::Exactly(exactly.into()),
+            exactly => Level::Literal(exactly.into()),
         };
         Self { levels: levels.map(|l| l.split('/').map(level).collect()).unwrap_or_default(), rest }
     }
@@ -38,8 +38,8 @@ impl Filter {
             match (level, given.next()) {
                 (_, None) => return false,
                 (Level::Any, Some(_)) => {}
-                (Level::Exactly(wanted), Some(given)) if **wanted == *given => {}
-                (Level::Exactly(_), Some(_)) => return false,
+                (Level::Literal(expected), Some(given)) if **expected == *given => {}
+                (Level::Literal(_), Some(_)) => return false,
             }
         }
         self.rest || given.next().is_none()

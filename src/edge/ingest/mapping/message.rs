@@ -207,8 +207,8 @@ fn decode_structured(context: &Context, content_type: Option<&str>, payload: &By
 fn set_topic_attribute(event: &mut Event, topic: &str) -> Result<(), MappingError> {
     event.extensions.retain(|(name, _)| name != TOPIC_EXTENSION);
     if event.extensions.len() == EXTENSIONS_MAX {
-        let most = EXTENSIONS_MAX - 1;
-        let reason = format!("more than {most} extension attributes besides {TOPIC_EXTENSION:?}; send fewer");
+        let max = EXTENSIONS_MAX - 1;
+        let reason = format!("more than {max} extension attributes besides {TOPIC_EXTENSION:?}; send fewer");
         return Err(MappingError::Content(Rejection::new(RejectionKind::InvalidEvent, reason)));
     }
     event.extensions.push((TOPIC_EXTENSION.to_owned(), topic.to_owned()));

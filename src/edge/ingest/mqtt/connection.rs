@@ -138,17 +138,17 @@ impl Connection {
 
     /// Selects the next input without applying it. Inputs that are not selected stay pending.
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Input> {
-        if let Poll::Ready(said) = self.handle.signal().poll(cx) {
-            return Poll::Ready(Input::Signal(said));
+        if let Poll::Ready(signals) = self.handle.signal().poll(cx) {
+            return Poll::Ready(Input::Signal(signals));
         }
         if self.closing.is_none() && self.revoked.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Input::Revoked);
         }
-        if let Poll::Ready(landed) = self.appends.poll(cx, self.handle.journal()) {
-            return Poll::Ready(Input::AppendFinished(landed));
+        if let Poll::Ready(outcome) = self.appends.poll(cx, self.handle.journal()) {
+            return Poll::Ready(Input::AppendFinished(outcome));
         }
-        if let Poll::Ready(settled) = self.results.poll(cx) {
-            return Poll::Ready(Input::CommandResultStored(settled));
+        if let Poll::Ready(stored) = self.results.poll(cx) {
+            return Poll::Ready(Input::CommandResultStored(stored));
         }
         if let Poll::Ready(result) = self.poll_durable(cx) {
             return Poll::Ready(Input::Durable(result));
@@ -168,8 +168,8 @@ impl Connection {
         if deliver && !self.delivered {
             return Poll::Ready(Input::Deliver);
         }
-        if let Some(room) = &mut self.journal_capacity
-            && room.as_mut().poll(cx).is_ready()
+        if let Some(capacity) = &mut self.journal_capacity
+            && capacity.as_mut().poll(cx).is_ready()
         {
             self.journal_capacity = None;
         }
@@ -253,8 +253,8 @@ impl Connection {
             Input::Revoked => {
                 self.end(ReasonCode::ADMINISTRATIVE_ACTION, "the credential or its permissions were changed")
             }
-            Input::AppendFinished(landed) => self.handle_append_outcome(landed),
-            Input::CommandResultStored(settled) => self.handle_command_result(settled),
+            Input::AppendFinished(outcome) => self.handle_append_outcome(outcome),
+            Input::CommandResultStored(stored) => self.handle_command_result(stored),
             Input::Durable(Ok(())) => self.output.release(self.handle.journal().durable_now()),
             // The journal records that the deferred replies confirm are not durable, and may never be.
             Input::Durable(Err(e)) => {
@@ -280,8 +280,8 @@ impl Connection {
 
     fn deliver(&mut self) {
         self.delivered = true;
-        let Some(room) = self.output.reserve() else { return };
-        let ((), effects) = self.handle.with_guard(|turn| turn.next_packets(room.bytes, room.largest));
+        let Some(allowance) = self.output.reserve() else { return };
+        let ((), effects) = self.handle.with_guard(|turn| turn.next_packets(allowance.bytes, allowance.largest));
         let needs = effects.needed_bytes.filter(|_| effects.replies.is_empty());
         let later = effects.poll_later && effects.replies.is_empty();
         self.may_have_output = !effects.replies.is_empty() || needs.is_some() || later;

@@ -116,15 +116,15 @@ impl ForwardErrorKind {
 }
 
 impl From<MappingError> for ForwardError {
-    fn from(unfit: MappingError) -> Self {
-        Self { reason: unfit.reason(), text: unfit.to_string(), kind: ForwardErrorKind::Invalid }
+    fn from(error: MappingError) -> Self {
+        Self { reason: error.reason(), text: error.to_string(), kind: ForwardErrorKind::Invalid }
     }
 }
 
 impl From<AppendError> for ForwardError {
     fn from(e: AppendError) -> Self {
         // PUBACK and PUBREC have no reason code for an oversized message (MQTT 5.0 §3.4.2.1).
-        let (kind, reason, way_out) = match &e {
+        let (kind, reason, remedy) = match &e {
             AppendError::Full { .. } | AppendError::OverShare { .. } => {
                 (ForwardErrorKind::Full, ReasonCode::QUOTA_EXCEEDED, "nothing was stored, retry later")
             }
@@ -143,7 +143,7 @@ impl From<AppendError> for ForwardError {
                 (ForwardErrorKind::Closed, ReasonCode::IMPLEMENTATION_SPECIFIC, "retry after the gateway has restarted")
             }
         };
-        Self { reason, text: format!("{e}; {way_out}"), kind }
+        Self { reason, text: format!("{e}; {remedy}"), kind }
     }
 }
 
@@ -193,8 +193,8 @@ impl MessageOrigin {
 
     /// Allows events to have any subject that `identity` may speak for.
     #[must_use]
-    pub fn authorized_by(self, gate: &Authenticator, identity: &Identity, version: Version) -> Self {
-        Self { subject_rule: SubjectRule::Authorize(gate.clone(), identity.clone(), version), ..self }
+    pub fn authorized_by(self, authenticator: &Authenticator, identity: &Identity, version: Version) -> Self {
+        Self { subject_rule: SubjectRule::Authorize(authenticator.clone(), identity.clone(), version), ..self }
     }
 
     /// Allows events to have any subject.
@@ -205,9 +205,9 @@ impl MessageOrigin {
 
     /// Applies the [`SubjectRule`] to an event whose subject differs from `topic_subject`, the subject that its topic
     /// maps to.
-    fn apply_subject_rule(&self, event: &mut Event, of_topic: String, qos: QoS) -> Result<(), ForwardError> {
+    fn apply_subject_rule(&self, event: &mut Event, topic_subject: String, qos: QoS) -> Result<(), ForwardError> {
         match &self.subject_rule {
-            SubjectRule::UseTopic => event.subject = Some(of_topic),
+            SubjectRule::UseTopic => event.subject = Some(topic_subject),
             SubjectRule::Trust => {}
             SubjectRule::Authorize(_, identity, _) if identity.may_speak_for(event.key()) => {}
             SubjectRule::Authorize(gate, identity, Version::V5) if qos != QoS::AtMostOnce => {
@@ -215,15 +215,15 @@ impl MessageOrigin {
                 gate.record_denied_action(identity, &identity::DeniedAction::Subject(subject));
                 let text = format!(
                     "{:?} may not send events of subject {subject:?}; omit the subject to use the topic's, \
-                     {of_topic:?}",
+                     {topic_subject:?}",
                     identity.name()
                 );
                 return Err(ForwardError { reason: ReasonCode::NOT_AUTHORIZED, text, kind: ForwardErrorKind::Subject });
             }
             SubjectRule::Authorize(gate, identity, _) => {
-                let text = format!("{}; used the topic's subject {of_topic} instead", event.key());
+                let text = format!("{}; used the topic's subject {topic_subject} instead", event.key());
                 gate.record_denied_action(identity, &identity::DeniedAction::Subject(&text));
-                event.subject = Some(of_topic);
+                event.subject = Some(topic_subject);
             }
         }
         Ok(())
@@ -279,9 +279,9 @@ impl EventForwarder {
     ) -> Result<bool, ForwardError> {
         let rules = self.rules();
         let Some((writer, event)) = rules.event(origin, message, name)? else { return Ok(false) };
-        let (mut batch, wanted) = (writer.sent_by(origin.sender()).batch(), rules.scoring.needs_score(&event.ty));
+        let (mut batch, needs_score) = (writer.sent_by(origin.sender()).batch(), rules.scoring.needs_score(&event.ty));
         batch.push(&event)?;
-        if wanted {
+        if needs_score {
             batch = rules.scoring.score_batch(batch, vec![(0, event)]).await;
         }
         let receipt = busy_retry::submit(&mut batch, tokio::time::Instant::now() + BUSY_MAX).await?;
@@ -330,10 +330,10 @@ impl ForwardingRules {
         };
         let id = name
             .map_or_else(|| FallbackId::Random(random::uuid_v7()), |name| FallbackId::Stable(format_event_id(name)));
-        let (lane, of_topic) = (route.lane, route.subject.clone());
+        let (lane, topic_subject) = (route.lane, route.subject.clone());
         let mut event = mapping::event(route, view, source, Timestamp::from_unix_ms(self.clock.unix_ms()), id)?;
-        if event.subject.as_ref() != Some(&of_topic) {
-            origin.apply_subject_rule(&mut event, of_topic, message.qos)?;
+        if event.subject.as_ref() != Some(&topic_subject) {
+            origin.apply_subject_rule(&mut event, topic_subject, message.qos)?;
         }
         self.device_activity.record(event.key());
         let writer = self.lanes.choose(lane, &event.ty);

@@ -25,14 +25,14 @@ impl Listener {
     ///
     /// `other_connections` is the number of file descriptors to leave for other ingest protocols.
     pub fn bind(mqtt: &Mqtt, other_connections: usize) -> Result<Self, BindError> {
-        let places = [
+        let endpoints = [
             (TransportKind::Tcp, "MQTT", "mqtt.listen", mqtt.listen),
             (TransportKind::Tls, "MQTT over TLS", "mqtt.tls_listen", mqtt.tls_listen),
             (TransportKind::Ws, "MQTT over WebSocket", "mqtt.ws_listen", mqtt.ws_listen),
             (TransportKind::Wss, "MQTT over WebSocket and TLS", "mqtt.wss_listen", mqtt.wss_listen),
         ];
         let mut sockets = Vec::new();
-        for (kind, protocol, key, address) in places {
+        for (kind, protocol, key, address) in endpoints {
             if let Some(address) = address {
                 sockets.push((kind, BoundListener::bind(protocol, key, address)?));
             }
@@ -47,29 +47,29 @@ impl Listener {
 
     /// Serves clients until `tasks` stops. Each connection then finishes its in-flight work, and MQTT 5.0 clients get a
     /// DISCONNECT.
-    pub fn start(self, tasks: &Tasks, around: MqttContext<'_>, metrics: &Metrics) {
-        let shared = MqttServerState::new(around, tasks, metrics);
+    pub fn start(self, tasks: &Tasks, context: MqttContext<'_>, metrics: &Metrics) {
+        let shared = MqttServerState::new(context, tasks, metrics);
         if self.sockets.is_empty() {
             return;
         }
-        let wanted = self.connections_requested;
-        let connections_max = connections_max("mqtt.max_connections", wanted, self.other_connections);
+        let requested = self.connections_requested;
+        let connections_max = connections_max("mqtt.max_connections", requested, self.other_connections);
         // Each port holds a permit while it waits for the next client, so add one per extra port. Otherwise an unused
         // port would take a client's slot. As a result there can be up to three more connections than configured.
-        let places = ConnectionLimit::new(connections_max + self.sockets.len() - 1);
+        let limit = ConnectionLimit::new(connections_max + self.sockets.len() - 1);
         for (kind, socket) in self.sockets {
             let address = socket.local_addr();
             tracing::info!(%address, kind = kind.name(), connections_max, "listening for MQTT connections");
-            let (group, shared, places) = (tasks.clone(), shared.clone(), places.clone());
+            let (group, shared, limit) = (tasks.clone(), shared.clone(), limit.clone());
             tasks.spawn("mqtt accept", async move {
-                let serve = |stream, peer, place| {
+                let serve = |stream, peer, permit| {
                     let connection = connection::serve(shared.clone(), kind, stream, peer);
                     group.spawn_contained("mqtt connection", async move {
-                        let _place = place;
+                        let _permit = permit;
                         connection.await;
                     });
                 };
-                socket.accept(places, group.stopping(), shared.counters.accept_errors(), serve).await
+                socket.accept(limit, group.stopping(), shared.counters.accept_errors(), serve).await
             });
         }
         let stopping = tasks.stopping().clone();

@@ -37,8 +37,8 @@ impl LocalPublisher {
     }
 
     /// Returns up to `max` clients that have a session, for the status page.
-    pub fn clients(&self, most: usize) -> Vec<Client> {
-        self.broker.clients(most)
+    pub fn clients(&self, max: usize) -> Vec<Client> {
+        self.broker.clients(max)
     }
 
     /// Returns the reason why the session journal is currently failing, if it is.

@@ -113,7 +113,7 @@ impl MqttMetrics {
         let open = Family::<KindLabel, Gauge>::default();
         let (packets_in, packets_out) =
             (Family::<TypeLabel, Counter>::default(), Family::<TypeLabel, Counter>::default());
-        let fates = Family::<OutcomeLabel, Counter>::default();
+        let messages = Family::<OutcomeLabel, Counter>::default();
         let refused = Family::<ReasonLabel, Counter>::default();
         let kind = |i: usize| KindLabel { kind: TransportKind::ALL[i].name() };
         let packet_type = |i: usize| TypeLabel { r#type: TYPES[i] };
@@ -122,7 +122,7 @@ impl MqttMetrics {
             open: each(&open, kind),
             packets_in: each(&packets_in, packet_type),
             packets_out: each(&packets_out, packet_type),
-            outcomes: [0, 1, 2].map(|qos| each(&fates, |i| OutcomeLabel { qos, fate: OUTCOMES[i] })),
+            outcomes: [0, 1, 2].map(|qos| each(&messages, |i| OutcomeLabel { qos, fate: OUTCOMES[i] })),
             refused: each(&refused, |i| ReasonLabel { reason: ForwardErrorKind::ALL[i].name() }),
             plain: UnlabeledMetrics::new(metrics),
         };
@@ -131,7 +131,7 @@ impl MqttMetrics {
             r.register("mqtt_connections_open", "Currently open connections", open);
             r.register("mqtt_packets_received", "Packets from clients", packets_in);
             r.register("mqtt_packets_sent", "Packets to clients", packets_out);
-            r.register("mqtt_messages", "Messages from clients by QoS and outcome", fates);
+            r.register("mqtt_messages", "Messages from clients by QoS and outcome", messages);
             r.register("mqtt_refused", "Messages that were not stored in the outbox, by reason", refused);
         });
         Self(Arc::new(new))
@@ -155,13 +155,13 @@ impl MqttMetrics {
         }
     }
 
-    pub fn count_outcome(&self, qos: QoS, fate: MessageOutcome, n: u64) {
-        let at = match fate {
+    pub fn count_outcome(&self, qos: QoS, outcome: MessageOutcome, n: u64) {
+        let at = match outcome {
             MessageOutcome::Forwarded => 0,
             MessageOutcome::Local => 1,
             MessageOutcome::Rejected(why) | MessageOutcome::Lost(why) => {
                 self.0.refused[why as usize].inc_by(n);
-                if matches!(fate, MessageOutcome::Rejected(_)) { 2 } else { 3 }
+                if matches!(outcome, MessageOutcome::Rejected(_)) { 2 } else { 3 }
             }
         };
         self.0.outcomes[qos as usize][at].inc_by(n);

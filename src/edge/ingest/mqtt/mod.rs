@@ -67,9 +67,9 @@ const SESSION_OVERHEAD_BYTES: u64 = 512;
 pub fn memory_bytes_max(mqtt: &edge::Mqtt) -> u64 {
     let (connections, sessions) = (mqtt.max_connections as u64, mqtt.max_sessions as u64);
     let each = CONNECTION_OVERHEAD_BYTES * connections + SESSION_OVERHEAD_BYTES * sessions;
-    let on_their_way =
+    let in_flight =
         2 * STORING_BYTES_MAX + INBOUND_BYTES_MAX + 2 * OUTBOUND_BYTES_MAX + shared_broker::QUEUED_WILL_BYTES_MAX;
-    mqtt.live_bytes_max().saturating_add(each).saturating_add(on_their_way)
+    mqtt.live_bytes_max().saturating_add(each).saturating_add(in_flight)
 }
 
 pub struct MqttServerState {
@@ -112,25 +112,24 @@ pub struct MqttContext<'a> {
 
 impl MqttServerState {
     /// Creates the shared state and starts the broker's background tasks.
-    fn new(around: MqttContext<'_>, tasks: &Tasks, metrics: &Metrics) -> Arc<Self> {
-        let MqttContext { config, broker: hub, forwarder: upstream, commands, outbox, links, authenticator: gate, tls } =
-            around;
-        hub.resolve(&upstream, &outbox.take_recovered_ids());
+    fn new(context: MqttContext<'_>, tasks: &Tasks, metrics: &Metrics) -> Arc<Self> {
+        let MqttContext { config, broker, forwarder, commands, outbox, links, authenticator, tls } = context;
+        broker.resolve(&forwarder, &outbox.take_recovered_ids());
         let counters = metrics::MqttMetrics::new(metrics);
         let work = shared_broker::BackgroundContext {
-            forwarder: upstream.clone(),
+            forwarder: forwarder.clone(),
             counters: counters.clone(),
             outbox,
             links,
             sys_interval: config.mqtt.sys_interval,
         };
-        hub.start(tasks, work);
-        metrics.register(|r| r.register_collector(Box::new(shared_broker::Collector::new(hub.clone()))));
+        broker.start(tasks, work);
+        metrics.register(|r| r.register_collector(Box::new(shared_broker::Collector::new(broker.clone()))));
         Arc::new(Self {
-            broker: hub,
-            forwarder: upstream,
+            broker,
+            forwarder,
             commands,
-            authenticator: gate,
+            authenticator,
             tls,
             mqtt: config.mqtt.clone(),
             dropped: LogThrottle::default(),

@@ -30,20 +30,20 @@ impl SessionStore {
     pub fn open(
         dir: &Path,
         settings: Settings,
-        meter: JournalMetrics,
+        metrics: JournalMetrics,
         clock: &Clock,
         mut restore: impl FnMut(BrokerRecord),
     ) -> Result<Self, OpenError> {
-        let mut known = TimelineState::default();
-        let journal = Journal::open(dir, settings, meter, |bytes| {
+        let mut state = TimelineState::default();
+        let journal = Journal::open(dir, settings, metrics, |bytes| {
             if let Some(reading) = record_codec::decode_clock(bytes) {
-                known.add_sample(reading);
+                state.add_sample(reading);
                 return;
             }
             match record_codec::decode(bytes) {
                 Ok(record) => {
                     if let BrokerRecord::Time(line_ms) = record {
-                        known.at_least(line_ms);
+                        state.at_least(line_ms);
                     }
                     restore(record);
                 }
@@ -53,7 +53,7 @@ impl SessionStore {
                 }
             }
         })?;
-        Ok(Self { journal, timeline: RunningTimeline::resume(&known, clock) })
+        Ok(Self { journal, timeline: RunningTimeline::resume(&state, clock) })
     }
 
     /// Returns the journal, for waiting on durability or compaction and for closing it.
@@ -89,11 +89,11 @@ impl SessionStore {
 
     /// Appends a chunk of live state during compaction. An oversized record is logged and skipped, so that the rest of
     /// the state survives.
-    pub fn rewrite(&self, tidy: &Compaction, records: &[BrokerRecord]) -> Result<(), AppendError> {
+    pub fn rewrite(&self, compaction: &Compaction, records: &[BrokerRecord]) -> Result<(), AppendError> {
         let mut bytes: Vec<_> = records.iter().map(record_codec::encode).collect();
         bytes.extend(self.timeline.sample_after(0).as_ref().map(record_codec::encode_clock)); // compaction deletes the older clock records
         for record in &bytes {
-            match tidy.append(&[record]) {
+            match compaction.append(&[record]) {
                 Err(reason @ AppendError::Length { .. }) => {
                     tracing::error!(%reason, "compaction skipped an oversized record; part of a session or retained message is not \
                          persisted");

@@ -98,9 +98,9 @@ pub struct ConnectionEffects {
 impl SharedBroker {
     /// Wraps a broker that has been restored from `session_store`, which also records all further changes.
     fn new(broker: Broker, session_store: SessionStore, authenticator: Authenticator) -> Self {
-        let (will_sender, unstored) = mpsc::channel(QUEUED_WILLS_MAX);
+        let (will_sender, receiver) = mpsc::channel(QUEUED_WILLS_MAX);
         let state = LockedState { broker, open: HashMap::new(), armed: None };
-        let hub = Self(Arc::new(Inner {
+        let shared = Self(Arc::new(Inner {
             authenticator,
             state: Mutex::new(state),
             session_store,
@@ -108,19 +108,19 @@ impl SharedBroker {
             deadline_changed: Notify::new(),
             will_sender,
             will_budget: MemoryBudget::new(QUEUED_WILL_BYTES_MAX, Gauge::default()),
-            will_receiver: Mutex::new(Some(unstored)),
+            will_receiver: Mutex::new(Some(receiver)),
         }));
-        let away_ms = hub.0.session_store.downtime_ms();
-        hub.with_broker(|broker, now| broker.finish_restore(now, away_ms));
-        if away_ms > PLAUSIBLE_DOWNTIME_MAX_MS {
-            let days = away_ms / 86_400_000;
+        let downtime_ms = shared.0.session_store.downtime_ms();
+        shared.with_broker(|broker, now| broker.finish_restore(now, downtime_ms));
+        if downtime_ms > PLAUSIBLE_DOWNTIME_MAX_MS {
+            let days = downtime_ms / 86_400_000;
             tracing::warn!(
                 days,
                 "the system clock indicates an implausibly long downtime; ignoring it for MQTT session expiry \
                  because the clock may be wrong"
             );
         }
-        hub
+        shared
     }
 
     pub fn register_connection(&self) -> ConnectionHandle {
@@ -134,7 +134,7 @@ impl SharedBroker {
     ///
     /// With `keep`, a retained message also survives a restart. Dropping the future does not undo the publish.
     pub async fn publish(&self, message: AppMessage, keep: bool) -> Result<(), PersistError> {
-        let effects = self.with_broker(|broker, now| broker.publish_own(now, Source::Gateway, message, keep));
+        let effects = self.with_broker(|broker, now| broker.publish_local(now, Source::Gateway, message, keep));
         if let Some(e) = effects.journal_error {
             return Err(e.into());
         }
@@ -146,7 +146,7 @@ impl SharedBroker {
 
     /// Publishes a message to local subscribers without waiting for the journal.
     pub fn publish_nowait(&self, source: Source, message: AppMessage) {
-        self.with_broker(|broker, now| broker.publish_own(now, source, message, true));
+        self.with_broker(|broker, now| broker.publish_local(now, source, message, true));
     }
 
     pub fn counts(&self) -> Counts {
@@ -154,8 +154,8 @@ impl SharedBroker {
     }
 
     /// Returns up to `max` clients that have a session.
-    pub fn clients(&self, most: usize) -> Vec<Client> {
-        self.lock().broker.clients(most)
+    pub fn clients(&self, max: usize) -> Vec<Client> {
+        self.lock().broker.clients(max)
     }
 
     /// Returns `true` if connecting as `client_id` would take over an existing connection of `owner`.
@@ -213,9 +213,9 @@ impl SharedBroker {
     /// Runs a broker operation that does not belong to any connection.
     fn with_broker(&self, work: impl FnOnce(&mut Broker, Millis) -> BrokerEffects) -> ConnectionEffects {
         let nobody = ConnectionId(0);
-        self.with_guard(nobody, |turn| {
-            let reaction = work(turn.broker, turn.now);
-            turn.add(reaction);
+        self.with_guard(nobody, |guard| {
+            let effects = work(guard.broker, guard.now);
+            guard.add(effects);
         })
         .1
     }
@@ -227,15 +227,15 @@ impl SharedBroker {
     ) -> (T, ConnectionEffects) {
         let mut state = self.lock();
         let now = self.0.session_store.now();
-        let mut turn = BrokerGuard {
+        let mut guard = BrokerGuard {
             broker: &mut state.broker,
             now,
             connection,
             effects: BrokerEffects::default(),
             connects: false,
         };
-        let result = work(&mut turn);
-        let BrokerGuard { effects: all, connects, .. } = turn;
+        let result = work(&mut guard);
+        let BrokerGuard { effects: all, connects, .. } = guard;
         let BrokerEffects {
             records,
             background_records: mut unpromised,
@@ -246,18 +246,18 @@ impl SharedBroker {
             denied,
             withheld,
             notices,
-            reason_strings: words,
-            needed_bytes: needs,
-            poll_later: later,
+            reason_strings,
+            needed_bytes,
+            poll_later,
             close,
         } = all;
         let mut effects = ConnectionEffects {
             replies,
             close,
             denied,
-            reason_strings: words,
-            needed_bytes: needs,
-            poll_later: later,
+            reason_strings,
+            needed_bytes,
+            poll_later,
             ..ConnectionEffects::default()
         };
         effects.unanswered = state.broker.unanswered(connection);
@@ -272,10 +272,10 @@ impl SharedBroker {
             }
         }
         if !unpromised.is_empty() && effects.journal_error.is_none() {
-            let room = self.journal().has_capacity();
+            let has_capacity = self.journal().has_capacity();
             // Session ends are appended even if the journal is full, or the will would be published again after a
             // restart.
-            unpromised.retain(|record| room || matches!(record, BrokerRecord::SessionEnded { .. }));
+            unpromised.retain(|record| has_capacity || matches!(record, BrokerRecord::SessionEnded { .. }));
             let _ = self.0.session_store.append(&unpromised);
         }
         let mut woken = Vec::with_capacity(wake.len());

@@ -45,8 +45,8 @@ impl Signal {
     /// Requests that the connection close with `reason`. An earlier pending request takes precedence.
     pub fn end(&self, reason: ReasonCode) {
         // 0 means "no request" here. The only reason code 0 is "normal disconnection", which is never requested.
-        let said = self.end.compare_exchange(0, reason.0.max(1), Ordering::AcqRel, Ordering::Relaxed);
-        if said.is_ok() {
+        let swapped = self.end.compare_exchange(0, reason.0.max(1), Ordering::AcqRel, Ordering::Relaxed);
+        if swapped.is_ok() {
             self.waker.wake();
         }
     }

@@ -60,8 +60,8 @@ where
         if head.len() >= REQUEST_BYTES_MAX {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the WebSocket upgrade request is too long"));
         }
-        let room = REQUEST_BYTES_MAX - head.len();
-        if (&mut stream).take(room as u64).read_buf(&mut head).await? == 0 {
+        let remaining = REQUEST_BYTES_MAX - head.len();
+        if (&mut stream).take(remaining as u64).read_buf(&mut head).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     };

@@ -37,19 +37,19 @@ impl EntryLocator {
     }
 
     /// Records the entry ID of the message at `position`, as a reference point for later estimates.
-    pub fn record(&mut self, place: u32, id: EntryId) {
-        self.read = Some((place, id));
+    pub fn record(&mut self, position: u32, id: EntryId) {
+        self.read = Some((position, id));
     }
 
     /// Estimates the entry ID for a position, capped at the last message. Returns `None` if no estimate is possible.
-    pub fn guess(&self, place: u32) -> Option<EntryId> {
+    pub fn estimate(&self, position: u32) -> Option<EntryId> {
         let last = self.last?;
-        let from_end = u64::from(self.message_count.saturating_sub(1).saturating_sub(place));
+        let from_end = u64::from(self.message_count.saturating_sub(1).saturating_sub(position));
         if let Some(entry) = last.entry.checked_sub(from_end) {
             return Some(EntryId { entry, ..last });
         }
         let (read, id) = self.read?;
-        let entry = (id.entry + u64::from(place)).checked_sub(u64::from(read))?;
+        let entry = (id.entry + u64::from(position)).checked_sub(u64::from(read))?;
         Some(EntryId { entry, ..id }.min(last))
     }
 }
@@ -76,10 +76,10 @@ mod tests {
         for change in 1..10 {
             let ids = topic(10, &[change]);
             let mut known = EntryLocator::new(10);
-            assert_eq!(known.guess(3), None);
+            assert_eq!(known.estimate(3), None);
             known.set_last(ids[9]);
-            let told = |known: &EntryLocator, place: u32| known.guess(place) == Some(ids[place as usize]);
-            assert!((change..10).all(|place| told(&known, place)) && (0..change).all(|p| known.guess(p).is_none()));
+            let told = |known: &EntryLocator, place: u32| known.estimate(place) == Some(ids[place as usize]);
+            assert!((change..10).all(|place| told(&known, place)) && (0..change).all(|p| known.estimate(p).is_none()));
             known.record(0, ids[0]);
             assert!((0..10).all(|place| told(&known, place)), "{change}");
             assert!(known.is_end(ids[9]) && !known.is_end(ids[8]));
@@ -91,6 +91,6 @@ mod tests {
         let mut known = EntryLocator::new(100);
         known.set_last(EntryId { ledger: 7, entry: 3 });
         known.record(0, EntryId { ledger: 7, entry: 0 });
-        assert!((0..200).all(|place| known.guess(place).is_none_or(|id| id <= EntryId { ledger: 7, entry: 3 })));
+        assert!((0..200).all(|place| known.estimate(place).is_none_or(|id| id <= EntryId { ledger: 7, entry: 3 })));
     }
 }

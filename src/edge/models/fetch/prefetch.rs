@@ -51,8 +51,8 @@ impl PrefetchDepth {
         let is_fast = u128::from(bytes) * 1_000_000 >= u128::from(FAST_BYTES_PER_S) * waited.as_micros();
         // Number of whole messages that could arrive during one otherwise idle round trip.
         let within = u32::try_from(round_trip.as_micros() / took.as_micros().max(1)).unwrap_or(AHEAD_MAX);
-        let wanted = if is_fast { AHEAD_MAX } else { within.saturating_add(1).min(AHEAD_MAX) };
-        self.ahead = wanted.clamp(self.ahead.saturating_sub(1), self.ahead + 1);
+        let target = if is_fast { AHEAD_MAX } else { within.saturating_add(1).min(AHEAD_MAX) };
+        self.ahead = target.clamp(self.ahead.saturating_sub(1), self.ahead + 1);
     }
 }
 

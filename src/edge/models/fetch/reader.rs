@@ -125,12 +125,12 @@ impl PackReader {
                 },
             };
             match frame {
-                Some(Frame::Entry(entry)) if Some(entry.to.consumer_id) == self.consumer => {
+                Some(Frame::Entry(entry)) if Some(entry.command.consumer_id) == self.consumer => {
                     self.ahead = self.ahead.saturating_sub(1);
                     self.waiting_since = Instant::now();
                     // The broker may have charged any number of permits for this entry, so return the excess.
-                    let others = entry.counted.unwrap_or(1).wrapping_sub(1);
-                    for flow in requests::restore_permits(entry.to.consumer_id, others) {
+                    let others = entry.permits.unwrap_or(1).wrapping_sub(1);
+                    for flow in requests::restore_permits(entry.command.consumer_id, others) {
                         self.connection.queue(&flow);
                     }
                     return Ok(unpack_entry(*entry));
@@ -150,15 +150,15 @@ impl PackReader {
         step: &'static str,
         make: impl FnOnce(u64) -> BaseCommand,
     ) -> Result<BaseCommand, LinkError> {
-        let asked = Instant::now();
+        let started = Instant::now();
         let answer = self.connection.request(step, make).await?;
-        self.round_trip = self.round_trip.min(asked.elapsed());
+        self.round_trip = self.round_trip.min(started.elapsed());
         Ok(answer)
     }
 }
 
 /// Extracts the single message from an entry.
-fn unpack_entry(Entry { to, payload, .. }: Entry) -> TopicMessage {
+fn unpack_entry(Entry { command: to, payload, .. }: Entry) -> TopicMessage {
     let id = EntryId { ledger: to.message_id.ledger_id, entry: to.message_id.entry_id };
     let mut messages = payload.and_then(|payload| payload.messages(&LIMITS)).unwrap_or_default();
     TopicMessage { id, bytes: messages.pop().map(|message| message.data) }

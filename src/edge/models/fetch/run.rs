@@ -154,7 +154,7 @@ pub struct DownloadProgress {
     /// The version being downloaded and the number of bytes already on disk.
     pub fetching: Option<(Version, FetchProgress)>,
     /// Human-readable reason why the download is stalled, if it is.
-    pub waits_for: Option<String>,
+    pub stall_reason: Option<String>,
 }
 
 pub struct FetchJob {
@@ -181,11 +181,11 @@ pub async fn fetch(job: &FetchJob) -> Result<VerifiedVersion, FetchError> {
     let mut run = FetchRun { job, started: Instant::now(), backoff: Backoff::default() };
     let (name, version) = (job.assigned.name.clone(), job.assigned.version);
     run.report_progress(0, 0);
-    let here = blocking({
+    let stored_header = blocking({
         let (store, name) = (job.store.clone(), name.clone());
         move || store.0.lock().unwrap_or_else(PoisonError::into_inner).header(&name, version)
     });
-    let (signed, index) = match here.await?.map(|head| run.check(head)) {
+    let (signed, index) = match stored_header.await?.map(|head| run.check(head)) {
         Some(Ok(checked)) => checked,
         // The header on disk is missing, damaged, or belongs to another manifest.
         None | Some(Err(_)) => {
@@ -194,8 +194,8 @@ pub async fn fetch(job: &FetchJob) -> Result<VerifiedVersion, FetchError> {
         }
     };
     let (of_bytes, keep, index) = (signed.manifest().size, job.keep.clone(), Arc::new(index));
-    let begun = job.store.with(move |store| store.prepare(&signed, &index, &keep)).await?;
-    let Some(assembling) = begun else {
+    let partial = job.store.with(move |store| store.prepare(&signed, &index, &keep)).await?;
+    let Some(assembling) = partial else {
         let trust = Arc::clone(&job.trust);
         return job.store.with(move |store| store.verify(&name, version, &trust)).await;
     };
@@ -229,18 +229,18 @@ impl OpenPack {
     }
 
     /// Updates the reader and the entry locator after a message was written to disk.
-    fn finish_message(&mut self, content: Content, id: EntryId, places: &mut EntryLocator) {
-        if let Content::Part { place, .. } = content {
-            places.record(place, id);
+    fn finish_message(&mut self, content: Content, id: EntryId, locator: &mut EntryLocator) {
+        if let Content::Part { position: place, .. } = content {
+            locator.record(place, id);
         }
-        self.ended |= places.is_end(id);
+        self.ended |= locator.is_end(id);
         self.done = Instant::now();
     }
 
     /// Reports the wait time of a message of `bytes` to the prefetch estimator.
-    fn record_arrival(&mut self, pace: &mut PrefetchDepth, bytes: u64) {
-        if let Some((asked, alone)) = self.requests.pop_front() {
-            pace.record_message(bytes, asked.max(self.done).elapsed(), alone);
+    fn record_arrival(&mut self, prefetch: &mut PrefetchDepth, bytes: u64) {
+        if let Some((requested_at, alone)) = self.requests.pop_front() {
+            prefetch.record_message(bytes, requested_at.max(self.done).elapsed(), alone);
         }
     }
 }
@@ -262,7 +262,7 @@ impl FetchRun<'_> {
     fn report_progress(&self, bytes: u64, of_bytes: u64) {
         let (name, version) = (self.job.assigned.name.clone(), self.job.assigned.version);
         let fetching = Some(((name, version), FetchProgress { version, bytes, of_bytes }));
-        self.job.progress.send_replace(DownloadProgress { fetching, waits_for: None });
+        self.job.progress.send_replace(DownloadProgress { fetching, stall_reason: None });
     }
 
     /// Handles a link error by backing off before the next attempt. A missing topic is a pack error instead.
@@ -271,11 +271,11 @@ impl FetchRun<'_> {
             return Err(FetchError::pack("pack-missing", error));
         }
         let text = error.to_string();
-        if self.job.progress.borrow().waits_for.as_ref() != Some(&text) {
+        if self.job.progress.borrow().stall_reason.as_ref() != Some(&text) {
             let (name, version) = (&self.job.assigned.name, self.job.assigned.version);
             tracing::info!(%name, version, "model download failed, retrying: {text}");
         }
-        self.job.progress.send_modify(|progress| progress.waits_for = Some(text.clone()));
+        self.job.progress.send_modify(|progress| progress.stall_reason = Some(text.clone()));
         if self.should_yield() {
             return Err(FetchError::Yielded { detail: text });
         }
@@ -346,10 +346,10 @@ impl FetchRun<'_> {
             budget.finish_reservation(RESERVE_BYTES, bytes.map_or(0, |bytes| bytes.len() as u64));
             let message = message?;
             let whole = match message.bytes.as_deref().map(pack::decode) {
-                Some(Ok(pack::PackMessage { position: place, body: Body::Head(part), .. }))
-                    if place >= parts.next_position() =>
+                Some(Ok(pack::PackMessage { position, body: Body::Head(part), .. }))
+                    if position >= parts.next_position() =>
                 {
-                    parts.push(place, part)
+                    parts.push(position, part)
                 }
                 // Ignore a duplicate header message.
                 Some(Ok(pack::PackMessage { body: Body::Head(_), .. })) => Ok(None),
@@ -381,12 +381,12 @@ impl FetchRun<'_> {
     ) -> Result<PartialVersion<Files>, FetchError> {
         let plan = assembling.plan();
         self.report_progress(of_bytes.saturating_sub(plan.bytes), of_bytes);
-        let known = plan.packs.iter().map(|(pack, wanted)| (*pack, EntryLocator::new(wanted.message_count)));
-        let mut known: BTreeMap<u64, EntryLocator> = known.collect();
+        let locators = plan.packs.iter().map(|(pack, wanted)| (*pack, EntryLocator::new(wanted.message_count)));
+        let mut locators: BTreeMap<u64, EntryLocator> = locators.collect();
         let mut fetch = Fetch::new(plan, budget);
-        let (mut reading, mut committed, mut pace) = (None::<OpenPack>, Instant::now(), PrefetchDepth::default());
+        let (mut reading, mut committed, mut prefetch) = (None::<OpenPack>, Instant::now(), PrefetchDepth::default());
         loop {
-            fetch.set_prefetch(if self.should_yield() { 0 } else { pace.ahead() });
+            fetch.set_prefetch(if self.should_yield() { 0 } else { prefetch.ahead() });
             if self.should_yield() && reading.as_ref().is_none_or(|reading| reading.requests.is_empty()) {
                 return Err(FetchError::Yielded { detail: String::new() });
             }
@@ -398,12 +398,12 @@ impl FetchRun<'_> {
                     return Err(FetchError::pack("pack-damaged", detail));
                 }
                 (FetchAction::Read { epoch, pack, from }, before) => {
-                    let places = known.entry(pack).or_insert_with(|| EntryLocator::new(0));
-                    match self.read(before.take(), (pack, epoch), from, places).await {
-                        Ok(begun) => {
-                            let begun = begun.ok_or_else(|| missing(&self.topic(pack)))?;
-                            pace.record_round_trip(begun.reader.round_trip());
-                            *before = Some(begun);
+                    let locator = locators.entry(pack).or_insert_with(|| EntryLocator::new(0));
+                    match self.read(before.take(), (pack, epoch), from, locator).await {
+                        Ok(opened) => {
+                            let opened = opened.ok_or_else(|| missing(&self.topic(pack)))?;
+                            prefetch.record_round_trip(opened.reader.round_trip());
+                            *before = Some(opened);
                         }
                         Err(error) => {
                             self.lost(&mut fetch, error).await?;
@@ -417,33 +417,35 @@ impl FetchRun<'_> {
                         fetch.handle(FetchEvent::End { epoch });
                     }
                 }
-                (FetchAction::Wait { until_ms }, Some(of)) => match next(&mut of.reader, self.until(until_ms)).await {
-                    None => {}
-                    Some(Err(error)) => {
-                        reading = None;
-                        self.lost(&mut fetch, error).await?;
-                    }
-                    Some(Ok(message)) => {
-                        let (pack, epoch, id) = (of.pack, of.epoch, message.id);
-                        let bytes = message.bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
-                        of.record_arrival(&mut pace, bytes);
-                        let commit = pace.ahead() == 1 || committed.elapsed() >= COMMIT_INTERVAL;
-                        let taken = blocking(move || write_message(assembling, pack, &message, commit)).await?;
-                        let (going_on, content, lacking) = taken?;
-                        assembling = going_on;
-                        if commit {
-                            committed = Instant::now();
+                (FetchAction::Wait { until_ms }, Some(open_pack)) => {
+                    match next(&mut open_pack.reader, self.until(until_ms)).await {
+                        None => {}
+                        Some(Err(error)) => {
+                            reading = None;
+                            self.lost(&mut fetch, error).await?;
                         }
-                        let places = known.entry(pack).or_insert_with(|| EntryLocator::new(0));
-                        of.finish_message(content, id, places);
-                        fetch.handle(FetchEvent::Message { epoch, bytes, content });
-                        if of.ended {
-                            fetch.handle(FetchEvent::End { epoch });
+                        Some(Ok(message)) => {
+                            let (pack, epoch, id) = (open_pack.pack, open_pack.epoch, message.id);
+                            let bytes = message.bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
+                            open_pack.record_arrival(&mut prefetch, bytes);
+                            let commit = prefetch.ahead() == 1 || committed.elapsed() >= COMMIT_INTERVAL;
+                            let taken = blocking(move || write_message(assembling, pack, &message, commit)).await?;
+                            let (partial, content, missing_bytes) = taken?;
+                            assembling = partial;
+                            if commit {
+                                committed = Instant::now();
+                            }
+                            let locator = locators.entry(pack).or_insert_with(|| EntryLocator::new(0));
+                            open_pack.finish_message(content, id, locator);
+                            fetch.handle(FetchEvent::Message { epoch, bytes, content });
+                            if open_pack.ended {
+                                fetch.handle(FetchEvent::End { epoch });
+                            }
+                            self.backoff.reset();
+                            self.report_progress(of_bytes.saturating_sub(missing_bytes), of_bytes);
                         }
-                        self.backoff.reset();
-                        self.report_progress(of_bytes.saturating_sub(lacking), of_bytes);
                     }
-                },
+                }
                 // These actions require a reader. Reporting a lost link makes the state machine open one.
                 (FetchAction::Permit { .. } | FetchAction::Wait { .. }, None) => fetch.handle(FetchEvent::Lost),
             }
@@ -461,22 +463,22 @@ impl FetchRun<'_> {
         before: Option<OpenPack>,
         (pack, epoch): (u64, u64),
         from: ReadStart,
-        places: &mut EntryLocator,
+        locator: &mut EntryLocator,
     ) -> Result<Option<OpenPack>, LinkError> {
         let (mut reader, mut at_first) = match before.filter(|reading| reading.pack == pack) {
             Some(reading) => (reading.reader, false),
             None => (PackReader::connect(&self.job.link, &self.topic(pack)).await?, true),
         };
-        let guess = |places: &EntryLocator| match from {
-            ReadStart::Position(place) => places.guess(place),
+        let guess = |locator: &EntryLocator| match from {
+            ReadStart::Position(place) => locator.estimate(place),
             ReadStart::Earliest => None,
         };
         loop {
-            let at = guess(places);
+            let at = guess(locator);
             let Some(last) = reader.start(at).await? else { return Ok(None) };
-            places.set_last(last);
+            locator.set_last(last);
             // On a new connection, the last entry ID was unknown until now. Start again if it changes the estimate.
-            if !std::mem::take(&mut at_first) || guess(places) == at {
+            if !std::mem::take(&mut at_first) || guess(locator) == at {
                 let (requests, done) = (VecDeque::new(), Instant::now());
                 return Ok(Some(OpenPack { pack, epoch, reader, ended: false, requests, done }));
             }
@@ -507,20 +509,18 @@ fn write_message(
 ) -> Result<WriteResult, FetchError> {
     let failed = |e: std::io::Error| FetchError::Transient { detail: format!("cannot write the model to disk: {e}") };
     let mut content = match message.bytes.as_deref().map(pack::decode) {
-        Some(Ok(pack::PackMessage { position: place, body: Body::Piece(piece), .. })) => {
+        Some(Ok(pack::PackMessage { position, body: Body::Piece(piece), .. })) => {
             assembling.write(&piece).map_err(failed)?;
-            Content::Part { place, filled: false }
+            Content::Part { position, filled: false }
         }
-        Some(Ok(pack::PackMessage { position: place, body: Body::Head(_), .. })) => {
-            Content::Part { place, filled: false }
-        }
+        Some(Ok(pack::PackMessage { position, body: Body::Head(_), .. })) => Content::Part { position, filled: false },
         Some(Err(_)) | None => Content::Unreadable,
     };
     if commit || assembling.uncommitted() >= UNCOMMITTED_BYTES_MAX {
         assembling.commit().map_err(failed)?;
     }
     let plan = assembling.plan();
-    if let Content::Part { place, filled } = &mut content {
+    if let Content::Part { position: place, filled } = &mut content {
         *filled = !plan.needs(pack, *place);
     }
     Ok((assembling, content, plan.bytes))

@@ -31,9 +31,9 @@ impl ActiveRecord {
     }
 
     /// Returns the record without the versions for which `exists` returns `false`.
-    pub fn restricted(self, there: impl Fn(u64) -> bool) -> Self {
+    pub fn restricted(self, exists: impl Fn(u64) -> bool) -> Self {
         let mut left =
-            [self.current, self.previous, self.before].into_iter().flatten().filter(|version| there(*version));
+            [self.current, self.previous, self.before].into_iter().flatten().filter(|version| exists(*version));
         Self { current: left.next(), previous: left.next(), before: left.next() }
     }
 

@@ -88,11 +88,11 @@ impl<D: Disk> PartialVersion<D> {
     ///
     /// If the result is 0 and the plan still needs the piece's position, the piece does not match the index.
     pub fn write(&mut self, piece: &PackPiece) -> io::Result<usize> {
-        let mut lacking = 0;
+        let mut written = 0;
         for (hash, bytes) in piece.chunks() {
-            lacking += usize::from(self.put(hash, bytes)?);
+            written += usize::from(self.put(hash, bytes)?);
         }
-        Ok(lacking)
+        Ok(written)
     }
 
     /// Syncs the written data to disk. Performs blocking I/O.
@@ -120,7 +120,7 @@ impl<D: Disk> PartialVersion<D> {
     /// `hash`.
     fn put(&mut self, hash: Hash, bytes: &[u8]) -> io::Result<bool> {
         self.check_not_failed()?;
-        let mut lacking = false;
+        let mut written = false;
         for number in self.targets.of(hash) {
             let number = *number as usize;
             let entry = self.targets.index.entries().get(number);
@@ -132,9 +132,9 @@ impl<D: Disk> PartialVersion<D> {
             self.disk.write_at(&self.data, *offset, bytes)?;
             self.uncommitted += bytes.len() as u64;
             *has = true;
-            lacking = true;
+            written = true;
         }
-        Ok(lacking)
+        Ok(written)
     }
 
     /// Scans the file for valid chunks, including those that a crashed process wrote but did not commit.

@@ -26,17 +26,17 @@ pub fn select_evictions<I: Clone + Ord>(
     bytes: u64,
     bytes_max: u64,
 ) -> Result<Vec<I>, NoSpace> {
-    let mut held: u64 = items.iter().fold(0, |sum, item| sum.saturating_add(item.bytes));
-    let mut going: Vec<&StoredVersion<I>> = items.iter().filter(|item| !item.pinned).collect();
-    going.sort_by(|a, b| (a.partial, a.since_ms, &a.id).cmp(&(b.partial, b.since_ms, &b.id)));
-    let mut gone = Vec::new();
-    let mut going = going.into_iter();
-    while held.saturating_add(bytes) > bytes_max {
-        let Some(item) = going.next() else { return Err(NoSpace { pinned_bytes: held }) };
-        held -= item.bytes;
-        gone.push(item.id.clone());
+    let mut used: u64 = items.iter().fold(0, |sum, item| sum.saturating_add(item.bytes));
+    let mut candidates: Vec<&StoredVersion<I>> = items.iter().filter(|item| !item.pinned).collect();
+    candidates.sort_by(|a, b| (a.partial, a.since_ms, &a.id).cmp(&(b.partial, b.since_ms, &b.id)));
+    let mut evicted = Vec::new();
+    let mut candidates = candidates.into_iter();
+    while used.saturating_add(bytes) > bytes_max {
+        let Some(item) = candidates.next() else { return Err(NoSpace { pinned_bytes: used }) };
+        used -= item.bytes;
+        evicted.push(item.id.clone());
     }
-    Ok(gone)
+    Ok(evicted)
 }
 
 #[cfg(test)]
@@ -55,7 +55,7 @@ mod tests {
             bytes_max in 0_u64..500,
         ) {
             let items: Vec<StoredVersion<usize>> = items.into_iter().enumerate()
-                .map(|(id, (bytes, since_ms, partial, stays))| StoredVersion { id, bytes, since_ms, partial, pinned: stays }).collect();
+                .map(|(id, (bytes, since_ms, partial, pinned))| StoredVersion { id, bytes, since_ms, partial, pinned }).collect();
             let sum = |keep: &dyn Fn(&StoredVersion<usize>) -> bool| items.iter().filter(|i| keep(i)).map(|i| i.bytes).sum::<u64>();
             match select_evictions(&items, bytes, bytes_max) {
                 Err(no) => {

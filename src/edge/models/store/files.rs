@@ -31,13 +31,13 @@ impl<D: Disk> ModelStore<D> {
     /// Durably creates the directory of a partial version, with the data file preallocated to its final size.
     pub(super) fn create(
         &self,
-        shelf: &ModelDir,
+        model_dir: &ModelDir,
         dir: &Path,
         manifest: &Manifest,
         files: [(&str, &[u8]); 2],
     ) -> io::Result<D::File> {
         self.disk.create_dir(&self.dir)?;
-        self.disk.create_dir(&shelf.dir)?;
+        self.disk.create_dir(&model_dir.dir)?;
         self.disk.sync_dir(&self.dir)?;
         self.disk.create_dir(dir)?;
         let data = self.disk.create(&dir.join(DATA))?;
@@ -46,7 +46,7 @@ impl<D: Disk> ModelStore<D> {
         for (name, bytes) in files {
             disk::replace(&self.disk, dir, name, bytes)?;
         }
-        self.disk.sync_dir(&shelf.dir)?;
+        self.disk.sync_dir(&model_dir.dir)?;
         Ok(data)
     }
 
@@ -73,17 +73,17 @@ impl<D: Disk> ModelStore<D> {
     /// Turns a damaged version back into a partial one, so that its intact chunks need not be downloaded again.
     ///
     /// If the version was active, the previous one becomes active, if there is one.
-    pub(super) fn demote_to_partial(&mut self, shelf: &ModelDir, this: &Version) -> Result<ModelDir, StoreError> {
+    pub(super) fn demote_to_partial(&mut self, model_dir: &ModelDir, this: &Version) -> Result<ModelDir, StoreError> {
         let version = this.1;
-        let (dir, partial) = (shelf.version_dir(version), shelf.partial_dir(version));
+        let (dir, partial) = (model_dir.version_dir(version), model_dir.partial_dir(version));
         let usable =
-            |other: u64| other != version && shelf.versions.get(&other).is_some_and(|held| held.has_expected_size);
-        shelf.set_active(&self.disk, shelf.active().restricted(usable)).with_path(&shelf.dir)?;
-        if shelf.partials.contains_key(&version) {
-            shelf.remove(&self.disk, &partial).with_path(&partial)?;
+            |other: u64| other != version && model_dir.versions.get(&other).is_some_and(|held| held.has_expected_size);
+        model_dir.set_active(&self.disk, model_dir.active().restricted(usable)).with_path(&model_dir.dir)?;
+        if model_dir.partials.contains_key(&version) {
+            model_dir.remove(&self.disk, &partial).with_path(&partial)?;
         }
         self.disk.rename(&dir, &partial).with_path(&dir)?;
-        self.disk.sync_dir(&shelf.dir).with_path(&shelf.dir)?;
+        self.disk.sync_dir(&model_dir.dir).with_path(&model_dir.dir)?;
         self.damaged.remove(this);
         self.verified.remove(this);
         self.model_dir(&this.0)

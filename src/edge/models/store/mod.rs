@@ -132,34 +132,34 @@ impl<D: Disk> ModelStore<D> {
         let this = (name.clone(), version);
         let claim =
             self.assembly_locks.try_lock(&this).ok_or_else(|| StoreError::Busy { name: name.clone(), version })?;
-        let mut shelf = self.model_dir(&name)?;
-        if let Some(held) = shelf.versions.get(&version) {
-            if held.has_expected_size && !self.damaged.contains(&this) {
-                if held.manifest.as_ref() != Some(manifest) {
+        let mut model_dir = self.model_dir(&name)?;
+        if let Some(stored) = model_dir.versions.get(&version) {
+            if stored.has_expected_size && !self.damaged.contains(&this) {
+                if stored.manifest.as_ref() != Some(manifest) {
                     return Err(StoreError::VersionReused { name, version });
                 }
-                self.update_signature(&shelf.version_dir(version), signed)?;
+                self.update_signature(&model_dir.version_dir(version), signed)?;
                 return Ok(None);
             }
-            shelf = self.demote_to_partial(&shelf, &this)?;
+            model_dir = self.demote_to_partial(&model_dir, &this)?;
         }
         let index_bytes = index.encode();
         let manifest_bytes = signed.envelope().encode().into_bytes();
-        let dir = shelf.partial_dir(version);
-        let goes_on = self.has_header(&dir, &manifest_bytes, &index_bytes);
-        if !goes_on && shelf.partials.contains_key(&version) {
-            shelf.remove(&self.disk, &dir).with_path(&dir)?;
+        let dir = model_dir.partial_dir(version);
+        let is_resumed = self.has_header(&dir, &manifest_bytes, &index_bytes);
+        if !is_resumed && model_dir.partials.contains_key(&version) {
+            model_dir.remove(&self.disk, &dir).with_path(&dir)?;
         }
         let needed = manifest.size + (index_bytes.len() + manifest_bytes.len()) as u64;
         self.evict_for(&this, needed, keep)?;
-        let data = match goes_on {
+        let data = match is_resumed {
             true => self.reopen(&dir, manifest).with_path(&dir)?,
             false => self
-                .create(&shelf, &dir, manifest, [(MANIFEST, &manifest_bytes), (INDEX, &index_bytes)])
+                .create(&model_dir, &dir, manifest, [(MANIFEST, &manifest_bytes), (INDEX, &index_bytes)])
                 .with_path(&dir)?,
         };
         let mut assembling = PartialVersion::new(self.disk.clone(), data, Arc::clone(index), manifest.clone(), claim);
-        if goes_on {
+        if is_resumed {
             assembling.scan().with_path(&dir)?;
         }
         self.reuse_chunks(&mut assembling, &this, keep)?;
@@ -172,8 +172,8 @@ impl<D: Disk> ModelStore<D> {
     /// manifest is removed.
     pub fn finish(&mut self, mut assembling: PartialVersion<D>) -> Result<VerifiedVersion, StoreError> {
         let (name, version) = (assembling.manifest().name.clone(), assembling.manifest().version);
-        let shelf = self.model_dir(&name)?;
-        let dir = shelf.partial_dir(version);
+        let model_dir = self.model_dir(&name)?;
+        let dir = model_dir.partial_dir(version);
         if !assembling.is_complete() {
             return Err(StoreError::Incomplete { name, version, messages: assembling.plan().messages() });
         }
@@ -181,14 +181,14 @@ impl<D: Disk> ModelStore<D> {
             VerifyOutcome::Valid => {}
             VerifyOutcome::Damaged => return Err(StoreError::Damaged { name, version }),
             VerifyOutcome::ManifestMismatch => {
-                shelf.remove(&self.disk, &dir).with_path(&dir)?;
+                model_dir.remove(&self.disk, &dir).with_path(&dir)?;
                 return Err(StoreError::ManifestMismatch { name, version });
             }
         }
         self.disk.rename(&dir.join(DATA), &dir.join(MODEL)).with_path(&dir)?;
         self.disk.sync_dir(&dir).with_path(&dir)?;
-        self.disk.rename(&dir, &shelf.version_dir(version)).with_path(&dir)?;
-        self.disk.sync_dir(&shelf.dir).with_path(&shelf.dir)?;
+        self.disk.rename(&dir, &model_dir.version_dir(version)).with_path(&dir)?;
+        self.disk.sync_dir(&model_dir.dir).with_path(&model_dir.dir)?;
         Ok(self.mark_verified(assembling.manifest()))
     }
 
@@ -199,10 +199,10 @@ impl<D: Disk> ModelStore<D> {
         version: u64,
         trust: &TrustStore,
     ) -> Result<VerifiedVersion, StoreError> {
-        let shelf = self.model_dir(name)?;
+        let model_dir = self.model_dir(name)?;
         let missing = || StoreError::Missing { name: name.clone(), version };
-        shelf.versions.get(&version).ok_or_else(missing)?;
-        let dir = shelf.version_dir(version);
+        model_dir.versions.get(&version).ok_or_else(missing)?;
+        let dir = model_dir.version_dir(version);
         let damaged = || StoreError::Damaged { name: name.clone(), version };
         let read = |bytes: Vec<u8>| match SignedManifest::verify(&bytes, trust) {
             Ok(signed) if (&signed.manifest().name, signed.manifest().version) == (name, version) => Ok(signed),
@@ -233,30 +233,31 @@ impl<D: Disk> ModelStore<D> {
     /// Atomically and durably points `current` at a verified version.
     ///
     /// Fails with [`StoreError::Missing`] if the version has been evicted since it was verified.
-    pub fn activate(&mut self, proven: &VerifiedVersion) -> Result<(), StoreError> {
-        let (name, version) = (&proven.name, proven.version);
-        let shelf = self.model_dir(name)?;
+    pub fn activate(&mut self, verified: &VerifiedVersion) -> Result<(), StoreError> {
+        let (name, version) = (&verified.name, verified.version);
+        let model_dir = self.model_dir(name)?;
         if !self.verified.has(&(name.clone(), version))
-            || !shelf.versions.get(&version).is_some_and(|h| h.has_expected_size)
+            || !model_dir.versions.get(&version).is_some_and(|h| h.has_expected_size)
         {
             return Err(StoreError::Missing { name: name.clone(), version });
         }
-        shelf.set_active(&self.disk, shelf.active().with(version)).with_path(&shelf.dir)
+        model_dir.set_active(&self.disk, model_dir.active().with(version)).with_path(&model_dir.dir)
     }
 
     /// Activates the previous version and returns its number. Needs no network. Verifies the version first if this
     /// process has not done so.
     pub fn rollback(&mut self, name: &ModelName, trust: &TrustStore) -> Result<u64, StoreError> {
-        let shelf = self.model_dir(name)?;
-        let back = shelf.active().rolled_back().ok_or_else(|| StoreError::NoPreviousVersion { name: name.clone() })?;
+        let model_dir = self.model_dir(name)?;
+        let back =
+            model_dir.active().rolled_back().ok_or_else(|| StoreError::NoPreviousVersion { name: name.clone() })?;
         let version = back.current.unwrap_or_default();
         if !self.verified.has(&(name.clone(), version)) {
             self.verify(name, version, trust)?;
         }
         // The next rollback target may have been evicted.
-        let there =
-            |other: u64| other == version || shelf.versions.get(&other).is_some_and(|held| held.has_expected_size);
-        shelf.set_active(&self.disk, back.restricted(there)).with_path(&shelf.dir)?;
+        let exists =
+            |other: u64| other == version || model_dir.versions.get(&other).is_some_and(|held| held.has_expected_size);
+        model_dir.set_active(&self.disk, back.restricted(exists)).with_path(&model_dir.dir)?;
         Ok(version)
     }
 
@@ -272,33 +273,34 @@ impl<D: Disk> ModelStore<D> {
     /// As a last resort, also evicts the same model's rollback version, because the active version takes over that role
     /// after the switch. Otherwise, a model larger than a third of the limit could never receive a third version.
     fn evict_for(&mut self, this: &Version, needed: u64, keep: &BTreeSet<Version>) -> Result<(), StoreError> {
-        let shelf = self.model_dir(&this.0)?;
-        let active = shelf.active();
-        let way_back = active.previous.map(|previous| (this.0.clone(), previous)).filter(|_| active.current.is_some());
-        let going = match select_evictions(&self.items(this, keep, None)?, needed, self.bytes_max) {
-            Err(NoSpace { .. }) if way_back.is_some() => {
-                let items = self.items(this, keep, way_back.as_ref())?;
+        let model_dir = self.model_dir(&this.0)?;
+        let active = model_dir.active();
+        let rollback_target =
+            active.previous.map(|previous| (this.0.clone(), previous)).filter(|_| active.current.is_some());
+        let evictions = match select_evictions(&self.items(this, keep, None)?, needed, self.bytes_max) {
+            Err(NoSpace { .. }) if rollback_target.is_some() => {
+                let items = self.items(this, keep, rollback_target.as_ref())?;
                 select_evictions(&items, needed, self.bytes_max)
             }
             enough => enough,
         };
-        let going = going.map_err(|NoSpace { pinned_bytes: staying }| StoreError::NoSpace {
+        let evictions = evictions.map_err(|NoSpace { pinned_bytes }| StoreError::NoSpace {
             name: this.0.clone(),
             version: this.1,
             needed,
-            staying,
+            staying: pinned_bytes,
             bytes_max: self.bytes_max,
         })?;
-        if going.iter().any(|(id, partial)| !partial && Some(id) == way_back.as_ref()) {
+        if evictions.iter().any(|(id, partial)| !partial && Some(id) == rollback_target.as_ref()) {
             // Update the record first, so that it never names a missing version.
             let alone = ActiveRecord { previous: None, before: None, ..active };
-            shelf.set_active(&self.disk, alone).with_path(&shelf.dir)?;
+            model_dir.set_active(&self.disk, alone).with_path(&model_dir.dir)?;
             tracing::info!(name = %this.0, version = active.previous, "evicting the model's rollback version to make space for the new version");
         }
-        for ((name, version), partial) in going {
-            let shelf = self.model_dir(&name)?;
-            let dir = if partial { shelf.partial_dir(version) } else { shelf.version_dir(version) };
-            shelf.remove(&self.disk, &dir).with_path(&dir)?;
+        for ((name, version), partial) in evictions {
+            let model_dir = self.model_dir(&name)?;
+            let dir = if partial { model_dir.partial_dir(version) } else { model_dir.version_dir(version) };
+            model_dir.remove(&self.disk, &dir).with_path(&dir)?;
             self.verified.remove(&(name, version));
         }
         Ok(())
@@ -310,22 +312,22 @@ impl<D: Disk> ModelStore<D> {
         &self,
         this: &Version,
         keep: &BTreeSet<Version>,
-        spared: Option<&Version>,
+        unpinned: Option<&Version>,
     ) -> Result<Vec<StoredVersion<(Version, bool)>>, StoreError> {
         let mut items = Vec::new();
         for name in self.names()? {
-            let shelf = self.model_dir(&name)?;
-            let active = shelf.active();
-            let item = |version: u64, held: &VersionDir, partial: bool| {
+            let model_dir = self.model_dir(&name)?;
+            let active = model_dir.active();
+            let item = |version: u64, stored: &VersionDir, partial: bool| {
                 let id = (name.clone(), version);
                 let assigned = keep.contains(&id) || self.assembly_locks.is_locked(&id);
-                let is_in_use = active.pins(version) && spared != Some(&id);
-                let used = is_in_use || shelf.shadow == Some(version);
+                let is_in_use = active.pins(version) && unpinned != Some(&id);
+                let used = is_in_use || model_dir.shadow == Some(version);
                 let pinned = assigned || (!partial && used);
-                StoredVersion { id: (id, partial), bytes: held.bytes, since_ms: held.since_ms, partial, pinned }
+                StoredVersion { id: (id, partial), bytes: stored.bytes, since_ms: stored.since_ms, partial, pinned }
             };
-            items.extend(shelf.versions.iter().map(|(version, held)| item(*version, held, false)));
-            let others = shelf.partials.iter().filter(|(version, _)| (&name, **version) != (&this.0, this.1));
+            items.extend(model_dir.versions.iter().map(|(version, held)| item(*version, held, false)));
+            let others = model_dir.partials.iter().filter(|(version, _)| (&name, **version) != (&this.0, this.1));
             items.extend(others.map(|(version, held)| item(*version, held, true)));
         }
         Ok(items)
@@ -339,10 +341,10 @@ impl<D: Disk> ModelStore<D> {
         this: &Version,
         keep: &BTreeSet<Version>,
     ) -> Result<(), StoreError> {
-        let shelf = self.model_dir(&this.0)?;
-        let others: Vec<u64> = shelf.partials.keys().copied().filter(|version| *version != this.1).collect();
-        let versions = shelf.versions.keys().rev().map(|version| (shelf.version_dir(*version), MODEL));
-        let partials = others.iter().map(|version| (shelf.partial_dir(*version), DATA));
+        let model_dir = self.model_dir(&this.0)?;
+        let others: Vec<u64> = model_dir.partials.keys().copied().filter(|version| *version != this.1).collect();
+        let versions = model_dir.versions.keys().rev().map(|version| (model_dir.version_dir(*version), MODEL));
+        let partials = others.iter().map(|version| (model_dir.partial_dir(*version), DATA));
         for (dir, file) in versions.chain(partials) {
             if assembling.is_complete() {
                 break;
@@ -351,12 +353,12 @@ impl<D: Disk> ModelStore<D> {
                 assembling.copy_from(&dir.join(file), &index).with_path(&dir)?;
             }
         }
-        assembling.commit().with_path(&shelf.dir)?;
+        assembling.commit().with_path(&model_dir.dir)?;
         for version in others {
             let other = (this.0.clone(), version);
             if !keep.contains(&other) && !self.assembly_locks.is_locked(&other) {
-                let dir = shelf.partial_dir(version);
-                shelf.remove(&self.disk, &dir).with_path(&dir)?;
+                let dir = model_dir.partial_dir(version);
+                model_dir.remove(&self.disk, &dir).with_path(&dir)?;
             }
         }
         Ok(())

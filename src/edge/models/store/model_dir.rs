@@ -67,7 +67,7 @@ pub struct ModelDir {
 impl ModelDir {
     /// Scans `dir`. A missing directory is treated as empty.
     pub fn read<D: Disk>(disk: &D, dir: &Path) -> io::Result<Self> {
-        let mut shelf = Self {
+        let mut model_dir = Self {
             dir: dir.to_owned(),
             versions: BTreeMap::new(),
             partials: BTreeMap::new(),
@@ -79,21 +79,21 @@ impl ModelDir {
         for name in disk::if_exists(disk.names(dir))?.unwrap_or_default() {
             let path = dir.join(&name);
             if let Some(version) = version(&name) {
-                shelf.versions.insert(version, read_version_dir(disk, &path, MODEL)?);
+                model_dir.versions.insert(version, read_version_dir(disk, &path, MODEL)?);
             } else if let Some(version) = name.strip_prefix(PARTIAL).and_then(version) {
-                shelf.partials.insert(version, read_version_dir(disk, &path, DATA)?);
+                model_dir.partials.insert(version, read_version_dir(disk, &path, DATA)?);
             } else if name == ACTIVE {
                 let bytes = disk::read(disk, &path, ACTIVE_BYTES_MAX)?;
-                shelf.record = bytes.and_then(|bytes| ActiveRecord::decode(&bytes));
+                model_dir.record = bytes.and_then(|bytes| ActiveRecord::decode(&bytes));
             } else if name == CURRENT {
-                shelf.link = disk.read_link(&path).ok();
+                model_dir.link = disk.read_link(&path).ok();
             } else if name == SHADOW {
-                shelf.shadow = disk.read_link(&path).ok().as_deref().and_then(version);
+                model_dir.shadow = disk.read_link(&path).ok().as_deref().and_then(version);
             } else if name.starts_with(REMOVING) || name.ends_with(NEW) {
-                shelf.leftovers.push(name);
+                model_dir.leftovers.push(name);
             }
         }
-        Ok(shelf)
+        Ok(model_dir)
     }
 
     /// Returns the active version record, falling back to the `current` symlink if the record is damaged.

@@ -55,26 +55,27 @@ impl<D: Disk> ModelStore<D> {
         let store = Self { disk, dir: dir.to_owned(), bytes_max, verified, damaged, assembly_locks, _lock: lock };
         let mut found = Vec::new();
         for name in store.names()? {
-            let shelf = store.model_dir(&name)?;
-            shelf.remove_leftovers(&store.disk).with_path(&shelf.dir)?;
-            let (active, told) = check_active(&name, &shelf);
-            shelf.set_active(&store.disk, active).with_path(&shelf.dir)?;
-            found.extend(told);
+            let model_dir = store.model_dir(&name)?;
+            model_dir.remove_leftovers(&store.disk).with_path(&model_dir.dir)?;
+            let (active, findings) = check_active(&name, &model_dir);
+            model_dir.set_active(&store.disk, active).with_path(&model_dir.dir)?;
+            found.extend(findings);
         }
         Ok((store, found))
     }
 }
 
 /// Returns the record without any damaged versions, and the damage that was found.
-fn check_active(name: &ModelName, shelf: &ModelDir) -> (ActiveRecord, Vec<StartupFinding>) {
-    let said = shelf.active();
-    let active = said.restricted(|version| shelf.versions.get(&version).is_some_and(|held| held.has_expected_size));
+fn check_active(name: &ModelName, model_dir: &ModelDir) -> (ActiveRecord, Vec<StartupFinding>) {
+    let recorded = model_dir.active();
+    let active =
+        recorded.restricted(|version| model_dir.versions.get(&version).is_some_and(|held| held.has_expected_size));
     let (name, now) = (name.clone(), active.current);
     let mut found = Vec::new();
-    if shelf.record.is_none() {
+    if model_dir.record.is_none() {
         found.push(StartupFinding::RecordDamaged { name: name.clone(), now });
     }
-    if let Some(version) = said.current.filter(|_| said.current != now) {
+    if let Some(version) = recorded.current.filter(|_| recorded.current != now) {
         found.push(StartupFinding::Damaged { name, version, now });
     }
     (active, found)

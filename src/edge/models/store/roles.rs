@@ -14,10 +14,10 @@ impl<D: Disk> ModelStore<D> {
     /// Returns the unverified manifest and index of a complete or partial version, or `None` if they are missing or
     /// unreadable.
     pub fn header(&self, name: &ModelName, version: u64) -> Option<PackHeader> {
-        let shelf = self.model_dir(name).ok()?;
-        let dir = match shelf.versions.contains_key(&version) {
-            true => shelf.version_dir(version),
-            false => shelf.partial_dir(version),
+        let model_dir = self.model_dir(name).ok()?;
+        let dir = match model_dir.versions.contains_key(&version) {
+            true => model_dir.version_dir(version),
+            false => model_dir.partial_dir(version),
         };
         let manifest = model_dir::manifest(&self.disk, &dir).ok()?;
         Some(PackHeader { manifest, index: model_dir::index(&self.disk, &dir)? })
@@ -37,24 +37,24 @@ impl<D: Disk> ModelStore<D> {
 
     /// Deactivates the model and clears its rollback history.
     pub fn deactivate(&mut self, name: &ModelName) -> Result<(), StoreError> {
-        let shelf = self.model_dir(name)?;
-        if shelf.versions.is_empty() && shelf.link.is_none() && shelf.active() == ActiveRecord::default() {
+        let model_dir = self.model_dir(name)?;
+        if model_dir.versions.is_empty() && model_dir.link.is_none() && model_dir.active() == ActiveRecord::default() {
             return Ok(()); // nothing was ever active, and the directory may not exist
         }
-        shelf.set_active(&self.disk, ActiveRecord::default()).with_path(&shelf.dir)
+        model_dir.set_active(&self.disk, ActiveRecord::default()).with_path(&model_dir.dir)
     }
 
     /// Points the `shadow` symlink at a verified version, or removes it.
     pub fn set_shadow(&mut self, name: &ModelName, to: Option<&VerifiedVersion>) -> Result<(), StoreError> {
-        let shelf = self.model_dir(name)?;
-        if let Some(proven) = to {
-            let (version, this) = (proven.version, (name.clone(), proven.version));
-            if !self.verified.has(&this) || proven.name != *name || !shelf.versions.contains_key(&version) {
+        let model_dir = self.model_dir(name)?;
+        if let Some(verified) = to {
+            let (version, this) = (verified.version, (name.clone(), verified.version));
+            if !self.verified.has(&this) || verified.name != *name || !model_dir.versions.contains_key(&version) {
                 return Err(StoreError::Missing { name: name.clone(), version });
             }
-        } else if shelf.shadow.is_none() {
+        } else if model_dir.shadow.is_none() {
             return Ok(());
         }
-        shelf.set_shadow(&self.disk, to.map(VerifiedVersion::version)).with_path(&shelf.dir)
+        model_dir.set_shadow(&self.disk, to.map(VerifiedVersion::version)).with_path(&model_dir.dir)
     }
 }

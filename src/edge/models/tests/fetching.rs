@@ -98,7 +98,7 @@ impl Link<'_> {
                     None => FetchEvent::End { epoch },
                     Some(message) => {
                         let content = match message.readable {
-                            true => Content::Part { place: message.place, filled: message.good },
+                            true => Content::Part { position: message.place, filled: message.good },
                             false => Content::Unreadable,
                         };
                         self.sent.push((self.now_ms, message.bytes));

@@ -22,12 +22,12 @@ impl DeliverySession<'_> {
         &mut self,
         partition: usize,
         seq: Seq,
-        (code, words): (i32, &str),
+        (code, message): (i32, &str),
         error: LinkError,
     ) -> Result<(), LaneError> {
         let mut effects = Vec::new();
         if is_final(code) {
-            let for_size = refusal::is_too_large(code, words);
+            let for_size = refusal::is_too_large(code, message);
             self.core.handle(Input::Rejected { partition, seq, for_size }, &mut effects);
         }
         if !effects.contains(&Effect::DeadLetter { partition, seq }) {
@@ -52,8 +52,8 @@ impl DeliverySession<'_> {
     }
 
     pub(super) fn start_dead_letter(&mut self, stored: StoredEvent, reason: String) {
-        let (aside, seq) = (self.lane.dead_letters.clone(), stored.seq);
-        self.dead_letter_writes.push(Box::pin(async move { aside.put(stored, reason).await.map(|()| seq) }));
+        let (writer, seq) = (self.lane.dead_letters.clone(), stored.seq);
+        self.dead_letter_writes.push(Box::pin(async move { writer.put(stored, reason).await.map(|()| seq) }));
     }
 
     pub(super) fn dead_lettered(&mut self, done: Result<Seq, DeadLetterError>) -> Result<(), LaneError> {

@@ -85,7 +85,7 @@ impl DeliverySession<'_> {
         {
             let request = self.close(partition);
             self.probe = Some(DedupProbe { partition, request, started: Instant::now() });
-            self.wires.iter_mut().for_each(BrokerConnection::flush);
+            self.connections.iter_mut().for_each(BrokerConnection::flush);
         }
         Ok(())
     }
@@ -93,7 +93,7 @@ impl DeliverySession<'_> {
     fn close(&mut self, partition: usize) -> u64 {
         self.next_request += 1;
         let close = requests::close_producer(partition as u64, self.next_request);
-        frame::command(&mut self.wires[self.partitions[partition].wire].out, &close);
+        frame::command(&mut self.connections[self.partitions[partition].wire].out, &close);
         self.next_request
     }
 
@@ -108,21 +108,21 @@ impl DeliverySession<'_> {
             probe.request = self.next_request;
             let mode = ProducerAccessMode::Shared;
             let again = requests::producer(topic, partition as u64, probe.request, &self.producer, mode);
-            frame::command(&mut self.wires[wire].out, &again);
+            frame::command(&mut self.connections[wire].out, &again);
             return Ok(());
         }
-        let last = requests::last_sequence(&self.wires[wire].broker, topic, answer)?;
+        let last = requests::last_sequence(&self.connections[wire].broker, topic, answer)?;
         self.probe = None;
         self.handle(Input::Probed { partition, last })
     }
 
     /// Records a ping from the broker, and reports a duplicate identity if pings are unusually frequent.
     pub(super) fn handle_ping(&mut self, wire: usize, now: Instant) {
-        let asked = &mut self.wires[wire].broker_pings;
-        asked.push_back(now);
-        asked.retain(|at| now - *at < PING_BURST_WINDOW);
-        if asked.len() >= PING_BURST_MIN {
-            asked.clear();
+        let pings = &mut self.connections[wire].broker_pings;
+        pings.push_back(now);
+        pings.retain(|at| now - *at < PING_BURST_WINDOW);
+        if pings.len() >= PING_BURST_MIN {
+            pings.clear();
             self.duplicate_identity_at = Some(now);
             self.lane.set_duplicate_identity(true);
         }
@@ -134,10 +134,10 @@ impl DeliverySession<'_> {
         if self.duplicate_identity_at.take_if(|at| now - *at > DUPLICATE_IDENTITY_EXPIRY).is_some() {
             self.lane.set_duplicate_identity(false);
         }
-        for (i, wire) in self.wires.iter_mut().enumerate() {
+        for (i, wire) in self.connections.iter_mut().enumerate() {
             let written = wire.pipe.written.load(Ordering::Relaxed);
-            let waits_to_ask = !wire.keep_alive.is_pinged() || wire.written < wire.ping_end;
-            if std::mem::replace(&mut wire.written, written) != written && waits_to_ask {
+            let ping_unsent = !wire.keep_alive.is_pinged() || wire.written < wire.ping_end;
+            if std::mem::replace(&mut wire.written, written) != written && ping_unsent {
                 // Write progress shows that the peer is reading. Once the ping has been written, only its pong counts.
                 wire.keep_alive.sent(now, PING_AFTER);
             }
@@ -152,8 +152,8 @@ impl DeliverySession<'_> {
             if waiting.is_some_and(|since| now - since > limit) {
                 return Err(LaneError::NoReceipt { broker: wire.broker.clone(), limit });
             }
-            let on_its_way = if waits { self.lane.batch_bytes.min(self.core.outstanding_bytes() as u64) } else { 0 };
-            match wire.keep_alive.check(now, PING_AFTER, silence_max(on_its_way, more, wire.last_receipt)) {
+            let in_flight = if waits { self.lane.batch_bytes.min(self.core.outstanding_bytes() as u64) } else { 0 };
+            match wire.keep_alive.check(now, PING_AFTER, silence_max(in_flight, more, wire.last_receipt)) {
                 Check::Dead(silence) => {
                     return Err(LinkError::Silent { broker: wire.broker.clone(), silence }.into());
                 }
@@ -162,7 +162,7 @@ impl DeliverySession<'_> {
             }
         }
         if let Some(probe) = self.probe.as_ref().filter(|p| now - p.started > REQUEST_TIMEOUT) {
-            let broker = self.wires[self.partitions[probe.partition].wire].broker.clone();
+            let broker = self.connections[self.partitions[probe.partition].wire].broker.clone();
             return Err(LinkError::Timeout { broker, step: "reopening the producer", limit: REQUEST_TIMEOUT }.into());
         }
         self.lane.export_in_flight(self.core);
@@ -186,7 +186,7 @@ impl DeliverySession<'_> {
         (0..self.partitions.len()).for_each(|p| {
             self.close(p);
         });
-        self.wires.iter_mut().for_each(BrokerConnection::flush);
+        self.connections.iter_mut().for_each(BrokerConnection::flush);
         let mut open = self.partitions.len();
         let closed = async {
             while open > 0 {

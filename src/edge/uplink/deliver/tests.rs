@@ -92,7 +92,7 @@ async fn what_compresses_badly_keeps_to_the_limit_of_a_day_also_behind_what_comp
     let event = |seq: Seq, data: Vec<u8>| stored(&lane, seq, &Event { data: data.into(), ..sample("x") });
     delivery.queue.extend(vec![event(1, vec![0; 3000])]);
     while delivery.fill().unwrap() {}
-    let before = delivery.wires[0].queued;
+    let before = delivery.connections[0].queued;
     assert!((1..1000).contains(&before), "{before} bytes for 3000");
 
     let (left, noise) = (1000, 500);
@@ -106,7 +106,7 @@ async fn what_compresses_badly_keeps_to_the_limit_of_a_day_also_behind_what_comp
     delivery.queue.extend((2..20).map(picture).collect());
     delivery.update_grant();
     while delivery.fill().unwrap() {}
-    let sent = delivery.wires[0].queued - before;
+    let sent = delivery.connections[0].queued - before;
     let last = 2 * noise as u64; // with its attributes
     assert!((noise as u64..=left + last).contains(&sent), "{sent} bytes where {left} were left");
 }

@@ -4,7 +4,7 @@ use super::*;
 
 /// Returns a site with a small per-client allowance and a small shared budget.
 fn tight() -> Site {
-    let session_memory = MemoryLimit { own: 1_000, shared: 2_000 };
+    let session_memory = MemoryLimit { guaranteed: 1_000, shared: 2_000 };
     Site::with(Limits { session_memory, receive_max: 100, ..limits() })
 }
 
@@ -305,7 +305,7 @@ fn what_is_restored_may_be_more_than_fits_now() {
         site.subscribe(client, vec![filter("x/#", AtLeastOnce)]);
         absent.push(client);
     }
-    site.broker.limits.session_memory = MemoryLimit { own: 1_000, shared: 2_000 };
+    site.broker.limits.session_memory = MemoryLimit { guaranteed: 1_000, shared: 2_000 };
     site.restart();
     assert_eq!(site.broker.counts().sessions, 4);
     assert_eq!(site.refused(large_will(lasting("e"), 1_500), anonymous()), ReasonCode::QUOTA_EXCEEDED);
@@ -397,7 +397,8 @@ fn however_many_sessions_one_identity_leaves_behind_a_message_waits_in_few_of_th
 #[test]
 fn who_subscribes_to_all_that_there_is_room_for_leaves_some_to_others() {
     for greedy in ["", "greedy"] {
-        let mut site = Site::with(Limits { session_memory: MemoryLimit { own: 1_300, shared: 46_000 }, ..limits() });
+        let mut site =
+            Site::with(Limits { session_memory: MemoryLimit { guaranteed: 1_300, shared: 46_000 }, ..limits() });
         let filters = |n| (0..n).map(|n| filter(&format!("a/b/c/d/e/f/g/h/i/{n}"), AtMostOnce)).collect::<Vec<_>>();
         let mut answers = Vec::new();
         for n in 0..8 {

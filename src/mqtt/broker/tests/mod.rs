@@ -40,7 +40,7 @@ fn limits() -> Limits {
         max_queued_bytes: 1 << 20,
         max_total_bytes: 4 << 20,
         guaranteed_bytes: 1_000,
-        session_memory: MemoryLimit { own: 1_000, shared: 1 << 20 },
+        session_memory: MemoryLimit { guaranteed: 1_000, shared: 1 << 20 },
         max_retained: 20,
         max_retained_bytes: 1 << 20,
         deny_subscribe: Arc::new([]),

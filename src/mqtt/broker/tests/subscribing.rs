@@ -546,7 +546,7 @@ fn what_came_by_a_bridge_expires_as_its_publisher_said() {
     let properties = Some(Box::new(Properties { message_expiry_s: Some(5), ..Properties::default() }));
     let message =
         AppMessage { topic, qos: AtLeastOnce, retain: true, payload, properties, expires_at: None, publisher: None };
-    let reaction = site.broker.publish_own(site.now, Source::Bridge, message, true);
+    let reaction = site.broker.publish_local(site.now, Source::Bridge, message, true);
     site.shell(reaction);
     assert_eq!(site.broker.counts().retained, 1);
     site.pass(5);
@@ -598,7 +598,7 @@ fn what_came_by_a_bridge_does_not_go_to_a_bridge() {
             expires_at: None,
             publisher: None,
         };
-        let reaction = site.broker.publish_own(site.now, Source::Bridge, message, true);
+        let reaction = site.broker.publish_local(site.now, Source::Bridge, message, true);
         site.shell(reaction);
     };
     (0..4).for_each(|_| from_bridge(&mut site, false));

@@ -49,11 +49,11 @@ impl Oversized {
 
     /// Discards more of the `pending` oversized packet. Once it is complete, consumes it from `buffer`, clears
     /// `pending`, and returns it with an empty payload and its original size.
-    pub fn take(coming: &mut Option<Self>, buffer: &mut BytesMut) -> Result<Option<(Publish, usize)>, PacketError> {
-        let Some(packet) = coming else { return Ok(None) };
+    pub fn take(pending: &mut Option<Self>, buffer: &mut BytesMut) -> Result<Option<(Publish, usize)>, PacketError> {
+        let Some(packet) = pending else { return Ok(None) };
         let Some(message) = packet.discard(buffer).map_err(|fault| packet.reject(fault))? else { return Ok(None) };
         let total = packet.total;
-        *coming = None;
+        *pending = None;
         Ok(Some((message, total)))
     }
 

@@ -219,7 +219,7 @@ fn connack_has_return_codes_in_3_1_1() {
         let connack = Connack {
             session_present: true,
             reason_string: Some("why".into()),
-            ..Connack::refused(ReasonCode(reason))
+            ..Connack::with_reason(ReasonCode(reason))
         };
         let present = u8::from(code == 0); // MQTT-3.2.2-4
         sent(V311, &Packet::Connack(Box::new(connack)), &[0x20, 2, present, code]);
@@ -228,8 +228,8 @@ fn connack_has_return_codes_in_3_1_1() {
 
 #[test]
 fn connack_5_0() {
-    sent(V5, &Packet::Connack(Box::new(Connack::refused(ReasonCode::SUCCESS))), b"\x20\x03\0\0\0");
-    let refusal = Connack { session_present: true, ..Connack::refused(ReasonCode::NOT_AUTHORIZED) };
+    sent(V5, &Packet::Connack(Box::new(Connack::with_reason(ReasonCode::SUCCESS))), b"\x20\x03\0\0\0");
+    let refusal = Connack { session_present: true, ..Connack::with_reason(ReasonCode::NOT_AUTHORIZED) };
     sent(V5, &Packet::Connack(Box::new(refusal)), b"\x20\x03\0\x87\0"); // MQTT-3.2.2-6
     let full = Connack {
         session_present: true,
@@ -323,8 +323,10 @@ fn a_client_gets_no_larger_packet_than_it_takes() {
     assert_eq!(up_to(&refusal, 4), Err(EncodeError::TooLarge { size: 5, max: 4 }));
     let (disconnect, _) = decode(V5, b"\x32\x06\0\x01a\0\0\0").unwrap_err().reply_packet().unwrap();
     assert_eq!(up_to(&disconnect, 20), Ok(vec![0xE0, 1, 0x82]));
-    let connack =
-        Packet::Connack(Box::new(Connack { reason_string: Some("why".into()), ..Connack::refused(ReasonCode(0x87)) }));
+    let connack = Packet::Connack(Box::new(Connack {
+        reason_string: Some("why".into()),
+        ..Connack::with_reason(ReasonCode(0x87))
+    }));
     assert_eq!(up_to(&connack, 5), Ok(vec![0x20, 3, 0, 0x87, 0]));
     let publish = Packet::Publish(Box::new(Publish { topic: "a".into(), ..Publish::default() }));
     assert_eq!(up_to(&publish, 6), Ok(vec![0x30, 4, 0, 1, b'a', 0]));

@@ -141,7 +141,7 @@ fn refused(what: &str, mut decoder: Decoder, bytes: &[u8], reason: u8, words: &s
         Err(error) => error,
         Ok(taken) => panic!("{what}: {bytes:02x?} gave {taken:?}"),
     };
-    assert_eq!((error.reason.0, error.answer), (reason, answer), "{what}: {error}");
+    assert_eq!((error.reason.0, error.reply), (reason, answer), "{what}: {error}");
     assert!(error.what.contains(words) && error.what.contains('§'), "{what}: {error}");
     assert_eq!(&buffer[..], bytes, "{what}: an error takes nothing");
     let told = error.reply_packet();
@@ -226,7 +226,7 @@ fn connect_comes_first_and_once() {
 fn strangers_are_refused_by_their_first_byte() {
     for (stranger, reason) in [(&b"G"[..], 0x82), (b"\x16", 0x81), (b"\0", 0x81), (b"S", 0x82), (b"\xFF", 0x82)] {
         let error = Decoder::new(1 << 20).next(&mut BytesMut::from(stranger)).unwrap_err();
-        assert_eq!((error.reason.0, error.answer), (reason, ErrorReply::NoReply), "{error}");
+        assert_eq!((error.reason.0, error.reply), (reason, ErrorReply::NoReply), "{error}");
     }
 }
 

@@ -259,7 +259,7 @@ async fn sled_itself_would_destroy_what_follows_a_flipped_byte() {
     let (_dir, config) = stopped(true).await;
     let store = stores(&config, "a")[0].clone();
     let tag = metadata::Identity::open(&config.node.data_dir.join(DIR)).unwrap().tag("a");
-    let count = || block_index::BlockIndex::build(&store, tag).unwrap().heads().count() as u64;
+    let count = || block_index::BlockIndex::build(&store, tag).unwrap().headers().count() as u64;
     assert_eq!(count(), EVENTS);
     let file = OpenOptions::new().read(true).write(true).open(store.join("db")).unwrap();
     let at = file.metadata().unwrap().len() / 3;

@@ -248,7 +248,7 @@ async fn a_lane_that_gave_up_old_events_in_vain_once_takes_new_ones_a_moment_lat
 /// be renamed over a file.
 fn in_the_way(store: PathBuf) -> PathBuf {
     let name = store.file_name().unwrap().to_string_lossy().into_owned();
-    store.with_file_name(format!("{}{name}", segment::GONE))
+    store.with_file_name(format!("{}{name}", segment::REMOVING_PREFIX))
 }
 
 #[tokio::test]

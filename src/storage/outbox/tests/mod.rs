@@ -255,7 +255,7 @@ async fn a_directory_has_one_process_and_can_be_looked_at_when_it_stopped() {
     let status = &found.lanes[0].status;
     assert_eq!((status.last, status.confirmed, status.backlog_events), (5, 2, 3));
     assert!(status.backlog_bytes > 0 && status.disk_bytes > 0 && status.oldest_ms.is_some());
-    assert_eq!((found.lanes[0].stores, found.lanes[0].lost), (1, 0));
+    assert_eq!((found.lanes[0].segments, found.lanes[0].lost), (1, 0));
 }
 
 #[tokio::test]
@@ -373,14 +373,14 @@ async fn a_panic_of_the_committer_is_an_answer_and_not_the_end() {
     let outbox = open(&config);
     let writer = outbox.writer("a").unwrap();
     assert_eq!(writer.append(vec![ours("1")]).await.unwrap().last, 1);
-    let (answer, answered) = oneshot::channel();
+    let (reply, answered) = oneshot::channel();
     let unfit = AppendRequest {
         records: Vec::new(),
         ends: vec![5],
         fingerprints: vec![None],
         sender: None,
         position: None,
-        reply: answer,
+        reply,
     };
     writer.lane.queue.push(unfit).unwrap();
     assert!(answered.await.is_err(), "an append whose records are not there must panic for this test to mean anything");

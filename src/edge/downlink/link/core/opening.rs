@@ -47,7 +47,7 @@ enum OpenPhase {
     Lookup(Box<Lookup>),
     Producer { id: u64 },
     Consumer { id: u64 },
-    ReaderBehind { id: u64 },
+    ReaderAtEnd { id: u64 },
     LastMessage { id: u64 },
     ReaderAt { id: u64, start: Start },
 }
@@ -65,13 +65,13 @@ impl Step {
     }
 
     /// Returns whether a lookup at a different service address led to `address`.
-    pub fn was_sent_to(&self, place: &BrokerAddress) -> bool {
-        self.service != *place
+    pub fn was_redirected_to(&self, address: &BrokerAddress) -> bool {
+        self.service != *address
     }
 
     /// Returns whether this step is waiting for the response to `request` on connection `wire`.
     pub fn is_answered_by(&self, wire: u64, request: u64) -> bool {
-        self.wire == wire && self.request.is_some_and(|(asked, _)| asked == request)
+        self.wire == wire && self.request.is_some_and(|(pending, _)| pending == request)
     }
 
     /// Returns the time at which the pending request times out. Connecting has its own timeout.
@@ -84,7 +84,7 @@ impl Step {
         match self.phase {
             OpenPhase::Lookup(_) => "looking up the topic",
             OpenPhase::Producer { .. } => "opening the producer",
-            OpenPhase::Consumer { .. } | OpenPhase::ReaderBehind { .. } | OpenPhase::ReaderAt { .. } => "subscribing",
+            OpenPhase::Consumer { .. } | OpenPhase::ReaderAtEnd { .. } | OpenPhase::ReaderAt { .. } => "subscribing",
             OpenPhase::LastMessage { .. } => "asking for the last message",
         }
     }
@@ -96,7 +96,7 @@ impl Step {
             OpenPhase::LastMessage { id } => id,
             OpenPhase::Producer { id }
             | OpenPhase::Consumer { id }
-            | OpenPhase::ReaderBehind { id }
+            | OpenPhase::ReaderAtEnd { id }
             | OpenPhase::ReaderAt { id, .. } => {
                 self.request?;
                 id
@@ -108,38 +108,38 @@ impl Step {
 
 impl LinkCore {
     /// Starts opening a channel with a topic lookup.
-    pub(super) fn start_opening(&mut self, part: LinkChannel, now: Instant, out: &mut Vec<Effect>) {
+    pub(super) fn start_opening(&mut self, channel: LinkChannel, now: Instant, out: &mut Vec<Effect>) {
         let addresses = &self.settings.addresses;
         let Some(address) = addresses.get(self.attempt % addresses.len().max(1)) else { return };
         let service: BrokerAddress = (address.clone(), None);
-        self.slot_mut(part).service = Some(service.0.clone());
+        self.slot_mut(channel).service = Some(service.0.clone());
         let wire = self.connection_to(&service, now, out);
-        let phase = OpenPhase::Lookup(Box::new(Lookup::new(&service, &self.slot(part).topic)));
-        self.slot_mut(part).state = ChannelState::Opening(Step { wire, service, phase, request: None });
-        self.proceed(part, now, out);
+        let phase = OpenPhase::Lookup(Box::new(Lookup::new(&service, &self.slot(channel).topic)));
+        self.slot_mut(channel).state = ChannelState::Opening(Step { wire, service, phase, request: None });
+        self.proceed(channel, now, out);
     }
 
-    fn connection_to(&mut self, place: &BrokerAddress, now: Instant, out: &mut Vec<Effect>) -> u64 {
-        if let Some(wire) = self.connections.iter().find(|w| w.address == *place) {
+    fn connection_to(&mut self, address: &BrokerAddress, now: Instant, out: &mut Vec<Effect>) -> u64 {
+        if let Some(wire) = self.connections.iter().find(|w| w.address == *address) {
             return wire.id;
         }
         let id = self.next_id();
         self.connections.push(BrokerConnection {
             id,
-            address: place.clone(),
+            address: address.clone(),
             up: false,
             keep_alive: KeepAlive::new(now),
         });
-        out.push(Effect::Connect(id, place.0.clone(), place.1.clone()));
+        out.push(Effect::Connect(id, address.0.clone(), address.1.clone()));
         id
     }
 
     /// Sends the request for the channel's current step, if its connection is up.
-    pub(super) fn proceed(&mut self, part: LinkChannel, now: Instant, out: &mut Vec<Effect>) {
+    pub(super) fn proceed(&mut self, channel: LinkChannel, now: Instant, out: &mut Vec<Effect>) {
         let request = self.next_id();
         let (node, incarnation) = (self.settings.node.clone(), self.settings.incarnation.clone());
         let reader = |id: u64| format!("inbox.{node}.{:016x}.{id}", self.seed);
-        let slot = &self.slots[part as usize];
+        let slot = &self.slots[channel as usize];
         let ChannelState::Opening(step) = &slot.state else { return };
         let up = self.connections.iter().any(|w| w.id == step.wire && w.up);
         if step.request.is_some() || !up {
@@ -152,12 +152,12 @@ impl LinkCore {
                 requests::producer(topic, *id, request, &self.settings.producer(), ProducerAccessMode::Shared)
             }
             OpenPhase::Consumer { id } => subscribe_commands(topic, *id, request, &format!("{node}.{incarnation}")),
-            OpenPhase::ReaderBehind { id } => requests::reader(topic, reader(*id), *id, request, Start::Latest),
+            OpenPhase::ReaderAtEnd { id } => requests::reader(topic, reader(*id), *id, request, Start::Latest),
             OpenPhase::LastMessage { id } => requests::last_message(*id, request),
             OpenPhase::ReaderAt { id, start } => requests::reader(topic, reader(*id), *id, request, start.clone()),
         };
         out.push(send(wire, command));
-        if let ChannelState::Opening(step) = &mut self.slot_mut(part).state {
+        if let ChannelState::Opening(step) = &mut self.slot_mut(channel).state {
             step.request = Some((request, now));
         }
     }
@@ -165,40 +165,40 @@ impl LinkCore {
     /// Handles the broker's response to the request of the channel's current step.
     pub(super) fn handle_response(
         &mut self,
-        part: LinkChannel,
+        channel: LinkChannel,
         answer: BaseCommand,
         now: Instant,
         out: &mut Vec<Effect>,
     ) {
-        let ChannelState::Opening(step) = &self.slot(part).state else { return };
+        let ChannelState::Opening(step) = &self.slot(channel).state else { return };
         let step = step.clone();
-        let (wire, phase) = match self.next(part, &step, answer, out) {
-            Ok(NextStep::At(place, doing)) => (self.connection_to(&place, now, out), doing),
-            Ok(NextStep::Here(doing)) => (step.wire, doing),
-            Ok(NextStep::Open(id)) => return self.open(part, step.wire, id, now, out),
-            Err(error) => return self.fail(part, error, now, out),
+        let (wire, phase) = match self.next(channel, &step, answer, out) {
+            Ok(NextStep::At(address, next_phase)) => (self.connection_to(&address, now, out), next_phase),
+            Ok(NextStep::Here(next_phase)) => (step.wire, next_phase),
+            Ok(NextStep::Open(id)) => return self.open(channel, step.wire, id, now, out),
+            Err(error) => return self.fail(channel, error, now, out),
         };
-        self.slot_mut(part).state = ChannelState::Opening(Step { wire, phase, request: None, ..step });
-        self.proceed(part, now, out);
+        self.slot_mut(channel).state = ChannelState::Opening(Step { wire, phase, request: None, ..step });
+        self.proceed(channel, now, out);
     }
 
     fn next(
         &mut self,
-        part: LinkChannel,
+        channel: LinkChannel,
         step: &Step,
         answer: BaseCommand,
         out: &mut Vec<Effect>,
     ) -> Result<NextStep, LinkError> {
-        let broker = self.broker_of(part);
-        let topic = self.slot(part).topic.clone();
+        let broker = self.broker_of(channel);
+        let topic = self.slot(channel).topic.clone();
         match step.phase.clone() {
             OpenPhase::Lookup(mut lookup) => match lookup.handle_response(&broker, answer)? {
-                Some(place) => {
+                Some(address) => {
                     let id = self.next_id();
                     Ok(NextStep::At(
-                        place,
-                        match part {
-                            LinkChannel::Inbox => OpenPhase::ReaderBehind { id },
+                        address,
+                        match channel {
+                            LinkChannel::Inbox => OpenPhase::ReaderAtEnd { id },
                             LinkChannel::Commands => OpenPhase::Consumer { id },
                             LinkChannel::Reports => OpenPhase::Producer { id },
                         },
@@ -214,7 +214,7 @@ impl LinkCore {
             OpenPhase::Consumer { id } | OpenPhase::ReaderAt { id, .. } => {
                 requests::subscribed(&broker, &topic, answer).map(|()| NextStep::Open(id))
             }
-            OpenPhase::ReaderBehind { id } => {
+            OpenPhase::ReaderAtEnd { id } => {
                 requests::subscribed(&broker, &topic, answer).map(|()| NextStep::Here(OpenPhase::LastMessage { id }))
             }
             OpenPhase::LastMessage { id } => {
@@ -237,20 +237,19 @@ impl LinkCore {
     /// Opens a new inbox reader at `start`, on the same connection as the previous one.
     pub(super) fn reopen_inbox(&mut self, start: Start, now: Instant, out: &mut Vec<Effect>) {
         let wire = self.slot(LinkChannel::Inbox).state.wire();
-        let Some(BrokerConnection { id: wire, address: place, .. }) =
-            self.connections.iter().find(|w| Some(w.id) == wire)
+        let Some(BrokerConnection { id: wire, address, .. }) = self.connections.iter().find(|w| Some(w.id) == wire)
         else {
             return;
         };
-        let (wire, service) = (*wire, place.clone());
+        let (wire, service) = (*wire, address.clone());
         let phase = OpenPhase::ReaderAt { id: self.next_id(), start };
         self.slot_mut(LinkChannel::Inbox).state = ChannelState::Opening(Step { wire, service, phase, request: None });
         self.proceed(LinkChannel::Inbox, now, out);
     }
 
-    fn open(&mut self, part: LinkChannel, wire: u64, id: u64, now: Instant, out: &mut Vec<Effect>) {
-        self.slot_mut(part).state = ChannelState::Open { wire, id, since: now };
-        match part {
+    fn open(&mut self, channel: LinkChannel, wire: u64, id: u64, now: Instant, out: &mut Vec<Effect>) {
+        self.slot_mut(channel).state = ChannelState::Open { wire, id, since: now };
+        match channel {
             LinkChannel::Inbox => {
                 self.search.opened(now);
                 out.push(send(wire, requests::flow(id, INBOX_PERMITS)));
@@ -258,7 +257,7 @@ impl LinkCore {
             LinkChannel::Commands => out.push(send(wire, requests::flow(id, COMMANDS_MAX as u32))), // 16 fits in a u32
             LinkChannel::Reports => {}
         }
-        out.push(Effect::Opened(part));
+        out.push(Effect::Opened(channel));
     }
 }
 

@@ -26,7 +26,7 @@ struct Entry {
 impl LinkCore {
     pub(super) fn message(&mut self, wire: u64, incoming: Incoming, now: Instant, out: &mut Vec<Effect>) {
         let Incoming { to, permits, content } = incoming;
-        let open = |part| match self.slot(part).state {
+        let open = |channel| match self.slot(channel).state {
             ChannelState::Open { wire: at, id, .. } => at == wire && id == to.consumer_id,
             _ => false,
         };
@@ -50,9 +50,9 @@ impl LinkCore {
                 out.extend(messages.pop().zip(service).map(|(bytes, at)| Effect::Inbox(at, bytes)));
             }
             Ok(mut messages) => messages.pop().into_iter().for_each(|bytes| self.search.keep(bytes)),
-            Err(unfit) if is_newest => {
+            Err(cause) if is_newest => {
                 self.skipped = Some(unacked::key(&entry.id));
-                out.push(Effect::Unreadable(LinkChannel::Inbox, unfit));
+                out.push(Effect::Unreadable(LinkChannel::Inbox, cause));
             }
             // The search continues until it finds a readable message.
             Err(_) => {}
@@ -70,7 +70,7 @@ impl LinkCore {
             Ok(messages) if !messages.is_empty() => messages,
             nothing => {
                 out.push(send(entry.wire, requests::ack(entry.consumer, AckType::Individual, entry.id.clone())));
-                out.extend(nothing.err().map(|unfit| Effect::Unreadable(LinkChannel::Commands, unfit)));
+                out.extend(nothing.err().map(|cause| Effect::Unreadable(LinkChannel::Commands, cause)));
                 return self.return_permits(LinkChannel::Commands, &entry, now, out);
             }
         };
@@ -94,23 +94,23 @@ impl LinkCore {
 
     /// Returns an entry's flow permits to the broker. If their number is unknown, reopens the consumer to reset the
     /// count.
-    fn return_permits(&mut self, part: LinkChannel, entry: &Entry, now: Instant, out: &mut Vec<Effect>) {
+    fn return_permits(&mut self, channel: LinkChannel, entry: &Entry, now: Instant, out: &mut Vec<Effect>) {
         match entry.permits {
             Some(permits) => send_permits(entry.wire, entry.consumer, permits, out),
             None => {
                 let reason = "a message has unreadable metadata".to_owned();
-                self.fail(part, LinkError::Protocol { broker: self.broker_of(part), reason }, now, out);
+                self.fail(channel, LinkError::Protocol { broker: self.broker_of(channel), reason }, now, out);
             }
         }
     }
 
-    pub(super) fn finish_command(&mut self, key: Key, taken: bool, now: Instant, out: &mut Vec<Effect>) {
+    pub(super) fn finish_command(&mut self, key: Key, acknowledge: bool, now: Instant, out: &mut Vec<Effect>) {
         let open = match self.slot(LinkChannel::Commands).state {
             ChannelState::Open { wire, id, .. } => Some((wire, id)),
             _ => None,
         };
-        let over = self.unacked.finish_message(key, taken, open.map(|(_, id)| id), now);
-        if let (Some(AckInstruction { id, consumer, permits }), Some((wire, current))) = (over, open)
+        let finished = self.unacked.finish_message(key, acknowledge, open.map(|(_, id)| id), now);
+        if let (Some(AckInstruction { id, consumer, permits }), Some((wire, current))) = (finished, open)
             && consumer == current
         {
             out.push(send(wire, requests::ack(consumer, AckType::Individual, id)));

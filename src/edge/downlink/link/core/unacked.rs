@@ -30,7 +30,7 @@ struct UnackedEntry {
     id: MessageIdData,
     /// Number of the entry's messages that the receiver has not finished with.
     left: usize,
-    refused: bool,
+    needs_redelivery: bool,
     /// ID of the consumer that most recently received the entry.
     consumer: u64,
     permits: i32,
@@ -74,12 +74,12 @@ impl UnackedCommands {
     /// Registers entry `id`, which `consumer` received and which contains `messages` messages.
     pub fn arrived(&mut self, id: &MessageIdData, consumer: u64, messages: usize, permits: i32) -> EntryStatus {
         let key = key(id);
-        if let Some(held) = self.entries.get_mut(&key) {
-            if held.consumer == consumer {
+        if let Some(entry) = self.entries.get_mut(&key) {
+            if entry.consumer == consumer {
                 return EntryStatus::InProgress { permits };
             }
             // The entry was redelivered after a reconnect, so its permits now belong to the new consumer.
-            (held.consumer, held.permits) = (consumer, permits);
+            (entry.consumer, entry.permits) = (consumer, permits);
             return EntryStatus::InProgress { permits: 0 };
         }
         if self.acked.contains(&key) {
@@ -88,7 +88,8 @@ impl UnackedCommands {
         if self.entries.len() >= COMMANDS_MAX {
             return EntryStatus::TooMany;
         }
-        self.entries.insert(key, UnackedEntry { id: id.clone(), left: messages, refused: false, consumer, permits });
+        self.entries
+            .insert(key, UnackedEntry { id: id.clone(), left: messages, needs_redelivery: false, consumer, permits });
         EntryStatus::New
     }
 
@@ -97,26 +98,26 @@ impl UnackedCommands {
     pub fn finish_message(
         &mut self,
         key: Key,
-        taken: bool,
+        acknowledge: bool,
         consumer: Option<u64>,
         now: Instant,
     ) -> Option<AckInstruction> {
-        let held = self.entries.get_mut(&key)?;
-        held.left = held.left.saturating_sub(1);
-        held.refused |= !taken;
-        if held.left > 0 {
+        let entry = self.entries.get_mut(&key)?;
+        entry.left = entry.left.saturating_sub(1);
+        entry.needs_redelivery |= !acknowledge;
+        if entry.left > 0 {
             return None;
         }
-        let held = self.entries.remove(&key)?;
-        if !held.refused {
+        let entry = self.entries.remove(&key)?;
+        if !entry.needs_redelivery {
             self.acked.push_back(key);
             if self.acked.len() > ACKED_MAX {
                 self.acked.pop_front();
             }
-            return Some(AckInstruction { id: held.id, consumer: held.consumer, permits: held.permits });
+            return Some(AckInstruction { id: entry.id, consumer: entry.consumer, permits: entry.permits });
         }
-        if consumer == Some(held.consumer) {
-            self.owed = self.owed.saturating_add(held.permits);
+        if consumer == Some(entry.consumer) {
+            self.owed = self.owed.saturating_add(entry.permits);
             self.redeliver_at = self.redeliver_at.or(Some(now + REDELIVERY_DELAY));
         }
         None

@@ -61,29 +61,29 @@ proptest! {
             match step {
                 Step::Connect(works) => world.connect(works),
                 Step::Cut(n) => world.cut_one(n),
-                Step::Notice => world.notice(),
+                Step::Notice => world.drop_dead_connections(),
                 Step::Deliver(n) => world.deliver(n),
                 Step::Unload(part, owner) => world.unload(LinkChannel::ALL[part], owner),
                 Step::Inbox => world.append_inbox(),
-                Step::Spoil(how, long_ago) => world.spoil_inbox(how, long_ago),
+                Step::Spoil(how, long_ago) => world.append_unreadable(how, long_ago),
                 Step::Command => world.append_command(),
-                Step::Settle(n, taken) => world.settle(n, taken),
+                Step::Settle(n, taken) => world.finish_command(n, taken),
                 Step::Report => {
                     world.report();
                 }
-                Step::Pass(ms) => world.pass(ms),
+                Step::Pass(ms) => world.advance(ms),
                 Step::Restart(seed) => world.restart(seed),
                 Step::Elsewhere => world.handle(Input::TryNextAddress),
             }
         }
-        world.calm();
+        world.run_until_idle();
     }
 }
 
 /// Returns a connected world with all producers and consumers open.
 fn connected() -> World {
     let mut world = World::new(7);
-    world.calm();
+    world.run_until_idle();
     world
 }
 
@@ -181,12 +181,12 @@ fn a_broker_that_cannot_be_reached_where_lookups_lead_is_tried_less_and_less_oft
     LinkChannel::ALL.into_iter().for_each(|part| world.unload(part, 1));
     let (begun, mut attempts) = (world.now, 0);
     while world.now - begun < Duration::from_secs(600) {
-        attempts += world.connect_but(1);
+        attempts += world.connect_except(1);
         world.deliver(10);
-        world.pass(10);
+        world.advance(10);
     }
     assert!((10..150).contains(&attempts), "{attempts} attempts in ten minutes");
-    world.calm();
+    world.run_until_idle();
 }
 
 #[test]
@@ -225,10 +225,10 @@ fn a_report_is_answered_when_stored_refused_lost_or_too_late() {
     // No receipt: the report times out.
     let mut world = connected();
     let lost = world.report();
-    world.pass(PING_AFTER.as_millis() as u64);
+    world.advance(PING_AFTER.as_millis() as u64);
     let (wire, _) = open(&world, LinkChannel::Inbox);
     effects(&mut world, Input::Received(wire));
-    world.pass((RECEIPT_MAX - PING_AFTER).as_millis() as u64);
+    world.advance((RECEIPT_MAX - PING_AFTER).as_millis() as u64);
     assert!(
         matches!(world.report_result(lost), Some(Err(ReportError::Down(why))) if why.contains("confirming a report"))
     );
@@ -258,16 +258,16 @@ fn an_unfit_inbox_message_is_passed_over_and_not_fetched_again() {
     // After a disconnect, the last message is already known, even if the brokers do not resend it.
     world.cut_one(0);
     for _ in 0..20 {
-        world.notice();
+        world.drop_dead_connections();
         world.connect(true);
         world.deliver(100);
-        world.pass(1000);
+        world.advance(1000);
     }
     assert!(world.core.is_connected());
-    assert_eq!(world.heard, None);
+    assert_eq!(world.last_received, None);
     world.append_inbox();
     world.deliver(10);
-    assert_eq!(world.heard, Some(1));
+    assert_eq!(world.last_received, Some(1));
 }
 
 /// Any producer can publish a message that no broker can parse.
@@ -281,12 +281,12 @@ fn the_newest_inbox_message_that_can_be_read_comes_also_where_the_broker_does_no
     ] {
         let mut world = World::new(7);
         (0..3).for_each(|_| world.append_inbox());
-        world.spoil_inbox(how, long_ago);
-        world.calm();
-        assert_eq!(world.heard, Some(2));
+        world.append_unreadable(how, long_ago);
+        world.run_until_idle();
+        assert_eq!(world.last_received, Some(2));
         world.append_inbox();
         world.deliver(10);
-        assert_eq!(world.heard, Some(3), "what comes later is taken at once");
+        assert_eq!(world.last_received, Some(3), "what comes later is taken at once");
     }
 }
 
@@ -366,12 +366,12 @@ fn an_acknowledgement_that_comes_after_its_consumer_is_sent_when_the_command_com
     // The new consumer is open, and its messages are still in flight.
     while !matches!(world.core.slot(LinkChannel::Commands).state, ChannelState::Open { id, .. } if id != before) {
         world.deliver(1);
-        world.pass(100);
+        world.advance(100);
     }
-    world.settle(0, true);
+    world.finish_command(0, true);
     assert!(!world.is_acknowledged(0));
     world.deliver(10);
-    assert!(world.is_acknowledged(0) && world.hands.is_empty());
+    assert!(world.is_acknowledged(0) && world.processing.is_empty());
 }
 
 #[test]

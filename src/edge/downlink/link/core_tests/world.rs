@@ -17,7 +17,7 @@ use tidegate_pulsar::names;
 /// A consumer that the broker has open on a connection.
 #[derive(Debug)]
 struct Consumer {
-    part: LinkChannel,
+    channel: LinkChannel,
     permits: i64,
     next: u64,
 }
@@ -25,11 +25,11 @@ struct Consumer {
 /// A connection, as seen by the network and the brokers.
 #[derive(Debug)]
 struct SimConnection {
-    place: BrokerAddress,
+    address: BrokerAddress,
     up: bool,
     /// The client has closed its end, but the broker has not noticed yet.
     zombie: bool,
-    coming: VecDeque<Input>,
+    incoming: VecDeque<Input>,
     consumers: BTreeMap<u64, Consumer>,
     producers: BTreeSet<u64>,
 }
@@ -45,13 +45,13 @@ pub enum UnreadableLast {
 pub struct World {
     pub core: LinkCore,
     pub now: Instant,
-    lines: BTreeMap<u64, SimConnection>,
+    sim_connections: BTreeMap<u64, SimConnection>,
     /// For each channel, the broker that owns its topic.
     owner: [usize; 3],
     /// Number of inbox messages. Each message's payload is its index.
     pub inbox: u64,
     /// Set if the inbox ends with a message that brokers cannot parse.
-    odd: Option<UnreadableLast>,
+    unreadable_last: Option<UnreadableLast>,
     /// Number of inbox messages that are too old for a search of recent messages.
     old: u64,
     pub commands: u64,
@@ -59,12 +59,12 @@ pub struct World {
     stored: Vec<u64>,
     last_seq: i64,
     /// Commands that the receiver is still processing.
-    pub hands: Vec<Key>,
+    pub processing: Vec<Key>,
     taken: BTreeSet<u64>,
     /// Commands stored since the simulated process last started.
     done: BTreeSet<u64>,
     /// Index of the last inbox message received.
-    pub heard: Option<u64>,
+    pub last_received: Option<u64>,
     reports: u64,
     answered: BTreeMap<u64, Result<(), ReportError>>,
     pub connections: u64,
@@ -92,7 +92,7 @@ fn settings() -> Settings {
     }
 }
 
-fn part_of(topic: &str) -> LinkChannel {
+fn channel_of(topic: &str) -> LinkChannel {
     let parts = [
         (LinkChannel::Inbox, names::inbox_topic("t", "n")),
         (LinkChannel::Commands, names::commands_topic("t", "n")),
@@ -122,19 +122,19 @@ impl World {
         let mut world = Self {
             core: LinkCore::new(settings(), seed, now),
             now,
-            lines: BTreeMap::new(),
+            sim_connections: BTreeMap::new(),
             owner: [0; 3],
             inbox: 0,
-            odd: None,
+            unreadable_last: None,
             old: 0,
             commands: 0,
             acked: BTreeSet::new(),
             stored: Vec::new(),
             last_seq: -1,
-            hands: Vec::new(),
+            processing: Vec::new(),
             taken: BTreeSet::new(),
             done: BTreeSet::new(),
-            heard: None,
+            last_received: None,
             reports: 0,
             answered: BTreeMap::new(),
             connections: 0,
@@ -151,7 +151,7 @@ impl World {
             self.apply(effect, before);
         }
         assert!(self.core.connections.len() <= 3, "one connection a part is the most: {:?}", self.core.connections);
-        assert!(self.hands.len() <= COMMANDS_MAX, "{} commands in hand", self.hands.len());
+        assert!(self.processing.len() <= COMMANDS_MAX, "{} commands in hand", self.processing.len());
         assert!(self.core.sent.len() <= REPORTS_MAX);
         assert!(self.core.deadline().is_none_or(|at| at > self.now), "it would spin: {:?}", self.core);
     }
@@ -160,14 +160,14 @@ impl World {
         match effect {
             Effect::Connect(id, address, proxied) => {
                 let line = SimConnection {
-                    place: (address, proxied),
+                    address: (address, proxied),
                     up: false,
                     zombie: false,
-                    coming: VecDeque::new(),
+                    incoming: VecDeque::new(),
                     consumers: BTreeMap::new(),
                     producers: BTreeSet::new(),
                 };
-                assert!(self.lines.insert(id, line).is_none(), "a connection's number was used twice");
+                assert!(self.sim_connections.insert(id, line).is_none(), "a connection's number was used twice");
             }
             // When the client closes its end, the broker notices either immediately or never.
             Effect::Drop(id) => self.leave(id, true),
@@ -184,14 +184,14 @@ impl World {
             Effect::Inbox(_, bytes) => {
                 let n = text(&bytes);
                 // The newest message may repeat after each reconnect, but an older one must never follow it.
-                assert!(self.heard.is_none_or(|last| n >= last), "{n} after {:?}", self.heard);
-                self.heard = Some(n);
+                assert!(self.last_received.is_none_or(|last| n >= last), "{n} after {:?}", self.last_received);
+                self.last_received = Some(n);
             }
             Effect::Command(bytes, key) => {
                 assert_eq!(text(&bytes), key.1);
-                assert!(!self.hands.contains(&key), "{key:?} is in somebody's hands already");
+                assert!(!self.processing.contains(&key), "{key:?} is in somebody's hands already");
                 assert!(!self.done.contains(&key.1), "{key:?} was taken");
-                self.hands.push(key);
+                self.processing.push(key);
             }
             Effect::Token(_) | Effect::Unreadable(..) => panic!("{effect:?}"),
             Effect::Opened(_) | Effect::Failed(..) | Effect::Empty(_) => {}
@@ -199,26 +199,26 @@ impl World {
     }
 
     fn leave(&mut self, id: u64, zombie: bool) {
-        let Some(line) = self.lines.get_mut(&id) else { return };
+        let Some(line) = self.sim_connections.get_mut(&id) else { return };
         line.zombie = zombie && line.up;
         if !line.zombie {
-            self.lines.remove(&id);
+            self.sim_connections.remove(&id);
         }
     }
 
-    fn open_line(&mut self, id: u64) -> Option<&mut SimConnection> {
-        self.lines.get_mut(&id).filter(|l| l.up && !l.zombie)
+    fn open_connection(&mut self, id: u64) -> Option<&mut SimConnection> {
+        self.sim_connections.get_mut(&id).filter(|l| l.up && !l.zombie)
     }
 
     /// Simulates the broker's response to a protocol command.
     fn broker(&mut self, id: u64, command: BaseCommand) {
-        let (end, odd) = (self.inbox, self.odd);
-        let Some(line) = self.open_line(id) else { return };
-        let here = usize::from(line.place.0.port) - 1;
+        let (end, odd) = (self.inbox, self.unreadable_last);
+        let Some(line) = self.open_connection(id) else { return };
+        let here = usize::from(line.address.0.port) - 1;
         let reply = if command.ping.is_some() {
             Some(answer(Type::Pong, |c| c.pong = Some(Default::default())))
         } else if let Some(asked) = command.lookup_topic {
-            let owner = address(self.owner[part_of(&asked.topic) as usize]);
+            let owner = address(self.owner[channel_of(&asked.topic) as usize]);
             Some(answer(Type::LookupResponse, |c| {
                 c.lookup_topic_response = Some(CommandLookupTopicResponse {
                     broker_service_url: Some(format!("pulsar://{}", owner.authority())),
@@ -241,13 +241,13 @@ impl World {
                 });
             }))
         } else if let Some(asked) = command.producer {
-            let busy = self.lines.values().any(|l| !l.producers.is_empty());
+            let busy = self.sim_connections.values().any(|l| !l.producers.is_empty());
             Some(if self.owner[LinkChannel::Reports as usize] != here {
                 error(asked.request_id, ServerError::ServiceNotReady)
             } else if busy {
                 error(asked.request_id, ServerError::ProducerBusy)
             } else {
-                self.open_line(id).unwrap().producers.insert(asked.producer_id);
+                self.open_connection(id).unwrap().producers.insert(asked.producer_id);
                 let last = self.last_seq;
                 answer(Type::ProducerSuccess, |c| {
                     c.producer_success = Some(CommandProducerSuccess {
@@ -268,20 +268,20 @@ impl World {
             self.consume(id, command);
             None
         };
-        if let (Some(reply), Some(line)) = (reply, self.open_line(id)) {
-            line.coming.push_back(Input::Command(id, Box::new(reply)));
+        if let (Some(reply), Some(line)) = (reply, self.open_connection(id)) {
+            line.incoming.push_back(Input::Command(id, Box::new(reply)));
         }
         self.dispatch();
     }
 
     fn subscribe(&mut self, id: u64, here: usize, asked: &CommandSubscribe) -> BaseCommand {
-        let part = part_of(&asked.topic);
-        if self.owner[part as usize] != here {
+        let channel = channel_of(&asked.topic);
+        if self.owner[channel as usize] != here {
             return error(asked.request_id, ServerError::ServiceNotReady);
         }
         let durable = asked.durable.unwrap();
-        let busy = |l: &SimConnection| l.consumers.values().any(|c| c.part == part);
-        if durable && self.lines.values().any(busy) {
+        let busy = |l: &SimConnection| l.consumers.values().any(|c| c.channel == channel);
+        if durable && self.sim_connections.values().any(busy) {
             return error(asked.request_id, ServerError::ConsumerBusy);
         }
         let next = match &asked.start_message_id {
@@ -293,14 +293,14 @@ impl World {
             Some(at) if at.ledger_id == u64::MAX => asked.start_message_rollback_duration_sec.map_or(0, |_| self.old),
             Some(at) => at.entry_id,
         };
-        let consumer = Consumer { part, permits: 0, next };
-        assert!(self.open_line(id).unwrap().consumers.insert(asked.consumer_id, consumer).is_none());
+        let consumer = Consumer { channel, permits: 0, next };
+        assert!(self.open_connection(id).unwrap().consumers.insert(asked.consumer_id, consumer).is_none());
         success(asked.request_id)
     }
 
     /// Handles flow permits, acknowledgments and redelivery requests.
     fn consume(&mut self, id: u64, command: BaseCommand) {
-        let Some(line) = self.lines.get_mut(&id) else { return };
+        let Some(line) = self.sim_connections.get_mut(&id) else { return };
         if let Some(flow) = command.flow
             && let Some(consumer) = line.consumers.get_mut(&flow.consumer_id)
         {
@@ -311,7 +311,7 @@ impl World {
             consumer.next = 0;
         } else if let Some(ack) = command.ack
             && let Some(consumer) = line.consumers.get(&ack.consumer_id)
-            && consumer.part == LinkChannel::Commands
+            && consumer.channel == LinkChannel::Commands
         {
             for id in ack.message_id {
                 assert!(self.taken.contains(&id.entry_id), "{} is acknowledged and was not taken", id.entry_id);
@@ -322,13 +322,13 @@ impl World {
 
     /// Delivers available messages to every consumer that has permits.
     fn dispatch(&mut self) {
-        for (id, line) in &mut self.lines {
+        for (id, line) in &mut self.sim_connections {
             for (consumer_id, consumer) in &mut line.consumers {
-                let end = if consumer.part == LinkChannel::Inbox { self.inbox } else { self.commands };
+                let end = if consumer.channel == LinkChannel::Inbox { self.inbox } else { self.commands };
                 while consumer.permits > 0 && consumer.next < end {
                     let entry_id = consumer.next;
                     consumer.next += 1;
-                    if consumer.part == LinkChannel::Commands && self.acked.contains(&entry_id) {
+                    if consumer.channel == LinkChannel::Commands && self.acked.contains(&entry_id) {
                         continue;
                     }
                     consumer.permits -= 1;
@@ -338,7 +338,7 @@ impl World {
                         ..CommandMessage::default()
                     };
                     let content = Ok(vec![Bytes::from(entry_id.to_string())]);
-                    line.coming.push_back(Input::Message(*id, Box::new(Incoming { to, permits: Some(1), content })));
+                    line.incoming.push_back(Input::Message(*id, Box::new(Incoming { to, permits: Some(1), content })));
                 }
                 assert!(consumer.permits <= COMMANDS_MAX as i64, "too much room: {consumer:?}");
             }
@@ -347,7 +347,7 @@ impl World {
 
     fn store(&mut self, id: u64, producer: u64, seq: u64, bytes: &[u8]) {
         let last = self.last_seq;
-        let Some(line) = self.open_line(id).filter(|l| l.producers.contains(&producer)) else { return };
+        let Some(line) = self.open_connection(id).filter(|l| l.producers.contains(&producer)) else { return };
         assert!(seq as i64 > last, "a producer began below the broker's last sequence");
         let receipt = pulsar::message::proto::CommandSendReceipt {
             producer_id: producer,
@@ -355,7 +355,7 @@ impl World {
             message_id: None,
             highest_sequence_id: None,
         };
-        line.coming
+        line.incoming
             .push_back(Input::Command(id, Box::new(answer(Type::SendReceipt, |c| c.send_receipt = Some(receipt)))));
         self.last_seq = seq as i64;
         self.stored.push(text(bytes));
@@ -365,9 +365,9 @@ impl World {
 
     /// Completes one pending connection attempt, successfully if `works`.
     pub fn connect(&mut self, works: bool) {
-        let Some(id) = self.lines.iter().find(|(_, l)| !l.up).map(|(id, _)| *id) else { return };
+        let Some(id) = self.sim_connections.iter().find(|(_, l)| !l.up).map(|(id, _)| *id) else { return };
         if works {
-            self.lines.get_mut(&id).unwrap().up = true;
+            self.sim_connections.get_mut(&id).unwrap().up = true;
             self.handle(Input::Up(id));
         } else {
             self.cut(id);
@@ -375,10 +375,10 @@ impl World {
     }
 
     /// Completes all connection attempts, failing those to broker `away`. Returns the number of failures.
-    pub fn connect_but(&mut self, away: usize) -> usize {
+    pub fn connect_except(&mut self, away: usize) -> usize {
         let mut failed = 0;
-        while let Some(line) = self.lines.values().find(|line| !line.up) {
-            let works = line.place.0 != address(away);
+        while let Some(line) = self.sim_connections.values().find(|line| !line.up) {
+            let works = line.address.0 != address(away);
             failed += usize::from(!works);
             self.connect(works);
         }
@@ -386,14 +386,14 @@ impl World {
     }
 
     fn cut(&mut self, id: u64) {
-        let broker = self.lines[&id].place.0.authority();
+        let broker = self.sim_connections[&id].address.0.authority();
         self.leave(id, true);
         self.handle(Input::Lost(id, LinkError::Lost { broker, reason: "cut".to_owned() }));
     }
 
     /// Cuts the `n`th open connection.
     pub fn cut_one(&mut self, n: usize) {
-        let ids: Vec<u64> = self.lines.iter().filter(|(_, l)| l.up && !l.zombie).map(|(id, _)| *id).collect();
+        let ids: Vec<u64> = self.sim_connections.iter().filter(|(_, l)| l.up && !l.zombie).map(|(id, _)| *id).collect();
         if !ids.is_empty() {
             self.cut(ids[n % ids.len()]);
         }
@@ -401,28 +401,29 @@ impl World {
 
     /// Simulates a crash and restart, without closing any connection.
     pub fn restart(&mut self, seed: u64) {
-        self.lines.retain(|_, l| l.up);
+        self.sim_connections.retain(|_, l| l.up);
         // The new process numbers its connections from the start again.
-        let old = std::mem::take(&mut self.lines);
-        self.lines.extend(old.into_iter().map(|(id, line)| (id + (1 << 32), SimConnection { zombie: true, ..line })));
+        let old = std::mem::take(&mut self.sim_connections);
+        self.sim_connections
+            .extend(old.into_iter().map(|(id, line)| (id + (1 << 32), SimConnection { zombie: true, ..line })));
         for number in 1..=self.reports {
             self.answered.entry(number).or_insert(Err(ReportError::Stopped));
         }
-        (self.hands, self.done, self.heard) = (Vec::new(), BTreeSet::new(), None);
+        (self.processing, self.done, self.last_received) = (Vec::new(), BTreeSet::new(), None);
         self.core = LinkCore::new(settings(), seed, self.now);
         self.handle(Input::Time);
     }
 
     /// Lets the brokers detect dead connections.
-    pub fn notice(&mut self) {
-        self.lines.retain(|_, l| !l.zombie);
+    pub fn drop_dead_connections(&mut self) {
+        self.sim_connections.retain(|_, l| !l.zombie);
     }
 
     /// Delivers up to `n` inputs that are in flight.
     pub fn deliver(&mut self, n: usize) {
         for _ in 0..n {
-            let coming = self.lines.iter_mut().find(|(_, l)| l.up && !l.zombie && !l.coming.is_empty());
-            let Some((id, input)) = coming.map(|(id, l)| (*id, l.coming.pop_front().unwrap())) else { return };
+            let coming = self.sim_connections.iter_mut().find(|(_, l)| l.up && !l.zombie && !l.incoming.is_empty());
+            let Some((id, input)) = coming.map(|(id, l)| (*id, l.incoming.pop_front().unwrap())) else { return };
             self.handle(Input::Received(id));
             self.handle(input);
         }
@@ -431,10 +432,10 @@ impl World {
     /// Unloads the topic of `part` and moves it to broker `owner`.
     pub fn unload(&mut self, part: LinkChannel, owner: usize) {
         self.owner[part as usize] = owner;
-        for (id, line) in &mut self.lines {
+        for (id, line) in &mut self.sim_connections {
             let mut closed = Vec::new();
             line.consumers.retain(|consumer, c| {
-                let stays = c.part != part;
+                let stays = c.channel != part;
                 if !stays {
                     let close = CommandCloseConsumer { consumer_id: *consumer, request_id: 0 };
                     closed.push(answer(Type::CloseConsumer, |c| c.close_consumer = Some(close)));
@@ -447,19 +448,19 @@ impl World {
                     closed.push(answer(Type::CloseProducer, |c| c.close_producer = Some(close)));
                 }
             }
-            line.coming.extend(closed.into_iter().map(|c| Input::Command(*id, Box::new(c))));
+            line.incoming.extend(closed.into_iter().map(|c| Input::Command(*id, Box::new(c))));
         }
     }
 
     /// Appends a message that brokers cannot parse. With `long_ago`, all earlier messages count as old.
-    pub fn spoil_inbox(&mut self, how: UnreadableLast, long_ago: bool) {
-        self.odd = Some(how);
+    pub fn append_unreadable(&mut self, how: UnreadableLast, long_ago: bool) {
+        self.unreadable_last = Some(how);
         self.old = if long_ago { self.inbox } else { self.old };
     }
 
     pub fn append_inbox(&mut self) {
         self.inbox += 1;
-        self.odd = None;
+        self.unreadable_last = None;
         self.dispatch();
     }
 
@@ -469,11 +470,11 @@ impl World {
     }
 
     /// Finishes the `n`th command that the receiver is processing.
-    pub fn settle(&mut self, n: usize, taken: bool) {
-        if self.hands.is_empty() {
+    pub fn finish_command(&mut self, n: usize, taken: bool) {
+        if self.processing.is_empty() {
             return;
         }
-        let key = self.hands.remove(n % self.hands.len());
+        let key = self.processing.remove(n % self.processing.len());
         if taken {
             self.taken.insert(key.1);
             self.done.insert(key.1);
@@ -491,7 +492,7 @@ impl World {
         self.reports
     }
 
-    pub fn pass(&mut self, ms: u64) {
+    pub fn advance(&mut self, ms: u64) {
         self.now += Duration::from_millis(ms);
         self.handle(Input::Time);
     }
@@ -502,31 +503,31 @@ impl World {
     }
 
     /// Stops injecting faults and runs until everything has been delivered. Panics if that takes more than 400 rounds.
-    pub fn calm(&mut self) {
+    pub fn run_until_idle(&mut self) {
         let last = self.report();
         let mut retry = last;
         for _ in 0..400 {
-            self.notice();
-            while self.lines.values().any(|l| !l.up) {
+            self.drop_dead_connections();
+            while self.sim_connections.values().any(|l| !l.up) {
                 self.connect(true);
             }
             self.deliver(1000);
-            while !self.hands.is_empty() {
-                self.settle(0, true);
+            while !self.processing.is_empty() {
+                self.finish_command(0, true);
             }
             self.deliver(1000);
             if self.answered.get(&retry).is_some_and(Result::is_err) {
                 retry = self.report();
             }
-            let heard = self.inbox == 0 || self.heard == Some(self.inbox - 1);
+            let heard = self.inbox == 0 || self.last_received == Some(self.inbox - 1);
             let stored = self.answered.get(&retry) == Some(&Ok(()));
             if self.core.is_connected() && heard && stored && self.acked.len() as u64 == self.commands {
                 return self.check();
             }
             let next = self.core.deadline().map_or(Duration::from_secs(1), |at| at.saturating_duration_since(self.now));
-            self.pass(next.as_millis() as u64 + 1);
+            self.advance(next.as_millis() as u64 + 1);
         }
-        panic!("it does not come to rest: {:#?}\n{:#?}", self.core, self.lines);
+        panic!("it does not come to rest: {:#?}\n{:#?}", self.core, self.sim_connections);
     }
 
     fn check(&self) {

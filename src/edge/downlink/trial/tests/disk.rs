@@ -128,7 +128,7 @@ fn answer(slots: &Slots, action: Action) -> Vec<Input> {
             slots.persist(&record).unwrap();
             vec![Input::Persisted { write }]
         }
-        Action::Apply { generation, place: ConfigSource::Slot { slot, digest } } => {
+        Action::Apply { generation, source: ConfigSource::Slot { slot, digest } } => {
             let number = u64::from_le_bytes(digest[..8].try_into().unwrap());
             assert_eq!(slots.read(slot, &digest).unwrap(), document(number).1);
             if !works(number) {
@@ -136,7 +136,7 @@ fn answer(slots: &Slots, action: Action) -> Vec<Input> {
             }
             vec![Input::Applied { generation }, Input::Connected { generation }]
         }
-        Action::Apply { generation, place: ConfigSource::Local } => {
+        Action::Apply { generation, source: ConfigSource::Local } => {
             vec![Input::Applied { generation }, Input::Connected { generation }]
         }
         Action::Probe { probe } => vec![Input::ProbeAcknowledged { probe }],
@@ -192,7 +192,7 @@ fn kill_9_at_any_moment_leaves_what_can_be_loaded() {
         let (_, actions) = Machine::start(TrialPolicy::default(), &found, 0);
         // The start is either counted before loading, or the document is loaded directly.
         for action in &actions {
-            if let Action::Apply { place: ConfigSource::Slot { slot, digest }, .. } = action {
+            if let Action::Apply { source: ConfigSource::Slot { slot, digest }, .. } = action {
                 assert!(slots.read(*slot, digest).is_ok(), "round {round}: {action:?}");
             }
         }

@@ -245,16 +245,16 @@ fn a_committed_document_that_cannot_be_applied_leaves_the_local_file_until_it_ca
     let found =
         SlotContents { record: Ok(Some(record)), slots: [Some(StoredDocument { number: 3.into(), digest }), None] };
     let (mut machine, actions) = Machine::start(TrialPolicy::default(), &found, 0);
-    assert_eq!(actions, [Action::Apply { generation: 1, place: source }]);
+    assert_eq!(actions, [Action::Apply { generation: 1, source }]);
     let in_use = || "port 1883 is in use".to_owned();
     let actions = machine.handle(0, Input::NotApplied { generation: 1, detail: in_use() });
-    assert!(actions.contains(&Action::Apply { generation: 2, place: ConfigSource::Local }), "{actions:?}");
+    assert!(actions.contains(&Action::Apply { generation: 2, source: ConfigSource::Local }), "{actions:?}");
     let failure = machine.record().reports[0].failure.clone().unwrap();
     assert_eq!((failure.reason, failure.detail), (ConfigFailureReason::NotApplied, in_use()));
     machine.handle(0, Input::Applied { generation: 2 });
     let retry = machine.deadline().unwrap();
     let actions = machine.handle(retry, Input::Tick);
-    assert!(actions.contains(&Action::Apply { generation: 3, place: source }), "{actions:?}");
+    assert!(actions.contains(&Action::Apply { generation: 3, source }), "{actions:?}");
     machine.handle(retry, Input::Applied { generation: 3 });
     assert_eq!(machine.running(), source);
     let outcomes: Vec<Outcome> = machine.record().reports.iter().map(|report| report.outcome).collect();

@@ -79,7 +79,7 @@ impl Oracle {
 
     pub fn acts(&mut self, action: &Action, disk: &Disk, connected: bool) {
         match action {
-            Action::Apply { place, .. } => self.applies(place, disk, connected),
+            Action::Apply { source: place, .. } => self.applies(place, disk, connected),
             Action::Report(report) => {
                 let record = disk.record();
                 let durable = record.reports.contains(report) || record.last.as_ref() == Some(report);

@@ -231,8 +231,8 @@ impl World {
                 };
                 self.answers.push(answer);
             }
-            Action::Apply { generation, place } => self.apply(generation, place),
-            Action::TryFallbackLink { generation, place } => self.look(generation, place),
+            Action::Apply { generation, source: place } => self.apply(generation, place),
+            Action::TryFallbackLink { generation, source: place } => self.look(generation, place),
             Action::Probe { probe } => match self.running {
                 Some((_, place, _, true)) if document_of(&place).kind == DocumentBehavior::NotAcknowledged => {
                     self.answers.push(Input::ProbeRefused { probe, detail: "not allowed".into() });

@@ -11,7 +11,7 @@ use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 
 use super::device::no_store;
-use super::{ServerState, body_of, long_poll, query, wait_of, with_commit_timeout};
+use super::{ServerState, long_poll, parse_wait, query, read_small_body, with_commit_timeout};
 use crate::downlink::commands::command::{Config, check_content_type};
 use crate::ingest::http::problem;
 use crate::ingest::identity::Identity;
@@ -30,7 +30,7 @@ pub async fn get(
     head: &Parts,
 ) -> Result<Response<Full<Bytes>>, Rejection> {
     let [wait] = query(head, ["wait"])?;
-    let wait = wait_of(shared, wait.as_deref())?;
+    let wait = parse_wait(shared, wait.as_deref())?;
     let (commands, known) = (&shared.gateway.commands, &tags(&head.headers, IF_NONE_MATCH));
     let found = long_poll(shared, who, device, wait, || async move {
         Ok(commands.config(device).await?.filter(|config| !matches_any_tag(config, known)))
@@ -92,7 +92,7 @@ pub async fn put(
     };
     let commands = &shared.gateway.commands;
     // Allow one extra byte, so that the command queue reports an oversized payload with its more specific error.
-    let payload = body_of(shared, who, body, commands.payload_bytes_max() + 1).await?;
+    let payload = read_small_body(shared, who, body, commands.payload_bytes_max() + 1).await?;
     if payload.is_empty() {
         return Err(Rejection::new(
             RejectionKind::BadRequest,

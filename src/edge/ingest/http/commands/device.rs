@@ -10,7 +10,7 @@ use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 
 use super::stream::{self, LAST_EVENT_ID};
-use super::{ServerState, body_of, json, long_poll, query, wait_of, whole, with_commit_timeout};
+use super::{ServerState, json, long_poll, parse_wait, query, read_small_body, whole, with_commit_timeout};
 use crate::downlink::commands::result::{ANSWER_BYTES_MAX, parse};
 use crate::downlink::commands::{AnswerResult, CommandError, CommandState, Transport};
 use crate::ingest::http::problem::{self, HttpResponse};
@@ -34,14 +34,14 @@ pub async fn all(
     let accept = header(ACCEPT.as_str()).unwrap_or_default();
     let seen = after.as_deref().or_else(|| header(LAST_EVENT_ID));
     let commands = &shared.gateway.commands;
-    let place = seen.map_or(0, |id| commands.position(device, id));
+    let position = seen.map_or(0, |id| commands.position(device, id));
     let only_json = accept.contains("application/json") && !accept.contains("text/event-stream");
     if wait.is_none() && !only_json {
-        return stream::open(shared, who, device, place);
+        return stream::open(shared, who, device, position);
     }
-    let wait = wait_of(shared, wait.as_deref())?;
+    let wait = parse_wait(shared, wait.as_deref())?;
     let found = long_poll(shared, who, device, wait, || async move {
-        let waiting = commands.waiting(device, place, POLL_BYTES_MAX).await?;
+        let waiting = commands.waiting(device, position, POLL_BYTES_MAX).await?;
         Ok((!waiting.is_empty()).then_some(waiting))
     });
     let found = found.await?.unwrap_or_default();
@@ -68,14 +68,14 @@ pub async fn one(
     let [wait] = query(head, ["wait"])?;
     let commands = &shared.gateway.commands;
     let unknown = || super::rejection(&CommandError::Unknown { device: device.to_owned(), id: id.to_owned() });
-    let wait = wait_of(shared, wait.as_deref())?;
+    let wait = parse_wait(shared, wait.as_deref())?;
     let mut state = with_commit_timeout(commands.state(device, id)).await?.ok_or_else(unknown)?;
     if matches!(state, CommandState::Waiting(_)) && !wait.is_zero() {
-        let over = long_poll(shared, who, device, wait, || async move {
+        let poll = long_poll(shared, who, device, wait, || async move {
             Ok(commands.state(device, id).await?.filter(|state| matches!(state, CommandState::Closed(_))))
         });
-        state = match over.await? {
-            Some(over) => over,
+        state = match poll.await? {
+            Some(finished) => finished,
             None => with_commit_timeout(commands.state(device, id)).await?.ok_or_else(unknown)?,
         };
     }
@@ -96,7 +96,7 @@ pub async fn result(
     id: &str,
     body: &mut Incoming,
 ) -> Result<Response<Full<Bytes>>, Rejection> {
-    let body = body_of(shared, who, body, ANSWER_BYTES_MAX as u64).await?;
+    let body = read_small_body(shared, who, body, ANSWER_BYTES_MAX as u64).await?;
     let outcome = parse(&body).map_err(|e| Rejection::new(RejectionKind::MalformedBody, e))?;
     let status = match with_commit_timeout(shared.gateway.commands.answer(device, id, &outcome)).await? {
         AnswerResult::Accepted(counted) => counted.status,

@@ -113,12 +113,12 @@ struct FinishedCommandView<'a> {
     detail: Option<&'a RawValue>,
 }
 
-pub fn waiting(show: ToTimestamp<'_>, command: &Command) -> Vec<u8> {
+pub fn waiting(to_timestamp: ToTimestamp<'_>, command: &Command) -> Vec<u8> {
     let text = std::str::from_utf8(&command.payload).ok();
-    let says_json = command.content_type.as_deref().is_some_and(is_json);
+    let declares_json = command.content_type.as_deref().is_some_and(is_json);
     let data = match text {
         _ if command.payload.is_empty() => None,
-        Some(text) if says_json => serde_json::from_str(text).ok().map(Data::Json),
+        Some(text) if declares_json => serde_json::from_str(text).ok().map(Data::Json),
         Some(text) if command.content_type.is_some() => Some(Data::Text(text)),
         _ => None,
     };
@@ -128,32 +128,32 @@ pub fn waiting(show: ToTimestamp<'_>, command: &Command) -> Vec<u8> {
         device: &command.device,
         name: &command.name,
         state: "waiting",
-        created: show(command.created).to_string(),
-        expires: show(command.expires).to_string(),
+        created: to_timestamp(command.created).to_string(),
+        expires: to_timestamp(command.expires).to_string(),
         datacontenttype: command.content_type.as_deref(),
         data,
         data_base64: bare.then(|| STANDARD.encode(&command.payload)),
     })
 }
 
-fn finished(show: ToTimestamp<'_>, closed: &FinishedCommand) -> Vec<u8> {
+fn finished(to_timestamp: ToTimestamp<'_>, closed: &FinishedCommand) -> Vec<u8> {
     to_json(&FinishedCommandView {
         id: &closed.id,
         device: &closed.device,
         name: &closed.name,
         state: closed.outcome.status.text(),
-        created: show(closed.created).to_string(),
-        expires: show(closed.expires).to_string(),
-        ended: show(closed.closed).to_string(),
+        created: to_timestamp(closed.created).to_string(),
+        expires: to_timestamp(closed.expires).to_string(),
+        ended: to_timestamp(closed.closed).to_string(),
         detail: serde_json::from_slice(&closed.outcome.detail).ok(),
     })
 }
 
 /// Renders a waiting or finished command as JSON.
-pub fn state(show: ToTimestamp<'_>, state: &CommandState) -> Vec<u8> {
+pub fn state(to_timestamp: ToTimestamp<'_>, state: &CommandState) -> Vec<u8> {
     match state {
-        CommandState::Waiting(command) => waiting(show, command),
-        CommandState::Closed(closed) => finished(show, closed),
+        CommandState::Waiting(command) => waiting(to_timestamp, command),
+        CommandState::Closed(closed) => finished(to_timestamp, closed),
     }
 }
 

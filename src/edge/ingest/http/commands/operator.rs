@@ -8,7 +8,7 @@ use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::{ServerState, body_of, json, query, with_commit_timeout};
+use super::{ServerState, json, query, read_small_body, with_commit_timeout};
 use crate::downlink::commands::{AddResult, CommandError, CommandState};
 use crate::ingest::decode::essence;
 use crate::ingest::http::problem;
@@ -30,7 +30,7 @@ pub async fn post(
     plain_json(head)?;
     let commands = &shared.gateway.commands;
     // JSON escapes and base64 at most double the size, except for text full of control characters.
-    let body = body_of(shared, who, body, commands.payload_bytes_max() * 2 + ENVELOPE_BYTES).await?;
+    let body = read_small_body(shared, who, body, commands.payload_bytes_max() * 2 + ENVELOPE_BYTES).await?;
     let added = with_commit_timeout(commands.add(json::request(who.name(), device, &body)?)).await?;
     let (status, state) = match added {
         AddResult::New(command) => (StatusCode::CREATED, CommandState::Waiting(command)),
@@ -40,11 +40,11 @@ pub async fn post(
         CommandState::Waiting(command) => &command.id,
         CommandState::Closed(closed) => &closed.id,
     };
-    let place = format!("/v1/devices/{}/commands/{id}", utf8_percent_encode(device, NON_ALPHANUMERIC));
+    let location = format!("/v1/devices/{}/commands/{id}", utf8_percent_encode(device, NON_ALPHANUMERIC));
     let mut response =
         problem::full_response(status, "application/json", json::state(&|at| commands.to_timestamp(at), &state));
-    if let Ok(place) = HeaderValue::try_from(place) {
-        response.headers_mut().insert(LOCATION, place);
+    if let Ok(location) = HeaderValue::try_from(location) {
+        response.headers_mut().insert(LOCATION, location);
     }
     Ok(response)
 }

@@ -46,13 +46,13 @@ struct Listener {
 }
 
 /// Opens an event stream of the commands whose sequence number is greater than `position`.
-pub fn open(shared: &Arc<ServerState>, who: &Identity, device: &str, place: u64) -> Result<HttpResponse, Rejection> {
+pub fn open(shared: &Arc<ServerState>, who: &Identity, device: &str, position: u64) -> Result<HttpResponse, Rejection> {
     let commands = shared.gateway.commands.clone();
     let listener = Listener {
         _permit: ListenerPermit::acquire(shared, who)?,
         watch: commands.subscribe(device),
         commands,
-        after: place,
+        after: position,
         greeted: false,
         stopping: shared.stopping.child_token(),
         identity: who.clone(),

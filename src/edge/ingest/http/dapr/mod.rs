@@ -156,11 +156,11 @@ struct Document<'a> {
 pub async fn serve(shared: &ServerState, caller: &ClientAuth, request: Request<Incoming>) -> (HttpResponse, bool) {
     let (mut head, mut body) = request.into_parts();
     map_api_token(&mut head.headers);
-    let mut taken = false;
-    let answered = answer(shared, caller, &head, (&mut body, &mut taken)).await;
+    let mut body_read = false;
+    let result = handle(shared, caller, &head, (&mut body, &mut body_read)).await;
     // `is_end_stream` is never true for a chunked body, so also check whether the body was read completely.
-    let body_left = !taken && !body.is_end_stream();
-    let response = answered.unwrap_or_else(|DaprError { code, refusal, failed }| {
+    let body_left = !body_read && !body.is_end_stream();
+    let response = result.unwrap_or_else(|DaprError { code, refusal, failed }| {
         shared.counters.count_rejection(refusal.kind);
         tracing::debug!(path = head.uri.path(), status = refusal.kind.info().status, code, %refusal, "rejected a Dapr call");
         // Reuse the status and headers of the problem document.
@@ -178,12 +178,12 @@ fn map_api_token(headers: &mut HeaderMap) {
         return;
     }
     let token = headers.get(API_TOKEN).map(|token| [b"Bearer ", token.as_bytes()].concat());
-    if let Some(Ok(shown)) = token.map(|token| HeaderValue::from_bytes(&token)) {
-        headers.insert(AUTHORIZATION, shown);
+    if let Some(Ok(value)) = token.map(|token| HeaderValue::from_bytes(&token)) {
+        headers.insert(AUTHORIZATION, value);
     }
 }
 
-async fn answer(
+async fn handle(
     shared: &ServerState,
     caller: &ClientAuth,
     head: &Parts,

@@ -39,8 +39,8 @@ impl FailedEntry {
 
 /// Handles `POST /v1.0/publish/{pubsub}/{topic}`.
 pub async fn one(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Result<Response<Full<Bytes>>, DaprError> {
-    let about = publish_call(call, pubsub, topic)?;
-    let (metadata, lane) = (Metadata::from_query(call.query()), about.mapped.lane.clone());
+    let publish = publish_call(call, pubsub, topic)?;
+    let (metadata, lane) = (Metadata::from_query(call.query()), publish.mapped.lane.clone());
     let content_type = match call.head.headers.get(CONTENT_TYPE).map(|value| value.to_str()) {
         Some(Err(_)) => {
             return Err(Rejection::new(RejectionKind::BadRequest, "the Content-Type header is not ASCII").into());
@@ -49,7 +49,7 @@ pub async fn one(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Resu
         None => None,
     };
     let (body, lease) = call.read_body().await?;
-    let read = move |body: &Bytes| about.event(&metadata, content_type.as_deref(), body);
+    let read = move |body: &Bytes| publish.event(&metadata, content_type.as_deref(), body);
     let event = call.parse(&body, read).await.map_err(not_an_event)?;
     store(call, vec![event], lease, lane.as_deref()).await.map_err(not_published)?;
     Ok(no_content())
@@ -58,13 +58,13 @@ pub async fn one(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Resu
 /// Handles `POST /v1.0-alpha1/publish/bulk/{pubsub}/{topic}`. Each lane's events are stored atomically, and the
 /// response lists the failed entries.
 pub async fn many(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Result<Response<Full<Bytes>>, DaprError> {
-    let about = publish_call(call, pubsub, topic)?;
-    let (metadata, lane) = (Metadata::from_query(call.query()), about.mapped.lane.clone());
+    let publish = publish_call(call, pubsub, topic)?;
+    let (metadata, lane) = (Metadata::from_query(call.query()), publish.mapped.lane.clone());
     let (body, lease) = call.read_body().await?;
     let max = call.shared.gateway.http.current().max_batch;
     let read = move |body: &Bytes| {
         let event = |Entry { id, metadata, content_type, body }| {
-            let event = about.event(&metadata, Some(&content_type), &body);
+            let event = publish.event(&metadata, Some(&content_type), &body);
             (id, event)
         };
         Ok(entries(&metadata, body, max)?.into_iter().map(event).collect::<Vec<_>>())
@@ -141,8 +141,8 @@ async fn store(
     lane: Option<&str>,
 ) -> Result<(), Rejection> {
     let positions = if events.len() > 1 { ItemPositions::Indexes } else { ItemPositions::Single };
-    let came = RequestTrace { started: Instant::now(), trace: trace::from_headers(&call.head.headers) };
-    append_events(call.shared, &call.who, (Decoded { events, positions }, came), lease, lane).await.map(drop)
+    let request_trace = RequestTrace { started: Instant::now(), trace: trace::from_headers(&call.head.headers) };
+    append_events(call.shared, &call.who, (Decoded { events, positions }, request_trace), lease, lane).await.map(drop)
 }
 
 fn not_an_event(refusal: Rejection) -> DaprError {

@@ -43,18 +43,18 @@ async fn write_body(
     read: WriteParser,
     code: &'static str,
 ) -> Result<Response<Full<Bytes>>, DaprError> {
-    let (space, metadata) = (key_scope(call, store)?, Metadata::from_query(call.query()));
+    let (scope, metadata) = (key_scope(call, store)?, Metadata::from_query(call.query()));
     let (body, _lease) = call.read_body().await?;
-    let writes = call.parse(&body, move |body| read(&space, &metadata, body)).await.map_err(malformed)?;
+    let writes = call.parse(&body, move |body| read(&scope, &metadata, body)).await.map_err(malformed)?;
     write(call, writes, body.len()).await.map_err(DaprError::with_code(code))?;
     Ok(no_content())
 }
 
 /// Handles `DELETE /v1.0/state/{store}/{key}`, conditional on `If-Match` if present.
 pub async fn delete(call: &DaprCall<'_>, store: String, key: &str) -> Result<Response<Full<Bytes>>, DaprError> {
-    let space = key_scope(call, store)?;
+    let scope = key_scope(call, store)?;
     let etag = call.head.headers.get(IF_MATCH).map(|etag| String::from_utf8_lossy(etag.as_bytes()));
-    let delete = space.delete(key, etag.as_deref()).map_err(malformed)?;
+    let delete = scope.delete(key, etag.as_deref()).map_err(malformed)?;
     write(call, vec![delete], 0).await.map_err(DaprError::with_code("ERR_STATE_DELETE"))?;
     Ok(no_content())
 }
@@ -97,9 +97,9 @@ struct Expiry {
 /// short request can read a lot of data.
 pub async fn read_many(call: &mut DaprCall<'_>, store: String) -> Result<Response<Full<Bytes>>, DaprError> {
     const CODE: &str = "ERR_STATE_BULK_GET";
-    let space = key_scope(call, store)?;
+    let scope = key_scope(call, store)?;
     let (body, mut lease) = call.read_body().await?;
-    let keys = call.parse(&body, move |body| requests::requested_keys(&space, body)).await.map_err(malformed)?;
+    let keys = call.parse(&body, move |body| requests::requested_keys(&scope, body)).await.map_err(malformed)?;
     let values =
         with_commit_timeout(call.shared.gateway.state.read(&keys)).await.map_err(DaprError::with_code(CODE))?;
     let names = keys.iter().map(|key| key.name.len()).sum::<usize>();
@@ -107,19 +107,19 @@ pub async fn read_many(call: &mut DaprCall<'_>, store: String) -> Result<Respons
         values.iter().flatten().map(|held| held.bytes.len()).sum::<usize>() + names + keys.len() * ITEM_OVERHEAD_BYTES;
     lease.grow(bytes).map_err(|exhausted| DaprError::new(CODE, memory_full(exhausted)))?;
     let mut found = Vec::with_capacity(keys.len());
-    for (key, held) in keys.iter().zip(&values) {
-        let data = held.as_ref().map(|held| serde_json::from_slice(&held.bytes)).transpose();
+    for (key, stored) in keys.iter().zip(&values) {
+        let data = stored.as_ref().map(|held| serde_json::from_slice(&held.bytes)).transpose();
         let broken = |e| {
             Rejection::new(
                 RejectionKind::Internal,
                 format!("the stored value of key {:?} is not valid JSON: {e}", key.name),
             )
         };
-        let expires = held.as_ref().and_then(|held| held.expires);
+        let expires = stored.as_ref().and_then(|held| held.expires);
         found.push(BulkGetItem {
             key: &key.name,
             data: data.map_err(broken)?,
-            etag: held.as_ref().map(|held| held.revision.to_string()),
+            etag: stored.as_ref().map(|held| held.revision.to_string()),
             metadata: expires.map(|at| Expiry { ttl_expire_time: at.to_string() }),
         });
     }

@@ -75,9 +75,9 @@ enum AppendState {
 }
 
 impl InFlightAppend {
-    fn reject(&mut self, refused: ForwardError) {
+    fn reject(&mut self, error: ForwardError) {
         self.position.refuse();
-        self.state = AppendState::Rejected(refused);
+        self.state = AppendState::Rejected(error);
     }
 }
 
@@ -115,10 +115,10 @@ impl AppendBatch {
     /// scores.
     pub fn request_scores(&mut self, scoring: &Scoring) {
         if !self.to_score.is_empty() {
-            let (asked, empty) = (std::mem::take(&mut self.to_score), self.batch.emptied());
+            let (to_score, empty) = (std::mem::take(&mut self.to_score), self.batch.emptied());
             let batch = std::mem::replace(&mut self.batch, empty);
             self.scored_bytes = batch.bytes();
-            self.scoring = Some(Box::pin(scoring.score_batch(batch, asked)));
+            self.scoring = Some(Box::pin(scoring.score_batch(batch, to_score)));
         }
     }
 
@@ -155,9 +155,9 @@ impl InFlightAppends {
     }
 
     /// Queues a batch that was read at `received_at`. `lease` holds its memory until the append completes.
-    pub fn push(&mut self, load: AppendBatch, received_at: Instant, lease: MemoryReservation) {
-        let bytes = load.batch.bytes() + load.scored_bytes;
-        let AppendBatch { batch, counts, ids, after, scoring, .. } = load;
+    pub fn push(&mut self, append: AppendBatch, received_at: Instant, lease: MemoryReservation) {
+        let bytes = append.batch.bytes() + append.scored_bytes;
+        let AppendBatch { batch, counts, ids, after, scoring, .. } = append;
         let before = self.queue.iter().rfind(|flight| flight.batch.lane() == batch.lane());
         let position = before.map_or_else(PipelinePosition::default, |flight| flight.position.next());
         let state = AppendState::Waiting(after);
@@ -176,11 +176,11 @@ impl InFlightAppends {
     }
 
     /// Queues a batch as already rejected, so that its outcome is reported in order.
-    pub fn reject(&mut self, mut load: AppendBatch, at: Instant, lease: MemoryReservation, refused: ForwardError) {
-        load.batch = load.batch.emptied();
-        self.push(load, at, lease);
+    pub fn reject(&mut self, mut append: AppendBatch, at: Instant, lease: MemoryReservation, error: ForwardError) {
+        append.batch = append.batch.emptied();
+        self.push(append, at, lease);
         if let Some(flight) = self.queue.back_mut() {
-            flight.reject(refused);
+            flight.reject(error);
         }
     }
 
@@ -203,24 +203,24 @@ impl InFlightAppends {
             AppendState::Sent(receipt) => ready!(Pin::new(receipt).poll(cx)).map(drop).map_err(ForwardError::from),
             AppendState::Rejected(refused) => Err(refused.clone()),
         };
-        let Some(InFlightAppend { counts, ids, received_at: at, bytes, .. }) = self.queue.pop_front() else {
+        let Some(InFlightAppend { counts, ids, received_at, bytes, .. }) = self.queue.pop_front() else {
             return Poll::Pending;
         };
         self.sent -= 1;
         self.bytes -= bytes;
-        Poll::Ready(AppendOutcome { counts, ids, received_at: at, result })
+        Poll::Ready(AppendOutcome { counts, ids, received_at, result })
     }
 
     fn submit_ready(&mut self, cx: &mut Context<'_>, journal: &Journal) {
-        while let Some(flight) = self.queue.get_mut(self.sent) {
-            let AppendState::Waiting(after) = &mut flight.state else {
+        while let Some(append) = self.queue.get_mut(self.sent) {
+            let AppendState::Waiting(after) = &mut append.state else {
                 self.sent += 1;
                 continue;
             };
-            if flight.position.is_refused() {
+            if append.position.is_refused() {
                 (self.journal_sync, self.busy) = (None, None);
-                let lane = flight.batch.lane().to_owned();
-                flight.reject(AppendError::Busy { lane }.into());
+                let lane = append.batch.lane().to_owned();
+                append.reject(AppendError::Busy { lane }.into());
                 continue;
             }
             if let Some(position) = *after {
@@ -232,21 +232,21 @@ impl InFlightAppends {
                 let Poll::Ready(named) = named.poll(cx) else { return };
                 (self.journal_sync, *after) = (None, None);
                 if let Err(e) = named {
-                    flight.reject(ForwardError::journal_failed(&e));
+                    append.reject(ForwardError::journal_failed(&e));
                     continue;
                 }
             }
             // Later appends wait for this scoring too, to preserve the arrival order.
-            if let Some(scoring) = &mut flight.scoring {
+            if let Some(scoring) = &mut append.scoring {
                 let Poll::Ready(scored) = scoring.as_mut().poll(cx) else { return };
-                (flight.batch, flight.scoring) = (scored, None);
+                (append.batch, append.scoring) = (scored, None);
             }
             let now = Instant::now();
             if self.busy.is_some_and(|(_, again)| now < again) {
                 return;
             }
-            match flight.batch.submit_in(&flight.position) {
-                Ok(receipt) => (flight.state, self.busy) = (AppendState::Sent(receipt), None),
+            match append.batch.submit_in(&append.position) {
+                Ok(receipt) => (append.state, self.busy) = (AppendState::Sent(receipt), None),
                 Err(AppendError::Busy { .. }) if self.busy.is_none_or(|(since, _)| now < since + BUSY_MAX) => {
                     let since = self.busy.map_or(now, |(since, _)| since);
                     self.busy = Some((since, now + BUSY_RETRY));
@@ -254,7 +254,7 @@ impl InFlightAppends {
                 }
                 Err(e) => {
                     self.busy = None;
-                    flight.reject(e.into());
+                    append.reject(e.into());
                 }
             }
         }

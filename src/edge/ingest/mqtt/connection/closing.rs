@@ -56,15 +56,15 @@ impl Connection {
     /// reason wins.
     pub(super) fn end(&mut self, reason: ReasonCode, why: &str) {
         // MQTT 3.1.1 has no DISCONNECT from the server.
-        let told = reason.is_error() && self.decoder.version() == Some(Version::V5);
-        let farewell = told.then(|| {
+        let sends_disconnect = reason.is_error() && self.decoder.version() == Some(Version::V5);
+        let disconnect = sends_disconnect.then(|| {
             let reason_string = (self.sends_reason_strings && !why.is_empty()).then(|| why.to_owned());
             Packet::Disconnect(Box::new(Disconnect { reason, session_expiry_s: None, reason_string }))
         });
         if reason.is_error() && self.closing.is_none() {
             tracing::debug!(reason = reason.0, why, "closing the MQTT connection");
         }
-        self.start_closing(farewell);
+        self.start_closing(disconnect);
     }
 
     /// Starts closing the connection because of a protocol violation by the client.
@@ -140,16 +140,16 @@ impl Connection {
         let finished = self.appends.is_empty()
             && self.results.is_empty()
             && (self.write_closed || self.output.waits_for().is_none());
-        let rests = !self.write_closed && end.not_before.is_some_and(|rest| rest > Instant::now());
-        if (!finished || rests) && !late {
+        let is_delayed = !self.write_closed && end.not_before.is_some_and(|rest| rest > Instant::now());
+        if (!finished || is_delayed) && !late {
             return false;
         }
-        if let Some(farewell) = end.final_packet.take()
+        if let Some(disconnect) = end.final_packet.take()
             && !self.write_closed
             && self.output.is_connack_released()
         {
             // Encoding fails only for an overlong reason string, and all reason strings are our own.
-            let _ = self.output.push_immediate(farewell);
+            let _ = self.output.push_immediate(disconnect);
         }
         late || self.write_closed || self.output.is_written()
     }
@@ -158,9 +158,9 @@ impl Connection {
 /// Unregisters the connection from the broker, which publishes its will if it has one, and closes the socket.
 #[allow(clippy::boxed_local)] // the caller already has it in a box
 pub async fn close(connection: Box<Connection>) {
-    let Connection { shared, handle: seat, mut stream, appends: flights, write_closed: gone, .. } = *connection;
-    late_appends::leave(seat, flights, &shared.tasks);
-    if !gone {
+    let Connection { shared, handle, mut stream, appends, write_closed, .. } = *connection;
+    late_appends::leave(handle, appends, &shared.tasks);
+    if !write_closed {
         let _ = tokio::time::timeout(LINGER_MAX, Box::pin(linger(&mut stream))).await;
     }
 }

@@ -39,9 +39,9 @@ impl InFlightResults {
     /// Polls for any completed result. Order does not matter, because the broker orders the acknowledgments.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<CommandResultStored> {
         for at in 0..self.0.len() {
-            if let Poll::Ready(settled) = self.0[at].as_mut().poll(cx) {
+            if let Poll::Ready(stored) = self.0[at].as_mut().poll(cx) {
                 drop(self.0.swap_remove(at));
-                return Poll::Ready(settled);
+                return Poll::Ready(stored);
             }
         }
         Poll::Pending
@@ -60,8 +60,8 @@ impl Connection {
         true
     }
 
-    pub(super) fn handle_command_result(&mut self, settled: CommandResultStored) {
-        let CommandResultStored { topic, qos, id, result } = settled;
+    pub(super) fn handle_command_result(&mut self, stored: CommandResultStored) {
+        let CommandResultStored { topic, qos, id, result } = stored;
         match &result {
             Ok(()) => self.shared.counters.count_outcome(qos, MessageOutcome::Forwarded, 1),
             Err(refused) => self.count_rejected(&topic, qos, id, refused),

@@ -35,8 +35,8 @@ impl FinalRead {
     ///
     /// `is_processed` means that the broker and the outbox have everything read so far. `is_empty` means that the
     /// socket has no more data.
-    pub fn is_finished(&self, now: Instant, is_taken_in: bool, is_empty: bool) -> bool {
-        self.until <= now || is_taken_in && (is_empty || self.unread == 0)
+    pub fn is_finished(&self, now: Instant, is_processed: bool, is_empty: bool) -> bool {
+        self.until <= now || is_processed && (is_empty || self.unread == 0)
     }
 }
 

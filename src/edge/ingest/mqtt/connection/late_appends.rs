@@ -11,27 +11,27 @@ use tidegate_storage::outbox::PendingAppend;
 ///
 /// The client will resend them, possibly after the outbox's deduplication window has passed. The outbox's queue limit
 /// bounds the number of such appends.
-pub fn leave(seat: ConnectionHandle, flights: InFlightAppends, tasks: &Tasks) {
-    let unanswered = flights.into_pending_qos2();
+pub fn leave(handle: ConnectionHandle, appends: InFlightAppends, tasks: &Tasks) {
+    let unanswered = appends.into_pending_qos2();
     if unanswered.is_empty() {
         return;
     }
-    seat.leave();
+    handle.leave();
     let stopping = tasks.stopping().clone();
     tasks.spawn_contained("mqtt late receipts", async move {
         tokio::select! {
             // On shutdown, stop waiting. The next startup looks the messages up in the outbox.
             () = stopping.cancelled() => {}
-            () = report(seat, unanswered) => {}
+            () = report(handle, unanswered) => {}
         }
     });
 }
 
-async fn report(seat: ConnectionHandle, unanswered: Vec<(Vec<PacketId>, PendingAppend)>) {
+async fn report(handle: ConnectionHandle, unanswered: Vec<(Vec<PacketId>, PendingAppend)>) {
     for (ids, receipt) in unanswered {
         if receipt.await.is_ok() {
             let results: Vec<_> = ids.into_iter().map(|id| (id, Ok(()))).collect();
-            seat.with_guard(|turn| turn.stored(&results));
+            handle.with_guard(|guard| guard.stored(&results));
         }
     }
 }

@@ -86,34 +86,34 @@ async fn handshake(
     stream: TcpStream,
     peer: SocketAddr,
 ) -> Result<Box<Connection>, OpenError> {
-    let mut arrival = open_transport(&shared, kind, stream, peer).await?;
-    let connect = match first_packet(&shared, &mut arrival).await? {
+    let mut pending = open_transport(&shared, kind, stream, peer).await?;
+    let connect = match first_packet(&shared, &mut pending).await? {
         Ok(connect) => connect,
-        Err((answer, reason)) => return Err(refuse(&mut arrival.stream, answer, reason).await),
+        Err((answer, reason)) => return Err(refuse(&mut pending.stream, answer, reason).await),
     };
     let version = connect.version;
-    let (identity, guard) = match authenticate(&shared, &arrival, &connect, peer).await {
+    let (identity, guard) = match authenticate(&shared, &pending, &connect, peer).await {
         Ok(known) => known,
-        Err((reason, why)) => return Err(refuse(&mut arrival.stream, Some((refused(reason), version)), why).await),
+        Err((reason, why)) => return Err(refuse(&mut pending.stream, Some((refused(reason), version)), why).await),
     };
     let (client, sends_reason_strings) = (connect.client_id.clone(), connect.request_problem_information);
-    let (asked, packet_max) = (connect.keep_alive_s, connect.maximum_packet_size.unwrap_or(u32::MAX));
+    let (requested_keep_alive_s, packet_max) = (connect.keep_alive_s, connect.maximum_packet_size.unwrap_or(u32::MAX));
     if let Some(why) = check_journal(&shared, &connect, identity.name()).await {
         let answer = refused(ReasonCode::SERVER_UNAVAILABLE);
-        return Err(refuse(&mut arrival.stream, Some((answer, version)), why).await);
+        return Err(refuse(&mut pending.stream, Some((answer, version)), why).await);
     }
     let handle = shared.broker.register_connection();
     let who = ClientIdentity { owner: identity.name().into(), rules: Arc::new(identity.clone()) };
     // Stay well below the connect timeout, or the client would be cut off, reconnect and wait again.
-    let patience = PREVIOUS_MAX.min(shared.mqtt.connect_timeout / 2);
-    let effects = handle.connect(connect, who, Instant::now() + patience).await;
+    let max_wait = PREVIOUS_MAX.min(shared.mqtt.connect_timeout / 2);
+    let effects = handle.connect(connect, who, Instant::now() + max_wait).await;
     let Some(connack) = accepted(&effects) else {
         let (answer, why) = rejected(&shared, &identity, &client, effects);
-        return Err(refuse(&mut arrival.stream, Some((answer, version)), why).await);
+        return Err(refuse(&mut pending.stream, Some((answer, version)), why).await);
     };
     let client = connack.assigned_client_id.clone().unwrap_or(client);
-    let keep_alive_s = connack.server_keep_alive_s.unwrap_or(asked);
-    let PendingConnection { stream, decoder, input, .. } = arrival;
+    let keep_alive_s = connack.server_keep_alive_s.unwrap_or(requested_keep_alive_s);
+    let PendingConnection { stream, decoder, input, .. } = pending;
     let unacked_reservation = shared.inbound.reserve_for(&identity.sender());
     let mut connection = Box::new(Connection {
         origin: shared.forwarder.origin(identity.name(), &client).authorized_by(
@@ -179,7 +179,7 @@ fn rejected(
 }
 
 fn refused(reason: ReasonCode) -> Packet {
-    Packet::Connack(Box::new(Connack::refused(reason)))
+    Packet::Connack(Box::new(Connack::with_reason(reason)))
 }
 
 async fn open_transport(
@@ -199,8 +199,8 @@ async fn open_transport(
         }
         TransportKind::Tls | TransportKind::Wss => {
             let tls = shared.tls.as_ref().ok_or_else(no_tls)?;
-            let (stream, shown) = tls.accept(stream, shared.mqtt.connect_timeout).await?;
-            certificate = shown.map(|c| c.to_vec());
+            let (stream, presented) = tls.accept(stream, shared.mqtt.connect_timeout).await?;
+            certificate = presented.map(|c| c.to_vec());
             if kind == TransportKind::Wss {
                 let (socket, foreign) = websocket::accept(stream).await?;
                 foreign_page = foreign;
@@ -221,16 +221,16 @@ type ConnectReply = Option<(Packet, Version)>;
 /// Reads the CONNECT packet. The inner error holds the reply for a client that violated the protocol.
 async fn first_packet(
     shared: &MqttServerState,
-    arrival: &mut PendingConnection,
+    pending: &mut PendingConnection,
 ) -> Result<Result<Connect, (ConnectReply, String)>, OpenError> {
     let mut counted = reading::INPUT_FREE_BYTES;
     loop {
-        match arrival.decoder.next(&mut arrival.input) {
+        match pending.decoder.next(&mut pending.input) {
             Ok(Some(packet)) => {
                 shared.counters.packet_in(&packet);
                 return match packet {
                     Packet::Connect(connect) => {
-                        arrival.decoder.set_max_packet(shared.max_packet());
+                        pending.decoder.set_max_packet(shared.max_packet());
                         Ok(Ok(*connect))
                     }
                     // Unreachable in practice, because the decoder accepts only CONNECT as the first packet.
@@ -240,7 +240,7 @@ async fn first_packet(
             Ok(None) => {}
             Err(fault) => return Ok(Err((fault.reply_packet(), fault.to_string()))),
         }
-        let PendingConnection { stream, input, .. } = &mut *arrival;
+        let PendingConnection { stream, input, .. } = &mut *pending;
         let n = std::future::poll_fn(|cx| reading::poll_read(stream, cx, input)).await?;
         if n == 0 {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
@@ -248,7 +248,7 @@ async fn first_packet(
         shared.counters.bytes_in(n);
         if let Some(more) = input.len().checked_sub(counted).filter(|more| *more > 0) {
             let busy = |_| OpenError::Refused("too many large packets are being received concurrently".to_owned());
-            arrival.reservation.grow(more).map_err(busy)?;
+            pending.reservation.grow(more).map_err(busy)?;
             counted += more;
         }
     }
@@ -256,7 +256,7 @@ async fn first_packet(
 
 async fn authenticate(
     shared: &MqttServerState,
-    arrival: &PendingConnection,
+    pending: &PendingConnection,
     connect: &Connect,
     peer: SocketAddr,
 ) -> Result<(Identity, ConnectionGuard), (ReasonCode, String)> {
@@ -264,15 +264,15 @@ async fn authenticate(
     let presented = PresentedCredentials {
         peer: peer.ip(),
         // Ignore the certificate for cross-site requests, because a browser presents it on behalf of any page.
-        certificate: arrival.certificate.as_deref().filter(|_| !arrival.foreign_page),
+        certificate: pending.certificate.as_deref().filter(|_| !pending.foreign_page),
         user: connect.user_name.as_deref(),
         secret: connect.password.as_deref(),
         bearer: None,
-        foreign_page: arrival.foreign_page,
+        foreign_page: pending.foreign_page,
     };
     let identity = shared.authenticator.authenticate(presented).await.map_err(denied)?;
-    let instead = shared.broker.takes_over(&connect.client_id, identity.name());
-    let guard = shared.authenticator.open_connection(&identity, instead).map_err(denied)?;
+    let is_takeover = shared.broker.takes_over(&connect.client_id, identity.name());
+    let guard = shared.authenticator.open_connection(&identity, is_takeover).map_err(denied)?;
     Ok((identity, guard))
 }
 
@@ -320,12 +320,12 @@ async fn refuse(stream: &mut Transport, answer: ConnectReply, why: String) -> Op
     if let Some((packet, version)) = answer {
         let mut bytes = BytesMut::new();
         if encode(&packet, version, &mut bytes).is_ok() {
-            let told = async {
+            let send = async {
                 stream.write_all(&bytes).await?;
                 stream.flush().await?;
                 closing::linger(stream).await
             };
-            let _ = Pin::from(Box::new(told)).await;
+            let _ = Pin::from(Box::new(send)).await;
         }
     }
     OpenError::Refused(why)

@@ -119,7 +119,7 @@ impl PacketRuns {
 
 impl Output {
     /// Creates an empty output buffer that reserves memory from `budget`, which all connections share.
-    pub fn new(version: Version, packet_max: u32, going: &MemoryBudget) -> Self {
+    pub fn new(version: Version, packet_max: u32, budget: &MemoryBudget) -> Self {
         Self {
             version,
             packet_max,
@@ -130,7 +130,7 @@ impl Output {
             connack_released: false,
             unflushed: false,
             stalled: None,
-            reservation: going.reserve(),
+            reservation: budget.reserve(),
             drain_deadline: None,
             needed_bytes: None,
             retry_at: None,
@@ -146,9 +146,9 @@ impl Output {
     ///
     /// Returns `None` if no memory is available.
     pub fn reserve(&mut self) -> Option<OutputAllowance> {
-        let room = self.try_reserve();
-        self.retry_at = if room.is_none() { Some(Instant::now() + MEMORY_RETRY_DELAY) } else { None };
-        room
+        let allowance = self.try_reserve();
+        self.retry_at = if allowance.is_none() { Some(Instant::now() + MEMORY_RETRY_DELAY) } else { None };
+        allowance
     }
 
     fn try_reserve(&mut self) -> Option<OutputAllowance> {
@@ -236,15 +236,15 @@ impl Output {
     /// Releases the deferred packets whose journal position is now durable.
     pub fn release(&mut self, durable: Position) {
         while self.deferred.front().is_some_and(|h| h.after <= durable)
-            && let Some(held) = self.deferred.pop_front()
+            && let Some(packets) = self.deferred.pop_front()
         {
             self.connack_released = true;
-            self.deferred_bytes -= held.bytes.len();
-            self.counts.0.extend(held.counts.0);
+            self.deferred_bytes -= packets.bytes.len();
+            self.counts.0.extend(packets.counts.0);
             if self.ready.is_empty() {
-                self.ready = held.bytes;
+                self.ready = packets.bytes;
             } else {
-                self.ready.extend_from_slice(&held.bytes);
+                self.ready.extend_from_slice(&packets.bytes);
             }
         }
     }
@@ -274,8 +274,8 @@ impl Output {
 
     /// Returns `true` if the buffered output is below this connection's limit.
     pub fn has_capacity(&self) -> bool {
-        let most = if self.reservation.size() > 0 { BYTES_MAX } else { FREE_BYTES };
-        self.bytes() < most
+        let max = if self.reservation.size() > 0 { BYTES_MAX } else { FREE_BYTES };
+        self.bytes() < max
     }
 
     /// Returns `true` if all released output has been written and flushed.
@@ -286,8 +286,8 @@ impl Output {
     /// Returns the time at which the client is disconnected for not reading.
     pub fn deadline(&self) -> Option<Instant> {
         // The drain deadline does not apply while replies wait for the disk, which is not the client's fault.
-        let taken_by = self.drain_deadline.filter(|_| self.deferred.is_empty());
-        self.stalled.map(|since| since + STALL_MAX).into_iter().chain(taken_by).min()
+        let drain_by = self.drain_deadline.filter(|_| self.deferred.is_empty());
+        self.stalled.map(|since| since + STALL_MAX).into_iter().chain(drain_by).min()
     }
 
     /// Writes and flushes the released output. Completes when the kernel has all of it.
@@ -396,7 +396,7 @@ mod tests {
         let [first, _] = positions();
         let greet = || {
             let mut output = Output::new(Version::V5, u32::MAX, &going());
-            let connack = Packet::Connack(Box::new(Connack::refused(ReasonCode::SUCCESS)));
+            let connack = Packet::Connack(Box::new(Connack::with_reason(ReasonCode::SUCCESS)));
             output.push_ordered(&mut [connack], Some(first)).unwrap();
             output.push_immediate(Packet::Pingresp).unwrap();
             assert!(output.ready.is_empty() && !output.is_connack_released());

@@ -89,7 +89,7 @@ impl ThrottledInput {
     }
 
     fn all(&self) -> impl Iterator<Item = &Packet> {
-        self.metered.iter().map(|weighed| &weighed.packet).chain(&self.packets)
+        self.metered.iter().map(|entry| &entry.packet).chain(&self.packets)
     }
 }
 
@@ -175,9 +175,9 @@ impl Connection {
         self.packet_since.get_or_insert(self.last_seen);
         // The buffer doubles as it grows. Shrink it to the packet's size, or a maximum-size packet would never fit the
         // budget.
-        let wanted = Decoder::packet_bytes(&self.input).map_or(usize::MAX, |packet| packet.saturating_add(READ_BYTES));
-        if self.input.capacity() > wanted && self.input.len() <= wanted {
-            let mut smaller = BytesMut::with_capacity(wanted);
+        let needed = Decoder::packet_bytes(&self.input).map_or(usize::MAX, |packet| packet.saturating_add(READ_BYTES));
+        if self.input.capacity() > needed && self.input.len() <= needed {
+            let mut smaller = BytesMut::with_capacity(needed);
             smaller.extend_from_slice(&self.input);
             self.input = smaller;
         }
@@ -211,27 +211,27 @@ impl Connection {
     /// too.
     fn admit(&mut self, mut work: ThrottledInput, now: Instant) {
         let until = self.final_read.as_ref().map_or(work.since + RATE_WAIT_MAX, |last| last.until.into());
-        let patience = until.saturating_duration_since(now);
+        let max_wait = until.saturating_duration_since(now);
         let version = self.decoder.version();
         // In a final read, drop over-quota QoS 0 messages. They need no reply and must not delay a DISCONNECT behind
         // them.
-        let tells = |qos| version == Some(Version::V5) || self.final_read.is_some() && qos == QoS::AtMostOnce;
+        let can_reject = |qos| version == Some(Version::V5) || self.final_read.is_some() && qos == QoS::AtMostOnce;
         let mut pause = None;
         while let Some(packet) = work.packets.pop_front() {
-            let over = match &packet {
+            let usage = match &packet {
                 Packet::Publish(publish) => Some((publish.qos, publish.payload.len())),
                 Packet::Oversized(publish, bytes) => Some((publish.qos, *bytes)),
                 _ => None,
             };
-            let over = over
+            let over_quota = usage
                 .filter(|_| self.identity.is_rate_limited())
-                .and_then(|(qos, bytes)| self.identity.admit(1, bytes).err().map(|wait| (wait, tells(qos))));
-            if let Some((wait, _)) = over.filter(|(wait, tells)| !tells || wait.time <= patience) {
+                .and_then(|(qos, bytes)| self.identity.admit(1, bytes).err().map(|wait| (wait, can_reject(qos))));
+            if let Some((wait, _)) = over_quota.filter(|(wait, can_reject)| !can_reject || wait.time <= max_wait) {
                 work.packets.push_front(packet);
                 pause = Some(wait.time.min(PAUSE_MAX));
                 break;
             }
-            let exceeded = over.map(|(wait, _)| wait);
+            let exceeded = over_quota.map(|(wait, _)| wait);
             work.metered.push_back(MeteredPacket { packet, exceeded });
         }
         if !work.metered.is_empty() {
@@ -272,7 +272,7 @@ impl Connection {
     /// Only a DISCONNECT is still applied, because it discards the will [MQTT-3.14.4-3]. QoS 0 messages are lost.
     pub(super) fn discard_unprocessed(&mut self, work: &ThrottledInput) {
         if let Some(disconnect) = work.all().find(|packet| matches!(packet, Packet::Disconnect(_))) {
-            self.handle.with_guard(|turn| turn.packet(disconnect.clone()));
+            self.handle.with_guard(|broker| broker.packet(disconnect.clone()));
         }
         let is_lost = |packet: &&Packet| matches!(packet, Packet::Publish(publish) if publish.qos == QoS::AtMostOnce);
         let lost = work.all().filter(is_lost).count() as u64;
@@ -299,10 +299,10 @@ impl Connection {
         });
     }
 
-    fn answer_metered_pings(&mut self, weighed: &mut VecDeque<MeteredPacket>) {
+    fn answer_metered_pings(&mut self, metered: &mut VecDeque<MeteredPacket>) {
         let mut pings: VecDeque<_> =
-            weighed.iter().filter(|w| matches!(w.packet, Packet::Pingreq)).map(|_| Packet::Pingreq).collect();
-        weighed.retain(|w| !matches!(w.packet, Packet::Pingreq));
+            metered.iter().filter(|w| matches!(w.packet, Packet::Pingreq)).map(|_| Packet::Pingreq).collect();
+        metered.retain(|w| !matches!(w.packet, Packet::Pingreq));
         self.answer_pings(&mut pings);
     }
 
@@ -311,28 +311,28 @@ impl Connection {
     fn process_packets(&mut self, packets: &mut VecDeque<MeteredPacket>, now: Instant) {
         let (counters, output, refused) = (&self.shared.counters, &mut self.output, &mut self.reason_strings);
         let guard = &mut self.guard;
-        let (mut goodbye, mut quota) = (false, None);
+        let (mut disconnected, mut quota) = (false, None);
         let (mut oversized, packet_max) = (Vec::new(), self.shared.max_packet());
-        let (room, are_handed_over) = (self.handle.journal().has_capacity(), self.appends.all_submitted());
-        let (mut new, effects) = self.handle.with_guard(|turn| {
-            let (mut new, begun) = (Vec::new(), Instant::now());
+        let (has_capacity, all_submitted) = (self.handle.journal().has_capacity(), self.appends.all_submitted());
+        let (mut new, effects) = self.handle.with_guard(|broker| {
+            let (mut new, started) = (Vec::new(), Instant::now());
             let may_take = |packet: &Packet, new: &[AcceptedMessage]| match packet {
                 // DISCONNECT waits until all messages are submitted. See `Connection::may_resume`.
-                Packet::Disconnect(_) => are_handed_over && new.is_empty(),
-                packet => room || !grows(packet),
+                Packet::Disconnect(_) => all_submitted && new.is_empty(),
+                packet => has_capacity || !grows(packet),
             };
-            while begun.elapsed() < LOCK_HOLD_MAX
+            while started.elapsed() < LOCK_HOLD_MAX
                 && packets.front().is_some_and(|next| may_take(&next.packet, &new))
-                && let Some(MeteredPacket { packet, exceeded: over }) = packets.pop_front()
+                && let Some(MeteredPacket { packet, exceeded }) = packets.pop_front()
             {
                 counters.packet_in(&packet);
-                goodbye = matches!(packet, Packet::Disconnect(_));
-                match (packet, over) {
+                disconnected = matches!(packet, Packet::Disconnect(_));
+                match (packet, exceeded) {
                     // PINGRESP bypasses the broker, so that a stalled disk cannot delay it. Encoding it cannot fail.
                     (Packet::Pingreq, _) => drop(output.push_immediate(Packet::Pingresp)),
                     (Packet::Publish(publish), Some(wait)) => {
                         let (qos, id) = (publish.qos, publish.packet_id);
-                        let published = turn.publish_refused(*publish, ReasonCode::QUOTA_EXCEEDED);
+                        let published = broker.publish_refused(*publish, ReasonCode::QUOTA_EXCEEDED);
                         if matches!(published, PublishOutcome::Answered) {
                             counters.count_outcome(qos, MessageOutcome::Rejected(ForwardErrorKind::Quota), 1);
                             refused.extend(id.map(|id| (id, wait.to_string())));
@@ -342,19 +342,19 @@ impl Connection {
                     }
                     (Packet::Publish(publish), None) => {
                         let (qos, id) = (publish.qos, publish.packet_id);
-                        new.extend(accepted_message(turn.publish(*publish), qos, id));
+                        new.extend(accepted_message(broker.publish(*publish), qos, id));
                     }
                     (Packet::Oversized(publish, bytes), _) => {
                         let (qos, id, why) =
                             (publish.qos, publish.packet_id, ForwardError::oversized(bytes, packet_max));
-                        if let Some(topic) = turn.publish_oversized(*publish) {
+                        if let Some(topic) = broker.publish_oversized(*publish) {
                             refused.extend(id.map(|id| (id, why.text.clone())));
                             oversized.push((topic, qos, id, why));
                         }
                     }
-                    (packet, _) => turn.packet(packet),
+                    (packet, _) => broker.packet(packet),
                 }
-                if goodbye || turn.is_closing() {
+                if disconnected || broker.is_closing() {
                     // Release the connection slot while the broker is still locked. Otherwise the client's next
                     // connection would find no connection to replace, but the slot still taken.
                     *guard = None;
@@ -383,7 +383,7 @@ impl Connection {
         if full {
             self.delay_close();
         }
-        if goodbye {
+        if disconnected {
             self.end(ReasonCode::SUCCESS, "");
         }
     }
@@ -392,7 +392,7 @@ impl Connection {
     /// immediately.
     fn forward(&mut self, new: Vec<AcceptedMessage>, after: Option<Position>, now: Instant) {
         let mut done: Vec<(PacketId, Result<(), StoreFailure>)> = Vec::new();
-        let mut loads: Vec<AppendBatch> = Vec::new();
+        let mut batches: Vec<AppendBatch> = Vec::new();
         let rules = self.shared.forwarder.rules();
         for AcceptedMessage { message, name, qos, id } in new {
             if self.try_start_command_result(&message, qos, id) {
@@ -401,15 +401,15 @@ impl Connection {
             let put = match rules.event(&self.origin, &message, name) {
                 Ok(None) => Ok(None),
                 Ok(Some((writer, event))) => {
-                    let at = loads.iter().position(|load| load.batch.lane() == writer.lane()).unwrap_or_else(|| {
-                        loads.push(AppendBatch::new(writer.sent_by(&self.identity.sender()).batch()));
-                        loads.len() - 1
+                    let at = batches.iter().position(|load| load.batch.lane() == writer.lane()).unwrap_or_else(|| {
+                        batches.push(AppendBatch::new(writer.sent_by(&self.identity.sender()).batch()));
+                        batches.len() - 1
                     });
-                    let wanted = rules.scoring().needs_score(&event.ty);
-                    let put = loads[at].batch.push(&event).map(|()| Some(at)).map_err(ForwardError::from);
-                    if wanted && put.is_ok() {
-                        let place = loads[at].batch.len() - 1;
-                        loads[at].to_score.push((place, event));
+                    let needs_score = rules.scoring().needs_score(&event.ty);
+                    let put = batches[at].batch.push(&event).map(|()| Some(at)).map_err(ForwardError::from);
+                    if needs_score && put.is_ok() {
+                        let index = batches[at].batch.len() - 1;
+                        batches[at].to_score.push((index, event));
                     }
                     put
                 }
@@ -417,11 +417,11 @@ impl Connection {
             };
             match put {
                 Ok(Some(at)) => {
-                    loads[at].add_message(qos, id);
+                    batches[at].add_message(qos, id);
                     if name.is_some() {
                         // The event ID may have been journaled by an earlier connection, so fall back to the journal's
                         // current end.
-                        loads[at].after = loads[at].after.or(after).or_else(|| self.appended());
+                        batches[at].after = batches[at].after.or(after).or_else(|| self.appended());
                     }
                 }
                 Ok(None) => {
@@ -438,8 +438,8 @@ impl Connection {
         if !done.is_empty() {
             self.stored(&done);
         }
-        loads.retain(|load| !load.batch.is_empty());
-        for load in loads {
+        batches.retain(|load| !load.batch.is_empty());
+        for load in batches {
             self.start_append(load, now);
         }
     }
@@ -449,16 +449,16 @@ impl Connection {
         self.handle.journal().append::<&[u8]>(&[]).ok()
     }
 
-    fn start_append(&mut self, mut load: AppendBatch, now: Instant) {
+    fn start_append(&mut self, mut append: AppendBatch, now: Instant) {
         let mut lease = self.shared.storing.reserve();
-        if lease.grow(load.batch.bytes()).is_ok() {
-            load.request_scores(self.shared.forwarder.rules().scoring());
-            return self.appends.push(load, now, lease);
+        if lease.grow(append.batch.bytes()).is_ok() {
+            append.request_scores(self.shared.forwarder.rules().scoring());
+            return self.appends.push(append, now, lease);
         }
         let text = "too many messages are waiting in memory for the disk; nothing was stored, retry shortly";
         let refused =
             ForwardError { reason: ReasonCode::QUOTA_EXCEEDED, text: text.to_owned(), kind: ForwardErrorKind::Busy };
-        self.appends.reject(load, now, lease, refused);
+        self.appends.reject(append, now, lease, refused);
     }
 }
 

@@ -16,21 +16,21 @@ const UNANSWERED_BYTES: usize = 128;
 const TOPIC_CHARS_MAX: usize = 128;
 
 /// Writes the actions that the broker denied to the audit log.
-pub(super) fn audit_denied(gate: &Authenticator, identity: &Identity, denied: &[DeniedOperation]) {
+pub(super) fn audit_denied(authenticator: &Authenticator, identity: &Identity, denied: &[DeniedOperation]) {
     for denied in denied {
         let what = match denied {
             DeniedOperation::Publish(topic) => DeniedAction::Publish(topic),
             DeniedOperation::Subscribe(filter) => DeniedAction::Subscribe(filter),
             DeniedOperation::Limited(filter) => DeniedAction::SubscribeLimit(filter),
         };
-        gate.record_denied_action(identity, &what);
+        authenticator.record_denied_action(identity, &what);
     }
 }
 
 /// Writes to the audit log that a client's packet caused its connection to be closed or refused. Most clients reconnect
 /// and repeat the mistake.
-pub(super) fn audit_closed(gate: &Authenticator, identity: &Identity, client: &str, why: &str) {
-    gate.record_denied_action(identity, &DeniedAction::Connection(&format!("client {client:?}: {why}")));
+pub(super) fn audit_closed(authenticator: &Authenticator, identity: &Identity, client: &str, why: &str) {
+    authenticator.record_denied_action(identity, &DeniedAction::Connection(&format!("client {client:?}: {why}")));
 }
 
 impl Connection {
@@ -40,21 +40,21 @@ impl Connection {
             after,
             mut replies,
             denied,
-            reason_strings: words,
+            reason_strings,
             needed_bytes: _,
             poll_later: _,
             close,
             wake,
             unanswered,
-            journal_error: unkept,
+            journal_error,
         } = effects;
         let bytes = unanswered * UNANSWERED_BYTES;
         self.is_out_of_memory =
             bytes != self.unacked_reservation.size() && self.unacked_reservation.resize(bytes).is_err();
-        self.reason_strings.extend(words.into_iter().map(|(id, words)| (id, words.to_owned())));
+        self.reason_strings.extend(reason_strings.into_iter().map(|(id, words)| (id, words.to_owned())));
         self.may_have_output |= wake;
         audit_denied(&self.shared.authenticator, &self.identity, &denied);
-        if let Some(e) = unkept {
+        if let Some(e) = journal_error {
             // Close without replying, so that the client retries the request.
             return self.end(ReasonCode::IMPLEMENTATION_SPECIFIC, &e.to_string());
         }
@@ -96,15 +96,15 @@ impl Connection {
     }
 
     /// Handles the outbox's result for the messages of one read.
-    pub(super) fn handle_append_outcome(&mut self, landed: AppendOutcome) {
-        let AppendOutcome { counts, ids, received_at: at, result } = landed;
-        let fate = match &result {
+    pub(super) fn handle_append_outcome(&mut self, append: AppendOutcome) {
+        let AppendOutcome { counts, ids, received_at, result } = append;
+        let outcome = match &result {
             Ok(()) => MessageOutcome::Forwarded,
             Err(refused) => MessageOutcome::Rejected(refused.kind),
         };
         for (qos, n) in [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce].into_iter().zip(counts) {
             if n > 0 {
-                self.shared.counters.count_outcome(qos, fate, n);
+                self.shared.counters.count_outcome(qos, outcome, n);
             }
         }
         if ids.is_empty() {
@@ -124,7 +124,7 @@ impl Connection {
                 }
             }
             Ok(()) => {
-                let seconds = at.elapsed().as_secs_f64();
+                let seconds = received_at.elapsed().as_secs_f64();
                 ids.iter().for_each(|_| self.shared.counters.ack_seconds(seconds));
             }
         }
@@ -135,10 +135,10 @@ impl Connection {
 
     /// Reports storage results to the broker, and queues the resulting acknowledgments.
     pub(super) fn stored(&mut self, results: &[(PacketId, Result<(), StoreFailure>)]) {
-        let ((), effects) = self.handle.with_guard(|turn| turn.stored(results));
-        let cut = effects.close.is_some();
+        let ((), effects) = self.handle.with_guard(|guard| guard.stored(results));
+        let closes = effects.close.is_some();
         self.apply_effects(effects);
-        if cut {
+        if closes {
             self.delay_close();
         }
     }
@@ -148,8 +148,8 @@ impl Connection {
     /// Otherwise the loss would go unnoticed: MQTT 3.1.1 clients get a normal acknowledgment, and few programs check
     /// MQTT 5.0 reason codes.
     pub(super) fn count_rejected(&self, topic: &str, qos: QoS, id: Option<PacketId>, refused: &Refusal) {
-        let for_good = refused.to_store_failure().is_permanent;
-        if for_good {
+        let is_permanent = refused.to_store_failure().is_permanent;
+        if is_permanent {
             let (client, why) = (self.origin.client(), &refused.text);
             let topic: String = topic.chars().take(TOPIC_CHARS_MAX).collect();
             self.shared.authenticator.record_denied_action(
@@ -160,9 +160,9 @@ impl Connection {
                 tracing::warn!(client, topic, why, "dropped a message that can never be stored");
             }
         }
-        let acknowledged = for_good && id.is_some() && self.decoder.version() == Some(Version::V311);
-        let fate =
+        let acknowledged = is_permanent && id.is_some() && self.decoder.version() == Some(Version::V311);
+        let outcome =
             if acknowledged { MessageOutcome::Lost(refused.kind) } else { MessageOutcome::Rejected(refused.kind) };
-        self.shared.counters.count_outcome(qos, fate, 1);
+        self.shared.counters.count_outcome(qos, outcome, 1);
     }
 }

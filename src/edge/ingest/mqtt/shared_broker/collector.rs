@@ -36,8 +36,8 @@ const GAUGES: [Source; 9] = [
 ];
 
 impl Collector {
-    pub fn new(hub: SharedBroker) -> Self {
-        Self(hub)
+    pub fn new(broker: SharedBroker) -> Self {
+        Self(broker)
     }
 }
 

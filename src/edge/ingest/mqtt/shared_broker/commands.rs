@@ -21,7 +21,7 @@ impl Publisher for SharedBroker {
 
     fn retain(&self, retained: Retained) -> Result<(), String> {
         let message = self.message(retained);
-        let effects = self.with_broker(|broker, _| broker.retain_own(message));
+        let effects = self.with_broker(|broker, _| broker.retain_local(message));
         effects.journal_error.map_or(Ok(()), |e| Err(e.to_string()))
     }
 

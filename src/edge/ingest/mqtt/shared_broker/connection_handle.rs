@@ -33,13 +33,13 @@ impl ConnectionHandle {
         let (client_id, owner) = (connect.client_id.clone(), who.owner.clone());
         let (mut connecting, mut caught_up) = (Some((connect, who)), None);
         loop {
-            let (previous, effects) = self.with_guard(|turn| {
-                let previous = turn.broker.connection_of(&client_id, &owner);
+            let (previous, effects) = self.with_guard(|guard| {
+                let previous = guard.broker.connection_of(&client_id, &owner);
                 let previous = previous.filter(|id| caught_up != Some(*id) && Instant::now() < until);
                 if previous.is_none()
                     && let Some((connect, who)) = connecting.take()
                 {
-                    turn.connect(connect, who);
+                    guard.connect(connect, who);
                 }
                 previous
             });
@@ -88,41 +88,41 @@ pub struct BrokerGuard<'a> {
 impl BrokerGuard<'_> {
     pub fn connect(&mut self, connect: Connect, who: ClientIdentity) {
         self.connects = true;
-        let reaction = self.broker.connect(self.now, self.connection, connect, who);
-        self.add(reaction);
+        let effects = self.broker.connect(self.now, self.connection, connect, who);
+        self.add(effects);
     }
 
     pub fn publish(&mut self, publish: Publish) -> PublishOutcome {
-        let (published, reaction) = self.broker.publish(self.now, self.connection, publish);
-        self.add(reaction);
+        let (published, effects) = self.broker.publish(self.now, self.connection, publish);
+        self.add(effects);
         published
     }
 
     pub fn publish_refused(&mut self, publish: Publish, reason: ReasonCode) -> PublishOutcome {
-        let (published, reaction) = self.broker.reject_publish(self.now, self.connection, publish, reason);
-        self.add(reaction);
+        let (published, effects) = self.broker.reject_publish(self.now, self.connection, publish, reason);
+        self.add(effects);
         published
     }
 
     pub fn publish_oversized(&mut self, publish: Publish) -> Option<Arc<str>> {
-        let (topic, reaction) = self.broker.publish_oversized(self.now, self.connection, publish);
-        self.add(reaction);
+        let (topic, effects) = self.broker.publish_oversized(self.now, self.connection, publish);
+        self.add(effects);
         topic
     }
 
     pub fn packet(&mut self, packet: Packet) {
-        let reaction = self.broker.packet(self.now, self.connection, packet);
-        self.add(reaction);
+        let effects = self.broker.packet(self.now, self.connection, packet);
+        self.add(effects);
     }
 
     pub fn stored(&mut self, results: &[(PacketId, Result<(), StoreFailure>)]) {
-        let reaction = self.broker.stored(self.now, self.connection, results);
-        self.add(reaction);
+        let effects = self.broker.stored(self.now, self.connection, results);
+        self.add(effects);
     }
 
     pub fn next_packets(&mut self, max_bytes: usize, largest: usize) {
-        let reaction = self.broker.next_packets(self.now, self.connection, max_bytes, largest);
-        self.add(reaction);
+        let effects = self.broker.next_packets(self.now, self.connection, max_bytes, largest);
+        self.add(effects);
     }
 
     /// Returns `true` if the broker has decided to close the connection, so that no more packets should be passed to
@@ -131,10 +131,10 @@ impl BrokerGuard<'_> {
         self.effects.close.is_some()
     }
 
-    pub(super) fn add(&mut self, reaction: BrokerEffects) {
+    pub(super) fn add(&mut self, effects: BrokerEffects) {
         let BrokerEffects {
             records,
-            background_records: unpromised,
+            background_records,
             replies,
             wake,
             kick,
@@ -142,13 +142,13 @@ impl BrokerGuard<'_> {
             denied,
             withheld,
             notices,
-            reason_strings: words,
-            needed_bytes: needs,
-            poll_later: later,
+            reason_strings,
+            needed_bytes,
+            poll_later,
             close,
-        } = reaction;
+        } = effects;
         append(&mut self.effects.records, records);
-        append(&mut self.effects.background_records, unpromised);
+        append(&mut self.effects.background_records, background_records);
         append(&mut self.effects.replies, replies);
         append(&mut self.effects.wake, wake);
         append(&mut self.effects.kick, kick);
@@ -156,9 +156,9 @@ impl BrokerGuard<'_> {
         append(&mut self.effects.denied, denied);
         append(&mut self.effects.withheld, withheld);
         append(&mut self.effects.notices, notices);
-        append(&mut self.effects.reason_strings, words);
-        self.effects.poll_later |= later;
-        self.effects.needed_bytes = self.effects.needed_bytes.or(needs);
+        append(&mut self.effects.reason_strings, reason_strings);
+        self.effects.poll_later |= poll_later;
+        self.effects.needed_bytes = self.effects.needed_bytes.or(needed_bytes);
         self.effects.close = self.effects.close.or(close);
     }
 }

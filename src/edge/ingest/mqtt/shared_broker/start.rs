@@ -26,25 +26,26 @@ impl SharedBroker {
     pub fn open(
         config: &EdgeConfig,
         clock: &Clock,
-        meters: &JournalMetricsFamily,
-        gate: &Authenticator,
+        metrics: &JournalMetricsFamily,
+        authenticator: &Authenticator,
     ) -> Result<Self, OpenError> {
         let settings = Settings {
             durable: config.outbox.durability == Durability::Disk,
             total_bytes_max: config.mqtt.disk_bytes_max(),
             ..Settings::default()
         };
-        let mut broker = Broker::new(limits(config), random::bits(), Arc::new(gate.clone()));
+        let mut broker = Broker::new(limits(config), random::bits(), Arc::new(authenticator.clone()));
         let dir = config.node.data_dir.join(DIR);
-        let shelf = SessionStore::open(&dir, settings, meters.of(DIR), clock, |record| broker.restore(record))?;
-        Ok(Self::new(broker, shelf, gate.clone()))
+        let session_store =
+            SessionStore::open(&dir, settings, metrics.of(DIR), clock, |record| broker.restore(record))?;
+        Ok(Self::new(broker, session_store, authenticator.clone()))
     }
 
     /// Checks which unacknowledged QoS 2 messages from the previous run are already in the outbox. Must be called
     /// before clients can connect.
-    pub fn resolve(&self, upstream: &EventForwarder, outbox: &RecoveredIds) {
+    pub fn resolve(&self, forwarder: &EventForwarder, outbox: &RecoveredIds) {
         let is_stored = |client: &str, name| {
-            let named = upstream.event_source_and_id(client, name);
+            let named = forwarder.event_source_and_id(client, name);
             named.is_some_and(|(source, id)| outbox.has(&source, &id))
         };
         self.with_broker(|broker, _| broker.resolve_intents(is_stored));

@@ -57,17 +57,16 @@ pub struct BackgroundContext {
 
 impl SharedBroker {
     /// Spawns the broker's background tasks, which run until `tasks` stops. Must be called only once.
-    pub fn start(&self, tasks: &Tasks, around: BackgroundContext) {
+    pub fn start(&self, tasks: &Tasks, context: BackgroundContext) {
         let stopping = tasks.stopping();
-        let (hub, stop) = (self.clone(), stopping.clone());
-        tasks.spawn("mqtt deadlines", async move { until(&stop, hub.deadlines()).await });
-        let (hub, stop) = (self.clone(), stopping.clone());
-        tasks.spawn("mqtt journal compaction", async move { until(&stop, hub.run_compactions()).await });
-        let BackgroundContext { forwarder: upstream, counters, outbox, links, sys_interval } = around;
+        let (shared, stop) = (self.clone(), stopping.clone());
+        tasks.spawn("mqtt deadlines", async move { until(&stop, shared.deadlines()).await });
+        let (shared, stop) = (self.clone(), stopping.clone());
+        tasks.spawn("mqtt journal compaction", async move { until(&stop, shared.run_compactions()).await });
+        let BackgroundContext { forwarder, counters, outbox, links, sys_interval } = context;
         let unstored = self.0.will_receiver.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(receiver) = unstored {
-            let wills =
-                WillForwarder { broker: self.clone(), receiver, forwarder: upstream, counters: counters.clone() };
+            let wills = WillForwarder { broker: self.clone(), receiver, forwarder, counters: counters.clone() };
             let stop = stopping.clone();
             tasks.spawn("mqtt wills", async move { wills.run(stop).await });
         }
@@ -107,20 +106,20 @@ impl SharedBroker {
     }
 
     pub(super) async fn run_compactions(self) -> Result<(), Infallible> {
-        let mut too_much = None;
+        let mut failed = None;
         while self.journal().compaction_due().await {
-            if let Some(refused) = too_much.take() {
+            if let Some(refused) = failed.take() {
                 self.wait_until_compaction_fits(refused).await;
             }
-            let alive = self.alive_bytes();
-            let Some(tidy) = self.journal().compact(alive) else {
+            let alive = self.live_bytes();
+            let Some(compaction) = self.journal().compact(alive) else {
                 tokio::task::yield_now().await;
                 continue;
             };
-            if let Err(reason) = self.compact(tidy).await {
+            if let Err(reason) = self.compact(compaction).await {
                 tracing::warn!(%reason, "cannot compact the MQTT session journal; retrying later");
-                let over = matches!(&reason, super::PersistError::Append(AppendError::DiskLimit { .. }));
-                too_much = over.then(|| FailedCompaction { alive, disk_limit: self.journal().disk_limit() });
+                let exceeds_limit = matches!(&reason, super::PersistError::Append(AppendError::DiskLimit { .. }));
+                failed = exceeds_limit.then(|| FailedCompaction { alive, disk_limit: self.journal().disk_limit() });
             }
         }
         Ok(())
@@ -129,32 +128,32 @@ impl SharedBroker {
     /// Waits until another compaction is likely to fit the disk limit, because a failed attempt wastes a third of the
     /// journal in writes.
     async fn wait_until_compaction_fits(&self, refused: FailedCompaction) {
-        let begun = Instant::now();
-        while begun.elapsed() < COMPACTION_RETRY_MAX
-            && !refused.may_fit(self.alive_bytes(), self.journal().disk_limit())
+        let started = Instant::now();
+        while started.elapsed() < COMPACTION_RETRY_MAX
+            && !refused.may_fit(self.live_bytes(), self.journal().disk_limit())
         {
             tokio::time::sleep(COMPACTION_CHECK_INTERVAL).await;
         }
     }
 
-    fn alive_bytes(&self) -> u64 {
+    fn live_bytes(&self) -> u64 {
         self.lock().broker.live_bytes() as u64
     }
 
-    async fn compact(&self, tidy: Compaction) -> Result<(), super::PersistError> {
+    async fn compact(&self, compaction: Compaction) -> Result<(), super::PersistError> {
         let mut cursor = Some(CompactionCursor::default());
         while let Some(at) = cursor {
             {
                 let state = self.lock();
                 let (records, next) = state.broker.compact(at, COMPACTION_CHUNK_BYTES);
-                self.0.session_store.rewrite(&tidy, &records)?;
+                self.0.session_store.rewrite(&compaction, &records)?;
                 cursor = next;
             }
             // Let other tasks take the lock, and wait for space in the journal's bounded write queue.
-            tidy.wait_for_capacity().await;
+            compaction.wait_for_capacity().await;
             tokio::task::yield_now().await;
         }
-        let position = tidy.finish()?;
+        let position = compaction.finish()?;
         Ok(self.journal().durable(position).await?)
     }
 }
@@ -167,8 +166,8 @@ struct FailedCompaction {
 
 impl FailedCompaction {
     /// Returns `true` if the live state has shrunk or the disk limit has grown by more than 1/32.
-    fn may_fit(&self, alive: u64, share: u64) -> bool {
-        alive < self.alive - self.alive / 32 || share > self.disk_limit + self.disk_limit / 32
+    fn may_fit(&self, alive: u64, disk_limit: u64) -> bool {
+        alive < self.alive - self.alive / 32 || disk_limit > self.disk_limit + self.disk_limit / 32
     }
 }
 
@@ -230,7 +229,7 @@ impl WillForwarder {
     async fn store_one(&self, will: &LastWill) {
         let LastWill { message, client_id, owner, .. } = will;
         let origin = self.forwarder.origin(owner, client_id);
-        let fate = match self.forwarder.store(&origin, message, None).await {
+        let outcome = match self.forwarder.store(&origin, message, None).await {
             Ok(true) => MessageOutcome::Forwarded,
             Ok(false) => MessageOutcome::Local,
             Err(refused) => {
@@ -238,7 +237,7 @@ impl WillForwarder {
                 MessageOutcome::Rejected(refused.kind)
             }
         };
-        self.counters.count_outcome(message.qos, fate, 1);
+        self.counters.count_outcome(message.qos, outcome, 1);
     }
 }
 
@@ -253,10 +252,10 @@ struct SysPublisher {
 
 impl SysPublisher {
     async fn run(mut self, every: Duration) -> Result<(), Infallible> {
-        let mut turns = tokio::time::interval(every);
-        turns.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticks = tokio::time::interval(every);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            turns.tick().await;
+            ticks.tick().await;
             self.publish();
         }
     }
@@ -282,28 +281,28 @@ impl SysPublisher {
                 expires_at: None,
                 publisher: None,
             };
-            self.broker.with_broker(|broker, now| broker.publish_own(now, Source::Gateway, message, false));
+            self.broker.with_broker(|broker, now| broker.publish_local(now, Source::Gateway, message, false));
         }
     }
 
     fn count(&self) -> sys_topics::SysCounters {
-        let (broker, shell) = (self.broker.counts(), self.counters.totals());
+        let (broker, traffic) = (self.broker.counts(), self.counters.totals());
         let dropped = broker.dropped;
         sys_topics::SysCounters {
             clients_connected: broker.connections as u64,
             clients_total: broker.sessions as u64,
             clients_expired: broker.sessions_expired,
-            messages_received: shell.packets_in,
-            messages_sent: shell.packets_out,
+            messages_received: traffic.packets_in,
+            messages_sent: traffic.packets_out,
             publish_received: broker.received,
             publish_sent: broker.sent,
             publish_dropped: dropped.slow + dropped.full + dropped.total + dropped.expired + dropped.too_large,
             publish_bytes_received: broker.received_bytes,
             publish_bytes_sent: broker.sent_bytes,
-            bytes_received: shell.bytes_in,
-            bytes_sent: shell.bytes_out,
-            sockets: shell.sockets,
-            connects: shell.connects,
+            bytes_received: traffic.bytes_in,
+            bytes_sent: traffic.bytes_out,
+            sockets: traffic.sockets,
+            connects: traffic.connects,
             stored_messages: (broker.retained + broker.queued) as u64,
             stored_bytes: (broker.retained_bytes + broker.queued_bytes) as u64,
             subscriptions: broker.subscriptions as u64,

@@ -95,7 +95,7 @@ async fn wills_that_come_together_share_a_commit() {
     let outbox = Outbox::open(&config, &clock, &metrics).unwrap();
     let inference = Inference::new(&config, &Metrics::default());
     let router = Router::new(&config.lanes, &outbox).unwrap();
-    let upstream = EventForwarder::new(&config, &router, clock.clone(), inference);
+    let forwarder = EventForwarder::new(&config, &router, clock.clone(), inference);
     let hub =
         SharedBroker::open(&config, &clock, &JournalMetricsFamily::new(&Metrics::default()), &Authenticator::open())
             .unwrap();
@@ -106,13 +106,7 @@ async fn wills_that_come_together_share_a_commit() {
         hub.register_connection().with_guard(|turn| turn.connect(connect, anonymous()));
     }
     let (counters, links) = (MqttMetrics::new(&Metrics::default()), Links::default());
-    let work = BackgroundContext {
-        forwarder: upstream,
-        counters,
-        outbox: outbox.clone(),
-        links,
-        sys_interval: Duration::ZERO,
-    };
+    let work = BackgroundContext { forwarder, counters, outbox: outbox.clone(), links, sys_interval: Duration::ZERO };
     let tasks = Tasks::new();
     hub.start(&tasks, work);
     eventually("all are stored", || outbox.status()[0].last == 20).await;

@@ -291,7 +291,7 @@ impl World {
         self.answer(device, &repeated, reaction)?;
         let PublishOutcome::New { message, name } = published else { return Ok(()) };
         if self.fault == InjectedFault::Qos2DeliveredAtPublish && qos == ExactlyOnce {
-            let reaction = self.broker.publish_own(self.now, Source::Gateway, (*message).clone(), false);
+            let reaction = self.broker.publish_local(self.now, Source::Gateway, (*message).clone(), false);
             self.shell(None, reaction);
         }
         if let (AtLeastOnce, Some(link)) = (qos, self.devices[device].link.as_mut()) {
