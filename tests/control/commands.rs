@@ -66,23 +66,8 @@ async fn a_push_is_followed_to_its_end_seen_in_the_history_and_rolled_back() {
     assert_eq!(site.fleet.running(None), 3);
     told(&site.cli(0, &["config", "rollback", "--all", "--to", "99"]), 64, &["no such document"]);
 
-    let held = site.cli(
-        0,
-        &[
-            "config",
-            "push",
-            &good,
-            "--sign",
-            &key,
-            "--version",
-            "1",
-            "--group",
-            "plant-7",
-            "--require-approval",
-            "--id",
-            "slow",
-        ],
-    );
+    let push = ["config", "push", &good, "--sign", &key, "--version", "1", "--group", "plant-7"];
+    let held = site.cli(0, &[push.as_slice(), &["--require-approval", "--id", "slow"]].concat());
     told(&held, 0, &["slow", "running"]);
     told(
         &site.cli(0, &["config", "rollback", "--node", "press-1"]),

@@ -26,9 +26,7 @@ impl Broker {
                 }
             }
             BrokerRecord::SessionExpiry { session, expires_at, expiry_s } => {
-                self.with_session(session, |broker, slot| {
-                    broker.set_expiry(slot, expires_at, expiry_s);
-                })
+                self.with_session(session, |broker, slot| broker.set_expiry(slot, expires_at, expiry_s));
             }
             BrokerRecord::Subscribed { session, options, subscription_id } => {
                 self.with_session(session, |broker, slot| {
@@ -59,16 +57,9 @@ impl Broker {
             }),
             BrokerRecord::Queued { id, message, to, received, moved } => {
                 if let Some((session, id)) = moved {
-                    self.with_session(session, |broker, slot| {
-                        broker.update_queue(slot, |outgoing| drop(outgoing.remove(id)));
-                    });
+                    self.remove_restored(session, id);
                 }
-                for waiting in to {
-                    self.with_session(waiting.session, |broker, slot| {
-                        broker.restore_delivery(slot, id, &message, waiting)
-                    });
-                }
-                self.next_message = self.next_message.max(id + 1);
+                self.restore_queued(id, &message, to);
                 if let Some((session, packet_id)) = received {
                     self.received(session, packet_id);
                 }
@@ -82,9 +73,7 @@ impl Broker {
                     delivery.received = true;
                 }
             }),
-            BrokerRecord::OutgoingDone { session, id } => self.with_session(session, |broker, slot| {
-                broker.update_queue(slot, |outgoing| drop(outgoing.remove(id)));
-            }),
+            BrokerRecord::OutgoingDone { session, id } => self.remove_restored(session, id),
             BrokerRecord::Retained { topic, message: Some(message) } => {
                 debug_assert_eq!(topic, message.topic);
                 self.restore_retained(message);
@@ -98,6 +87,17 @@ impl Broker {
             }),
             BrokerRecord::Time(_) => {}
         }
+    }
+
+    fn restore_queued(&mut self, id: MessageId, message: &Arc<AppMessage>, deliveries: Vec<QueuedDelivery>) {
+        for delivery in deliveries {
+            self.with_session(delivery.session, |broker, slot| broker.restore_delivery(slot, id, message, delivery));
+        }
+        self.next_message = self.next_message.max(id.saturating_add(1));
+    }
+
+    fn remove_restored(&mut self, session: SessionId, id: MessageId) {
+        self.with_session(session, |broker, slot| broker.update_queue(slot, |outgoing| drop(outgoing.remove(id))));
     }
 
     /// Finishes the replay, treating connections of the previous run as closed now. For `downtime_ms`, see

@@ -273,26 +273,7 @@ impl Check<'_> {
                 "name: must be 1 to 256 bytes without +, # or control characters, and must not start with $",
             );
         }
-        let mut tokens = Vec::with_capacity(entry.token_sha256.len());
-        if entry.token_sha256.len() > TOKENS_MAX {
-            self.add_problem(
-                at,
-                &name,
-                format!("token_sha256: at most {TOKENS_MAX} tokens are allowed; remove the old ones"),
-            );
-        }
-        for text in entry.token_sha256.iter().take(TOKENS_MAX) {
-            match secrets::from_hex(text) {
-                Some(hash) => tokens.push(hash),
-                // Do not echo the value, because it may be the token itself.
-                None => self.add_problem(
-                    at,
-                    &name,
-                    "token_sha256: write the SHA-256 of the token in 64 hexadecimal digits, never the token: \
-                     printf %s TOKEN | sha256sum",
-                ),
-            }
-        }
+        let tokens = self.token_hashes(at, &name, &entry.token_sha256);
         if let Some(Err(reason)) = entry.password.as_deref().map(secrets::check_password_hash) {
             self.add_problem(at, &name, format!("password: {reason}"));
         }
@@ -344,6 +325,30 @@ impl Check<'_> {
             self.unique(at, &name, Key::Token(*token), "a token");
         }
         (self.problems.len() == before).then_some(device)
+    }
+
+    fn token_hashes(&mut self, at: usize, name: &str, texts: &[String]) -> Vec<[u8; 32]> {
+        let mut tokens = Vec::with_capacity(texts.len());
+        if texts.len() > TOKENS_MAX {
+            self.add_problem(
+                at,
+                name,
+                format!("token_sha256: at most {TOKENS_MAX} tokens are allowed; remove the old ones"),
+            );
+        }
+        for text in texts.iter().take(TOKENS_MAX) {
+            match secrets::from_hex(text) {
+                Some(hash) => tokens.push(hash),
+                // Do not echo the value, because it may be the token itself.
+                None => self.add_problem(
+                    at,
+                    name,
+                    "token_sha256: write the SHA-256 of the token in 64 hexadecimal digits, never the token: \
+                     printf %s TOKEN | sha256sum",
+                ),
+            }
+        }
+        tokens
     }
 
     fn filters(&mut self, at: usize, name: &str, key: &str, filters: &[String]) {

@@ -238,7 +238,7 @@ impl SharedBroker {
         let BrokerGuard { effects: all, connects, .. } = guard;
         let BrokerEffects {
             records,
-            background_records: mut unpromised,
+            background_records,
             replies,
             wake,
             kick,
@@ -271,12 +271,8 @@ impl SharedBroker {
                 }
             }
         }
-        if !unpromised.is_empty() && effects.journal_error.is_none() {
-            let has_capacity = self.journal().has_capacity();
-            // Session ends are appended even if the journal is full, or the will would be published again after a
-            // restart.
-            unpromised.retain(|record| has_capacity || matches!(record, BrokerRecord::SessionEnded { .. }));
-            let _ = self.0.session_store.append(&unpromised);
+        if !background_records.is_empty() && effects.journal_error.is_none() {
+            self.append_background(background_records);
         }
         let mut woken = Vec::with_capacity(wake.len());
         for other in wake {
@@ -297,13 +293,24 @@ impl SharedBroker {
         }
         notices.iter().for_each(log_notice);
         withheld.iter().for_each(|withheld| self.0.authenticator.record_withheld(withheld));
-        for will in published {
-            let (topic, mut lease) = (will.message.topic.clone(), self.0.will_budget.reserve());
-            if lease.grow(will.bytes).is_err() || self.0.will_sender.try_send((will, lease)).is_err() {
-                tracing::error!(%topic, "the queue of wills is full; a will is not forwarded upstream");
-            }
-        }
+        published.into_iter().for_each(|will| self.queue_will(will));
         (result, effects)
+    }
+
+    /// Appends records that no reply waits for. Call this under the broker's lock.
+    fn append_background(&self, mut records: Vec<BrokerRecord>) {
+        let has_capacity = self.journal().has_capacity();
+        // Session ends are appended even if the journal is full, or the will would be published again after a
+        // restart.
+        records.retain(|record| has_capacity || matches!(record, BrokerRecord::SessionEnded { .. }));
+        let _ = self.0.session_store.append(&records);
+    }
+
+    fn queue_will(&self, will: LastWill) {
+        let (topic, mut lease) = (will.message.topic.clone(), self.0.will_budget.reserve());
+        if lease.grow(will.bytes).is_err() || self.0.will_sender.try_send((will, lease)).is_err() {
+            tracing::error!(%topic, "the queue of wills is full; a will is not forwarded upstream");
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, LockedState> {

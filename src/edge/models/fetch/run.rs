@@ -405,18 +405,13 @@ impl FetchRun<'_> {
                             prefetch.record_round_trip(opened.reader.round_trip());
                             *before = Some(opened);
                         }
-                        Err(error) => {
-                            self.lost(&mut fetch, error).await?;
-                        }
+                        Err(error) => self.lost(&mut fetch, error).await?,
                     }
                 }
-                (FetchAction::Permit { epoch }, Some(reading)) => {
-                    if !reading.ended {
-                        reading.permit();
-                    } else {
-                        fetch.handle(FetchEvent::End { epoch });
-                    }
+                (FetchAction::Permit { epoch }, Some(reading)) if reading.ended => {
+                    fetch.handle(FetchEvent::End { epoch })
                 }
+                (FetchAction::Permit { .. }, Some(reading)) => reading.permit(),
                 (FetchAction::Wait { until_ms }, Some(open_pack)) => {
                     match next(&mut open_pack.reader, self.until(until_ms)).await {
                         None => {}

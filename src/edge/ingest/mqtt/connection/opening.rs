@@ -114,13 +114,10 @@ async fn handshake(
     let client = connack.assigned_client_id.clone().unwrap_or(client);
     let keep_alive_s = connack.server_keep_alive_s.unwrap_or(requested_keep_alive_s);
     let PendingConnection { stream, decoder, input, .. } = pending;
-    let unacked_reservation = shared.inbound.reserve_for(&identity.sender());
+    let origin = shared.forwarder.origin(identity.name(), &client);
     let mut connection = Box::new(Connection {
-        origin: shared.forwarder.origin(identity.name(), &client).authorized_by(
-            &shared.authenticator,
-            &identity,
-            version,
-        ),
+        unacked_reservation: shared.inbound.reserve_for(&identity.sender()),
+        origin: origin.authorized_by(&shared.authenticator, &identity, version),
         handle,
         stream,
         decoder,
@@ -137,7 +134,6 @@ async fn handshake(
         undecoded: false,
         appends: InFlightAppends::default(),
         results: InFlightResults::default(),
-        unacked_reservation,
         is_out_of_memory: false,
         output: Output::new(version, packet_max, &shared.outbound),
         required_position: None,

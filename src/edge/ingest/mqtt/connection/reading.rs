@@ -19,6 +19,7 @@ use crate::ingest::http::memory_budget::MemoryReservation;
 use crate::ingest::identity::{self, QuotaExceeded};
 use crate::ingest::mqtt::event_forwarder::{ForwardError, ForwardErrorKind};
 use crate::ingest::mqtt::metrics::MessageOutcome;
+use crate::ingest::mqtt::shared_broker::ConnectionEffects;
 use crate::ingest::mqtt::transport::Transport;
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::broker::{EventId, PublishOutcome, StoreFailure};
@@ -314,7 +315,7 @@ impl Connection {
         let (mut disconnected, mut quota) = (false, None);
         let (mut oversized, packet_max) = (Vec::new(), self.shared.max_packet());
         let (has_capacity, all_submitted) = (self.handle.journal().has_capacity(), self.appends.all_submitted());
-        let (mut new, effects) = self.handle.with_guard(|broker| {
+        let (new, effects) = self.handle.with_guard(|broker| {
             let (mut new, started) = (Vec::new(), Instant::now());
             let may_take = |packet: &Packet, new: &[AcceptedMessage]| match packet {
                 // DISCONNECT waits until all messages are submitted. See `Connection::may_resume`.
@@ -345,8 +346,8 @@ impl Connection {
                         new.extend(accepted_message(broker.publish(*publish), qos, id));
                     }
                     (Packet::Oversized(publish, bytes), _) => {
-                        let (qos, id, why) =
-                            (publish.qos, publish.packet_id, ForwardError::oversized(bytes, packet_max));
+                        let (qos, id) = (publish.qos, publish.packet_id);
+                        let why = ForwardError::oversized(bytes, packet_max);
                         if let Some(topic) = broker.publish_oversized(*publish) {
                             refused.extend(id.map(|id| (id, why.text.clone())));
                             oversized.push((topic, qos, id, why));
@@ -369,6 +370,14 @@ impl Connection {
         for (topic, qos, id, why) in &oversized {
             self.count_rejected(topic, *qos, *id, why);
         }
+        self.forward_accepted(new, effects, now);
+        if disconnected {
+            self.end(ReasonCode::SUCCESS, "");
+        }
+    }
+
+    /// Applies the broker's effects for a batch of packets, then passes its accepted messages on to the outbox.
+    fn forward_accepted(&mut self, mut new: Vec<AcceptedMessage>, effects: ConnectionEffects, now: Instant) {
         let after = effects.after;
         // The client will reconnect and resend the same packet, so delay the close.
         let full = matches!(effects.close, Some((ReasonCode::QUOTA_EXCEEDED, _)));
@@ -382,9 +391,6 @@ impl Connection {
         }
         if full {
             self.delay_close();
-        }
-        if disconnected {
-            self.end(ReasonCode::SUCCESS, "");
         }
     }
 
