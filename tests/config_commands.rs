@@ -221,7 +221,7 @@ fn a_gateway_does_not_take_what_is_not_in_order() {
         verify().contains(&format!("out: bad-signature: the configuration document's signature by {anna_id} is wrong"))
     );
     desk.write("out", &json[..100]);
-    assert!(verify().contains("out is not a valid signed file: the envelope is truncated"));
+    assert!(verify().contains("out is not a valid signed file: the envelope is invalid: the JSON input is truncated"));
     desk.write("out", PRESS);
     assert!(verify().contains("out is not signed; sign it with `tidegate config sign`"));
 
@@ -269,7 +269,10 @@ fn a_wrong_command_line_is_answered_with_the_right_one() {
     assert!(desk.refused(&["signing", "./none/a.key"]).contains("the directory of none/a.key does not exist"));
     desk.write("d.toml", "[document]\nversion = 3\n");
     for (words, answer) in [
-        (["sign", "./d.toml", "--key", "./d.toml"].as_slice(), "d.toml: does not contain an Ed25519 secret key"),
+        (
+            ["sign", "./d.toml", "--key", "./d.toml"].as_slice(),
+            "d.toml: the file does not contain an Ed25519 secret key",
+        ),
         (
             &["sign", "./d.toml", "--key", "./a.key", "--version", "4"],
             "the version in [document] differs from --version 4",

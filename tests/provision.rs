@@ -212,7 +212,7 @@ fn a_wrong_address_is_named_with_the_way_out() {
     let mut config = config_for(&broker, "nobody");
     config.pulsar.clusters = vec!["standalone".into()];
     let (error, code) = failure(&config);
-    assert!(error.contains("is the cluster shared, not \"standalone\""), "{error}");
+    assert!(error.contains("belongs to the cluster shared, not \"standalone\""), "{error}");
     assert_eq!(code, 64);
 }
 

@@ -69,7 +69,8 @@ pub fn run(command: &AccessCommand) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Output phrases for three cases: permissions that changed, permissions that did not, and no permissions at all.
+/// Wording that `tidegate access` prints for a role's permissions: those that changed, those that did not, and none at
+/// all.
 type Phrases = [&'static str; 3];
 const WOULD: Phrases = ["does not yet have permission to", "already has permission to", ""];
 const GRANTED: Phrases = ["now has permission to", "already had permission to", ""];

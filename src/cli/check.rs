@@ -31,7 +31,8 @@ pub fn run(file: Option<&Path>, given: Option<Mode>) -> ExitCode {
 #[derive(Debug)]
 struct Report {
     ok: bool,
-    /// `true` if only referenced files have errors. The service can start without them, or they may appear later.
+    /// `true` if the configuration is valid and only files that it names, such as certificates, have errors. The
+    /// service can start without them, or they may appear later.
     only_files: bool,
     out: String,
     err: String,

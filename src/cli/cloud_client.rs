@@ -22,7 +22,8 @@ use tidegate_config::Mode;
 /// Exit code for an operation that failed or was reverted.
 pub const EXIT_FAILED: u8 = 1;
 
-/// Response timeout. It is long because the cloud reads each change back from its log before it responds.
+/// Timeout for a response from the cloud's API. It is long because the cloud writes each change to Pulsar and reads it
+/// back before it responds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Maximum size of a response, enough for the full state of 1,000 gateways.
@@ -107,7 +108,8 @@ pub struct CloudEndpoint {
 }
 
 impl CloudArgs {
-    /// Builds the options for a command that defines its own flags. Other credentials come from the environment.
+    /// Builds the connection options from individual flags. The client certificate and CA file paths come from
+    /// environment variables.
     pub fn new(cloud: Option<String>, config: Option<PathBuf>, token_file: Option<PathBuf>) -> Self {
         let file = |name| std::env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
         let token_file = token_file.or_else(|| file("TIDEGATE_CLOUD_TOKEN_FILE"));

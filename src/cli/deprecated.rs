@@ -5,7 +5,7 @@
 
 use std::ffi::OsString;
 
-/// Renames as (command, old spelling, new spelling). A spelling is a subcommand, an option, or an option with a value.
+/// Deprecated subcommands, options and option values that are still accepted, as (command, old name, new name).
 const RENAMED: &[(&str, &str, &str)] = &[
     ("", "orders", "operator-log"),
     ("rollout", "pass", "promote"),
@@ -25,7 +25,8 @@ const RENAMED: &[(&str, &str, &str)] = &[
     ("edge", "--local", "--ignore-pushed"),
 ];
 
-/// Replaces old spellings in `args`, which starts with the program name. Returns one warning per old spelling found.
+/// Replaces deprecated subcommands and options in `args` with their current names, and returns a warning for each.
+/// `args` starts with the program name.
 pub fn rewrite(args: &mut [OsString]) -> Vec<String> {
     let mut warnings = Vec::new();
     for &(command, old, new) in RENAMED {
@@ -57,7 +58,8 @@ fn arguments_of<'a>(command: &str, args: &'a mut [OsString]) -> Option<&'a mut [
     if is_invoked { args.get_mut(start..end) } else { None }
 }
 
-/// Returns the new spelling of `word` if it is `old`. `previous` is `None` for the first word after the command.
+/// Returns the replacement for the command-line argument `word` if it matches the deprecated name `old`. `previous` is
+/// `None` for the first argument after the command.
 fn respell(previous: Option<&OsString>, word: &OsString, old: &str, new: &str) -> Option<String> {
     let word = word.to_str()?;
     if let (Some((option, old_value)), Some((_, new_value))) = (old.split_once(' '), new.split_once(' ')) {

@@ -7,16 +7,18 @@ use tidegate_edge::downlink::trial::slots::Slots;
 use tidegate_edge::downlink::trial::{Config, ConfigSource, Stage, TrialRecord};
 use tidegate_fleet::artifact::Sha256Digest;
 
-/// A gateway's local configuration with the committed document applied.
+/// A gateway's local configuration, overlaid with the settings that were pushed from the cloud and committed.
 pub struct EffectiveConfig {
     /// The configuration that the gateway would start with.
     pub config: EdgeConfig,
-    /// Describes the committed and candidate documents, one per line. Empty if nothing was ever pushed.
+    /// Output lines that describe the pushed configuration in effect and any that is still being tested. Empty if
+    /// nothing was ever pushed.
     pub notes: Vec<String>,
     pub warnings: Vec<String>,
 }
 
-/// Applies the committed document from the data directory, if any. Safe to call while the gateway is running.
+/// Overlays `local` with the last committed configuration pushed from the cloud, if the data directory has one. Safe to
+/// call while the gateway is running.
 pub fn load(local: &LocalConfig) -> EffectiveConfig {
     let mut found = EffectiveConfig { config: local.config().clone(), notes: Vec::new(), warnings: Vec::new() };
     let data_dir = &local.config().node.data_dir;

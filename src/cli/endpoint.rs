@@ -12,7 +12,7 @@ use tidegate_common::security::local_token::{self, FILE};
 use tidegate_config::Mode;
 use tidegate_config::mode::LoadedConfig;
 
-/// Advice appended to errors about an unavailable local token.
+/// Advice added to the error when the CLI cannot read the API token that a process on this machine stores on disk.
 const REMEDY: &str = "run this command with sudo or as the service's user, pass the process's configuration with --config, or pass a \
      token with --token-file";
 
@@ -20,7 +20,8 @@ const REMEDY: &str = "run this command with sudo or as the service's user, pass 
 struct LocalProcess {
     url: String,
     port: u16,
-    /// Directory of the local token, or `None` if the process uses operator credentials instead.
+    /// Directory where the process stores its API token for local CLI use, or `None` if it uses operator credentials
+    /// instead.
     token_dir: Option<PathBuf>,
 }
 

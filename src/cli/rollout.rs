@@ -279,7 +279,8 @@ fn name_of(rollout: &Value) -> String {
     text(rollout, "id")
 }
 
-/// Describes a gateway that has been sent its assignment and has not reported a result yet.
+/// Formats the "waiting for" line for a gateway that has been sent a rollout's change but has not reported a result
+/// yet.
 fn describe_pending(node: &Value) -> String {
     let state = match (node["refused"].as_str(), node["present"] == true) {
         (Some(why), _) => format!("rejected the message: {why}"),

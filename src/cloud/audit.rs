@@ -10,30 +10,35 @@ use super::dedup_cache::DedupCache;
 use super::intervals::{Intervals, Outcome};
 use super::losses::{self, LOSSES_MAX, Loss, REASON_BYTES_MAX};
 
-/// Maximum number of streams in one lane's audit. A gateway has one stream per lane and incarnation, so this is ten
-/// times the fleet size we design for. The limit bounds memory if a producer invents stream names. Further streams are
-/// not audited, and only [`DedupCache`] detects their duplicates.
+/// Maximum number of event streams audited per lane, which bounds memory if a producer invents stream names.
+///
+/// A gateway has one stream per lane and incarnation, so this is ten times the fleet size we design for. Further
+/// streams are not audited, and only [`DedupCache`] detects their duplicates.
 pub const STREAMS_MAX: usize = 100_000;
 
 /// Maximum number of audited streams per gateway. Each new outbox starts a new stream, and a gateway that loses its
 /// disk at every start must not use up the slots of the others.
 const STREAMS_OF_NODE_MAX: usize = 1_000;
 
-/// Maximum number of intervals (about 60 bytes each) across all streams of a lane. A producer can leave a gap after
-/// every event, and 100,000 such events take only a few kilobytes on the wire.
+/// Maximum number of sequence number ranges (about 60 bytes each) tracked for all streams of a lane, to bound memory.
+///
+/// A producer can leave a gap after every event, and 100,000 such events take only a few kilobytes on the wire.
 const INTERVALS_MAX: usize = 2 << 20;
 
-/// Maximum number of intervals per stream once [`INTERVALS_MAX`] is reached. Two or three are typical.
+/// Maximum number of sequence number ranges that one stream keeps once the lane has reached [`INTERVALS_MAX`]. Two or
+/// three are typical.
 const INTERVALS_FAIR: usize = 16;
 
-/// Maximum length of an audited stream name, in bytes. It fits two names of 64 characters and one of 32, with a margin.
+/// Maximum length of a stream name (`node.incarnation.lane`), in bytes. It allows for two parts of 64 characters and
+/// one of 32, with a margin.
 pub const STREAM_BYTES_MAX: usize = 256;
 
 /// Maximum number of partitions per lane whose order is checked. Pulsar sets no limit by default (0), and users
 /// typically have tens.
 const PARTITIONS_MAX: usize = 1024;
 
-/// Version of the snapshot format. Version 1, which has no losses, can still be read.
+/// Version of the audit's serialization format. Version 1, which lacks the gateways' reports of lost events, can still
+/// be read.
 const SNAPSHOT_VERSION: u8 = 2;
 
 /// Deduplication result for one event.
@@ -43,7 +48,7 @@ pub enum Verdict {
     New,
     /// The event is already stored.
     Duplicate,
-    /// A limit prevents the duplicate check, so the event is stored anyway.
+    /// The event could not be checked for duplicates because the audit reached a size limit. It is stored anyway.
     Unchecked,
 }
 
@@ -61,7 +66,7 @@ pub struct EventArrival {
 /// Audit counters of one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
-    /// Lowest sequence number received that is still tracked individually.
+    /// Lowest sequence number received, ignoring old ranges that were discarded to save memory.
     pub first: u64,
     /// Highest sequence number received.
     pub last: u64,
@@ -99,7 +104,7 @@ pub struct LaneAudit {
     /// Number of streams per gateway.
     nodes: HashMap<Box<str>, usize>,
     streams: Vec<StreamAudit>,
-    /// Total number of intervals across all streams.
+    /// Number of sequence number ranges held for all streams, which is checked against [`INTERVALS_MAX`].
     intervals: usize,
     /// Indices of the streams that changed since the last [`LaneAudit::take_changed`].
     changed: Vec<usize>,
@@ -195,7 +200,8 @@ impl LaneAudit {
         changed.into_iter().map(|index| (&*self.streams[index].name, self.streams[index].summary()))
     }
 
-    /// Returns the streams that [`LaneAudit::take_changed`] would return next, each with its serialized state.
+    /// Returns the name, summary and serialized state of each changed stream. Unlike [`LaneAudit::take_changed`], does
+    /// not clear the list of changes.
     pub fn changed(&self) -> impl Iterator<Item = (&str, Summary, Vec<u8>)> {
         self.changed.iter().map(|&index| {
             let (stream, mut part) = (&self.streams[index], Vec::new());

@@ -14,12 +14,14 @@
 use super::control::documents::EntryId;
 use super::lane_writer::Position;
 
-/// The position up to which one partition has been accepted without a gap.
+/// Detects entries that the broker skipped, by tracking the position up to which a partition was received without a
+/// gap.
 #[derive(Clone, Copy, Debug)]
 pub struct ContiguityTracker {
     /// The next expected entry, or `None` if unknown. All earlier entries have been accepted.
     next: Option<EntryId>,
-    /// The value of `next` when the last chunk was sent to the lane writer.
+    /// The entry that was expected next when messages were last handed to the lane writer. A new consumer resumes from
+    /// here.
     sent: Option<EntryId>,
 }
 
@@ -35,8 +37,8 @@ impl ContiguityTracker {
         self.next = self.sent;
     }
 
-    /// Returns whether the message at `at` is contiguous, and advances if it is the last of its entry. `false` means
-    /// that earlier entries may have been skipped.
+    /// Returns `false` if the broker may have skipped entries before the message at `at`. Otherwise advances the
+    /// expected position once the message's entry is complete.
     pub fn accepts(&mut self, at: Position, ends_entry: bool) -> bool {
         let Some(next) = self.next.filter(|next| at.entry <= *next) else { return false };
         if ends_entry && at.entry == next {
@@ -55,8 +57,8 @@ impl ContiguityTracker {
         self.next
     }
 
-    /// Returns whether a topic that ends at `last` is too short to be the one that was stored from. A recreated topic,
-    /// or one on another cluster, starts again at low positions.
+    /// Detects a replaced topic: returns `true` if its last entry lies before the position already stored. A recreated
+    /// topic, or one on another cluster, restarts at low positions.
     pub fn is_of_another_topic(&self, last: EntryId) -> bool {
         self.next.is_some_and(|next| {
             last.ledger < next.ledger || (last.ledger == next.ledger && last.entry.saturating_add(1) < next.entry)

@@ -11,11 +11,11 @@ use super::intervals::{Intervals, Outcome};
 /// most about 30 MB.
 const STREAMS_MAX: usize = 10_000;
 
-/// Number of distinct events after which a stream is protected. A gateway reaches this in minutes, while evicting all
-/// protected streams takes a million events.
+/// Number of distinct events after which a stream moves to the protected segment of the LRU cache. A gateway reaches
+/// this in minutes, while evicting all protected streams takes a million events.
 const PROTECTED_FROM: u64 = 100;
 
-/// Maximum number of intervals per cached stream. Two or three are typical.
+/// Maximum number of sequence number ranges remembered per stream for duplicate detection. Two or three are typical.
 const INTERVALS_MAX: usize = 16;
 
 /// Segmented LRU cache of the sequence numbers seen in each stream.

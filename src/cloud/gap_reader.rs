@@ -89,7 +89,8 @@ impl GapReader {
     }
 }
 
-/// Like [`unacknowledged`], but uses the admin API, which does not need to read the topic's last message.
+/// Finds the subscription's first unacknowledged entry through Pulsar's admin API. Unlike [`unacknowledged`], this does
+/// not need to read the topic's last message.
 async fn unacknowledged_by_admin(pulsar: &cloud::Pulsar, topic: &str, to: EntryId) -> Option<EntryId> {
     let unset = cloud::Pulsar::default();
     if pulsar.admin == unset.admin && pulsar.service != unset.service {
@@ -107,7 +108,7 @@ async fn unacknowledged_by_admin(pulsar: &cloud::Pulsar, topic: &str, to: EntryI
         Ok(Err(e)) => {
             tracing::warn!(
                 topic,
-                "cannot query the subscription's acknowledged position: {e}; events that another process stored may \
+                "cannot query the subscription's acknowledged position: {e}; events that another process stored might \
                  be stored twice"
             );
             None

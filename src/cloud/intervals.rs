@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
-/// Maximum number of intervals per set (about 10 MB). A set gets this large only if one partition is read 250,000 gaps
-/// ahead of another. The lowest intervals are then dropped (see [`Outcome::Forgotten`]).
+/// Maximum number of intervals per set (about 10 MB), beyond which the lowest are discarded (see
+/// [`Outcome::Forgotten`]).
+///
+/// A set gets this large only if one partition is read 250,000 gaps ahead of another.
 pub const INTERVALS_MAX: usize = 1 << 18;
 
 /// Result of [`Intervals::insert`].
@@ -13,14 +15,16 @@ pub enum Outcome {
     New,
     /// The number was already in the set.
     Known,
-    /// The number is at or below the floor, where the set no longer tracks individual numbers.
+    /// It is unknown whether the number was in the set, because it falls among the low intervals that were discarded to
+    /// save memory.
     Forgotten,
 }
 
 /// A set of positive integers, stored as inclusive intervals.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Intervals {
-    /// Individual numbers up to this value are no longer tracked. Zero if nothing was dropped.
+    /// Upper end of the low intervals that were discarded to save memory, or 0 if none were. Membership is unknown for
+    /// numbers up to this value.
     floor: u64,
     /// All intervals except the highest, as a map from start to inclusive end.
     lower: BTreeMap<u64, u64>,
@@ -81,12 +85,14 @@ impl Intervals {
         true
     }
 
-    /// Counts a number below the floor as present, after its event was stored without a duplicate check.
+    /// Adds one to the count of inserted values, for an event that was stored even though its number was too old to
+    /// check for duplicates.
     pub fn count_forgotten(&mut self) {
         self.count += 1;
     }
 
-    /// Drops the lowest intervals and raises the floor until at most `most` intervals remain.
+    /// Frees memory by discarding the lowest intervals until at most `max` remain. Membership of the discarded numbers
+    /// becomes unknown.
     pub fn shrink_to(&mut self, max: usize) {
         while self.lower.len() >= max {
             match self.lower.pop_first() {
@@ -111,7 +117,8 @@ impl Intervals {
         self.iter().next().map_or(0, |(start, _)| start)
     }
 
-    /// Counts the numbers in `first..=last` that are above the floor and not in the set.
+    /// Counts the numbers in `first..=last` that are missing from the set, ignoring the low range that was discarded to
+    /// save memory.
     pub fn absent(&self, first: u64, last: u64) -> u64 {
         let first = first.max(self.floor + 1);
         if first > last {
@@ -123,13 +130,13 @@ impl Intervals {
         last - first + 1 - there
     }
 
-    /// Counts the numbers up to the floor that were never inserted.
+    /// Counts the numbers that were never inserted in the low range that was discarded to save memory.
     pub fn absent_below_floor(&self) -> u64 {
         let above: u64 = self.iter().map(|(start, end)| end - start + 1).sum();
         self.floor.saturating_sub(self.count.saturating_sub(above))
     }
 
-    /// Returns the value up to which individual numbers are no longer tracked.
+    /// Returns the upper end of the low intervals that were discarded to save memory, or 0 if none were.
     pub fn floor(&self) -> u64 {
         self.floor
     }
@@ -143,7 +150,8 @@ impl Intervals {
         self.lower.iter().map(|(&s, &e)| (s, e)).chain(self.top)
     }
 
-    /// Returns the gaps between the floor and the highest number, in ascending order.
+    /// Returns the ranges of numbers missing from the set, in ascending order, from [`Self::floor`] up to the highest
+    /// number.
     pub fn gaps(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         let mut next = self.floor + 1;
         self.iter().filter_map(move |(start, end)| {

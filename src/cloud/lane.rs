@@ -55,7 +55,7 @@ pub struct LaneSetup {
     pub live: LiveStream,
 }
 
-/// An error that ends a session of the lane.
+/// An error that stops the lane's writer and Pulsar consumers until they are restarted.
 #[derive(Debug, thiserror::Error)]
 enum LaneError {
     #[error(transparent)]
@@ -68,7 +68,7 @@ enum LaneError {
     Thread(#[from] std::io::Error),
 }
 
-/// The reason why a session of the lane ended without an error.
+/// The reason why the lane's writer and Pulsar consumers stopped without an error.
 enum LaneExit {
     /// The process is stopping, or another process stores the lane.
     Finished,

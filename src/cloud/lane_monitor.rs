@@ -11,7 +11,7 @@ use super::losses::Loss;
 use super::sinks::bucket;
 use tidegate_common::sys::clock::Clock;
 
-/// The state of one lane in one sink. Cheap to clone.
+/// Shared health and audit status of the task that stores one lane's events in one sink. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct LaneMonitor {
     name: Arc<str>,
@@ -75,7 +75,7 @@ impl LaneMonitor {
         Self { name: lane.into(), sink: sink.into(), clock, losses_reported: Arc::default(), inner: Arc::default() }
     }
 
-    /// Returns a separate monitor for the same lane that the API does not show.
+    /// Returns a new, independent monitor with the same lane and sink names. Its status does not appear in the API.
     pub fn detached(&self) -> Self {
         Self::new(&self.name, &self.sink, self.clock.clone())
     }
@@ -160,7 +160,8 @@ impl LaneMonitor {
         has_new_losses
     }
 
-    /// Forgets the applied loss reports once the checkpoint that contains them is committed.
+    /// Discards the gateways' reports of lost events that were kept for a retry. Call this once the checkpoint that
+    /// includes them is committed.
     pub fn committed(&self) {
         self.lock().uncommitted.clear();
     }
@@ -196,8 +197,8 @@ impl LaneMonitor {
         inner.missing
     }
 
-    /// Records whether another process stores the lane. Entering standby clears all local problems except those of the
-    /// bucket.
+    /// Records whether this process is on standby because another one stores the lane. Entering standby clears all
+    /// problems except those of the object storage bucket.
     pub fn set_standby(&self, is_elsewhere: bool) {
         let mut inner = self.lock();
         let was_elsewhere = std::mem::replace(&mut inner.is_standby, is_elsewhere);
@@ -207,8 +208,13 @@ impl LaneMonitor {
         drop(inner);
         let (lane, sink) = (&*self.name, &*self.sink);
         match (was_elsewhere, is_elsewhere) {
-            (false, true) => tracing::info!(lane, sink, "another process stores the lane; this process is on standby"),
-            (true, false) => tracing::info!(lane, sink, "this process has taken over storing the lane"),
+            (false, true) => tracing::info!(
+                lane,
+                sink,
+                "another process is writing this lane to the sink; this \
+                 process is on standby"
+            ),
+            (true, false) => tracing::info!(lane, sink, "this process has taken over writing this lane to the sink"),
             _ => {}
         }
     }

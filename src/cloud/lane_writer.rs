@@ -30,8 +30,8 @@ use tidegate_common::sys::watchdog::WatchedWork;
 /// after a crash.
 const COMMIT_BYTES: u64 = 16 << 20;
 
-/// Size to which the next commit may grow while one is in progress, before the writer waits. Small batches would leave
-/// the database waiting for its disk.
+/// Maximum number of bytes that the writer buffers for the next commit while one is in progress. Small batches would
+/// leave the database waiting for its disk.
 const BUSY_BYTES: u64 = 2 << 20;
 
 /// Interval at which an idle writer checks that its sink is reachable and that it still owns the lane.
@@ -65,7 +65,8 @@ pub struct MessageChunk {
     /// Channel for telling the partition's consumer what it may acknowledge.
     pub acks: Acks,
     pub messages: Vec<ReceivedMessage>,
-    /// The last entry in this chunk that has no storable message.
+    /// The last Pulsar entry in this chunk that yielded no messages, for example because it was unreadable. It must
+    /// still be acknowledged.
     pub empty: Option<EntryId>,
 }
 
@@ -91,7 +92,8 @@ pub struct LaneWriter {
 
 #[derive(Debug, Default)]
 struct Partition {
-    /// The last fully handled entry since the previous commit. `entries` counts such entries.
+    /// The last Pulsar entry whose messages were all processed since the previous commit. The next commit acknowledges
+    /// it. `entries` counts such entries.
     complete: Option<EntryId>,
     entries: u64,
     acks: Option<Acks>,

@@ -35,7 +35,8 @@ tidegate_common::metrics! {
         pub duplicates: Counter = "cloud_duplicates", "Messages removed as duplicates of an earlier message";
         /// Pulsar redelivers unacknowledged messages after a reconnect or a restart.
         pub redelivered: Counter = "cloud_redelivered", "Messages removed because Pulsar redelivered them";
-        /// These events come from producers other than Tidegate, or exceed a limit of the audit.
+        /// Counts events that could not be deduplicated, because they come from a producer other than Tidegate or
+        /// exceed a size limit of the audit.
         pub unchecked: Counter = "cloud_unchecked",
             "Events stored without a reliable duplicate check";
         pub undecodable: Counter = "cloud_undecodable", "Messages skipped because they could not be decoded";

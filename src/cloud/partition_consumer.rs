@@ -55,8 +55,8 @@ const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Whether a lane is consumed for storage or only for the live stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// Stores events, starting at the subscription's position. The process with the lowest priority level gets the
-    /// lane.
+    /// Consumes events for storage, from the subscription's position. The value is the Pulsar consumer priority level,
+    /// and the process with the lowest gets the lane.
     Store(i32),
     /// Feeds the live stream with new events, using a non-durable subscription.
     LiveStream,
@@ -136,7 +136,8 @@ struct PartitionConsumer {
     index: u32,
     topic: String,
     chunks: Option<mpsc::Sender<MessageChunk>>,
-    /// Cloned into every chunk. Dropped at shutdown, so that the channel closes when the lane writer is done.
+    /// Channel on which the lane writer reports the entries to acknowledge. Cloned into every chunk, and dropped at
+    /// shutdown so that it closes when the writer is done.
     acks: Option<Acks>,
     stored: watch::Receiver<Option<EntryId>>,
     /// `None` if skipped entries do not matter, as for the live stream.
@@ -152,7 +153,8 @@ struct PartitionConsumer {
 struct ChunkBuilder {
     messages: Vec<ReceivedMessage>,
     bytes: usize,
-    /// The last entry that had no storable message.
+    /// The last Pulsar entry that yielded no messages, for example because it was unreadable. It must still be
+    /// acknowledged.
     empty: Option<EntryId>,
 }
 
@@ -325,7 +327,7 @@ impl PartitionConsumer {
                 ledger,
                 entry,
                 count,
-                "recovered messages that Pulsar had skipped before this entry"
+                "recovered messages that Pulsar had skipped during delivery"
             );
         }
         tracker.resume_at(to);

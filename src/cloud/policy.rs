@@ -25,7 +25,7 @@ const DENY: &str = "data.tidegate.deny";
 /// An error in loading or evaluating a policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyError {
-    #[error("{name}: the policy has {bytes} bytes, the limit is {POLICY_BYTES_MAX}")]
+    #[error("{name}: the policy is {bytes} bytes, but the limit is {POLICY_BYTES_MAX}")]
     TooLarge { name: String, bytes: usize },
     #[error("{name}:{line}: brackets are nested more than {NESTING_MAX} levels deep; split the rule")]
     TooDeep {
@@ -195,7 +195,7 @@ mod tests {
             let error = read(text);
             assert!(error.contains(words), "{text}: {error}");
         }
-        assert!(read(&" ".repeat(POLICY_BYTES_MAX + 1)).contains("has 65537 bytes"));
+        assert!(read(&" ".repeat(POLICY_BYTES_MAX + 1)).contains("is 65537 bytes"));
         let deep = |n: usize| {
             format!(
                 "package tidegate\n\nx := {}1{}\ndeny contains \"x\" if {{ x == 2 }}\n",

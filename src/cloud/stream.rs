@@ -50,7 +50,8 @@ const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// Minimum interval between wake-ups of subscribers. Events that arrive faster are sent together.
 const WAKE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Number of wake-up groups. With 100,000 subscribers, each group has 49.
+/// Number of groups that subscribers are divided into, so that they can be woken a few at a time. With 100,000
+/// subscribers, each group has 49.
 const GROUPS: usize = 2048;
 
 /// Number of subscribers to wake before yielding. Waking 100,000 tasks in one go would starve the Pulsar consumers.
@@ -91,9 +92,9 @@ struct Inner {
     /// Whether there is a subscriber, or was one recently.
     is_active: AtomicBool,
     is_closed: AtomicBool,
-    /// Wakes the pump when an event arrives.
+    /// Signals a new event to the background task that wakes the subscribers.
     new_event: Notify,
-    /// One notifier per wake-up group of subscribers.
+    /// One notifier per group of subscribers, so that subscribers can be woken a few at a time instead of all together.
     groups: Box<[Notify]>,
     joined: AtomicUsize,
     permits: Arc<Semaphore>,
@@ -140,7 +141,7 @@ impl LiveStream {
         }))
     }
 
-    /// Returns whether the stream needs events. Check this before building a [`LiveEvent`].
+    /// Returns whether there is a subscriber, or was one recently. If not, callers can skip building a [`LiveEvent`].
     pub fn is_active(&self) -> bool {
         self.0.is_active.load(Ordering::Relaxed)
     }

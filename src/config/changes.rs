@@ -13,7 +13,8 @@ pub struct Changes {
     pub bridges: bool,
     pub inferences: bool,
     pub uplink: bool,
-    /// An HTTP or MQTT limit changed that is not announced to clients and can therefore change at run time.
+    /// Whether an HTTP or MQTT limit changed that can be applied without a restart, because it is not announced to
+    /// clients.
     pub limits: bool,
     /// `[identity]` changed, so connected clients must authenticate again.
     pub identity: bool,
@@ -62,8 +63,8 @@ impl Changes {
         }
     }
 
-    /// Marks every live setting as changed, to force it to be applied again. `identity` is left as it is, because
-    /// applying it disconnects clients.
+    /// Marks all settings that need no restart as changed, so that they are applied again. `identity` is left as it is,
+    /// because applying it disconnects clients.
     pub fn mark_all_live(&mut self) {
         let needs_restart = std::mem::take(&mut self.needs_restart);
         *self = Self { needs_restart, identity: self.identity, ..Self::everything() };

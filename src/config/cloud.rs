@@ -249,9 +249,10 @@ section! {
         /// How long a gateway counts as online after its last report. If twice the report interval that the gateway
         /// announced is longer, that applies.
         present_for: Duration = Duration::from_secs(180), key(Time(Duration::from_secs(1), DAY));
-        /// How long a rollout waits for a gateway that was already offline when its wave started, measured from its
-        /// last report. The gateway rejoins the rollout when it is back. A gateway that goes offline after receiving
-        /// the change is always waited for, because the change may be the cause.
+        /// How long a rollout waits for an offline gateway before continuing without it, measured from the gateway's
+        /// last report. This applies to a gateway that was already offline when its wave started, and it rejoins the
+        /// rollout when it is back. A gateway that goes offline after receiving the change is always waited for,
+        /// because the change may be the cause.
         absent_after: Duration = Duration::from_secs(900), key(Time(Duration::from_secs(1), 30 * DAY));
     }
 }
@@ -414,7 +415,7 @@ fn read_sink(fields: &mut TableReader<'_, '_>) -> Option<Sink> {
     })
 }
 
-/// Returns the keys of a file sink for the generated file, starting with `kind`.
+/// Returns the descriptions of a file sink's keys for the generated `cloud.toml`, starting with `kind`.
 pub(super) fn files_keys() -> Vec<Key> {
     sink_keys::<FilesSink>(
         SinkKind::Files,

@@ -83,8 +83,8 @@ section! {
 /// command.
 pub const CONNECTION_BYTES: u64 = 8 * KIB;
 
-/// State memory guaranteed to each session regardless of other sessions: its names, two or three filters and a small
-/// will.
+/// Memory guaranteed to each MQTT session regardless of other sessions: enough for its names, two or three topic
+/// filters and a small will message.
 pub const SESSION_BYTES: u64 = KIB;
 
 /// Upper bound for `mqtt.max_state_bytes`, which keeps a session within the journal's 32 MiB record limit. One session

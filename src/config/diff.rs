@@ -42,7 +42,8 @@ pub fn documents(old: &OverlaidConfig, new: &OverlaidConfig) -> Vec<Change> {
     compare(&named(old), &named(new), NOT_NAMED)
 }
 
-/// One key and its value in a flattened configuration. The order of an array's tables is an entry of its own.
+/// One key and its value in a configuration flattened for comparison. For arrays such as `[[lane]]`, an extra entry
+/// records the order of the tables.
 #[derive(Clone, Debug)]
 struct Entry {
     section: &'static str,
@@ -72,7 +73,8 @@ impl Entry {
     }
 }
 
-/// Pseudo-key for the order of an array's tables. It contains spaces, so it cannot collide with a real key.
+/// Key of the extra entry that records the order of repeated tables such as `[[lane]]`. It contains spaces, so it
+/// cannot collide with a real key.
 const ORDER: &str = "in this order";
 
 /// Flattens `config` into entries. `[[model]]` is skipped because documents cannot set it and its program arguments may

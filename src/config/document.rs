@@ -25,7 +25,8 @@ const WORD_MAX: usize = 40;
 #[derive(Clone, Debug)]
 pub(super) struct Document {
     base: Source,
-    /// The pushed document. Its byte offsets start after the end of the base text.
+    /// The configuration pushed from the cloud, if any. Its byte offsets continue after the end of the local file, so
+    /// an offset identifies the source.
     pushed: Option<Source>,
 }
 
@@ -117,8 +118,8 @@ impl Document {
         pushed.parse().map(|table| Some(shift_table(table, self.pushed_start())))
     }
 
-    /// Returns the offset at which the pushed text starts. The gap of one byte keeps an error at the end of the base
-    /// file in that file.
+    /// Returns the byte offset at which the pushed text starts: one past the end of the local file, so that an error at
+    /// the end of that file is attributed to it.
     fn pushed_start(&self) -> usize {
         self.base.text.len() + 1
     }

@@ -194,7 +194,8 @@ fn standby(uplink: &Uplink, reader: &mut ConfigReader<'_>) {
     }
 }
 
-/// Checks the health command, and warns if the cloud's controller key could also sign the documents that it assigns.
+/// Validates the health check command in `[downlink]`, and warns if the same key is trusted both to sign configurations
+/// and to assign them to gateways.
 fn downlink(downlink: &Downlink, reader: &mut ConfigReader<'_>) {
     let both = downlink.controller_keys.iter().find(|key| downlink.artifact_keys.contains(key));
     if let Some(key) = both {

@@ -28,7 +28,8 @@ impl NameRule {
     }
 }
 
-/// Naming rule for gateways. Dots are forbidden because they separate the parts of `node.incarnation.lane`.
+/// Naming rule for gateways. Dots are forbidden because they are the separator in composite names
+/// (`node.incarnation.lane`).
 pub(super) const NODE_ID: NameRule = NameRule {
     max_len: NODE_ID_MAX,
     allowed: |c| c.is_ascii_alphanumeric() || c == '-' || c == '_',

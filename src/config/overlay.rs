@@ -21,8 +21,8 @@ use super::table::{Section, key, section, variable};
 use super::value_types::{Count, Instant, Optional};
 use tidegate_common::event::time::Timestamp;
 
-/// Maximum size of a pushed document. Base64-encoded, with its signature and an assignment, it must fit into one 1 MiB
-/// inbox message.
+/// Maximum size of a configuration pushed from the cloud. It must fit into one 1 MiB Pulsar message after base64
+/// encoding, with its signature and assignment.
 pub const DOCUMENT_BYTES_MAX: usize = 512 * 1024;
 
 /// Maximum document version: the largest integer that every JSON parser represents exactly (RFC 8259 §6).
@@ -38,7 +38,7 @@ section! {
     }
 }
 
-/// The keys of a section that a pushed document may set.
+/// Specifies which keys of a section can be overridden by configuration pushed from the cloud.
 #[derive(Debug)]
 enum Rule {
     All,
@@ -47,7 +47,8 @@ enum Rule {
     Never,
 }
 
-/// The rule for each section of `edge.toml`. A test checks that no section is missing.
+/// The keys that pushed configuration can override, for each section of `edge.toml`. A test checks that no section is
+/// missing.
 const RULES: [(&str, Rule); 18] = [
     // All delivery guarantees depend on the gateway's identity and data directory.
     ("node", Rule::Never),

@@ -110,8 +110,8 @@ impl<'d> ConfigReader<'d> {
         self.problems.len()
     }
 
-    /// Turns the errors that `is_resolvable` selects, from index `first` on, into warnings. The gateway's local
-    /// configuration, which is not available here, may resolve them.
+    /// Downgrades errors to warnings if the gateway's local file, which is not available here, could resolve them.
+    /// Applies to the errors from index `first` on that `is_resolvable` selects.
     pub(super) fn downgrade_to_warnings(&mut self, first: usize, is_resolvable: impl Fn(&Self, &Problem) -> bool) {
         let (softer, problems) =
             self.problems.split_off(first).into_iter().partition(|problem| is_resolvable(self, problem));
@@ -266,7 +266,8 @@ impl<'d> ConfigReader<'d> {
         self.problems.push(Problem { location, key, text });
     }
 
-    /// Reports a setting that uses the old name of `new`: an error if `new` is set in the same source, else a warning.
+    /// Reports the use of a renamed key's old name. This is a warning, or an error if the new name is also set in the
+    /// same source.
     fn report_old_name(&mut self, location: SourceLocation, key: String, new: &str, new_is_set: bool) {
         if new_is_set {
             self.problem_at(location, key, both_names_error(new));

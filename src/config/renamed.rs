@@ -37,12 +37,12 @@ pub(super) fn spellings<'k>(section: &str, key: &'k str) -> Vec<&'k str> {
     }
 }
 
-/// Returns the warning for a setting that uses the old name of `new`.
+/// Returns the warning text for a key that was renamed to `new` but is still set under its old name.
 pub fn old_name_warning(new: &str) -> String {
     format!("was renamed to {new}; use the new name")
 }
 
-/// Returns the error for a setting that uses the old name of `new` while `new` is set too.
+/// Returns the error text for a renamed key that is set under both its old and its new name.
 pub fn both_names_error(new: &str) -> String {
     format!("is the old name of {new}, which is also set; remove the old one")
 }

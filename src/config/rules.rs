@@ -9,7 +9,7 @@ use super::reader::{ConfigReader, KeyPath};
 use super::secret::Secret;
 use super::table::Section;
 
-/// Read limit for a CA file. The bundle of all public CAs has about 220 KiB.
+/// Read limit for a CA file. The bundle of all public CAs is about 220 KiB.
 const CA_BYTES_MAX: u64 = 1 << 20;
 
 /// The token and CA settings of a section that connects to a server, for validation.

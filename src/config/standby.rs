@@ -24,7 +24,8 @@ pub struct Cluster {
 }
 
 impl Uplink {
-    /// Returns the period of confirmed events that are sent again after a failover, or zero without standby clusters.
+    /// Returns how far back already confirmed events are resent after a failover, or zero if there are no standby
+    /// clusters.
     pub fn resend_window(&self) -> Duration {
         if self.standby.is_empty() { Duration::ZERO } else { self.failover_resend }
     }

@@ -68,7 +68,8 @@ pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     }
 }
 
-/// Validates the collector settings that both files share. A build without the `otlp` feature rejects the `otlp` key.
+/// Validates the OpenTelemetry collector settings of `edge.toml` or `cloud.toml`. A build without the `otlp` feature
+/// rejects the `otlp` key.
 pub(super) fn collector<S: Section>(
     otlp: Option<&str>,
     token_file: Option<&Path>,

@@ -143,7 +143,7 @@ pub fn parse_rate(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Formats `bytes` per second exactly, in a bit unit if it divides evenly.
+/// Formats a rate in bytes per second without rounding, using kbit/s, Mbit/s or Gbit/s if that gives a whole number.
 pub fn format_rate(bytes: u64) -> String {
     let bits = bytes.checked_mul(8).filter(|bits| *bits > 0).and_then(|bits| shortest(bits, BITS.iter()));
     format!("{}/s", bits.unwrap_or_else(|| format_size(bytes)))

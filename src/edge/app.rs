@@ -55,7 +55,7 @@ const STOP_SPANS_MAX: Duration = Duration::from_secs(2);
 pub struct ConfigInput {
     pub local: LocalConfig,
     pub reload: config_agent::ReloadFn,
-    /// Whether the edge was started with `--ignore-pushed`.
+    /// Whether to ignore configuration pushed from the cloud and use only the local file (`--ignore-pushed`).
     pub ignore_pushed: bool,
 }
 
@@ -174,8 +174,8 @@ fn mqtt_context<'c>(
     }
 }
 
-/// Builds the config agent's context. The control link runs in the uplink's task group, so it outlives ingest and can
-/// send the final `Leaving` report.
+/// Builds the context for the agent that applies pushed configuration. Its connection to the cloud runs in the uplink's
+/// task group, so it outlives ingest and can send the final `Leaving` report.
 fn agent_context(
     edge: RunningEdge,
     status: Status,

@@ -19,8 +19,8 @@ pub struct ChunkSizes {
 }
 
 impl ChunkSizes {
-    /// The chunk sizes used for packs. Shorter chunks deduplicate better, and longer ones need fewer index entries (42
-    /// bytes each). At 64 KiB the index is about a thousandth of the model's size.
+    /// The chunk sizes used to split model files for distribution. Shorter chunks deduplicate better, and longer ones
+    /// need fewer index entries (42 bytes each). At 64 KiB the index is about a thousandth of the model's size.
     pub const STANDARD: Self = Self { min: 16 << 10, avg: 64 << 10, max: 256 << 10 };
 }
 

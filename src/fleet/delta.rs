@@ -9,14 +9,15 @@ use super::index::{self, ChunkIndex, Entry, PACKS_MAX, PackRef};
 use super::manifest::SignedManifest;
 use super::pack::{self, PIECE_BYTES_MAX, PIECE_CHUNKS_MAX};
 
-/// The messages of a pack in publication order: first the pack header, then the pieces.
+/// The layout of a pack, the series of Pulsar messages that publishes one model version: first the header, then the
+/// file chunks, grouped into pieces.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PackLayout {
-    /// The index of the whole version, including chunks reused from earlier packs.
+    /// The list of all chunks of the model file, including those already published with earlier versions.
     pub index: ChunkIndex,
-    /// The chunks of each piece. Their data is read from the model file.
+    /// The file chunks to send, grouped by the message that carries them. Their data is read from the model file.
     pub pieces: Vec<Vec<FileChunk>>,
-    /// Number of messages that carry the pack header.
+    /// Number of messages at the start that carry the manifest and the chunk index.
     pub heads: u32,
 }
 
@@ -27,12 +28,12 @@ pub enum DeltaError {
          describes"
     )]
     FileMismatch { found: u64, hash: Hash },
-    #[error("a chunk has {0} bytes, the limit per piece is {PIECE_BYTES_MAX}; split the file into smaller chunks")]
+    #[error("a chunk is {0} bytes, but the limit is {PIECE_BYTES_MAX}; split the file into smaller chunks")]
     ChunkTooLong(u32),
 }
 
 impl PackLayout {
-    /// Lays out the pack for a chunked model file.
+    /// Determines which chunks of a model file must be published, and groups them into messages.
     ///
     /// `stored` holds the indexes of versions whose packs, and all packs they reference, are still stored. Indexes of
     /// other models, and of this or later versions, are ignored. A piece has at most `piece_bytes_max` bytes, capped at
@@ -109,14 +110,14 @@ impl PackLayout {
         self.heads.saturating_add(u32::try_from(self.pieces.len()).unwrap_or(u32::MAX))
     }
 
-    /// Encodes the messages that carry the pack header.
+    /// Encodes the signed manifest and the chunk index as the messages that are published before the model's data.
     pub fn head(&self, signed: &SignedManifest) -> Vec<Vec<u8>> {
         pack::encode_head(signed.envelope().encode().as_bytes(), &self.index, self.message_count())
     }
 }
 
-/// Maps each reusable chunk to its pack and piece. Only the newest `PACKS_MAX - 1` packs count, since an index also
-/// references its own pack.
+/// Maps each chunk that an earlier model version published to its location, so that it need not be sent again. Only the
+/// newest `PACKS_MAX - 1` packs count, since an index also references its own pack.
 fn reusable_chunks<'i>(stored: impl Iterator<Item = &'i ChunkIndex>, version: u64) -> HashMap<Hash, (PackRef, u32)> {
     let mut found: HashMap<Hash, (PackRef, u32)> = HashMap::new();
     let mut versions = BTreeSet::new();
@@ -133,7 +134,7 @@ fn reusable_chunks<'i>(stored: impl Iterator<Item = &'i ChunkIndex>, version: u6
     found
 }
 
-/// Groups chunks into pieces, filling one piece at a time.
+/// Groups file chunks into pieces (the payload of one message each), filling one piece at a time.
 #[derive(Default)]
 struct PieceBuilder {
     done: Vec<Vec<FileChunk>>,

@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 use crate::artifact::Mode;
 use crate::plan::{ALL_PPM, Ppm};
 
-/// Default minimum number of events that a model version must score on a node. With fewer, a limit of 1 % is
-/// meaningless.
+/// Default minimum number of events that a model version must score on a node before it is judged. With fewer, an error
+/// rate limit of 1 % is meaningless.
 pub const EVENTS_MIN: u64 = 100;
 
-/// Optional limits on a model version's measurements. Without any, a node succeeds as soon as it reports that it uses
-/// the version.
+/// Optional quality limits, such as error rate and latency, that a model must meet on a node during a rollout. Without
+/// any, a node succeeds as soon as it reports that it uses the version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Gates {
@@ -75,7 +75,8 @@ impl Gates {
         [self.errors_share_max_ppm, self.alarms_share_max_ppm, self.disagreed_share_max_ppm].into_iter().flatten()
     }
 
-    /// Checks that the gates apply to a rollout with this model `mode` (`None` for a configuration rollout).
+    /// Checks that these quality limits can be used with a rollout in this model `mode` (`None` for a configuration
+    /// rollout).
     pub fn check(&self, mode: Option<Mode>) -> Result<(), &'static str> {
         match mode {
             _ if self.is_empty() => Ok(()),

@@ -19,7 +19,8 @@ use super::pack::HEADS_MAX;
 use tidegate_common::sys::fields::FieldReader;
 use tidegate_config::overlay::VERSION_MAX;
 
-/// Maximum number of packs that one version references. Chunks from older packs are copied into the version's own pack.
+/// Maximum number of model versions, including itself, whose published chunks one version can use. Chunks from older
+/// versions are published again.
 pub const PACKS_MAX: usize = 256;
 
 const MAGIC: &[u8; 5] = b"TGMI\x01";
@@ -32,14 +33,14 @@ pub const ENTRY_BYTES: usize = HASH_BYTES + 4 + 2 + 4;
 /// Maximum encoded size of an index, in bytes (2.8 MB).
 pub const INDEX_BYTES_MAX: usize = FIXED_BYTES + NAME_BYTES_MAX + PACKS_MAX * PACK_BYTES + CHUNKS_MAX * ENTRY_BYTES;
 
-/// A reference to a pack that contains chunks of this version.
+/// A reference to a pack (the messages published for one model version) that holds chunks of the indexed file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PackRef {
-    /// The model version that published the pack.
+    /// The model version for which these messages were published.
     pub version: u64,
-    /// Number of messages that carry the pack header.
+    /// Number of messages at the start that carry the manifest and the chunk index.
     pub heads: u32,
-    /// Number of messages after the pack header, each with one piece.
+    /// Number of messages with chunk data that follow the header messages.
     pub pieces: u32,
 }
 
@@ -51,7 +52,7 @@ pub struct Entry {
     pub length: u32,
     /// Position in [`ChunkIndex::packs`] of the pack that contains the chunk.
     pub pack: u16,
-    /// Zero-based number of the piece within that pack.
+    /// Zero-based number of the data message that contains the chunk, within its pack.
     pub piece: u32,
 }
 
@@ -92,7 +93,7 @@ impl ChunkIndex {
 pub enum IndexError {
     #[error("the data is not a model index, or its format is not supported by this version of tidegate")]
     UnknownFormat,
-    #[error("the model index has {0} bytes, the limit is {INDEX_BYTES_MAX}")]
+    #[error("the model index is {0} bytes, but the limit is {INDEX_BYTES_MAX}")]
     TooLarge(usize),
     #[error("the model index is damaged; download it again")]
     Damaged,
@@ -116,7 +117,7 @@ impl ChunkIndex {
         self.size
     }
 
-    /// Returns the packs that contain the chunks of this version.
+    /// Returns the packs (each the messages published for one model version) that hold this file's chunks.
     pub fn packs(&self) -> &[PackRef] {
         &self.packs
     }
@@ -135,7 +136,8 @@ impl ChunkIndex {
         })
     }
 
-    /// Returns the pack that contains `entry`. Never `None` for an entry of this index.
+    /// Returns the pack (the messages published for one model version) that holds the chunk. Never `None` for an entry
+    /// of this index.
     pub fn pack_of(&self, entry: &Entry) -> Option<&PackRef> {
         self.packs.get(usize::from(entry.pack))
     }

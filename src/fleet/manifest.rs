@@ -46,7 +46,8 @@ pub enum Format {
     Opaque,
 }
 
-/// The description of one model version. Unknown fields are rejected, because they could restrict its use.
+/// The description of one model version. Unknown fields are rejected, because ignoring them could skip a restriction
+/// added by a newer release.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
@@ -84,7 +85,7 @@ pub enum ManifestError {
          its source"
     )]
     BadSignature { key: KeyId },
-    #[error("the model manifest {why}; create and sign it again")]
+    #[error("the model manifest is invalid because it {why}; create and sign it again")]
     Malformed { why: String },
 }
 
@@ -115,7 +116,7 @@ impl Manifest {
             return Err(format!("has the size {}, expected 1 to {MODEL_BYTES_MAX} bytes", self.size));
         }
         if self.metadata.len() > METADATA_MAX {
-            return Err(format!("has {} metadata entries, the limit is {METADATA_MAX}", self.metadata.len()));
+            return Err(format!("has {} metadata entries, but the limit is {METADATA_MAX}", self.metadata.len()));
         }
         let fits = |text: &str, max| text.len() <= max && !text.chars().any(char::is_control);
         let fit = |(k, v): (&String, &String)| fits(k, METADATA_KEY_BYTES_MAX) && fits(v, METADATA_VALUE_BYTES_MAX);
@@ -143,7 +144,8 @@ impl Manifest {
 
     fn read(payload: &[u8]) -> Result<Self, ManifestError> {
         let malformed = |why| ManifestError::Malformed { why };
-        let read: Self = json::read(payload, MANIFEST_BYTES_MAX).map_err(|e| malformed(e.to_string()))?;
+        let read: Self =
+            json::read(payload, MANIFEST_BYTES_MAX).map_err(|e| malformed(format!("cannot be parsed: {e}")))?;
         read.check().map_err(malformed)?;
         Ok(read)
     }
@@ -164,7 +166,7 @@ impl SignedManifest {
     /// keys are tried.
     pub fn verify(bytes: &[u8], trust: &TrustStore) -> Result<Self, ManifestError> {
         if bytes.len() > ENVELOPE_BYTES_MAX {
-            let why = format!("has {} bytes including signatures, the limit is {ENVELOPE_BYTES_MAX}", bytes.len());
+            let why = format!("is {} bytes including signatures, but the limit is {ENVELOPE_BYTES_MAX}", bytes.len());
             return Err(ManifestError::Malformed { why });
         }
         let envelope = Envelope::decode(bytes)?;

@@ -4,12 +4,14 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The position of an assignment in a node's history, ordered by keyring epoch and then by counter.
+/// A sequence number that orders the configuration assignments sent to a node, so that it can reject old ones. Compared
+/// by keyring epoch, then by counter.
 ///
 /// Only a root key can raise the epoch. Doing so recovers from a stolen controller key that has used up the counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AssignmentNumber {
-    /// The keyring epoch. Omitted when 0, so that the previous release can read the number.
+    /// The generation of the counter, which a root key can raise to restart the numbering. Omitted when 0, so that the
+    /// previous release can read the number.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
     /// Increases with every assignment to the node. 0 means no assignment yet.
@@ -22,8 +24,8 @@ impl AssignmentNumber {
         Self { epoch, n }
     }
 
-    /// Returns the preceding assignment number, so that `self` can be accepted again. For the first assignment of an
-    /// epoch, the counter becomes 0.
+    /// Returns the number one below `self`. A node that records it as the last accepted number can accept `self` again.
+    /// For the first assignment of an epoch, the counter becomes 0.
     pub const fn previous(self) -> Self {
         Self { n: self.n.saturating_sub(1), ..self }
     }
@@ -34,7 +36,7 @@ impl AssignmentNumber {
     }
 }
 
-/// Creates a number in epoch 0, which applies until a keyring raises the epoch.
+/// Converts a plain counter into an assignment number with the initial epoch, 0.
 impl From<u64> for AssignmentNumber {
     fn from(n: u64) -> Self {
         Self::new(0, n)

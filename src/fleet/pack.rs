@@ -16,37 +16,37 @@ use super::index::{ChunkIndex, INDEX_BYTES_MAX, IndexError};
 use super::manifest;
 use tidegate_common::sys::fields::FieldReader;
 
-/// Maximum size of one part of a pack header in bytes, chosen so that the message fits the gateway's limit
+/// Maximum bytes of a model's manifest and index per message, chosen so that the message fits the gateway's limit
 /// (`downlink::link::MESSAGE_BYTES_MAX`).
 pub const PART_BYTES_MAX: usize = (1 << 20) - HEADER_BYTES;
 
-/// Maximum size of a pack header, in bytes.
+/// Maximum size in bytes of the header (manifest and chunk index) that precedes a model's data.
 pub const HEAD_BYTES_MAX: usize = 8 + manifest::ENVELOPE_BYTES_MAX + INDEX_BYTES_MAX;
 
-/// Maximum number of messages that a pack header spans.
+/// Maximum number of messages needed to carry a model's manifest and chunk index.
 pub const HEADS_MAX: u32 = HEAD_BYTES_MAX.div_ceil(PART_BYTES_MAX) as u32;
 
-/// Maximum uncompressed size of a piece in bytes. This bounds how much is downloaded again after a disconnect.
+/// Maximum uncompressed bytes of model data per message. This bounds how much is downloaded again after a disconnect.
 pub const PIECE_BYTES_MAX: usize = 256 << 10;
 
-/// Maximum number of chunks in a piece. Sixteen chunks of minimum size fill a piece, but a file's last chunk may be
-/// shorter.
+/// Maximum number of file chunks per message. Sixteen chunks of minimum size fill a message, but a file's last chunk
+/// can be shorter.
 pub const PIECE_CHUNKS_MAX: usize = 4096;
 
-/// Maximum size of a pack message, in bytes.
+/// Maximum size in bytes of any message of a model download.
 pub const MESSAGE_BYTES_MAX: usize = HEADER_BYTES + PART_BYTES_MAX;
 
 /// The default zstd level. Higher levels barely shrink model weights, and each version is compressed only once.
 pub const LEVEL: i32 = 9;
 
-/// The zstd level for repetitive data, such as trees and floats with few distinct values.
+/// The zstd level for repetitive model data, such as decision trees and floats with few distinct values.
 ///
 /// For such data, one frame per piece compresses 5 to 20 % worse than one frame per file. The higher level makes up for
 /// that.
 const REPEATING_LEVEL: i32 = 16;
 
-/// A piece counts as repetitive if it compresses to less than this percentage of its size. Full-precision weights stay
-/// at 88 % or more, and a higher level gains nothing for them.
+/// Model data is compressed at the higher zstd level if the default level shrinks it below this percentage of its size.
+/// Full-precision weights stay at 88 % or more, and a higher level gains nothing for them.
 const REPEATING_PERCENT: usize = 80;
 
 const MAGIC: &[u8; 5] = b"TGMP\x01";
@@ -58,7 +58,7 @@ const PIECE: u8 = 2;
 pub enum PackError {
     #[error("the data is not a model pack message, or its format is not supported by this version of tidegate")]
     UnknownFormat,
-    #[error("the model pack has {found} {what}, the limit is {max}; publish the version again")]
+    #[error("the model pack has {found} {what}, but the limit is {max}; publish the version again")]
     TooMany { what: &'static str, found: usize, max: usize },
     /// The message is truncated or inconsistent.
     #[error("a message of the model pack is damaged: {0}; publish the version again")]
@@ -69,7 +69,7 @@ pub enum PackError {
 
 #[derive(Debug)]
 pub struct PackMessage<'b> {
-    /// Zero-based position of the message in its pack.
+    /// Zero-based position of this message among those published for the model version.
     pub position: u32,
     pub message_count: u32,
     pub body: Body<'b>,
@@ -77,7 +77,7 @@ pub struct PackMessage<'b> {
 
 #[derive(Debug)]
 pub enum Body<'b> {
-    /// A part of the pack header, to be passed to a [`PackHeaderReader`].
+    /// A fragment of the model's manifest and chunk index, to be reassembled by a [`PackHeaderReader`].
     Head(&'b [u8]),
     Piece(PackPiece),
 }
@@ -100,7 +100,8 @@ impl PackPiece {
     }
 }
 
-/// Encodes a piece message. Fails if the chunks exceed [`PIECE_BYTES_MAX`] or [`PIECE_CHUNKS_MAX`].
+/// Compresses file chunks and encodes them as one message. Fails if the chunks exceed [`PIECE_BYTES_MAX`] or
+/// [`PIECE_CHUNKS_MAX`].
 pub fn encode_piece(position: u32, message_count: u32, chunks: &[&[u8]]) -> io::Result<Vec<u8>> {
     let raw = chunks.concat();
     let count = u16::try_from(chunks.len()).ok().filter(|n| (1..=PIECE_CHUNKS_MAX).contains(&usize::from(*n)));
@@ -179,7 +180,8 @@ fn decode_piece(bytes: &[u8]) -> Result<PackPiece, PackError> {
     Ok(PackPiece { bytes: raw, chunks })
 }
 
-/// The manifest and index at the start of a pack. Neither has been verified or compared with the other.
+/// The manifest and chunk index that precede a model's data in a download. Neither has been verified or compared with
+/// the other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PackHeader {
     /// The encoded envelope, to be passed to [`manifest::SignedManifest::verify`].
@@ -193,7 +195,8 @@ pub(super) fn header_message_count(manifest: usize, index: usize) -> u32 {
     u32::try_from((8 + manifest + index).div_ceil(PART_BYTES_MAX)).unwrap_or(u32::MAX)
 }
 
-/// Encodes a pack header as one or more messages. `message_count` covers the whole pack.
+/// Encodes a model's manifest and chunk index as one or more messages. `message_count` includes the data messages that
+/// follow.
 pub fn encode_head(manifest: &[u8], index: &ChunkIndex, message_count: u32) -> Vec<Vec<u8>> {
     let index = index.encode();
     let length = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX).to_le_bytes(); // at most HEAD_BYTES_MAX

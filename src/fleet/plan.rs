@@ -47,12 +47,13 @@ pub struct RolloutPlan {
     pub failures_max: u32,
     /// Maximum share of failed nodes among those that received the rollout.
     pub failures_share_max_ppm: Ppm,
-    /// Minimum share of successful nodes among those that received the rollout and are not absent. At least one must
-    /// succeed.
+    /// Minimum share of nodes that must succeed, among those that received the rollout, not counting long-offline
+    /// (absent) nodes. At least one must succeed.
     pub successes_share_min_ppm: Ppm,
     /// The action to take when either failure limit is exceeded.
     pub on_failure: OnFailure,
-    /// Whether a wave waits for a result from each of its nodes that is not absent, even if enough have succeeded.
+    /// Whether a rollout wave waits for a result from every node, except long-offline (absent) ones, even if enough
+    /// have succeeded.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wait_for_all: bool,
     /// Limits that a node's measurements must meet to count as a success. Applies only to models that score events.
@@ -81,11 +82,11 @@ impl Default for RolloutPlan {
 pub enum PlanError {
     #[error("a rollout must have 1 to {WAVES_MAX} waves, not {0}")]
     Waves(usize),
-    #[error("wave {0} must be larger than the one before it")]
+    #[error("rollout wave {0} must be larger than the one before it")]
     Order(usize),
     #[error("the last wave must cover all nodes (share_ppm = {ALL_PPM})")]
     Last,
-    #[error("a share must be at most {ALL_PPM} ppm, not {0}")]
+    #[error("a share of nodes must be at most {ALL_PPM} ppm, not {0}")]
     Share(Ppm),
     #[error("a wave's soak time must be at most {SOAK_MS_MAX} ms, not {0}")]
     Soak(u64),

@@ -3,14 +3,14 @@
 /// The reason why a gateway rejected or reverted a configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfigFailureReason {
-    /// The gateway could not connect to Pulsar before the trial timed out.
+    /// The gateway could not connect to Pulsar in time while trying out the new configuration.
     NotConnected,
-    /// The gateway connected to Pulsar, but no probe event was confirmed in time.
+    /// The gateway connected to Pulsar with the new configuration, but its test event was not confirmed in time.
     NotAcknowledged,
     /// The health command did not succeed in time.
     Unhealthy,
     NotApplied,
-    /// The process restarted too often during the trial.
+    /// The process restarted too often while trying out the new configuration.
     TooManyStarts,
     /// The file that stores the configuration is damaged or missing.
     SlotDamaged,
@@ -18,11 +18,12 @@ pub enum ConfigFailureReason {
     NotStored,
     /// The configuration is not valid on this gateway.
     Invalid,
-    /// Too many trials were inconclusive because the link was down.
+    /// The new configuration could not be tested, because the link was down during too many attempts.
     LinkUnsteady,
-    /// The trial record, which names the committed configuration, was damaged or lost.
+    /// The state file that records which configuration is in effect was damaged or lost.
     RecordDamaged,
-    /// The committed configuration has not reached Pulsar for a long time.
+    /// The gateway has been unable to connect to Pulsar for a long time with a configuration that had passed its trial
+    /// run.
     LinkLost,
 }
 

@@ -24,7 +24,7 @@ pub const MEDIA_TYPE: &str = "application/vnd.tidegate.report.v1+json";
 /// Maximum size of a report in bytes, enough for names, a reason and a few numbers per lane.
 pub const REPORT_BYTES_MAX: usize = 64 * 1024;
 
-/// Reason code for an assignment that is rejected until the gateway can store its models. It is first reported for the
+/// Reason code reported while a gateway cannot store the models assigned to it on disk. It is first reported for the
 /// assignment, and after a while for each of its models.
 pub const MODELS_NOT_STORED: &str = "models-not-stored";
 
@@ -43,7 +43,7 @@ pub struct GatewayReport {
     /// The groups listed in the node's `node.groups` setting.
     #[serde(default)]
     pub groups: Vec<String>,
-    /// The configuration that last passed its trial.
+    /// The last known good configuration: the most recent one that passed its trial run.
     pub committed: RunningConfig,
     /// A new configuration that is running provisionally, until it is committed or reverted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -55,7 +55,7 @@ pub struct GatewayReport {
     pub what: ReportBody,
 }
 
-/// Identifies a configuration that a node runs, by assignment and document.
+/// Identifies a configuration that a node runs, by the number under which it was assigned and the digest of its text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningConfig {
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -137,7 +137,7 @@ pub enum ReportBody {
     },
     /// The node is shutting down cleanly.
     Leaving,
-    /// The final outcome of an assignment.
+    /// Reports the final outcome of a configuration change, such as committed, reverted or rejected.
     Decided {
         /// Increases with each new report of this kind. A resent report keeps its number.
         seq: u64,
@@ -174,8 +174,8 @@ pub enum ReportBody {
     /// previous release ignores this kind of report.
     #[serde(rename = "twin")]
     DuplicateIdentity,
-    /// The inbox message was rejected, for example as unsigned, meant for another node, outdated or expired. Its
-    /// assignment number cannot be trusted, so none is reported.
+    /// A configuration message from the cloud was rejected, for example as unsigned, meant for another node, outdated
+    /// or expired. Its assignment number cannot be trusted, so none is reported.
     Refused { reason: String, detail: String },
 }
 

@@ -4,12 +4,12 @@ use crate::broker::{Limits, MemoryLimit};
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{CONNECTION_BYTES, SESSION_BYTES};
 
-/// Limit on how many of an identity's subscriptions one message may match, per allowed connection. A typical client
-/// needs one to ten.
+/// Scales the limit on overlapping subscriptions: one message may match this many of an identity's subscriptions per
+/// connection that it is allowed. A typical client needs one to ten.
 const MATCHES_PER_CONNECTION: usize = 100;
 
-/// Lower bound of the match limit. Many machines may share one credential with only a few connected at a time, and
-/// delivering to this many queues is still fast.
+/// Lowest limit on how many of an identity's subscriptions one message may match. Many machines may share one
+/// credential with only a few connected at a time, and delivering to this many queues is still fast.
 const MATCHES_MIN: usize = 1600;
 
 /// Hard cap on the bytes queued in all sessions. A message is stored once but counted in every queue, so the total can

@@ -13,7 +13,7 @@ use tokio::io::AsyncReadExt;
 use tidegate_config::edge::Secret;
 use tidegate_config::{cloud, edge};
 
-/// Maximum token length in bytes. A JWT has a few hundred, and Pulsar frames are limited to 5 MiB.
+/// Maximum token length in bytes. A typical JWT is a few hundred bytes long, and Pulsar frames are limited to 5 MiB.
 pub const TOKEN_BYTES_MAX: u64 = 64 << 10;
 
 /// The source of the token that authenticates this process to Pulsar.

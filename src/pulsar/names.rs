@@ -14,8 +14,8 @@ pub const REPORTS: &str = "reports";
 /// be trimmed, and write access would give control of the whole fleet.
 pub const ROLLOUTS: &str = "rollouts";
 
-/// The namespace for model packs, which gateways read, and for updates from training pipelines. It is retained forever,
-/// because a pack is the only copy of a version's data.
+/// The namespace for ML model files, which gateways download, and for updates from training pipelines. It is retained
+/// forever, because it holds the only copy of each model version.
 pub const MODELS: &str = "models";
 
 /// Message property with the event's stream, as `node.incarnation.lane`.
@@ -72,7 +72,8 @@ pub fn rollouts_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/config")
 }
 
-/// Returns the topic with the pinned gateway keys, which the cloud uses to verify reports.
+/// Returns the topic that stores each gateway's pinned public key, which the cloud uses to verify the signatures of
+/// status reports.
 pub fn keys_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/keys")
 }
@@ -98,7 +99,7 @@ pub fn catalog_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/models")
 }
 
-/// Returns the topic that holds the pack of one model version.
+/// Returns the topic from which gateways download the data of one ML model version.
 pub fn pack_topic(tenant: &str, name: &str, version: u64) -> String {
     format!("persistent://{tenant}/{MODELS}/pack-{name}-{version}")
 }
@@ -118,7 +119,8 @@ pub fn partition(topic: &str, index: u32) -> String {
     format!("{topic}-partition-{index}")
 }
 
-/// One lane within one incarnation of a gateway's outbox. Sequence numbers are unique within a stream.
+/// Identifies an ordered sequence of events by gateway, outbox ID and lane. Sequence numbers are unique within a
+/// stream.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Stream {
     pub node: String,

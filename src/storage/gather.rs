@@ -16,8 +16,8 @@ pub struct Gather {
 }
 
 impl Gather {
-    /// Returns the wait for the next commit, given the previous commit's number of `appends` and its duration `commit`.
-    /// Returns `None` after a single append.
+    /// Returns how long the next group commit should wait for more appends, based on the previous commit's size and
+    /// duration. Returns `None` if that commit had only one append.
     pub fn after(appends: usize, commit: Duration) -> Option<Self> {
         (appends > 1).then(|| Self { appends, timeout: (commit / 4).min(WAIT_MAX) })
     }

@@ -13,7 +13,8 @@ use crate::journal::running_timeline::{Millis, RunningTimeline};
 use crate::journal::timeline::TimeSample;
 use crate::journal::{AppendError, Journal, JournalError, Position, Settings};
 
-/// Bytes of disk space per byte of state. The live records must fit comfortably into a third of the journal.
+/// Ratio of the journal's disk limit to the maximum state size. A full copy of the state must fit comfortably into a
+/// third of that limit.
 pub const DISK_FACTOR: u64 = 6;
 
 /// Minimum and maximum size of a journal segment, in bytes.
@@ -84,7 +85,7 @@ impl<S: JournaledState> PersistentState<S> {
         &self.journal
     }
 
-    /// Returns the monotonic timeline on which the state's expiry times are measured.
+    /// Returns the clock for expiry times, which is monotonic and continues across restarts.
     pub fn timeline(&self) -> &RunningTimeline {
         &self.timeline
     }

@@ -89,7 +89,7 @@ async fn after_the_log_is_lost_an_operator_raises_the_numbers_and_the_push_arriv
     assert_eq!((&node["ahead"], &node["committed"]["version"]), (&json!("log"), &json!(2)), "{node:#}");
 
     let (code, out, err) = site.cli(0, &["rollout", "raise-numbers", "--to", &(NUMBER_MAX - 1).to_string()]);
-    assert!(code == 64 && err.contains("keyring of a higher epoch"), "{out}{err}");
+    assert!(code == 64 && err.contains("keyring with a higher epoch"), "{out}{err}");
     let (code, out, err) = site.cli(0, &["rollout", "raise-numbers"]);
     assert!(code == 0 && out.contains("numbers now continue above"), "{out}{err}");
     let node = runs(&site, 3);

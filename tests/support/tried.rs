@@ -106,7 +106,7 @@ impl Node {
             }
             Step::Stored => found().slots.iter().flatten().any(|stored| stored.number >= number.into()),
             Step::OnTrial => record().settled >= number.into(),
-            Step::Applied => self.process.log().contains("starting a trial of"),
+            Step::Applied => self.process.log().contains("starting the trial period for the configuration in"),
             Step::Decided => {
                 let record = record();
                 record.settled >= number.into() && !on_trial(&record)

@@ -213,8 +213,8 @@ fn envelope(args: &Args, cloud: &CloudClient) -> Result<String, CliError> {
     Ok(sign::envelope(&args.file, version, args.expires.as_deref())?.signed_by(&key).encode())
 }
 
-/// Returns the cloud's highest version plus one. Reuses the highest version if the text is identical, so that an
-/// interrupted push can resume.
+/// Picks the version number for a pushed document: the cloud's highest plus one. Reuses the highest if the text is
+/// identical, so that an interrupted push can resume.
 fn next_version(args: &Args, cloud: &CloudClient) -> Result<u64, CliError> {
     let known = cloud.get("/v1/documents?limit=1")?;
     let highest = known["version_max"].as_u64().unwrap_or(0);

@@ -119,7 +119,7 @@ fn document(cloud: &CloudClient, to: &str) -> Result<Value, CliError> {
     }
 }
 
-/// Pairs of a document's SHA-256 and the gateways that return to it.
+/// A rollback plan: the SHA-256 of each configuration document to restore, with the gateways to restore it on.
 type Targets = Vec<(Value, TargetArgs)>;
 
 /// Groups the selected gateways by their previous document.

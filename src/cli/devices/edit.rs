@@ -73,7 +73,7 @@ impl<'a> DevicesText<'a> {
         self.devices.iter().enumerate().map(|(place, device)| (device, self.removed.contains(&place)))
     }
 
-    /// Returns the device `name`. Fails if it was removed, because a new credential would be denied too.
+    /// Looks up a device by name. Fails for a removed device, which would be denied access even with a new credential.
     pub fn present(&self, name: &str) -> Result<&Device, EditError> {
         if self.is_removed(name) { Err(EditError::Removed(name.to_owned())) } else { self.device(name) }
     }
@@ -112,8 +112,8 @@ impl<'a> DevicesText<'a> {
         Ok(new)
     }
 
-    /// Returns the text with one device's `key` set to the TOML `value`, or deleted for `None`. `meant` is the expected
-    /// result.
+    /// Returns the devices file with `key` of one device set to the TOML `value`, or deleted for `None`. `meant` is the
+    /// device that the edited entry must parse to.
     pub fn set(&self, name: &str, key: &str, value: Option<&str>, meant: &Device) -> Result<String, EditError> {
         let lines: Vec<&str> = self.text.split_inclusive('\n').collect();
         let unusual = || EditError::UnsupportedFormat(name.to_owned());
@@ -138,7 +138,8 @@ impl<'a> DevicesText<'a> {
         }
     }
 
-    /// Returns the text with a device's entry reduced to what blocks its credentials. Surrounding comments are kept.
+    /// Returns the devices file with the device's entry replaced by a disabled stub that blocks its credentials.
+    /// Surrounding comments are kept.
     ///
     /// The entry must remain, because a device that is not listed can still authenticate with a certificate or JWT.
     pub fn remove(&self, name: &str) -> Result<String, EditError> {

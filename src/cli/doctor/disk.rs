@@ -17,7 +17,8 @@ const WRITE_BYTES: usize = 4 << 10;
 const WRITES_MAX: usize = 100;
 const MEASURE_MAX: Duration = Duration::from_secs(2);
 
-/// Median sync latency from which the delay of every response to a device becomes noticeable.
+/// Median disk sync latency above which the disk is reported as slow, because it noticeably delays every response to a
+/// device.
 const SLOW: Duration = Duration::from_millis(100);
 
 /// Free space, in bytes, below which the outbox rejects events.
@@ -31,7 +32,7 @@ pub struct DiskTarget {
     pub key: &'static str,
     /// The outbox's size limit in bytes, and the configuration key that sets it.
     pub budget: Option<(u64, &'static str)>,
-    /// Whether to also test the outbox's durability barrier.
+    /// Whether to also test that the outbox's way of flushing writes to disk works on this file system.
     pub barrier: bool,
 }
 

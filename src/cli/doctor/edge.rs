@@ -27,7 +27,8 @@ const WEB_PORT: u16 = 8080;
 /// Timeout for reading a stopped gateway's outbox. The rest of the check's time is left for the network.
 const OUTBOX_MAX: Duration = Duration::from_secs(3);
 
-/// Creates the checks, and adds immediate results to `findings`. Blocking checks start immediately.
+/// Creates the diagnostic checks for a gateway. Results that are already known go into `findings`, and blocking checks
+/// start immediately.
 pub fn checks(local: &LocalConfig, target: &Target, findings: &mut Vec<Finding>) -> Vec<Check> {
     // Check the effective configuration, including the committed document.
     let EffectiveConfig { config, notes, warnings } = effective_config::load(local);
@@ -122,7 +123,8 @@ fn lanes(config: &EdgeConfig, run_state: RunState) -> Vec<LaneTarget> {
     config.lanes.iter().map(|each| lane(&each.name)).collect()
 }
 
-/// Returns files written on this machine, whose modification times are a lower bound for the clock.
+/// Returns files written on this machine, used to detect a wrong clock: the current time cannot be earlier than their
+/// modification times.
 fn reference_files(config: &EdgeConfig, target: &Target) -> Vec<PathBuf> {
     let outbox = config.node.data_dir.join("outbox");
     let marks = config.lanes.iter().map(|lane| outbox.join(&lane.name).join("mark"));

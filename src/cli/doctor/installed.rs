@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use tidegate_config::Mode;
 
-/// Paths that the installer and the package create for one mode.
+/// Paths that the installer and the package create for the edge or the cloud service.
 struct Installation {
     mode: Mode,
     config: &'static str,
@@ -32,8 +32,8 @@ const INSTALLATIONS: &[Installation] = &[
     },
 ];
 
-/// Returns the installed configuration below `root`, and the other mode's file if the choice is ambiguous. The package
-/// installs both.
+/// Finds the installed edge or cloud configuration file below `root`. Returns both if it is unclear which one is in
+/// use, because the package installs both.
 pub fn find(root: &Path, mode: Option<Mode>) -> Option<(PathBuf, Option<PathBuf>)> {
     let is_wanted = |side: &&Installation| mode.is_none_or(|mode| mode == side.mode);
     let there: Vec<&Installation> =

@@ -15,7 +15,8 @@ use tidegate_pulsar::wire::{Address, Connector, LinkError};
 
 const NAME: &str = "pulsar";
 
-/// Timeout of each step. Separate timeouts show which step fails.
+/// Timeout of each step in connecting to Pulsar, such as DNS lookup or TCP connect. Separate timeouts show which step
+/// fails.
 const STEP_MAX: Duration = Duration::from_secs(4);
 
 const WHY: &str = "events wait on disk until the connection works; nothing is lost while there is space";
@@ -126,7 +127,8 @@ impl PulsarEndpoint {
         }]
     }
 
-    /// Converts a link error to a finding. Link errors name `uplink` keys, which are rewritten for other sections.
+    /// Converts a Pulsar connection error to a finding. The message names `uplink` configuration keys, so these are
+    /// changed to this endpoint's section.
     fn error_finding(&self, check: &'static str, error: &impl ToString, why: &str) -> Finding {
         let text = match self.section {
             "uplink" => error.to_string(),

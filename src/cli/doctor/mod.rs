@@ -105,7 +105,8 @@ pub struct Target {
     /// Environment variables of this process and of the service.
     pub env: Env,
     mode: Option<Mode>,
-    /// The other installed configuration, if the choice was ambiguous.
+    /// The configuration file that was not chosen, if both an edge and a cloud configuration are installed and either
+    /// could be meant.
     other: Option<PathBuf>,
     /// Set if the configuration or the service's environment file is unreadable.
     read_failure: Option<Finding>,

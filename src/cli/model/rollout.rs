@@ -64,7 +64,8 @@ pub struct Args {
     at: CloudArgs,
 }
 
-/// Limits on what gateways measure while they run the new version.
+/// Health thresholds, such as error rate and latency, that a new model version must meet on each gateway during a
+/// rollout.
 #[derive(clap::Args, Clone, Debug)]
 #[command(next_help_heading = "Gates")]
 pub struct GateArgs {

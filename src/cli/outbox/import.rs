@@ -18,7 +18,8 @@ use tidegate_edge::ingest::Router;
 use tidegate_edge::ingest::decode::{Context, Format, decode};
 use tidegate_storage::outbox::{AppendError, Import};
 
-/// Bytes at which buffered events are written to the outbox. [`GROUP_EVENTS`] limits their number per lane.
+/// Number of bytes that an import buffers before writing them to the outbox. [`GROUP_EVENTS`] also limits the buffered
+/// events per lane.
 const GROUP_BYTES: usize = 1 << 20;
 const GROUP_EVENTS: usize = 1000;
 

@@ -216,7 +216,8 @@ fn line(lane: &str, event: &EventRef<'_>) -> Vec<u8> {
     whole.unwrap_or_else(|| format!("{out}\"data_base64\":\"{}\"}}\n", STANDARD.encode(event.data))).into_bytes()
 }
 
-/// Returns the data if it is JSON that survives being embedded in a single line unchanged.
+/// Returns the event's data if it is valid JSON without line breaks or surrounding whitespace, so that it can be
+/// embedded in NDJSON verbatim.
 fn raw_json<'e>(event: &EventRef<'e>) -> Option<&'e str> {
     let text = std::str::from_utf8(event.data).ok()?;
     let one_line = event.datacontenttype.is_some_and(is_json) && !text.contains(['\n', '\r']);

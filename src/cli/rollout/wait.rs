@@ -26,7 +26,8 @@ const OUTAGE_MAX: Duration = Duration::from_secs(120);
 /// Maximum number of gateways that are listed by name.
 const NODES_LISTED_MAX: usize = 10;
 
-/// Delay before a pending gateway is listed. A gateway that rejects its assignment is listed immediately.
+/// Time to wait before printing that a gateway has not finished its update. A gateway that rejects the update is
+/// printed immediately.
 const LIST_PENDING_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(clap::Args, Clone, Debug)]
@@ -140,7 +141,8 @@ impl RolloutWatcher {
         }
     }
 
-    /// Lists the gateways in `named` that do not run the rollout's target.
+    /// Lists the gateways named on the command line that are not running the configuration or model that the rollout
+    /// delivers.
     fn list_incomplete(&self, code: u8, rollout: &Value) -> String {
         let mut out = String::new();
         if code != EXIT_PARTIAL {

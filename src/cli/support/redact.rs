@@ -8,8 +8,8 @@ use regex_lite::Regex;
 /// Placeholder that replaces a secret.
 const REMOVED: &str = "(removed)";
 
-/// Minimum length of a known secret that is replaced everywhere. Shorter ones could be ordinary words, and are left to
-/// the patterns.
+/// Minimum length of a configured secret for it to be redacted wherever it occurs. Shorter ones could be ordinary
+/// words, so only [`PATTERNS`] can redact them.
 const KNOWN_MIN: usize = 6;
 
 /// Regular expressions that match likely secrets, each with its replacement.

@@ -38,7 +38,7 @@ struct OperatorLogEntry {
     from: IpAddr,
     order: String,
     status: u16,
-    /// A summary of the change if the path is not enough, or the reason for its rejection.
+    /// Details of the change beyond what the request path shows, or the reason why the request was rejected.
     what: String,
 }
 
@@ -131,7 +131,7 @@ impl OperatorLog {
                  log")
             }
             Err(_) => tracing::error!(
-                "timed out writing to the operator log in Pulsar; the preceding change may be recorded only in this \
+                "timed out writing to the operator log in Pulsar; the preceding change might be recorded only in this \
                  process log"
             ),
         }

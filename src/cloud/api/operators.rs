@@ -61,7 +61,7 @@ pub struct Operator {
 pub enum Operators {
     /// The path from `control.operators_file`.
     File(PathBuf),
-    /// Without an operators file: the token that root and the service user can read.
+    /// A token stored on disk that only root and the service user can read. Used when no operators file is configured.
     Local(LocalToken),
 }
 
@@ -93,24 +93,23 @@ pub struct PresentedCredentials<'r> {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
     #[error(
-        "this request needs a token; send authorization: Bearer … with the token of an operator in \
-         control.operators_file"
+        "this request needs a token; send the header authorization: Bearer … with a token from control.operators_file"
     )]
     NoToken,
     #[error("the token matches no operator in control.operators_file; ask your administrator for access")]
     UnknownToken,
     #[error("the client certificate matches no operator in control.operators_file; ask your administrator for access")]
     UnknownCertificate,
-    /// Browsers present their client certificate no matter which site's page makes the request.
+    /// Rejected as possible cross-site request forgery: browsers present their client certificate no matter which
+    /// site's page makes the request.
     #[error(
-        "a client certificate does not authorize a change requested by a page of another site; use the console or a \
-         token"
+        "a client certificate cannot authorize a cross-site request that makes changes; use the console or a token"
     )]
     OtherSite,
     /// There is no operators file, and the request lacks the local token.
     #[error("control.operators_file is not set, so this request requires the local token: {0}")]
     NotLocal(String),
-    #[error("control.operators_file {0}; no operator can log in until the file is fixed")]
+    #[error("cannot use control.operators_file: {0}; no operator can log in until the file is fixed")]
     File(String),
 }
 

@@ -18,8 +18,8 @@ use crate::stream::{Filter, StreamPosition, SubscriberLimitError, Subscription, 
 use tidegate_common::security::connection_limit;
 use tidegate_common::sys::tasks::Tasks;
 
-/// Per-connection state, shared by clones. A stream subscriber releases the connection permit, and a WebSocket
-/// subscriber takes over the connection.
+/// Shared handle to an HTTP connection's state. It lets a live stream subscriber stop counting toward the connection
+/// limit, and a WebSocket take over the socket.
 #[derive(Clone)]
 pub struct ConnectionSlot(Arc<Mutex<SlotState>>);
 

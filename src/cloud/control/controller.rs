@@ -19,20 +19,22 @@ use crate::rollout::{
 use tidegate_fleet::number::AssignmentNumber;
 use tidegate_fleet::report::MODELS_NOT_STORED;
 
-/// Interval between controller passes. A wave of nodes responds within this time, so many reports become one event.
+/// Interval at which the rollout controller processes gateway reports. Gateways of one wave respond within this time,
+/// so their reports are batched into one log event.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Interval between scans for absent nodes and for assignment numbers that are ahead of the log.
+/// Interval between checks for gateways that have gone silent, and for gateways that report an assignment missing from
+/// the rollout log.
 const ABSENT_TICK: Duration = Duration::from_secs(5);
 
-/// Delay before the controller starts a new term after the previous one ended.
+/// Delay before the rollout controller tries to act as leader again after an error.
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// Delay before an assignment is resent to a node that is online but has not received it.
 const RESEND_DELAY: Duration = Duration::from_secs(60);
 
-/// Initial resend delay for a node that reported a result but now runs something older, because it lost its disk and
-/// inbox. The delay doubles each time, because the node may keep rejecting the assignment.
+/// Initial delay before resending an assignment to a gateway that handled it once but then lost its disk and inbox. The
+/// delay doubles each time, because the gateway may keep rejecting the assignment.
 const LOST_RESEND_DELAY: Duration = Duration::from_secs(120);
 
 const LOST_RESEND_DELAY_MAX: Duration = Duration::from_secs(3600);
@@ -41,11 +43,12 @@ const LOST_RESEND_DELAY_MAX: Duration = Duration::from_secs(3600);
 /// A timeout is needed because a gateway reports each rejected message only once.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Minimum delay after which a second rejection must concern the resent message, which means that the node has failed.
+/// Minimum time between a gateway's first and second rejection for the second to be attributed to the resent
+/// assignment. The gateway then counts as failed.
 const SECOND_REJECTION_AFTER: Duration = Duration::from_secs(30);
 
-/// Grace period after a gap in the reports, before any node is marked absent. Reports from the gap carry their senders'
-/// timestamps, and every online node reports again within this time.
+/// Time to wait after reading of gateway reports was interrupted, before any gateway is marked absent. Reports from the
+/// interruption carry their senders' timestamps, and every online gateway reports again within this time.
 const REPORT_GAP_GRACE: Duration = Duration::from_secs(2 * NEXT_S_MAX);
 
 /// An error that ends this process's term as leader.
@@ -136,7 +139,8 @@ struct CurrentLeader {
 }
 
 impl CurrentLeader {
-    /// Returns the leader's time for soaks: the wall clock at the start of the term, plus the monotonic time since.
+    /// Returns the current time for timing rollout waves, unaffected by clock changes: the wall clock when leadership
+    /// began, plus the monotonic time since.
     fn now_ms(&self) -> UnixMs {
         self.started_ms.saturating_add(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
@@ -146,7 +150,8 @@ impl CurrentLeader {
     }
 }
 
-/// State that the controller keeps between passes.
+/// In-memory state, such as timers and retry tracking, that the rollout controller keeps between iterations of its
+/// loop.
 #[derive(Default)]
 struct ControllerMemory {
     /// Time since which the reports topic has been read without lag.
@@ -157,11 +162,13 @@ struct ControllerMemory {
     logged_conflicts: Vec<NumberConflict>,
     rejections: BTreeMap<NodeId, RejectionTracker>,
     gates: GateMonitor,
-    /// Enrollments already attempted, each with the time at which the gateway was first seen.
+    /// Attempts already made to add a gateway to a rollout that has started, so that none is repeated. The number is
+    /// the time the gateway was first seen.
     tried: BTreeSet<(NodeId, RolloutId, u64)>,
 }
 
-/// Tracks a node's rejections of inbox messages since its current assignment.
+/// Tracks how long and how often a gateway has rejected control messages since its current assignment, to decide when
+/// it counts as failed.
 struct RejectionTracker {
     number: u64,
     /// Time of a rejection that predates the assignment, if there was one.
@@ -190,13 +197,13 @@ impl RejectionTracker {
 struct ResendState {
     number: u64,
     at: Instant,
-    /// The next delay if the node has lost its assignment.
+    /// Current backoff delay for resending the assignment to a gateway that received it once but lost it.
     lost_delay: Duration,
 }
 
 impl ControllerMemory {
-    /// Returns whether to resend an assignment that an online node lacks. `is_due` means that the node has not reported
-    /// a result yet.
+    /// Returns whether it is time to resend an assignment to an online gateway that does not have it. `is_due` means
+    /// that the gateway has not reported a result yet.
     fn should_resend(&mut self, node: &NodeId, number: u64, is_due: bool) -> bool {
         let new = || ResendState { number, at: Instant::now(), lost_delay: LOST_RESEND_DELAY };
         let again = self.resends.entry(node.clone()).or_insert_with(new);
@@ -213,7 +220,8 @@ impl ControllerMemory {
         is_time
     }
 
-    /// Returns a failure verdict if an online node has definitively rejected its assignment.
+    /// Returns a failure result for the rollout if an online gateway has rejected its assignment again, or has not
+    /// accepted it within `timeout` of rejecting it.
     fn rejection_verdict(
         &mut self,
         node: &NodeId,
@@ -240,7 +248,8 @@ impl ControllerMemory {
 }
 
 impl Control {
-    /// Returns the events to append to the log now. `lead_ms` is the leader's time.
+    /// Runs one iteration of the rollout controller, and returns its decisions as events to append to the rollout log.
+    /// `lead_ms` is the leader's current time.
     fn due_events(&self, watch: &mut ControllerMemory, lead_ms: UnixMs) -> Vec<EventKind> {
         let now_ms = self.now_ms();
         let mut shared = self.lock();
@@ -279,10 +288,11 @@ impl Control {
     }
 }
 
-/// Nodes that need to join a rollout, or need a lost document assigned again.
+/// Gateways that must be added to a rollout that has already started, or be sent a configuration that they lost from
+/// disk.
 #[derive(Default)]
 struct MissingAssignments {
-    /// Whether any rollout accepts late joiners.
+    /// Whether any rollout also targets gateways that appear or join its groups after it has started.
     has_audience: bool,
     joins: BTreeMap<RolloutId, Vec<NodeId>>,
     lost: BTreeMap<TargetDigest, Vec<NodeId>>,
@@ -315,11 +325,11 @@ impl MissingAssignments {
     }
 }
 
-/// Returns the last good document of a node that lost it together with its disk. The node's later assignment failed, so
-/// its inbox cannot restore the document.
+/// Returns the last working configuration to send again to a gateway that lost it with its disk.
 ///
-/// The node must report the loss. Running the local configuration is not enough, because it may have abandoned a
-/// document that cut off its link. A node that lost all its state retries its latest assignment first.
+/// The gateway's later assignment failed, so its inbox cannot restore the document. The gateway must report the loss.
+/// Running the local configuration is not enough, because it may have abandoned a document that cut off its link. A
+/// gateway that lost all its state retries its latest assignment first.
 fn lost_document(state: &ControlState, node: &NodeId, seen: &ReportedState) -> Option<TargetDigest> {
     let epoch = state.documents.trust().epoch();
     let lost = seen.lost.filter(|lost| lost.epoch == epoch);
@@ -327,14 +337,15 @@ fn lost_document(state: &ControlState, node: &NodeId, seen: &ReportedState) -> O
     document.or_else(|| state.rollouts.kept_document(node, None).filter(|_| seen.has_lost_everything(epoch)))
 }
 
-/// Returns whether a node's verdict on a model counts. A node that cannot store models reports a failure for all of
-/// them, but only the model of the current rollout counts as failed.
+/// Returns whether a gateway's result for a model should be recorded. A gateway that cannot store models reports all as
+/// failed, but only the one being rolled out counts.
 fn is_counted(state: &ControlState, said: &NodeVerdict) -> bool {
     let brought = || state.rollouts.model_of(&said.node).zip(said.model.as_ref());
     !said.reason.starts_with(MODELS_NOT_STORED) || brought().is_some_and(|(model, said)| said.concerns(model))
 }
 
-/// Turns the reports received since the last pass into verdict, enrollment and reassignment events.
+/// Converts new gateway reports into rollout log events: successes and failures, gateways that join a rollout, and lost
+/// configurations to send again.
 fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, timeout: Duration) -> Vec<EventKind> {
     let mut lacking =
         MissingAssignments { has_audience: state.rollouts.has_audience(), ..MissingAssignments::default() };
@@ -383,7 +394,8 @@ fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, timeo
     reported.chain(lacking.into_events()).collect()
 }
 
-/// Logs, once per conflict, that gateways have accepted assignment numbers that this log never issued.
+/// Warns, once per conflict, when gateways report assignment numbers that the rollout log never issued, for example
+/// after the log was lost.
 fn log_number_conflicts(state: &ControlState, logged: &mut Vec<NumberConflict>, now_ms: UnixMs) {
     let groups = state.number_conflicts(now_ms);
     for group in groups.iter().filter(|group| !logged.contains(&group.how)) {
@@ -398,7 +410,7 @@ struct AbsenceThresholds {
     absent_after_ms: u64,
     /// A node last seen within this time counts as online.
     present_ms: u64,
-    /// Time since which all reports are known.
+    /// Start of the period for which all gateway reports have been read. Older reports may have expired in Pulsar.
     known_ms: UnixMs,
 }
 

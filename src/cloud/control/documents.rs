@@ -57,7 +57,8 @@ pub enum EnvelopeLocation {
     InTopic(EntryId),
 }
 
-/// The documents and keyring in a topic. Every process that has read to the same position has the same state.
+/// Index of the signed configuration documents and trusted keys published to a Pulsar topic. Every process that has
+/// read to the same position has the same state.
 pub struct Documents {
     trust: TrustStore,
     keyring: Option<Envelope>,
@@ -73,7 +74,7 @@ pub enum DocumentUpdate {
     Document(Sha256Digest),
     /// A known document was stored again. Its new signatures replace the old ones.
     NewSignatures(Sha256Digest),
-    /// A keyring with this version took effect.
+    /// The list of trusted signing keys (the keyring) was updated to this version.
     Keyring(u64),
 }
 
@@ -100,7 +101,8 @@ impl Documents {
         }
     }
 
-    /// Applies the next message of the topic. Rejects it if a gateway with the same trusted keys would.
+    /// Adds the next message of the topic, a signed document or keyring, to the index. Verifies it by the same rules as
+    /// a gateway with the same trusted keys.
     pub fn apply(&mut self, bytes: &[u8], origin: UploadInfo) -> Result<DocumentUpdate, Rejection> {
         let envelope = Envelope::decode(bytes)
             .map_err(|e| Rejection::Malformed { what: PayloadKind::Config, why: e.to_string() })?;

@@ -24,7 +24,8 @@ pub const BYTES_MAX: usize = 256 << 20;
 /// longer either.
 pub const SILENT_MAX: Duration = Duration::from_secs(3 * 86_400);
 
-/// Shorter time without a report after which a node is forgotten while the fleet table is full. See [`SILENT_MAX`].
+/// Replaces [`SILENT_MAX`] while the table of gateways is full, so that gateways that have stopped reporting are
+/// removed sooner.
 const SILENT_MAX_FULL: Duration = Duration::from_secs(3600);
 
 /// Maximum stored length of a lane, group, version or incarnation name, in bytes. Matches the configuration's limit.
@@ -33,8 +34,8 @@ const NAME_MAX: usize = 64;
 /// Maximum stored length of a text in a report, in bytes.
 const TEXT_MAX: usize = rollout::REASON_BYTES_MAX;
 
-/// Time for which a duplicate identity report stays valid, measured against the node's latest presence report. It spans
-/// several report intervals.
+/// Time for which a gateway's warning that another gateway uses its name stays in effect. It is measured against the
+/// latest heartbeat and spans several report intervals.
 const DUPLICATE_IDENTITY_TTL_MS: u64 = 150_000;
 
 /// Maximum number of lanes stored per node.
@@ -52,7 +53,8 @@ const GROUPS_MAX: usize = 64;
 pub struct ReportedState {
     /// Time of the latest report, in Unix milliseconds on this machine's clock.
     pub last_seen_ms: u64,
-    /// Time of the first report since the node was last forgotten. Distinguishes gateways that reuse a name.
+    /// Time of the first report since this record was created, in Unix milliseconds. Distinguishes a new gateway from a
+    /// removed one of the same name.
     pub first_seen_ms: u64,
     /// Random ID of the node's outbox.
     pub incarnation: String,
@@ -61,30 +63,33 @@ pub struct ReportedState {
     /// The node's `node.groups` setting.
     pub groups: Vec<String>,
     pub committed: RunningConfig,
-    /// The configuration that is on trial, if any.
+    /// A newly pushed configuration that the gateway is testing and has not yet committed or reverted.
     pub trial: Option<RunningConfig>,
     /// The last accepted assignment and when it was first reported. `None` for older gateways, which do not report it.
     pub accepted: Option<(AssignmentNumber, u64)>,
     /// Whether the node shut down cleanly.
     pub stopped: bool,
-    /// Time of the latest presence report, in Unix milliseconds on this machine's clock. Zero if there was none.
+    /// Time of the gateway's latest heartbeat, in Unix milliseconds on this machine's clock. Zero if there was none.
     pub present_ms: u64,
-    /// Process uptime in the latest presence report, in seconds.
+    /// Uptime of the gateway process at its latest heartbeat, in seconds.
     pub uptime_s: u64,
     /// Announced time until the next report, in seconds.
     pub next_s: u64,
-    /// Time of the latest duplicate identity report, in Unix milliseconds. Zero if there was none.
+    /// Time at which the gateway last reported that another gateway uses its name, in Unix milliseconds. Zero if it
+    /// never did.
     pub duplicate_identity_ms: u64,
     pub lanes: Vec<LaneBacklog>,
     /// Result of the node's current or previous assignment.
     pub decided: Option<AssignmentResult>,
-    /// The last assignment whose committed document the node reported as missing from its disk.
+    /// Number of the last assignment whose configuration the gateway had applied but later reported as missing from its
+    /// disk.
     pub lost: Option<AssignmentNumber>,
-    /// Whether the node lost its trial record, alone or with its disk, and has run no document since.
+    /// Whether the gateway lost its on-disk record of pushed configurations, or its whole disk, and has not run a
+    /// pushed configuration since.
     pub lost_record: bool,
-    /// The last inbox message that the node rejected.
+    /// The last control message from the cloud that the gateway rejected.
     pub rejected: Option<RejectedMessage>,
-    /// Status of the node's models in its latest presence report.
+    /// Status of the gateway's models, as of its latest heartbeat.
     pub models: Vec<ModelStatus>,
     /// Latest result for each model version in the node's newest assignment, at most [`MODELS_MAX`].
     pub model_results: Vec<ReportedModel>,
@@ -95,7 +100,8 @@ pub struct ReportedState {
 /// The result of an assignment, as reported by a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssignmentResult {
-    /// Keyring epoch of the assignment.
+    /// Generation of assignment numbers that this assignment belongs to. Operators raise it in the keyring to
+    /// invalidate all earlier assignments.
     pub epoch: u64,
     pub number: u64,
     pub outcome: Outcome,
@@ -119,7 +125,7 @@ pub struct ReportedModel {
     pub received_ms: u64,
 }
 
-/// An inbox message that a node rejected.
+/// A control message from the cloud that a gateway rejected, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RejectedMessage {
     /// Reason code, followed by details.
@@ -128,12 +134,12 @@ pub struct RejectedMessage {
     pub received_ms: u64,
 }
 
-/// The state of the rollout log against which a report is checked.
+/// Values from the rollout log that are used to validate a gateway's report.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogContext {
     /// Number of the node's current assignment, if it has one.
     pub assigned: Option<u64>,
-    /// Number of log events read so far. No assignment has a higher number.
+    /// Number of rollout log events read so far, which is an upper bound for valid assignment numbers.
     pub index: u64,
 }
 
@@ -150,7 +156,8 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Applies a gateway's report. Fails if the report is ahead of `log` or the fleet table is full.
+    /// Updates a gateway's state from its report. Fails if the report names an assignment that the rollout log has not
+    /// reached, or if the table of gateways is full.
     pub fn apply(&mut self, report: GatewayReport, received_ms: u64, log: LogContext) -> Result<(), ReportRejection> {
         self.since_ms.get_or_insert(received_ms);
         let node = NodeId::from(report.node.as_str());
@@ -285,7 +292,8 @@ impl Fleet {
 }
 
 impl ReportedState {
-    /// Returns whether the node currently reports a duplicate identity, which it repeats with every presence report.
+    /// Returns whether the gateway is still reporting that another gateway uses its name. It repeats this warning with
+    /// every heartbeat.
     pub fn has_duplicate_identity(&self) -> bool {
         self.duplicate_identity_ms > 0
             && self.present_ms.saturating_sub(self.duplicate_identity_ms) < DUPLICATE_IDENTITY_TTL_MS
@@ -368,8 +376,8 @@ impl ReportedState {
         !self.stopped && now_ms.saturating_sub(self.last_seen_ms) <= patience
     }
 
-    /// Returns the node's verdicts on its document assignments. Running the assigned document counts as success, even
-    /// if the result report was missed.
+    /// Returns whether each configuration assigned to the gateway succeeded or failed. Running the assigned one counts
+    /// as success, even if the result report was missed.
     ///
     /// Only the keyring's `epoch` counts. Numbers of other epochs come from another log or a stolen key.
     pub fn verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeVerdict> + use<> {
@@ -389,7 +397,8 @@ impl ReportedState {
         decided.into_iter().chain(runs)
     }
 
-    /// Returns the node's verdicts on its model assignments in the keyring's `epoch`.
+    /// Returns a success or failure result for each model version assigned to the gateway. Ignores assignments that
+    /// were not issued in the given keyring `epoch`.
     pub fn model_verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeVerdict> {
         let of_epoch = self.model_results.iter().filter(move |result| result.at.0.epoch == epoch);
         of_epoch.filter_map(move |result| {
@@ -406,8 +415,8 @@ impl ReportedState {
         })
     }
 
-    /// Returns whether the node runs or trials a document other than `target` under `number`, which means that another
-    /// log issued it.
+    /// Detects an assignment number that another rollout log also issued: returns whether the gateway has a
+    /// configuration other than `target` under `number`.
     pub fn has_other_document(&self, number: AssignmentNumber, target: Option<Sha256Digest>) -> bool {
         [Some(self.committed), self.trial]
             .into_iter()
@@ -415,7 +424,8 @@ impl ReportedState {
             .any(|has| has.assignment_number() == number && has.sha256 != target)
     }
 
-    /// Returns whether the node lost all its state, and its assignment in `epoch` has failed since.
+    /// Returns whether the gateway lost its stored configuration state and then failed to apply its assignment, which
+    /// must be from the given keyring `epoch`.
     pub fn has_lost_everything(&self, epoch: u64) -> bool {
         let has_failed = |decided: &AssignmentResult| {
             decided.epoch == epoch && matches!(decided.outcome, Outcome::Reverted | Outcome::Refused)
@@ -434,13 +444,13 @@ impl ReportedState {
 }
 
 impl AssignmentResult {
-    /// Returns the assignment number, including its epoch.
     pub fn at(&self) -> AssignmentNumber {
         AssignmentNumber::new(self.epoch, self.number)
     }
 }
 
-/// Maps an outcome to a rollout verdict. Returns `None` if a newer assignment superseded it.
+/// Classifies a gateway's reported outcome as a success or a failure of the rollout. Returns `None` if a newer
+/// assignment superseded it.
 fn verdict(outcome: Outcome) -> Option<Verdict> {
     match outcome {
         Outcome::Committed => Some(Verdict::Success),

@@ -16,15 +16,16 @@ pub struct GateMonitor(BTreeMap<NodeId, BacklogBaseline>);
 #[derive(Clone, Copy, Debug)]
 struct BacklogBaseline {
     number: u64,
-    /// Time of the gateway's last presence report before monitoring started.
+    /// Time of the gateway's last heartbeat before monitoring started. The baseline is taken from a later heartbeat.
     before_ms: u64,
-    /// Backlog in the first presence report since then, in bytes. `None` until that report arrives.
+    /// Outbox backlog in the gateway's first heartbeat after monitoring started, in bytes. `None` until that heartbeat
+    /// arrives.
     backlog: Option<u64>,
 }
 
 impl GateMonitor {
-    /// Filters a gateway's model verdict through its rollout's gates. A success is withheld until all gates pass, and
-    /// becomes a failure if one fails.
+    /// Checks a gateway's reported model success against the rollout's health thresholds. Returns `None` while they are
+    /// undecided, and a failure if one is violated.
     pub fn apply_gates(&mut self, rollouts: &Rollouts, seen: &ReportedState, said: NodeVerdict) -> Option<NodeVerdict> {
         let Some((model, gates)) = rollouts.gates_of(&said.node) else {
             self.0.remove(&said.node);
@@ -70,7 +71,8 @@ impl GateMonitor {
     }
 }
 
-/// Returns a gateway's measurements for the assigned model version in its assigned mode.
+/// Returns the scoring statistics that a gateway reported for the assigned model version, from its active or shadow run
+/// as assigned.
 pub fn measurements(seen: &ReportedState, model: &ModelAssignment) -> Measurements {
     let of = seen.models.iter().find(|present| present.name == model.name);
     let Some(ModelScores { active, shadow, compared, disagreed }) = of.and_then(|present| present.scores) else {

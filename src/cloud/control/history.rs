@@ -14,10 +14,11 @@ pub const LINES_MAX: usize = 10_000;
 /// Maximum number of assignments remembered per node.
 pub const CHANGES_MAX: usize = 8;
 
-/// Maximum number of node names stored per entry. Filtering by node does not find the others.
+/// Maximum number of gateway names stored per history entry. Filtering the history by gateway does not match names
+/// beyond this limit.
 const NAMED_MAX: usize = 20;
 
-/// An operator's change or a controller's decision.
+/// One entry of the rollout history: a change made by an operator, or an automatic decision of the rollout controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryEntry {
     /// Index of the event in the rollout log.
@@ -32,7 +33,7 @@ pub struct HistoryEntry {
     /// Zero-based index of the wave.
     pub wave: Option<usize>,
     pub reason: String,
-    /// Number of nodes that the event names.
+    /// Total number of gateways listed in the event, which can exceed the length of `named`.
     pub nodes: usize,
     /// The first [`NAMED_MAX`] of the event's nodes.
     pub named: Vec<NodeId>,
@@ -40,7 +41,7 @@ pub struct HistoryEntry {
     pub rejection: Option<String>,
 }
 
-/// A current or past assignment of a node.
+/// A record of one configuration assigned to a gateway and its outcome, kept to find a version to roll back to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     pub number: u64,
@@ -49,7 +50,7 @@ pub struct Change {
     pub target: Option<TargetDigest>,
     /// The rollout that made or reverted the assignment.
     pub rollout: Option<RolloutId>,
-    /// The node's verdict, its reason, and the time at which it was logged.
+    /// Whether the assignment succeeded or failed on the gateway, with the reason and the time at which it was logged.
     pub outcome: Option<(Verdict, String, UnixMs)>,
     /// Whether the assignment's rollout was aborted, which rules it out as a rollback target even if it succeeded on
     /// this node.
@@ -67,7 +68,8 @@ pub struct History {
 struct Changes {
     /// The node's recent assignments, oldest first.
     known: VecDeque<Change>,
-    /// Whether one of the node's earlier documents has been dropped from the list.
+    /// Whether an older configuration was dropped to limit the list's length, so that the gateway's history is
+    /// incomplete.
     is_truncated: bool,
 }
 
@@ -161,8 +163,10 @@ impl History {
 }
 
 impl Changes {
-    /// Appends an assignment. When full, drops a repeated document first, so that model assignments, which repeat the
-    /// document, do not push out rollback targets.
+    /// Appends an assignment to the gateway's history. When full, first evicts an entry that repeats a configuration,
+    /// so that older configurations stay available for rollback.
+    ///
+    /// Model assignments cause such repeats.
     fn push(&mut self, change: Change) {
         if self.known.len() >= CHANGES_MAX {
             let is_known_twice = |(at, old): &(usize, &Change)| {
@@ -178,7 +182,8 @@ impl Changes {
 }
 
 impl Change {
-    /// Returns whether this assignment is a valid rollback target.
+    /// Returns whether a rollback can return to this assignment: it succeeded on the gateway, and its rollout was not
+    /// aborted.
     fn is_good(&self) -> bool {
         !self.reverted && matches!(self.outcome, Some((Verdict::Success, ..)))
     }

@@ -5,17 +5,19 @@ use std::time::{Duration, Instant};
 
 use crate::rollout::{self, NodeId};
 
-/// Initial delay before a failed inbox write is retried.
+/// Initial delay before retrying a failed write to a gateway's inbox, the Pulsar topic that carries its control
+/// messages.
 pub const WAIT_MIN: Duration = Duration::from_secs(3);
 
-/// Maximum retry delay for an error specific to one inbox. This is the longest that an operator waits after fixing it.
+/// Maximum retry delay after an error that affects only one gateway's inbox topic. It bounds how long recovery takes
+/// once the cause is fixed.
 pub const WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// Maximum retry delay while the broker is unreachable. All inboxes recover together, and retrying a whole fleet more
 /// often would keep a CPU core busy.
 pub const WAIT_MAX_LINK: Duration = Duration::from_secs(30);
 
-/// Maximum number of queued inboxes, equal to the number of nodes that can have an assignment.
+/// Maximum number of gateways with a pending retry, equal to the number of gateways that rollouts can address.
 pub const NODES_MAX: usize = rollout::NODES_MAX;
 
 #[derive(Clone, Copy, Debug)]
@@ -26,7 +28,7 @@ struct RetryState {
     due: Option<Instant>,
 }
 
-/// Inboxes whose write failed, each with its own exponential backoff.
+/// Retry schedule for failed writes to gateways' inbox topics, with a separate exponential backoff per gateway.
 #[derive(Debug, Default)]
 pub struct InboxRetryQueue {
     nodes: BTreeMap<NodeId, RetryState>,

@@ -10,13 +10,15 @@ use super::wire::{OutgoingMessage, WriteError};
 use super::{AppendError, BY, Control, KEYS};
 use crate::rollout::NodeId;
 
-/// Interval at which the leader checks for new keys to pin. The previous batch is normally read back well within it.
+/// Interval at which the leader stores the public keys of newly seen gateways. The previous batch is normally read back
+/// from the topic well within this time.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Delay before a failed write of pins is retried.
+/// Delay before retrying a failed write of gateway keys to the keys topic.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Pins new keys whenever this process is the leader, until `stop` is canceled.
+/// Pins the first public key that each gateway uses (trust on first use) while this process is the leader, until `stop`
+/// is canceled.
 pub async fn run(control: Control, stop: CancellationToken) {
     while !stop.is_cancelled() {
         let pinned = stop.run_until_cancelled(control.pin()).await;
@@ -32,7 +34,8 @@ pub async fn run(control: Control, stop: CancellationToken) {
 }
 
 impl Control {
-    /// Writes the next batch of pins. Writing a pin twice is harmless, because the first one wins.
+    /// Writes the next batch of newly seen gateway keys to the keys topic. Writing a key twice is harmless, because a
+    /// gateway's first entry wins.
     async fn pin(&self) -> Result<(), WriteError> {
         let nodes = {
             let shared = self.lock();
@@ -47,8 +50,8 @@ impl Control {
         self.write_key("pinned", "", &Event::Pinned { at_ms: self.now_ms(), nodes }).await
     }
 
-    /// Removes the pin of `node`, so that its next key is accepted. Returns once the event is stored, shortly before
-    /// processes read it.
+    /// Removes the pinned public key of `node`, so that the next key it uses is accepted. Returns once the event is
+    /// stored, shortly before the cloud processes read it.
     pub(super) async fn release(&self, node: &str, by: &str) -> Result<(), RequestError> {
         let event = Event::Released { at_ms: self.now_ms(), by: by.to_owned(), nodes: vec![NodeId::from(node)] };
         self.write_key("released", by, &event).await.map_err(|e| AppendError::from(e).into())

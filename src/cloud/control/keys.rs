@@ -15,7 +15,7 @@ use tidegate_fleet::artifact::{KeyId, PublicKey};
 /// Maximum number of pinned keys, about 150 bytes each. Equal to the number of nodes that rollouts can address.
 pub const NODES_MAX: usize = rollout::NODES_MAX;
 
-/// Maximum number of pins in one message, about 130 bytes each.
+/// Maximum number of gateway keys in one message of the keys topic. Each takes about 130 bytes.
 pub const BATCH_MAX: usize = 1_000;
 
 /// A message in the keys topic.
@@ -29,18 +29,19 @@ pub enum Event {
         /// At most [`BATCH_MAX`] nodes with their keys.
         nodes: Vec<(NodeId, PublicKey)>,
     },
-    /// Removes the pins of these nodes, so that the next key each one uses is pinned.
+    /// Removes the pinned keys of these nodes, so that each node can register a new key.
     Released {
         /// Time of the event, in Unix milliseconds.
         at_ms: u64,
-        /// Name of the operator who released the pins.
+        /// Name of the operator who removed the pinned keys.
         by: String,
         /// At most [`BATCH_MAX`] nodes.
         nodes: Vec<NodeId>,
     },
 }
 
-/// Reports that use a gateway's name with a different key, after a disk replacement or from an impostor.
+/// Summary of the status reports that use a gateway's name but not its pinned key, as happens after a disk replacement
+/// or with an impostor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyConflict {
     /// The key of the latest conflicting report.
@@ -51,11 +52,11 @@ pub struct KeyConflict {
     pub last_seen_ms: u64,
 }
 
-/// The pinned report key of each gateway.
+/// The public key that each gateway must sign its status reports with, pinned on first use.
 #[derive(Debug, Default)]
 pub struct Keys {
     pinned: BTreeMap<NodeId, PublicKey>,
-    /// The first key seen for each node whose pin is not in the topic yet.
+    /// Keys that were accepted on first use but are not stored in the keys topic yet.
     first: BTreeMap<NodeId, PublicKey>,
     conflicts: BTreeMap<NodeId, KeyConflict>,
 }
@@ -118,7 +119,7 @@ impl Keys {
         self.conflicts.get(node)
     }
 
-    /// Returns the next batch of pins to write to the topic.
+    /// Returns the next batch of gateway keys that were accepted on first use and still need to be stored in the topic.
     pub fn to_pin(&self) -> Vec<(NodeId, PublicKey)> {
         if self.pinned.len() >= NODES_MAX {
             return Vec::new();

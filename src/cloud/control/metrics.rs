@@ -50,7 +50,7 @@ impl ControlMetrics {
         self.gateways.get_or_create(&PresenceLabel { state: "away" }).set(away);
     }
 
-    /// Counts an assignment that was written to its inbox, or whose write failed.
+    /// Counts one attempt, successful or not, to write an assignment to a gateway's inbox topic.
     pub fn assigned(&self, is_sent: bool) {
         self.assignments.get_or_create(&OutcomeLabel { result: if is_sent { "sent" } else { "failed" } }).inc();
     }

@@ -88,7 +88,7 @@ const BY: &str = "tg_by";
 pub enum SetupError {
     #[error("cannot use control.controller_key {}: {why}", path.display())]
     Key { path: PathBuf, why: String },
-    #[error("cannot use control.policy {0}")]
+    #[error("cannot use the policy file in control.policy: {0}")]
     Policy(String),
     #[error("invalid key in [control]: {0}")]
     Keys(#[from] KeyError),
@@ -110,7 +110,7 @@ struct Inner {
     key: Option<SecretKey>,
     metrics: ControlMetrics,
     state: Mutex<SharedState>,
-    /// Lane monitors that receive the gateways' loss reports.
+    /// Per-lane delivery monitors, which are notified when a gateway reports that it lost events.
     lanes: Arc<[LaneMonitor]>,
     log: Writer,
     documents: Writer,
@@ -168,12 +168,13 @@ const DOCUMENTS: usize = 1;
 const REPORTS: usize = 2;
 const KEYS: usize = 3;
 
-/// The reason why an event is not known to have taken effect.
+/// Error from appending an event to the rollout log. The event was either not applied or not confirmed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum AppendError {
     #[error(transparent)]
     Write(#[from] WriteError),
-    #[error("the change is stored and will take effect, but was not read back within {} s; check its result later", READ_BACK_MAX.as_secs())]
+    #[error("the change is stored and will take effect, but reading it back from Pulsar took more than {} s; check its \
+         result later", READ_BACK_MAX.as_secs())]
     NotReadBack,
 }
 
@@ -289,7 +290,8 @@ impl Control {
                 if forgotten > 0 {
                     tracing::info!(
                         forgotten,
-                        "removed gateways without an assignment from the fleet list after a long time offline"
+                        "removed gateways from the fleet list because they have no assignment and have been offline \
+                         for a long time"
                     );
                 }
                 metrics.rollouts(&shared.state);
@@ -346,13 +348,13 @@ impl Control {
         }
     }
 
-    /// Returns the trusted keys, with the newest keyring applied. Fails until the documents topic has been read, with a
-    /// text that the caller prefixes with a subject.
+    /// Returns the trusted signing keys, including changes from the newest keyring. Fails until the documents topic has
+    /// been read. The error text is a sentence without its subject, which the caller adds.
     pub(crate) fn trust(&self) -> Result<TrustStore, String> {
         match self.topic_state(DOCUMENTS) {
             TopicState::Read => Ok(self.with(|state| state.documents.trust().clone())),
-            TopicState::Reading => Err("waits for the keyrings, which are still being read".to_owned()),
-            TopicState::Problem(why) => Err(format!("waits for the keyrings, which cannot be read: {why}")),
+            TopicState::Reading => Err("it depends on the keyrings, which are still being read".to_owned()),
+            TopicState::Problem(why) => Err(format!("it depends on the keyrings, which cannot be read: {why}")),
         }
     }
 
@@ -376,8 +378,9 @@ impl Control {
         let was_read = std::mem::replace(topic, now).is_read;
         if is_headless && !was_read {
             tracing::warn!(
-                "the rollout log lacks its first event, because it was trimmed or started by an older Tidegate; \
-                 using it as it is (`tidegate nodes` shows gateways whose assignment numbers are ahead of it)"
+                "the rollout log lacks its first event because it was trimmed or created by an older Tidegate; \
+                 continuing with the remaining events (run `tidegate nodes` to find gateways that are ahead of the \
+                 log)"
             );
         }
     }
@@ -491,7 +494,7 @@ impl Control {
         read_back(written, receiver, AppendError::NotReadBack).await
     }
 
-    /// Stores an envelope and waits until it is read back.
+    /// Writes a signed document or keyring to the documents topic, and waits until this process has read it back.
     async fn store(&self, key: String, by: &str, bytes: Vec<u8>) -> Result<(), StoreError> {
         let (waiter, (sender, receiver)) = (ReadBackWaiter::new(self), oneshot::channel());
         self.lock().stored.insert(waiter.id.clone(), sender);
@@ -507,7 +510,8 @@ impl SharedState {
         let logged_at = self.rejection_logged_at.get(dropped.code());
         if logged_at.is_none_or(|told| now.duration_since(*told) >= REJECTION_LOG_INTERVAL) {
             self.rejection_logged_at.insert(dropped.code(), now);
-            tracing::warn!(node = key, reason = %dropped, "rejected a gateway report; further ones with this reason are only counted");
+            tracing::warn!(node = key, reason = %dropped, "rejected a gateway report; further rejections for the same \
+                 reason are counted but not logged");
         }
     }
 }
@@ -532,7 +536,7 @@ impl Drop for ReadBackWaiter<'_> {
     }
 }
 
-/// The reason why a document is not known to be stored.
+/// Error from storing a signed document. The document was either not stored or not confirmed.
 #[derive(Debug, Clone, thiserror::Error)]
 enum StoreError {
     #[error(transparent)]

@@ -84,8 +84,8 @@ pub struct AssignResult {
 }
 
 impl Control {
-    /// Assigns a model version directly, skipping nodes that are in an active rollout. A node that already has the
-    /// assignment gets it again only if it failed there.
+    /// Assigns a model version to nodes without a rollout, skipping those in an active rollout. A node that already has
+    /// this version assigned gets it again only if the version failed on that node.
     pub(crate) async fn assign_model(
         &self,
         model: ModelAssignment,

@@ -21,9 +21,10 @@ pub enum NodeStateFilter {
     Online,
     /// The node has stopped, has not reported recently, or has never reported.
     Offline,
-    /// The node has a configuration on trial.
+    /// The node is trying out a new configuration that it has not committed yet.
     Trial,
-    /// The node's last assignment failed or was rejected, or it has a key, identity or number conflict.
+    /// The node failed or rejected its last assignment, or its signing key, identity or assignment number conflicts
+    /// with the cloud's records.
     Failing,
 }
 

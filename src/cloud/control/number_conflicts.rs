@@ -11,23 +11,26 @@ use super::state::{ControlState, artifact};
 use crate::rollout::{NodeId, RAISED_MAX};
 use tidegate_fleet::number::AssignmentNumber;
 
-/// Grace period before a reported number counts as a conflict. Reports and log events use separate topics and
-/// connections, so a report may be read before its event.
+/// Time to wait before flagging a gateway that reports an assignment number unknown to this cloud. Reports and log
+/// events use separate topics and connections, so a report can be read before its event.
 const CONFLICT_GRACE_MS: u64 = 3_000;
 
-/// The way in which a gateway's assignment number is ahead of this cloud.
+/// The reason why a gateway rejects this cloud's assignments as outdated: it has already accepted a higher assignment
+/// number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NumberConflict {
-    /// Ahead of the rollout log. Raising the numbers fixes it.
+    /// The gateway accepted a higher assignment number than the rollout log has issued. `tidegate rollout
+    /// raise-numbers` fixes this.
     Log,
-    /// Higher than any log can issue. Only a higher keyring epoch fixes it.
+    /// The gateway accepted an assignment number too large for any rollout log to reach. Recovery requires a new
+    /// keyring with a higher epoch, which takes precedence over the number.
     AnyLog,
-    /// From a higher epoch than this cloud's newest keyring.
+    /// The gateway accepted an assignment issued under a newer keyring (list of trusted keys) than this cloud has.
     Keyring,
 }
 
-/// Summary of all gateways with the same kind of number conflict.
+/// Summary of the gateways whose assignment numbers are ahead of this cloud for the same reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ConflictGroup {
     pub how: NumberConflict,
@@ -40,7 +43,8 @@ pub struct ConflictGroup {
 }
 
 impl ControlState {
-    /// Returns the gateway's number conflict, if any, and the number that it accepted.
+    /// Checks whether the gateway has accepted an assignment number that this cloud never issued. If so, returns the
+    /// kind of conflict and that number.
     pub fn number_conflict(&self, node: &NodeId, now_ms: u64) -> Option<(NumberConflict, AssignmentNumber)> {
         let seen = self.fleet.get(node)?;
         // Older gateways report only what they run or decided on, which is a lower bound for what they accepted.
@@ -63,12 +67,13 @@ impl ControlState {
         (taken.n > index || refuses()).then_some((how, taken))
     }
 
-    /// Returns the number conflicts of the whole fleet, grouped by kind.
+    /// Returns all gateways whose assignment numbers are ahead of this cloud, summarized by cause.
     pub fn number_conflicts(&self, now_ms: u64) -> Vec<ConflictGroup> {
         self.groups(self.fleet.after(None).map(|(node, _)| node), now_ms)
     }
 
-    /// Returns one operator message for each kind of number conflict among `nodes`.
+    /// Returns messages for the operator about those `nodes` whose assignment numbers are ahead of this cloud, one
+    /// message per cause.
     pub fn explain_all<'n>(&self, nodes: impl Iterator<Item = &'n NodeId>, now_ms: u64) -> Vec<String> {
         self.groups(nodes, now_ms).iter().map(|group| self.explain(group)).collect()
     }
@@ -91,7 +96,8 @@ impl ControlState {
         groups
     }
 
-    /// Describes a number conflict and its remedy for the operator.
+    /// Builds the message that tells the operator why these gateways reject new assignments as outdated, and how to fix
+    /// it.
     pub fn explain(&self, group: &ConflictGroup) -> String {
         let ConflictGroup { how, nodes, highest, node } = group;
         let (epoch, index) = (self.documents.trust().epoch(), self.rollouts.index());

@@ -90,10 +90,10 @@ pub struct RolloutRequest {
     pub model: Option<ModelAssignment>,
     #[serde(default)]
     pub nodes: Vec<String>,
-    /// Selects the nodes of these groups, including late joiners.
+    /// Selects the nodes of these groups, including nodes that first appear after the rollout has started.
     #[serde(default)]
     pub groups: Vec<String>,
-    /// Selects all nodes, including late joiners.
+    /// Selects all nodes, including nodes that first appear after the rollout has started.
     #[serde(default)]
     pub all: bool,
     /// Wave sizes and failure thresholds.
@@ -152,7 +152,8 @@ pub struct RolloutActionRequest {
     /// promotion.
     #[serde(default)]
     pub wave: Option<usize>,
-    /// When closing a rollout: the groups to close it for. Empty means all nodes.
+    /// The groups whose new nodes should no longer be added to the rollout. Empty means all nodes. Used only when
+    /// closing a rollout.
     #[serde(default)]
     pub groups: Vec<String>,
 }
@@ -483,8 +484,8 @@ impl Control {
         self.append_as_operator(by, EventKind::Departed { nodes }).await?.map_err(rejection_error)
     }
 
-    /// Raises assignment numbers above `to`, or by default above the highest that gateways report. Returns the new log
-    /// index.
+    /// Makes future assignment numbers exceed `to` (by default the highest that gateways report), so that gateways stop
+    /// rejecting them as outdated. Returns the new log index.
     pub async fn raise(&self, to: Option<u64>, by: &str) -> Result<u64, RequestError> {
         self.require_read(LOG, "the rollout log")?;
         let to = match to {

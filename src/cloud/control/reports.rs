@@ -26,10 +26,10 @@ pub enum ReportRejection {
     Ahead {
         /// The assignment number in the report.
         number: u64,
-        /// The highest number that the log can have issued.
+        /// The highest assignment number that the rollout log can have issued so far.
         index: u64,
     },
-    #[error("the limit on the number of gateways is reached; remove decommissioned ones (DELETE /v1/nodes/…)")]
+    #[error("the fleet has reached the maximum number of gateways; remove decommissioned ones (DELETE /v1/nodes/…)")]
     Full,
 }
 

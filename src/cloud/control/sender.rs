@@ -39,7 +39,7 @@ const FETCH_FAILURE_TTL: Duration = Duration::from_secs(3);
 /// Minimum interval between log lines with the same failure reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Writes inboxes whenever this process is the leader, until `stop` is canceled.
+/// Sends assignments to the gateways' inbox topics while this process is the leader, until `stop` is canceled.
 pub async fn run(control: Control, inboxes: FanoutWriter, stop: CancellationToken) {
     let mut sender = Sender::new(control, inboxes);
     let mut flights = FuturesUnordered::new();
@@ -131,7 +131,7 @@ impl Sender {
                 node,
                 others,
                 reason = why,
-                "cannot write to a gateway's inbox; retrying, other gateways are not affected"
+                "cannot write to a gateway's inbox; retrying (other gateways are not affected)"
             );
             self.last_logged = Some((why, Instant::now()));
         }

@@ -25,9 +25,9 @@ pub struct ControlState {
     pub documents: Documents,
     pub fleet: Fleet,
     pub keys: Keys,
-    /// Loss reports by stream that have not been passed to the lane monitors yet.
+    /// Events that gateways reported as lost, by stream, waiting to be passed to the per-lane delivery monitors.
     pub lost: BTreeMap<Stream, Vec<Loss>>,
-    /// Nodes whose inbox needs to be written. Used only by the leader.
+    /// Nodes whose current assignment still has to be written to their inbox topic. Used only by the leader.
     pub to_send: BTreeSet<NodeId>,
     /// When the leader last aborted a rollout that had reached gateways, in Unix milliseconds. Zero if it never did.
     pub aborted_ms: UnixMs,
@@ -83,7 +83,8 @@ impl ControlState {
         ApplyResult { index, result: result.map(|nodes| self.to_send.extend(nodes)) }
     }
 
-    /// Counts an unreadable message as an event without effect.
+    /// Skips an unreadable message of the rollout log but still counts it, so that all processes agree on the event
+    /// indexes.
     fn skip_unreadable(&mut self) -> ApplyResult {
         let nothing = Event {
             at_ms: 0,
@@ -215,12 +216,10 @@ pub fn is_node(name: &str) -> bool {
     !name.is_empty() && name.len() <= NODE_BYTES_MAX && name.chars().all(plain)
 }
 
-/// Converts a rollout digest to an artifact digest.
 pub fn artifact(digest: crate::rollout::TargetDigest) -> tidegate_fleet::artifact::Sha256Digest {
     tidegate_fleet::artifact::Sha256Digest::from_bytes(digest.0)
 }
 
-/// Converts an artifact digest to a rollout digest.
 pub fn target(digest: tidegate_fleet::artifact::Sha256Digest) -> crate::rollout::TargetDigest {
     crate::rollout::TargetDigest(digest.bytes())
 }

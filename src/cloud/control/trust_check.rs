@@ -11,7 +11,7 @@ use tidegate_fleet::artifact::{KeyId, Role, TrustStore};
 /// Maximum number of documents listed in a warning. Further ones are only counted.
 const NAMED_MAX: usize = 5;
 
-/// Returns whether `id` is a trusted artifact key that has not been revoked.
+/// Returns whether key `id` is trusted to sign documents and models, and has not been revoked.
 fn is_trusted_signer(trust: &TrustStore, id: KeyId) -> bool {
     !trust.is_revoked(id) && trust.keys(Role::Artifact).any(|key| key.id() == id)
 }
@@ -43,7 +43,8 @@ fn rejection_reason(known: &DocumentInfo, trust: &TrustStore, now: Timestamp) ->
 }
 
 impl ControlState {
-    /// Returns a warning for each assigned or rollback document that gateways with `trust` would reject.
+    /// Returns a warning for each configuration document that is assigned or kept for rollback, but that gateways
+    /// trusting the keys in `trust` would reject.
     pub fn rejected_under(&self, trust: &TrustStore, now: Timestamp) -> Vec<String> {
         self.rejection_warnings(self.node_documents(), trust, now)
     }
@@ -59,8 +60,8 @@ impl ControlState {
         self.rejection_warnings(lacking, self.documents.trust(), now)
     }
 
-    /// Returns a warning if `newer` removes an artifact key that may have signed assigned models. Only the catalog
-    /// knows the actual signers.
+    /// Returns a warning if the new set of trusted keys drops a key that might have signed models still in use. The
+    /// actual signers are recorded only in the model catalog.
     pub fn model_signer_warning(&self, newer: &TrustStore) -> Option<String> {
         let before = self.documents.trust();
         let mut signers = before.keys(Role::Artifact).map(|key| key.id());

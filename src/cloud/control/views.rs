@@ -83,7 +83,8 @@ pub struct NodeView {
     key_conflict: Option<KeyConflictView>,
     /// Number of the last assignment that the node accepted, if it reports that.
     accepted: Option<AssignmentNumber>,
-    /// Set if the node accepted a number that this cloud never issued, so that it rejects new assignments as outdated.
+    /// Set if the node accepted an assignment number that this cloud never issued, which makes it reject new
+    /// assignments as outdated.
     ahead: Option<NumberConflict>,
     /// The node's assigned models, installed models and reported results.
     #[serde(skip_serializing_if = "ModelsView::is_empty")]

@@ -33,7 +33,7 @@ pub struct Event {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum CatalogEventKind {
-    /// A version was published, and its whole pack is stored.
+    /// A model version was published, and all messages that carry its file are stored in Pulsar.
     Published {
         /// The signed manifest envelope, as it was uploaded.
         manifest: String,
@@ -43,19 +43,19 @@ pub enum CatalogEventKind {
     },
 }
 
-/// Summary of a completely stored pack.
+/// Message counts and size of a pack, the sequence of Pulsar messages that carries one model version's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pack {
-    /// Number of messages in the pack's header.
+    /// Number of leading messages that hold the header, which describes the layout of the model file.
     pub heads: u32,
-    /// Number of messages after the header, each holding one piece.
+    /// Number of messages after the header, each holding one piece of the model file.
     pub pieces: u32,
-    /// Total size of the pack's messages in bytes, which is what a gateway with no earlier version reads from it.
+    /// Total size of this version's messages in bytes. A gateway with no earlier version reads all of them.
     pub bytes: u64,
     /// Number of chunks in the model file.
     pub chunks: u32,
-    /// Hash of the encoded index in the pack's header.
+    /// Hash of the model file's encoded chunk index, which is stored in the header messages.
     pub index: Hash,
 }
 

@@ -38,25 +38,24 @@ pub enum PublishError {
         /// ID of the revoked key.
         signer: String,
     },
-    #[error("the model has {size} bytes, the limit is {max}; make it smaller, or raise models.max_bytes")]
+    #[error("the model is {size} bytes, but the limit is {max}; make it smaller, or raise models.max_bytes")]
     TooLarge { size: u64, max: u64 },
     #[error(
-        "the model file has {found} bytes, but its manifest specifies {size}; upload the complete file that was \
-         signed"
+        "the model file is {found} bytes, but its manifest specifies {size}; upload the complete file that was signed"
     )]
     Size { found: u64, size: u64 },
     #[error("the model file's BLAKE3 hash {found} does not match its manifest; upload the file that was signed")]
     Digest { found: Hash },
     #[error(transparent)]
     Format(FormatError),
-    /// The version's pack topic holds an interrupted publication of something else.
+    /// The version's topic holds messages from an interrupted publication that does not match this upload.
     #[error(
         "an earlier publication of version {version} of model {name} was interrupted and cannot be resumed: {why}; \
          sign the model again with a higher version"
     )]
     CannotResume { name: ModelName, version: u64, why: String },
     #[error(
-        "a message of the model's pack has {bytes} bytes, the broker's limit is {max}; raise the broker's \
+        "a Pulsar message with model data is {bytes} bytes, but the broker's limit is {max}; raise the broker's \
          maxMessageSize"
     )]
     Message { bytes: usize, max: usize },
@@ -64,15 +63,18 @@ pub enum PublishError {
     Busy,
     #[error("cannot store the model in models.dir for verification: {0}; check the disk and upload it again")]
     Disk(io::Error),
-    #[error("the model catalog {0}; upload the model again later")]
+    #[error("the model catalog is unavailable: {0}; upload the model again later")]
     Catalog(String),
-    /// Reading or writing the pack topic failed.
+    /// Reading or writing the topic that holds the model file failed.
     #[error("{0}; upload the model again to resume publishing")]
     Pulsar(#[from] TopicError),
     /// Writing to the catalog topic failed.
     #[error("{0}; upload the model again to resume publishing")]
     Write(#[from] WriteError),
-    #[error("the model version is stored and will be published, but was not read back in time; check again later")]
+    #[error(
+        "the model version is stored and will be published, but reading it back from Pulsar timed out; check again \
+         later"
+    )]
     NotReadBack,
 }
 

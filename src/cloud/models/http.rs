@@ -69,8 +69,11 @@ impl Models {
 
     /// Resolves a requested model version. It must be fully published, and its signing key must not be revoked.
     fn resolve_version(&self, name: &str, version: Option<u64>, mode: Mode) -> Result<ModelAssignment, RequestError> {
-        let trust =
-            self.0.control.trust().map_err(|why| RequestError::Unavailable(format!("the model catalog {why}")))?;
+        let trust = self
+            .0
+            .control
+            .trust()
+            .map_err(|why| RequestError::Unavailable(format!("the model catalog is unavailable: {why}")))?;
         let shared = self.lock();
         let none = || {
             RequestError::NotFound(format!(

@@ -162,8 +162,8 @@ impl Models {
         let shared = self.lock();
         match &shared.problem {
             _ if shared.is_read => Ok(()),
-            Some(why) => Err(PublishError::Catalog(format!("cannot be read: {why}"))),
-            None => Err(PublishError::Catalog("is still being read".to_owned())),
+            Some(why) => Err(PublishError::Catalog(format!("it cannot be read: {why}"))),
+            None => Err(PublishError::Catalog("it is still being read".to_owned())),
         }
     }
 

@@ -22,14 +22,14 @@ use tidegate_fleet::manifest::{Manifest, SignedManifest};
 use tidegate_fleet::pack::{self, Body, PIECE_BYTES_MAX, PackHeaderReader};
 use tidegate_pulsar::names;
 
-/// Maximum number of earlier versions, besides the parent, whose chunks are reused. Each costs a read of its pack
-/// header, and a gateway keeps only the last one or two.
+/// Maximum number of earlier model versions, besides the parent, whose chunks a new version can reuse. Each costs a
+/// read of its header from Pulsar, and a gateway keeps only the last one or two.
 const DELTA_BASES_MAX: usize = 8;
 
 /// Number of messages compressed ahead of sending, which takes at most 2 MiB.
 const AHEAD: usize = 8;
 
-/// Number of messages to prefetch when reading the pack of an interrupted publication.
+/// Number of messages to prefetch when reading back what an interrupted publication already wrote.
 const PERMITS: u32 = 64;
 
 /// The result of publishing a model version.
@@ -125,7 +125,7 @@ impl Models {
         Ok(PublishResult { version, already_published: false })
     }
 
-    /// Reads the chunk indexes of the delta base versions from their pack headers.
+    /// Reads from Pulsar the chunk indexes of the earlier model versions whose chunks the new version can reuse.
     async fn base_indexes(&self, manifest: &Manifest) -> Result<Vec<ChunkIndex>, PublishError> {
         let kept = self.lock().catalog.delta_bases(manifest, DELTA_BASES_MAX);
         let mut indexes = Vec::with_capacity(kept.len());
@@ -146,14 +146,16 @@ impl Models {
                 Some(index) if Hash::of(&index.encode()) == version.pack.index => indexes.push(index),
                 // The only consequence is that more chunks are transferred.
                 _ => {
-                    tracing::error!(%name, version = number, topic, "a model pack's header does not match the catalog; its chunks will not be reused")
+                    tracing::error!(%name, version = number, topic, "the stored header of an earlier model version \
+                         does not match the catalog; its chunks will not be reused")
                 }
             }
         }
         Ok(indexes)
     }
 
-    /// Writes the pack to its topic, resuming after any messages that are already there.
+    /// Writes the model file to the version's topic, resuming after any messages that an interrupted attempt left
+    /// there.
     async fn write_pack(
         &self,
         signed: &SignedManifest,
@@ -204,8 +206,8 @@ impl Models {
         })
     }
 
-    /// Reads what the pack's topic already holds. The caller is the exclusive producer, so the topic cannot grow
-    /// meanwhile.
+    /// Reads the messages that an interrupted publication left in the version's topic. The caller is the exclusive
+    /// producer, so the topic cannot grow meanwhile.
     async fn partial_pack(
         &self,
         signed: &SignedManifest,
@@ -243,7 +245,7 @@ impl Models {
     }
 }
 
-/// Encodes the pack's messages from position `next` on, and stops early if the receiver is dropped.
+/// Encodes the model file as Pulsar messages, starting with message `next`. Stops early if the receiver is dropped.
 fn encode_messages(
     layout: &PackLayout,
     head: &[Vec<u8>],

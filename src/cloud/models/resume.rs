@@ -12,12 +12,13 @@ use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::SignedManifest;
 use tidegate_fleet::pack::{self, Body, PackHeader, PackHeaderReader};
 
-/// Validates the messages of a partial pack against the model file being published.
+/// Checks that the messages left by an interrupted publication match the model file now being published, so that
+/// writing can resume after them.
 pub struct PackResumer<'p> {
     signed: &'p SignedManifest,
     cut: &'p ChunkedFile,
     trust: &'p TrustStore,
-    /// The model's versions whose packs are complete.
+    /// The versions of this model that are completely stored in Pulsar.
     published: &'p BTreeSet<u64>,
     head: PackHeaderReader,
     parts: Vec<Vec<u8>>,
@@ -28,7 +29,7 @@ pub struct PackResumer<'p> {
     base_ms: Option<u64>,
 }
 
-/// The stored part of a pack, and the point at which to resume it.
+/// The messages that an interrupted model publication already stored, and the point at which to resume writing.
 #[derive(Debug, PartialEq, Eq)]
 pub struct PartialPack {
     /// Position of the first missing message.
@@ -37,14 +38,15 @@ pub struct PartialPack {
     pub bytes: u64,
     /// Publish time of the first message, or `None` if the topic is empty.
     pub base_ms: Option<u64>,
-    /// The pack's layout, if its header is complete.
+    /// How the model file is split into messages, or `None` if the header that describes this is not completely stored.
     pub layout: Option<PackLayout>,
     /// The stored messages of an incomplete header.
     pub parts: Vec<Vec<u8>>,
 }
 
 impl<'p> PackResumer<'p> {
-    /// Creates a validator for the pack of `signed`, whose file has the chunks in `cut`.
+    /// Creates a validator for the stored messages of the model version in `signed`. `cut` lists the chunks of the
+    /// model file.
     pub fn new(
         signed: &'p SignedManifest,
         cut: &'p ChunkedFile,
@@ -66,7 +68,8 @@ impl<'p> PackResumer<'p> {
         }
     }
 
-    /// Validates the next stored message. The error explains why the pack belongs to a different publication.
+    /// Checks the next stored message against the model file. The error explains why the message must come from a
+    /// different publication.
     pub fn push(&mut self, bytes: &[u8], published_ms: u64) -> Result<(), String> {
         let message = pack::decode(bytes).map_err(|e| e.to_string())?;
         if message.position != self.next

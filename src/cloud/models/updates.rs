@@ -37,7 +37,7 @@ use tidegate_common::sys::random;
 use tidegate_fleet::manifest::SignedManifest;
 use tidegate_pulsar::names;
 
-/// Message property with the name of the update that a part belongs to.
+/// Message property that names the model update to which a message belongs. One update spans several messages.
 pub const UPDATE: &str = "tg_update";
 /// Message property with the zero-based index of the part.
 pub const PART: &str = "tg_part";

@@ -66,7 +66,7 @@ pub struct ReplayJob {
 #[derive(Clone, Debug, Default)]
 struct Progress {
     partition: Option<u32>,
-    /// Last entry up to which all events have reached the target.
+    /// Resume position: all events up to and including this entry have been written to the replay's target.
     at: Option<EntryId>,
     read: u64,
     events: u64,

@@ -24,7 +24,7 @@ use tidegate_pulsar::names;
 /// Assumed maximum difference between producers' clocks. A time range is widened by this much when reading.
 const SKEW_MS: i64 = 300_000;
 
-/// Number of consecutive entries published after the end time that stop the replay. A shorter run may come from one
+/// A replay stops after this many consecutive entries published later than its end time. Fewer could all come from one
 /// gateway whose clock is ahead.
 const LATE_MAX: u32 = 5000;
 
@@ -41,8 +41,8 @@ pub enum ReplayError {
     #[error("cannot read the source topic: {0}")]
     Source(TopicError),
     #[error(
-        "cannot write to the target topic: {0}; resume from the replay's reported position, up to which all events \
-         were written"
+        "cannot write to the target topic: {0}; resume the replay from its reported position (all earlier events were \
+         written)"
     )]
     Target(TopicError),
     #[error("the client closed the download")]

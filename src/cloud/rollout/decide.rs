@@ -7,8 +7,8 @@ use super::waves::Rollout;
 use super::{ALL_PPM, DRAFT_MS_MAX, OnFailure, UnixMs};
 
 impl Rollouts {
-    /// Returns the decisions that are due, at most one per rollout. They take effect once they are read back from the
-    /// log.
+    /// Returns the events that the leader should append now, such as advancing or aborting a rollout, at most one per
+    /// rollout. They take effect once they are read back from the log.
     pub fn decide(&self, now_ms: UnixMs) -> Vec<EventKind> {
         let one = |(id, rollout): (&RolloutId, &Rollout)| match rollout.stage {
             Stage::Running => decide_one(id, rollout, now_ms),
@@ -21,7 +21,7 @@ impl Rollouts {
         self.active().filter_map(one).collect()
     }
 
-    /// Returns when [`Rollouts::decide`] will next have a decision, unless an event arrives first.
+    /// Returns the time at which the leader next needs to call [`Rollouts::decide`], unless an event arrives first.
     pub fn next_decision_ms(&self) -> Option<UnixMs> {
         let due = |r: &Rollout| match r.is_past_threshold() || (r.needs_soak_start() && r.soaked_at_ms().is_none()) {
             true => Some(0),

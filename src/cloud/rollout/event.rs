@@ -89,7 +89,8 @@ impl From<TargetDigest> for String {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Event {
-    /// Time of the event on its author's clock. Only informational, except that the leader's timestamps measure soaks.
+    /// Time of the event on its author's clock. Only informational, except that the leader's timestamps measure how
+    /// long a rollout wave has been observed (its soak time).
     pub at_ms: UnixMs,
     pub by: Author,
     pub what: EventKind,
@@ -103,7 +104,7 @@ pub enum Author {
     Controller {
         /// The term that the process claimed.
         epoch: u64,
-        /// Unique for every process start. Decides between two processes that claim the same term.
+        /// Process name, unique for every start. Breaks the tie if two processes claim the same leadership term.
         name: String,
     },
     /// An operator who used the API.
@@ -116,11 +117,12 @@ pub enum Author {
 pub enum Verdict {
     /// The node runs the assignment.
     Success,
-    /// The node rejected or reverted the assignment. Overrides a success for the same number, in either order.
+    /// The node rejected or reverted the assignment. Takes precedence over a success for the same assignment, whichever
+    /// is reported first.
     Failure,
 }
 
-/// The model version that a verdict refers to.
+/// The model version for which a node reports success or failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VerdictModel {
@@ -139,13 +141,13 @@ impl VerdictModel {
     }
 }
 
-/// A node's verdict on one assignment.
+/// A node's report that one assignment succeeded or failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeVerdict {
     pub node: NodeId,
     pub number: u64,
-    /// The model that the verdict is about, or `None` if it is about the document.
+    /// The model that succeeded or failed, or `None` if the result is for the configuration document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<VerdictModel>,
     pub verdict: Verdict,
@@ -167,12 +169,13 @@ pub struct Audience {
 }
 
 impl Audience {
-    /// Returns whether the audience selects no nodes beyond the named ones.
+    /// Returns whether no groups are selected and `all` is unset, so that the rollout targets only explicitly named
+    /// nodes.
     pub fn is_empty(&self) -> bool {
         !self.all && self.groups.is_empty()
     }
 
-    /// Returns whether a node in `groups` belongs to the audience.
+    /// Returns whether this selection covers a node that is a member of `groups`.
     pub fn includes(&self, groups: &[String]) -> bool {
         self.all || self.groups.iter().any(|group| groups.contains(group))
     }
@@ -184,10 +187,10 @@ impl Audience {
 pub enum EventKind {
     /// Starts the log and gives it an ID. Valid only as the first event.
     Begun { id: String },
-    /// A controller claims leadership for its author's term.
+    /// The cloud process that wrote this event claims leadership, for the term given in the event's author field.
     Claimed,
-    /// Creates a draft rollout of `model`, or else of the document `target` (`None` is the local configuration).
-    /// `audience` selects late joiners.
+    /// Creates a draft rollout of `model` if set, otherwise of the configuration document `target` (`None` is the local
+    /// configuration). `audience` selects the nodes to add automatically when they appear later.
     Created {
         rollout: RolloutId,
         target: Option<TargetDigest>,
@@ -210,18 +213,19 @@ pub enum EventKind {
     Advanced { rollout: RolloutId, wave: usize },
     /// An operator approves the start of the given wave.
     Approved { rollout: RolloutId, wave: usize },
-    /// An operator promotes the given running wave without waiting for successes or the soak.
+    /// An operator marks the running wave as passed, without waiting for enough successes or for its observation period
+    /// to end.
     Passed { rollout: RolloutId, wave: usize },
     /// Stops assigning the rollout to further nodes.
     Paused { rollout: RolloutId, reason: String },
-    /// Resumes the rollout, and accepts the failures so far.
+    /// Resumes a paused rollout. Earlier failures no longer count toward its failure limits.
     Resumed { rollout: RolloutId },
-    /// Starts the soak, once the leader has seen enough successes. Written only if no other event of the leader marks
-    /// that time.
+    /// Starts a wave's observation period (soak) once enough nodes have succeeded. Written only if no other event from
+    /// the leader records that time.
     Soaking { rollout: RolloutId },
-    /// Ends the rollout, and reverts the exposed nodes to what they ran before.
+    /// Ends the rollout, and reverts the nodes that it has updated to what they ran before.
     Aborted { rollout: RolloutId, reason: String },
-    /// Closes the rollout to late joiners from `audience`, or to all of them if it is empty.
+    /// Stops adding newly appearing nodes to the rollout: those selected by `audience`, or all of them if it is empty.
     Retired {
         rollout: RolloutId,
         #[serde(default, skip_serializing_if = "Audience::is_empty")]
@@ -229,7 +233,7 @@ pub enum EventKind {
     },
     /// Ends the rollout, and leaves its assignments in place.
     Completed { rollout: RolloutId },
-    /// Records the verdicts of nodes.
+    /// Records the successes and failures that nodes reported for their assignments.
     Reported { reports: Vec<NodeVerdict> },
     /// Marks nodes that were offline when they got the rollout's assignment and have not reported for a long time.
     Absent { rollout: RolloutId, nodes: Vec<NodeId> },
@@ -255,17 +259,17 @@ pub enum EventKind {
 /// The reason why an event fails validation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidEventError {
-    #[error("the event names {0} nodes, the limit is {BATCH_MAX}; split it into several events")]
+    #[error("the event names {0} nodes, but the limit is {BATCH_MAX}; split it into several events")]
     Batch(usize),
-    #[error("an ID must have 1 to {ID_BYTES_MAX} bytes")]
+    #[error("an ID must be 1 to {ID_BYTES_MAX} bytes long")]
     Id,
     #[error("the reason is longer than the limit of {REASON_BYTES_MAX} bytes")]
     Reason,
-    #[error("the rollout names {0} groups, the limit is {GROUPS_MAX}")]
+    #[error("the rollout names {0} groups, but the limit is {GROUPS_MAX}")]
     Groups(usize),
     #[error(
-        "cannot raise assignment numbers to {0}, the limit is {RAISED_MAX}; invalidate such numbers with a keyring \
-         of a higher epoch"
+        "cannot raise assignment numbers to {0} because the limit is {RAISED_MAX}; sign a keyring with a higher epoch \
+         to invalidate the old numbers instead"
     )]
     Raised(u64),
     #[error("{0}")]

@@ -5,7 +5,7 @@ use super::event::{InvalidEventError, RolloutId};
 /// The reason why an event had no effect. The event stays in the log, and every reader rejects it the same way.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EventRejection {
-    #[error("controller {name} with term {epoch} is not the leader; {lead_name} leads with term {lead}")]
+    #[error("controller {name} with term {epoch} is not the leader; the leader is {lead_name} with term {lead}")]
     Fenced {
         /// The term of the event's author.
         epoch: u64,
@@ -14,7 +14,7 @@ pub enum EventRejection {
         lead: u64,
         lead_name: String,
     },
-    /// An operator wrote a controller's event, or the reverse.
+    /// An operator wrote an event that only the leader is allowed to write, or the reverse.
     #[error("the author is not allowed to append this kind of event")]
     Author,
     #[error(transparent)]
@@ -27,7 +27,8 @@ pub enum EventRejection {
     /// The event has already been applied, or the rollout's stage does not allow it.
     #[error("the current state of rollout {0} does not allow this action")]
     Stage(RolloutId),
-    /// The wave has too few successes, too many failures, no approval, or an unfinished soak.
+    /// The rollout cannot advance yet: too few nodes succeeded, too many failed, approval is missing, or the wave's
+    /// observation period is not over.
     #[error("rollout {0} is not ready to advance")]
     NotYet(RolloutId),
     #[error("rollout {0} has no nodes; enroll some first")]

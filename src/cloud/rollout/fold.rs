@@ -142,7 +142,8 @@ impl Rollouts {
         Ok(Vec::new())
     }
 
-    /// Raises the index and renumbers outstanding assignments. Assignments with a reported result keep their numbers.
+    /// Advances the log index past `above` and gives unconfirmed assignments the new index as their number, so that
+    /// gateways do not reject them as outdated. Assignments with a reported result keep their numbers.
     fn raise(&mut self, above: u64) -> Vec<NodeId> {
         self.index = self.index.max(above.saturating_add(1));
         let mut changed = Vec::new();
@@ -245,7 +246,7 @@ impl Rollouts {
         Ok(self.expose(id))
     }
 
-    /// Assigns the target of a completed rollout to late joiners.
+    /// Assigns a completed rollout's document or model to nodes that appeared after it finished.
     fn join_completed(&mut self, id: &RolloutId, nodes: &[NodeId]) -> Vec<NodeId> {
         let standing = self.rollouts.get(id).map(|r| (r.created, r.target.clone()));
         let Some((created, brings)) = standing else { return Vec::new() };

@@ -20,9 +20,11 @@ pub(super) struct Node {
     pub document_origin: Option<RolloutId>,
     /// The active rollout that the node is a member of.
     pub rollout: Option<RolloutId>,
-    /// History of the node's document, which needs a new verdict under every assignment number.
+    /// The node's current configuration document and its fallback. The node must confirm the document again with every
+    /// new assignment.
     pub document: TargetHistory<Option<TargetDigest>>,
-    /// Assignment numbers at which a document was explicitly assigned, not just carried along with a model.
+    /// Number of the last assignment that explicitly set the document. Assignments that only changed a model do not
+    /// count.
     document_assigned: LastAssigned<u64>,
     /// The node's models, with at most [`MODELS_MAX`] versions in total. Every assignment lists all of them.
     models: BTreeMap<ModelName, Model>,
@@ -31,15 +33,16 @@ pub(super) struct Node {
 #[derive(Clone, Debug, Default)]
 struct Model {
     history: TargetHistory<ModelSlots>,
-    /// Assignment numbers at which the primary and the shadow slot last changed. They order the models in an
-    /// assignment.
+    /// Numbers of the assignments that last changed the model's primary and shadow version. Used to list the models in
+    /// the order in which they were assigned.
     changed_at: [u64; 2],
-    /// The numbers of `changed_at`, but excluding assignments that were reverted.
+    /// Numbers of the assignments that last set the model's primary and shadow version, ignoring assignments that were
+    /// reverted.
     assigned_at: LastAssigned<[u64; 2]>,
 }
 
-/// When a target was last assigned, with one level of undo. Used to check whether a node has something newer than a
-/// rollout, ignoring reverted assignments.
+/// The number of the latest assignment of a document or model, with one level of undo. Used to check whether a node has
+/// something newer than a rollout, ignoring reverted assignments.
 #[derive(Clone, Copy, Debug, Default)]
 struct LastAssigned<T> {
     last: T,
@@ -62,7 +65,8 @@ pub(super) struct ModelSlots {
     /// The version in mode `active` or `off`.
     primary: Option<Arc<ModelAssignment>>,
     shadow: Option<Arc<ModelAssignment>>,
-    /// Whether verdicts refer to the shadow version instead of the primary one.
+    /// Whether the node's success and failure reports apply to the shadow version of the model instead of the primary
+    /// one.
     tracks_shadow: bool,
 }
 
@@ -74,7 +78,7 @@ pub(super) enum NodeTarget {
 }
 
 impl ModelSlots {
-    /// Returns the slots after assigning `model`. A new primary version clears the shadow slot.
+    /// Returns the model's versions after assigning `model`. A new primary version also removes the shadow version.
     fn with(&self, model: &Arc<ModelAssignment>) -> Self {
         match model.mode {
             Mode::Active | Mode::Off => Self { primary: Some(model.clone()), shadow: None, tracks_shadow: false },
@@ -85,8 +89,8 @@ impl ModelSlots {
         }
     }
 
-    /// Adjusts these slots so that they replace `now` on a node. Adds an explicit `off` where needed, because a node
-    /// keeps any model that the assignment omits.
+    /// Prepares these model versions to replace `now` in a rollback. Adds an explicit `off` entry where needed, because
+    /// a node keeps running any model that its assignment omits.
     fn in_place_of(self, now: &Self) -> Self {
         let is_used = now.primary.as_ref().is_some_and(|used| used.mode == Mode::Active);
         if self.primary.is_some() || (self.shadow.is_some() && !is_used) {
@@ -97,8 +101,8 @@ impl ModelSlots {
         Self { primary: Some(Arc::new(off)), tracks_shadow: false, ..self }
     }
 
-    /// Drops the shadow version if more than `capacity` versions are set. Other models may have been assigned in the
-    /// meantime.
+    /// Drops the shadow version if it would exceed `capacity`, the number of model versions that the node still has
+    /// room for. Other models may have been assigned in the meantime.
     fn within(mut self, capacity: usize) -> Self {
         if self.all().count() > capacity {
             (self.shadow, self.tracks_shadow) = (None, false);
@@ -120,11 +124,11 @@ impl ModelSlots {
 }
 
 impl Node {
-    /// Creates assignment `number` with the new target `given`. Other targets carry over, except that failed ones fall
-    /// back instead of being retried.
+    /// Gives the node a new assignment with the document or model in `given`. The rest of the previous assignment
+    /// carries over, except that failed parts are rolled back instead of retried.
     ///
-    /// `since` is the log index that the target dates from: its rollout's creation, or now. `None` means that this
-    /// reverts to an earlier target.
+    /// `since` is the log index that `given` dates from: its rollout's creation, or now. `None` means that this reverts
+    /// to an earlier document or model.
     pub fn assign(&mut self, number: u64, at_ms: UnixMs, given: NodeTarget, since: Option<u64>) {
         let until = self.number;
         let document = match &given {
@@ -166,13 +170,14 @@ impl Node {
         }
     }
 
-    /// Moves an assignment that has no verdict yet to a new number.
+    /// Gives the node's unconfirmed assignment a higher number, so that the gateway does not reject it as outdated.
     pub fn renumber(&mut self, number: u64, at_ms: UnixMs) {
         (self.number, self.at_ms) = (number, at_ms);
         self.document.since = number;
     }
 
-    /// Returns the target that adds this model version, or `None` if the node would exceed its model limit.
+    /// Returns the change that assigns this model version to the node, or `None` if the node would exceed its model
+    /// limit.
     pub fn with(&self, model: &Arc<ModelAssignment>) -> Option<NodeTarget> {
         let had = match self.models.get(&model.name).map(|had| &had.history) {
             Some(course) if course.verdict == Some(Verdict::Failure) => course.fallback(),
@@ -189,14 +194,15 @@ impl Node {
         others.map(|(_, model)| model.history.target.all().count()).sum()
     }
 
-    /// Marks the current document as failed, whatever its verdict, and returns the fallback target.
+    /// Marks the current document as failed, even if the node reported success, and returns the document to roll back
+    /// to.
     pub fn revert_document(&mut self) -> NodeTarget {
         self.document.verdict = Some(Verdict::Failure);
         NodeTarget::Document(self.document.fallback())
     }
 
-    /// Marks a model's current version as failed and returns the fallback target, or `None` if the node lacks that
-    /// model.
+    /// Marks a model's current version as failed and returns the versions to roll back to, or `None` if the node lacks
+    /// that model.
     pub fn revert_model(&mut self, name: &ModelName) -> Option<NodeTarget> {
         let capacity = MODELS_MAX.saturating_sub(self.others(name));
         let history = &mut self.models.get_mut(name)?.history;
@@ -204,7 +210,8 @@ impl Node {
         Some(NodeTarget::Model(name.clone(), history.fallback().in_place_of(&history.target).within(capacity)))
     }
 
-    /// Returns when a target of the same kind (`None` for documents) was last assigned, or 0 if never.
+    /// Returns the number of the last assignment that set this model (or the document, if `model` is `None`), or 0 if
+    /// there was none. Shadow and primary versions are tracked separately.
     pub fn last_assigned(&self, model: Option<&ModelAssignment>) -> u64 {
         match model {
             None => self.document_assigned.last,
@@ -228,7 +235,7 @@ impl Node {
         all.into_iter().map(|(_, model)| ModelAssignment::clone(&model)).collect()
     }
 
-    /// Returns whether `report` would change the node's recorded verdicts.
+    /// Returns whether `report` contains a success or failure that is not yet recorded for this node.
     pub fn is_changed_by(&self, report: &NodeVerdict) -> bool {
         match &report.model {
             None => self.document.is_changed_by(self.number, report, |_| true),
@@ -239,7 +246,7 @@ impl Node {
         }
     }
 
-    /// Records a verdict on the current or an earlier assignment.
+    /// Records the success or failure that the node reported for its current or an earlier assignment.
     pub fn record(&mut self, report: &NodeVerdict) {
         match &report.model {
             None => self.document.record(self.number, report, |_| true),

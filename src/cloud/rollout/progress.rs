@@ -15,7 +15,7 @@ pub enum Stage {
     Running,
     /// All waves have passed, and the assignments stay in effect.
     Completed,
-    /// The rollout was stopped, and its exposed nodes are reverted.
+    /// The rollout was stopped, and the nodes that it had updated are reverted.
     Aborted { reason: String },
 }
 
@@ -45,17 +45,18 @@ pub struct Progress {
     pub members: usize,
     /// Number of nodes skipped because they are in another rollout or a limit was reached.
     pub held: usize,
-    /// Number of nodes that have been assigned the target.
+    /// Number of nodes to which the rollout has assigned its document or model so far.
     pub exposed: usize,
-    /// Number of exposed nodes that run the target.
+    /// Number of nodes that report running the new document or model.
     pub succeeded: usize,
-    /// Number of exposed nodes that rejected or reverted the target.
+    /// Number of nodes that rejected or reverted the new document or model.
     pub failed: usize,
-    /// Number of exposed nodes that have been offline for a long time.
+    /// Number of nodes that were assigned the update but have been offline for a long time.
     pub absent: usize,
     /// Number of successes that the current wave needs.
     pub needed: usize,
-    /// When the wave's soak ends, on the leader's clock, if the wave has enough successes. Zero means now.
+    /// When the current wave's observation period ends, on the leader's clock. Zero means now, and `None` means that
+    /// the period has not started.
     pub soaks_until_ms: Option<u64>,
     /// Whether the next wave is waiting for an operator's approval.
     pub waits_for_approval: bool,

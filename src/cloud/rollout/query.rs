@@ -48,7 +48,8 @@ pub struct RolloutSpec<'r> {
     pub rollback: bool,
 }
 
-/// A slot in a node's assignment, which holds one target at a time.
+/// The part of a node's assignment that a rollout replaces: the document, or the primary or shadow version of one
+/// model.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum TargetSlot<'r> {
     Document,
@@ -65,7 +66,8 @@ impl<'r> TargetSlot<'r> {
         }
     }
 
-    /// For a shadow slot, returns the primary slot whose newer assignment clears it.
+    /// Maps a model's shadow version to its primary version, because assigning a newer primary version removes the
+    /// shadow. Returns `None` otherwise.
     fn primary(self) -> Option<Self> {
         match self {
             Self::Shadow(name) => Some(Self::Primary(name)),
@@ -83,8 +85,8 @@ impl Rollouts {
         Some(Assignment { number: node.number, target, at_ms: node.at_ms, rollout, document_rollout, models })
     }
 
-    /// Returns the last good document that a node kept because its current one failed. With `number`, it must have run
-    /// under that assignment.
+    /// Returns the last working configuration document of a node whose currently assigned document failed. If `number`
+    /// is given, the working document must have been part of that assignment.
     ///
     /// Returns `None` for the local configuration, or if an active rollout is responsible for the node.
     pub fn kept_document(&self, node: &NodeId, number: Option<u64>) -> Option<TargetDigest> {
@@ -114,11 +116,12 @@ impl Rollouts {
         Some(RolloutSpec { index, target, model, plan, reason, audience, retired, rollback })
     }
 
-    /// Returns the next rollout that a late-joining node in `groups` should join, unless the node is already in an
-    /// active one.
+    /// Returns the next rollout that a newly appeared node in `groups` should join, or `None` if the node is already in
+    /// an active one.
     ///
-    /// Only the newest running or completed rollout per slot counts, and a newer primary version cancels a shadow
-    /// version. The node must lack that target and anything newer in its slot. Completed rollouts come first.
+    /// Only the newest running or completed rollout per `TargetSlot` counts, and a newer primary version cancels a
+    /// shadow version. The node must not have that rollout's document or model yet, nor anything newer in its place.
+    /// Completed rollouts come first.
     pub fn to_join(&self, node: &NodeId, groups: &[String]) -> Option<&RolloutId> {
         let known = self.nodes.get(node);
         if known.is_some_and(|node| node.rollout.is_some()) {
@@ -142,12 +145,14 @@ impl Rollouts {
         lacking.min_by_key(|(_, (_, r))| (r.stage == Stage::Running, r.created)).map(|(_, (id, _))| *id)
     }
 
-    /// Returns whether any running or completed rollout has an audience for late joiners.
+    /// Returns whether any running or completed rollout targets groups or all nodes, and so can apply to nodes that
+    /// appear later.
     pub fn has_audience(&self) -> bool {
         self.rollouts.values().any(|r| !r.audience.is_empty() && matches!(r.stage, Stage::Running | Stage::Completed))
     }
 
-    /// Returns the nodes that have not reported on their assignment. A new controller resends to these.
+    /// Returns the nodes that have not reported a result for their assignment. A newly elected leader resends their
+    /// assignments.
     pub fn outstanding(&self) -> impl Iterator<Item = &NodeId> {
         self.outstanding.iter()
     }
@@ -204,14 +209,16 @@ impl Rollouts {
         self.rollouts.get(self.rollout_of(node)?)?.target.model()
     }
 
-    /// Returns the model version and gates of the node's active rollout, if it has gates.
+    /// Returns the model version that the node's active rollout delivers and the quality checks (gates) that it must
+    /// pass, if there are any.
     pub fn gates_of(&self, node: &NodeId) -> Option<(&ModelAssignment, &Gates)> {
         let rollout = self.rollouts.get(self.rollout_of(node)?)?;
         let gates = Some(&rollout.plan.gates).filter(|gates| !gates.is_empty());
         rollout.target.model().zip(gates)
     }
 
-    /// Returns a rollout's exposed nodes that have neither reported nor been marked absent.
+    /// Returns the nodes that a rollout is waiting for: they were assigned the update, have not reported a result, and
+    /// are not marked as long offline.
     pub fn pending_nodes(&self, id: &RolloutId) -> impl Iterator<Item = &NodeId> {
         self.rollouts.get(id).into_iter().flat_map(Rollout::pending_nodes)
     }

@@ -2,34 +2,39 @@
 
 use super::event::{NodeVerdict, Verdict};
 
-/// A node's current target and its fallback. A target is valid from the assignment that set it until the next one that
-/// changes it.
+/// The document or model currently assigned to a node, and the earlier one to roll back to. Each is valid from the
+/// assignment that set it until the next one that changes it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TargetHistory<T> {
     pub target: T,
     /// Number of the assignment that set the target, or 0 if there was none.
     pub since: u64,
-    /// The node's verdict on the current target.
+    /// The success or failure that the node reported for the current document or model, if any.
     pub verdict: Option<Verdict>,
-    /// The last earlier target that succeeded, with the first and last assignment number that carried it.
+    /// The last earlier document or model that ran successfully, with the numbers of the first and last assignment that
+    /// included it.
     good: (u64, u64, T),
-    /// An earlier target without a verdict because the node was offline, with its first and last assignment number.
+    /// An earlier document or model whose result is unknown because the node was offline, with the numbers of the first
+    /// and last assignment that included it.
     unknown: Option<(u64, u64, T)>,
 }
 
 impl<T: Clone + Default> TargetHistory<T> {
-    /// Returns the target to revert to: the last one that succeeded or still has no verdict, never one that failed.
+    /// Returns the document or model to roll back to: the most recent earlier one that succeeded or has no reported
+    /// result, never one that failed.
     pub fn fallback(&self) -> T {
         self.unknown.as_ref().unwrap_or(&self.good).2.clone()
     }
 
-    /// Returns the last earlier target that succeeded. With `number`, returns it only if that assignment carried it.
+    /// Returns the last earlier document or model that ran successfully. If `number` is given, returns it only if it
+    /// was part of that assignment.
     pub fn last_good(&self, number: Option<u64>) -> Option<&T> {
         let (from, to, target) = &self.good;
         number.is_none_or(|number| (*from..=*to).contains(&number)).then_some(target)
     }
 
-    /// Switches to `target` as of assignment `since`. `until` is the last assignment that carried the previous target.
+    /// Makes `target` current from assignment number `since` on, and keeps the previous one for rollback unless it
+    /// failed. `until` is the last assignment that included the previous one.
     pub fn switch_to(&mut self, until: u64, since: u64, target: T) {
         let before = std::mem::replace(&mut self.target, target);
         match self.verdict.take() {
@@ -48,7 +53,7 @@ impl<T: Clone + Default> TargetHistory<T> {
         }
     }
 
-    /// Records a verdict on the current or the previous target.
+    /// Records the success or failure that the node reported for its current or previous document or model.
     pub fn record(&mut self, now: u64, report: &NodeVerdict, concerns: impl Fn(&T) -> bool) {
         if self.is_current(now, report) {
             if concerns(&self.target) {

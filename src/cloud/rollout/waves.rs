@@ -22,7 +22,8 @@ pub(super) enum RolloutTarget {
 }
 
 impl RolloutTarget {
-    /// Returns the resulting target for `node`, or `None` if the node is at its model limit.
+    /// Returns the change that this rollout makes to the assignment of `node`, or `None` if the node would exceed its
+    /// model limit.
     pub fn for_node(&self, node: &Node) -> Option<NodeTarget> {
         match self {
             Self::Document(target) => Some(NodeTarget::Document(*target)),
@@ -56,7 +57,7 @@ impl RolloutTarget {
 
 #[derive(Clone, Debug)]
 struct Member {
-    /// Number of the node's assignment, or 0 if it has not been exposed yet.
+    /// Number of the assignment that this rollout gave the node, or 0 if the node is still waiting for its wave.
     number: u64,
     verdict: Option<Verdict>,
     absent: bool,
@@ -67,7 +68,7 @@ struct Member {
 #[derive(Clone, Copy, Debug, Default)]
 struct Soak {
     enough: bool,
-    /// Soak time measured by previous leaders, in milliseconds.
+    /// Time for which the wave was already observed under previous leaders, in milliseconds.
     before_ms: UnixMs,
     /// When the current leader started measuring, on its clock.
     since_ms: Option<UnixMs>,
@@ -85,7 +86,8 @@ pub(super) struct Rollout {
     /// The groups for which the rollout no longer enrolls nodes that appear later.
     pub retired: Audience,
     pub rollback: bool,
-    /// Start of a draft's expiry period: the later of the creator's and the leader's time.
+    /// Time from which an unstarted rollout's expiry is measured: its creation time by the creator's or the leader's
+    /// clock, whichever is later.
     pub created_ms: UnixMs,
     pub stage: Stage,
     pub paused: Option<String>,
@@ -99,7 +101,8 @@ pub(super) struct Rollout {
     exposed: usize,
     succeeded: usize,
     failed: usize,
-    /// Number of failures that an operator has accepted by resuming.
+    /// Number of node failures that no longer count toward the limits, because an operator resumed the rollout after
+    /// them.
     accepted: usize,
     absent: usize,
     soak: Soak,
@@ -148,7 +151,8 @@ impl Rollout {
         self.member_count
     }
 
-    /// Returns whether `report` would change a counter or end the node's absence.
+    /// Returns whether `report` would change the rollout's success or failure count, or comes from a node marked as
+    /// long offline.
     pub fn would_count(&self, report: &NodeVerdict) -> bool {
         self.members.get(&self.position(&report.node)).is_some_and(|member| {
             self.target.matches(report)
@@ -168,7 +172,8 @@ impl Rollout {
         }
     }
 
-    /// Exposes as many queued nodes as the current wave allows, under assignment `number`, and returns them.
+    /// Takes as many waiting nodes as the current wave allows, records that they get assignment `number`, and returns
+    /// them.
     pub fn expose(&mut self, number: u64) -> Vec<NodeId> {
         let mut nodes = Vec::new();
         if self.stage != Stage::Running || self.paused.is_some() {
@@ -186,7 +191,8 @@ impl Rollout {
         nodes
     }
 
-    /// Updates an exposed node's assignment number from `before` to `number`.
+    /// Records that a node's assignment was reissued as `number` instead of `before`, so that the rollout still counts
+    /// the node's result.
     pub fn renumber(&mut self, node: &NodeId, before: u64, number: u64) {
         let position = self.position(node);
         if let Some(member) = self.members.get_mut(&position).filter(|member| member.number == before) {
@@ -194,13 +200,13 @@ impl Rollout {
         }
     }
 
-    /// Returns the maximum number of nodes that the current wave exposes.
+    /// Returns how many nodes in total can be assigned the update by the end of the current wave.
     fn allowed(&self) -> usize {
         let share = self.plan.waves.get(self.wave).map_or(ALL_PPM, |w| w.share_ppm);
         share_of(share, self.member_count).max(1)
     }
 
-    /// Counts a node's verdict. Ignores verdicts on other assignment numbers or other targets.
+    /// Counts the success or failure that a node reported. Ignores results for other assignments, documents or models.
     pub fn report(&mut self, report: &NodeVerdict) {
         let position = self.position(&report.node);
         let Some(member) = self.members.get_mut(&position) else { return };
@@ -226,7 +232,8 @@ impl Rollout {
         }
     }
 
-    /// Marks an exposed node without a verdict as absent, so that the wave does not wait for it.
+    /// Marks a node that was assigned the update but has not reported a result as absent, so that the wave does not
+    /// wait for it.
     pub fn mark_absent(&mut self, node: &NodeId) {
         let position = self.position(node);
         let Some(member) = self.members.get_mut(&position) else { return };
@@ -248,14 +255,15 @@ impl Rollout {
         }
     }
 
-    /// Returns whether a late joiner in `groups` is enrolled in this rollout.
+    /// Returns whether a newly appeared node in `groups` should be added to this rollout.
     pub fn accepts(&self, groups: &[String]) -> bool {
         matches!(self.stage, Stage::Running | Stage::Completed)
             && self.audience.includes(groups)
             && !self.retired.includes(groups)
     }
 
-    /// Closes the rollout to late joiners in `from`, or to all if `from` is empty. Returns `false` if nothing changed.
+    /// Stops adding newly appearing nodes selected by `from` to the rollout, or any nodes if `from` is empty. Returns
+    /// `false` if nothing changed.
     pub fn retire(&mut self, from: &Audience) -> bool {
         if matches!(self.stage, Stage::Aborted { .. }) || self.audience.is_empty() || self.retired.all {
             return false;
@@ -278,7 +286,8 @@ impl Rollout {
         wave < self.plan.waves.len() && self.approved.insert(wave)
     }
 
-    /// Promotes `wave`, which must be the running wave. Returns `false` if nothing changed.
+    /// Marks the running `wave` as passed, so that the rollout does not wait for its results. Returns `false` if
+    /// nothing changed.
     pub fn pass(&mut self, wave: usize) -> bool {
         self.stage == Stage::Running && self.wave == wave && self.passed.replace(wave) != Some(wave)
     }
@@ -288,13 +297,13 @@ impl Rollout {
         self.paused.take().is_some()
     }
 
-    /// Starts `wave` and resets the soak.
+    /// Starts `wave` and resets the timer of the observation period.
     pub fn start_wave(&mut self, wave: usize) {
         (self.stage, self.wave, self.soak) = (Stage::Running, wave, Soak::default());
     }
 
-    /// Updates the soak state, and must be called after every counter change. The soak timer starts at the leader's
-    /// next event.
+    /// Rechecks whether enough nodes have succeeded for the wave's observation period to run, and resets its timer if
+    /// not. Must be called after every counter change. The timer starts at the leader's next event.
     pub fn update_soak(&mut self) {
         let enough = self.stage == Stage::Running && self.succeeded >= self.needed();
         if !enough {
@@ -303,21 +312,24 @@ impl Rollout {
         self.soak.enough = enough;
     }
 
-    /// Starts the soak timer at `at_ms`, the time of any leader event, if the wave has enough successes.
+    /// Starts the wave's observation period at `at_ms`, the timestamp of an event from the leader, if enough nodes have
+    /// succeeded.
     pub fn on_leader_event(&mut self, at_ms: UnixMs) {
         if self.soak.enough && self.soak.since_ms.is_none() {
             self.soak.since_ms = Some(at_ms);
         }
     }
 
-    /// Saves the soak time measured by the outgoing leader up to its last event at `at_ms`.
+    /// Saves how long the wave was observed under the outgoing leader, up to its last event at `at_ms`, so that the
+    /// next leader continues from there.
     pub fn on_leader_change(&mut self, at_ms: UnixMs) {
         if let Some(since_ms) = self.soak.since_ms.take() {
             self.soak.before_ms = self.soak.before_ms.saturating_add(at_ms.saturating_sub(since_ms));
         }
     }
 
-    /// Returns whether the wave has enough successes, but no leader event has started the soak timer yet.
+    /// Returns whether enough nodes have succeeded but the wave's observation period has not started, which takes a
+    /// timestamped event from the leader.
     pub fn needs_soak_start(&self) -> bool {
         self.soak.enough && self.soak.since_ms.is_none() && self.stage == Stage::Running
     }
@@ -344,7 +356,7 @@ impl Rollout {
             || share > exposed.saturating_mul(self.plan.failures_share_max_ppm.into())
     }
 
-    /// Returns when the wave's soak ends on the leader's clock, or `None` if the soak has not started.
+    /// Returns when the wave's observation period ends on the leader's clock, or `None` if it has not started.
     pub fn soaked_at_ms(&self) -> Option<UnixMs> {
         if self.passed == Some(self.wave) {
             return Some(0);
@@ -357,7 +369,8 @@ impl Rollout {
         }
     }
 
-    /// Returns whether the rollout may advance or complete once the soak is over.
+    /// Returns whether the rollout is free to advance or complete after the wave's observation period: it is running,
+    /// within its failure limits and needs no approval.
     pub fn can_advance(&self) -> bool {
         self.stage == Stage::Running && self.paused.is_none() && !self.is_past_threshold() && !self.waits_for_approval()
     }
@@ -371,7 +384,8 @@ impl Rollout {
         self.next_wave().is_some_and(|(next, wave)| wave.approval && !self.approved.contains(&next))
     }
 
-    /// Ends the rollout in `stage` and releases its members. Returns all members, and the exposed ones.
+    /// Ends the rollout in `stage` and releases its nodes. Returns all of them, and separately those that were already
+    /// assigned the update.
     pub fn end(&mut self, stage: Stage) -> (Vec<NodeId>, Vec<NodeId>) {
         (self.stage, self.paused) = (stage, None);
         self.waiting.clear();
@@ -380,7 +394,8 @@ impl Rollout {
         (members.into_keys().map(|(_, node)| node).collect(), exposed)
     }
 
-    /// Returns the exposed nodes that have neither reported nor been marked absent.
+    /// Returns the nodes that the rollout is waiting for: they were assigned the update, have not reported a result,
+    /// and are not marked as long offline.
     pub fn pending_nodes(&self) -> impl Iterator<Item = &NodeId> {
         let silent = |m: &Member| m.number != 0 && m.verdict.is_none() && !m.absent;
         self.members.iter().filter(move |(_, m)| silent(m)).map(|((_, node), _)| node)

@@ -58,7 +58,10 @@ const TABLES: [&str; 3] = [
 #[derive(Debug, thiserror::Error)]
 pub enum ClickHouseError {
     /// The server is unreachable or rejected the request.
-    #[error("ClickHouse at {url}: {action}: {why}; nothing is lost, Pulsar keeps the events until a retry succeeds")]
+    #[error(
+        "a request to ClickHouse at {url} failed: {action}: {why}; nothing is lost because Pulsar keeps the events \
+         until a retry succeeds"
+    )]
     Failed { url: String, action: &'static str, why: String },
     #[error("cannot read [[sink]] password_file {}: {reason}", path.display())]
     Password { path: PathBuf, reason: String },
@@ -70,8 +73,8 @@ pub enum ClickHouseError {
     )]
     Overtaken { url: String, table: String },
     #[error(
-        "ClickHouse at {url}: invalid checkpoint in {table}_streams: {source}; run the Tidegate version that wrote \
-         it, or delete this lane's rows to restart the audit"
+        "ClickHouse at {url}: invalid checkpoint in {table}_streams: {source}; run the Tidegate version that wrote it, \
+         or delete this lane's rows from that table to reset the checkpoint"
     )]
     Checkpoint { url: String, table: String, source: SnapshotError },
 }
@@ -313,8 +316,8 @@ impl LaneSink for Table {
         None
     }
 
-    /// Returns a newer checkpoint without adopting it. Before this process can commit again, it must reopen the lane
-    /// and its consumers from that checkpoint.
+    /// Returns the lane's checkpoint if another process has written a newer one. Before this process can commit again,
+    /// it must reopen the lane and its consumers from that checkpoint.
     fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
         if self.newest()? == Some(self.reported) {
             return Ok(None);

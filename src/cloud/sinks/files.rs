@@ -31,11 +31,12 @@ const OUT_BYTES: usize = 128 << 10;
 /// Error from reading or writing a lane's files. The lane must be reopened afterwards.
 #[derive(Debug, thiserror::Error)]
 pub enum FilesError {
-    #[error("{action} {}: {source}; nothing is lost, Pulsar keeps the events until a retry succeeds", path.display())]
+    #[error("file sink error: {action} {}: {source}; nothing is lost because Pulsar keeps the events until a retry \
+         succeeds", path.display())]
     Io { action: &'static str, path: PathBuf, source: io::Error },
     /// The state file exists but is damaged or has an unsupported format.
     #[error(
-        "state file {} {reason}; restore it from a backup, or remove it and accept that redelivered events are \
+        "cannot load {}: {reason}; restore it from a backup, or remove it and accept that redelivered events are \
          stored twice", path.display()
     )]
     State { path: PathBuf, reason: String },
@@ -112,8 +113,8 @@ impl LaneFiles {
                 // Without the state file, the acknowledged length is unknown. Keep the file, because Pulsar will not
                 // redeliver that part.
                 let aside = self.dir.join(format!("{complete}{DAMAGED}"));
-                tracing::warn!(file = %aside.display(), "found a partial file without a state file; keeping it as damaged, and its events may be stored \
-                     twice");
+                tracing::warn!(file = %aside.display(), "found a partial file without a state file; setting it aside \
+                     as damaged (its events might be stored twice)");
                 fs::rename(entry.path(), &aside).map_err(failed("cannot rename", &entry.path()))?;
             } else {
                 tracing::info!(file = %entry.path().display(), "removing a file that was never committed");

@@ -76,7 +76,8 @@ pub enum SinkError {
 }
 
 impl SinkError {
-    /// Returns whether the error only means that another process has stored the lane in the meantime.
+    /// Returns whether the error only means that another process has written this lane's events to the sink in the
+    /// meantime.
     pub fn is_overtaken(&self) -> bool {
         matches!(self, Self::ClickHouse(ClickHouseError::Overtaken { .. }))
     }
@@ -106,8 +107,8 @@ pub trait LaneSink {
     /// Returns the time at which a commit is required even if no events arrive.
     fn due(&self) -> Option<Instant>;
 
-    /// Checks that an idle sink is still reachable. If another process has stored the lane in the meantime, returns
-    /// that process's checkpoint for display.
+    /// Checks that an idle sink is still reachable. If another process has written this lane's events in the meantime,
+    /// returns that process's checkpoint for display.
     fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
         Ok(None)
     }

@@ -43,9 +43,9 @@ pub struct CurrentFile {
 
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    #[error("cannot be read: {0}")]
+    #[error("the sink's state file cannot be read: {0}")]
     Io(#[from] io::Error),
-    #[error("is damaged: {0}")]
+    #[error("the sink's state file is damaged: {0}")]
     Damaged(&'static str),
 }
 

@@ -19,7 +19,7 @@ const EVENT_BYTES: usize = 512;
 /// Number of copies of each event that are budgeted: its JSON, plus the lazily built SSE and WebSocket frames.
 const COPIES: usize = 3;
 
-/// A subscriber's position in the live stream: just after event `number` of `run`.
+/// A subscriber's position in the live event stream, given as the ID of the last event that it has passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StreamPosition {
     /// Random ID that scopes the event numbers. Changes when the process starts, and after a period without
@@ -149,7 +149,8 @@ impl EventRing {
         StreamPosition { run: self.run, number: self.next - 1 }
     }
 
-    /// Returns whether `position` belongs to the current run and is not in the future.
+    /// Returns whether a subscriber can resume from `position`: the event numbering has not restarted since, and the
+    /// position is not past the newest event.
     pub fn is_valid_position(&self, position: StreamPosition) -> bool {
         position.run == self.run && position.number < self.next
     }

@@ -21,11 +21,11 @@ const SHARE: &str = "$share/";
 pub enum TopicError {
     #[error("the topic is empty; use at least one character")]
     Empty,
-    #[error("the topic has {0} bytes, the limit is {TOPIC_BYTES_MAX}")]
+    #[error("the topic is {0} bytes, but the limit is {TOPIC_BYTES_MAX}")]
     TooLong(usize),
     #[error("the topic contains the character U+0000; remove it")]
     Nul,
-    #[error("the topic has {0} levels, the limit is {TOPIC_LEVELS_MAX}")]
+    #[error("the topic has {0} levels, but the limit is {TOPIC_LEVELS_MAX}")]
     TooManyLevels(usize),
     #[error("a topic name must not contain + or #; wildcards are only allowed in filters")]
     WildcardInName,

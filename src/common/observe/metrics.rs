@@ -71,7 +71,6 @@ macro_rules! metrics {
         $seen struct $Name { $($(#[$doc])* $shown $field: $Type,)* }
 
         impl $Name {
-            /// Creates and registers the metrics.
             $seen fn new(metrics: &$crate::observe::metrics::Metrics) -> Self {
                 let new = Self { $($field: $crate::metrics!(@value $Type $(, $make)?),)* };
                 metrics.register(|registry| { $(registry.register($name, $help, new.$field.clone());)* });
@@ -101,7 +100,6 @@ macro_rules! metrics {
         }
 
         impl $All {
-            /// Creates and registers the metrics.
             $seen fn new(metrics: &$crate::observe::metrics::Metrics) -> Self {
                 let new = Self {
                     $($field: <$crate::metrics!(@family $Label, $Type)>::new_with_constructor(

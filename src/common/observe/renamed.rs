@@ -35,7 +35,8 @@ pub fn with_old_metrics(text: &str) -> String {
     out + "# EOF\n"
 }
 
-/// Logs once per process that responses still contain old names. A server cannot tell whether a client reads them.
+/// Logs once per process that responses still include deprecated names. The server cannot detect whether any client
+/// uses them.
 fn log_deprecation() {
     static LOGGED: Once = Once::new();
     LOGGED.call_once(|| {

@@ -19,7 +19,8 @@ const DAY_S: i64 = 86_400;
 /// Interval at which client certificate files are reread, so that an expiry alert clears soon after a renewal.
 const READ_EVERY: Duration = Duration::from_secs(60);
 
-/// Days before a certificate expires at which a warning is logged. The first leaves time to order a new certificate.
+/// Thresholds, in days before a certificate expires, at which a warning is logged. 21 days leave time to order a new
+/// certificate.
 const WARN_DAYS: [i64; 3] = [21, 7, 1];
 
 /// Reads all certificates from a PEM file, in order.

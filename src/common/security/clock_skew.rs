@@ -45,7 +45,11 @@ impl SkewTolerantClientVerifier {
 
 fn warn_clock_behind(adjusted: UnixTime, now: UnixTime) {
     let behind_s = adjusted.as_secs() - now.as_secs();
-    tracing::warn!(behind_s, "this machine's clock is behind, so expired certificates may be accepted; set the clock");
+    tracing::warn!(
+        behind_s,
+        "this machine's clock is behind, so expired certificates might be accepted; set the \
+         clock"
+    );
 }
 
 /// Returns the time at which to validate `chain`: the latest of `now`, [`EARLIEST_S`] and every `notBefore` in the

@@ -9,11 +9,11 @@ use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 use super::login_throttle;
 use crate::sys::fair_share::FairShare;
 
-/// Fair share per address: up to three times the number of free slots, which is about 75% of an otherwise idle
-/// listener.
+/// Limits one client address to three times as many connections as are still free, which is about 75% of an otherwise
+/// idle listener.
 const SHARE: FairShare = FairShare(3);
 
-/// The connection slots of one listener.
+/// Limits the number of concurrent connections to one listener, in total and per client address.
 #[derive(Debug)]
 pub struct ConnectionLimit {
     free: Arc<Semaphore>,

@@ -264,7 +264,7 @@ struct Watcher {
     shared: Arc<TlsState>,
     files: FileWatcher,
     gauges: TlsMetrics,
-    /// The highest expiry warning level logged so far.
+    /// The highest certificate expiry warning level logged so far, so that each warning is logged only once.
     logged_urgency: usize,
 }
 

@@ -2,18 +2,18 @@
 //!
 //! No holder can take everything, and the number of holders does not have to be known.
 
-/// Limit for one holder of a shared resource, as a multiple of the free amount. `FairShare(3)` limits a single holder
-/// to three quarters of the resource.
+/// Keeps one client from exhausting a shared resource: it can hold at most this multiple of what is still free.
+/// `FairShare(3)` allows three quarters of the total.
 #[derive(Clone, Copy, Debug)]
 pub struct FairShare(pub u64);
 
 impl FairShare {
-    /// Returns whether one holder may have `held` units while `left` units are free.
+    /// Returns whether a client that holds `held` units is within its fair share while `left` units are free.
     pub const fn allows(self, held: u64, left: u64) -> bool {
         held <= left.saturating_mul(self.0)
     }
 
-    /// Returns the amount that must remain free for one holder to be allowed `held` units.
+    /// Returns how many units must remain free for a client that holds `held` units to be within its fair share.
     pub const fn min_free(self, held: u64) -> u64 {
         held.div_ceil(self.0)
     }

@@ -10,13 +10,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-/// A thread in disk wait at two consecutive checks, with at most this many context switches in between, indicates a
-/// hung or very slow disk.
+/// Threshold for detecting a hung or very slow disk: a thread in disk wait at two consecutive checks made at most this
+/// many context switches in between.
 ///
 /// With checks 5 s apart, each wait then took 50 ms or more. A healthy SD card causes thousands of switches.
 const SLOW_WAITS_MAX: u64 = 100;
 
-/// Registry of all watched work. It is global because the watchdog restarts the process as a whole.
+/// Registry of all operations that the watchdog monitors for stalls. It is global because the watchdog restarts the
+/// process as a whole.
 static ALL: Mutex<Vec<Weak<Inner>>> = Mutex::new(Vec::new());
 
 /// Reference instant for the millisecond timestamps in this module.
@@ -38,7 +39,7 @@ struct Inner {
 pub struct WorkGuard<'a>(&'a AtomicU64);
 
 impl WatchedWork {
-    /// Registers idle work under `name`, which appears in stall reports.
+    /// Registers an operation with the watchdog, initially idle. `name` appears in stall reports.
     pub fn new(name: impl Into<String>) -> Self {
         let work = Arc::new(Inner { name: name.into(), since: AtomicU64::new(0) });
         let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);

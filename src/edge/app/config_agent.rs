@@ -42,10 +42,11 @@ use tidegate_pulsar::wire::Address;
 /// Capacity of the channel for results of background jobs. At most one job of each kind is in flight.
 const RESULTS_MAX: usize = 32;
 
-/// Time limit for sending the `Leaving` report to the cloud during a graceful shutdown.
+/// Time limit for notifying the cloud that the gateway is shutting down.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
 
-/// Number of document versions remembered for the status page: two slots, one incoming document, and one spare.
+/// Number of configuration version numbers cached for the status page: two for the stored configurations, one for an
+/// incoming one, and one spare.
 const VERSIONS_MAX: usize = 4;
 
 /// Callback that reloads the local configuration from its file.
@@ -57,24 +58,27 @@ pub struct ConfigAgentParts<G> {
     pub tasks: Tasks,
     pub local: LocalConfig,
     pub reload: ReloadFn,
-    /// The startup configuration, with the trial's initial inputs and actions.
+    /// The configuration chosen at startup, with the initial inputs and actions of the state machine that tests new
+    /// configurations.
     pub startup: StartupConfig,
-    /// Files of pushed configuration. If `None`, pushed messages are not processed.
+    /// On-disk store for configuration pushed from the cloud. If `None`, pushed messages are not processed.
     pub store: Option<Arc<ConfigStore>>,
-    /// Whether the edge was started with `--ignore-pushed`. If so, the store is never opened.
+    /// Whether to use only the local configuration file (`--ignore-pushed`). If so, the store for pushed configuration
+    /// is never opened.
     pub ignore_pushed: bool,
     /// Verifies inbox messages against the trusted keys.
     pub inbox: Inbox,
     /// Publishes keyring changes to the command receiver and the model agent.
     pub trust: watch::Sender<Arc<TrustStore>>,
-    /// Yields the model agent once it has started, or `None` if models are only verified.
+    /// Delivers the handle of the model download agent once it has started, or `None` if the gateway only verifies the
+    /// models already on disk.
     pub models: oneshot::Receiver<Option<Models>>,
     pub link: Link,
     pub status: Status,
     pub metrics: ConfigMetrics,
     pub clock: Clock,
     pub commands: crate::downlink::commands::Commands,
-    /// The instant from which the trial state machine's milliseconds are counted.
+    /// Reference instant for the millisecond timestamps passed to the configuration state machine.
     pub origin: Instant,
 }
 
@@ -94,9 +98,11 @@ pub struct ConfigAgent<G: Reconfigurable> {
     models: models::ModelReports,
     link: Link,
     settings: Option<link::Settings>,
-    /// Addresses of the running configuration at which the assignment was found.
+    /// Broker addresses that are known to lead to the right cluster, because the cloud's assignment of the running
+    /// configuration was read from them.
     verified_addresses: Vec<Address>,
-    /// Set while the control link is down and tries the Pulsar settings of another configuration.
+    /// Set while the gateway has lost contact with the cloud and is trying the Pulsar settings of an earlier
+    /// configuration.
     fallback_search: Option<fallback_link::FallbackSearch>,
     status: Status,
     metrics: ConfigMetrics,
@@ -106,12 +112,12 @@ pub struct ConfigAgent<G: Reconfigurable> {
     /// Samples of the accepted-event count, covering the last `downlink.trial_timeout`.
     recent_activity: device_access::ActivitySamples,
     connection: Connection,
-    /// The most recently offered document, held until it is written to its slot.
+    /// The latest configuration received from the cloud, kept in memory until it is written to disk.
     offered: Option<(trial::DocumentDigest, Bytes)>,
     versions: VecDeque<(trial::DocumentDigest, u64)>,
     /// An inbox message that could not be stored, with the time of the next attempt.
     pending_message: Option<(Instant, control_messages::PendingInboxMessage)>,
-    /// Sequence number of the first trial decision that has not been logged yet.
+    /// Sequence number of the next commit or revert report to log, so that each is logged only once.
     next_decision: u64,
     last_rejection: Option<status::RejectionStatus>,
     inputs: mpsc::Sender<Input>,
@@ -123,27 +129,28 @@ pub struct ConfigAgent<G: Reconfigurable> {
 struct RunningConfig<G: Reconfigurable> {
     source: ConfigSource,
     generation: u64,
-    /// The assignment number, if this configuration is on trial.
+    /// The number that the cloud gave this configuration. Set only while the configuration is being tested and can
+    /// still be reverted.
     trial: Option<AssignmentNumber>,
-    /// Baseline of receipt counts. Only later receipts count for this configuration.
+    /// Pulsar receipt counts when testing began. Only later receipts prove that this configuration can deliver events.
     marks: Option<G::ReceiptMarks>,
     /// Device counters at the start of the trial. `None` if the device access check is skipped.
     access_baseline: Option<device_access::AccessCounts>,
     /// Cancels probes and health checks when this configuration is replaced.
     cancel: CancellationToken,
-    /// Cancels the most recent probe.
+    /// Cancels the latest check that events reach Pulsar.
     cancel_probe: CancellationToken,
 }
 
 /// Last known state of the control link.
 #[derive(Default)]
 struct Connection {
-    /// The generation that the link currently reports in its events.
+    /// Counter that identifies the current connection settings. The connection to the cloud tags its events with it.
     generation: u64,
-    /// The generation in which the link settings last changed. Inbox reads from earlier generations are ignored.
+    /// The value of `generation` when the Pulsar settings last changed. Messages read before that change are ignored.
     since: u64,
     up: bool,
-    /// Number of the newest authentic assignment read over this connection.
+    /// Highest number of a validly signed configuration assignment received over this connection.
     seen: AssignmentNumber,
     /// Whether the trial state machine has been notified that the link is up.
     notified: bool,
@@ -215,7 +222,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         (agent, AgentInputs { results, rejected_commands, sent, startup: (generation, actions, inputs) })
     }
 
-    /// Runs until ingest stops, then sends a `Leaving` report to the cloud.
+    /// Runs the agent until the gateway stops accepting events, then notifies the cloud of the shutdown.
     pub async fn run(
         mut self,
         mut hang_up: Signal,
@@ -423,13 +430,13 @@ async fn cluster_changed(cluster: &mut Option<watch::Receiver<usize>>) {
     std::future::pending().await
 }
 
-/// Returns the assignment number if `place` is the candidate on trial.
+/// Returns the assignment number of the configuration being tested, if that configuration comes from `source`.
 fn trial_of(machine: &trial::Machine, source: ConfigSource) -> Option<AssignmentNumber> {
     let candidate = machine.record().candidate.as_ref().map(|candidate| candidate.config);
     candidate.filter(|config| config.source == source).map(|config| config.number)
 }
 
-/// Returns the trial policy that the local configuration specifies.
+/// Returns the timeouts and checks for testing a pushed configuration, based on the local `[downlink]` section.
 pub fn policy(local: &EdgeConfig) -> TrialPolicy {
     let downlink = &local.downlink;
     let timeout_ms = Millis::try_from(downlink.trial_timeout.as_millis()).unwrap_or(Millis::MAX);

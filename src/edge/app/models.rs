@@ -45,11 +45,11 @@ const RECORD: &str = "assigned.json";
 /// Capacity of the request queue. Callers either wait for their response or can safely repeat the request.
 const REQUESTS_MAX: usize = 16;
 
-/// Number of attempts (about 15 s) before a missing or invalid pack is rejected. The pack may still be replicating to
-/// this cluster.
+/// Number of download attempts (about 15 s) before a missing or invalid model is rejected. The model may still be
+/// replicating to this Pulsar cluster.
 const ATTEMPTS_MAX: u32 = 5;
 
-/// Maximum delay between two attempts to fetch a pack.
+/// Maximum delay between two attempts to download a model.
 const ATTEMPT_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// Retry delay after a temporary local failure, such as a full disk.
@@ -159,7 +159,7 @@ impl Models {
         let _ = self.requests.try_send(ModelRequest::Acknowledged(seq));
     }
 
-    /// Sets the Pulsar connection settings for fetching packs.
+    /// Sets the Pulsar connection settings for downloading models.
     pub fn set_link(&self, settings: Option<Settings>) {
         self.link.send_if_modified(|before| {
             let changed = *before != settings;
@@ -187,7 +187,7 @@ struct ModelAgent {
     link: watch::Receiver<Option<Settings>>,
     snapshot: watch::Sender<ModelSnapshot>,
     present: Vec<ModelStatus>,
-    /// The instant from which the milliseconds passed to [`ModelScheduler`] are counted.
+    /// Reference instant for the millisecond timestamps passed to [`ModelScheduler`].
     origin: Instant,
     scheduler: ModelScheduler,
     in_flight: Option<(DesiredVersion, BoxFuture<'static, StepOutcome>)>,
@@ -256,13 +256,13 @@ impl ModelAgent {
         u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Returns the next time at which a delayed step becomes due.
+    /// Returns when the next postponed model operation, such as a download retry, should run.
     fn due(&self) -> Option<Instant> {
         let due_ms = self.scheduler.due_ms(&self.desired, self.now_ms())?;
         Some(self.origin + Duration::from_millis(due_ms))
     }
 
-    /// Starts the next step, unless one is already in flight.
+    /// Starts the next model operation (download, activation or revert), unless one is already running.
     fn start_next_step(&mut self) {
         let now_ms = self.now_ms();
         if let Some((target, _)) = &self.in_flight {
@@ -336,7 +336,8 @@ impl ModelAgent {
         Ok(version)
     }
 
-    /// Handles the outcome of a step. The next step is written to disk before it starts.
+    /// Records the result of a model download, activation or revert. The new state is written to disk before the next
+    /// operation starts.
     async fn finish_step(&mut self, ended: StepOutcome) {
         let Some((target, _)) = self.in_flight.take() else { return };
         let (before, this) = (self.desired.clone(), target.version());
@@ -375,7 +376,8 @@ impl ModelAgent {
         self.end_shadows().await;
     }
 
-    /// Stops the shadow version of each model whose assigned version is already active and that has no shadow assigned.
+    /// Stops shadow evaluation for models that no longer need it: the assigned version is active, and the cloud has
+    /// assigned no shadow version.
     async fn end_shadows(&mut self) {
         let assigned = |name: &ModelName| {
             self.desired.versions().iter().filter(move |w| w.assigned.name == *name).collect::<Vec<_>>()
@@ -418,7 +420,7 @@ impl ModelAgent {
             });
             match change.await {
                 Ok(change) => self.spawn_hooks(change),
-                Err(reason) => tracing::error!(?reason, "cannot notify the hooks of a damaged model"),
+                Err(reason) => tracing::error!(?reason, "cannot run the hooks that report a damaged model"),
             }
         }
         // If the write fails, the damage is detected again at the next start.

@@ -29,7 +29,8 @@ use tidegate_fleet::artifact::Sha256Digest;
 pub struct AgentContext<G> {
     pub edge: G,
     pub tasks: Tasks,
-    /// The control link. It may outlive `tasks`, so that the final `Leaving` report can be sent.
+    /// The Pulsar connection for control messages. It can outlive `tasks`, so that the cloud can still be notified of a
+    /// shutdown.
     pub link: (Link, mpsc::Receiver<LinkEvent>),
     pub status: Status,
     pub clock: Clock,
@@ -44,13 +45,13 @@ pub struct StartupPlan {
     pub startup: StartupConfig,
     /// `None` with `--ignore-pushed`, or if the store could not be opened or read.
     pub store: Option<Arc<ConfigStore>>,
-    /// Whether the edge was started with `--ignore-pushed`.
+    /// Whether to ignore configuration pushed from the cloud and use only the local file (`--ignore-pushed`).
     pub ignore_pushed: bool,
-    /// The instant from which the trial state machine's milliseconds are counted.
+    /// Reference instant for the millisecond timestamps passed to the configuration state machine.
     pub origin: Instant,
 }
 
-/// End of the error log line for an unusable store: the consequence and the retry interval.
+/// Text appended to the logged error when the files of the pushed configuration cannot be used.
 const STORE_UNUSABLE: &str = "running with the local configuration and ignoring pushed configuration until its files are usable (retried \
      every minute)";
 
@@ -100,7 +101,8 @@ impl StartupPlan {
         }
     }
 
-    /// Returns the addresses that may receive events at startup, based on where the assignment was found earlier.
+    /// Returns the broker addresses that events can be sent to at startup: those in the local file and those verified
+    /// before the restart.
     pub fn address_allowlist(&self, local: &LocalConfig) -> AddressAllowlist {
         let document = self.startup.machine.record().committed.source.digest().map(Sha256Digest::from_bytes);
         let found = self.store.as_ref().zip(document).map(|(store, document)| store.verified_addresses(document));
@@ -168,7 +170,8 @@ impl StartupPlan {
         let number = record.committed.number.to_string();
         match (self.startup.source, &record.candidate) {
             (ConfigSource::Slot { .. }, Some(candidate)) if candidate.config.source == self.startup.source => {
-                tracing::warn!(number = %candidate.config.number, "started with a pushed document that is still on trial");
+                tracing::warn!(number = %candidate.config.number, "started with a pushed configuration that is still \
+                     in its trial period");
             }
             (ConfigSource::Slot { .. }, _) => {
                 tracing::info!(number, "started with a pushed document applied on top of the local configuration")
@@ -176,7 +179,7 @@ impl StartupPlan {
             (ConfigSource::Local, _) if record.committed.source != ConfigSource::Local => {
                 tracing::error!(
                     number,
-                    "the committed document is unusable; running with the local configuration only"
+                    "the committed configuration document is unusable; running with the local configuration only"
                 );
             }
             (ConfigSource::Local, _) => {}

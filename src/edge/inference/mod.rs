@@ -97,7 +97,8 @@ impl Inference {
         }))
     }
 
-    /// Installs the verifier, without which no model is loaded. Only the first call has an effect.
+    /// Sets the verifier that checks model files against their signed manifests. No model is loaded without one. Only
+    /// the first call has an effect.
     pub fn set_verifier(&self, verifier: Arc<dyn ModelVerifier>) {
         let _ = self.0.verifier.set(verifier);
     }

@@ -141,7 +141,7 @@ impl PendingEvents {
     }
 }
 
-/// The scorer and event indexes of a [`ScorerBatch`], kept to apply the scores once they have arrived.
+/// A model and the indexes of the events that it scored, kept until the scores are written to those events.
 struct FinishedBatch {
     scorer: Arc<Scorer>,
     indexes: Vec<usize>,

@@ -13,7 +13,8 @@ pub struct ScoreRecord {
     pub latency_us: u64,
 }
 
-/// Running totals for one model. A role's totals restart when its version changes.
+/// Scoring statistics for a model's active and shadow versions. The totals of each are reset when that version is
+/// replaced.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ScoreStats(ModelScores);
 

@@ -121,8 +121,8 @@ impl Scorer {
         (active.is_some() || shadow.is_some()).then(|| runs.of(active, shadow))
     }
 
-    /// Reads the symlinks and loads any new version. The previous version keeps scoring during the load, and stays if
-    /// the load fails.
+    /// Loads a new model version if the active or shadow symlink has changed. The previous version keeps scoring during
+    /// the load, and stays if the load fails.
     pub async fn poll(&self) {
         self.poll_link(CURRENT, &self.active, &self.metrics.active).await;
         self.poll_link(SHADOW, &self.shadow, &self.metrics.shadow).await;
@@ -223,7 +223,7 @@ impl Scorer {
         self.verifier.get().is_some_and(|verifier| verifier.is_verified(&self.config.model, version))
     }
 
-    /// Returns whether a load has been attempted for the current targets of both symlinks.
+    /// Returns whether loading has been attempted for the model versions that the active and shadow symlinks point to.
     pub async fn is_up_to_date(&self) -> bool {
         for (link, slot) in [(CURRENT, &self.active), (SHADOW, &self.shadow)] {
             let seen = slot.last_load.lock().await.as_ref().map(|seen| seen.version);

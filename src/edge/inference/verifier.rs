@@ -5,11 +5,11 @@ use std::sync::{Arc, OnceLock};
 
 /// Confirms that model files match their signed manifests.
 pub trait ModelVerifier: Send + Sync {
-    /// Returns whether this process has read the whole version and verified it against its signed manifest.
+    /// Returns whether this process has read the model version in full and verified it against its signed manifest.
     fn is_verified(&self, model: &str, version: u64) -> bool;
 
-    /// Checks that `bytes` are exactly this version and that it is a scoring model. The error explains why they must
-    /// not be run.
+    /// Checks that `bytes` match the signed manifest of this model version, and that the model is meant for scoring.
+    /// The error explains why it must not be run.
     fn check(&self, model: &str, version: u64, bytes: &[u8]) -> Result<(), String>;
 }
 

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 /// Number of hash tables. Each has its own lock, to reduce contention.
 const SHARDS: usize = 16;
 
-/// Maximum number of tracked devices: about as many as a person can page through, and half a megabyte with short names.
+/// Maximum number of devices whose activity is tracked. It keeps the list browsable and uses about 0.5 MB with short
+/// names.
 pub const DEVICES_MAX: usize = 4096;
 
 /// Maximum length of a tracked device name, in bytes. Longer names are usually URLs and would use too much memory.

@@ -64,7 +64,8 @@ impl Table {
         self.matching.iter().map(|(_, writer)| writer).chain([&self.fallback]).find(|writer| writer.lane() == name)
     }
 
-    /// Returns the lane `named` by a topic or mapping if it exists, otherwise the lane for the event type `ty`.
+    /// Returns the outbox writer of the lane called `named` if there is one, otherwise that of the lane for the event
+    /// type `ty`.
     pub fn choose(&self, named: Option<&str>, ty: &str) -> &OutboxWriter {
         named.and_then(|name| self.lane_named(name)).unwrap_or_else(|| self.lane_for(ty))
     }

@@ -11,8 +11,8 @@ use crate::inference::{Alarm, Inference};
 use tidegate_common::event::Event;
 use tidegate_storage::outbox::{AppendError, Batch};
 
-/// Maximum time an event waits for its alarm to be stored first. A longer wait means that the disk is stalled. The
-/// alarm is already queued by then and may still be stored.
+/// Maximum time to wait for an alarm to be stored before storing the event that triggered it. A longer wait means that
+/// the disk is stalled. The alarm is already queued by then and may still be stored.
 const ALARM_MAX: Duration = Duration::from_secs(1);
 
 /// Scores events and stores the resulting alarms in their lanes. Cheap to clone.

@@ -26,8 +26,8 @@ use tidegate_fleet::report::{ModelOutcome, ReportBody};
 /// reason and detail texts.
 pub const RECORD_BYTES_MAX: usize = 512 * 1024;
 
-/// Maximum number of tracked versions. This includes models that the latest assignment no longer lists, which stay
-/// unchanged.
+/// Maximum number of model versions that the gateway tracks, including those of models that the cloud no longer assigns
+/// but that stay installed.
 pub const VERSIONS_MAX: usize = 4 * MODELS_MAX;
 
 /// Maximum number of unacknowledged reports, beyond which the oldest is dropped. Each model version produces two
@@ -62,10 +62,11 @@ pub enum Step {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredVersion {
     pub assigned: ModelAssignment,
-    /// Number of the assignment that requested this version.
+    /// Sequence number of the cloud's assignment that requested this model version.
     pub number: AssignmentNumber,
     pub step: Step,
-    /// Number of process starts during this step. Absent in records written by older releases.
+    /// Number of times the process has started during this step, used to detect crash loops. Absent in records written
+    /// by older releases.
     #[serde(default)]
     pub starts: u8,
 }
@@ -119,7 +120,8 @@ impl std::convert::From<&PendingReport> for ReportBody {
     }
 }
 
-/// An assignment that is deferred until the current trial ends.
+/// Models assigned by the cloud while another model version was still being tested. They are applied once that test
+/// ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct QueuedAssignment {
     at: AssignmentNumber,
@@ -129,7 +131,7 @@ struct QueuedAssignment {
 /// Durable state of all models assigned to this gateway, with the reports not yet acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredModels {
-    /// Number of the newest applied assignment.
+    /// Sequence number of the latest model assignment applied, used to ignore older or repeated ones.
     at: AssignmentNumber,
     next: Option<QueuedAssignment>,
     last_report: u64,
@@ -138,10 +140,11 @@ pub struct DesiredModels {
 }
 
 impl DesiredModels {
-    /// Applies the models of assignment `at`, unless it is not newer than the last one. Models that it does not list
-    /// stay unchanged.
+    /// Updates the desired model versions from the cloud's assignment number `at`. Ignores an assignment that is not
+    /// newer than the last one.
     ///
-    /// `used` returns whether a model is already in its assigned version and mode.
+    /// Models that it does not list stay unchanged. `used` returns whether a model is already in its assigned version
+    /// and mode.
     pub fn assign(
         &mut self,
         at: AssignmentNumber,
@@ -159,7 +162,7 @@ impl DesiredModels {
         self.advance(used);
     }
 
-    /// Applies the queued assignment, unless a trial or revert is in progress.
+    /// Applies a postponed model assignment, unless a model version is still being tested or reverted.
     pub fn advance(&mut self, used: impl Fn(&ModelAssignment) -> bool) {
         if self.wanted.iter().any(DesiredVersion::is_undecided) {
             return;
@@ -182,7 +185,8 @@ impl DesiredModels {
         self.wanted.drain(..excess);
     }
 
-    /// Counts a process start against every version that was being activated or deactivated.
+    /// Detects crash loops by incrementing, at process startup, the start count of each model version that was being
+    /// activated or deactivated.
     ///
     /// A version on trial may have crashed the previous process, so it is reverted after too many starts. `is_shadow`
     /// returns whether a version is running as the shadow.
@@ -209,17 +213,17 @@ impl DesiredModels {
         self.wanted.iter().any(|wanted| is(wanted) && matches!(wanted.step, Step::Reverting { .. }))
     }
 
-    /// Returns the version that is on trial or being reverted, if any.
+    /// Returns the model version that is provisionally active or being reverted, if any.
     pub fn undecided(&self) -> Option<&DesiredVersion> {
         self.wanted.iter().find(|wanted| wanted.is_undecided())
     }
 
-    /// Returns the version of `name` that is on trial or being reverted, if any.
+    /// Returns the version of the model `name` that is provisionally active or being reverted, if any.
     pub fn on_trial(&self, name: &ModelName) -> Option<&DesiredVersion> {
         self.wanted.iter().find(|wanted| wanted.assigned.name == *name && wanted.is_undecided())
     }
 
-    /// Returns whether `desired` is still part of the desired state, at the same step.
+    /// Returns whether this model version is still assigned and its progress has not changed.
     pub fn contains(&self, desired: &DesiredVersion) -> bool {
         self.wanted.contains(desired)
     }
@@ -239,7 +243,8 @@ impl DesiredModels {
         self.wanted.iter().any(|w| w.assigned.name == *name && w.assigned.mode == Mode::Shadow && w.step != Step::Over)
     }
 
-    /// Records that a version was fetched. In active mode, this starts its trial.
+    /// Records that a model version was downloaded. If it is assigned in active mode, it now becomes provisionally
+    /// active until it passes its checks.
     pub fn fetched(&mut self, desired: &DesiredVersion) {
         let step = if desired.assigned.mode == Mode::Active { Step::Trial } else { Step::Fetch };
         if self.set(desired, step) {

@@ -28,11 +28,13 @@ use tidegate_fleet::pack::{MESSAGE_BYTES_MAX, PIECE_BYTES_MAX};
 /// a link of 8 Mbit/s with a one-second round trip.
 pub const AHEAD_MAX: u32 = 4;
 
-/// Number of bad messages or missed positions after which a pack is abandoned. Bad data on the broker does not heal,
-/// and every retry transfers another piece.
+/// Number of corrupt or missing messages after which downloading from a model's topic is abandoned.
+///
+/// Bad data on the broker does not heal, and every retry transfers another piece.
 pub const BAD_MAX: u32 = 3;
 
-/// Budget bytes reserved for each requested message: the size of an incompressible piece plus its header.
+/// Bytes of download bandwidth reserved for each requested message: the largest uncompressed piece of a model file plus
+/// its header.
 pub(crate) const RESERVE_BYTES: u64 = PIECE_BYTES_MAX as u64 + 4096;
 
 /// Creates the bandwidth budget for model downloads. Its burst is one second's worth of `bytes_per_s` or one message,
@@ -43,8 +45,10 @@ pub fn budget(bytes_per_s: u64) -> TokenBucket {
     TokenBucket::with_burst(bytes_per_s.max(1), bytes_per_s.max(RESERVE_BYTES), Duration::ZERO)
 }
 
-/// Reserves budget for one pack message. The error is the time in milliseconds at which to retry, or `None` to retry
-/// after the next requested message arrives.
+/// Reserves download bandwidth for one message of a model file.
+///
+/// The error is the time in milliseconds at which to retry, or `None` to retry after the next requested message
+/// arrives.
 pub(crate) fn reserve(budget: &mut TokenBucket, now_ms: u64) -> Result<(), Option<u64>> {
     budget.refill(Duration::from_millis(now_ms));
     if budget.reserved().saturating_add(RESERVE_BYTES) > budget.burst() {
@@ -59,10 +63,11 @@ pub(crate) fn reserve(budget: &mut TokenBucket, now_ms: u64) -> Result<(), Optio
     Ok(())
 }
 
-/// Position in a pack at which a reader starts.
+/// Position in a model's topic at which a Pulsar reader starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadStart {
-    /// The message at this position, as accurately as it can be located.
+    /// Start at the message with this index in the topic. Its Pulsar entry ID is estimated, so the reader may start
+    /// slightly off.
     Position(u32),
     Earliest,
 }
@@ -70,7 +75,8 @@ pub enum ReadStart {
 /// Effect returned by [`Fetch::poll`] for the caller to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FetchAction {
-    /// Open a reader on this pack, replacing any previous reader. Messages arrive only after a permit.
+    /// Open a Pulsar reader on the topic that holds the model data, replacing any previous reader. Messages arrive only
+    /// after a flow permit.
     Read {
         /// Identifies the new reader in later actions and events.
         epoch: u64,
@@ -83,31 +89,33 @@ pub enum FetchAction {
     Wait { until_ms: Option<u64> },
     /// All missing pieces have been fetched.
     Done,
-    /// Abandon the download because this pack lacks valid data. Pieces from other packs are kept.
+    /// Abandon the download because the topic of model version `pack` lacks valid data. Pieces already fetched from
+    /// other topics are kept.
     Abandon { pack: u64 },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FetchEvent {
     Message {
-        /// Epoch of the reader that received the message.
+        /// Identifies the reader that received the message, so that messages from a replaced reader can be recognized.
         epoch: u64,
         /// Size of the message as received, in bytes.
         bytes: u64,
         content: Content,
     },
-    /// The reader reached the end of the pack, so its remaining permits will not be used.
+    /// The reader reached the end of the topic, so its remaining flow permits will not be used.
     End { epoch: u64 },
     /// The connection was lost, and with it the reader.
     Lost,
 }
 
-/// Result of decoding and storing one message of a pack.
+/// Result of decoding and storing one downloaded message of a model file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// The message is not a valid pack message.
+    /// The message cannot be decoded as model data.
     Unreadable,
-    /// A valid pack message, which carries either a part of the pack header or a piece of the model file.
+    /// A valid message, which carries either a piece of the model file or a part of the header (manifest and chunk
+    /// index).
     Part {
         position: u32,
         /// Whether all chunks expected at this position are now on disk.
@@ -132,17 +140,18 @@ struct ReaderState {
     seen: bool,
 }
 
-/// Reason why a reader passed a missing position without receiving it.
+/// Reason why a Pulsar reader went past a needed message without receiving it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SkippedPart {
-    /// The reader apparently started after the position.
+    /// The reader apparently started after the needed message, because the estimated entry ID was too high.
     Overshot,
-    /// The reader started before the position, so the topic does not contain it.
+    /// The reader started before the needed message and never received it, so the topic does not contain it.
     Absent,
 }
 
 impl ReaderState {
-    /// Returns whether to keep this reader in order to reach position `first`.
+    /// Returns whether the message at index `first` should be reached by continuing with this reader instead of opening
+    /// a new one.
     ///
     /// Messages before the target, or when reading from the beginning, are read and skipped, because a new reader would
     /// land just as inaccurately. Other gaps are skipped by opening a new reader.
@@ -160,9 +169,9 @@ pub struct Fetch<'b> {
     ahead_max: u32,
     reader: Option<ReaderState>,
     epochs: u64,
-    /// Number of bad messages and missed positions, per pack.
+    /// Number of corrupt or missing messages in each model version's topic.
     bad: BTreeMap<u64, u32>,
-    /// Pack that must be read from the beginning because a reader overshot its position.
+    /// Model version whose topic must be read from the beginning, because a seek landed after the needed message.
     from_earliest: Option<u64>,
 }
 
@@ -178,7 +187,7 @@ impl<'b> Fetch<'b> {
         self.ahead_max = ahead_max.min(AHEAD_MAX);
     }
 
-    /// Returns the positions that are still missing, per pack.
+    /// Returns the messages that still have to be downloaded, keyed by the model version whose topic holds them.
     pub fn missing(&self) -> &BTreeMap<u64, MissingParts> {
         &self.packs
     }
@@ -302,7 +311,8 @@ impl<'b> Fetch<'b> {
         }
     }
 
-    /// Handles a reader that has passed a missing position: restarts the pack from the beginning, or marks it as bad.
+    /// Handles a reader that went past a needed message: rereads the topic from the beginning, or marks the topic as
+    /// damaged.
     fn handle_miss(&mut self, reader: ReaderState, how: SkippedPart) {
         self.reader = Some(reader);
         if how == SkippedPart::Absent {

@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidegate_fleet::index::{ChunkIndex, Entry};
 
-/// The pack messages that a gateway must download to complete a model version.
+/// The Pulsar messages that a gateway must download to complete a model version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FetchPlan {
-    /// Messages to read, keyed by the version number of their pack.
+    /// Messages to download, keyed by the model version whose topic (pack) holds them.
     pub packs: BTreeMap<u64, MissingParts>,
     /// Uncompressed size of the missing chunks in bytes, counting each distinct chunk once.
     pub bytes: u64,
 }
 
-/// The messages to download from one pack.
+/// The messages that still have to be downloaded from one model version's topic (pack).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MissingParts {
     /// Total number of messages in the pack, including its header.
@@ -59,8 +59,8 @@ impl FetchPlan {
     }
 }
 
-/// Returns the pack version, the pack's message count and the message position for a chunk. Never `None` for a valid
-/// index.
+/// Returns where to download a chunk: the model version whose topic holds it, that topic's message count, and the
+/// message's index. Never `None` for a valid index.
 fn locate(index: &ChunkIndex, entry: &Entry) -> Option<(u64, u32, u32)> {
     let pack = index.pack_of(entry)?;
     let message_count = pack.heads.checked_add(pack.pieces)?;

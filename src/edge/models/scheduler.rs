@@ -19,10 +19,10 @@ pub struct ModelScheduler {
 
 #[derive(Clone, Debug, Default)]
 struct VersionSchedule {
-    /// Number of consecutive attempts that failed because of a missing or damaged pack.
+    /// Number of consecutive download attempts that failed because the model data in Pulsar was missing or damaged.
     failed: u32,
     not_before_ms: u64,
-    /// Value of the scheduler's counter when this version last started, or 0 if it never has.
+    /// Logical time at which work on this version last started, or 0 if it never has. Determines the round-robin order.
     last_start: u64,
     /// Human-readable reason for the current retry delay.
     delay_reason: Option<String>,
@@ -62,7 +62,8 @@ impl ModelScheduler {
         self.versions.entry(version.clone()).or_default().last_start = self.starts;
     }
 
-    /// Records a pack failure and returns the number of consecutive failures.
+    /// Records that a download failed because the model data in Pulsar was missing or damaged, and returns the number
+    /// of consecutive failures.
     pub fn failed(&mut self, version: &Version) -> u32 {
         let schedule = self.versions.entry(version.clone()).or_default();
         schedule.failed = schedule.failed.saturating_add(1);

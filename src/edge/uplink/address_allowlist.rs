@@ -2,15 +2,17 @@
 
 use tidegate_pulsar::wire::Address;
 
-/// Pulsar addresses that may receive events.
+/// Pulsar addresses to which the gateway is allowed to send events.
 ///
-/// A pushed document may list addresses of a foreign cluster, which would accept the events just like the right one.
+/// A remotely pushed configuration might list addresses of a foreign cluster, which would accept the events just like
+/// the right one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum AddressAllowlist {
     /// All addresses are allowed, because they come from the trusted local configuration.
     #[default]
     All,
-    /// Only the addresses at which the control link has found this gateway's assignment are allowed.
+    /// Only these addresses are allowed. They are known to be the right cluster, because the gateway found its own
+    /// configuration assignment there.
     Only(Vec<Address>),
 }
 

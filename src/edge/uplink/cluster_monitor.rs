@@ -19,8 +19,8 @@ use tidegate_pulsar::names::Stream;
 use tidegate_pulsar::wire::Connector;
 use tidegate_storage::outbox::Outbox;
 
-/// Number of checks per failover delay. The interval is clamped to [`CHECK_INTERVAL_RANGE`], because each probe opens a
-/// connection.
+/// Number of cluster health checks within one failover delay. The interval is clamped to [`CHECK_INTERVAL_RANGE`],
+/// because each check opens a connection.
 const CHECKS_PER_DELAY: u32 = 10;
 const CHECK_INTERVAL_RANGE: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(30)];
 
@@ -32,7 +32,8 @@ pub struct ClusterMonitor {
     pub current: watch::Sender<usize>,
     pub allowed: watch::Receiver<AddressAllowlist>,
     pub connector: Connector,
-    /// Topic of one lane, used with `stream` to open probe producers.
+    /// Topic of one lane, on which a producer is opened to test whether a cluster is reachable. The producer is named
+    /// using `stream`.
     pub topic: String,
     pub stream: Stream,
     pub outbox: Outbox,
@@ -89,8 +90,8 @@ impl ClusterMonitor {
         }
     }
 
-    /// Returns whether a producer can be opened on `cluster`. The probe can use the lane's producer name, because no
-    /// lane delivers there now.
+    /// Tests whether `cluster` is reachable by opening a producer on it. Reusing the lane's producer name is safe,
+    /// because no lane is delivering to that cluster.
     async fn probe(&self, cluster: &Cluster) -> bool {
         let producer = self.stream.producer(&cluster.name);
         for url in &cluster.urls {
@@ -103,7 +104,8 @@ impl ClusterMonitor {
     }
 }
 
-/// Returns whether a lane has waiting events, or `None` if its backlog is no evidence against the cluster.
+/// Returns whether a lane has unsent events, or `None` if the lane should be ignored when deciding on a cluster
+/// failover.
 ///
 /// `at_failover` is the lane's `confirmed` count at the last failover. A lane that has made no progress since then has
 /// a problem of its own, and must not force the other lanes from cluster to cluster.

@@ -9,7 +9,8 @@ use tidegate_common::sys::clock::LocalTime;
 use tidegate_config::edge::{self, Hours};
 use tidegate_config::units::format_size;
 
-/// Length of a budget day while the gateway does not know the date. [`MONTH`] is the same for a month.
+/// Elapsed time after which the daily data limit resets if the gateway does not know the date. [`MONTH`] does the same
+/// for the monthly limit.
 const DAY: Duration = Duration::from_secs(86_400);
 const MONTH: Duration = Duration::from_secs(31 * 86_400);
 
@@ -85,11 +86,11 @@ pub struct DataUsage {
     pub day_bytes: u64,
     month: i32,
     pub month_bytes: u64,
-    /// Time spent without a known date in the current day and month. It is persisted, so that a gateway that restarts
-    /// every night is not paused forever.
+    /// Time elapsed toward the daily and the monthly reset while the date is unknown. Persisted, so that a gateway that
+    /// restarts every night is not paused forever.
     #[serde(default)]
     undated: [Duration; 2],
-    /// Instant up to which `undated` has been accumulated.
+    /// Last time at which the elapsed time was added to the `undated` counters.
     #[serde(skip)]
     counted: Option<Instant>,
 }

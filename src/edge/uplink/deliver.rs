@@ -34,7 +34,8 @@ use tidegate_pulsar::wire::keep_alive::KeepAlive;
 use tidegate_pulsar::wire::{LinkError, connection, requests};
 use tidegate_storage::outbox::{DeadLetterError, StoredEvent};
 
-/// Age at sending beyond which an event is marked as late. Events accepted before the link came up are always late.
+/// Delay between accepting and sending an event beyond which it is marked as late. Events accepted before the link came
+/// up are always late.
 pub const LATE_AFTER: Duration = Duration::from_secs(10);
 
 /// Interval for sending pings, checking timeouts and updating the status.
@@ -50,18 +51,20 @@ const MESSAGE_OVERHEAD: usize = 1 << 10;
 struct BrokerConnection {
     pipe: Pipe,
     broker: String,
-    /// Encoded frames not yet passed to the pipe.
+    /// Encoded frames not yet passed to the connection's writer.
     out: BytesMut,
     keep_alive: KeepAlive,
-    /// Value of `queued` at the end of the last ping frame, used to detect when the ping has been written.
+    /// Offset in the outgoing byte stream at which the last ping ends, used to detect when the ping has been written to
+    /// the socket.
     ping_end: u64,
     /// Whether receipts are slow. Data is then followed by a ping, to tell a slow link from a slow broker.
     is_slow: bool,
     /// Latency and size in bytes of the last confirmed batch, if any.
     last_receipt: Option<(Duration, u64)>,
-    /// Times of the broker's recent pings, used to detect a duplicate identity.
+    /// Times of the broker's recent pings. Unusually frequent pings indicate that another gateway is requesting the
+    /// same producer name.
     broker_pings: VecDeque<Instant>,
-    /// Total bytes passed to the pipe.
+    /// Total bytes passed to the connection's writer, including those not yet written to the socket.
     queued: u64,
     /// Total bytes written to the socket, as of the last tick.
     written: u64,
@@ -146,7 +149,7 @@ pub struct DeliverySession<'a> {
     message_max: usize,
     /// Time of the last sign that another gateway requested this producer name.
     duplicate_identity_at: Option<Instant>,
-    /// Current allowance from the link scheduler.
+    /// This lane's current share of the uplink, as assigned by the scheduler that divides it among lanes.
     grant: SendGrant,
     /// Ratio of wire bytes to event bytes in the last message. It is below 1 with compression.
     compression_ratio: f64,
@@ -163,8 +166,8 @@ pub struct DeliverySession<'a> {
 }
 
 impl<'a> DeliverySession<'a> {
-    /// Starts a session on the topic from [`open::open`]. `core` must already have handled the producers' last sequence
-    /// numbers.
+    /// Starts a delivery session on the producers opened by [`open::open`]. Their `last_sequence_id`s must already have
+    /// been passed to `core`.
     pub fn new(
         lane: &'a LaneTask,
         core: &'a mut Resume,
@@ -310,7 +313,8 @@ impl<'a> DeliverySession<'a> {
         (bytes as f64 * self.compression_ratio) as usize
     }
 
-    /// Reports the lane's load to the link scheduler and applies the new grant.
+    /// Reports the lane's load to the scheduler that divides the uplink among lanes, and applies the sending limits
+    /// that it returns.
     fn update_grant(&mut self) {
         let pending = |wire: &BrokerConnection| wire.queued.saturating_sub(wire.pipe.written.load(Ordering::Relaxed));
         let open: usize = self.partitions.iter().map(|p| p.entries.len()).sum();
@@ -327,7 +331,7 @@ impl<'a> DeliverySession<'a> {
         }
     }
 
-    /// Encodes one event and passes it to the resume state machine, if there is capacity.
+    /// Encodes one event and queues it for sending, unless the in-flight limits require it to wait.
     fn send_event(&mut self, stored: &StoredEvent) -> Result<SendOutcome, LaneError> {
         let seq = stored.seq;
         let event = match record::decode(&stored.record) {

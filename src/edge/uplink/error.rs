@@ -19,7 +19,7 @@ pub enum LaneError {
     Link(#[from] LinkError),
     #[error("broker {broker} confirmed no event for {} s although events are in flight; closing the connection", limit.as_secs())]
     NoReceipt { broker: String, limit: Duration },
-    #[error("topic {topic} has {partitions} partitions, the limit is {limit}; provision it with fewer partitions")]
+    #[error("topic {topic} has {partitions} partitions, but the limit is {limit}; provision it with fewer partitions")]
     Partitions { topic: String, partitions: usize, limit: usize },
     /// The broker's responses contradict the lane's state.
     #[error("{0}")]

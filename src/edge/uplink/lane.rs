@@ -46,8 +46,8 @@ const REFUSED_DELAY_MAX: Duration = Duration::from_secs(10);
 const REFUSALS_SHORT: u32 = 3;
 
 /// Status message for a lane whose addresses are all blocked by the allowlist.
-const NO_ALLOWED_ADDRESS: &str = "events are kept on disk because the control link found this gateway's assignment at none of this cluster's \
-     addresses in the pushed document";
+const NO_ALLOWED_ADDRESS: &str = "events are kept on disk because none of this cluster's addresses in the pushed \
+     configuration has been verified to hold this gateway's assignment";
 
 /// Configuration and shared handles of the task that delivers one lane.
 pub struct LaneTask {
@@ -60,7 +60,7 @@ pub struct LaneTask {
     pub allowed: watch::Receiver<AddressAllowlist>,
     pub topic: String,
     pub stream: Stream,
-    /// `stream`, preformatted as a string.
+    /// The outbox stream ID, formatted once in advance.
     pub stream_text: String,
     pub connector: Connector,
     pub limits: Limits,
@@ -120,7 +120,8 @@ pub async fn run(lane: LaneTask, mut reader: OutboxReader, stop: CancellationTok
     Ok(())
 }
 
-/// Sets the failover resend window and, if the cluster has changed, rewinds to the start of that window.
+/// Sets how long confirmed events are kept for resending after a failover. If the cluster has changed, rewinds the
+/// reader to resend them.
 fn prepare(reader: &OutboxReader, resend_window: Duration, cluster_changed: bool) {
     if cluster_changed {
         // Rewind with the old window first, because the new one may be shorter or zero.
@@ -134,8 +135,8 @@ fn prepare(reader: &OutboxReader, resend_window: Duration, cluster_changed: bool
     }
 }
 
-/// Delivers to one cluster until `stop`, reconnecting as needed. Starts with a fresh resume state, because clusters
-/// deduplicate independently.
+/// Delivers events to one cluster until `stop`, reconnecting as needed. Discards earlier sequence tracking, because
+/// each cluster deduplicates independently.
 async fn deliver_to(lane: &LaneTask, cluster: &Cluster, reader: &mut OutboxReader, stop: &CancellationToken) {
     let mut core = Resume::new(reader.read_start().saturating_sub(1), lane.limits);
     let mut jitter = Jitter::new(tidegate_common::sys::random::bits());
@@ -186,7 +187,8 @@ fn max_retry_delay(refusals: u32, retry_max: Duration) -> Duration {
     retry_max.saturating_mul(1 << doublings).min(REFUSED_DELAY_MAX).max(retry_max)
 }
 
-/// Runs one delivery session, from the brokers' last sequence numbers to the last receipt.
+/// Opens the lane's producers, resumes from the sequence IDs that the brokers report, and delivers events until the
+/// session ends.
 async fn run_session(
     lane: &LaneTask,
     core: &mut Resume,
@@ -325,7 +327,7 @@ impl LaneTask {
     fn report_no_allowed_address(&self) {
         let now = self.clock.unix_ms();
         self.set_state(LinkState::Down);
-        tracing::info!(lane = self.name, "{NO_ALLOWED_ADDRESS}");
+        tracing::info!(lane = self.name, "event delivery is paused; {NO_ALLOWED_ADDRESS}");
         self.links
             .update(&self.name, |l| (l.last_error, l.last_error_ms) = (Some(NO_ALLOWED_ADDRESS.to_owned()), Some(now)));
     }
@@ -351,7 +353,12 @@ impl LaneTask {
         self.set_state(LinkState::Down);
         self.links.update(&self.name, |l| (l.last_error, l.last_error_ms) = (Some(text.clone()), Some(now)));
         if self.log_throttle.should_log(&text) {
-            tracing::warn!(lane = self.name, class = error.class(), "{text}; nothing is lost, trying again");
+            tracing::warn!(
+                lane = self.name,
+                class = error.class(),
+                "event delivery failed: {text}; retrying (nothing \
+                 is lost)"
+            );
         } else {
             tracing::debug!(lane = self.name, class = error.class(), "{text}");
         }

@@ -251,8 +251,9 @@ impl Uplink {
     }
 }
 
-/// Returns `uplink` with its limits reset, to detect changes that need a reconnect. [`SharedSchedule`] applies limits
-/// live.
+/// Returns a copy of `uplink` with its limits reset, for checking whether a configuration change needs a reconnect.
+///
+/// Changed limits need none, because [`SharedSchedule`] applies them while running.
 fn without_limits(uplink: &edge::Uplink) -> edge::Uplink {
     let edge::Uplink { backlog_share, max_rate, max_per_day, max_per_month, quiet_hours, .. } = edge::Uplink::default();
     edge::Uplink { backlog_share, max_rate, max_per_day, max_per_month, quiet_hours, ..uplink.clone() }

@@ -99,7 +99,7 @@ pub enum Effect {
     DeadLetter { partition: usize, seq: Seq },
     /// All events up to and including `through` are confirmed.
     Confirm { through: Seq },
-    /// Close the connection and restart the resume rule from step 1.
+    /// Close the connection and reconnect, then resume from the `last_sequence_id` that the broker reports.
     Restart(StateMismatch),
     /// The broker forgot a sequence number that it had confirmed, so deduplication is off.
     DedupDisabled,
@@ -139,7 +139,7 @@ pub enum StateMismatch {
     },
 }
 
-/// Maximum number of rejected ranges to remember. Further ones are merged into the newest range, because a needless
+/// Maximum number of rejected batches to remember. Further ones are merged into the newest entry, because a needless
 /// dead letter is better than a lost event.
 const REJECTED_MAX: usize = 64;
 
@@ -151,7 +151,8 @@ struct InFlightBatch {
     bytes: usize,
     /// Size of the Pulsar message in bytes, or 0 until it has been encoded.
     size: usize,
-    /// Whether this is a single event that was rejected before, or is at least as large as a rejected one.
+    /// Whether this is a single event that the broker is likely to reject, because it rejected this event, or one no
+    /// larger, before.
     suspect: bool,
 }
 
@@ -161,9 +162,11 @@ struct RejectedRange {
     partition: usize,
     lowest: Seq,
     highest: Seq,
-    /// Whether the broker had stored later events at the next reconnect, or `None` before that reconnect.
+    /// Whether the broker stored later events after rejecting this batch, as found at the next reconnect (`None` until
+    /// then).
     ///
-    /// Only then is a "duplicate" receipt for this range false. Otherwise, it means that a resend was stored.
+    /// Only if it did is a "duplicate" receipt for this range false. Otherwise, that receipt means that a resend was
+    /// stored.
     overtaken: Option<bool>,
 }
 
@@ -175,8 +178,10 @@ impl RejectedRange {
 
 #[derive(Clone, Debug, Default)]
 struct Partition {
-    /// The broker's `last_sequence_id` (L) when the producer was opened, or 0 if there was none. Sequence numbers start
-    /// at 1.
+    /// The broker's `last_sequence_id` when the producer was opened, or 0 if there was none. Sequence numbers start at
+    /// 1.
+    ///
+    /// The module documentation calls this value L.
     last: Seq,
     open: OpenBatch,
     in_flight: VecDeque<InFlightBatch>,
@@ -206,7 +211,8 @@ impl Partition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DedupStatus {
     Unknown,
-    /// Events have been stored since the producers were opened, so a probe would be conclusive.
+    /// Events have been stored since the producers were opened, so reopening a producer would show whether the broker
+    /// deduplicates.
     Testable,
     Known,
 }
@@ -270,10 +276,10 @@ impl Resume {
         self.confirmed + 1
     }
 
-    /// Returns whether the event `seq` of size `bytes` can be accepted now.
+    /// Returns whether the event `seq` of size `bytes` can be queued for sending now.
     ///
-    /// The window never blocks an event when nothing is in flight. No event is accepted while a probe is pending, or
-    /// while its partition awaits the receipt for a batch that might be rejected.
+    /// The window never blocks an event when nothing is in flight. No event is accepted while a deduplication test is
+    /// pending, or while its partition awaits the receipt for a batch that might be rejected.
     pub fn has_capacity(&self, seq: Seq, partition: usize, bytes: usize) -> bool {
         let p = &self.partitions[partition];
         self.dedup != DedupStatus::Testable

@@ -20,13 +20,14 @@ use std::time::{Duration, Instant};
 /// Target for the maximum queuing delay along the network path.
 const QUEUE_MAX: Duration = Duration::from_millis(400);
 
-/// Initial window in bytes, about the same as TCP's. Both double with every round trip.
+/// Initial limit on the bytes in flight, about the same as TCP's initial window. As in TCP slow start, it doubles with
+/// every round trip.
 const WINDOW_INITIAL: usize = 16 << 10;
 
 /// Minimum window in bytes. A few events must stay in flight, so that receipts keep measuring the link.
 const WINDOW_MIN: usize = 4 << 10;
 
-/// Number of batches per window, which determines the maximum batch size.
+/// A batch may fill at most 1/`BATCHES` of the send window, so that several batches are in flight at a time.
 const BATCHES: usize = 4;
 
 /// Time for which a ping's round trip remains a valid measurement of the link.
@@ -37,7 +38,7 @@ const PONG_VALID_FOR: Duration = Duration::from_secs(1);
 pub struct LaneShare {
     /// Priority of the lane. Lower numbers go first, starting at 1.
     pub priority: u32,
-    /// Relative share among lanes of the same rank.
+    /// Relative share of the bandwidth among lanes that are served at the same priority.
     pub weight: u32,
     /// Rate limit of the lane, in bytes per second.
     pub rate: Option<u64>,
@@ -54,7 +55,7 @@ pub struct LaneLoad {
     pub spent: u64,
 }
 
-/// Limits on what a lane may send until it requests the next grant.
+/// Limits on how much a lane may send until it next calls the scheduler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SendGrant {
     /// Maximum bytes in flight. A single event is always allowed.
@@ -73,7 +74,8 @@ pub struct SendGrant {
 struct ScheduledLane {
     share: LaneShare,
     load: LaneLoad,
-    /// Leaky bucket level for `uplink.max_rate`: this lane's bytes that a link of that rate would still be carrying.
+    /// Leaky bucket level that enforces `uplink.max_rate`: the bytes sent by this lane that have not yet drained at
+    /// that rate.
     on_link: f64,
     /// Leaky bucket level for the lane's own `max_rate`.
     on_lane: f64,
@@ -82,13 +84,13 @@ struct ScheduledLane {
 }
 
 impl ScheduledLane {
-    /// Returns the lane's sort key: live lanes by priority, then all late lanes. Lower keys go first.
+    /// Returns the key that orders lanes for sending, lowest first: lanes with live events by priority, then all lanes
+    /// with a backlog.
     fn rank(&self) -> (bool, u32) {
         (self.load.late, if self.load.late { 0 } else { self.share.priority })
     }
 }
 
-/// Link scheduler for all lanes.
 #[derive(Debug)]
 pub struct Schedule {
     /// Minimum fraction of the link that is reserved for backlogs.
@@ -100,7 +102,8 @@ pub struct Schedule {
     window: usize,
     /// Base round-trip time, without any queuing delay.
     base_rtt: Duration,
-    /// Earliest time at which the last window reduction shows in measurements, or `None` if there was no reduction yet.
+    /// Earliest time at which the send window may shrink again, once the last reduction has had time to take effect.
+    /// `None` if it has never shrunk.
     next_reduction: Option<Instant>,
     /// Time at which the leaky buckets were last drained.
     last_leak: Option<Instant>,
@@ -187,9 +190,10 @@ impl Schedule {
         self.lanes.iter().map(|l| l.load.in_flight).sum()
     }
 
-    /// Drains the leaky buckets for the elapsed time, giving backlogs their configured share.
+    /// Drains the rate limiters' leaky buckets for the elapsed time, reserving the configured share of the rate for
+    /// lanes with a backlog.
     ///
-    /// A backlog requests grants less often than live lanes do, and would get less than its share if all drained
+    /// Such lanes request grants less often than live lanes do, and would get less than their share if all drained
     /// equally.
     fn leak(&mut self, now: Instant) {
         let seconds = self.last_leak.map_or(0.0, |then| now.saturating_duration_since(then).as_secs_f64());
@@ -253,8 +257,8 @@ fn burst(rate: u64) -> f64 {
     (rate as f64 * QUEUE_MAX.as_secs_f64()).max(WINDOW_MIN as f64)
 }
 
-/// Returns the unused bytes of `part`, or 0 if they are too few for a batch. An idle lane may always send one event, so
-/// that a small share cannot starve it.
+/// Returns how many more bytes a lane may send, given its share (`part`) and current use (`taken`), or 0 if they are
+/// too few for a batch. An idle lane may always send one event, so that a small share cannot starve it.
 fn available(part: f64, taken: f64) -> usize {
     match part - taken {
         _ if taken < 1.0 => 1.max(part as usize),

@@ -26,8 +26,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for which changed data usage stays unsaved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Usage is also saved once it grows by the smallest limit divided by this number. That bounds the usage that a killed
-/// process forgets.
+/// The data usage counters are saved early once they grow by 1/`SAVE_DIVISOR` of the smallest data limit, which bounds
+/// how much goes uncounted after a crash.
 const SAVE_DIVISOR: u64 = 200;
 
 /// Link scheduler and data budgets, shared by all lanes. Cheap to clone.

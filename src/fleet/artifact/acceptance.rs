@@ -19,7 +19,8 @@ use tidegate_config::overlay::Header;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LastAccepted {
-    /// Epoch of the last assignment. Missing in files written by the previous release.
+    /// The keyring epoch (generation of the assignment counter) of the last accepted assignment. Missing in files
+    /// written by the previous release.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
     /// Counter of the last assignment, or 0 if there was none.
@@ -39,7 +40,7 @@ impl LastAccepted {
     }
 }
 
-/// The gateway state against which an inbox message is verified.
+/// The gateway's name, trusted keys and other state needed to verify a configuration message from the cloud.
 #[derive(Clone, Copy, Debug)]
 pub struct VerifyContext<'s> {
     /// The `node.id` of this gateway.
@@ -50,8 +51,8 @@ pub struct VerifyContext<'s> {
     pub now: Option<Timestamp>,
 }
 
-/// The result of verifying an inbox message. The keyring is verified independently, so it takes effect even if it
-/// revokes the key that signed the accompanying assignment.
+/// The result of verifying a configuration message from the cloud. The keyring is verified independently, so it takes
+/// effect even if it revokes the key that signed the accompanying assignment.
 #[derive(Clone, Debug)]
 pub struct InboxVerdict {
     /// A newer keyring and the resulting trust store, or `None` if there is none. The envelope must be persisted
@@ -60,13 +61,13 @@ pub struct InboxVerdict {
     pub state: Result<DesiredState, Rejection>,
 }
 
-/// A verified assignment with its document, ready for a trial.
+/// A configuration assigned by the cloud, with its signatures verified, that the gateway can now try out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredState {
     pub assignment: Assignment,
     /// The assigned document, or `None` to run only the local configuration.
     pub document: Option<Document>,
-    /// The record to persist before acting on this assignment.
+    /// The replay protection state, which must be persisted before the configuration is applied.
     pub accepted: LastAccepted,
 }
 
@@ -149,8 +150,8 @@ fn verify_state(
     Ok(DesiredState { assignment, document, accepted })
 }
 
-/// Checks that the assignment belongs to the current epoch. Earlier epochs are closed, and a controller key alone
-/// cannot start a later one.
+/// Checks that the assignment's epoch (the generation of its counter) equals that of the gateway's keyring. Earlier
+/// epochs are closed, and a controller key alone cannot start a later one.
 fn check_epoch(number: AssignmentNumber, epoch: u64) -> Result<(), Rejection> {
     match number.epoch.cmp(&epoch) {
         Ordering::Equal => Ok(()),
@@ -159,8 +160,8 @@ fn check_epoch(number: AssignmentNumber, epoch: u64) -> Result<(), Rejection> {
     }
 }
 
-/// Checks that `number` is higher than the last accepted one. The comparison includes the epoch, because the keyring
-/// file and its revocations may have been lost.
+/// Rejects old or replayed assignments: `number` must be higher than the last accepted one. The comparison includes the
+/// epoch, because the keyring file and its revocations may have been lost.
 fn check_newer(number: AssignmentNumber, digest: Sha256Digest, accepted: LastAccepted) -> Result<(), Rejection> {
     match number.cmp(&accepted.assignment_number()) {
         Ordering::Greater => Ok(()),

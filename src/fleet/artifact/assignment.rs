@@ -13,8 +13,8 @@ use tidegate_common::event::time::Timestamp;
 use tidegate_common::sys::hex::{parse_hex, to_hex};
 use tidegate_config::overlay::VERSION_MAX;
 
-/// Maximum size of an assignment's JSON in bytes, enough for names, two sentences and [`model::MODELS_MAX`] models of
-/// 200 bytes each.
+/// Maximum size of an assignment's JSON in bytes, enough for its names, its two free-text fields and
+/// [`model::MODELS_MAX`] model entries of 200 bytes each.
 pub const ASSIGNMENT_BYTES_MAX: usize = 8192;
 
 /// Maximum length of a node name (`node.id`), in bytes.
@@ -90,13 +90,14 @@ pub struct DocumentRef {
     pub version: u64,
 }
 
-/// The desired document and models of one node. Unknown fields are rejected, because they could restrict the
-/// assignment.
+/// An instruction that tells one node which configuration and models to run. Unknown fields are rejected, because
+/// ignoring them could skip a restriction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Assignment {
     pub node: String,
-    /// The keyring epoch. A node accepts the assignment only while its keyring has this epoch.
+    /// The generation of the `number` counter. A node accepts the assignment only if this equals the epoch in its
+    /// keyring (its signed list of trusted keys).
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
     /// Starts at 1 and increases with every assignment to the node.
@@ -138,7 +139,7 @@ impl Assignment {
         Ok(read)
     }
 
-    /// Returns the epoch and counter that order this assignment among the node's others.
+    /// Returns the sequence number that a node uses to tell whether this assignment is newer than the last one.
     pub fn assignment_number(&self) -> AssignmentNumber {
         AssignmentNumber::new(self.epoch, self.number)
     }

@@ -11,14 +11,15 @@ use super::rejection::Rejection;
 use crate::names::{check_content_type, check_device, check_id, check_name};
 use tidegate_common::event::time::Timestamp;
 
-/// Maximum size of a command's payload in bytes. After two rounds of base64 plus framing, it fills half of the largest
-/// message. A gateway may set a lower limit (`commands.max_command`).
+/// Maximum size of a command's payload in bytes. Base64-encoded twice and framed, such a payload takes about half of
+/// the message size limit. A gateway may set a lower limit (`commands.max_command`).
 pub const PAYLOAD_BYTES_MAX: usize = 256 * 1024;
 
 /// Maximum size of a command's JSON, in bytes.
 pub const COMMAND_BYTES_MAX: usize = PAYLOAD_BYTES_MAX.div_ceil(3) * 4 + 8 * 1024;
 
-/// A command for one device. Unknown fields are rejected, because they could restrict the command.
+/// A command for one device. Unknown fields are rejected, because ignoring them could skip a restriction added by a
+/// newer release.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Command {

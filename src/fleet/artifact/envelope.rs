@@ -74,13 +74,13 @@ impl fmt::Display for PayloadKind {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EnvelopeError {
-    #[error("the envelope {0}")]
+    #[error("the envelope is invalid: {0}")]
     Json(#[from] JsonError),
     #[error("the envelope's {0} is not valid base64")]
     Base64(&'static str),
-    #[error("the envelope has {found} {what}, the limit is {max}")]
+    #[error("the envelope has {found} {what}, but the limit is {max}")]
     TooMany { what: &'static str, found: usize, max: usize },
-    #[error("the envelope has a signature of {0} bytes, but an Ed25519 signature has {SIGNATURE_BYTES}")]
+    #[error("the envelope has a signature of {0} bytes, but an Ed25519 signature is {SIGNATURE_BYTES} bytes long")]
     SignatureLength(usize),
 }
 

@@ -19,12 +19,12 @@ pub fn read<'de, T: Deserialize<'de>>(bytes: &'de [u8], bytes_max: usize) -> Res
     })
 }
 
-/// A JSON parse error. Its text has no subject, so that callers can prefix one, as in "the envelope is truncated".
+/// A JSON parse error. Its message never quotes the input, which can contain credentials.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JsonError {
-    #[error("has {bytes} bytes of JSON, the limit is {bytes_max}")]
+    #[error("the JSON input is {bytes} bytes, but the limit is {bytes_max}")]
     TooLarge { bytes: usize, bytes_max: usize },
-    #[error("{what} (line {line}, column {column})")]
+    #[error("the JSON input {what} (line {line}, column {column})")]
     Malformed {
         what: &'static str,
         /// One-based line number.

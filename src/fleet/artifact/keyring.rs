@@ -35,8 +35,8 @@ pub const REVOKED_MAX: usize = 1024;
 pub struct Keyring {
     /// Starts at 1 and increases with every keyring.
     pub version: u64,
-    /// The assignment epoch, which never decreases. Omitted while it is 0, because gateways from before epochs were
-    /// introduced reject the field.
+    /// The generation of assignment numbers, which never decreases. Raising it invalidates all earlier assignments.
+    /// Omitted while it is 0, because gateways from before epochs were introduced reject the field.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
     #[serde(with = "json::time")]

@@ -19,7 +19,7 @@ pub const SIGNATURE_BYTES: usize = 64;
 /// Length in bytes of the seed from which an Ed25519 key is derived (RFC 8032 §5.1.5).
 pub const SEED_BYTES: usize = 32;
 
-/// Maximum size of a secret key file in bytes. A typical one has 119.
+/// Maximum size of a secret key file in bytes. A typical file is 119 bytes long.
 pub const SECRET_KEY_FILE_BYTES_MAX: usize = 4096;
 
 /// The DER prefix of an Ed25519 seed in PKCS#8 version 1, without the public key (RFC 8410 §7). OpenSSL writes this
@@ -36,7 +36,7 @@ pub enum KeyError {
     #[error("{0}")]
     Id(String),
     #[error(
-        "does not contain an Ed25519 secret key (PKCS#8, \"-----BEGIN PRIVATE KEY-----\"); create one with \
+        "the file does not contain an Ed25519 secret key (PKCS#8, \"-----BEGIN PRIVATE KEY-----\"); create one with \
          \"tidegate keys signing\""
     )]
     Secret,

@@ -13,7 +13,7 @@ use super::rejection::Rejection;
 /// several in memory.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
-/// The full desired state of one node. Only the newest message counts.
+/// A message from the cloud with the full desired state of one node. Each message supersedes all earlier ones.
 ///
 /// Each envelope is signed separately and the message itself is not, so omitting an envelope must never weaken a check.
 #[derive(Clone, Debug, PartialEq, Eq)]

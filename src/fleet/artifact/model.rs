@@ -82,7 +82,8 @@ impl Mode {
     }
 }
 
-/// A model version assigned to a node. Unknown fields are rejected, because they could restrict the assignment.
+/// A model version assigned to a node. Unknown fields are rejected, because ignoring them could skip a restriction
+/// added by a newer release.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ModelAssignment {

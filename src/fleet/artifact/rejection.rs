@@ -10,9 +10,9 @@ use tidegate_common::event::time::Timestamp;
 /// The reason why a signed message or one of its envelopes was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    #[error("the inbox message has {bytes} bytes, the limit is {bytes_max}; make the document smaller")]
+    #[error("the inbox message is {bytes} bytes, but the limit is {bytes_max}; make the document smaller")]
     TooLarge { bytes: usize, bytes_max: usize },
-    #[error("the inbox message {why}; push it with \"tidegate config push\" from a compatible version")]
+    #[error("the inbox message is invalid: {why}; push it with \"tidegate config push\" from a compatible version")]
     InvalidMessage { why: String },
     #[error(
         "the {what} cannot be read: {why}; create it again with a tidegate version that is compatible with this \
@@ -29,7 +29,8 @@ pub enum Rejection {
         key_list(keys), Role::of(*what).key()
     )]
     UnknownKey { what: PayloadKind, keys: Vec<String> },
-    #[error("the {what} is signed by {key}, which is {}; sign it with a key from {}", is.article(), Role::of(*what).key())]
+    #[error("the {what} is signed by {key}, which is {}; sign it with a key from \
+         {}", is.article(), Role::of(*what).key())]
     WrongRole { what: PayloadKind, key: KeyId, is: Role },
     #[error("the {what} is signed by {key}, which is revoked; sign it again with another key")]
     RevokedKey { what: PayloadKind, key: KeyId },

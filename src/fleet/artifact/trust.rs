@@ -114,7 +114,8 @@ impl TrustStore {
         self.keyring.as_ref().map_or(0, |keyring| keyring.version)
     }
 
-    /// Returns the epoch of the current keyring. Assignments of any other epoch are rejected.
+    /// Returns the generation of assignment numbers that the current keyring allows. Assignments from any other
+    /// generation are rejected.
     pub fn epoch(&self) -> u64 {
         self.keyring.as_ref().map_or(0, |keyring| keyring.epoch)
     }
@@ -205,7 +206,8 @@ impl TrustStore {
     }
 }
 
-/// The reason why one signature is invalid, ordered by how close it is to being valid. The closest one is reported.
+/// The reason why a signature failed verification. If several signatures fail, the one that came closest to passing, by
+/// this type's order, is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Failure {
     Unknown,

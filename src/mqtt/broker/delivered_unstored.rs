@@ -6,12 +6,13 @@ use std::collections::{HashMap, VecDeque};
 use super::ClientName;
 use crate::packet::PacketId;
 
-/// Maximum number of remembered messages, about three megabytes. Beyond that the oldest are forgotten, and subscribers
-/// may get a duplicate.
+/// Maximum number of messages tracked to detect retransmissions (about 3 MB). Beyond that the oldest are forgotten, and
+/// subscribers may get a duplicate.
 const ENTRIES_MAX: usize = 20_000;
 
-/// Messages that were delivered but not stored. Keyed by client rather than session, because the client retransmits
-/// even if its session ended with the connection.
+/// QoS 1 messages that reached local subscribers but not the disk, tracked so that a retransmission is not delivered
+/// twice. Keyed by client rather than session, because the client retransmits even if its session ended with the
+/// connection.
 #[derive(Debug, Default)]
 pub(super) struct DeliveredUnstored {
     /// The digest and insertion number of each message.

@@ -26,7 +26,7 @@ impl Broker {
         effects
     }
 
-    /// Handles the journal's rejection of records that this connection caused.
+    /// Stops serving a connection after its state changes could not be written to the journal.
     ///
     /// No further replies are sent, neither for those records nor for messages still being stored. The caller must
     /// close the connection, and the client retries. `connects` is `true` if the records came from CONNECT.

@@ -10,8 +10,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use crate::topic::Filter;
 use tidegate_common::event::topic::TOPIC_LEVELS_MAX;
 
-/// A filter counts as one match per this many levels, rounded up, because each level can be a tree node that routing
-/// must visit.
+/// Number of topic filter levels that count as one match toward the limit on routing cost, rounded up. Each level can
+/// be a tree node that routing must visit.
 const LEVELS_PER_MATCH: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ struct Form {
     group: u64,
     /// Number of levels before the `#`, if the filter has one.
     before_hash: Option<u8>,
-    /// Number of matches that filters of this form count toward `Limits::max_matches`.
+    /// The routing cost of filters with this wildcard layout, counted toward `Limits::max_matches`.
     matches: u8,
 }
 
@@ -51,7 +51,7 @@ impl Form {
         Self { plus, group: filter.group().map_or(0, hash), before_hash, matches: cost(levels) }
     }
 
-    /// Returns the only filter of this form that matches the topic levels, if there is one.
+    /// Builds the one topic filter with this wildcard layout that matches `topic`, if there is one.
     fn filter(&self, topic: &[&str]) -> Option<String> {
         let named = self.before_hash.map_or(topic.len(), usize::from);
         let is_plus = |level: usize| self.plus.checked_shr(level as u32).is_some_and(|bits| bits & 1 == 1);
@@ -66,10 +66,11 @@ impl Form {
     }
 }
 
-/// The distinct wildcard forms among a session's topic filters.
+/// The distinct wildcard layouts (positions of `+` and `#`) of a session's topic filters, used to bound how many
+/// subscriptions one message can match.
 #[derive(Debug, Default)]
 pub(super) struct Forms {
-    /// Each form with the number of filters that have it. Most sessions have one to three forms.
+    /// Each wildcard layout with the number of filters that use it. Most sessions have one to three layouts.
     each: Vec<(Form, u32)>,
 }
 
@@ -103,7 +104,8 @@ impl Forms {
         }
     }
 
-    /// Returns the non-shared filters of these forms that match `topic`, whether or not the session subscribes to them.
+    /// Builds every non-shared filter that matches `topic` and has a wildcard layout that the session uses, whether or
+    /// not the session subscribes to it.
     pub fn filters(&self, topic: &str) -> Vec<String> {
         let levels: Vec<&str> = topic.split('/').collect();
         self.each.iter().filter_map(|(form, _)| form.filter(&levels)).collect()

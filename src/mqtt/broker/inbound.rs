@@ -30,11 +30,13 @@ pub(super) struct IncomingPublish {
     pub stage: Stage,
     /// Hash of the message, used to recognize a retransmission. See [`super::record::digest`].
     pub digest: u64,
-    /// The number in a QoS 2 message's event ID, or `None` if it has not been given one.
+    /// The numeric part of the event ID that deduplicates a QoS 2 message in the outbox, or `None` if no ID is
+    /// assigned.
     pub event_number: Option<u64>,
     /// The event ID dates from an earlier connection, so the outbox may already have the message.
     pub is_retry: bool,
-    /// The outbox has the message but the client was not acknowledged, so a retransmission only needs the reply.
+    /// Whether the message is already in the outbox but still unacknowledged, so that a retransmission is not stored
+    /// again.
     pub in_outbox: bool,
     /// A QoS 2 message that is delivered to subscribers once it is stored. `None` if it is acknowledged but dropped.
     pub message: Option<Arc<AppMessage>>,
@@ -160,7 +162,8 @@ impl Inbound {
         }
     }
 
-    /// Returns the unacknowledged QoS 2 messages that have an event ID, as journal intents.
+    /// Returns the unacknowledged QoS 2 messages with their event IDs, to be persisted so that a retransmission after a
+    /// crash is deduplicated.
     pub fn intents(&self) -> impl Iterator<Item = Intent> {
         let intent = |i: &IncomingPublish| {
             Some(Intent {

@@ -72,13 +72,14 @@ pub const KEPT_TOPIC_BYTES_MAX: usize = 1 << 10;
 /// Maximum total size of a will in bytes, equal to the largest will payload in MQTT 3.1.1.
 pub const WILL_BYTES_MAX: usize = 64 << 10;
 
-/// Limits a session's unreleased QoS 2 messages, as a multiple of the receive maximum.
+/// Maximum number of a session's QoS 2 messages that await PUBREL, as a multiple of the receive maximum.
 ///
 /// A client that releases its messages stays within the receive maximum. A client that loses its state never releases
 /// them, so they remain until the session ends.
 pub const UNRELEASED_FACTOR: usize = 10;
 
-/// Gateway downtime above which the clock is distrusted and sessions are not expired.
+/// Longest downtime that is considered plausible after a restart. A longer one suggests a wrong clock, so it does not
+/// expire sessions.
 ///
 /// A clock with a dead battery can show any year, which would end all sessions and drop their queues. If the downtime
 /// was real, sessions merely last longer. Messages still expire, because late delivery is worse than loss
@@ -218,8 +219,8 @@ pub enum Notice {
         name: String,
         client_id: Arc<str>,
     },
-    /// The session that was offline the longest was evicted, because the session limit or its owner's subscription
-    /// match limit was reached.
+    /// The session that was offline the longest was evicted, because there were too many sessions or its identity had
+    /// too many overlapping subscriptions.
     SessionEnded {
         client_id: Arc<str>,
         /// Name of the session's identity, empty if anonymous.
@@ -296,7 +297,8 @@ pub struct StoreFailure {
     /// The message itself is unacceptable, so a retry cannot succeed. An MQTT 3.1.1 client is acknowledged anyway, or
     /// it would resend the message endlessly and block its queue.
     pub is_permanent: bool,
-    /// The outbox was not checked, so an earlier transmission of this message may have been stored.
+    /// Whether an earlier transmission of this message might already be in the outbox, because the failure occurred
+    /// before the duplicate check.
     pub may_be_stored: bool,
 }
 
@@ -355,7 +357,7 @@ pub struct Broker {
     next_turn: u64,
     /// Usage totals of all sessions' queues.
     queue_budget: QueueBudget,
-    /// Time of the last notice for each [`LimitKind`].
+    /// When each kind of limit was last logged as reached, for rate-limiting those log messages.
     limits_logged_at: [Option<Millis>; LimitKind::COUNT],
     counts: Counts,
     owners: SessionOwners,

@@ -85,8 +85,8 @@ impl Broker {
         (topic, effects)
     }
 
-    /// Returns `true` if an intent exists for this QoS 2 packet. Compares only the packet ID, because the topic may be
-    /// an alias. A false match merely skips the rejection.
+    /// Returns `true` if this QoS 2 packet retransmits a message whose storing was interrupted by a disconnect or
+    /// crash. Compares only the packet ID, because the topic may be an alias. A false match merely skips the rejection.
     fn has_intent(&mut self, slot: Slot, publish: &Publish) -> bool {
         let session = self.sessions.get_mut(slot);
         let incoming = session.zip(publish.packet_id).and_then(|(session, id)| session.inbound.get_mut(id));

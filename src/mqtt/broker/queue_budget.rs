@@ -41,7 +41,8 @@ impl SessionUsage {
         Self { messages: session.outgoing.len(), bytes, charge, unreliable, offline, state_bytes }
     }
 
-    /// Returns how much a new message of `bytes` would add to the session's charge.
+    /// Returns how many more bytes would count against the shared queue limit if this session queued a message of
+    /// `bytes`.
     fn added_charge(&self, bytes: usize, guaranteed: usize) -> usize {
         let free = if self.offline { 0 } else { guaranteed };
         (self.bytes + bytes).saturating_sub(free) - self.charge

@@ -140,8 +140,8 @@ impl Broker {
         }
     }
 
-    /// Marks the QoS 2 messages that the previous run stored but did not record as stored. `is_stored` looks them up by
-    /// client ID and event ID.
+    /// Finds the QoS 2 messages that reached the outbox just before a crash, and marks them as stored. `is_stored`
+    /// looks them up by client ID and event ID.
     ///
     /// A retransmission is then acknowledged even if the outbox has forgotten the ID by that time. The other messages
     /// keep their IDs, since their outcome is unknown.
@@ -171,7 +171,7 @@ impl Broker {
         }
     }
 
-    /// Marks a QoS 2 message as awaiting PUBREL, keeping the digest from its intent.
+    /// Marks a restored QoS 2 message as awaiting PUBREL, keeping the message hash that an earlier record supplied.
     fn received(&mut self, session: SessionId, packet_id: PacketId) {
         self.with_session(session, |broker, slot| {
             if let Some(session) = broker.sessions.get_mut(slot) {

@@ -24,8 +24,9 @@ pub(super) const STEPS_MAX: usize = 1_000;
 
 const ID_BYTES: usize = size_of::<u32>();
 
-/// Maximum number of retained messages that a session may receive early, to precede a live message on their topic.
-/// Tracking them takes 2 KB. Further ones are delivered when the search reaches them.
+/// Maximum number of a new subscription's retained messages, per session, that are sent out of turn so that they arrive
+/// before a live message on the same topic. Tracking them takes 2 KB. Further ones are delivered when the search
+/// reaches them.
 const AHEAD_MAX: usize = 250;
 
 /// The progress of delivering retained messages to one new subscription.
@@ -35,7 +36,8 @@ struct RetainedDelivery {
     cursor: Cursor,
     /// Messages retained from this ID on are skipped, because the subscription received them live.
     before: MessageId,
-    /// Messages already delivered ahead of the cursor, identified by [`RetainedMessage::since`].
+    /// Retained messages that were already sent out of turn and must be skipped by the topic scan, identified by
+    /// [`RetainedMessage::since`].
     ahead: Vec<MessageId>,
 }
 
@@ -46,7 +48,7 @@ struct RetainedDelivery {
 #[derive(Debug, Default)]
 pub(super) struct RetainedDeliveries {
     by_filter: BTreeMap<Box<str>, RetainedDelivery>,
-    /// Total number of messages delivered ahead of the cursors.
+    /// Number of retained messages sent out of turn to precede a live message, summed over all filters.
     ahead: usize,
 }
 
@@ -98,10 +100,11 @@ impl RetainedDeliveries {
     }
 }
 
-/// The result of an attempt to queue the next retained message.
+/// The result of an attempt to queue the next retained message for a new subscription.
 enum DeliveryStep {
     Queued,
-    /// The queue is full, or the search used up its steps.
+    /// Delivery must continue later, because the client's queue is full or the topic scan reached its work limit for
+    /// this call.
     Later,
     /// The current subscription has received all its retained messages.
     Done,

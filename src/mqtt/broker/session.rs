@@ -97,9 +97,10 @@ pub(super) struct ClientSession {
     pub outgoing: OutgoingQueue,
     pub will: Option<Box<Will>>,
     pub connection: Option<Box<Connection>>,
-    /// Value of the broker's turn counter when a shared subscription last chose this session.
+    /// A logical timestamp of when this session last got a shared subscription's message, used for round-robin among
+    /// the group's members.
     pub shared_turn: u64,
-    /// The usage currently included in the broker's totals. See [`Broker::update_usage`](super::Broker).
+    /// This session's memory usage as last added to the broker's totals. See [`Broker::update_usage`](super::Broker).
     pub usage: SessionUsage,
     /// Number of messages evicted from this session's queue since the last notice.
     pub evicted: u64,

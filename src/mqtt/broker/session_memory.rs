@@ -53,7 +53,7 @@ pub enum LimitKind {
 impl LimitKind {
     pub const COUNT: usize = Self::Retained as usize + 1;
 
-    /// Returns a human-readable name of the rejected item.
+    /// Returns a description of the kind of request that was rejected, for log messages.
     pub fn name(self) -> &'static str {
         match self {
             Self::Session => "session or will",

@@ -51,15 +51,16 @@ impl SessionOwners {
         });
     }
 
-    /// Updates the identity's match bound after that of one session changed from `old` to `new`.
+    /// Updates how many of an identity's subscriptions one message can match, after one session's count changed from
+    /// `old` to `new`.
     pub fn update_matches(&mut self, owner: &str, old: usize, new: usize) {
         if let Some(sessions) = self.by_owner.get_mut(owner) {
             sessions.matches = sessions.matches - old + new;
         }
     }
 
-    /// Updates a session's entry among the offline subscribers. `None` means that it is connected or has no
-    /// subscriptions.
+    /// Updates the index of offline sessions that have subscriptions. `old` and `new` are disconnect times, or `None`
+    /// if the session is connected or has no subscriptions.
     pub fn update_offline_subscriber(&mut self, owner: &str, slot: Slot, old: Option<Millis>, new: Option<Millis>) {
         if let Some(sessions) = self.by_owner.get_mut(owner) {
             old.map(|since| sessions.offline_subscribers.remove(&(since, slot)));

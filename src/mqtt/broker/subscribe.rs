@@ -17,7 +17,8 @@ use crate::topic::Filter;
 /// accepts no other code.
 const HIDDEN: ReasonCode = ReasonCode::UNSPECIFIED;
 
-/// The positions of one filter's entries in the lists of retained deliveries and journal records.
+/// Where a filter's entries are in the lists built for one SUBSCRIBE, so that a repeated filter overwrites them instead
+/// of adding more.
 #[derive(Default)]
 struct FilterPositions {
     delivery: Option<usize>,

@@ -9,12 +9,12 @@ use super::{Packet, Publish, ReasonCode, Version};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
-    #[error("a string or binary field has {0} bytes, the limit is 65,535 (MQTT 5.0 §1.5.4)")]
+    #[error("a string or binary field is {0} bytes, but the limit is 65,535 (MQTT 5.0 §1.5.4)")]
     FieldTooLong(usize),
-    #[error("the packet has {0} bytes, the protocol limit is 268,435,455 (MQTT 5.0 §2.1.4)")]
+    #[error("the packet is {0} bytes, but the protocol limit is 268,435,455 (MQTT 5.0 §2.1.4)")]
     TooLong(usize),
     /// The packet exceeds the client's maximum packet size, so it must not be sent (MQTT 5.0 §3.1.2.11.4).
-    #[error("the packet has {size} bytes, the client accepts at most {max} (MQTT 5.0 §3.1.2.11.4)")]
+    #[error("the packet is {size} bytes, but the client accepts at most {max} (MQTT 5.0 §3.1.2.11.4)")]
     TooLarge { size: usize, max: u32 },
     #[error("MQTT 3.1.1 does not support {0} packets")]
     NotInVersion(&'static str),

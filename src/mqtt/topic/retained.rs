@@ -16,7 +16,8 @@ const AFTER_HIDDEN: &str = "%";
 
 const WILDCARDS: [&str; 2] = ["+", "#"];
 
-/// Number of topics to step over before seeking in the tree instead. A seek costs about as much as this many steps.
+/// Number of non-matching topics that a scan skips one by one before it does a tree lookup instead. A lookup costs
+/// about as much as this many steps.
 const NEAR: usize = 8;
 
 /// An ordered map from topic names to retained values.

@@ -183,7 +183,7 @@ impl<K: Copy + Ord, V> Node<K, V> {
         self.here.is_none() && self.below.is_none()
     }
 
-    /// Returns the slot for a pattern, creating nodes as needed.
+    /// Returns the subscriber lists for a topic filter pattern, creating tree nodes as needed.
     fn slot(&mut self, pattern: &str) -> &mut Slot<K, V> {
         let mut node = self;
         for level in pattern.split('/') {

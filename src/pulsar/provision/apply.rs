@@ -14,13 +14,13 @@ use tidegate_config::{CloudConfig, cloud};
 /// How long to wait for accepted changes to become visible. Brokers propagate them within a second, and replicators of
 /// busy topics appear within a few.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause between two rounds of observing and applying.
+/// Pause before provisioning reads the clusters' state again to check for missing changes.
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
 /// Maximum attempts for a step with a transient error, such as a topic being loaded or a broker that just started.
 const TRIES_MAX: u32 = 5;
 /// Pause before the first retry of a step, doubled for each further one.
 const TRY_PAUSE: Duration = Duration::from_millis(250);
-/// Pause between attempts to reach a cluster, until `wait` has elapsed.
+/// Pause between attempts to reach a cluster that is unreachable or still starting.
 const REACH_PAUSE: Duration = Duration::from_millis(500);
 
 /// Callbacks that report the progress of provisioning.

@@ -3,11 +3,11 @@
 
 use serde_json::{Map, Value};
 
-/// Producer inactivity timeout at or below which to warn (Pulsar's default). After that time offline, a gateway's
-/// resent events are stored twice.
+/// Warning threshold for the broker's producer inactivity timeout (Pulsar's default). If a gateway is offline for
+/// longer than the timeout, its resent events are stored twice.
 const INACTIVITY_MINUTES_LOW: i64 = 360;
-/// Producer limit per topic at or below which to warn (Pulsar's default). With more gateways, deduplication forgets
-/// active ones.
+/// Warning threshold for the number of producers that deduplication tracks per topic (Pulsar's default). With more
+/// gateways than the limit, the broker forgets active ones.
 const PRODUCERS_LOW: i64 = 10_000;
 
 /// The broker settings that affect delivery guarantees. `None` means that the broker did not report the setting.

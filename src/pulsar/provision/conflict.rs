@@ -8,8 +8,8 @@ use crate::names;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
     #[error(
-        "{admin} is the cluster {found}, not {name:?}; correct the name in [pulsar] clusters or [[cluster]], or the \
-         URL"
+        "the admin URL {admin} belongs to the cluster {found}, not {name:?}; correct the name in [pulsar] clusters or \
+         [[cluster]], or the URL"
     )]
     OtherCluster {
         admin: String,

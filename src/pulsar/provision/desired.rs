@@ -19,8 +19,8 @@ const CONTROL_MB: i64 = 1024;
 /// Pulsar moves topics between brokers in bundles, starts with 4, and splits a bundle at 1,000 topics. Each gateway has
 /// two topics.
 const CONTROL_BUNDLES: u32 = 64;
-/// Retention of gateway reports in minutes. Only a node's last report counts, and an outcome that the controller misses
-/// also shows in the node's next report.
+/// Retention of gateway status reports, in minutes. Three days are enough, because only a gateway's latest report
+/// matters and it repeats any outcome that the controller missed.
 const REPORTS_MINUTES: i64 = 3 * 1440;
 /// Retention of gateway reports in MiB. A cloud process reads all of them at startup.
 ///

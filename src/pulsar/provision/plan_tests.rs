@@ -273,7 +273,7 @@ fn all_conflicts_are_told_at_once() {
     );
     let conflicts = plan(&desired, &seen).unwrap_err();
     assert_eq!(conflicts.len(), 3, "{conflicts:?}");
-    assert!(conflicts[0].to_string().contains("is the cluster standalone, not \"c0\""), "{}", conflicts[0]);
+    assert!(conflicts[0].to_string().contains("belongs to the cluster standalone, not \"c0\""), "{}", conflicts[0]);
 }
 
 #[test]

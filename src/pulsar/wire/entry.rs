@@ -28,7 +28,7 @@ pub struct Limits {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EntryError {
-    #[error("the entry has {bytes} bytes, the limit is {max}")]
+    #[error("the entry is {bytes} bytes, but the limit is {max}")]
     TooLarge {
         /// The entry's size, or its declared size after decompression.
         bytes: usize,
@@ -61,7 +61,7 @@ impl EntryError {
 }
 
 impl Payload {
-    /// Returns whether only a matching consumer can read the entry, because it is encrypted or one chunk of a larger message.
+    /// Returns whether the entry cannot be unpacked here, because it is encrypted or is one chunk of a larger message.
     pub fn is_opaque(&self) -> bool {
         self.is_chunk() || !self.metadata.encryption_keys.is_empty()
     }
@@ -160,8 +160,8 @@ fn split(batch: &MessageMetadata, count: i32, mut data: Bytes, limits: &Limits) 
     Ok(messages)
 }
 
-/// Builds the metadata of one message in a batch. Copies only numbers from the batch's metadata, which can be megabytes
-/// in size for a batch of up to 100,000 messages.
+/// Builds the metadata of one message in a batch. Only numeric fields are copied from the batch's metadata, because it
+/// can be megabytes in size and a batch can have 100,000 messages.
 fn message_metadata(batch: &MessageMetadata, single: SingleMessageMetadata) -> MessageMetadata {
     MessageMetadata {
         properties: single.properties,

@@ -75,7 +75,6 @@ pub enum LinkError {
         what: &'static str,
         topic: String,
     },
-    /// The cluster holds no assignment for this gateway, so it may be the wrong cluster.
     #[error(
         "the inbox on {broker} holds no assignment for this gateway; correct uplink.pulsar if this is the wrong \
          cluster, or repeat the assignment if the cluster lost it"

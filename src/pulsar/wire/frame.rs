@@ -31,7 +31,7 @@ const MAGIC_CRC32C: u16 = 0x0e01;
 const BATCH_SIZE: u32 = 11;
 
 #[derive(Debug, thiserror::Error)]
-#[error("not Pulsar's protocol: {0}")]
+#[error("the received data is not Pulsar's protocol: {0}")]
 pub struct WireError(pub String);
 
 /// The producer's identity and publish time for an outgoing message.

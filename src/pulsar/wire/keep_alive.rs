@@ -33,8 +33,8 @@ impl KeepAlive {
         self.received
     }
 
-    /// Records that the peer accepted outgoing bytes. This counts as if bytes had been received `ping_after` ago: a
-    /// ping is due, but the connection stays open.
+    /// Records write progress as a sign that the peer is alive, so that the connection does not time out. It counts as
+    /// if bytes had been received `ping_after` ago, so a ping is still due.
     pub fn sent(&mut self, now: Instant, ping_after: Duration) {
         if now.saturating_duration_since(self.received) > ping_after {
             self.received = now - ping_after;

@@ -4,8 +4,8 @@
 //! wrap around (Pulsar 4.0.7, `Consumer.sendMessages`, `flowPermits`). A consumer that counts differently eventually
 //! stops receiving messages, without any error.
 
-/// Returns the permit amounts of the FLOW requests that raise the broker's count by `count`. The broker reads an amount
-/// above `i32::MAX` as negative and rejects it.
+/// Splits `count` permits into amounts that each fit one FLOW command. The broker reads an amount above `i32::MAX` as
+/// negative and rejects it.
 pub fn requests(count: i32) -> impl Iterator<Item = u32> {
     let mut left = count.cast_unsigned(); // a negative count is reached by wrapping around
     std::iter::from_fn(move || {

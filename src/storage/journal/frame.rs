@@ -34,13 +34,14 @@ pub struct Header {
     pub previous: u64,
     /// Number of valid bytes in the preceding segment.
     pub previous_len: u32,
-    /// Segments with lower numbers are superseded.
+    /// Segments numbered below this value have been replaced by a compaction and are ignored during recovery.
     pub void_below: u64,
-    /// The first segment number of the post-failure rewrite that this segment belongs to, or 0. Such a segment is valid
-    /// only after a later segment's `void_below` has reached this number.
+    /// If this segment is part of a full rewrite after a disk failure, the number of the rewrite's first segment;
+    /// otherwise 0. Such a segment is valid only after a later segment's `void_below` has reached this number.
     pub rewrite: u64,
-    /// Bytes of frames after the header that were copied from the previous segment, beyond its `previous_len`. This
-    /// segment is valid only if the copy is complete; until then the originals are used.
+    /// Number of bytes after the header that were copied from the end of the previous segment (beyond `previous_len`),
+    /// because they might not have been synced. This segment is valid only if the copy is complete; until then the
+    /// originals are used.
     pub carried: u32,
 }
 
@@ -93,7 +94,8 @@ impl Header {
     }
 }
 
-/// Appends `record` to `frames` as an unsealed frame. The record must not exceed [`RECORD_BYTES_MAX`].
+/// Appends `record` to `frames` with a frame header, which [`seal`] completes later. The record must not exceed
+/// [`RECORD_BYTES_MAX`].
 pub fn push(frames: &mut Vec<u8>, record: &[u8]) {
     let len = u32::try_from(record.len()).unwrap_or(u32::MAX);
     frames.extend_from_slice(&len.to_le_bytes());
@@ -103,14 +105,16 @@ pub fn push(frames: &mut Vec<u8>, record: &[u8]) {
     frames.extend_from_slice(record);
 }
 
-/// Returns an unsealed frame without a record. Its only purpose is to record how much of the segment is durable.
+/// Returns an empty frame whose only purpose is to record how much of the segment is durable. Call [`seal`] on it
+/// before writing.
 pub fn sync_marker() -> Vec<u8> {
     let mut frame = Vec::with_capacity(FRAME_LEN);
     push(&mut frame, &[]);
     frame
 }
 
-/// Fills in `settled` and the checksum of each frame, for writing at `offset` of the segment with `salt`.
+/// Completes each frame header with the segment's durable length (`settled`) and a checksum, which also covers `salt`
+/// and the frame's file offset.
 pub fn seal(frames: &mut [u8], salt: u64, offset: u32, settled: u32) {
     let (mut rest, mut offset) = (frames, offset);
     while rest.len() >= FRAME_LEN {

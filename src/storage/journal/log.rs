@@ -55,7 +55,8 @@ pub struct Log {
     /// Size limit of the log in bytes: a third of the configured total, or of the available disk space if that is less.
     /// This leaves space for a rewrite, unless other writers use it up.
     pub(super) disk_limit: u64,
-    /// The first segment of the running rewrite, and the end of the log before it.
+    /// Rollback information while the log is being rewritten after a failure: the first new segment's number and the
+    /// previous end of the log.
     pub(super) rewrite: Option<(u64, LogEnd)>,
 }
 
@@ -226,8 +227,8 @@ impl Log {
         self.begin_compaction()
     }
 
-    /// Deletes abandoned segments, newest first and with a directory sync after each. The newest one may mark the
-    /// others as complete.
+    /// Deletes the segments of a failed rewrite, syncing the directory after each. The newest goes first, because its
+    /// header could make the others look complete.
     fn remove_abandoned(&mut self) -> io::Result<()> {
         while let Some(number) = self.abandoned.last() {
             remove_if_exists(&self.dir.join(segment::name(*number)))?;

@@ -95,7 +95,7 @@ pub enum AppendError {
     /// The log has reached its disk limit, and a rewrite follows. If a rewrite gets this error, retrying helps only
     /// after the live state has shrunk.
     #[error(
-        "the journal is full: it holds {used} bytes, the limit between compactions is {share} (a third of its \
+        "the journal is full: it holds {used} bytes, and the limit between compactions is {share} (a third of its \
          maximum size or of the available disk space)"
     )]
     DiskLimit { used: u64, share: u64 },
@@ -103,7 +103,7 @@ pub enum AppendError {
     #[error("the journal cannot be written: {reason}")]
     Failing { reason: Arc<str> },
     /// A record is empty or too large. Nothing was appended, and the log has no gap.
-    #[error("a journal record has {bytes} bytes, the allowed range is 1 to {max}")]
+    #[error("a journal record is {bytes} bytes, but the allowed range is 1 to {max}")]
     Length { bytes: usize, max: usize },
     /// The journal failed during this [`Compaction`]. Start a new one when [`Journal::compact`] allows it.
     #[error("the compaction was aborted because the journal failed")]

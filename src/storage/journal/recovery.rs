@@ -27,7 +27,7 @@ pub struct RecoveredLog {
     pub void_below: u64,
     /// The end of the log, which the next segment links to.
     pub tail: LogEnd,
-    /// Frames after `tail` that are not known to be durable.
+    /// Frames at the end of the log that might not have been synced, and therefore must be written again.
     pub carry: Vec<u8>,
     /// Superseded or incomplete segments, to be deleted later.
     pub garbage: Vec<SealedSegment>,
@@ -84,8 +84,8 @@ fn read_header(path: &Path, number: u64) -> Result<Result<Header, String>, OpenE
     }
 }
 
-/// Returns whether the segments from before the rewrite that started at `from` still exist. If not, the rewrite
-/// completed and the segment that records this is damaged.
+/// Returns whether the old log that a rewrite was to replace still exists. `from` is the rewrite's first segment. If
+/// the old log is gone, the rewrite completed and the segment that records this is damaged.
 fn has_segments_before(headers: &Headers, from: u64) -> bool {
     let nothing = headers.get(&from).is_some_and(|h| h.as_ref().is_ok_and(|h| h.previous == 0));
     nothing || headers.range(..from).next().is_some()

@@ -7,23 +7,23 @@ use super::timeline::{TimeSample, Timeline, TimelineState};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
 
-/// A point or duration on the timeline, in milliseconds.
+/// A time or duration in milliseconds, on a monotonic clock that continues across restarts.
 pub type Millis = u64;
 
-/// Minimum interval between time samples that are written along with other records. After a crash, up to this much of
-/// the timeline may repeat.
+/// Minimum interval between clock readings saved to the journal along with other records. After a crash, the restored
+/// clock can be behind by up to this much.
 const SAMPLE_INTERVAL_MS: Millis = 10_000;
 
 /// Offsets from the wall clock below this many milliseconds are ignored, so that displayed times do not jitter.
 const OFFSET_TOLERANCE_MS: i64 = 60_000;
 
-/// The timeline of the running process, driven by the monotonic clock.
+/// A monotonic clock that continues across restarts, used for expiry times.
 #[derive(Debug)]
 pub struct RunningTimeline {
     line: Timeline,
     started: Instant,
     clock: Clock,
-    /// Timeline time of the last sample that was written.
+    /// Time at which a clock reading was last written to the journal.
     written: AtomicU64,
 }
 

@@ -22,7 +22,8 @@ pub struct Segment {
     records_end: u32,
     /// Length of the file's prefix that counts as durable, in bytes.
     pub(super) durable_len: u32,
-    /// The largest durable length that has been recorded in a frame header, in bytes.
+    /// The synced file length most recently recorded in a frame header, which recovery uses to tell corruption from a
+    /// torn write.
     marked_durable: u32,
 }
 
@@ -66,7 +67,8 @@ impl Segment {
         self.len as usize == HEADER_LEN
     }
 
-    /// Seals and writes whole frames with a single write. After an error the segment must not be written again.
+    /// Fills in the frames' checksums and appends them with a single write. After an error the segment must not be
+    /// written again.
     pub fn write(&mut self, frames: &mut [u8]) -> io::Result<()> {
         let bytes = u32::try_from(frames.len()).map_err(io::Error::other)?;
         frame::seal(frames, self.salt, self.len, self.durable_len);
@@ -106,7 +108,7 @@ impl Segment {
         self.durable_len = self.len;
     }
 
-    /// Returns whether a sync has made bytes durable that no frame header records as durable yet.
+    /// Returns whether the synced length has grown since it was last recorded in the file.
     pub fn needs_sync_marker(&self) -> bool {
         self.marked_durable < self.durable_len
     }

@@ -26,7 +26,7 @@ const SEGMENTS_MAX: usize = 64;
 
 #[derive(Debug)]
 pub enum WriterRequest {
-    /// Unsealed frames to write, and their count.
+    /// Framed records to write, whose header checksums are not filled in yet, and their count.
     Records(Vec<u8>, u64),
     /// Starts a compaction in a new segment.
     Begin,
@@ -39,13 +39,13 @@ pub enum WriterRequest {
 /// The health of the journal, which decides whether appends are accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// The log matches the caller's state.
+    /// Normal operation: the journal has accepted every change to the in-memory state.
     Healthy,
     /// An append was rejected. Earlier appends are still written, then the journal fails.
     Incomplete(Arc<str>),
-    /// The log is behind the caller's state. The disk is retried at the given time.
+    /// The journal is missing changes after a failure. Holds the error and the time of the next write attempt.
     Failing(Arc<str>, Instant),
-    /// The disk works again, and a new segment is ready for the rewrite.
+    /// The disk works again after a failure, and the caller can now write its full state to a new segment.
     Ready(Arc<str>),
     /// The caller is rewriting all live records.
     Rewriting,

@@ -12,8 +12,8 @@ pub const MIN_PLAUSIBLE_MS: i64 = 1_704_067_200_000;
 
 pub const SAMPLE_LEN: usize = 16;
 
-/// The timeline and the wall clock at the same moment. Samples are stored periodically; after a restart, only the wall
-/// clock measures the time since the last one.
+/// A simultaneous reading of the persistent monotonic clock and the wall clock. It is saved periodically, so that a
+/// restart can compute the downtime from the wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeSample {
     /// Position on the timeline, in milliseconds.
@@ -51,13 +51,13 @@ impl TimelineState {
         self.last = Some(sample);
     }
 
-    /// Records that the timeline had reached at least `line_ms`.
+    /// Sets a lower bound for the restored clock, so that it does not resume before `line_ms`.
     pub fn at_least(&mut self, line_ms: u64) {
         self.at_least = self.at_least.max(Some(line_ms));
     }
 }
 
-/// The timeline of one run of the process. It never goes backward, even relative to earlier runs.
+/// A millisecond clock for one run of the process. It never goes backward, even relative to earlier runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeline {
     start_ms: u64,

@@ -46,11 +46,13 @@ const KIND_SCATTERED: u8 = 2;
 /// on.
 const IDENTITY_OFFSET: usize = 12;
 
-/// Number of blocks' worth of events that are compressed together. If the result does not fit into one block, the
-/// events are split into smaller blocks. The total must fit the header's 16-bit `opened length`.
+/// Maximum uncompressed size of a compressed block, as a multiple of the normal block size. If the compressed result
+/// does not fit into one block, the events are split into smaller blocks. The total must fit the header's 16-bit
+/// `opened length`.
 const COMPRESSED_VALUES: usize = 4;
 
-/// Size in bytes of the sequence number and time that precede each event in a scattered block.
+/// Size in bytes of the sequence number and timestamp stored before each event in a block with non-consecutive sequence
+/// numbers.
 const SCATTERED_PREFIX_LEN: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,9 +61,9 @@ pub struct BlockHeader {
     pub first: Seq,
     /// Sequence number of the block's last event.
     pub last: Seq,
-    /// Number of events in the block. In a scattered block it can be less than the sequence range.
+    /// Number of events in the block. It is less than `last - first + 1` if the sequence numbers have gaps.
     pub events: u64,
-    /// Whether the sequence numbers of the events may have gaps.
+    /// Whether the block's sequence numbers can be non-consecutive, because eviction removed events between them.
     pub scattered: bool,
     /// Part index and part count of a split event; `(0, 1)` for a block of whole events.
     pub part: (u16, u16),
@@ -129,7 +131,7 @@ impl EncodedBlock {
 /// The header fields that all blocks of one commit share.
 #[derive(Clone, Copy, Debug)]
 pub struct Group {
-    /// Random number that identifies the stream.
+    /// Random per-lane value written into each block, so that a file scan can tell real blocks from other data.
     pub tag: u64,
     /// Sequence number of the commit's first event.
     pub first: Seq,
@@ -153,7 +155,8 @@ pub fn pack<'a>(group: &Group, sealer: Sealer<'_>, records: impl Iterator<Item =
     packer.out
 }
 
-/// Packs events whose sequence numbers have gaps. Do not use a plain [`Sealer`]: format version 1 has no such blocks.
+/// Packs events with non-consecutive sequence numbers into blocks. `sealer` must not be a plain [`Sealer`], because
+/// format version 1 has no such blocks.
 pub fn scatter(tag: u64, sealer: Sealer<'_>, events: &[StoredEvent]) -> Vec<EncodedBlock> {
     let mut packer = Packer::new(&Group { tag, first: 0, len: 0, accepted_ms: 0 }, sealer, true);
     events.iter().for_each(|event| packer.push(event.seq, event.accepted_ms, &event.record));

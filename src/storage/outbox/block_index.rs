@@ -117,8 +117,8 @@ impl BlockIndex {
         gaps
     }
 
-    /// Returns how many events of a thinned segment are damaged: neither indexed nor among the `absent` ones that
-    /// thinning removed from `range`.
+    /// Returns how many events in `range` were lost to corruption. `absent` is the number that eviction removed on
+    /// purpose, which is not counted.
     pub fn count_damaged(&self, range: SeqRange, absent: u64) -> u64 {
         let present: u64 = self.headers().filter(|head| head.part.0 == 0).map(|head| head.events).sum();
         (range.1 - range.0 + 1).saturating_sub(absent + present)

@@ -104,7 +104,7 @@ impl Codec {
         self.keys.iter().flat_map(|keys| keys.ids())
     }
 
-    /// Returns a sealer for one commit, with a newly derived key if encryption is on.
+    /// Returns the encoder that compresses and encrypts one commit, with a newly derived key if encryption is on.
     pub fn sealer(&self) -> Sealer<'_> {
         let key = self.keys.as_ref().map(|keys| CommitKey::new(keys.current(), random::bytes()));
         Sealer { codec: self, key, number: 0 }
@@ -232,7 +232,7 @@ pub(super) mod tests {
     use super::super::keys::add_key;
     use super::*;
 
-    /// Compresses, or encrypts with the keys of `key_file`, or both.
+    /// Creates a codec for tests that optionally compresses, and encrypts if `key_file` is given.
     pub fn codec(compress: bool, key_file: Option<&Path>) -> Codec {
         let key_file = key_file.map(Path::to_owned);
         Codec::new(&edge::Outbox { compress, key_file, ..edge::Outbox::default() }).unwrap()

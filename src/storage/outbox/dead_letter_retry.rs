@@ -13,7 +13,7 @@ use super::{AppendError, Outbox, Seq};
 pub const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Outbox {
-    /// Scans the dead letters and retries the marked ones until `stop` is canceled.
+    /// Periodically requeues the dead letters that an operator selected for retry, until `stop` is canceled.
     pub async fn run_dead_letter_retries(&self, stop: CancellationToken) {
         let mut failing = false;
         loop {
@@ -26,13 +26,13 @@ impl Outbox {
             if let Err(reason) = &done
                 && !failing
             {
-                tracing::warn!(reason, "cannot return a dead letter to its lane yet; retrying");
+                tracing::warn!(reason, "cannot requeue a dead letter yet; retrying");
             }
             failing = done.is_err();
         }
     }
 
-    /// Retries the marked dead letters in order, and stops at the first transient failure.
+    /// Requeues, in order, the dead letters that an operator selected for retry. Stops at the first transient failure.
     pub(super) async fn resend_marked(&self) -> Result<(), String> {
         let dead = self.0.context.dead_letters.clone();
         let marked = tokio::task::spawn_blocking(move || dead.scan()).await.map_err(|e| e.to_string())?;
@@ -56,7 +56,7 @@ impl Outbox {
         .await?;
         let (mark, why) = match self.append_letter(&taken, opened).await {
             Ok(seq) => {
-                tracing::info!(letter = letter.id(), seq, "returned a dead letter to its lane");
+                tracing::info!(letter = letter.id(), seq, "requeued a dead letter for delivery");
                 return blocking(move || letters.remove(&taken)).await;
             }
             Err(RetryFailure::Transient(why)) => (RetryMark::Requested, Err(why)),
@@ -64,7 +64,7 @@ impl Outbox {
                 tracing::error!(
                     letter = letter.id(),
                     reason = why,
-                    "cannot return a dead letter to its lane; it stays a dead letter"
+                    "cannot requeue a dead letter; it stays in the dead letter store"
                 );
                 (RetryMark::None, Ok(()))
             }

@@ -19,7 +19,8 @@ pub const ENTRIES_MAX: usize = 131_072;
 /// Bytes of stored events read per step while the window is rebuilt at startup.
 pub const READ_BYTES: usize = 256 * 1024;
 
-/// A sender with more than a quarter of the window's entries is evicted first.
+/// A sender that holds more than `1 / SHARES` of the deduplication entries loses its entries first when the window is
+/// full.
 const SHARES: usize = 4;
 
 /// A hash of a sender's name. The default value stands for no particular sender.
@@ -94,7 +95,7 @@ impl Fingerprints {
     }
 }
 
-/// The IDs of the events that were stored last before this start.
+/// The IDs of the last events stored before the restart, used to recognize redelivered MQTT QoS 2 messages.
 ///
 /// Event keys are not included, because the ID is all that is known of a repeated QoS 2 message. Such an ID starts with
 /// a random number that clients never see, so one client cannot block another's.

@@ -12,8 +12,8 @@ use tidegate_common::sys::files;
 /// leaves a sixteenth of its budget instead.
 const FREE_BYTES_MIN: u64 = 16 << 20;
 
-/// Divisor of the disk budget. Drained segments are kept for deduplication only while at most half of the budget is
-/// used.
+/// Fully delivered segments are kept for deduplication only while disk usage is at most the budget divided by this
+/// value.
 const RETENTION_DIVISOR: u64 = 2;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,7 +37,8 @@ pub struct DiskBudget {
     max: AtomicU64,
     free_min: AtomicU64,
     used: AtomicU64,
-    /// Bytes that commits may not use, because thinning a segment first writes a smaller copy.
+    /// Bytes of the budget set aside for eviction, which writes a reduced copy of a segment before deleting the
+    /// original.
     headroom: AtomicU64,
     free_space: Mutex<FreeSpaceCache>,
 }
@@ -101,8 +102,8 @@ impl DiskBudget {
         self.free_space().left().map_or(left, |free| left.min(free.saturating_sub(keep)))
     }
 
-    /// Returns whether space is so low that drained segments should be deleted, even if deduplication could still use
-    /// them.
+    /// Returns whether space is so low that fully delivered segments should be deleted, even if deduplication could
+    /// still use them.
     pub fn is_under_pressure(&self) -> bool {
         self.used() > self.max() / RETENTION_DIVISOR || self.free().is_some_and(|free| free < 2 * self.free_min())
     }
@@ -154,7 +155,7 @@ impl DiskBudget {
         self.free_min.load(Ordering::Relaxed)
     }
 
-    /// Removes the minimum of free space, so that writes run into a full disk.
+    /// Disables the minimum free space check, so that a test can fill the disk completely.
     #[cfg(test)]
     pub fn clear_watermark(&self) {
         self.free_min.store(0, Ordering::Relaxed);

@@ -31,8 +31,8 @@ use tidegate_common::sys::files;
 /// which may be thinned before it is deleted.
 const STEPS_MAX: usize = 256;
 
-/// Number of consecutive futile evictions that are retried quickly, because another program may have used the freed
-/// space. After that, a snapshot probably holds the data, and each pause doubles.
+/// Number of quick retries after evictions that did not increase free disk space, since another program might have
+/// taken the space. After that, a file system snapshot probably holds the data, and each pause doubles.
 const QUICK_RETRIES_MAX: u32 = 2;
 const QUICK_RETRY_PAUSE: Duration = Duration::from_secs(2);
 const PAUSE_MIN: Duration = Duration::from_secs(60);
@@ -45,7 +45,7 @@ const FREED_DIVISOR: u64 = 16;
 /// Bytes read from a segment per step while thinning or counting.
 const READ_BYTES: usize = 256 * 1024;
 
-/// Name prefix of a thinned segment that has not replaced the original yet.
+/// Directory name prefix for a downsampled copy of a segment, until it replaces the original.
 const THINNED: &str = "thinned-";
 
 /// Evicts old events across all lanes, on behalf of one commit at a time.
@@ -70,7 +70,7 @@ impl FutileEvictions {
             tracing::error!(
                 lane,
                 pause = ?self.pause(),
-                "evicted old events, but no disk space was freed; a file system snapshot may still hold them. \
+                "evicted old events, but no disk space was freed; a file system snapshot might still hold them. \
                  Eviction is paused"
             );
         }
@@ -170,11 +170,11 @@ impl Evictor {
     }
 }
 
-/// A thinned copy of a segment that has not replaced the original yet.
+/// A downsampled copy of a segment, written to free disk space, that has not replaced the original yet.
 struct ThinnedSegment {
     summary: SegmentSummary,
     disk: u64,
-    /// Number of events that the thinning removed.
+    /// Number of the original segment's events that the copy omits.
     lost: u64,
 }
 
@@ -233,12 +233,13 @@ impl OutboxLane {
         Ok(())
     }
 
-    /// Returns the segment that starts at `first`, if it was thinned.
+    /// Returns the segment that starts at `first`, if eviction has removed some of its events.
     fn thinned(&self, first: Seq) -> Option<SegmentInfo> {
         self.state().segments.iter().find(|s| s.first == first && s.summary.absent > 0).cloned()
     }
 
-    /// Returns how many times the segment that starts at `first` was thinned, or 0 if there is no such segment.
+    /// Returns how many times the segment that starts at `first` was downsampled to free space, or 0 if there is no
+    /// such segment.
     pub fn thin_count(&self, first: Seq) -> u8 {
         self.state().segments.iter().find(|s| s.first == first).map_or(0, |s| s.summary.halvings)
     }
@@ -254,7 +255,8 @@ impl OutboxLane {
         Ok(())
     }
 
-    /// Records damage to a thinned segment. Only the number of lost events is known, not their sequence numbers.
+    /// Records corruption in a downsampled segment. Its sequence numbers already have gaps, so only the number of lost
+    /// events is known.
     fn report_thinned_damage(&self, segment: &SegmentInfo, index: &BlockIndex) -> io::Result<()> {
         let gap = (segment.first, segment.summary.last);
         let damaged = index.count_damaged(gap, segment.summary.absent);
@@ -266,7 +268,7 @@ impl OutboxLane {
             first = gap.0,
             last = gap.1,
             events = damaged,
-            "events in a thinned segment are damaged and will not be delivered"
+            "events in a downsampled outbox segment are damaged and will not be delivered"
         );
         self.record_loss(
             Loss { events: damaged, ..Loss::all(gap, LossReason::Thinned, self.clock.unix_ms()) },
@@ -449,7 +451,7 @@ impl OutboxLane {
             first = gap.0,
             last = gap.1,
             events = thinned.lost,
-            "the disk budget is exhausted; thinning old events"
+            "the disk budget is exhausted; thinning old events (keeping only a sample)"
         );
         let named = self.settings.dir.join(thinned_name(&loss));
         fs::rename(copy_dir, &named)?;
@@ -468,7 +470,8 @@ impl OutboxLane {
     }
 }
 
-/// Returns the temporary name of a thinned segment, which identifies its loss log entry.
+/// Returns the temporary directory name for a downsampled segment. The name lets crash recovery find the matching loss
+/// log entry.
 fn thinned_name(loss: &Loss) -> String {
     format!("{THINNED}{}-{}-{}", segment::dir_name(loss.first), loss.events, loss.at_ms)
 }
@@ -483,7 +486,7 @@ fn swap_in(lane_dir: &Path, named: &Path, loss: &Loss) -> io::Result<()> {
     files::sync_dir(lane_dir)
 }
 
-/// Completes or undoes a thinning that a crash interrupted.
+/// Completes or rolls back the replacement of a segment by its downsampled copy, if a crash interrupted it.
 pub fn recover_thinning(lane_dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(lane_dir)? {
         let entry = entry?;

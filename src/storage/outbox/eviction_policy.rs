@@ -17,8 +17,8 @@ use std::hash::{BuildHasher, RandomState};
 use super::Seq;
 use tidegate_config::edge::{Lane, OnFull};
 
-/// Maximum number of times that a segment is thinned. One event in sixteen then remains, and the segment's overhead is
-/// as large as its events.
+/// Maximum number of times that eviction halves a segment's events. After that, one in sixteen remains, and the
+/// segment's overhead is as large as its events.
 pub const THIN_COUNT_MAX: u8 = 4;
 
 /// The settings of a lane that control eviction.
@@ -61,7 +61,7 @@ pub struct EvictionCandidate {
     pub first: Seq,
     pub disk: u64,
     pub thin_count: u8,
-    /// Bytes in this segment that belong to the lane's largest devices.
+    /// Bytes in this segment from the devices that use the most disk space in the lane.
     pub largest: u64,
 }
 
@@ -70,10 +70,10 @@ pub struct EvictionCandidate {
 pub enum EvictionStep {
     /// Removes every second event of each device.
     Thin(Seq),
-    /// Removes every second event of the largest devices only.
+    /// Removes every second event, but only of the devices that use the most disk space.
     ThinLargest(Seq),
     Drop(Seq),
-    /// Removes all events of the largest devices.
+    /// Removes all events of the devices that use the most disk space.
     DropLargest(Seq),
 }
 
@@ -88,7 +88,7 @@ impl EvictionStep {
         matches!(self, Self::Thin(_) | Self::ThinLargest(_))
     }
 
-    /// Returns whether the step affects only the lane's largest devices.
+    /// Returns whether the step affects only the devices that use the most disk space.
     pub fn targets_largest(self) -> bool {
         matches!(self, Self::ThinLargest(_) | Self::DropLargest(_))
     }

@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 /// How long a free space result stays valid. About a hundred queries per second cost almost nothing.
 const CACHE_TTL: Duration = Duration::from_millis(10);
 
-/// Bytes that other programs may write within [`CACHE_TTL`]: 25 GB/s, more than memory can take. It also covers space
-/// reserved before a query and written after it, about 20 MB per lane (one commit plus one request body).
+/// Safety margin for disk space used up while the cached free space is stale. It allows other programs to write 25 GB/s
+/// during [`CACHE_TTL`], which is faster than memory. It also covers space reserved before a query and written after
+/// it, about 20 MB per lane (one commit plus one request body).
 const MARGIN_BYTES: u64 = 256 << 20;
 
 #[derive(Debug, Default)]

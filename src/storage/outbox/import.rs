@@ -67,7 +67,8 @@ fn finalize_hash(hasher: &blake3::Hasher) -> EventHash {
 /// An import of events into the outbox of a stopped gateway.
 pub struct Import {
     pub outbox: Outbox,
-    /// Number of events skipped only because of a legacy hash, which covers at most subject, source and ID.
+    /// Number of events skipped as duplicates based only on an older release's import record, which compares at most
+    /// subject, source and ID.
     pub legacy_matches: u64,
     seen: HashSet<EventHash>,
     legacy_seen: HashSet<EventHash>,

@@ -215,7 +215,8 @@ pub fn lane_names(dir: &Path) -> Vec<String> {
     names
 }
 
-/// Returns the lanes that are not in `known` but still have a backlog, so that they get a reader.
+/// Returns the lanes that are no longer configured (not in `known`) but still hold undelivered events, so that those
+/// can be sent.
 ///
 /// Deletes the segments of drained unknown lanes, which nothing would count or clean up otherwise. A lane that is
 /// configured again continues its sequence numbers.

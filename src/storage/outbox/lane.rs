@@ -36,8 +36,9 @@ use tidegate_config::edge::OnFull;
 /// Maximum payload bytes of the newest events cached in memory, so that a reader that keeps up never reads from disk.
 pub const TAIL_BYTES_MAX: usize = 1 << 20;
 
-/// The loss log file is rewritten once it has this many lines more than twice its entries. With 64 entries it has at
-/// most 192 lines of about 120 bytes, which [`super::metadata::LANE_BYTES`] accounts for.
+/// Extra lines allowed in the loss log file: it is compacted once it reaches twice its number of entries plus this
+/// value. With 64 entries it has at most 192 lines of about 120 bytes, which [`super::metadata::LANE_BYTES`] accounts
+/// for.
 const LOSS_LOG_SLACK_LINES: usize = 64;
 
 /// Minimum number of full segments that a lane may use, even if its `max_bytes` is smaller.
@@ -50,12 +51,13 @@ pub const TOP_DEVICES: usize = 3;
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub dir: PathBuf,
-    /// Stream tag that is written into every block of the lane.
+    /// Random value written into every block of the lane, so that a file scan can tell its blocks from other data.
     pub tag: u64,
     pub codec: Arc<Codec>,
     /// Whether commits sync to disk before they are acknowledged.
     pub durable: bool,
-    /// Whether the sync barrier has been verified. If not, the first segment verifies it.
+    /// Whether a self-test has shown that sled's flush really calls `fdatasync`. If not, the test runs with the first
+    /// segment.
     pub barrier_verified: Arc<AtomicBool>,
     /// Maximum size of an event record, in bytes.
     pub record_bytes_max: u64,
@@ -91,7 +93,8 @@ pub struct OutboxLane {
     pub changed: Notify,
     /// The empty segment that was prepared to become the next active one.
     pub spare: Mutex<Option<PreparedSegment>>,
-    /// Highest sequence number that is reserved on disk.
+    /// Upper limit of the sequence numbers that can be assigned. It is saved to disk in advance, so that none is reused
+    /// after a power cut.
     pub reserved: Mutex<Seq>,
     /// Ensures that only one thread at a time removes or replaces segments.
     pub removal_lock: Mutex<()>,
@@ -126,7 +129,7 @@ pub struct LaneState {
     pub reading: Seq,
     /// The confirmed events that are retained for redelivery after a failover.
     pub redelivery: RedeliveryWindow,
-    /// Drained segments that could not be removed.
+    /// Fully delivered segments whose deletion failed.
     pub stuck: BTreeSet<Seq>,
     /// The segment that is being evicted or thinned. Readers wait until that is done.
     pub evicting: Option<Seq>,
@@ -142,7 +145,7 @@ pub struct SegmentInfo {
     pub summary: SegmentSummary,
     /// Bytes that the segment is charged in the disk budget.
     pub disk: u64,
-    /// Whether the summary has been written to disk.
+    /// Whether the segment's summary file has been written, which lets startup skip scanning the segment.
     pub sealed: bool,
     /// When the segment's last event was accepted, by the monotonic clock.
     pub newest: Instant,
@@ -266,8 +269,8 @@ impl OutboxLane {
         self.store_checkpoint(false, true)
     }
 
-    /// Records in a non-durable lane that a power cut may lose events from now on. Call it before a segment's first
-    /// event.
+    /// Durably records that this lane is about to accept events without syncing them, so that recovery expects losses
+    /// after a power cut. Does nothing in a durable lane. Call it before a segment's first event.
     pub fn mark_used(&self) -> io::Result<()> {
         if self.settings.durable || self.used.swap(true, Ordering::AcqRel) {
             return Ok(());
@@ -300,7 +303,7 @@ impl OutboxLane {
             );
             // The events are gone even if the loss log cannot be written.
             if let Err(e) = self.discard(Loss::all(gap, LossReason::Damaged, self.clock.unix_ms())) {
-                tracing::error!(lane = self.name, error = %e, "cannot write the loss log");
+                tracing::error!(lane = self.name, error = %e, "cannot write the log of lost events");
                 self.state().cursor.lose(gap);
             }
         }
@@ -326,7 +329,7 @@ impl OutboxLane {
         if *lines > 2 * loss_log.losses().len() + LOSS_LOG_SLACK_LINES {
             match write_loss_log(&self.settings.dir, &loss_log) {
                 Ok(()) => *lines = loss_log.losses().len(),
-                Err(e) => tracing::warn!(lane = self.name, error = %e, "cannot compact the loss log"),
+                Err(e) => tracing::warn!(lane = self.name, error = %e, "cannot compact the log of lost events"),
             }
         }
         add_loss(&self.settings.dir, &loss)?;
@@ -445,8 +448,8 @@ impl LaneState {
         }
     }
 
-    /// Returns the segments that can be evicted: full, not drained and not in flight. `largest` names the lane's
-    /// largest devices.
+    /// Returns the full segments that hold undelivered events and are not being sent, and so can be evicted. `largest`
+    /// names the devices that use the most disk space.
     pub fn eviction_candidates(&self, largest: &HashSet<Box<str>>) -> Vec<EvictionCandidate> {
         let candidate = |s: &SegmentInfo| EvictionCandidate {
             first: s.first,

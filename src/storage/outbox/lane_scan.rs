@@ -35,7 +35,7 @@ pub struct LaneScan {
     pub lost: Vec<(SeqRange, &'static str)>,
     /// The lane's loss log, and the damaged lines of its file, which are ignored.
     pub loss_log: (LossLog, Vec<String>),
-    /// Highest sequence number that is reserved on disk.
+    /// Upper limit of the sequence numbers that the previous run could have assigned, as saved on disk.
     pub reserved: Seq,
     /// Whether the machine went down while the lane was open.
     pub after_power_cut: bool,
@@ -51,8 +51,8 @@ impl LaneScan {
         cursor
     }
 
-    /// Treats all reserved sequence numbers as used and lost. The newest events may have vanished from disk without a
-    /// trace although Pulsar has them.
+    /// Skips all sequence numbers that the previous run could have assigned, and records them as lost. After a power
+    /// cut, Pulsar can hold events that never reached the disk.
     pub fn skip_reserved(&mut self) {
         if self.reserved > self.last {
             let why = "the power was cut, and any events in this range had not reached the disk (outbox.durability = \

@@ -20,7 +20,7 @@ pub enum LossReason {
     Damaged,
     /// The disk budget was exhausted, and the oldest events were evicted (`on_full`).
     Full,
-    /// The disk budget was exhausted, and old events of each device were thinned (`on_full = "thin"`).
+    /// The disk budget was exhausted, and every second old event of each device was dropped (`on_full = "thin"`).
     Thinned,
     /// The broker permanently rejected the events, and they became dead letters.
     DeadLetter,
@@ -41,7 +41,8 @@ impl LossReason {
 }
 
 impl From<String> for LossReason {
-    /// Parses a code. Any other text comes from an earlier release, which recorded only damage.
+    /// Parses a stored loss reason. Unknown text maps to `Damaged`, because older releases recorded only corruption, as
+    /// free text.
     fn from(code: String) -> Self {
         Self::ALL.into_iter().find(|reason| reason.code() == code).unwrap_or(Self::Damaged)
     }
@@ -148,7 +149,8 @@ impl LossLog {
         &self.losses
     }
 
-    /// Returns the ranges in which no event is left in the lane, which excludes thinned ranges.
+    /// Returns the sequence ranges that readers must skip entirely. Downsampled ranges are excluded, because they still
+    /// hold events.
     pub fn gaps(&self) -> impl Iterator<Item = SeqRange> + '_ {
         self.losses.iter().filter(|loss| loss.reason != LossReason::Thinned).map(Loss::gap)
     }

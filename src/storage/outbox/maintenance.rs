@@ -188,7 +188,7 @@ pub fn recount(lane: &OutboxLane) {
     }
 }
 
-/// Frees space by removing drained segments, even those still kept for deduplication.
+/// Frees disk space by deleting fully delivered segments, even those still kept for deduplication.
 pub fn reclaim(lane: &OutboxLane) {
     if lane.state().cursor.unsynced().is_some() {
         sync_position(lane);
@@ -205,7 +205,7 @@ fn sync_position(lane: &OutboxLane) {
     }
 }
 
-/// Removes drained segments that are no longer needed.
+/// Deletes fully delivered segments that are no longer needed for deduplication or redelivery.
 fn remove_drained(lane: &OutboxLane, under_pressure: bool) {
     let _alone = lane.removal_lock.lock().unwrap_or_else(PoisonError::into_inner);
     let next = || pop_drained(lane, &mut lane.state(), under_pressure);

@@ -133,7 +133,8 @@ impl Identity {
         Ok(())
     }
 
-    /// Returns the tag that marks the blocks of `lane`.
+    /// Derives the secret value that is written into each block of `lane`, so that a file scan can recognize its
+    /// blocks.
     pub fn tag(&self, lane: &str) -> u64 {
         let base = u64::from_str_radix(&self.tag, 16).unwrap_or_default();
         // Mix in the lane name (FNV-1a) to detect a lane directory that was copied over another.
@@ -182,12 +183,12 @@ pub struct SegmentSummary {
     pub newest_ms: i64,
     /// Whether the segment has events with sender-assigned IDs, which deduplication needs.
     pub named: bool,
-    /// Number of events in the segment's range that thinning removed.
+    /// Number of events that were removed from the segment to free disk space.
     #[serde(default)]
     pub absent: u64,
     #[serde(default)]
     pub halvings: u8,
-    /// Disk usage per sender and device. Empty in memory, where `SegmentInfo::usage` holds it.
+    /// Disk usage per sender and device. Only set in the file; at run time it is moved to `SegmentInfo::usage`.
     #[serde(default, skip_serializing_if = "UsageSummary::is_empty")]
     pub holdings: UsageSummary,
 }

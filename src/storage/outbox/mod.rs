@@ -147,7 +147,7 @@ pub enum AppendError {
     /// The commit queue is full. The sender should retry shortly.
     #[error("lane {lane} has too many events waiting for the disk")]
     Busy { lane: String },
-    #[error("event {index} has {bytes} bytes when stored, the limit is {max}")]
+    #[error("event {index} is {bytes} bytes when stored, but the limit is {max}")]
     TooLarge {
         /// Zero-based index of the event in the batch.
         index: usize,

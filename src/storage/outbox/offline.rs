@@ -41,7 +41,7 @@ pub enum EventSelection {
 pub struct Damage {
     /// The sequence range that contains the damaged events.
     pub gap: SeqRange,
-    /// Number of damaged events, which in a thinned segment is less than the range.
+    /// Number of damaged events. It can be less than the size of `gap` if eviction had already removed some events.
     pub events: u64,
     pub why: String,
 }
@@ -198,8 +198,8 @@ impl OfflineOutbox {
         Ok(out)
     }
 
-    /// Scans a lane as startup does, but also salvages an unsealed segment with unreadable pages. Startup would drop
-    /// that segment as a whole.
+    /// Scans a lane as startup does, but also salvages the readable events of a segment that has bad disk pages and no
+    /// summary file. Startup would drop that segment as a whole.
     fn scan(&self, lane: &str) -> io::Result<LaneScan> {
         let (dir, tag) = (self.dir.join(lane), self.identity.tag(lane));
         let mut found = scan_lane(&dir, tag)?;

@@ -20,7 +20,8 @@ pub struct OutboxReader {
     pub(super) index: Option<IndexedSegment>,
     /// Events that were read ahead and not yet returned.
     ahead: VecDeque<StoredEvent>,
-    /// Sequence number after the last event returned. The read-ahead buffer has no omissions from here on.
+    /// Sequence number after the last event returned. The read-ahead buffer is valid only for reads from this number
+    /// on.
     next: Seq,
 }
 
@@ -29,7 +30,8 @@ pub(super) struct IndexedSegment {
     segment: Seq,
     pub(super) through: Seq,
     pub(super) index: BlockIndex,
-    /// The segment's thin count when it was indexed. Each thinning replaces the file and invalidates the index.
+    /// How many times the segment had been downsampled when it was indexed. Each downsampling replaces the file and
+    /// invalidates the index.
     thin_count: u8,
 }
 
@@ -173,8 +175,7 @@ impl OutboxReader {
         state.redelivery.read_start(state.cursor.confirmed() + 1)
     }
 
-    /// Returns the first unconfirmed sequence number, or one past the last event if all are confirmed. The uplink's
-    /// resume rule calls it F.
+    /// Returns the first unconfirmed sequence number, or one past the last event if all are confirmed.
     pub fn first_unconfirmed(&self) -> Seq {
         self.lane.state().cursor.confirmed() + 1
     }

@@ -38,7 +38,8 @@ const ID_RECOVERY_MIN: Duration = Duration::from_secs(600);
 pub struct RecoveredLane {
     pub lane: Arc<OutboxLane>,
     pub window: DedupWindow,
-    /// Fingerprints of the IDs of the events stored last, however long ago that was.
+    /// Hashes of the IDs of the most recently stored events, regardless of their age, for detecting redeliveries after
+    /// a restart.
     pub last: Vec<Fingerprint>,
 }
 
@@ -82,7 +83,7 @@ pub fn open_lane(
         reserved,
     );
     restore_usage(&lane);
-    lane.reconcile_dead_letters().map_err(|e| failed("write the loss log in", e))?;
+    lane.reconcile_dead_letters().map_err(|e| failed("write the log of lost events in", e))?;
     lane.sync_initial_checkpoint().map_err(|e| failed("write the checkpoint in", e))?;
     if lane.settings.durable {
         files::sync_dir(&dir).map_err(|e| failed("sync", e))?;
@@ -122,7 +123,7 @@ fn remove_evicted(dir: &Path, found: &mut LaneScan) {
 fn record_losses(lane: &str, dir: &Path, found: &mut LaneScan, now_ms: i64) -> u64 {
     let (loss_log, damaged) = &mut found.loss_log;
     for line in damaged.iter() {
-        tracing::error!(lane, entry = line.as_str(), "ignoring a damaged entry in the loss log");
+        tracing::error!(lane, entry = line.as_str(), "ignoring a damaged entry in the log of lost events");
     }
     let before = loss_log.lost(LossReason::Damaged);
     for (gap, reason) in &found.lost {
@@ -131,7 +132,7 @@ fn record_losses(lane: &str, dir: &Path, found: &mut LaneScan, now_ms: i64) -> u
     }
     // The events are gone even if the loss log cannot be written.
     if let Err(e) = write_loss_log(dir, loss_log) {
-        tracing::error!(lane, error = %e, "cannot write the loss log");
+        tracing::error!(lane, error = %e, "cannot write the log of lost events");
     }
     loss_log.lost(LossReason::Damaged) - before
 }

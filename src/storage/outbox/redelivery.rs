@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use super::Seq;
 
-/// Number of confirmed positions that are sampled per retention period.
+/// Number of times per retention period that the confirmed sequence number is recorded, to determine which events can
+/// be deleted.
 const POSITIONS: u32 = 16;
 
 /// The range of confirmed events that stays on disk for redelivery. Empty by default.

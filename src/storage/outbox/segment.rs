@@ -224,7 +224,8 @@ pub fn clear(dir: &Path) -> bool {
     gone.is_ok()
 }
 
-/// Verifies with a real flush that sled's sync goes through our sync barrier.
+/// Runs a test flush to verify that sled calls our `sync_file_range` override, without which events would not survive a
+/// power cut.
 pub fn prove_barrier(dir: &Path) -> io::Result<()> {
     let path = dir.join("self-test");
     let before = sync_barrier::counts();

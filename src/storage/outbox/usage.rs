@@ -17,10 +17,11 @@ use serde::{Deserialize, Serialize};
 use tidegate_common::sys::fair_share::FairShare;
 use tidegate_common::sys::per_sender::PerSender;
 
-/// Number of events that are sampled per full segment.
+/// Number of events sampled per full segment to estimate the disk usage of each sender and device.
 const SAMPLES: u64 = 256;
 
-/// Maximum number of names tracked for the active segment. With compression there can be more samples than this.
+/// Maximum number of sender and device names whose disk usage is tracked in the active segment. With compression, a
+/// segment can have more samples than this.
 const NAMES_MAX: usize = 256;
 
 /// The fair-share rule for disk space: one sender may use at most seven times the space that is still free.
@@ -62,8 +63,8 @@ impl Sampler {
         Self { every, before: every / 2 }
     }
 
-    /// Creates a finer sampler for what remains of a segment after eviction. It samples the first event, which may be
-    /// the only one.
+    /// Creates a higher-rate sampler to estimate disk usage in a partly evicted segment. It always samples the first
+    /// event, in case no other remains.
     pub fn for_remainder(segment_bytes: u64) -> Self {
         Self { every: (segment_bytes / SAMPLES / PART_MIN).max(1), before: 0 }
     }
@@ -201,7 +202,8 @@ impl SegmentUsage {
         parts.devices.retain(|part| part.bytes >= all / PART_MIN);
     }
 
-    /// Stops tracking this segment's devices, because evicting their events does not help.
+    /// Clears this segment's per-device usage, so that eviction stops targeting individual devices in it. Used when
+    /// that would free no space.
     pub fn forget_devices(&self) {
         self.parts().devices.clear();
     }

@@ -19,7 +19,8 @@ use tidegate_common::sys::fair_share::FairShare;
 /// Bytes charged per key in addition to its names and value. Approximates the overhead in memory and in the journal.
 pub const KEY_BYTES: u64 = 256;
 
-/// The fair-share rule for keys and bytes: one credential may use at most three times the capacity that is still free.
+/// Keeps one client from filling the store: a credential can use at most three times the keys and bytes that are still
+/// free.
 const SHARE: FairShare = FairShare(3);
 
 /// Maximum number of expired keys removed per sweep. The rest stay invisible until the next one.
@@ -39,7 +40,7 @@ pub struct Value {
     pub bytes: Bytes,
     /// A number that increases with every write to any key.
     pub revision: u64,
-    /// The time on the timeline at which the value expires, if any.
+    /// The expiry time in milliseconds on the store's monotonic clock, or `None` if the value never expires.
     pub expires: Option<Millis>,
 }
 
@@ -85,17 +86,17 @@ pub enum WriteError {
     Changed { name: Arc<str> },
     #[error("key {name:?} already exists, and \"first-write\" without an ETag only creates new keys")]
     Exists { name: Arc<str> },
-    #[error("the value of {name:?} has {bytes} bytes, the limit is {max}; split it, or raise state.max_value")]
+    #[error("the value of {name:?} is {bytes} bytes, but the limit is {max}; split it, or raise state.max_value")]
     ValueTooLarge { name: Arc<str>, bytes: u64, max: u64 },
-    #[error("the transaction has {bytes} bytes, the limit is {max}; split it into several transactions")]
+    #[error("the transaction is {bytes} bytes, but the limit is {max}; split it into several transactions")]
     TooLarge { bytes: u64, max: u64 },
     #[error("the state store would have more than {max} keys; delete some, let them expire, or raise state.max_keys")]
     TooManyKeys { max: usize },
     #[error("the state store would exceed {max} bytes; delete some keys, or raise state.max_bytes")]
     Full { max: u64 },
     #[error(
-        "this credential would use more than three times the capacity that is left for others; delete some keys, let \
-         them expire, or raise {limit}"
+        "this client would exceed its fair share of the state store (three times the remaining free capacity); delete \
+         some keys, let them expire, or raise {limit}"
     )]
     ShareUsed { limit: &'static str },
 }

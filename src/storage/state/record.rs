@@ -29,7 +29,7 @@ pub enum StateRecord {
     Changes(Vec<Change>),
     /// The highest revision assigned so far.
     Revision(u64),
-    /// A periodic sample of the timeline and the wall clock.
+    /// A periodic reading of the store's monotonic clock and the wall clock, so that TTLs keep running across restarts.
     Time(TimeSample),
 }
 
@@ -45,7 +45,7 @@ pub struct Change {
 pub struct Set {
     /// The value's revision, starting at 1.
     pub revision: u64,
-    /// The time on the timeline at which the value expires, if any.
+    /// The expiry time in milliseconds on the store's monotonic clock, or `None` if the value never expires.
     pub expires: Option<Millis>,
     pub bytes: Bytes,
 }
@@ -53,7 +53,7 @@ pub struct Set {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The record was written by an incompatible version of Tidegate.
-    #[error("the record has version {0}, but this Tidegate reads only version {VERSION}")]
+    #[error("the state record has version {0}, but this Tidegate reads only version {VERSION}")]
     Version(u8),
     #[error("the state record is malformed")]
     Malformed,

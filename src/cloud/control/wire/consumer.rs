@@ -93,7 +93,7 @@ impl Consumer {
         Some(waiting.entry)
     }
 
-    /// Grants the broker more permits. If the command queue is full, the next call makes up for it.
+    /// Sends flow permits to the broker. If the command queue is full, the remaining permits are sent on the next call.
     fn grant_permits(&mut self) {
         while let Ok(slot) = self.commands.try_reserve() {
             let Some(more) = self.permits.more() else { return };

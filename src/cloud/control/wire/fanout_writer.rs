@@ -29,7 +29,7 @@ const BROKERS_MAX: usize = 1024;
 /// Time for which a failed connection attempt is cached, so that all writes to that broker fail fast.
 const DOWN_FOR: Duration = Duration::from_secs(1);
 
-/// The reason why a message is not known to be stored.
+/// Error from sending a message. The broker either did not store the message or did not confirm it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// A failure specific to this topic. Other topics may still work.

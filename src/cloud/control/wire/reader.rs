@@ -153,8 +153,8 @@ impl EntryReader {
         }
     }
 
-    /// Requests the remaining backlog. Acknowledges first, because the broker counts unacknowledged entries, excluding
-    /// those it skipped.
+    /// Asks the broker how many entries are left to read. Acknowledges the received entries first, because the broker's
+    /// backlog counts unacknowledged entries, excluding those it skipped.
     fn request_backlog(&mut self) {
         if let Some(last) = self.last {
             self.connection.queue(&acknowledgment(last));

@@ -25,7 +25,7 @@ pub enum SourceError {
     #[error("the URL {0} is not covered by models.sources; move the model to an allowed location, or send it in parts")]
     NotAllowed(String),
     /// A permanent failure, such as a missing file.
-    #[error("cannot read {url}: {why}; check that the file exists and that this process may read it")]
+    #[error("cannot read {url}: {why}; check that the file exists and that this process has permission to read it")]
     Unreadable { url: String, why: String },
     /// A transient failure that is worth retrying.
     #[error("cannot reach {url}: {why}")]

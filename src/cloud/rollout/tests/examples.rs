@@ -455,7 +455,7 @@ fn numbers_go_on_above_what_nodes_remember_of_a_log_that_was_lost() {
     assert_eq!(operator(&mut state, EventKind::Raised { index: 5_001 }), Ok(1));
     assert_eq!((number(&state, &one), number(&state, &two), state.index()), (5_003, 5_002, 5_003));
     let too_far = operator(&mut state, EventKind::Raised { index: RAISED_MAX + 1 }).unwrap_err();
-    assert!(too_far.to_string().contains("keyring of a higher epoch"), "{too_far}");
+    assert!(too_far.to_string().contains("keyring with a higher epoch"), "{too_far}");
 }
 
 /// A log written by an earlier release has no start marker and is read as before.

@@ -164,7 +164,7 @@ fn a_damaged_state_stops_the_lane_and_names_the_way_out() {
     stored(&lane, "one\n");
     fs::write(lane.path(state::FILE), b"nonsense").unwrap();
     let error = LaneFiles::open(&lane.config, "lane", &lane.clock).err().unwrap().to_string();
-    assert!(error.contains("lane/state is damaged") && error.contains("remove it"), "{error}");
+    assert!(error.contains("lane/state: the sink's state file is damaged") && error.contains("remove it"), "{error}");
 }
 
 #[test]

@@ -37,7 +37,8 @@ const LOCK_NOT_AVAILABLE: &str = "55P03";
 #[derive(Debug, thiserror::Error)]
 pub enum PostgresError {
     /// The database is unreachable or returned an error.
-    #[error("PostgreSQL at {url}: {action}: {source}; {} (nothing is lost, Pulsar keeps the events until a retry succeeds)", remedy(.source))]
+    #[error("PostgreSQL at {url}: {action}: {source}; {} (nothing is lost because Pulsar keeps the events until a \
+         retry succeeds)", remedy(.source))]
     Failed { url: String, action: &'static str, source: Box<SessionError> },
     #[error(
         "the database {url} has the encoding {encoding}, which cannot represent every event; create one with `create \
@@ -47,8 +48,8 @@ pub enum PostgresError {
     #[error("table {table} in {url} has schema version {version}, which a newer Tidegate created; upgrade Tidegate")]
     NewerSchema { url: String, table: String, version: i32 },
     #[error(
-        "PostgreSQL at {url}: invalid checkpoint in {table}_streams: {source}; run the Tidegate version that wrote \
-         it, or delete this lane's rows to restart the audit"
+        "PostgreSQL at {url}: invalid checkpoint in {table}_streams: {source}; run the Tidegate version that wrote it, \
+         or delete this lane's rows from that table to reset the checkpoint"
     )]
     Checkpoint { url: String, table: String, source: SnapshotError },
 }

@@ -17,7 +17,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.running = RunningConfig::new(source, generation, trial);
         let what = probe::describe(&source);
         match trial {
-            Some(number) => tracing::info!(%number, "starting a trial of {what}"),
+            Some(number) => tracing::info!(%number, "starting the trial period for the configuration in {what}"),
             None => tracing::info!("applying the settings of {what}"),
         }
         let applied = match self.load(self.local.clone(), source).await {
@@ -51,8 +51,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Applies `config`, provisionally if `on_trial`. The verified addresses stay valid only if the link settings are
-    /// unchanged (`same`).
+    /// Applies `config` to the gateway, provisionally if `on_trial`. Unless the Pulsar settings are unchanged (`same`),
+    /// the list of verified broker addresses is reset.
     async fn apply_config(
         &mut self,
         config: EdgeConfig,
@@ -88,7 +88,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.handle(Input::Disconnected { generation, detail }).await;
     }
 
-    /// Applies the deferred parts of the configuration on trial, once the state machine has committed it.
+    /// Once a new configuration has passed its test, applies the settings that were held back because reverting them
+    /// could lose events.
     pub(super) async fn apply_if_committed(&mut self) -> Option<Input> {
         let generation = self.running.generation;
         if self.running.trial.is_none() || !self.machine.is_committed(generation) {
@@ -103,7 +104,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         Some(Input::NotApplied { generation, detail })
     }
 
-    /// Loads the document from its slot and applies it on top of the given local configuration.
+    /// Reads a pushed configuration from disk and overlays it on `local`.
     pub(super) async fn load(
         &self,
         local: LocalConfig,

@@ -92,7 +92,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Switches the uplink to the settings on trial, now that their cluster is known to hold the assignment.
+    /// Switches event delivery to the Pulsar settings being tested, after they were verified to lead to the right
+    /// cluster.
     async fn switch_uplink(&mut self, generation: u64) -> Input {
         match self.edge.switch_uplink(self.allowlist()).await {
             Ok(()) => {
@@ -148,14 +149,15 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Schedules a retry of a message that could not be stored. The cloud gets one report per message, which is not a
-    /// final decision.
+    /// Schedules a retry of a control message that could not be written to disk, and reports the temporary failure to
+    /// the cloud once.
     fn retry_later(&mut self, message: PendingInboxMessage, reason: String) {
         self.reject(&message.bytes, NOT_STORED, format!("{reason}; retrying every {RETRY_DELAY:?}"));
         self.pending_message = Some((Instant::now() + RETRY_DELAY, message));
     }
 
-    /// Stores a new, verified assignment and offers it to the trial. Fails if the assignment cannot be stored.
+    /// Stores a verified configuration assignment from the cloud and passes it to the state machine that tests it.
+    /// Fails if it cannot be stored.
     async fn accept_assignment(&mut self, offer: DesiredState) -> Result<(), String> {
         let DesiredState { assignment, document, accepted } = offer;
         let number = assignment.assignment_number();

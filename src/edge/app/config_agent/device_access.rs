@@ -24,8 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// them. On a busy machine, such events once hid a lockout. Short checks use a quarter of their time instead.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// Minimum observation time before quota rejections count. The smallest quota is one event per second, and after a
-/// restart less than a second of the trial may remain.
+/// How long devices must be observed before rate limit rejections can fail a new configuration. The smallest quota is
+/// one event per second, and after a restart less than a second of the trial may remain.
 const QUOTA_OBSERVATION_MIN: Duration = Duration::from_secs(2);
 
 /// Number of samples of the accepted-event count taken per `downlink.trial_timeout`.
@@ -52,8 +52,8 @@ impl DeviceAccess {
         (self.0)()
     }
 
-    /// Succeeds as soon as the current configuration accepts an event, or after `within` if no device was rejected
-    /// since `before`.
+    /// Checks that a new configuration does not lock devices out. Succeeds as soon as an event is accepted, or after
+    /// `within` if no device was rejected since `before`.
     async fn check(self, before: AccessCounts, within: Duration) -> Result<(), String> {
         let until = Instant::now() + within;
         let settle = SETTLE_TIME.min(within / 4);
@@ -112,14 +112,15 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.recent_activity.0.front().is_some_and(|(_, then)| now > *then)
     }
 
-    /// Records the baseline for the device access check at the start of a trial, if devices were recently active.
+    /// Saves the accepted and rejected counts, to detect later whether a new configuration locks devices out. Skipped
+    /// if devices were idle, unless `at_start` is set.
     pub(super) fn set_access_baseline(&mut self, at_start: bool) {
         let busy = at_start || self.was_busy();
         self.running.access_baseline = busy.then(|| self.edge.device_access().count());
     }
 
-    /// Runs the device access check. It uses three quarters of the remaining trial time, so that a failure is reported
-    /// before the timeout.
+    /// Checks that devices can still send events under the new configuration. Uses three quarters of the remaining
+    /// trial time, so that a failure is reported before the timeout.
     pub(super) fn check_device_access(&self) -> impl Future<Output = Result<(), String>> + Send + 'static {
         let left = self.machine.left_ms(self.now()).map(|ms| Duration::from_millis(ms) * 3 / 4);
         let pending = self

@@ -10,7 +10,7 @@ use crate::downlink::agent::ConfigStore;
 use crate::downlink::trial::{AssignmentNumber, DocumentDigest, Input, Slot, TrialRecord};
 use tidegate_common::sys::tasks::Tasks;
 
-/// Capacity of the job queue. At most one record write and one slot write are in flight.
+/// Capacity of the disk job queue. At most one write of the state file and one write of a configuration are in flight.
 const JOBS_MAX: usize = 4;
 
 pub enum DiskJob {

@@ -7,22 +7,23 @@ use super::probe;
 use crate::downlink::trial::{ConfigSource, Input};
 use tidegate_pulsar::wire::Address;
 
-/// State of the control link while it uses fallback settings.
+/// State kept while the gateway tries older Pulsar settings to regain contact with the cloud.
 pub(super) struct FallbackSearch {
-    /// Fallback addresses at which the assignment was found.
+    /// Broker addresses from the older settings that proved to lead to the right cluster, because they hold this
+    /// gateway's assignment.
     pub verified_addresses: Vec<Address>,
 }
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Switches the control link to the Pulsar settings of another configuration, or back to the running one. Returns
-    /// an input if those settings cannot be tried.
+    /// Reconnects to the cloud with the Pulsar settings of `source`, an earlier configuration or the running one.
+    /// Returns a state machine input if those settings cannot be tried.
     pub(super) async fn try_fallback_link(&mut self, generation: u64, source: ConfigSource) -> Option<Input> {
         let what = probe::describe(&source);
         let current = self.settings_of(self.edge.desired_config());
         if source == self.running.source {
             tracing::info!(
-                "the fallback settings did not reach the cloud; the control link returns to the Pulsar settings of \
-                 {what}"
+                "cannot reach the cloud with the fallback settings; switching the control link back to the Pulsar \
+                 settings of {what}"
             );
             self.fallback_search = None;
             self.running.generation = generation;

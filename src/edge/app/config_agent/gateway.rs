@@ -15,14 +15,15 @@ pub const PROBE_TYPE: &str = "tidegate.probe";
 
 /// A running gateway that can be reconfigured without a restart.
 pub trait Reconfigurable: Send + Sync + 'static {
-    /// Baseline of receipt counts, against which a probe detects new receipts.
+    /// Snapshot of the Pulsar receipt counts, used to detect that a new configuration has delivered events.
     type ReceiptMarks: Send + Sync;
 
     /// Checks that a valid `config` can also be applied on this machine. May block while reading the files that it
     /// refers to.
     fn check(config: &EdgeConfig) -> Result<(), String>;
 
-    /// Returns the configuration on trial, including its deferred parts, or else the one in effect.
+    /// Returns the full configuration being tested, including settings not applied yet, or the running configuration if
+    /// there is no test.
     fn desired_config(&self) -> &EdgeConfig;
 
     /// Returns the random ID of the outbox.
@@ -56,26 +57,26 @@ pub trait Reconfigurable: Send + Sync + 'static {
         allowed: AddressAllowlist,
     ) -> impl Future<Output = Result<Changes, String>> + Send;
 
-    /// Applies `new` for a trial. Changes that could lose events on a revert wait for [`Self::switch_uplink`] or
-    /// [`Self::commit`].
+    /// Applies `new` provisionally, so that it can be tested. Changes that could lose events on a revert wait for
+    /// [`Self::switch_uplink`] or [`Self::commit`].
     fn apply_provisionally(&mut self, new: EdgeConfig) -> impl Future<Output = Result<Changes, String>> + Send;
 
-    /// Applies the uplink settings on trial, after the control link has found the assignment at the `allowed`
-    /// addresses.
+    /// Switches event delivery to the Pulsar settings being tested, using only the verified broker addresses in
+    /// `allowed`.
     fn switch_uplink(&mut self, allowed: AddressAllowlist) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// Restricts the uplink to the `allowed` addresses of the configuration in effect.
+    /// Restricts event delivery to the broker addresses in `allowed`, without changing the configuration.
     fn set_allowlist(&mut self, allowed: AddressAllowlist) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// Applies the deferred parts of the configuration on trial.
+    /// Makes the tested configuration final by applying the settings that [`Self::apply_provisionally`] held back.
     fn commit(&mut self) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// Returns the current receipt counts as a baseline for probes. During a trial, `committed` is the previously
-    /// committed configuration.
+    /// Returns the current Pulsar receipt counts, so that [`Self::probe`] can detect new deliveries. During a trial,
+    /// `committed` is the previously committed configuration.
     fn receipt_marks(&self, committed: Option<&EdgeConfig>) -> Self::ReceiptMarks;
 
-    /// Acknowledges `probe` once every probed lane has a new receipt since `from`. Dropping the future cancels the
-    /// probe.
+    /// Checks that events reach Pulsar: reports success through `probe` once each checked lane has a receipt newer than
+    /// `from`. Dropping the future cancels the check.
     fn probe(&self, from: &Self::ReceiptMarks, probe: ProbeRequest) -> impl Future<Output = ()> + Send + 'static;
 
     fn device_access(&self) -> DeviceAccess;

@@ -18,7 +18,7 @@ use tidegate_fleet::report::{MODELS_NOT_STORED, ModelOutcome, ModelStatus, Repor
 /// cloud waits equally long for a gateway that rejects a whole assignment.
 const UNSTORED_MAX: Duration = Duration::from_secs(300);
 
-/// The config agent's handle to the model agent, and how much of its state has been reported.
+/// Connects the config agent to the model agent, and tracks which model changes have been reported to the cloud.
 pub(super) struct ModelReports {
     models: Option<(Models, watch::Receiver<ModelSnapshot>)>,
     /// Yields the model agent once the models directory becomes usable.
@@ -33,8 +33,8 @@ pub(super) struct ModelReports {
     unstored: Option<(AssignmentNumber, Instant)>,
 }
 
-/// Faster status reports after a model change, for a rollout's gates: pairs of (time since the change, interval). For
-/// 50,000 gateways in one wave, this means 3,300 reports per second for ten minutes.
+/// Shorter status report intervals after a model change, so that a rollout sees problems early: pairs of (time since
+/// the change, interval). For 50,000 gateways in one wave, this means 3,300 reports per second for ten minutes.
 const FAST_REPORT_SCHEDULE: [(Duration, Duration); 2] =
     [(Duration::from_secs(30), Duration::from_secs(5)), (Duration::from_secs(600), Duration::from_secs(15))];
 
@@ -79,8 +79,8 @@ impl ModelReports {
         }
     }
 
-    /// Retries an assignment of pending models. On failure, returns the rejections to report, which are empty until
-    /// [`UNSTORED_MAX`] has passed.
+    /// Retries handing models to the model agent after it failed to store them. On failure, returns the rejections to
+    /// report, which are empty until [`UNSTORED_MAX`] has passed.
     async fn retry_assign(&mut self, waiting: &PendingModels) -> Result<(), Vec<ReportBody>> {
         let PendingModels { at, models } = waiting;
         let Err(detail) = self.assign(*at, models).await else {
@@ -112,7 +112,7 @@ impl ModelReports {
         }
     }
 
-    /// Makes the next presence report resend all unacknowledged model reports. Called after a send has failed.
+    /// Marks all unacknowledged model reports to be resent with the next heartbeat. Called after a send has failed.
     pub(super) fn resend_all(&mut self) {
         self.queued_seq = 0;
     }
@@ -155,7 +155,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         Ok(())
     }
 
-    /// Retries the assignment of pending models, if there are any.
+    /// Retries the model assignments that the model agent could not store earlier, if there are any.
     pub(super) async fn assign_pending_models(&mut self) {
         let Some(store) = self.store.clone() else { return };
         let Some(waiting) = store.pending_models() else { return };
@@ -169,7 +169,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Passes the current link settings to the model agent, except during a trial or a fallback search.
+    /// Passes the current Pulsar settings to the model agent, unless they are provisional (being tested or used as a
+    /// fallback).
     pub(super) fn update_model_link(&self) {
         if let Some((models, _)) = &self.models.models
             && self.running.trial.is_none()
@@ -179,7 +180,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Sends new model reports to the cloud, and triggers a presence report if the status of a model has changed.
+    /// Sends new model reports to the cloud, and triggers an early heartbeat if the status of a model has changed.
     pub(super) fn report_models(&mut self) {
         let Some((_, snapshot)) = &mut self.models.models else { return };
         let ModelSnapshot { reports, present, .. } = snapshot.borrow_and_update().clone();

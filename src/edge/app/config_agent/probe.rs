@@ -26,7 +26,8 @@ use tidegate_common::sys::random;
 use tidegate_config::EdgeConfig;
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Records the receipt baseline: only receipts from now on count for the running configuration.
+    /// Saves the current Pulsar receipt counts, so that only later receipts prove that the running configuration
+    /// delivers events.
     pub(super) async fn start_proof(&mut self) {
         let committed = match self.running.trial {
             Some(_) => self.committed().await,
@@ -43,7 +44,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         Some(config)
     }
 
-    /// Starts a probe that waits for receipts, and cancels the previous probe.
+    /// Starts a background check that events reach Pulsar, and cancels the previous check.
     pub(super) fn probe(&mut self, number: u64) {
         let RunningConfig { marks, cancel, cancel_probe, generation, .. } = &mut self.running;
         cancel_probe.cancel();
@@ -57,7 +58,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         });
     }
 
-    /// Starts the device access check, followed by the operator's health command.
+    /// Checks in the background that devices are not locked out, then runs the operator's health command.
     pub(super) fn check_health(&mut self, check: u64) {
         let (access, command) = (self.check_device_access(), self.edge.health(&self.local.config().downlink));
         let run = async move {

@@ -43,7 +43,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Resumes from the stored trial state as at startup, but on a gateway that is already running.
+    /// Restores the pushed configuration state from disk when the store becomes usable only after the gateway has
+    /// started.
     async fn resume(&mut self, startup: StartupConfig, store: ConfigStore) -> Result<(), String> {
         let settled = startup.machine.record().settled;
         let inbox = open_inbox(self.local.config(), Some(&store), settled).map_err(|e| e.to_string())?;

@@ -17,14 +17,15 @@ use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::report::{GatewayReport, LostEvents, ReportBody};
 
-/// Capacity of the report queue. Overflow is harmless for decisions and presence reports, which are repeated anyway.
+/// Capacity of the queue of reports to the cloud. Overflow is harmless for configuration results and heartbeats, which
+/// are repeated anyway.
 const QUEUE_MAX: usize = 32;
 
 /// Maximum number of rejection reports kept while the link is down. They are held only in memory, because a rejection
 /// changes no state.
 const REJECTIONS_MAX: usize = 16;
 
-/// Maximum interval between two presence reports.
+/// Maximum interval between two heartbeats (presence reports) to the cloud.
 const PRESENCE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Interval for repeating an unchanged report of lost events, in case the cloud has started over with empty state.
@@ -33,13 +34,14 @@ const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 /// The kind of a report, which determines how it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReportKind {
-    /// The outcome of a trial, with its sequence number. Repeated until acknowledged.
+    /// Whether a pushed configuration was kept or reverted, with the report's sequence number. Resent until
+    /// acknowledged.
     Decision(u64),
     /// The outcome of a model assignment, with its sequence number. Repeated until acknowledged.
     Model(u64),
     Rejection,
     LostEvents,
-    /// A report of momentary state, such as presence. Never retried.
+    /// A report of current state, such as a heartbeat. Never retried.
     Transient,
 }
 
@@ -53,7 +55,7 @@ pub struct SentReport {
 pub struct Reporter {
     queue: mpsc::Sender<(GatewayReport, ReportKind)>,
     unsent_rejections: VecDeque<GatewayReport>,
-    /// Time of the next presence report. `None` while the link is down.
+    /// Time of the next heartbeat to the cloud. `None` while disconnected.
     presence_due: Option<Instant>,
     /// Time and contents of the last report of lost events.
     lost: Option<(Instant, Vec<LostEvents>)>,
@@ -100,19 +102,19 @@ impl Reporter {
         self.unsent_rejections.push_back(report);
     }
 
-    /// Returns the time of the next presence report, or `None` while the link is down.
+    /// Returns when the next heartbeat should be sent to the cloud, or `None` while disconnected.
     pub fn next_presence(&self) -> Option<Instant> {
         self.presence_due
     }
 
-    /// Makes the next presence report due immediately, if the link is up.
+    /// Schedules an immediate heartbeat to the cloud, if connected.
     pub fn request_presence(&mut self) {
         if self.presence_due.is_some() {
             self.presence_due = Some(Instant::now());
         }
     }
 
-    /// Resends unsent rejections and makes a presence report due. Called when the link connects.
+    /// Handles a new connection to the cloud: sends the queued rejection reports and schedules an immediate heartbeat.
     pub fn link_up(&mut self) {
         self.presence_due = Some(Instant::now());
         self.lost = None;
@@ -159,7 +161,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Sends a presence report and all overdue reports, then schedules the next one.
+    /// Sends a heartbeat and any overdue reports to the cloud, then schedules the next heartbeat.
     pub(super) async fn report_presence(&mut self) {
         self.assign_pending_models().await;
         let (uptime_s, next_s) = (self.origin.elapsed().as_secs(), PRESENCE_INTERVAL.as_secs());

@@ -12,10 +12,12 @@ use crate::uplink::AddressAllowlist;
 use tidegate_config::EdgeConfig;
 use tidegate_pulsar::wire::Address;
 
-/// Returns the addresses that may receive events under `config`, given the addresses at which the assignment was found.
+/// Returns the broker addresses that events can be sent to under `config`: those in the local file, plus the `verified`
+/// ones.
 ///
-/// The addresses of all clusters in the local configuration are trusted without a control topic. If no keys are
-/// configured, no assignment can ever be found, so all addresses are allowed.
+/// An address is verified once the gateway's assignment was found there. The addresses of all clusters in the local
+/// configuration are trusted without a control topic. If no keys are configured, no assignment can ever be found, so
+/// all addresses are allowed.
 pub fn allowlist(local: &EdgeConfig, config: &EdgeConfig, verified: &[Address]) -> AddressAllowlist {
     let keys = &local.downlink;
     let has_no_keys = keys.root_keys.is_empty() && keys.artifact_keys.is_empty() && keys.controller_keys.is_empty();
@@ -33,19 +35,19 @@ fn addresses(config: &EdgeConfig) -> Vec<Address> {
 }
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Returns the addresses that may receive events under the running configuration.
+    /// Returns the broker addresses that events can be sent to under the running configuration.
     pub(super) fn allowlist(&self) -> AddressAllowlist {
         allowlist(self.local.config(), self.edge.desired_config(), &self.verified_addresses)
     }
 
-    /// Returns the verified addresses that are stored on disk for a document.
+    /// Reads from disk the broker addresses that were verified earlier for the pushed configuration `source`.
     pub(super) fn stored_addresses(&self, source: ConfigSource) -> Vec<Address> {
         let stored = self.store.as_ref().zip(source.digest());
         stored.map(|(store, digest)| store.verified_addresses(sha256(&digest))).unwrap_or_default()
     }
 
-    /// Returns the assignment that a cluster must hold before it may receive events, or `None` if there is no such
-    /// requirement.
+    /// Returns the assignment number that the gateway must find on a Pulsar cluster to trust it with events, or `None`
+    /// if no such check is needed.
     pub(super) fn required_assignment(&self) -> Option<AssignmentNumber> {
         if self.fallback_search.is_some() {
             return Some(self.machine.record().settled);
@@ -54,8 +56,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.running.trial.or_else(|| restricted.then_some(self.machine.record().committed.number))
     }
 
-    /// Handles the result of reading the inbox at address `at`. `number` is the assignment found there, or `None` if
-    /// there was no authentic one.
+    /// Marks broker address `at` as verified if the expected configuration assignment was read from it. `number` is the
+    /// assignment found there, or `None` if there was no authentic one.
     pub(super) async fn verify_address(&mut self, generation: u64, at: Address, number: Option<AssignmentNumber>) {
         if generation < self.connection.since {
             return;
@@ -99,8 +101,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         if let Err(reason) = saved {
             tracing::warn!(
                 reason,
-                "cannot store the verified addresses; after a restart, delivery waits until the control link finds \
-                 the assignment again"
+                "cannot store the verified Pulsar addresses; after a restart, event delivery will wait until they are \
+                 verified again"
             );
         }
     }

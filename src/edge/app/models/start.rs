@@ -102,7 +102,7 @@ pub fn verify_only(
     Ok(())
 }
 
-/// Retains each model's active version on its MQTT topic, before any client can subscribe.
+/// Publishes each model's active version as a retained MQTT message, before any client can subscribe.
 pub(super) fn retain(store: &ModelStore<Files>, models: &[Model], publisher: &dyn Publisher) {
     for model in models {
         let (Some(topic), Some(name)) = (&model.topic, ModelName::parse(&model.name)) else { continue };
@@ -119,8 +119,8 @@ pub(super) fn retain(store: &ModelStore<Files>, models: &[Model], publisher: &dy
     }
 }
 
-/// Loads the stored assignments and counts this start on disk. This happens before any model runs, because a model may
-/// have crashed the process.
+/// Loads the stored model assignments and records the restart, to detect a new model that crashes the process. This
+/// must happen before any model runs.
 pub(super) fn load_assignments(record: &Path, store: &ModelStore<Files>) -> DesiredModels {
     let before = read(record);
     let mut desired = before.clone();
@@ -128,7 +128,8 @@ pub(super) fn load_assignments(record: &Path, store: &ModelStore<Files>) -> Desi
     if desired != before
         && let Err(reason) = files::replace(record, &desired.encode())
     {
-        tracing::error!(%reason, path = %record.display(), "cannot record this restart for the model on trial");
+        tracing::error!(%reason, path = %record.display(), "cannot update the restart count of a model that is in its \
+             trial period");
     }
     desired
 }

@@ -56,7 +56,8 @@ pub enum StepOutcome {
 }
 
 impl StepContext {
-    /// Runs the current step of a desired version. If the future is dropped halfway, the step is repeated later.
+    /// Performs the next operation for an assigned model version: download, activation or revert. If the future is
+    /// dropped halfway, the operation is repeated later.
     pub async fn perform(
         self,
         desired: DesiredVersion,
@@ -199,7 +200,7 @@ impl StepContext {
                 model = change.name,
                 version,
                 detail,
-                "a model hook failed, so programs may not know about the version change"
+                "a model hook failed, so local programs might not have been notified of the new model version"
             );
         }
     }

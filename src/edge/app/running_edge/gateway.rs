@@ -18,7 +18,7 @@ use tidegate_config::{Changes, EdgeConfig};
 use tidegate_fleet::report;
 use tidegate_storage::outbox::{Outbox, OutboxWriter};
 
-/// Interval at which a probe polls the receipt counters.
+/// Interval for polling Pulsar receipt counts while checking that a new configuration delivers events.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Number of polls between reports of why a lane has no receipt yet. A healthy broker responds within this time.
@@ -28,7 +28,7 @@ const POLLS_PER_REPORT: u32 = 20;
 /// merged.
 const LOSSES_MAX: usize = 256;
 
-/// A lane's count of confirmed events at the start of a trial.
+/// A lane's count of events confirmed by Pulsar when the test of a new configuration began.
 pub struct LaneReceiptMark {
     lane: String,
     acknowledged: AckCounters,
@@ -151,7 +151,7 @@ impl Reconfigurable for RunningEdge {
     }
 }
 
-/// A running probe, with the lanes that still need a receipt.
+/// A running check that events reach Pulsar, with the lanes that still need a receipt.
 struct ProbeRun {
     lanes: Vec<ProbedLane>,
     probes: Arc<AtomicU64>,
@@ -159,7 +159,7 @@ struct ProbeRun {
     links: Links,
 }
 
-/// A lane whose count of confirmed events must rise above `from`.
+/// A lane being checked for delivery to Pulsar. It passes once its count of confirmed events exceeds `from`.
 struct ProbedLane {
     writer: OutboxWriter,
     acknowledged: AckCounters,
@@ -168,7 +168,8 @@ struct ProbedLane {
 }
 
 impl ProbeRun {
-    /// Acknowledges the probe once every lane has a receipt. Until then, reports why a receipt is missing.
+    /// Waits until Pulsar has confirmed an event on every lane, then reports success. Meanwhile, reports why a receipt
+    /// is missing.
     async fn until_acknowledged(mut self, probe: ProbeRequest) {
         let mut reported = None;
         for poll in 1_u32.. {
@@ -186,10 +187,10 @@ impl ProbeRun {
         }
     }
 
-    /// Appends one probe event to each connected lane that has no backlog.
+    /// Appends a test event to each connected lane that has no backlog, so that Pulsar has something to confirm.
     ///
     /// A backlog serves as proof too. If the broker turns out to have the whole backlog already, no receipt arrives,
-    /// and the probe event is appended after all. The lane must be connected first: in a lane without a Pulsar topic,
+    /// and the test event is appended after all. The lane must be connected first: in a lane without a Pulsar topic,
     /// the event would stay forever, even after the configuration is reverted.
     async fn append(&mut self) -> Result<(), String> {
         let (status, links) = (self.outbox.status(), self.links.snapshot());

@@ -36,7 +36,7 @@ pub struct InboxOutcome {
 /// The action that an inbox message requests.
 #[derive(Debug)]
 pub enum InboxRequest {
-    /// Put this new assignment on trial.
+    /// Apply and test this newly assigned configuration.
     Try(Box<DesiredState>),
     /// Report the outcome of this already accepted assignment again.
     ReportAgain(AssignmentNumber),
@@ -181,8 +181,8 @@ fn with_keyring(local: TrustStore, keyring: Option<Envelope>) -> (TrustStore, Op
     }
 }
 
-/// Reconstructs the last accepted assignment when its file is lost. Numbers below `settled` count as old, and `settled`
-/// itself may be offered again.
+/// Rebuilds the replay protection state after its file was lost. Assignments numbered below `settled` are treated as
+/// old, and `settled` itself is accepted again.
 pub fn accepted_after_loss(settled: AssignmentNumber) -> LastAccepted {
     LastAccepted::new(settled.previous(), None)
 }

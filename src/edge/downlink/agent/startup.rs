@@ -13,14 +13,14 @@ use tidegate_fleet::artifact::KeyError;
 #[derive(Debug)]
 pub struct StartupConfig {
     pub machine: Machine,
-    /// The configuration to start with. During a trial this is the committed one; the candidate is applied once the
-    /// gateway is running.
+    /// The configuration to start with. If a new one was being tested, this is the last good one, and the new one is
+    /// applied once the gateway is running.
     pub config: EdgeConfig,
     /// Source of the configuration that should run after startup.
     pub source: ConfigSource,
-    /// Whether `source` is a candidate on trial.
+    /// Whether the configuration from `source` is still being tested and can be reverted.
     pub on_trial: bool,
-    /// Generation of the [`Action::Apply`] that must be answered once the configuration runs.
+    /// ID of the pending [`Action::Apply`], passed back to the state machine once the configuration is running.
     pub generation: u64,
     /// Non-fatal problems found while loading the configuration.
     pub warnings: Vec<Warning>,
@@ -28,7 +28,8 @@ pub struct StartupConfig {
     pub inputs: VecDeque<Input>,
     /// Actions to perform before passing `inputs`.
     pub actions: VecDeque<Action>,
-    /// Sequence number of the first report decided since the process started.
+    /// Sequence number of the first commit or revert report of this process. Lower numbers date from before the
+    /// restart.
     pub decided_from: u64,
 }
 
@@ -73,7 +74,8 @@ pub fn choose_startup_config(
                 Action::Persist { write, record } => inputs.push_back(match store.persist(&record) {
                     Ok(()) => Input::Persisted { write },
                     Err(reason) => {
-                        tracing::error!(%reason, dir = %store.dir().display(), "cannot write the trial record");
+                        tracing::error!(%reason, dir = %store.dir().display(), "cannot save the state of the \
+                             configuration trial");
                         Input::NotPersisted { write }
                     }
                 }),

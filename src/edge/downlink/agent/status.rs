@@ -19,18 +19,18 @@ pub struct Snapshot {
     /// Whether pushed messages are accepted: keys are configured, and the gateway was not started with
     /// `--ignore-pushed`.
     pub open: bool,
-    /// Whether the gateway was started with `--ignore-pushed`, so that the committed document is not applied.
+    /// Whether the gateway was started with `--ignore-pushed` and therefore uses only its local configuration file.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub local_only: bool,
-    /// The configuration that runs unless another one is on trial.
+    /// The last good configuration, which runs unless a new one is being tested.
     pub committed: Configuration,
-    /// The configuration that is on trial or waiting for its next trial.
+    /// The new configuration that is being tested or is waiting for another attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trial: Option<OnTrial>,
-    /// The outcome of the most recently decided assignment.
+    /// The result of the latest configuration change, such as committed or reverted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last: Option<Decision>,
-    /// Number of decisions that the cloud has not acknowledged yet.
+    /// Number of configuration results that the cloud has not acknowledged yet.
     pub reports_waiting: usize,
     /// The most recent rejection since the process started.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -39,7 +39,8 @@ pub struct Snapshot {
     pub keys: BTreeMap<&'static str, Vec<String>>,
     /// Version of the current keyring, or 0 if there is none.
     pub keyring_version: u64,
-    /// Epoch of the current keyring. Assignments from other epochs are rejected.
+    /// Epoch of the current keyring. The gateway accepts only configuration assignments that carry the same epoch
+    /// number.
     pub epoch: u64,
     /// Number of the last accepted assignment, regardless of its outcome.
     pub accepted: AssignmentNumber,
@@ -54,7 +55,7 @@ pub struct Snapshot {
 /// Identifies a configuration by its assignment and document.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Configuration {
-    /// The assignment's epoch. Omitted if it is 0.
+    /// The numbering period that `number` belongs to, which the keyring sets. Omitted if it is 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub epoch: u64,
     /// The assignment's number, or 0 for the initial local configuration.
@@ -71,7 +72,7 @@ pub struct Configuration {
 pub struct OnTrial {
     #[serde(flatten)]
     pub configuration: Configuration,
-    /// Either "on-trial", or "waiting" between two trials.
+    /// "on-trial" while the configuration is being tested, or "waiting" between two attempts.
     pub stage: &'static str,
     /// Time left until the trial times out.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -83,7 +84,7 @@ pub struct OnTrial {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Decision {
-    /// The assignment's epoch. Omitted if it is 0.
+    /// The numbering period that the assignment number belongs to, which the keyring sets. Omitted if it is 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub epoch: u64,
     pub number: u64,
@@ -192,7 +193,7 @@ pub fn of(
     }
 }
 
-/// Returns the committed configuration and the candidate, in the form used by reports.
+/// Returns the last good configuration and the one being tested, if any, in the format reported to the cloud.
 pub fn running(record: &TrialRecord) -> (RunningConfig, Option<RunningConfig>) {
     let of = |config: &trial::Config| RunningConfig {
         epoch: config.number.epoch,

@@ -42,10 +42,11 @@ const ACCEPTED_BYTES_MAX: usize = 4096;
 /// Maximum size of the `proven` file: enough for sixteen long URLs per document.
 const VERIFIED_BYTES_MAX: usize = 64 * 1024;
 
-/// Maximum size of the `models` file, which holds part of an assignment and its number.
+/// Maximum size of the `models` file, which lists the assigned models that the model store could not record yet.
 const MODELS_BYTES_MAX: usize = 2 * ASSIGNMENT_BYTES_MAX;
 
-/// Number of documents whose verified addresses are kept: two for the slots, and two that may be assigned again.
+/// Number of configurations whose verified broker addresses are remembered: the two on disk, and two older ones that
+/// the cloud might assign again.
 const VERIFIED_DOCUMENTS_MAX: usize = 4;
 
 /// Disk space reserved for two documents of maximum size and the small files. A document that fixes a full disk, for
@@ -69,21 +70,22 @@ pub enum StoreError {
     InUse(PathBuf),
 }
 
-/// The addresses at which a document's assignment was found.
+/// The broker addresses of a pushed configuration that were verified to lead to the right cluster, by finding the
+/// gateway's assignment there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct VerifiedAddresses {
     document: Sha256Digest,
     addresses: Vec<String>,
 }
 
-/// The models of an assignment that the model store could not record yet.
+/// Models assigned by the cloud that the model store could not record yet, saved for a retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingModels {
     pub at: AssignmentNumber,
     pub models: Vec<ModelAssignment>,
 }
 
-/// The files of pushed configuration, locked by one process. All methods block on disk I/O.
+/// On-disk store for configuration pushed from the cloud, locked by one process. All methods block on disk I/O.
 #[derive(Debug)]
 pub struct ConfigStore {
     dir: PathBuf,
@@ -186,14 +188,14 @@ impl ConfigStore {
         fs::remove_file(self.dir.join("models"))
     }
 
-    /// Returns the addresses at which the assignment of `document` was found.
+    /// Returns the broker addresses that were verified for the configuration with the digest `document`.
     pub fn verified_addresses(&self, document: Sha256Digest) -> Vec<Address> {
         let found = self.all_verified_addresses().into_iter().find(|entry| entry.document == document);
         let urls = found.map(|entry| entry.addresses).unwrap_or_default();
         urls.iter().filter_map(|url| Address::parse(url).ok()).collect()
     }
 
-    /// Durably stores the addresses at which the assignment of `document` was found.
+    /// Durably stores the broker addresses that were verified for the configuration with the digest `document`.
     pub fn save_verified_addresses(&self, document: Sha256Digest, addresses: &[Address]) -> io::Result<()> {
         let entry = VerifiedAddresses { document, addresses: addresses.iter().map(ToString::to_string).collect() };
         let mut all = self.all_verified_addresses();
@@ -259,7 +261,7 @@ pub fn peek(data_dir: &Path) -> io::Result<Option<(Slots, SlotContents)>> {
     Ok(Some((slots, found)))
 }
 
-/// Loads a document from its slot and applies it on top of the local configuration. Errors are single-line messages.
+/// Reads a pushed configuration from disk and overlays it on the local one. Errors are single-line messages.
 pub fn load(local: &LocalConfig, slots: &Slots, source: &ConfigSource) -> Result<(EdgeConfig, Vec<Warning>), String> {
     let ConfigSource::Slot { slot, digest } = source else { return Ok((local.config().clone(), Vec::new())) };
     let bytes = slots.read(*slot, digest).map_err(|e| e.to_string())?;

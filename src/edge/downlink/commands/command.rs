@@ -9,8 +9,8 @@ pub use tidegate_fleet::names::{
     check_name,
 };
 
-/// A time on the commands' timeline, in milliseconds. It stays close to the wall clock but never goes back, even across
-/// restarts (see `journal::running_timeline`).
+/// A timestamp in milliseconds, used for command expiry. It stays close to the wall clock but never goes back, even
+/// across restarts (see `journal::running_timeline`).
 pub type Millis = u64;
 
 /// Fixed memory overhead charged to `commands.max_bytes` for each command, result or configuration, so that the limit

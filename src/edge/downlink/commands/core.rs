@@ -26,8 +26,8 @@ mod tests;
 
 pub use compact::CompactionCursor;
 
-/// How long a finished command is remembered, or until its expiry if that is later. Senders retry within hours if at
-/// all, but a new subscription (for example on another cluster) redelivers all commands.
+/// Minimum time that a finished command is remembered to detect duplicates; longer if it expires later. Senders retry
+/// within hours if at all, but a new subscription (for example on another cluster) redelivers all commands.
 pub const REMEMBERED_MS: Millis = 24 * 3600 * 1000;
 
 /// Maximum number of finished commands remembered across all devices (about 2 MB, including IDs and names).
@@ -80,23 +80,24 @@ pub enum CommandRejection {
     #[error("device {device:?} already has a different command with ID {id:?}; use another ID, or omit it")]
     Conflict { device: Arc<str>, id: Arc<str> },
     #[error(
-        "device {device:?} has {waiting} waiting commands, the limit is {max} (commands.max_waiting); wait until the \
-         device answers, or cancel some"
+        "device {device:?} has {waiting} waiting commands, and the limit is {max} (commands.max_waiting); wait until \
+         the device answers, or cancel some"
     )]
     DeviceFull { device: Arc<str>, waiting: usize, max: usize },
     #[error(
-        "commands and configurations use {bytes} bytes, the limit is {max} (commands.max_bytes); wait until devices \
-         answer, or cancel some commands"
+        "commands and configurations use {bytes} bytes, and the limit is {max} (commands.max_bytes); wait until \
+         devices answer, or cancel some commands"
     )]
     Full { bytes: u64, max: u64 },
-    #[error("the payload has {bytes} bytes, the limit is {max}; send less data, or raise commands.max_command")]
+    #[error("the payload is {bytes} bytes, but the limit is {max}; send less data, or raise commands.max_command")]
     TooLarge { bytes: u64, max: u64 },
 }
 
 /// The action that the caller must take for a device's answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AnswerDecision {
-    /// Store the result event for this outcome, then call [`CommandQueue::end`]. Always call [`CommandQueue::release`].
+    /// The caller must store a result event with this outcome and then call [`CommandQueue::end`]. It must call
+    /// [`CommandQueue::release`] in any case.
     ///
     /// The outcome is that of the first answer. Answers that arrive while it is being stored, or after a store with an
     /// uncertain result, do not change it.
@@ -121,7 +122,7 @@ struct PendingResult {
     outcome: Outcome,
     /// Number of callers that are currently storing this result.
     active: u32,
-    /// Whether an earlier attempt may have stored the event despite failing.
+    /// Whether an earlier write that reported an error might still have stored the result event.
     maybe_stored: bool,
 }
 
@@ -177,7 +178,7 @@ pub struct CommandQueue {
     next_seq: u64,
     configs: usize,
     bytes: u64,
-    /// Timeline state recovered from the journal records.
+    /// Clock state recovered from the journal, so that command time does not go back after a restart.
     time: TimelineState,
 }
 
@@ -293,8 +294,8 @@ impl CommandQueue {
         AnswerDecision::Report(subject, claimed.outcome.clone())
     }
 
-    /// Releases a claim obtained through [`AnswerDecision::Report`]. Set `maybe_stored` if the event may have been
-    /// stored despite a failure.
+    /// Ends one attempt to store a command's result, as started by [`CommandQueue::claim`]. Set `maybe_stored` if the
+    /// write failed but might still have reached the disk.
     pub fn release(&mut self, subject: &CommandRef, maybe_stored: bool) {
         let key = (subject.device.clone(), subject.id.clone());
         if let Some(claimed) = self.claims.get_mut(&key) {
@@ -306,7 +307,7 @@ impl CommandQueue {
         }
     }
 
-    /// Finishes a claimed command after its result event has been stored.
+    /// Marks a command as finished after the device's answer has been stored as a result event.
     pub fn end(&mut self, now: Millis, subject: &CommandRef, outcome: &Outcome) -> Option<CommandRecord> {
         self.claims.remove(&(subject.device.clone(), subject.id.clone()));
         match self.state(&subject.device, &subject.id)? {
@@ -428,7 +429,7 @@ impl CommandQueue {
         let _ = self.ensure_capacity(now, 0);
     }
 
-    /// Returns the timeline state recovered from the journal, from which the timeline resumes.
+    /// Returns the clock state recovered from the journal, so that command time does not go back after a restart.
     pub fn time(&self) -> &TimelineState {
         &self.time
     }
@@ -532,14 +533,14 @@ impl CommandQueue {
         Some(config)
     }
 
-    /// Returns finished and reported commands in eviction order, oldest first. Expired commands come before all others,
-    /// because they would not be accepted again anyway.
+    /// Returns the finished commands that can be forgotten to free memory, in eviction order (oldest first). Expired
+    /// commands come before all others, because they would not be accepted again anyway.
     fn eviction_order(&self, now: Millis) -> impl Iterator<Item = (u64, &Key)> {
         let (expired, others): (Vec<_>, Vec<_>) = self.remembered.iter().partition(|(_, (expires, _))| *expires <= now);
         expired.into_iter().chain(others).map(|((_, seq), (_, key))| (*seq, key))
     }
 
-    /// Frees capacity for `cost` bytes by evicting finished and reported commands.
+    /// Makes room for `cost` bytes by forgetting finished commands whose result event is already stored.
     fn ensure_capacity(&mut self, now: Millis, cost: u64) -> Result<(), CommandRejection> {
         let max = self.limits.bytes_max;
         let needed = self.bytes.saturating_add(cost).saturating_sub(max);
@@ -562,7 +563,8 @@ impl CommandQueue {
         Ok(())
     }
 
-    /// Drops finished and reported commands that are too old or exceed [`REMEMBERED_MAX`].
+    /// Forgets finished commands that are too old or exceed [`REMEMBERED_MAX`]. Only commands whose result event is
+    /// stored are affected.
     fn prune(&mut self, now: Millis) {
         let old = self.remembered.iter().take_while(|((closed, _), _)| closed.saturating_add(REMEMBERED_MS) <= now);
         let old = old.filter(|(_, (expires, _))| *expires <= now);

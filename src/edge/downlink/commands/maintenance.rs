@@ -11,16 +11,16 @@ use super::core::{CommandRef, TICK_MAX};
 use super::record::CommandRecord;
 use super::{Commands, Inner, Millis};
 
-/// Interval for writing the time to the journal while commands wait. Without it, commands might never expire on a
-/// gateway that always boots in 1970.
+/// Interval for saving the current time to the journal while commands are pending. Without it, commands might never
+/// expire if the clock resets to 1970 at every boot.
 const TIME_EVERY_MS: Millis = 10 * 60 * 1000;
 
-/// Minimum pause between two maintenance rounds.
+/// Minimum pause between two runs of the loop that expires commands and reports their results.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Retry delay after result events could not be stored.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Maximum pause between two maintenance rounds, even if the next deadline is later.
+/// Maximum time that the command expiry loop sleeps, even if the next deadline is later.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
 
 /// Maximum number of results reported in one round (about 0.5 MB of events).

@@ -82,18 +82,19 @@ impl DirtyItem {
 /// configuration.
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// `None` until the mirror has been started.
+    /// Items whose retained MQTT message needs an update. `None` until [`start`] has been called.
     todo: Mutex<Option<BTreeSet<DirtyItem>>>,
     wake: Notify,
 }
 
 impl Changes {
-    /// Marks a command as added or finished.
+    /// Queues an update of a command's retained MQTT message, after the command was added or has finished.
     pub fn command(&self, device: &Arc<str>, id: &Arc<str>) {
         self.add(|| DirtyItem::Command(device.clone(), id.clone()));
     }
 
-    /// Marks a device's configuration as set, changed or removed.
+    /// Queues an update of the retained MQTT message for a device's configuration, after it was set, changed or
+    /// removed.
     pub fn config(&self, device: &Arc<str>) {
         self.add(|| DirtyItem::Config(device.clone()));
     }

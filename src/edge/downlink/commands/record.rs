@@ -41,7 +41,7 @@ pub enum CommandRecord {
     Config(Arc<Config>),
     /// A device's configuration was removed.
     NoConfig { device: Arc<str> },
-    /// A periodic sample of the timeline and the wall clock.
+    /// A periodic clock reading, saved so that commands still expire if the wall clock resets at a restart.
     Time(TimeSample),
     /// A waiting command was published over MQTT, so subscribed sessions already have it.
     Published { device: Arc<str>, id: Arc<str> },
@@ -59,7 +59,7 @@ pub enum CommandRecord {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    #[error("the record has version {0}; this Tidegate reads version {VERSION}")]
+    #[error("the command record has version {0}, but this Tidegate reads only version {VERSION}")]
     Version(u8),
     #[error("malformed record in the command journal")]
     Malformed,

@@ -15,7 +15,7 @@ const RESULT: &str = "result";
 pub enum TopicOwner<'a> {
     /// The topic is unrelated to commands, so no extra restriction applies.
     Anybody,
-    /// The gateway, on behalf of operators. Devices take commands or configuration from this topic.
+    /// The gateway publishes here on behalf of operators, to deliver commands or configuration to a device.
     Gateway,
     /// Only the gateway itself, which announces model versions on this topic.
     GatewayOnly,

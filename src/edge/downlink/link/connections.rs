@@ -16,7 +16,7 @@ pub const FINISH_MAX: Duration = Duration::from_secs(1);
 struct ControlConnection {
     id: u64,
     connection: Connection,
-    /// Set while the connection is closing: the deadline, and whether our side is closed already.
+    /// Set during a graceful close: the deadline, and whether the write side has been shut down.
     finishing: Option<(Instant, bool)>,
 }
 

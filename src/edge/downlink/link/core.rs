@@ -28,8 +28,8 @@ use unacked::UnackedCommands;
 
 pub use unacked::Key;
 
-/// Idle time before a ping is sent. The uplink pings after 3 s because events depend on it; here, pings are the only
-/// traffic on an idle link.
+/// Idle time before the control connection pings the broker. Longer than the 3 s used for event delivery, because pings
+/// are the only traffic on an idle control link.
 const PING_AFTER: Duration = Duration::from_secs(10);
 
 /// Time without any received bytes after which a connection is considered dead.
@@ -61,7 +61,7 @@ impl LinkChannel {
 /// An event for the link's state machine. A leading `u64` is the connection ID, unless noted otherwise.
 #[derive(Debug)]
 pub enum Input {
-    /// The deadline may have passed; see [`LinkCore::deadline`].
+    /// A timer tick, passed in when the time from [`LinkCore::deadline`] is reached.
     Time,
     /// A connection was established.
     Up(u64),
@@ -77,7 +77,8 @@ pub enum Input {
     Report(u64, Vec<u8>),
     /// The receiver has finished with a device command: `true` to acknowledge it, `false` to have it redelivered.
     Settled(Key, bool),
-    /// The inbox at the current address has no assignment for this gateway, so try the next address.
+    /// Switch to the next Pulsar address, because the inbox topic at the current one has no configuration for this
+    /// gateway.
     TryNextAddress,
 }
 
@@ -97,7 +98,7 @@ pub enum Effect {
     Publish(u64, u64, u64, Vec<u8>),
     /// Return the result of a report to its sender.
     Answer(u64, Result<(), ReportError>),
-    /// The inbox and reports channels are both open now.
+    /// The link is up: both the inbox reader and the report producer are open.
     Connected,
     /// One channel has been opened.
     Opened(LinkChannel),
@@ -123,7 +124,7 @@ struct BrokerConnection {
 
 #[derive(Debug)]
 enum ChannelState {
-    /// Closed until the given time, when the next attempt starts.
+    /// The channel is closed, and the next attempt to open it starts at the given time.
     Waiting(Instant),
     /// The topic lookup or the request to open the channel is in progress.
     Opening(Step),
@@ -161,7 +162,7 @@ pub struct LinkCore {
     connected: bool,
     last_error: Option<String>,
     unacked: UnackedCommands,
-    /// An unreadable inbox message that is not fetched again.
+    /// Position of an unreadable message in the inbox topic, remembered so that it is not fetched again.
     skipped: Option<Key>,
     search: LastMessageSearch,
     sent: VecDeque<SentReport>,
@@ -357,8 +358,8 @@ impl LinkCore {
         out.push(Effect::Failed(None, error));
     }
 
-    /// Switches to the next configured address after a random delay. With only one address the link stays connected,
-    /// because the assignment may still arrive.
+    /// Switches to the next configured Pulsar address after a random delay. With only one address, stays connected and
+    /// keeps waiting for this gateway's configuration.
     fn try_next_address(&mut self, now: Instant, out: &mut Vec<Effect>) {
         let Some(service) = self.slot(LinkChannel::Inbox).service.clone() else { return };
         let at = self.settings.addresses.iter().position(|address| *address == service);

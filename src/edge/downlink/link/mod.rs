@@ -40,8 +40,8 @@ pub const REPORTS_MAX: usize = 16;
 /// Time limit for Pulsar to confirm a report. A healthy broker needs milliseconds, or seconds with slow disks.
 pub const RECEIPT_MAX: Duration = Duration::from_secs(15);
 
-/// Upper bound on the reconnect delay, regardless of `uplink.retry_max`. Events can wait for an hour, but a
-/// configuration that fixes the problem cannot.
+/// Upper bound on the reconnect delay, regardless of `uplink.retry_max`, so that a corrected configuration reaches the
+/// gateway quickly even when event retries are slow.
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
 /// Upper bound on the connect timeout per address, regardless of `uplink.connect_timeout`, so that the next address is
@@ -57,7 +57,8 @@ pub struct Settings {
     pub connector: Connector,
     pub tenant: String,
     pub node: String,
-    /// Random ID of the outbox. It is part of the producer name, so that a cloned disk is detected.
+    /// Random ID of the gateway's on-disk outbox. It is part of the producer name, so that two gateways with cloned
+    /// disks collide at the broker and are detected.
     pub incarnation: String,
     /// Maximum delay between two connection attempts.
     pub retry_max: Duration,
@@ -179,7 +180,7 @@ pub enum ReportError {
     NoReceipt,
     #[error("{REPORTS_MAX} reports are already waiting for a receipt from Pulsar")]
     Busy,
-    #[error("the report has {0} bytes, the limit is {REPORT_BYTES_MAX}")]
+    #[error("the report is {0} bytes, but the limit is {REPORT_BYTES_MAX}")]
     TooLarge(usize),
     #[error("the gateway has no key to sign the report with (report.key); check the disk")]
     Unsigned,
@@ -229,7 +230,8 @@ impl Link {
         (Self { target: Arc::new(desired), reports, status, key: Arc::default() }, event_rx)
     }
 
-    /// Switches the link to `settings`, or turns it off for `None`. Later events carry `generation`.
+    /// Connects the link with `settings`, or turns it off for `None`. Later events are tagged with `generation`, so
+    /// that the caller can ignore stale ones.
     ///
     /// If the settings changed, the old connection is closed first. Otherwise it is kept, and reported as connected
     /// under the new generation.
@@ -237,8 +239,8 @@ impl Link {
         self.target.send_modify(|desired| (desired.settings, desired.generation) = (settings, generation));
     }
 
-    /// Tries the next configured address, if there is one. Call this when the current inbox has no assignment for this
-    /// gateway.
+    /// Switches to the next configured Pulsar address, if there is one. Call this when the inbox topic at the current
+    /// address has no configuration for this gateway.
     pub fn try_next_address(&self) {
         self.target.send_modify(|desired| desired.address_changes = desired.address_changes.wrapping_add(1));
     }

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use super::{CommandAck, LinkEvent};
 use tidegate_pulsar::wire::{Address, EntryError};
 
-/// Undelivered link events: at most one of each kind, plus the commands, whose number the state machine limits.
+/// Buffer for link events that the receiver has not taken yet. It keeps every device command (the state machine limits
+/// their number) and at most one event of each other kind.
 #[derive(Debug, Default)]
 pub struct Pending {
     /// `Ok` if the link is connected, otherwise the reason why it is down.

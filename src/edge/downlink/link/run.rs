@@ -40,7 +40,8 @@ enum AsyncResult {
 
 type AsyncTask = BoxFuture<'static, (u64, AsyncResult)>;
 
-/// A finished command: the epoch of the state machine that delivered it, its position, and whether to acknowledge it.
+/// A handled device command: the ID of the [`LinkCore`] instance that delivered it, its topic position, and whether to
+/// acknowledge it.
 type CommandSettled = (u64, Key, bool);
 
 /// Number of recent errors remembered to suppress repeated log lines: one per channel for a few brokers.
@@ -48,7 +49,8 @@ const LOGGED_MAX: usize = 16;
 
 struct Task {
     core: Option<LinkCore>,
-    /// Incremented whenever `core` is replaced, so that acknowledgments for an earlier one are ignored.
+    /// Incremented whenever the state machine in `core` is replaced, so that acknowledgments meant for the old one are
+    /// ignored.
     epoch: u64,
     generation: u64,
     /// The last seen value of [`LinkTarget::address_changes`].
@@ -62,7 +64,8 @@ struct Task {
     logged: VecDeque<(Option<LinkChannel>, String)>,
     answers: BTreeMap<u64, oneshot::Sender<Result<(), ReportError>>>,
     last_report: u64,
-    /// Unbounded, but each unacknowledged command sends only once, and their number is limited.
+    /// Channel on which handled commands are reported. It can be unbounded, because each unacknowledged command sends
+    /// once and their number is limited.
     settle: mpsc::UnboundedSender<CommandSettled>,
     effects: Vec<Effect>,
     status: Status,

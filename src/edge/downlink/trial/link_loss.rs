@@ -21,10 +21,11 @@ use super::machine::{Machine, Phase, doubled};
 use super::record::{Config, ConfigFailureReason, ConfigSource, Failure, Outcome, TrialRecord};
 use super::{Action, AssignmentNumber, Millis};
 
-/// Maximum interval between two attempts with fallback settings.
+/// Maximum interval between attempts to reach the cloud with an earlier configuration's settings during a long outage.
 pub const FALLBACK_DELAY_MS_MAX: Millis = 24 * 3_600_000;
 
-/// Maximum time that one step adds to the offline time, because nothing could connect while the machine was suspended.
+/// Maximum offline time counted between two updates, so that time during which the machine was suspended does not count
+/// as an outage.
 const STEP_MS_MAX: Millis = 60_000;
 
 /// A running attempt to reach the cloud with the settings of another configuration.
@@ -38,7 +39,7 @@ pub(super) struct FallbackLink {
 /// Tracks how long the committed configuration has been without a connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LinkLoss {
-    /// Time up to which the record includes the offline time.
+    /// Time at which the offline duration was last updated.
     counted_until: Millis,
     /// The offline time that was last written to disk.
     saved_ms: Millis,
@@ -52,8 +53,8 @@ impl LinkLoss {
 }
 
 impl Machine {
-    /// Returns whether the running configuration is a committed document, which a lost link could replace with a
-    /// fallback.
+    /// Returns whether the gateway runs a committed configuration from the cloud, which it can replace with an earlier
+    /// one after a long outage.
     fn can_fall_back(&self) -> bool {
         matches!(self.phase, Phase::Idle | Phase::Waiting { .. })
             && self.record.committed.source != ConfigSource::Local
@@ -62,7 +63,8 @@ impl Machine {
             && !self.running.candidate
     }
 
-    /// Returns the offline time after which the next fallback attempt starts.
+    /// Returns how long the gateway must be offline before it tries an earlier configuration's settings. The delay
+    /// doubles with each attempt.
     fn fallback_delay(&self) -> Millis {
         doubled(
             self.policy.lost_after_ms,
@@ -71,7 +73,8 @@ impl Machine {
         )
     }
 
-    /// Adds up the offline time, and saves it four times per fallback delay.
+    /// Updates the time spent without a Pulsar connection, and saves it to disk whenever it has grown by a quarter of
+    /// [`Machine::fallback_delay`].
     pub(super) fn count_offline_time(&mut self, now: Millis) {
         let step = now.saturating_sub(self.link_loss.counted_until).min(STEP_MS_MAX);
         self.link_loss.counted_until = now.max(self.link_loss.counted_until);
@@ -97,7 +100,8 @@ impl Machine {
         }
     }
 
-    /// Starts a fallback attempt when one is due, and moves on to the next configuration when an attempt times out.
+    /// Tries to connect with an earlier configuration's settings once the gateway has been offline long enough. Tries
+    /// the next configuration if an attempt times out.
     pub(super) fn advance_fallback(&mut self, now: Millis) {
         match self.link_loss.fallback {
             Some(fallback) if fallback.until <= now => self.try_next_fallback(now, Some(fallback.config.source)),
@@ -115,7 +119,8 @@ impl Machine {
         }
     }
 
-    /// Moves on to the next configuration, because the current fallback settings are unusable.
+    /// Abandons the current attempt to connect with an earlier configuration because its settings are unusable, and
+    /// tries the next one.
     pub(super) fn skip_fallback(&mut self, now: Millis, generation: u64) {
         if let Some(fallback) = self.link_loss.fallback.filter(|look| look.generation == generation) {
             self.try_next_fallback(now, Some(fallback.config.source));

@@ -8,7 +8,8 @@ use super::{
     TRIAL_INTERVAL_MS_FIRST, TRIAL_INTERVAL_MS_MAX, TrialPolicy,
 };
 
-/// State machine that decides which configuration runs, and when a candidate is committed or reverted.
+/// State machine that tries out each new configuration (the candidate), and commits it if it works or reverts to the
+/// previous one.
 #[derive(Debug)]
 pub struct Machine {
     pub(super) policy: TrialPolicy,
@@ -19,67 +20,70 @@ pub struct Machine {
     pub(super) link_loss: LinkLoss,
     pub(super) pending: Option<OfferedConfig>,
     pub(super) actions: Vec<Action>,
-    /// Next ID for a probe, health check or generation. Each ID is used only once.
+    /// Next unique ID for a test message to Pulsar, a health check or an applied configuration.
     pub(super) next_number: u64,
     reports_sent: u64,
     reports_due: Millis,
-    /// Whether the cloud has requested the last decision again, by repeating its assignment.
+    /// Whether to resend the last outcome report, because the cloud has sent the same configuration assignment again.
     resend_last: bool,
 }
 
 /// The in-memory phase of the trial. It does not survive a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// There is no candidate, and the committed configuration is running or about to run.
+    /// No new configuration is being tested, and the last committed one is running or about to run.
     Idle,
-    /// A document is being written to a slot.
+    /// A configuration received from the cloud is being written to one of the two configuration files.
     Writing(OfferedConfig, Slot),
-    /// Waiting until the record revision that starts a trial is durable.
+    /// Waiting for the start of a trial to be saved to disk. Holds the revision of the state to wait for.
     Beginning(u64),
-    /// Waiting until the record revision that counts this process start is durable. Nothing runs yet.
+    /// Waiting for the incremented process start count to be saved to disk, in the given state revision. No
+    /// configuration runs until then.
     Counting(u64),
-    /// The candidate is running or about to run.
+    /// The new configuration is being tested: it is running or about to run.
     Trial {
-        /// Time up to which the record includes the trial's elapsed time.
+        /// Time at which the trial's elapsed time was last updated.
         counted_until: Millis,
         /// The elapsed time that was last written to disk.
         saved_ms: Millis,
     },
-    /// The candidate is proven, and the record revision that commits it is being written.
+    /// The new configuration has passed its checks, and the commit is being saved to disk in the given state revision.
     Committing(u64),
-    /// The committed configuration runs again after a trial timeout. If it reaches Pulsar, the link was not at fault.
+    /// The new configuration timed out and the old one runs again, to test whether the network was the cause. If the
+    /// old one reaches Pulsar, it was not.
     Watching {
-        /// Deadline for the proof. If it passes, the link was at fault rather than the candidate.
+        /// Deadline for the old configuration to reach Pulsar. If it is missed, the network is blamed instead of the
+        /// new configuration.
         until: Millis,
     },
-    /// The candidate waits for its next trial.
+    /// The old configuration could not reach Pulsar either, so the new one will be tried again later.
     Waiting {
         /// Time of the next trial, even if the committed configuration has not reached Pulsar by then.
         next_trial: Millis,
     },
 }
 
-/// Tracks which revision of the record is durable, and retries failed writes.
+/// Tracks which revision of the [`TrialRecord`] has been saved to disk, and retries failed writes.
 #[derive(Debug, Default)]
 pub(super) struct Disk {
-    /// Incremented on every change to the record.
+    /// Incremented on every change to the [`TrialRecord`], to detect unsaved changes.
     revision: u64,
     /// The newest revision that is durable.
     durable: u64,
     writing: Option<u64>,
-    /// Reports with a lower sequence number are in the durable record.
+    /// Reports with a sequence number below this value have been saved to disk.
     durable_reports: u64,
     writing_reports: u64,
     failures: u32,
     retry: Option<Millis>,
 }
 
-/// The running configuration and the evidence collected for it.
+/// The running configuration and the checks that it has passed so far.
 #[derive(Debug)]
 pub(super) struct Running {
     pub generation: u64,
     pub source: ConfigSource,
-    /// Whether the running configuration is the candidate.
+    /// Whether the running configuration is a new one that is still being tested.
     pub candidate: bool,
     pub proof: Evidence,
     /// Number of failed attempts to apply the committed configuration, for the retry backoff.
@@ -90,7 +94,7 @@ pub(super) struct Running {
 /// Summary of the trial's phase, for the status page and metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
-    /// The committed configuration is running, and no candidate exists.
+    /// The committed configuration is running, and no new one is being tested or waiting for a retry.
     Settled,
     /// A new configuration is being stored or is on trial.
     OnTrial,
@@ -124,7 +128,7 @@ impl Machine {
         }
     }
 
-    /// Returns the current record, which may not be on disk yet.
+    /// Returns the current persistent state, including changes that are not on disk yet.
     pub fn record(&self) -> &TrialRecord {
         &self.record
     }
@@ -137,7 +141,7 @@ impl Machine {
         }
     }
 
-    /// Returns the time left for the candidate to prove itself, or `None` if no trial is running.
+    /// Returns the time that a new configuration has left to pass its checks, or `None` if none is being tested.
     pub fn left_ms(&self, now: Millis) -> Option<Millis> {
         let Phase::Trial { counted_until: stepped, .. } = self.phase else { return None };
         let used = self.used_ms().saturating_add(now.saturating_sub(stepped).min(STEP_MS_MAX));
@@ -154,8 +158,8 @@ impl Machine {
         self.running.source
     }
 
-    /// Returns whether `generation` is still running and is not on trial. After a trial, this requires a durable
-    /// commit.
+    /// Returns whether the configuration applied as `generation` is still running and no longer being tested. After a
+    /// trial, the commit must be on disk first.
     pub fn is_committed(&self, generation: u64) -> bool {
         self.running.generation == generation && !self.running.candidate
     }
@@ -244,14 +248,15 @@ impl Machine {
         }
     }
 
-    /// Treats a repeat of an already decided assignment as a request for its outcome, because the cloud may have lost
-    /// the report.
+    /// Schedules a resend of the last outcome report if the cloud repeats that configuration assignment, because the
+    /// report might have been lost.
     fn note_repetition(&mut self, number: AssignmentNumber) {
         let decided = self.record.last.as_ref().filter(|last| last.number == number);
         self.resend_last |= decided.is_some_and(|last| !self.record.reports.contains(last));
     }
 
-    /// Starts due checks and makes the transitions that follow from the time and the collected evidence.
+    /// Starts the checks that are due, then commits, reverts or retries the new configuration according to the check
+    /// results and timeouts.
     fn advance(&mut self, now: Millis) {
         if self.needs_proof() {
             let health = self.policy.health && self.running.candidate;
@@ -283,7 +288,7 @@ impl Machine {
         self.advance_fallback(now);
     }
 
-    /// Returns whether the running configuration must currently prove itself.
+    /// Returns whether the running configuration needs to be checked by sending a test message to Pulsar.
     fn needs_proof(&self) -> bool {
         matches!(self.phase, Phase::Trial { .. } | Phase::Watching { .. } | Phase::Waiting { .. })
     }
@@ -292,8 +297,8 @@ impl Machine {
         self.record.candidate.as_ref().map_or(0, |c| c.used_ms)
     }
 
-    /// Adds up the trial's elapsed time and saves it four times per trial timeout. Repeated crashes therefore extend a
-    /// trial by less than the time that it has already had.
+    /// Updates the trial's elapsed time, and saves it to disk after each quarter of the timeout, so that a restart does
+    /// not reset it. Repeated crashes therefore extend a trial by less than the time that it has already had.
     fn count_time(&mut self, now: Millis) {
         let every = self.policy.timeout_ms / 4;
         let Phase::Trial { counted_until: stepped, saved_ms } = &mut self.phase else { return };
@@ -306,7 +311,8 @@ impl Machine {
         }
     }
 
-    /// Starts handling the newest offered assignment, once no trial is running and the record is durable.
+    /// Starts processing the newest configuration received from the cloud, once no other is being tested and all state
+    /// is saved to disk.
     fn consider_pending(&mut self) {
         let free = matches!(self.phase, Phase::Idle | Phase::Watching { .. } | Phase::Waiting { .. });
         if !free || !self.disk.is_clean() {
@@ -369,8 +375,8 @@ impl Machine {
         self.start_trial(self.running.proof.connected);
     }
 
-    /// Starts a trial of the candidate. `grounded` is `true` if Pulsar is connected, so that a timeout can be blamed on
-    /// the candidate.
+    /// Starts testing the new configuration. `grounded` is `true` if Pulsar is connected beforehand, so that a timeout
+    /// can be blamed on the configuration.
     pub(super) fn start_trial(&mut self, grounded: bool) {
         let Some(candidate) = &mut self.record.candidate else { return };
         candidate.stage = Stage::OnTrial;
@@ -522,7 +528,7 @@ pub(super) fn doubled(first: Millis, times: u32, max: Millis) -> Millis {
     first.saturating_mul(1 << times.min(20)).min(max)
 }
 
-/// Returns how long the committed configuration runs before the candidate's next trial.
+/// Returns the delay before a new configuration is tested again. It doubles with each attempt that started offline.
 pub(super) fn next_trial_delay(offline_attempts: u8) -> Millis {
     doubled(TRIAL_INTERVAL_MS_FIRST, u32::from(offline_attempts), TRIAL_INTERVAL_MS_MAX)
 }

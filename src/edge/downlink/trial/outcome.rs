@@ -5,7 +5,8 @@ use super::record::{ConfigFailureReason, ConfigSource, Failure, Outcome, Stage};
 use super::{ATTEMPTS_MAX, AssignmentNumber, Millis};
 
 impl Machine {
-    /// Reports an authentic assignment that is invalid on this gateway. It is reported once and never tried.
+    /// Reports to the cloud that a correctly signed configuration is invalid on this gateway. It is reported once and
+    /// never applied.
     pub(super) fn rejected(&mut self, number: AssignmentNumber, detail: String) {
         let is_taken = matches!(self.phase, Phase::Writing(assigned, _) if assigned.number >= number);
         if number > self.record.settled && !is_taken {
@@ -43,7 +44,7 @@ impl Machine {
         }
     }
 
-    /// Commits the candidate after it has passed all checks.
+    /// Makes the new configuration permanent after it has passed all checks.
     pub(super) fn commit(&mut self) {
         let Some(candidate) = self.record.candidate.take() else { return };
         let before = std::mem::replace(&mut self.record.committed, candidate.config);
@@ -56,7 +57,8 @@ impl Machine {
         self.phase = Phase::Committing(self.revision());
     }
 
-    /// Ends the candidate with `outcome`, and applies the committed configuration unless it is already running.
+    /// Discards the new configuration and reports `outcome`. Restores the last committed configuration unless it is
+    /// already running.
     pub(super) fn finish(&mut self, outcome: Outcome, failure: Option<Failure>) {
         let Some(candidate) = self.record.candidate.take() else { return };
         self.record.report(candidate.config.number, outcome, failure.or(candidate.failure));
@@ -68,8 +70,8 @@ impl Machine {
         }
     }
 
-    /// Handles a trial timeout: reverts the candidate if it is clearly at fault, and otherwise tests the committed
-    /// configuration.
+    /// Handles a new configuration that did not pass its checks in time. Reverts it if it is clearly at fault;
+    /// otherwise runs the old one to test the network.
     pub(super) fn handle_timeout(&mut self, now: Millis) {
         let (failure, is_known) = self.running.proof.verdict(self.policy.timeout_ms);
         if is_known {
@@ -84,7 +86,7 @@ impl Machine {
         self.phase = Phase::Watching { until: now.saturating_add(self.policy.control_ms) };
     }
 
-    /// Reverts or retries a waiting candidate, now that the committed configuration has reached Pulsar.
+    /// Reverts or retries a new configuration that timed out, once the old one has shown that Pulsar is reachable.
     pub(super) fn handle_link_proven(&mut self) {
         let Some(candidate) = &self.record.candidate else { return };
         if matches!(self.phase, Phase::Watching { .. }) && candidate.grounded {
@@ -98,8 +100,7 @@ impl Machine {
         }
     }
 
-    /// Schedules another trial, because the committed configuration did not reach Pulsar within the control time
-    /// either.
+    /// Schedules a later retry of the new configuration, because the old one could not reach Pulsar in time either.
     pub(super) fn schedule_next_trial(&mut self, now: Millis) {
         let Some(candidate) = &self.record.candidate else { return };
         self.phase = Phase::Waiting { next_trial: now.saturating_add(next_trial_delay(candidate.offline_attempts)) };

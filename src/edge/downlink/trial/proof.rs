@@ -3,16 +3,17 @@
 use super::record::{ConfigFailureReason, Failure};
 use super::{HEALTH_RETRY_MS, Millis, PROBE_RETRY_MS};
 
-/// The checks that one generation of the configuration has passed so far.
+/// The checks that the running configuration has passed since it was applied.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Evidence {
     pub applied: bool,
     pub connected: bool,
-    /// Pulsar acknowledged a probe.
+    /// Whether Pulsar has acknowledged a test message (probe) sent with this configuration.
     pub acknowledged: bool,
     /// The health command succeeded.
     pub healthy: bool,
-    /// ID of this generation's first probe. Results of earlier probes are ignored.
+    /// ID of the first test message sent with this configuration. Results for lower IDs belong to an earlier
+    /// configuration and are ignored.
     first_probe: u64,
     probe_due: Option<Millis>,
     check: Option<u64>,
@@ -28,7 +29,7 @@ pub(super) enum TrialCheck {
 }
 
 impl Evidence {
-    /// Creates empty evidence. `next_probe` is the ID that the next probe will get.
+    /// Creates a state in which no check has passed yet. `next_probe` is the ID of the next test message to Pulsar.
     pub fn new(next_probe: u64) -> Self {
         Self { first_probe: next_probe, ..Self::default() }
     }
@@ -70,7 +71,8 @@ impl Evidence {
         self.last.as_ref().map_or("no further details", |failure| &failure.detail)
     }
 
-    /// Returns the next missing check if it is due, and records it as started with ID `number`.
+    /// Returns the next check to start (a test message to Pulsar, then the health command), if one is due. `number` is
+    /// the ID for that check.
     pub fn next_check(&mut self, now: Millis, health: bool, number: u64) -> Option<TrialCheck> {
         if self.applied && self.connected && !self.acknowledged && self.probe_due.is_none_or(|due| due <= now) {
             self.probe_due = Some(now.saturating_add(PROBE_RETRY_MS));
@@ -83,7 +85,7 @@ impl Evidence {
         None
     }
 
-    /// Returns the time at which [`Evidence::next_check`] next has a check to start, unless an input arrives first.
+    /// Returns the time at which the next check is due, or `None` if no check can start yet.
     pub fn deadline(&self, health: bool) -> Option<Millis> {
         if self.applied && self.connected && !self.acknowledged {
             return Some(self.probe_due.unwrap_or(0));
@@ -91,7 +93,8 @@ impl Evidence {
         (self.acknowledged && health && !self.healthy && self.check.is_none()).then_some(self.check_due)
     }
 
-    /// Returns the failure for a trial that has timed out, and whether the candidate is certainly at fault.
+    /// Returns why a new configuration did not pass its checks in time, and whether the configuration, not the network,
+    /// is certainly at fault.
     ///
     /// That is the case if it could not be applied, which needs no link, or if its probe was acknowledged, which shows
     /// that the link worked.

@@ -20,16 +20,17 @@ use tidegate_common::sys::fields::{FieldReader, FieldWriter};
 use tidegate_fleet::number::AssignmentNumber;
 pub use tidegate_fleet::reason::ConfigFailureReason;
 
-/// SHA-256 of a document.
+/// SHA-256 hash of a configuration document from the cloud.
 pub type DocumentDigest = [u8; 32];
 
 /// The newest format version. Readers reject later versions.
 pub const VERSION: u8 = 3;
 
-/// Format version without the link loss fields.
+/// Older file format, without the fields for falling back to an earlier configuration after a long outage.
 const VERSION_2: u8 = 2;
 
-/// Format version without epochs and link loss fields.
+/// Oldest file format. It lacks the `epoch` field of [`AssignmentNumber`] and the fields for falling back after a long
+/// outage.
 const VERSION_1: u8 = 1;
 
 /// Maximum size of an encoded record: enough for sixteen reports with their details and all other fields.
@@ -44,7 +45,8 @@ pub const DETAIL_BYTES_MAX: usize = 256;
 
 const MAGIC: [u8; 4] = *b"TGTR";
 
-/// One of the two files that can hold a pushed document.
+/// One of two files for configurations from the cloud, so that a new one can be written without overwriting the one in
+/// use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Slot {
     A,
@@ -62,15 +64,15 @@ impl Slot {
     }
 }
 
-/// The source of a configuration: the local file, or a document in a slot.
+/// The origin of a configuration: the gateway's local file, or a stored document from the cloud.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConfigSource {
-    /// The local configuration without any pushed document.
+    /// The gateway's local configuration file alone, without settings from the cloud.
     Local,
-    /// A pushed document applied on top of the local configuration.
+    /// A configuration document from the cloud, applied on top of the local configuration.
     Slot {
         slot: Slot,
-        /// The digest that the document in the slot must have.
+        /// Expected SHA-256 hash of the stored document, checked when it is read.
         digest: DocumentDigest,
     },
 }
@@ -85,20 +87,20 @@ impl ConfigSource {
     }
 }
 
-/// A configuration source together with the assignment that selected it.
+/// Identifies a configuration by where it is stored and by the sequence number under which the cloud assigned it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The assignment's number, or 0 for the initial local configuration.
+    /// Sequence number under which the cloud assigned this configuration, or 0 for the initial local configuration.
     pub number: AssignmentNumber,
     pub source: ConfigSource,
 }
 
-/// Whether a candidate is on trial or between two trials.
+/// Whether a new configuration is currently being tested or is waiting for another attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// The candidate is running or about to run.
+    /// The new configuration is being tested: it is running or about to run.
     OnTrial,
-    /// The committed configuration is running, and the candidate will be tried again.
+    /// The last committed configuration is running, and the new one will be tested again later.
     Waiting,
 }
 
@@ -107,7 +109,7 @@ pub enum Stage {
 pub struct Candidate {
     pub config: Config,
     pub stage: Stage,
-    /// Number of process starts that loaded this candidate. Never reset.
+    /// Number of times that the process has started with this uncommitted configuration. Never reset.
     pub starts: u8,
     /// Number of trials that started while Pulsar was connected.
     pub attempts: u8,
@@ -149,7 +151,7 @@ fn truncate(text: &str, max: usize) -> &str {
     (0..=max.min(text.len())).rev().find_map(|at| text.get(..at)).unwrap_or_default()
 }
 
-/// The final result of an assignment.
+/// The result of a configuration change requested by the cloud.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The configuration passed its trial and stays in effect.
@@ -158,10 +160,10 @@ pub enum Outcome {
     Reverted,
     /// The configuration was rejected without a trial.
     Refused,
-    /// A newer assignment arrived before this one was decided.
+    /// A newer configuration arrived before this one was committed or reverted.
     Superseded,
-    /// The committed document is unusable or has lost Pulsar, so the local configuration or the previous document runs
-    /// instead.
+    /// The committed configuration is unusable or can no longer reach Pulsar, so the previous or the local
+    /// configuration runs instead.
     Fallback,
 }
 
@@ -184,9 +186,10 @@ pub struct Report {
 /// The durable state of the trial, which determines the configuration to run after a restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrialRecord {
-    /// The configuration that runs unless a candidate is on trial.
+    /// The last accepted configuration, which runs whenever no new one is being tested.
     pub committed: Config,
-    /// The highest assignment number that was decided or is on trial. Only higher numbers are accepted.
+    /// Highest sequence number of any configuration from the cloud that was handled or is being tested. Only higher
+    /// numbers are accepted.
     pub settled: AssignmentNumber,
     /// The configuration that is on trial or waiting for its next trial.
     pub candidate: Option<Candidate>,
@@ -202,7 +205,8 @@ pub struct TrialRecord {
     pub offline_ms: u64,
     /// Number of fallback attempts since the last connection.
     pub fallback_attempts: u8,
-    /// The most recent decision. It is sent again when the cloud repeats the same assignment.
+    /// The most recent outcome report, kept so that it can be resent if the cloud sends the same configuration
+    /// assignment again.
     pub last: Option<Report>,
 }
 
@@ -226,9 +230,9 @@ impl Default for TrialRecord {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    #[error("the trial record has version {0}, but this Tidegate reads only versions 1 to {VERSION}")]
+    #[error("the configuration trial record has version {0}, but this Tidegate reads only versions 1 to {VERSION}")]
     Version(u8),
-    #[error("the trial record is damaged")]
+    #[error("the configuration trial record is damaged")]
     Damaged,
 }
 
@@ -282,7 +286,6 @@ impl TrialRecord {
         bytes
     }
 
-    /// Returns whether any assignment number in the record has a nonzero epoch.
     fn has_epochs(&self) -> bool {
         let candidate = self.candidate.iter().map(|c| c.config.number);
         let reports = self.reports.iter().chain(&self.last).map(|r| r.number);

@@ -19,25 +19,24 @@ use super::record::{DocumentDigest, RECORD_BYTES_MAX, RecordError, Slot, TrialRe
 use super::start::{SlotContents, StoredDocument};
 use tidegate_common::sys::files;
 
-/// Maximum size of a document, which is the most that an inbox message can carry.
+/// Maximum size of a configuration document in bytes, limited by the size of the Pulsar message that delivers it.
 pub const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum length of a slot's header line, in bytes.
+/// Maximum length of the header line of a stored configuration file, in bytes.
 const HEADER_BYTES_MAX: usize = 192;
 
-/// Error from reading the document in a slot.
 #[derive(Debug, thiserror::Error)]
 pub enum SlotError {
     #[error("cannot read {}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
-    #[error("{} is damaged; assign the configuration again, and check the disk", _0.display())]
+    #[error("the configuration file {} is damaged; assign the configuration again, and check the disk", _0.display())]
     Damaged(PathBuf),
-    #[error("{} contains a different document than the trial record expects", _0.display())]
+    #[error("the configuration file {} contains a different document than expected", _0.display())]
     WrongDocument(PathBuf),
 }
 
-/// The directory with the slots and the trial record. Only the process that holds the data directory's lock may write
-/// to it.
+/// The directory with the two stored configuration files (slots) and the trial state. Only the process that holds the
+/// data directory's lock is allowed to write to it.
 #[derive(Clone, Debug)]
 pub struct Slots {
     dir: PathBuf,
@@ -50,8 +49,8 @@ impl Slots {
         Ok(Self { dir: dir.to_owned() })
     }
 
-    /// Reads the record and both slots. Damaged files are part of the result. An error means that the disk is
-    /// unreadable, and nothing may be decided.
+    /// Reads the trial state and both configuration files. Damaged files are noted in the result; an error means that
+    /// the disk itself is unreadable. The caller must then not choose a configuration.
     pub fn scan(&self) -> io::Result<SlotContents> {
         let record = match read_at_most(&self.record_path(), RECORD_BYTES_MAX) {
             Ok(Some(bytes)) => TrialRecord::decode(&bytes).map(Some),
@@ -65,8 +64,8 @@ impl Slots {
         Ok(SlotContents { record, slots: [stored(Slot::A), stored(Slot::B)] })
     }
 
-    /// Durably writes a document to a slot. Creates the record first if it is missing, so that a filled slot without a
-    /// record always indicates data loss.
+    /// Durably writes a configuration document to the file `slot`. Creates the state file first if needed, so that a
+    /// document without a state file always indicates data loss.
     pub fn write(
         &self,
         slot: Slot,
@@ -127,7 +126,8 @@ fn read_at_most(path: &Path, most: usize) -> io::Result<Option<Vec<u8>>> {
     Ok((bytes.len() <= most).then_some(bytes))
 }
 
-/// Builds a slot's header line. The format is canonical, so parsing can verify a header by rebuilding it.
+/// Builds the header line of a stored configuration file. The format is canonical, so the parser can verify a header by
+/// rebuilding it.
 fn header(number: AssignmentNumber, digest: &DocumentDigest, document: &[u8]) -> String {
     let mut crc = crc32fast::Hasher::new();
     [&number.n.to_le_bytes(), &digest[..], document].into_iter().for_each(|part| crc.update(part));

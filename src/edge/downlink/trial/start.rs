@@ -6,20 +6,20 @@ use super::record::{
 };
 use super::{Action, AssignmentNumber, DocumentDigest, Millis, STARTS_MAX, TrialPolicy};
 
-/// Identifies an intact document in a slot.
+/// Identifies an undamaged configuration document found on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredDocument {
-    /// The assignment for which the document was written.
+    /// Sequence number under which the cloud assigned this configuration.
     pub number: AssignmentNumber,
     pub digest: DocumentDigest,
 }
 
-/// The trial record and the slots, as read from disk at startup.
+/// The trial state and the two stored configuration files, as read from disk at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotContents {
     /// The record, or `Ok(None)` if its file does not exist.
     pub record: Result<Option<TrialRecord>, RecordError>,
-    /// Slots A and B. An entry is `None` if the slot is empty or damaged.
+    /// The documents in the two configuration files, A and B. An entry is `None` if the file is missing or damaged.
     pub slots: [Option<StoredDocument>; 2],
 }
 

@@ -36,8 +36,8 @@ const READ_AHEAD_BYTES_MAX: usize = 4 << 20;
 /// pending messages, so it measures the remote backlog.
 const PING_EVERY: u32 = 100;
 
-/// Number of QoS 0 messages ahead of a ping response that shows mosquitto is close to dropping packets
-/// (`max_queued_messages`, 1000 by default).
+/// Threshold for warning of a backlog: with this many QoS 0 messages ahead of a ping response, mosquitto is close to
+/// dropping packets (`max_queued_messages`, 1000 by default).
 const BEHIND_MAX: u32 = 800;
 
 /// Minimum ping round trip that indicates a backlog. With a faster response, the burst was already in flight before the
@@ -80,10 +80,11 @@ pub struct Connection {
     pub session_present: bool,
     keep_alive: Option<Duration>,
     ping_due: Instant,
-    /// Start of the silence timeout: the last time data arrived, a packet was processed, or reading was paused.
+    /// Time from which the keep-alive timeout is measured: when data last arrived, a packet was processed, or reading
+    /// was paused.
     last_activity: Instant,
     pings_outstanding: u32,
-    /// Time since which a ping has been outstanding without interruption.
+    /// Start of the current wait for a ping response.
     ping_sent: Instant,
     /// Number of QoS 0 messages since the last ping or ping response.
     qos0_count: u32,

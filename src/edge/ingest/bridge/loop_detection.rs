@@ -12,15 +12,15 @@ use tidegate_mqtt::broker::record::AppMessage;
 /// MQTT user property that names the gateway that republished a bridged message.
 pub const VIA: &str = "tidegate-via";
 
-/// Number of identical messages within [`SPAN`] that is still plausible, such as a sensor reporting "on" ten times a
-/// second. A looping message arrives about a thousand times.
+/// Maximum number of identical messages within [`SPAN`] before a loop is suspected. It allows for a sensor that reports
+/// "on" ten times a second. A looping message arrives about a thousand times.
 const REPEATS_MAX: u32 = 100;
 
 /// Length of the window in which identical messages are counted.
 const SPAN: Duration = Duration::from_secs(10);
 
-/// Maximum number of distinct messages tracked per window. A looping message is among the first ones in some window, so
-/// it is still found.
+/// Maximum number of distinct messages that loop detection tracks per time window. A looping message repeats so often
+/// that it is still caught in some window.
 const COUNTED_MAX: usize = 1024;
 
 /// Marks a bridged message with this gateway's name before it is published locally.

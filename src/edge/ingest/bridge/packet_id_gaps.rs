@@ -3,8 +3,8 @@
 //! mosquitto assigns an ID to every message for a client, including those that it silently drops because the client's
 //! queue is full.
 
-/// Number of consecutive packet IDs that shows a broker assigns them sequentially. A broker that reuses the lowest free
-/// ID never gets this far.
+/// Number of consecutive packet IDs after which the broker is assumed to assign IDs sequentially. A broker that reuses
+/// the lowest free ID never reaches this count.
 const CONSECUTIVE_MIN: u32 = 500;
 
 /// Number of valid packet IDs. Zero is not a valid ID.

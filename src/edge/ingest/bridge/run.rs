@@ -44,8 +44,8 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(3);
 /// limits the time for draining the read-ahead buffer.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
-/// Number of [`CATCH_UP`] periods after which a stalled connection is replaced even if it is never idle. Only a new
-/// connection delivers the withheld messages.
+/// Number of [`CATCH_UP`] periods after which a stalled bridge reconnects even if traffic never pauses. The broker
+/// resends dropped messages only on a new connection.
 const CATCH_UPS_MAX: u32 = 15;
 
 /// Configuration and shared handles of one bridge's task.
@@ -98,7 +98,7 @@ pub async fn run(
             ConnectionEnd::Stalled => {
                 tracing::info!(
                     bridge = context.bridge.name,
-                    "reconnecting to fetch messages that the remote broker may have dropped but considers sent"
+                    "the bridge stalled; reconnecting so that the remote broker resends unacknowledged messages"
                 );
                 continue;
             }
@@ -308,14 +308,15 @@ impl SubscriptionSync<'_> {
 /// State of a bridge's received messages, kept across connections.
 struct BridgeSession {
     window: AckWindow,
-    /// `None` if topic filters overlap, which makes gaps in packet IDs meaningless.
+    /// Detects lost messages from gaps in packet IDs. `None` if topic filters overlap, which makes such gaps
+    /// meaningless.
     ids: Option<PacketIdTracker>,
     jobs: mpsc::Sender<StoreJob>,
     stored: mpsc::Receiver<Vec<MessageTicket>>,
     /// Messages passed to the writer and not yet on disk, with their sizes in bytes.
     unstored: HashMap<MessageTicket, usize>,
     unstored_bytes: usize,
-    /// Random value that forms a unique event ID together with a message's ticket.
+    /// Random value that is combined with a per-message counter to form unique event IDs.
     id_seed: u64,
     report: BridgeReporter,
     in_flight: usize,

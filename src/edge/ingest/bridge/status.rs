@@ -129,7 +129,12 @@ impl BridgeReporter {
         self.metrics.errors.get_or_create(&BridgeErrorLabels { bridge: self.name.clone(), class: error.class() }).inc();
         let text = error.to_string();
         if self.error(&text) {
-            tracing::warn!(bridge = self.name, class = error.class(), "bridge connection failed, retrying: {text}");
+            tracing::warn!(
+                bridge = self.name,
+                class = error.class(),
+                "bridge connection failed and will be retried: \
+                 {text}"
+            );
         } else {
             tracing::debug!(bridge = self.name, class = error.class(), "{text}");
         }
@@ -158,7 +163,7 @@ impl BridgeReporter {
         tracing::warn!(
             bridge = self.name,
             topic,
-            "an identical message arrives more than ten times per second and may be looping between brokers; check \
+            "an identical message arrives more than ten times per second and might be looping between brokers; check \
              bridge.local and bridge.version"
         );
     }

@@ -38,7 +38,7 @@ const FULL_RETRY: Duration = Duration::from_millis(500);
 
 /// A received message, queued for the outbox.
 pub struct StoreJob {
-    /// Ticket that is returned on the `done` channel when the message has been handled.
+    /// Identifies the message. It is sent back on the `done` channel once the message is stored or dropped.
     pub ticket: MessageTicket,
     pub message: AppMessage,
     /// ID of the resulting event. It makes retried appends idempotent.
@@ -117,7 +117,8 @@ impl BridgeWriter {
         }
     }
 
-    /// Appends `jobs` once and waits for the results. With `more`, also appends jobs that arrive meanwhile.
+    /// Makes one attempt to write the messages in `jobs` to the outbox. If `more` is set, also writes messages that
+    /// arrive in the meantime.
     ///
     /// Jobs that could not be stored remain in `jobs`, and the cause is returned.
     async fn store(&mut self, jobs: &mut Vec<StoreJob>, mut more: bool) -> Option<AppendError> {
@@ -240,12 +241,12 @@ struct LaneBatch {
     scored: Option<BoxFuture<'static, Batch>>,
 }
 
-/// Appends that await their result, and the jobs of rejected appends.
+/// Outbox writes that are still in progress, and the messages whose write was rejected.
 #[derive(Default)]
 struct InFlightStores {
     /// Pending appends in submission order.
     sent: VecDeque<(PendingAppend, Vec<StoreJob>)>,
-    /// Writer and next pipeline position for each lane in use.
+    /// For each lane in use, its outbox writer and the position that keeps pipelined appends in order.
     lanes: HashMap<String, (OutboxWriter, PipelinePosition)>,
     /// Number of messages submitted since the last flush, which may still be waiting for a group commit.
     waiting: usize,

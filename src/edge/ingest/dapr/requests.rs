@@ -104,8 +104,8 @@ struct BulkGetRequest {
     keys: Vec<String>,
 }
 
-/// Serde visitor that fails as soon as a list exceeds `max` elements. The limit is needed because `{}` takes thirty
-/// times its JSON size in memory.
+/// Serde visitor that fails as soon as a list exceeds `max` elements. This bounds memory, because an empty object needs
+/// thirty times its JSON size once parsed.
 struct BoundedList<'m, T> {
     max: usize,
     exceeded: &'m mut bool,

@@ -151,8 +151,8 @@ struct Ready {
     warnings: Vec<String>,
 }
 
-/// Lists the failing journals. Events are still accepted without them, but persistent MQTT sessions, retained messages
-/// and commands are not.
+/// Returns a warning for each journal that is failing. Events are still accepted in that state, but persistent MQTT
+/// sessions, retained messages and commands are not.
 fn warnings(shared: &ServerState) -> Vec<String> {
     let gateway = &shared.gateway;
     let mqtt = gateway.local.as_ref().and_then(LocalPublisher::journal_failure);

@@ -79,7 +79,8 @@ impl ClientAuth {
         same.then(|| known.identity.clone())
     }
 
-    /// Requires operator access, which is granted by role, to local clients, and to everyone in open mode.
+    /// Fails unless the client has the operator role or connects from localhost. Everyone passes if authentication is
+    /// disabled.
     pub async fn require_operator(
         &self,
         authenticator: &Authenticator,

@@ -245,8 +245,8 @@ fn check(
     lane.cloned().ok_or_else(decode::no_event)
 }
 
-/// Returns the rejection for events of different lanes. A request must be atomic, and only an append to a single lane
-/// is.
+/// Returns the error for a request whose events belong to different lanes. Requests are stored atomically, which is
+/// possible only within one lane.
 fn mixed(event: &Event, first: &str, other: &str) -> Rejection {
     Rejection::new(
         RejectionKind::MixedLanes,

@@ -16,7 +16,7 @@ use super::HttpContext;
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_storage::outbox::LaneStatus;
 
-/// Number of fine-grained points (half a minute) over which a lane's current event rate is computed.
+/// Number of 5-second samples (spanning half a minute) from which a lane's current event rate is computed.
 const RATE_POINTS: usize = 7;
 
 /// Sampling interval and capacity of each ring buffer.

@@ -26,7 +26,7 @@ const QUEUE_MAX: usize = 1024;
 /// Maximum number of lines in one write.
 const BATCH_MAX: usize = 256;
 
-/// Interval at which expired sampling windows are summarized in the log.
+/// Interval at which the audit log reports how many repeated denials it has suppressed.
 const FLUSH_EVERY: Duration = Duration::from_secs(5);
 
 /// Maximum length of client-supplied text in a log line, in bytes.
@@ -119,7 +119,7 @@ impl AuditLog {
         }
     }
 
-    /// Logs the number of suppressed entries for each expired sampling window.
+    /// Writes one summary line for each group of repeated denials that was suppressed and whose time window has ended.
     fn flush(&self, now: Duration) {
         let Some(lines) = &self.0.lines else { return };
         let suppressed = self.0.limiter.lock().unwrap_or_else(PoisonError::into_inner).close_windows(now);

@@ -5,18 +5,20 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Length of a sampling window, in which each reason, source and device gets one log line.
+/// Length of the rate-limiting window. Denials with the same reason, source address and device are logged only once per
+/// window.
 pub const WINDOW: Duration = Duration::from_secs(10);
 
-/// Maximum number of open sampling windows. Beyond that, the oldest window closes early.
+/// Maximum number of distinct denials whose repeats are tracked at a time. Beyond that, the oldest one's window closes
+/// early.
 pub const KEYS_MAX: usize = 4096;
 
 /// Maximum number of lines per window across all keys, so that an attack from many addresses cannot flood the log or
 /// the disk.
 pub const LINES_MAX: usize = 1000;
 
-/// Identifies denials that are sampled together. Includes the device, so that one noisy device cannot hide others
-/// behind the same address.
+/// Key by which repeated denials are grouped for log rate limiting. Includes the device, so that one noisy device
+/// cannot hide others behind the same address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Key {
     /// Stable identifier of the denial reason.
@@ -60,8 +62,10 @@ impl AuditSampler {
         written
     }
 
-    /// Closes expired and excess windows, and returns those that suppressed denials. Call this after
-    /// [`AuditSampler::record`] and periodically.
+    /// Returns the counts of suppressed denials for rate-limiting windows that have expired or exceed [`KEYS_MAX`], and
+    /// closes those windows.
+    ///
+    /// Call this after [`AuditSampler::record`] and periodically.
     pub fn close_windows(&mut self, now: Duration) -> Vec<SuppressedCount> {
         let mut out = Vec::new();
         while let Some((began, _)) = self.order.front()

@@ -49,8 +49,8 @@ const UNREAD_WAIT: Duration = Duration::from_secs(30);
 /// must reconnect.
 const ROUNDS_MAX: usize = 3;
 
-/// Size of the token identity list at which entries of closed connections are removed without waiting for the periodic
-/// check.
+/// Number of logins tracked for revocation at which those of closed connections are purged, without waiting for the
+/// periodic check.
 const TOKEN_IDENTITIES_SWEEP_AT: usize = 8192;
 
 /// Authenticates clients of all ingest protocols. There is one per process, and it is cheap to clone.
@@ -101,7 +101,8 @@ impl AuthSnapshot {
     }
 }
 
-/// Live identities that expire or have no entry in the devices file, tracked so that they can be revoked.
+/// Logged-in clients whose credentials expire or that are not in the devices file, tracked so that their access can be
+/// revoked.
 #[derive(Debug, Default)]
 struct TokenIdentities {
     all: Vec<TokenIdentity>,
@@ -114,7 +115,7 @@ struct TokenIdentity {
     by_token: bool,
     /// Expiry of the JWT, in milliseconds since the Unix epoch.
     expires_ms: Option<i64>,
-    /// The name under which the devices file would list this identity.
+    /// The name to look up when the devices file changes, to find out whether it now has an entry for this client.
     listed_as: Arc<str>,
 }
 

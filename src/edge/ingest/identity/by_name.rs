@@ -51,7 +51,8 @@ impl Authenticator {
         self.record_denial_metrics(WILL);
         let device = Some(&**owner).filter(|name| !name.is_empty());
         self.0.audit.record(&Entry { reason: WILL, device, what: Some(topic), ..Entry::default() });
-        tracing::warn!(%owner, %client_id, %topic, "did not publish a client's will because its identity may no longer publish to the topic");
+        tracing::warn!(%owner, %client_id, %topic, "did not publish a client's will because the client is no longer \
+             allowed to publish to the topic");
     }
 }
 

@@ -84,10 +84,11 @@ impl Device {
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DevicesError {
-    #[error("devices file {}: cannot be read: {reason}; create one with: tidegate devices add NAME --file {}", path.display(), path.display())]
+    #[error("the devices file {} cannot be read: {reason}; create one with: tidegate devices add NAME --file \
+         {}", path.display(), path.display())]
     Read { path: PathBuf, reason: String },
     /// The file is too large, is not UTF-8, or is unexpectedly empty.
-    #[error("devices file {}: {reason}", path.display())]
+    #[error("cannot use the devices file {}: {reason}", path.display())]
     Text { path: PathBuf, reason: String },
     /// The file has invalid content. Each problem starts with the file name and line.
     #[error("{}", problems.join("\n"))]
@@ -147,11 +148,11 @@ pub(super) fn read_text(path: &Path) -> Result<String, DevicesError> {
     let wrong = |reason: String| DevicesError::Text { path: path.to_owned(), reason };
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(wrong(format!(
-            "is larger than {}; split the site over several gateways",
+            "it is larger than {}; split the site over several gateways",
             format_size(FILE_BYTES_MAX)
         )));
     }
-    String::from_utf8(bytes).map_err(|_| wrong("is not UTF-8; save it as UTF-8 text".to_owned()))
+    String::from_utf8(bytes).map_err(|_| wrong("it is not UTF-8; save it as UTF-8 text".to_owned()))
 }
 
 /// Parses and validates the `text` of a devices file. `file` is the name used in error messages.
@@ -214,9 +215,9 @@ enum Key {
 struct Check<'a> {
     lines: SourceText<'a>,
     problems: Vec<String>,
-    /// The warning about the first use of each old key name.
+    /// One deprecation warning for each old key name that the file uses.
     warnings: BTreeMap<&'static str, String>,
-    /// Byte offset of the entry in which each unique value was seen.
+    /// Byte offset of the device entry that uses each name, token or certificate name, for reporting duplicates.
     seen: HashMap<Key, usize>,
 }
 
@@ -231,7 +232,8 @@ impl Check<'_> {
         }
     }
 
-    /// Returns the value of a renamed key, given the name and value of its old and its new spelling.
+    /// Returns the value of a setting that has both a deprecated and a current key name. Warns about the deprecated
+    /// one, and reports an error if both are set.
     fn renamed<T>(
         &mut self,
         at: usize,

@@ -15,21 +15,23 @@ use super::devices_file::{self, DEVICES_MAX, Device, DevicesError};
 use tidegate_common::sys::files;
 use tidegate_mqtt::permissions::is_valid_name;
 
-/// Name of the record in `node.data_dir`. It holds the devices file's path, then one name per line. Earlier versions
-/// wrote only the path.
+/// Name of the file in `node.data_dir` that remembers which devices have been listed, so that removals can be detected.
+///
+/// It holds the devices file's path, then one name per line. Earlier versions wrote only the path.
 const NAME: &str = "devices-file";
 
-/// Maximum number of remembered names: a full devices file in which every certificate name differs from the device
-/// name. At 60 bytes each, more would exhaust a small gateway's memory.
+/// Maximum number of remembered device and certificate names: two per device of a full devices file. At 60 bytes each,
+/// more would exhaust a small gateway's memory.
 const NAMES_MAX: usize = 2 * DEVICES_MAX;
 
 /// A set of device names and certificate names.
 pub type Names = HashSet<Box<str>>;
 
-/// Loads the devices file, and uses the on-disk record to detect a truncated file and removed devices.
+/// Loads the devices file and compares it with a saved list of previously seen names, to detect a truncated file and
+/// removed devices.
 #[derive(Debug, Default)]
 pub struct DevicesFileGuard {
-    /// Path of the on-disk record, or `None` to keep it in memory only.
+    /// Path of the file that stores the previously seen device names, or `None` to keep them in memory only.
     record_path: Option<PathBuf>,
     record: Mutex<NameRecord>,
 }
@@ -48,14 +50,14 @@ pub struct LoadedDevices {
 }
 
 impl DevicesFileGuard {
-    /// Reads the record from `data_dir`, with blocking I/O. A missing record counts as empty.
+    /// Reads the previously seen device names from `data_dir`, with blocking I/O. A missing file counts as empty.
     pub fn open(data_dir: &Path) -> Self {
         let path = data_dir.join(NAME);
         let noted = std::fs::read(&path).map(|bytes| NameRecord::read(&bytes)).unwrap_or_default();
         Self { record_path: Some(path), record: Mutex::new(noted) }
     }
 
-    /// Reads the devices file at `path` and updates the record, with blocking I/O.
+    /// Reads the devices file at `path` and adds its names to the saved list of seen names, with blocking I/O.
     pub fn load(&self, path: &Path) -> Result<LoadedDevices, DevicesError> {
         let text = devices_file::read_text(path)?;
         let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
@@ -76,8 +78,8 @@ impl DevicesFileGuard {
             if let Err(error) = self.write(&record) {
                 tracing::warn!(
                     %error,
-                    "cannot save the list of known devices; after a restart, an emptied devices file will not be \
-                     detected, and removed devices will look like unlisted ones"
+                    "cannot save the list of known devices; after a restart, the gateway cannot detect that devices \
+                     were deleted from the devices file"
                 );
             }
         }
@@ -119,8 +121,8 @@ impl NameRecord {
                 if self.names.len() == NAMES_MAX {
                     tracing::warn!(
                         names = NAMES_MAX,
-                        "the list of known devices is full, so a new device that is deleted from the devices file by \
-                         hand can still log in with its certificate or JWT; use tidegate devices remove"
+                        "the list of known devices is full; revoke new devices with `tidegate devices remove`, because \
+                         deleting their entries by hand will not block certificate or JWT logins"
                     );
                     break;
                 }
@@ -131,7 +133,8 @@ impl NameRecord {
     }
 }
 
-/// Returns the names with which `device` could authenticate by certificate or JWT after its entry is removed.
+/// Returns the device's name and certificate name. Both are remembered, so that a removed device cannot still log in
+/// with a certificate or JWT.
 fn names_of(device: &Device) -> impl Iterator<Item = &str> {
     let certificate = device.certificate.as_deref().filter(|name| is_valid_name(name));
     std::iter::once(device.name.as_str()).chain(certificate)

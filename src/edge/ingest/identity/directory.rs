@@ -11,7 +11,7 @@ use super::devices_file::Device;
 use super::devices_file_guard::{LoadedDevices, Names};
 use super::secrets;
 
-/// A device from the devices file, with the token that is cancelled when its entry changes.
+/// A device from the devices file, with a `CancellationToken` that revokes its logins when its entry changes.
 #[derive(Debug)]
 pub struct DeviceEntry {
     pub device: Device,

@@ -93,7 +93,7 @@ pub enum JwtError {
     #[error("the token is not valid yet; check the clocks of the issuer and of this gateway")]
     Early,
     /// The signature is valid, but a claim is missing or wrong.
-    #[error("invalid JWT claims: the token {0}")]
+    #[error("the JWT was rejected because the token {0}")]
     Claim(String),
 }
 
@@ -172,7 +172,7 @@ impl Keys {
     }
 }
 
-/// Returns `true` if the `aud` claim, a string or a list of strings (RFC 7519 §4.1.3), contains `ours`.
+/// Returns `true` if the `aud` claim, a string or a list of strings (RFC 7519 §4.1.3), contains `audience`.
 fn is_audience(claim: Option<&Value>, audience: &str) -> bool {
     match claim {
         Some(Value::String(one)) => one == audience,

@@ -62,7 +62,8 @@ pub struct PresentedCredentials<'a> {
     pub secret: Option<&'a [u8]>,
     /// A bearer token (RFC 6750): either a device token or a JWT.
     pub bearer: Option<&'a str>,
-    /// Set if a page of another site opened the connection. Valid credentials are then required even in open mode.
+    /// Set for a cross-origin connection from a web page. It needs valid credentials even if anonymous clients are
+    /// otherwise accepted.
     pub foreign_page: bool,
 }
 
@@ -205,7 +206,8 @@ impl Identity {
         self.0.peer
     }
 
-    /// Returns the key for per-sender fairness: the device's name, or the address of an anonymous client.
+    /// Returns the key by which resources are shared fairly among senders: the device's name, or the IP address of an
+    /// anonymous client.
     pub fn sender(&self) -> Cow<'_, str> {
         match self.name() {
             "" => login_throttle::source(self.0.peer).to_string().into(),

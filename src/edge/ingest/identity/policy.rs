@@ -11,7 +11,7 @@ use super::quota::Rates;
 use tidegate_config::edge::{self, IdentityMode};
 use tidegate_mqtt::permissions::{Patterns, Permissions, Subjects};
 
-/// One version of the `[identity]` configuration, revoked when it is replaced.
+/// A snapshot of the `[identity]` configuration. Replacing it revokes all logins that were authenticated under it.
 #[derive(Debug)]
 pub struct IdentityPolicy {
     pub config: edge::Identity,
@@ -110,7 +110,8 @@ impl Defaults {
         })
     }
 
-    /// Returns the permissions of an unlisted identity, with the overrides from its JWT applied.
+    /// Returns the permissions of a client that is not in the devices file: the defaults, overridden by those in its
+    /// JWT.
     pub fn jwt_permissions(&self, granted: GrantedPermissions) -> Arc<Permissions> {
         let defaults = self;
         if granted.publish.is_none() && granted.subscribe.is_none() && granted.speaks_for.is_empty() {

@@ -100,7 +100,7 @@ impl DeviceQuota {
     }
 }
 
-/// Placeholder for a limit that requires no wait.
+/// A zero wait time, used in place of the gateway-wide limits when none are configured.
 const NONE: (Duration, Limit) = (Duration::ZERO, Limit::TotalEvents);
 
 /// Charges `events` and `bytes` to both the device's quota and the total quota, or to neither if one is exceeded.

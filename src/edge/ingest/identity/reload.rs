@@ -209,8 +209,8 @@ impl Authenticator {
     }
 }
 
-/// Logs the devices that were removed from the file, because the operator may expect that their certificates still
-/// work.
+/// Warns that devices removed from the devices file are now denied, because an operator might expect their certificates
+/// to keep working.
 fn log_removed(replaced: &[Arc<DeviceEntry>], directory: &Directory) {
     let is_removed = |listed: &&Arc<DeviceEntry>| directory.named(&listed.device.name).is_none();
     let mut names: Vec<&str> = replaced.iter().filter(is_removed).map(|listed| &*listed.device.name).collect();

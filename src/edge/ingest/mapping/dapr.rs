@@ -7,10 +7,10 @@
 use super::{Mapper, Sender};
 use tidegate_config::edge::Payload;
 
-/// Prefix of the virtual topics under which Dapr events are mapped.
+/// Prefix added to Dapr topic names, so that the `[[mapping]]` rules can match them like MQTT topics.
 pub const PREFIX: &str = "$dapr/";
 
-/// The values that a mapping sets for a Dapr event. `None` means that the mapping leaves the default.
+/// The lane and event attributes that a `[[mapping]]` rule sets for a Dapr event. A `None` field keeps its default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DaprMapping {
     /// The target lane. If `None`, the lane is chosen by the event's type.

@@ -21,7 +21,8 @@ use tidegate_mqtt::packet::ReasonCode;
 /// Name of the extension attribute that holds the MQTT topic of the original message.
 pub const TOPIC_EXTENSION: &str = "mqtttopic";
 
-/// Common prefix of the structured-mode media types (binding §3).
+/// Common prefix of the content types that mark a payload as a structured-mode CloudEvent (CloudEvents MQTT binding
+/// §3).
 const STRUCTURED: &str = "application/cloudevents";
 
 /// The parts of an MQTT message from which an event is built.
@@ -80,7 +81,8 @@ pub fn source(node: &str, client: &str) -> Result<String, String> {
     Ok(source)
 }
 
-/// Builds the event for a message that `route` forwards upstream. `source` is the result of [`source`].
+/// Converts an MQTT message into a CloudEvent for Pulsar, with default attributes from `route`. `source` is the result
+/// of [`source`].
 pub fn event(
     route: UpstreamRoute<'_>,
     message: MessageView<'_>,

@@ -81,8 +81,8 @@ struct Connection {
     undecoded: bool,
     appends: InFlightAppends,
     results: InFlightResults,
-    /// Memory reserved for unacknowledged messages. Whatever their outcome, they wait until earlier messages are
-    /// acknowledged.
+    /// Memory reserved for messages that are not acknowledged yet. Acknowledgments go out in order, so even a finished
+    /// message waits for earlier ones.
     unacked_reservation: MemoryReservation,
     /// Set when there is no memory for more unacknowledged messages, which pauses reading.
     is_out_of_memory: bool,
@@ -96,7 +96,8 @@ struct Connection {
     reason_strings: Vec<(PacketId, String)>,
     /// Whether the broker may have packets for this client.
     may_have_output: bool,
-    /// Set after a delivery and cleared after input is processed, so that the two alternate.
+    /// Whether the last step sent messages to the client. Used to alternate between sending and reading, so that
+    /// neither starves the other.
     delivered: bool,
     timer: Pin<Box<Sleep>>,
     final_read: Option<Box<FinalRead>>,
@@ -136,7 +137,8 @@ impl Connection {
         closing::close(self).await;
     }
 
-    /// Selects the next input without applying it. Inputs that are not selected stay pending.
+    /// Polls for the next thing that the connection task must handle, and returns it unprocessed. Other ready inputs
+    /// remain for later calls.
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Input> {
         if let Poll::Ready(signals) = self.handle.signal().poll(cx) {
             return Poll::Ready(Input::Signal(signals));

@@ -54,7 +54,8 @@ pub struct MessageOrigin {
 /// How to treat a CloudEvent whose subject differs from the one that its topic maps to.
 #[derive(Clone, Debug)]
 enum SubjectRule {
-    /// Use the topic's subject. This applies to wills, whose sender's permissions are no longer known.
+    /// Use the subject derived from the MQTT topic. This applies to will messages, because the permissions of a
+    /// disconnected client are no longer known.
     UseTopic,
     /// Use the event's subject. This applies to bridges, which carry the events of another broker's clients.
     Trust,
@@ -182,7 +183,8 @@ impl MessageOrigin {
         &self.client
     }
 
-    /// Returns the name whose disk share is charged for messages from a bridge or from a client that has disconnected.
+    /// Returns the sender name under which the outbox accounts the disk usage of messages from a bridge or a
+    /// disconnected client.
     pub fn sender(&self) -> &str {
         match (&*self.device, &self.subject_rule) {
             ("", SubjectRule::Trust) => &self.client,
@@ -249,8 +251,8 @@ impl EventForwarder {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Creates the origin for messages of `client` (a client ID or bridge name), authenticated as `device` (empty if
-    /// anonymous).
+    /// Creates the sender description for messages of `client` (a client ID or bridge name), authenticated as `device`
+    /// (empty if anonymous).
     ///
     /// By default, the topic determines each event's subject.
     pub fn origin(&self, device: &str, client: &str) -> MessageOrigin {
@@ -262,8 +264,8 @@ impl EventForwarder {
         }
     }
 
-    /// Returns the `source` and `id` of the event for a QoS 2 message of `client` that has none of its own, or `None`
-    /// if no such event can exist.
+    /// Returns the default CloudEvent `source` and `id` for a QoS 2 message from `client`, or `None` if the client ID
+    /// does not yield a valid `source`.
     pub fn event_source_and_id(&self, client: &str, name: EventId) -> Option<(String, String)> {
         Some((mapping::source(&self.rules().node, client).ok()?, format_event_id(name)))
     }

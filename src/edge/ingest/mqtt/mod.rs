@@ -47,13 +47,15 @@ pub const STORING_BYTES_MAX: u64 = 32 << 20;
 /// clients' messages.
 pub const INBOUND_BYTES_MAX: u64 = 32 << 20;
 
-/// Memory budget for output buffered beyond each connection's small allowance, in bytes across all connections.
+/// Memory budget in bytes, shared by all connections, for outgoing packets that exceed a connection's own small buffer.
 ///
 /// Separate from the other budgets, so that clients that do not read cannot stop others from sending.
 pub const OUTBOUND_BYTES_MAX: u64 = 32 << 20;
 
-/// Maximum unbudgeted memory per connection, in bytes: the task itself (measured below 11 KiB when idle), a small
-/// partial packet, paused packets and the output allowance.
+/// Maximum bytes that a connection uses outside the shared memory budgets.
+///
+/// Covers the task itself (measured below 11 KiB when idle), a small partial packet, paused packets and a small output
+/// buffer.
 const CONNECTION_OVERHEAD_BYTES: u64 = (11 << 10) + 2 * (4 << 10) + (8 << 10);
 
 /// Unbudgeted memory per session, in bytes.

@@ -11,12 +11,13 @@ use tidegate_storage::journal::{
     AppendError, Compaction, Journal, JournalMetrics, OpenError, Position, RECORD_BYTES_MAX, Settings,
 };
 
-/// Interval at which the clock is saved while nothing else is written, in milliseconds. Long enough to limit SD card
-/// wear.
+/// Interval in milliseconds at which the current time is written to an otherwise idle journal. Long enough to limit SD
+/// card wear.
 pub const CLOCK_IDLE_MS: u64 = 600_000;
 
-/// The broker's journal and timeline. Call its methods under the broker's lock, so that records are written in the
-/// order of the changes.
+/// Persists the MQTT broker's state in a journal, and provides a clock that continues across restarts.
+///
+/// Call its methods under the broker's lock, so that records are written in the order of the changes.
 #[derive(Debug)]
 pub struct SessionStore {
     journal: Journal,
@@ -104,7 +105,8 @@ impl SessionStore {
         Ok(())
     }
 
-    /// Saves the clock if it has not been saved for [`CLOCK_IDLE_MS`]. Call this at least that often.
+    /// Writes the current time to the journal if it has not been written for [`CLOCK_IDLE_MS`]. Call this at least that
+    /// often.
     pub fn save_clock(&self) -> Result<(), AppendError> {
         match self.timeline.sample_after(CLOCK_IDLE_MS) {
             Some(reading) => self.journal.append(&[record_codec::encode_clock(&reading)]).map(drop),

@@ -81,9 +81,11 @@ pub struct ConnectionEffects {
     pub denied: Vec<DeniedOperation>,
     /// Reason strings for negative acknowledgments, by packet ID.
     pub reason_strings: Vec<(PacketId, &'static str)>,
-    /// Size in bytes of the next outgoing message, if it did not fit into the allowance.
+    /// Size in bytes of the next outgoing message, if it was too large for the buffer space that the connection
+    /// offered.
     pub needed_bytes: Option<usize>,
-    /// Set if output is held back until the queues shrink, so that the connection must poll again after a delay.
+    /// Set if the broker is delaying messages for this client until its queues shrink. The connection must then poll
+    /// again after a delay.
     pub poll_later: bool,
     /// Reason for closing the connection after the replies, if the broker requests that.
     pub close: Option<(ReasonCode, &'static str)>,
@@ -91,7 +93,8 @@ pub struct ConnectionEffects {
     pub wake: bool,
     /// Number of messages from this connection that are not acknowledged yet.
     pub unanswered: usize,
-    /// Set if the journal rejected the records behind the replies. The replies must then not be sent.
+    /// Set if the state changes that the replies acknowledge could not be written to the journal. The replies must then
+    /// not be sent.
     pub journal_error: Option<AppendError>,
 }
 
@@ -116,8 +119,8 @@ impl SharedBroker {
             let days = downtime_ms / 86_400_000;
             tracing::warn!(
                 days,
-                "the system clock indicates an implausibly long downtime; ignoring it for MQTT session expiry \
-                 because the clock may be wrong"
+                "the system clock indicates an implausibly long downtime; ignoring it for MQTT session expiry because \
+                 the clock might be wrong"
             );
         }
         shared
@@ -297,7 +300,8 @@ impl SharedBroker {
         (result, effects)
     }
 
-    /// Appends records that no reply waits for. Call this under the broker's lock.
+    /// Appends records to the journal on a best-effort basis, for changes that no client acknowledgment depends on.
+    /// Call this under the broker's lock.
     fn append_background(&self, mut records: Vec<BrokerRecord>) {
         let has_capacity = self.journal().has_capacity();
         // Session ends are appended even if the journal is full, or the will would be published again after a
@@ -309,7 +313,8 @@ impl SharedBroker {
     fn queue_will(&self, will: LastWill) {
         let (topic, mut lease) = (will.message.topic.clone(), self.0.will_budget.reserve());
         if lease.grow(will.bytes).is_err() || self.0.will_sender.try_send((will, lease)).is_err() {
-            tracing::error!(%topic, "the queue of wills is full; a will is not forwarded upstream");
+            tracing::error!(%topic, "the queue of MQTT will messages is full; one will message is not forwarded \
+                 upstream");
         }
     }
 
@@ -339,8 +344,8 @@ fn log_notice(notice: &Notice) {
             %client_id,
             %owner,
             sessions,
-            "ended the longest-offline MQTT session to make room for a new one; reached mqtt.max_sessions, or the \
-             owner's limit of subscriptions that one message can match (100 times identity.max_connections)"
+            "removed the MQTT session that was offline longest, because mqtt.max_sessions or the per-identity limit on \
+             overlapping subscriptions (100 times identity.max_connections) was reached"
         ),
         Notice::NearlyFull { bytes, bytes_max } => tracing::warn!(
             bytes,
@@ -352,7 +357,8 @@ fn log_notice(notice: &Notice) {
 }
 
 impl LockedState {
-    /// Updates `armed`, and returns `true` if the timer task must wake up earlier than planned.
+    /// Records the broker's next deadline and returns `true` if it is earlier than the one for which the timer task is
+    /// sleeping.
     fn rearm(&mut self) -> bool {
         let next = self.broker.next_deadline();
         let sooner = next.is_some_and(|next| self.armed.is_none_or(|armed| next < armed));

@@ -19,7 +19,7 @@ pub struct PendingSignals {
     pub wake: bool,
     /// The connection must close with this reason code.
     pub end: Option<ReasonCode>,
-    /// A new connection of the same client is waiting for [`Signal::caught_up`].
+    /// The same client has reconnected, and its new connection is waiting for this one to process its remaining input.
     pub successor: bool,
 }
 
@@ -59,7 +59,8 @@ impl Signal {
         }
     }
 
-    /// Returns a future that completes at the next [`Signal::caught_up`], even if that happens before the first poll.
+    /// Returns a future that completes when this connection has processed its remaining input ([`Signal::caught_up`]),
+    /// even if that happens before the first poll.
     pub fn catching_up(&self) -> Notified<'_> {
         self.caught_up.notified()
     }

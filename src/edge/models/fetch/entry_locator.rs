@@ -11,7 +11,8 @@ pub struct EntryId {
     pub entry: u64,
 }
 
-/// Known entry IDs of one pack topic, from which other IDs are estimated.
+/// Estimates the Pulsar entry ID of the nth message in a model's topic from known IDs, so that a download can resume in
+/// the middle.
 #[derive(Clone, Copy, Debug)]
 pub struct EntryLocator {
     /// Total number of messages in the pack.

@@ -98,7 +98,7 @@ pub enum FetchError {
         reason: &'static str,
         detail: String,
     },
-    /// The pack is missing or damaged. It may still be replicating to this cluster.
+    /// The topic with the model data is missing or damaged. It may still be replicating to this cluster.
     Pack {
         /// Machine-readable reason code.
         reason: &'static str,
@@ -209,7 +209,7 @@ struct FetchRun<'j> {
     backoff: Backoff,
 }
 
-/// An open reader on a pack, with the timing of its requests.
+/// An open Pulsar reader on a model's topic, with the timing of its requests.
 struct OpenPack {
     pack: u64,
     epoch: u64,
@@ -228,7 +228,8 @@ impl OpenPack {
         self.reader.permit();
     }
 
-    /// Updates the reader and the entry locator after a message was written to disk.
+    /// Records the entry ID of a message that was written to disk, for later seeks, and notes whether it was the
+    /// topic's last.
     fn finish_message(&mut self, content: Content, id: EntryId, locator: &mut EntryLocator) {
         if let Content::Part { position: place, .. } = content {
             locator.record(place, id);
@@ -273,7 +274,7 @@ impl FetchRun<'_> {
         let text = error.to_string();
         if self.job.progress.borrow().stall_reason.as_ref() != Some(&text) {
             let (name, version) = (&self.job.assigned.name, self.job.assigned.version);
-            tracing::info!(%name, version, "model download failed, retrying: {text}");
+            tracing::info!(%name, version, "model download failed and will be retried: {text}");
         }
         self.job.progress.send_modify(|progress| progress.stall_reason = Some(text.clone()));
         if self.should_yield() {
@@ -451,8 +452,8 @@ impl FetchRun<'_> {
         until_ms.map(|until_ms| self.job.budget.origin + Duration::from_millis(until_ms))
     }
 
-    /// Starts reading a pack, reusing the previous connection if it belongs to the same pack. Returns `None` if the
-    /// topic is empty.
+    /// Starts reading a model version's topic, reusing the previous connection if it is for the same topic. Returns
+    /// `None` if the topic is empty.
     async fn read(
         &self,
         before: Option<OpenPack>,

@@ -1,6 +1,6 @@
 //! On-disk record of a model's active version and its predecessors. [pure]
 
-/// Maximum size of the encoded record in bytes.
+/// Maximum size in bytes of an encoded [`ActiveRecord`], which limits how much of its file is read.
 pub const ACTIVE_BYTES_MAX: usize = 160;
 
 /// The active version of a model and the two versions that were active before it.
@@ -42,13 +42,14 @@ impl ActiveRecord {
         self.current == Some(version) || self.previous == Some(version)
     }
 
-    /// Clears `before` if it repeats `current` or `previous`.
+    /// Drops the oldest version from the rollback history if it equals the current or previous version.
     fn deduplicated(self) -> Self {
         let before = self.before.filter(|_| self.before != self.current && self.before != self.previous);
         Self { before, ..self }
     }
 
-    /// Encodes the record as one line, with 0 for no version. Format 2 is used only if `before` is set.
+    /// Encodes the record as one line of text, with 0 for no version. Uses file format version 2 only if the `before`
+    /// field is set.
     pub fn encode(self) -> Vec<u8> {
         let (current, previous) = (self.current.unwrap_or(0), self.previous.unwrap_or(0));
         let line = match self.before {

@@ -31,7 +31,10 @@ pub enum StoreError {
     NoSpace { name: ModelName, version: u64, needed: u64, staying: u64, bytes_max: u64 },
     #[error("version {version} of {name} is already being downloaded; wait for that download to finish")]
     Busy { name: ModelName, version: u64 },
-    #[error("version {version} of {name} is incomplete: {messages} pack messages are missing; resume the download")]
+    #[error(
+        "version {version} of {name} is incomplete: {messages} of its Pulsar messages are missing; resume the \
+         download"
+    )]
     Incomplete { name: ModelName, version: u64, messages: usize },
     #[error("version {version} of {name} is not on this disk; assign it to have it downloaded")]
     Missing { name: ModelName, version: u64 },

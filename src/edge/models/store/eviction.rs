@@ -13,7 +13,7 @@ pub struct StoredVersion<I> {
     pub pinned: bool,
 }
 
-/// Error returned when evicting every candidate would not free enough space.
+/// Error returned when deleting every unused model version would still not free enough space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NoSpace {
     /// Total size in bytes of the versions that cannot be evicted.

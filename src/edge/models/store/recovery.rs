@@ -65,7 +65,8 @@ impl<D: Disk> ModelStore<D> {
     }
 }
 
-/// Returns the record without any damaged versions, and the damage that was found.
+/// Checks a model's active and rollback versions. Returns the [`ActiveRecord`] without the damaged ones, and the damage
+/// that was found.
 fn check_active(name: &ModelName, model_dir: &ModelDir) -> (ActiveRecord, Vec<StartupFinding>) {
     let recorded = model_dir.active();
     let active =

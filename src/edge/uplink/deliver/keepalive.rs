@@ -24,18 +24,20 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// rate.
 const SLOWEST_BYTES_PER_SECOND: u64 = 8 << 10;
 
-/// Factor applied to the latency of the last receipt when computing the silence timeout, because that much more data
-/// can be in flight.
+/// How many times slower than the previous receipt the next one is allowed to be, when computing the dead-connection
+/// timeout. That much more data can be in flight.
 const SLOWDOWN_MAX: u32 = 4;
 
-/// Number of broker pings within [`PING_BURST_WINDOW`] that indicates a duplicate identity.
+/// Number of broker pings within [`PING_BURST_WINDOW`] that indicates that another gateway is using the same producer
+/// name.
 ///
 /// A broker normally pings every 30 seconds. It also pings whenever another client requests the name of a producer on
 /// the connection (`connectionLivenessCheckTimeoutMillis`), and a duplicate gateway retries that every second.
 const PING_BURST_MIN: usize = 4;
 const PING_BURST_WINDOW: Duration = Duration::from_secs(10);
 
-/// Time without a burst of pings after which the duplicate identity warning is cleared.
+/// Time without unusually frequent broker pings after which the warning that another gateway uses this identity is
+/// cleared.
 const DUPLICATE_IDENTITY_EXPIRY: Duration = Duration::from_secs(60);
 
 /// Time to wait for outstanding receipts when stopping.
@@ -77,7 +79,8 @@ impl BrokerConnection {
 }
 
 impl DeliverySession<'_> {
-    /// Starts a deduplication probe, if one is due, by closing the producer.
+    /// Starts a check that the broker's deduplication works, if one is due, by closing the producer so that it can be
+    /// reopened.
     pub(super) fn start_probe(&mut self) -> Result<(), LaneError> {
         if self.probe.is_none()
             && !self.stopping
@@ -116,7 +119,8 @@ impl DeliverySession<'_> {
         self.handle(Input::Probed { partition, last })
     }
 
-    /// Records a ping from the broker, and reports a duplicate identity if pings are unusually frequent.
+    /// Records a ping from the broker. Unusually frequent pings are reported as a sign that another gateway is using
+    /// the same producer name.
     pub(super) fn handle_ping(&mut self, wire: usize, now: Instant) {
         let pings = &mut self.connections[wire].broker_pings;
         pings.push_back(now);

@@ -12,9 +12,10 @@ use super::super::{Publish, QoS, ReasonCode, Version};
 use super::kind::PacketKind;
 use super::{publish, reject, remaining_length};
 
-/// Maximum bytes before an oversized payload: the longest topic, plus the same again for properties.
+/// Maximum size in bytes of the headers of an oversized PUBLISH: 64 KiB for the longest topic and 64 KiB for
+/// properties.
 ///
-/// They stay buffered until the packet ends, because the reply needs the packet identifier and the log needs the topic.
+/// They stay buffered until the packet ends, because the reply needs the packet ID and the log needs the topic.
 const HEAD_BYTES_MAX: usize = 128 << 10;
 
 /// An oversized PUBLISH that is still being received. The bytes before its payload stay at the front of the buffer.

@@ -14,13 +14,15 @@ use super::{ChannelState, Effect, LinkChannel, LinkCore, send};
 use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
 use tidegate_pulsar::wire::requests::{self, Start};
 
-/// How far back the first search reads, in seconds. The last readable message is usually a recent one.
+/// Number of seconds that the reader is first rewound when it searches for the newest readable inbox message, which is
+/// usually a recent one.
 const RECENT_S: u64 = 3600;
 
-/// Idle time after which the broker is asked for the reader's backlog.
+/// Time without messages after which the reader's backlog is queried, to find out whether it has reached the end of the
+/// topic.
 const BACKLOG_CHECK_DELAY: Duration = Duration::from_secs(1);
 
-/// The stage of the search, which determines whether an arriving message is the newest.
+/// The reader's position in the topic, which determines whether an arriving message is known to be the newest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Stage {
     /// The reader is at the end of the topic, so every arriving message is the newest.
@@ -40,7 +42,7 @@ pub struct LastMessageSearch {
     found: Option<Bytes>,
     /// Whether the search reads the whole topic rather than only recent messages.
     whole: bool,
-    /// ID of the last backlog request.
+    /// Request ID of the most recent consumer stats query, used to match the broker's response.
     request_id: u64,
     /// Time of the next backlog request. `None` while no reader is open or no search is running.
     check_at: Option<Instant>,
@@ -100,7 +102,8 @@ impl LinkCore {
         out.push(send(wire, requests::consumer_stats(id, request)));
     }
 
-    /// Handles the broker's backlog count, which covers unacknowledged messages but not those that it skipped.
+    /// Handles a consumer stats response, in which a backlog of zero means that the reader has reached the end of the
+    /// topic. The count covers unacknowledged messages, but not those that the broker skipped.
     pub(super) fn handle_backlog(
         &mut self,
         answer: &CommandConsumerStatsResponse,

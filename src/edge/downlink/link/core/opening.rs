@@ -52,7 +52,7 @@ enum OpenPhase {
     ReaderAt { id: u64, start: Start },
 }
 
-/// The step that follows a broker's response.
+/// The next action in opening a consumer or producer, chosen from the broker's response.
 enum NextStep {
     At(BrokerAddress, OpenPhase),
     Here(OpenPhase),
@@ -64,7 +64,7 @@ impl Step {
         self.wire
     }
 
-    /// Returns whether a lookup at a different service address led to `address`.
+    /// Returns whether `address` differs from the service address at which the topic lookup started.
     pub fn was_redirected_to(&self, address: &BrokerAddress) -> bool {
         self.service != *address
     }

@@ -8,7 +8,8 @@ use pulsar::message::proto::MessageIdData;
 
 use crate::downlink::link::COMMANDS_MAX;
 
-/// Delay before requesting redelivery of a command that was not stored, because a full disk needs time to free space.
+/// Delay before asking Pulsar to redeliver a command that could not be stored. It allows time for a full disk to be
+/// freed.
 pub const REDELIVERY_DELAY: Duration = Duration::from_secs(10);
 
 /// Number of acknowledged commands remembered to recognize redeliveries. It exceeds the number that can be
@@ -28,7 +29,7 @@ pub fn key(id: &MessageIdData) -> Key {
 #[derive(Debug)]
 struct UnackedEntry {
     id: MessageIdData,
-    /// Number of the entry's messages that the receiver has not finished with.
+    /// Number of messages in this Pulsar entry that are still being processed.
     left: usize,
     needs_redelivery: bool,
     /// ID of the consumer that most recently received the entry.
@@ -41,7 +42,8 @@ struct UnackedEntry {
 pub enum EntryStatus {
     /// A new entry, to be passed to the receiver.
     New,
-    /// A redelivery of an entry that the receiver still has. `permits` can be returned immediately.
+    /// A redelivery of an entry that is still being processed. Its flow `permits` can be returned to the broker
+    /// immediately.
     InProgress { permits: i32 },
     /// A redelivery of a finished entry, which must be acknowledged again.
     Acknowledged,

@@ -80,7 +80,7 @@ proptest! {
     }
 }
 
-/// Returns a connected world with all producers and consumers open.
+/// Returns a simulation in which the link is connected and all producers and consumers are open.
 fn connected() -> World {
     let mut world = World::new(7);
     world.run_until_idle();
@@ -173,7 +173,7 @@ fn a_broker_that_only_its_neighbours_reach_is_told_with_the_way_out() {
     }
 }
 
-/// While a broker is down, every gateway with topics on it sends lookups to the other brokers.
+/// Retries must back off, because every gateway with topics on a failed broker sends lookups to the remaining brokers.
 #[test]
 fn a_broker_that_cannot_be_reached_where_lookups_lead_is_tried_less_and_less_often() {
     let mut world = World::new(7);
@@ -270,7 +270,8 @@ fn an_unfit_inbox_message_is_passed_over_and_not_fetched_again() {
     assert_eq!(world.last_received, Some(1));
 }
 
-/// Any producer can publish a message that no broker can parse.
+/// Checks that the link finds the newest readable message when the topic ends with one that brokers cannot parse. Any
+/// producer can publish such a message.
 #[test]
 fn the_newest_inbox_message_that_can_be_read_comes_also_where_the_broker_does_not_name_it() {
     for (how, long_ago) in [
@@ -312,7 +313,8 @@ fn a_command_that_can_never_be_taken_is_acknowledged() {
     assert!(world.core.is_connected(), "inbox and reports go on");
 }
 
-/// A producer can claim any batch size. Brokers use it to count permits, and their counters overflow.
+/// Checks that a bogus batch size does not stall the consumer. A producer can declare any size, and brokers count
+/// permits with it, which can overflow their counters.
 #[test]
 fn whatever_a_message_says_of_its_batch_the_next_one_may_come() {
     for part in [LinkChannel::Inbox, LinkChannel::Commands] {

@@ -52,7 +52,7 @@ pub struct World {
     pub inbox: u64,
     /// Set if the inbox ends with a message that brokers cannot parse.
     unreadable_last: Option<UnreadableLast>,
-    /// Number of inbox messages that are too old for a search of recent messages.
+    /// Number of inbox messages that a reader misses when it rewinds by time, because they are too old.
     old: u64,
     pub commands: u64,
     acked: BTreeSet<u64>,
@@ -452,7 +452,8 @@ impl World {
         }
     }
 
-    /// Appends a message that brokers cannot parse. With `long_ago`, all earlier messages count as old.
+    /// Appends an inbox message that brokers cannot parse. If `long_ago` is set, all earlier messages become too old to
+    /// be found by a time-based rewind.
     pub fn append_unreadable(&mut self, how: UnreadableLast, long_ago: bool) {
         self.unreadable_last = Some(how);
         self.old = if long_ago { self.inbox } else { self.old };

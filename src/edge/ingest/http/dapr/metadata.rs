@@ -56,7 +56,7 @@ struct Extended<'a> {
     node: &'a str,
 }
 
-/// Handles `GET /v1.0/metadata`. If any component name is accepted, lists Dapr's default names.
+/// Handles `GET /v1.0/metadata`. Lists the configured component names, or Dapr's default names if none are configured.
 pub fn metadata(call: &DaprCall<'_>) -> Response<Full<Bytes>> {
     let gateway = &call.shared.gateway;
     let names = |known: &[String], usual: &str| if known.is_empty() { vec![usual.to_owned()] } else { known.to_vec() };

@@ -33,10 +33,10 @@ pub struct AppendBatch {
     pub counts: [u64; 3],
     /// Packet IDs of the messages that need an acknowledgment.
     pub ids: Vec<PacketId>,
-    /// Journal position that must be durable before the append. It covers the event IDs of QoS 2 messages, which would
-    /// otherwise change after a power cut.
+    /// Position in the session journal that must be on disk before the events are stored, so that QoS 2 messages keep
+    /// their event IDs after a power cut.
     pub after: Option<Position>,
-    /// The events that need a score, each with its index in `batch`.
+    /// The events to run through an inference model before they are stored, each with its index in `batch`.
     pub to_score: Vec<(usize, Event)>,
     scoring: Option<ScoringFuture>,
     scored_bytes: usize,
@@ -81,7 +81,7 @@ impl InFlightAppend {
     }
 }
 
-/// A future that yields a batch with its events scored.
+/// A future that runs model inference on a batch of events and yields the batch with the scores added.
 type ScoringFuture = Pin<Box<dyn Future<Output = Batch> + Send>>;
 
 type JournalSyncFuture = Pin<Box<dyn Future<Output = Result<(), JournalError>> + Send>>;
@@ -111,8 +111,8 @@ impl AppendBatch {
         }
     }
 
-    /// Starts scoring the events in `to_score`. The batch moves into the scoring future, which returns it with the
-    /// scores.
+    /// Starts model inference for the events in `to_score`. The batch moves into the inference future, which returns it
+    /// with the scores.
     pub fn request_scores(&mut self, scoring: &Scoring) {
         if !self.to_score.is_empty() {
             let (to_score, empty) = (std::mem::take(&mut self.to_score), self.batch.emptied());
@@ -134,8 +134,8 @@ impl InFlightAppends {
         self.queue.is_empty()
     }
 
-    /// Returns `true` if every append has been submitted or rejected, so that messages from another connection are
-    /// stored after them.
+    /// Returns `true` if all queued messages have been passed to the outbox or rejected, so that a new connection's
+    /// messages cannot overtake them.
     pub fn all_submitted(&self) -> bool {
         self.sent == self.queue.len()
     }

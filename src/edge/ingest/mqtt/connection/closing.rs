@@ -80,7 +80,7 @@ impl Connection {
         self.start_closing(None);
     }
 
-    /// Starts a final read of the data that the socket has received so far, limited to
+    /// Starts draining the data that the socket has already received, for at most
     /// [`FINAL_READ_MAX`](super::final_read::FINAL_READ_MAX).
     ///
     /// If `end` is set, the connection then closes with that reason. Otherwise a new connection of the same client is
@@ -96,7 +96,8 @@ impl Connection {
         }
     }
 
-    /// Returns `true` if the final read is complete. `is_quiet` means that the last read attempt returned no data.
+    /// Returns `true` once the input received before a close or session takeover has been drained. `is_quiet` means
+    /// that the last read returned no data.
     pub(super) fn has_caught_up(&self, is_quiet: bool) -> bool {
         let Some(last) = &self.final_read else { return false };
         let is_read = self.closing.is_some() || self.paused.is_none() && !self.undecoded;
@@ -104,7 +105,8 @@ impl Connection {
         last.is_finished(Instant::now().into_std(), is_read && self.appends.all_submitted(), is_empty)
     }
 
-    /// Finishes the final read, and wakes any new connection that is waiting for it.
+    /// Stops draining the socket, starts any pending close, and wakes a new connection of the same client that is
+    /// waiting to take over.
     pub(super) fn caught_up(&mut self) {
         if let Some(reason) = self.final_read.take().and_then(|last| last.end) {
             self.end(reason, "");

@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 
 use tidegate_mqtt::packet::ReasonCode;
 
-/// Maximum duration of a final read. A message waits at most a second for its event quota, and less for the disk.
+/// Maximum time that a closing connection spends processing data it has already received.
+///
+/// A message waits at most a second for its event quota, and less for the disk.
 pub const FINAL_READ_MAX: Duration = Duration::from_secs(2);
 
-/// Progress and deadline of a connection's final read.
+/// Tracks the draining of a connection's already received data before it closes or its session is taken over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FinalRead {
     /// Number of bytes still to read. Data that arrives later is not awaited, so that a client cannot delay the close
@@ -21,17 +23,16 @@ pub struct FinalRead {
 }
 
 impl FinalRead {
-    /// Starts a final read of the `received` bytes that the socket currently holds.
+    /// Starts draining the `received` bytes that the socket currently holds.
     pub fn new(received: usize, now: Instant, end: Option<ReasonCode>) -> Self {
         Self { unread: received, until: now + FINAL_READ_MAX, end }
     }
 
-    /// Records that `bytes` bytes were read.
     pub fn read(&mut self, bytes: usize) {
         self.unread = self.unread.saturating_sub(bytes);
     }
 
-    /// Returns `true` if the final read is complete or has timed out.
+    /// Returns `true` if the connection's remaining input has been drained or the deadline has passed.
     ///
     /// `is_processed` means that the broker and the outbox have everything read so far. `is_empty` means that the
     /// socket has no more data.

@@ -31,15 +31,15 @@ use tidegate_mqtt::packet::{Connack, Connect, Decoder, Packet, ReasonCode, Versi
 /// name, password and client ID.
 const CONNECT_BYTES_MAX: u32 = 256 << 10;
 
-/// Maximum time that CONNACK waits for the final read of the client's previous connection. Slightly longer than
-/// [`FINAL_READ_MAX`].
+/// Maximum time that CONNACK is delayed while the client's previous connection processes its remaining input. Slightly
+/// longer than [`FINAL_READ_MAX`].
 const PREVIOUS_MAX: Duration = FINAL_READ_MAX.saturating_add(Duration::from_millis(500));
 
 /// A connection whose transport is established but whose CONNECT has not been accepted yet.
 struct PendingConnection {
     stream: Transport,
     certificate: Option<Vec<u8>>,
-    /// Whether a page of another site opened the WebSocket.
+    /// Whether the WebSocket was opened by a cross-origin web page.
     foreign_page: bool,
     decoder: Decoder,
     input: BytesMut,
@@ -52,7 +52,7 @@ struct PendingConnection {
 enum OpenError {
     #[error("{0}")]
     Io(#[from] io::Error),
-    #[error("no CONNECT within mqtt.connect_timeout")]
+    #[error("the client sent no CONNECT within mqtt.connect_timeout")]
     Timeout,
     #[error("{0}")]
     Refused(String),

@@ -33,16 +33,16 @@ const PACKET_BYTES_MAX: usize = 16 << 20;
 /// Retry delay for a delivery that found no memory for its output.
 const MEMORY_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Time in which a client must read output that holds shared memory, plus one second per KiB. Other clients need that
-/// memory.
+/// Base timeout for a client to read a large backlog of output, extended by one second per KiB. The backlog occupies
+/// memory that other clients need.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 const DRAIN_BYTES_PER_S: usize = 1 << 10;
 
 /// Maximum time that a write may make no progress. The HTTP server uses the same limit.
 pub const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum size of a run of packets that is counted as sent together. Smaller than a kernel socket buffer, while each
-/// run costs 72 bytes of bookkeeping.
+/// Maximum bytes of consecutive packets that are grouped for the sent-packet metrics. Smaller than a kernel socket
+/// buffer; each group costs 72 bytes.
 const COUNTED_BYTES: usize = 4 << 10;
 
 pub struct Output {
@@ -62,7 +62,7 @@ pub struct Output {
     /// Memory reserved for output beyond [`FREE_BYTES`]. The client must read that output by `drain_deadline`.
     reservation: MemoryReservation,
     drain_deadline: Option<Instant>,
-    /// Size of the next message, if it did not fit into the last allowance.
+    /// Size in bytes of the next outgoing message, if it was too large for the memory reserved last time.
     needed_bytes: Option<usize>,
     /// Time of the next delivery attempt after one found no capacity.
     retry_at: Option<Instant>,
@@ -84,7 +84,8 @@ struct DeferredPackets {
     counts: PacketRuns,
 }
 
-/// A queue of byte runs in the output buffer, each with its unwritten length and its packet counts.
+/// Groups of packets in the output buffer, each with its unwritten bytes and packet counts, so that metrics count
+/// packets only once they are written.
 #[derive(Debug, Default)]
 struct PacketRuns(VecDeque<(usize, PacketCounts)>);
 
@@ -103,7 +104,8 @@ impl PacketRuns {
         }
     }
 
-    /// Records that `bytes` bytes were written, and counts the packets of every completed run as sent.
+    /// Records that `bytes` bytes were written to the socket, and adds each fully written group of packets to the
+    /// metrics.
     fn advance(&mut self, mut bytes: usize, counters: &MqttMetrics) {
         while let Some((left, tally)) = self.0.front_mut() {
             if bytes < *left {
@@ -141,10 +143,9 @@ impl Output {
         self.ready.len() + self.deferred_bytes
     }
 
-    /// Reserves memory for one round of deliveries, or for the single large message reported to
-    /// [`Output::shrink_reservation`].
+    /// Reserves buffer memory for the next messages to send to the client. Returns `None` if no memory is available.
     ///
-    /// Returns `None` if no memory is available.
+    /// If a large message was reported to [`Output::shrink_reservation`], reserves for that message alone.
     pub fn reserve(&mut self) -> Option<OutputAllowance> {
         let allowance = self.try_reserve();
         self.retry_at = if allowance.is_none() { Some(Instant::now() + MEMORY_RETRY_DELAY) } else { None };
@@ -182,8 +183,8 @@ impl Output {
         self.retry_at().is_some()
     }
 
-    /// Shrinks the reservation to the buffered output. `needs` is the size of the next message if it exceeded the
-    /// allowance on its own.
+    /// Releases reserved memory that the buffered output does not use. `needs` is the size of the next message if it
+    /// was too large for the reservation.
     pub fn shrink_reservation(&mut self, needs: Option<usize>) {
         self.needed_bytes = needs;
         let beyond = self.bytes().saturating_sub(FREE_BYTES);
@@ -193,8 +194,8 @@ impl Output {
         self.drain_deadline = (beyond > 0).then(|| Instant::now() + DRAIN_TIMEOUT + Duration::from_secs(seconds));
     }
 
-    /// Queues a packet that confirms nothing durable, such as PINGRESP. It overtakes deferred replies, but not CONNACK
-    /// [MQTT-3.2.0-1].
+    /// Queues a packet that need not wait for a disk sync, such as PINGRESP. It overtakes deferred replies, but not
+    /// CONNACK [MQTT-3.2.0-1].
     pub fn push_immediate(&mut self, mut packet: Packet) -> Result<(), EncodeError> {
         if !self.connack_released {
             return self.push_ordered(std::slice::from_mut(&mut packet), None);

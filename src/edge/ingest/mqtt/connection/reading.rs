@@ -32,8 +32,10 @@ const READ_BYTES: usize = 64 << 10;
 /// Size up to which a partial packet needs no memory reservation, in bytes. Most clients' packets are smaller.
 pub(super) const INPUT_FREE_BYTES: usize = 4 << 10;
 
-/// Time in which a large packet must arrive, plus one second per KiB received, because it holds shared memory. Even a
-/// 9600 bit/s modem is fast enough.
+/// Base timeout for receiving a large packet, extended by one second per KiB received. It limits how long the packet
+/// occupies shared memory.
+///
+/// Even a 9600 bit/s modem is fast enough.
 const PACKET_TIME: Duration = Duration::from_secs(60);
 const PACKET_BYTES_PER_S: usize = 1 << 10;
 
@@ -64,7 +66,8 @@ const LOCK_HOLD_MAX: Duration = Duration::from_millis(2);
 /// much memory once decoded.
 const PACKETS_MAX: usize = 256;
 
-/// Decoded packets that are held back because the client exceeded its quota or its time under the broker's lock.
+/// Decoded packets whose processing is postponed because the client exceeded its rate limit or held the broker's lock
+/// for too long.
 pub struct ThrottledInput {
     /// Packets that have passed the quota check. They precede those in `packets`.
     metered: VecDeque<MeteredPacket>,

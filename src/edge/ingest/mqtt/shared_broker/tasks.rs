@@ -29,7 +29,7 @@ const TICK_MAX: Duration = Duration::from_secs(60);
 /// Bytes of records that compaction rewrites per lock acquisition, which takes a fraction of a millisecond.
 const COMPACTION_CHUNK_BYTES: usize = 64 << 10;
 
-/// Interval for checking whether a compaction that exceeded the disk limit would fit now.
+/// Interval for checking whether a journal compaction that failed for lack of disk space can be retried.
 const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum wait before retrying a compaction that exceeded the disk limit. Sizes are only estimates, and an SD card
@@ -125,8 +125,8 @@ impl SharedBroker {
         Ok(())
     }
 
-    /// Waits until another compaction is likely to fit the disk limit, because a failed attempt wastes a third of the
-    /// journal in writes.
+    /// Waits until a journal compaction is likely to have enough disk space, because each failed attempt needlessly
+    /// writes a third of the journal's size.
     async fn wait_until_compaction_fits(&self, refused: FailedCompaction) {
         let started = Instant::now();
         while started.elapsed() < COMPACTION_RETRY_MAX
@@ -158,14 +158,16 @@ impl SharedBroker {
     }
 }
 
-/// The live size and the disk limit, in bytes, at which a compaction failed for lack of space.
+/// The size of the broker's live state and the journal's disk limit, in bytes, when a compaction failed for lack of
+/// space.
 struct FailedCompaction {
     alive: u64,
     disk_limit: u64,
 }
 
 impl FailedCompaction {
-    /// Returns `true` if the live state has shrunk or the disk limit has grown by more than 1/32.
+    /// Returns `true` if the compaction is worth retrying: the state to rewrite has shrunk, or the disk limit has
+    /// grown, by more than 1/32.
     fn may_fit(&self, alive: u64, disk_limit: u64) -> bool {
         alive < self.alive - self.alive / 32 || disk_limit > self.disk_limit + self.disk_limit / 32
     }
