@@ -182,7 +182,7 @@ fn a_policy_can_veto_a_document() {
     );
     desk.write("policy.rego", "package tidegate\nallow := true\n");
     let err = desk.refused(&["check", "./good.toml", "--policy", "./policy.rego"]);
-    assert!(err.starts_with("tidegate: policy.rego: has no set \"deny\" in package tidegate; write: "), "{err}");
+    assert!(err.starts_with("tidegate: policy.rego: the policy has no set \"deny\" in package tidegate; start with "), "{err}");
 }
 
 #[test]
@@ -204,12 +204,12 @@ fn a_gateway_does_not_take_what_is_not_in_order() {
     let verify = || desk.refused(&["verify", "./out", "--config", "./edge.toml"]);
     sign("./stranger.key", &[]);
     assert!(
-        verify().contains(&format!("out: unknown-key: the configuration document is signed by {stranger_id} only"))
+        verify().contains(&format!("out: unknown-key: the configuration document is signed only by {stranger_id}"))
     );
     sign("./cloud.key", &[]);
     assert!(
         verify().contains(&format!(
-            "out: wrong-role: the configuration document is signed by {cloud_id}, a controller key"
+            "out: wrong-role: the configuration document is signed by {cloud_id}, which is a controller key"
         ))
     );
     sign("./anna.key", &["--expires", "2026-01-01T00:00:00Z"]);
@@ -218,7 +218,7 @@ fn a_gateway_does_not_take_what_is_not_in_order() {
     let json = fs::read_to_string(desk.path("out")).unwrap();
     desk.write("out", &json.replace("\"payload\":\"W", "\"payload\":\"X"));
     assert!(
-        verify().contains(&format!("out: bad-signature: the configuration document's signature by {anna_id} is wrong"))
+        verify().contains(&format!("out: bad-signature: the signature by {anna_id} does not match the configuration document"))
     );
     desk.write("out", &json[..100]);
     assert!(verify().contains("out is not a valid signed file: the envelope is invalid: the JSON input is truncated"));

@@ -183,7 +183,7 @@ mod tests {
     fn a_policy_that_says_nothing_lets_nothing_pass() {
         let read =
             |text: &str| DocumentPolicy::read("policy.rego", text).err().map(|e| e.to_string()).unwrap_or_default();
-        let no_deny = "policy.rego: has no set \"deny\" in package tidegate";
+        let no_deny = "policy.rego: the policy has no set \"deny\" in package tidegate";
         for (text, words) in [
             ("", "policy.rego: invalid Rego policy"),
             ("package tidegate\ndeny contains", "policy.rego: invalid Rego policy"),

@@ -68,7 +68,7 @@ async fn a_replay_has_exactly_what_was_stored_in_its_time() {
     broker.create_namespace("again/replays");
     broker.create_partitioned_topic("again/replays/copies", 3);
     let (code, text) = replay(&cloud, &["copy", "--node", "oven", "--to", &from, "--into", "again/replays/copies"]);
-    assert!(code == 0 && text.starts_with("199 of 398 events"), "{text}");
+    assert!(code == 0 && text.starts_with("copied 199 of 398 events"), "{text}");
     let copies = lines(&replay(&cloud, &["read", "--topic", "again/replays/copies"]).1);
     let seqs: Vec<_> = sorted(copies.clone()).iter().map(|copy| copy["seq"].as_u64().unwrap()).collect();
     assert_eq!(seqs, (1..200).collect::<Vec<_>>());

@@ -34,7 +34,7 @@ pub enum EventRejection {
     #[error("rollout {0} has no nodes; enroll some first")]
     Empty(RolloutId),
     /// A start event that is not the first event of the log.
-    #[error("the rollout log has already been started")]
+    #[error("duplicate start marker: only the first event of the rollout log can be one")]
     AlreadyStarted,
     #[error("the limit of {0} running rollouts is reached; abort one or wait (\"tidegate rollout list\" shows them)")]
     TooMany(usize),

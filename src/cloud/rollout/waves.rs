@@ -328,8 +328,8 @@ impl Rollout {
         }
     }
 
-    /// Returns whether enough nodes have succeeded but the wave's observation period has not started, which takes a
-    /// timestamped event from the leader.
+    /// Returns whether the wave's soak time should start now, because enough nodes have succeeded. The leader starts it
+    /// by appending a timestamped event.
     pub fn needs_soak_start(&self) -> bool {
         self.soak.enough && self.soak.since_ms.is_none() && self.stage == Stage::Running
     }

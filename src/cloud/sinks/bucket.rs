@@ -288,6 +288,6 @@ mod tests {
     fn a_refusal_is_told_in_the_server_s_words() {
         let xml = "<?xml version=\"1.0\"?><Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>";
         assert_eq!(parse_s3_error(xml), "AccessDenied: Access Denied");
-        assert_eq!(parse_s3_error("<html>"), "refused");
+        assert_eq!(parse_s3_error("<html>"), "request rejected");
     }
 }

@@ -80,7 +80,7 @@ impl Forms {
         self.each.iter().map(|(form, _)| usize::from(form.matches)).sum()
     }
 
-    /// Returns by how much adding `filter` would increase [`Self::matches`].
+    /// Returns how many more subscriptions a single message could match if the session also subscribed to `filter`.
     pub fn added_matches(&self, filter: Filter<'_>) -> usize {
         let form = Form::of(filter);
         if self.each.iter().any(|(known, _)| *known == form) { 0 } else { form.matches.into() }

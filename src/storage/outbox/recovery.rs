@@ -254,7 +254,7 @@ fn rebuild_window(
                     seen.push(names);
                 }
                 Err(e) => {
-                    tracing::warn!(store = segment.first, error = %e, "cannot read the IDs of stored events; repeats of them will not be deduplicated")
+                    tracing::warn!(store = segment.first, error = %e, "cannot read the IDs of stored events; resent events may be stored twice")
                 }
             }
             bytes += segment.disk;

@@ -157,7 +157,7 @@ struct UsageEntries {
 struct UsageEntry {
     name: Box<str>,
     bytes: u64,
-    /// This name's total over all segments of the lane.
+    /// Disk space that this device or sender uses in the whole lane, in bytes.
     total: Arc<AtomicU64>,
 }
 

@@ -31,8 +31,8 @@ pub use super::super::documents::EntryId;
 /// before the next is read.
 const PERMITS: u32 = 1000;
 
-/// Time without a message, before the end of a topic, after which the topic is reported as slow. A message fetched by
-/// position counts as gone after the same time.
+/// Timeout for the next message while a topic still has unread messages. After it, the topic is reported as slow, and a
+/// message requested by position is treated as deleted.
 const SLOW_AFTER: Duration = Duration::from_secs(5);
 
 /// Time without a message, before the end of a topic, after which the reader reconnects and resumes from its last

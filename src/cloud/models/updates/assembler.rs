@@ -65,7 +65,8 @@ impl UpdatePart {
 pub enum Step {
     /// Skip the part, because it is a duplicate or its update is closed.
     Skip,
-    /// The part is a manifest and opens its update. Holds the name of the update that was closed to make room, if any.
+    /// The message is a manifest, which starts a new model update. Contains the name of an older, unfinished update if
+    /// one had to be dropped to stay within the limit.
     Start(Option<String>),
     /// The part is the next piece of the file. Holds whether it is the last one.
     Data(bool),

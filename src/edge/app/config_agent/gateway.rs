@@ -49,8 +49,9 @@ pub trait Reconfigurable: Send + Sync + 'static {
         false
     }
 
-    /// Applies every change in `new` that needs no restart. Events are sent only to the `allowed` addresses. After an
-    /// error, the next configuration is applied in full.
+    /// Switches the running gateway to the configuration `new`, except for keys that need a restart.
+    ///
+    /// The uplink connects only to the `allowed` addresses. If this call fails, the next call applies every key again.
     fn apply(
         &mut self,
         new: EdgeConfig,

@@ -100,7 +100,6 @@ pub enum Effect {
     Answer(u64, Result<(), ReportError>),
     /// The link is up: both the inbox reader and the report producer are open.
     Connected,
-    /// One channel has been opened.
     Opened(LinkChannel),
     /// A channel failed and will be retried. `None` means all channels of one connection.
     Failed(Option<LinkChannel>, LinkError),

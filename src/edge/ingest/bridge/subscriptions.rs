@@ -33,7 +33,7 @@ pub struct SubscriptionPlan {
 }
 
 impl SubscriptionRecord {
-    /// Creates a handle to the record of `bridge` in `dir`, without reading it.
+    /// Locates the file in `dir` that lists the bridge's subscriptions at the remote broker. Does not read it yet.
     pub fn new(dir: &Path, bridge: &str, client_id: &str, url: &str, qos: u8) -> Self {
         Self { path: dir.join(bridge), session: format!("{url} {qos} {client_id}") }
     }

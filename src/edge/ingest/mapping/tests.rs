@@ -204,7 +204,7 @@ fn what_is_no_event_says_why() {
         (
             sent("a", "").with("specversion", "1.0").with("x", "1").with("x", "2").refused(),
             ReasonCode::PAYLOAD_FORMAT_INVALID,
-            "twice",
+            "duplicate extension attribute",
         ),
     ] {
         assert_eq!(unfit.reason(), reason, "{unfit}");
