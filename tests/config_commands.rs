@@ -57,12 +57,12 @@ impl ConfigWorkspace {
     }
 
     /// Writes a local configuration that trusts these keys.
-    fn gateway(&self, artefact: &str, controller: &str, root: &str) {
+    fn gateway(&self, artifact: &str, controller: &str, root: &str) {
         self.write(
             "edge.toml",
             &format!(
                 "[node]\nid = \"press-7\"\n[uplink]\npulsar = [\"pulsar://127.0.0.1\"]\ntoken = \"own-s3cret\"\n\
-                 [downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\n"
+                 [downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artifact}\"]\ncontroller_keys = [\"{controller}\"]\n"
             ),
         );
     }
@@ -182,7 +182,10 @@ fn a_policy_can_veto_a_document() {
     );
     desk.write("policy.rego", "package tidegate\nallow := true\n");
     let err = desk.refused(&["check", "./good.toml", "--policy", "./policy.rego"]);
-    assert!(err.starts_with("tidegate: policy.rego: the policy has no set \"deny\" in package tidegate; start with "), "{err}");
+    assert!(
+        err.starts_with("tidegate: policy.rego: the policy has no set \"deny\" in package tidegate; start with "),
+        "{err}"
+    );
 }
 
 #[test]
@@ -207,19 +210,17 @@ fn a_gateway_does_not_take_what_is_not_in_order() {
         verify().contains(&format!("out: unknown-key: the configuration document is signed only by {stranger_id}"))
     );
     sign("./cloud.key", &[]);
-    assert!(
-        verify().contains(&format!(
-            "out: wrong-role: the configuration document is signed by {cloud_id}, which is a controller key"
-        ))
-    );
+    assert!(verify().contains(&format!(
+        "out: wrong-role: the configuration document is signed by {cloud_id}, which is a controller key"
+    )));
     sign("./anna.key", &["--expires", "2026-01-01T00:00:00Z"]);
     assert!(verify().contains("out: expired: the configuration document expired at 2026-01-01T00:00:00Z"));
     sign("./anna.key", &[]);
     let json = fs::read_to_string(desk.path("out")).unwrap();
     desk.write("out", &json.replace("\"payload\":\"W", "\"payload\":\"X"));
-    assert!(
-        verify().contains(&format!("out: bad-signature: the signature by {anna_id} does not match the configuration document"))
-    );
+    assert!(verify().contains(&format!(
+        "out: bad-signature: the signature by {anna_id} does not match the configuration document"
+    )));
     desk.write("out", &json[..100]);
     assert!(verify().contains("out is not a valid signed file: the envelope is invalid: the JSON input is truncated"));
     desk.write("out", PRESS);

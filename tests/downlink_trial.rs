@@ -154,7 +154,7 @@ async fn what_nobody_may_assign_is_refused_and_reported_once() {
     let text = versioned(document, 9);
     let of = |node: &str, number: u64| assignment(node, number, Some(&text));
     let (central, keys) = (&site.central, &site.central.keys);
-    let signed = document_envelope(&text).signed_by(&keys.artefact);
+    let signed = document_envelope(&text).signed_by(&keys.artifact);
     let with = |assignment, document| InboxMessage { keyring: None, assignment, document: Some(document) }.encode();
     let mut expired = of(&name, 9);
     expired.expires_at = Some(in_seconds(-60));
@@ -164,11 +164,11 @@ async fn what_nobody_may_assign_is_refused_and_reported_once() {
         ("no-message", "no message at all".to_owned()),
         ("unsigned", with(of(&name, 9).to_envelope(), signed.clone())),
         ("unknown-key", with(of(&name, 9).to_envelope().signed_by(&stranger), signed.clone())),
-        ("wrong-role", with(of(&name, 9).to_envelope().signed_by(&keys.artefact), signed.clone())),
+        ("wrong-role", with(of(&name, 9).to_envelope().signed_by(&keys.artifact), signed.clone())),
         ("foreign-node", with(ours(of("another", 9)), signed.clone())),
         ("expired", with(ours(expired), signed.clone())),
         ("number-reused", with(ours(of(&name, good)), signed.clone())),
-        ("digest-mismatch", with(ours(of(&name, 9)), document_envelope("x = 1").signed_by(&keys.artefact))),
+        ("digest-mismatch", with(ours(of(&name, 9)), document_envelope("x = 1").signed_by(&keys.artifact))),
     ];
     for (reason, message) in messages {
         central.send(&name, message).await;

@@ -24,7 +24,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(60);
 
 /// Seed of the key that signs models.
-const ARTEFACT: u8 = 2;
+const ARTIFACT: u8 = 2;
 
 const SECTIONS: &str = r#"
 [[mapping]]
@@ -67,7 +67,7 @@ fn put(data: &Path, version: u64, model: &[u8]) {
     };
     fs::create_dir_all(&dir).unwrap();
     fs::write(dir.join("model"), model).unwrap();
-    fs::write(dir.join("manifest"), manifest.sign(&key(ARTEFACT)).unwrap().encode()).unwrap();
+    fs::write(dir.join("manifest"), manifest.sign(&key(ARTIFACT)).unwrap().encode()).unwrap();
 }
 
 /// Points a symlink at a version, as the model store does.
@@ -88,7 +88,7 @@ impl Gateway {
         let mqtt = SocketAddr::from(([127, 0, 0, 1], free_port()));
         let keys = format!(
             "[downlink]\nartifact_keys = [\"{}\"]\ncontroller_keys = [\"{}\"]\n",
-            key(ARTEFACT).public(),
+            key(ARTIFACT).public(),
             key(3).public()
         );
         let config =

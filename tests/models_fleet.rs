@@ -63,7 +63,7 @@ async fn many_gateways_fetch_a_model_from_one_broker_with_little_memory() {
     let mut nodes = tokio::task::spawn_blocking(move || start(&names, &rest)).await.unwrap();
     println!("{count} gateways started in {:.1} s", begun.elapsed().as_secs_f64());
 
-    let model = Version::new(&central.keys.artefact, "anomaly", 1, noise(1, MODEL_BYTES), &[]);
+    let model = Version::new(&central.keys.artifact, "anomaly", 1, noise(1, MODEL_BYTES), &[]);
     let client = client(&url).await;
     model.publish(&broker, &client, TENANT).await;
     for node in &nodes {

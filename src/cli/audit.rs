@@ -61,7 +61,8 @@ pub fn run(args: &AuditArgs) -> Result<(), CliError> {
 fn render(audit: &Value) -> String {
     let streams = audit["streams"].as_array().map(Vec::as_slice).unwrap_or_default();
     if streams.is_empty() {
-        return "no events have arrived yet\n".to_owned();
+        return "no matching events have arrived; if you named a gateway, check its name with `tidegate nodes`\n"
+            .to_owned();
     }
     let row = |stream: &Value| {
         let word = |key: &str| stream[key].as_str().unwrap_or("-").to_owned();
@@ -103,6 +104,6 @@ mod tests {
             line,
             ["press-7", "telemetry", "00ff", "20", "12", "5", "full,", "2", "thinned", "6", "1,3-4,6,8,…"]
         );
-        assert_eq!(render(&json!({ "streams": [] })), "no events have arrived yet\n");
+        assert!(render(&json!({ "streams": [] })).starts_with("no matching events have arrived; "));
     }
 }

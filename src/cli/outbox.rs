@@ -137,7 +137,7 @@ fn read_status(config: &EdgeConfig, data_dir: Option<&Path>) -> Result<Value, Cl
     let dir = data_dir.unwrap_or(&config.node.data_dir);
     if matches!(dir.try_exists(), Ok(false)) {
         let dir = dir.display();
-        let remedy = "an edge creates it on its first start, so check --data-dir or --config";
+        let remedy = "a gateway creates it on its first start, so check --data-dir or --config";
         return Err(CliError::usage(format!("the data directory {dir} does not exist; {remedy}")));
     }
     match inspect(dir) {

@@ -265,7 +265,7 @@ async fn partition_count_after(lane: partition_consumer::LaneContext, wait: Dura
         Ok(0) => Err(format!("topic {} does not exist or has no partitions; run `tidegate provision`", lane.topic)),
         Ok(partitions) => Ok(partitions),
         Err(e @ TopicError::Link(LinkError::Refused { .. })) => {
-            Err(format!("cannot look up topic {}: {e}; if it does not exist yet, run `tidegate provision`", lane.topic))
+            Err(format!("cannot look up topic {}: {e}", lane.topic))
         }
         Err(e) => Err(format!("cannot connect to {}: {e}", lane.pulsar.service)),
     }

@@ -39,7 +39,7 @@ impl Site {
              [[sink]]\nkind = \"files\"\ndir = {:?}\ncommit_after = \"50ms\"\n\n\
              [control]\ncontroller_key = {controller:?}\nartifact_keys = [\"{}\"]\n",
             dir.path().join("events"),
-            keys.artefact.public(),
+            keys.artifact.public(),
         );
         let cloud = Tidegate::start(binary, "cloud", &dir.path().join("cloud"), &cloud);
         let edge = format!(

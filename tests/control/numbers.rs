@@ -22,11 +22,11 @@ const NEXT: u8 = 12;
 const STOP: Duration = Duration::from_secs(60);
 
 fn gateway(site: &Site) -> Tidegate {
-    let [artefact, controller, root] = [1, CONTROLLER, 3].map(|n| key(n).public().to_string());
+    let [artifact, controller, root] = [1, CONTROLLER, 3].map(|n| key(n).public().to_string());
     let dir = site.dir.path().join("edge");
     let toml = format!(
         "[node]\nid = \"press-7\"\ndata_dir = {:?}\n\n[uplink]\npulsar = [\"{}\"]\ntenant = \"{}\"\n\n\
-         [downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\n",
+         [downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artifact}\"]\ncontroller_keys = [\"{controller}\"]\n",
         dir.join("data"),
         site.broker.service_url(),
         site.tenant,

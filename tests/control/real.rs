@@ -9,11 +9,11 @@ use crate::support::process::Tidegate;
 async fn a_real_gateway_keeps_a_good_document_and_takes_a_bad_one_back() {
     let site = Site::start("real", 1, "");
     site.wait_ready(0);
-    let [artefact, controller, root] = [1, 2, 3].map(|n| key(n).public().to_string());
+    let [artifact, controller, root] = [1, 2, 3].map(|n| key(n).public().to_string());
     let dir = site.dir.path().join("edge");
     let toml = format!(
         "[node]\nid = \"press-7\"\ndata_dir = {:?}\ngroups = [\"plant-7\"]\n\n[uplink]\npulsar = [\"{}\"]\ntenant = \"real\"\n\n\
-         [downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\ntrial_timeout = \"20s\"\n",
+         [downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artifact}\"]\ncontroller_keys = [\"{controller}\"]\ntrial_timeout = \"20s\"\n",
         dir.join("data"),
         site.broker.service_url(),
     );

@@ -31,7 +31,7 @@ pub fn key(n: u8) -> SecretKey {
     SecretKey::from_seed(&[n; 32]).unwrap()
 }
 
-const ARTEFACT: u8 = 1;
+const ARTIFACT: u8 = 1;
 const CONTROLLER: u8 = 2;
 const ROOT: u8 = 3;
 
@@ -45,13 +45,13 @@ impl Site {
         let public = |n: u8| vec![key(n).public().to_string()];
         let trust = TrustStore::new(&Downlink {
             root_keys: public(ROOT),
-            artifact_keys: public(ARTEFACT),
+            artifact_keys: public(ARTIFACT),
             controller_keys: public(CONTROLLER),
             ..Downlink::default()
         });
         let dir = tempfile::Builder::new().prefix("control-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let fleet = Fleet::start(&cluster, tenant, trust.unwrap());
-        for (name, n) in [("controller.key", CONTROLLER), ("anna.key", ARTEFACT), ("root.key", ROOT)] {
+        for (name, n) in [("controller.key", CONTROLLER), ("anna.key", ARTIFACT), ("root.key", ROOT)] {
             std::fs::write(dir.path().join(name), SecretKey::pem_of_seed(&[n; 32]).as_bytes()).unwrap();
         }
         let mut site =
@@ -65,11 +65,11 @@ impl Site {
     fn add_cloud(&mut self, n: usize) {
         let dir = self.dir.path().join(format!("cloud-{n}"));
         let (service, tenant, keys) = (self.broker.service_url(), &self.tenant, self.dir.path().join("controller.key"));
-        let (artefact, root) = (key(ARTEFACT).public().to_string(), key(ROOT).public().to_string());
+        let (artifact, root) = (key(ARTIFACT).public().to_string(), key(ROOT).public().to_string());
         let toml = format!(
             "[pulsar]\nservice = \"{service}\"\ntenant = \"{tenant}\"\n\n[[lane]]\nname = \"telemetry\"\n\n\
              [[sink]]\nkind = \"files\"\ndir = {:?}\n\n\
-             [control]\ncontroller_key = {keys:?}\nartifact_keys = [\"{artefact}\"]\nroot_keys = [\"{root}\"]\n{}\n",
+             [control]\ncontroller_key = {keys:?}\nartifact_keys = [\"{artifact}\"]\nroot_keys = [\"{root}\"]\n{}\n",
             dir.join("events"),
             self.extra,
         );
@@ -144,7 +144,7 @@ impl Site {
 
     /// Stores a document and returns its digest.
     pub fn store(&self, n: usize, text: &str) -> String {
-        let (status, answer) = self.ask(n, "POST", "/v1/documents", &signed(text, ARTEFACT));
+        let (status, answer) = self.ask(n, "POST", "/v1/documents", &signed(text, ARTIFACT));
         assert_eq!(status, 201, "{answer:#}");
         answer["sha256"].as_str().unwrap().to_owned()
     }

@@ -29,7 +29,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Twice the gateways' connections, because both ends may be under the same limit.
 const OPEN_FILES: u64 = 20_000;
 
-const ARTEFACT: u8 = 2;
+const ARTIFACT: u8 = 2;
 const CONTROLLER: u8 = 3;
 
 pub struct Site {
@@ -69,10 +69,10 @@ impl Site {
         let dir = tempfile::Builder::new().prefix("fleet-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         std::fs::write(dir.path().join("controller.key"), SecretKey::pem_of_seed(&[CONTROLLER; 32]).as_bytes())
             .unwrap();
-        let [artefact, controller] = [ARTEFACT, CONTROLLER].map(|n| key(n).public().to_string());
+        let [artifact, controller] = [ARTIFACT, CONTROLLER].map(|n| key(n).public().to_string());
         let toml = format!(
             "[pulsar]\nservice = \"{}\"\ntenant = \"{TENANT}\"\n\n[[lane]]\nname = \"telemetry\"\n\n\
-             [[sink]]\nkind = \"files\"\ndir = {:?}\n\n[control]\ncontroller_key = {:?}\nartifact_keys = [\"{artefact}\"]\n",
+             [[sink]]\nkind = \"files\"\ndir = {:?}\n\n[control]\ncontroller_key = {:?}\nartifact_keys = [\"{artifact}\"]\n",
             broker.service_url(),
             dir.path().join("events"),
             dir.path().join("controller.key"),
@@ -84,7 +84,7 @@ impl Site {
         let disks = disks.prefix("tidegate-fleet-");
         let disks = if memory.is_dir() { disks.tempdir_in(memory) } else { disks.tempdir() }.unwrap();
         let downlink = format!(
-            "[downlink]\nartifact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\ntrial_timeout = \"{confirm}s\"\n\
+            "[downlink]\nartifact_keys = [\"{artifact}\"]\ncontroller_keys = [\"{controller}\"]\ntrial_timeout = \"{confirm}s\"\n\
              health_command = [\"/bin/true\"]\nhealth_timeout = \"2s\"\n"
         );
         let place = FleetSettings::new(broker.service_url(), TENANT, downlink, disks.path());
@@ -146,7 +146,7 @@ impl Site {
     /// Pushes a document with this `http.max_batch` to all gateways.
     pub fn push(&self, id: &'static str, max_batch: usize, plan: &Value) -> Push {
         let text = format!("[http]\nmax_batch = {max_batch}\n[document]\nversion = {max_batch}\n");
-        let signed = Envelope::new(PayloadKind::Config, text.into_bytes()).signed_by(&key(ARTEFACT)).encode();
+        let signed = Envelope::new(PayloadKind::Config, text.into_bytes()).signed_by(&key(ARTIFACT)).encode();
         let at = Instant::now();
         let document = self.post("/v1/documents", &signed)["sha256"].clone();
         let order = json!({ "id": id, "document": document, "all": true, "plan": plan, "start": true });

@@ -63,7 +63,7 @@ impl Maker<'_> {
     }
 
     fn document(&self, text: &str) -> Envelope {
-        document_envelope(text).signed_by(&self.keys.artefact)
+        document_envelope(text).signed_by(&self.keys.artifact)
     }
 
     fn assigned(&self, text: &str) -> Assignment {
@@ -104,7 +104,7 @@ impl Maker<'_> {
         if let Some(document) = &mut assignment.document {
             document.sha256 = tidegate_fleet::artifact::Sha256Digest::of(&bytes);
         }
-        with(self.sign(&assignment), Some(Envelope::new(PayloadKind::Config, bytes).signed_by(&self.keys.artefact)))
+        with(self.sign(&assignment), Some(Envelope::new(PayloadKind::Config, bytes).signed_by(&self.keys.artifact)))
     }
 }
 
@@ -517,7 +517,7 @@ fn signatures() -> Vec<Entry> {
         ),
         message(
             "assignment-by-the-author",
-            |m| m.assigned_by(|a| a.signed_by(&m.keys.artefact)),
+            |m| m.assigned_by(|a| a.signed_by(&m.keys.artifact)),
             Becomes::Refused("wrong-role"),
         ),
         message("assignment-unsigned", |m| m.assigned_by(|a| a), Becomes::Refused("unsigned")),
@@ -547,7 +547,7 @@ fn keyring_by_a_stranger(m: &Maker<'_>) -> String {
         version: m.number,
         epoch: 0,
         issued_at: in_seconds(0),
-        artefact_keys: Vec::new(),
+        artifact_keys: Vec::new(),
         controller_keys: Vec::new(),
         revoked: vec![m.keys.controller.public().id()],
     };

@@ -31,11 +31,11 @@ impl Plant {
 
     fn add(&mut self) {
         let name = name(self.edges.len());
-        let [artefact, controller] = [TRUSTED, CONTROLLER].map(|n| key(n).public().to_string());
+        let [artifact, controller] = [TRUSTED, CONTROLLER].map(|n| key(n).public().to_string());
         let dir = self.dir(self.edges.len());
         let toml = format!(
             "[node]\nid = \"{name}\"\ndata_dir = {:?}\ngroups = [\"plant-7\"]\n\n[uplink]\npulsar = [\"{}\"]\n\
-             tenant = \"{}\"\n\n[downlink]\nartifact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\n\
+             tenant = \"{}\"\n\n[downlink]\nartifact_keys = [\"{artifact}\"]\ncontroller_keys = [\"{controller}\"]\n\
              trial_timeout = \"20s\"\n{}",
             dir.join("data"),
             self.site.broker.service_url(),
@@ -93,7 +93,7 @@ impl Plant {
         })
     }
 
-    /// The gateways in the order in which a roll-out reaches them.
+    /// The gateways in the order in which a rollout reaches them.
     fn line(&self, id: &str) -> Vec<usize> {
         let mut line: Vec<usize> = (0..self.edges.len()).collect();
         line.sort_by_key(|n| *blake3::hash(format!("{id}\0{}", name(*n)).as_bytes()).as_bytes());

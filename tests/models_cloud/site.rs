@@ -88,7 +88,7 @@ impl Site {
             status["control"]["reading"] == false && self.cloud.get("/v1/models").is_some()
         };
         while !is_read() {
-            assert!(begun.elapsed() < PATIENCE, "no catalogue\n{}", self.cloud.log_tail());
+            assert!(begun.elapsed() < PATIENCE, "no catalog\n{}", self.cloud.log_tail());
             std::thread::sleep(Duration::from_millis(30));
         }
     }

@@ -9,12 +9,12 @@ use crate::support::process::Tidegate;
 #[test]
 fn a_gateway_runs_what_it_was_assigned_and_the_cloud_knows() {
     let site = Site::start("models-whole", "");
-    let [artefact, controller] = [TRUSTED, CONTROLLER].map(|n| key(n).public().to_string());
+    let [artifact, controller] = [TRUSTED, CONTROLLER].map(|n| key(n).public().to_string());
     let dir = site.dir.path().join("edge");
     let toml = format!(
         "[node]\nid = \"press-7\"\ndata_dir = {:?}\ngroups = [\"plant-7\"]\n\n[uplink]\npulsar = [\"{}\"]\n\
          tenant = \"models-whole\"\n\n\
-         [downlink]\nartifact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\ntrial_timeout = \"20s\"\n",
+         [downlink]\nartifact_keys = [\"{artifact}\"]\ncontroller_keys = [\"{controller}\"]\ntrial_timeout = \"20s\"\n",
         dir.join("data"),
         site.broker.service_url(),
     );

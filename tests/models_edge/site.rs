@@ -56,7 +56,7 @@ impl Site {
     }
 
     pub fn version(&self, name: &str, version: u64, file: Vec<u8>, kept: &[&Version]) -> Version {
-        Version::new(&self.central.keys.artefact, name, version, file, kept)
+        Version::new(&self.central.keys.artifact, name, version, file, kept)
     }
 
     /// Returns the outcome, reason and detail of each report for this assignment and version.

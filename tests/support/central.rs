@@ -26,7 +26,7 @@ pub const PATIENCE: Duration = Duration::from_secs(120);
 /// The signing key for each role.
 pub struct Keys {
     pub root: SecretKey,
-    pub artefact: SecretKey,
+    pub artifact: SecretKey,
     pub controller: SecretKey,
 }
 
@@ -38,15 +38,15 @@ pub fn key(n: u8) -> SecretKey {
 impl Keys {
     /// Returns the keys that all test gateways trust.
     pub fn usual() -> Self {
-        Self { root: key(1), artefact: key(2), controller: key(3) }
+        Self { root: key(1), artifact: key(2), controller: key(3) }
     }
 
     /// `[downlink]` of a gateway that trusts these keys.
     pub fn trusted(&self, confirm: &str) -> String {
-        let [root, artefact, controller] =
-            [&self.root, &self.artefact, &self.controller].map(|key| key.public().to_string());
+        let [root, artifact, controller] =
+            [&self.root, &self.artifact, &self.controller].map(|key| key.public().to_string());
         format!(
-            "[downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artefact}\"]\ncontroller_keys = [\"{controller}\"]\n\
+            "[downlink]\nroot_keys = [\"{root}\"]\nartifact_keys = [\"{artifact}\"]\ncontroller_keys = [\"{controller}\"]\n\
              trial_timeout = \"{confirm}\"\n"
         )
     }
@@ -187,7 +187,7 @@ impl Central {
         InboxMessage {
             keyring: None,
             assignment: assignment.to_envelope().signed_by(&self.keys.controller),
-            document: text.map(|text| document_envelope(&text).signed_by(&self.keys.artefact)),
+            document: text.map(|text| document_envelope(&text).signed_by(&self.keys.artifact)),
         }
     }
 
@@ -202,7 +202,7 @@ impl Central {
             version,
             epoch: 0,
             issued_at: in_seconds(0),
-            artefact_keys: Vec::new(),
+            artifact_keys: Vec::new(),
             controller_keys: Vec::new(),
             revoked: revoked.iter().map(|key| key.public().id()).collect(),
         };

@@ -86,7 +86,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         version: args.version,
         epoch: args.epoch,
         issued_at: Timestamp::from_unix_ms(Clock::system().unix_ms() / 1000 * 1000),
-        artefact_keys: keys("--artifact-key", &args.artifact_key)?,
+        artifact_keys: keys("--artifact-key", &args.artifact_key)?,
         controller_keys: keys("--controller-key", &args.controller_key)?,
         revoked: revoked.map_err(|e| CliError::usage(format!("--revoke: {e}")))?,
     };

@@ -89,7 +89,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     }
     let bytes = stored["pack"]["bytes"].as_u64().unwrap_or(0);
     Ok(format!(
-        "model {} version {} is published: {} of {} bytes are new\n",
+        "model {} version {} is published: sent a pack of {} bytes for a file of {} bytes\n",
         args.name, stored["version"], bytes, stored["size"]
     ))
 }

@@ -211,9 +211,9 @@ mod tests {
         SecretKey::from_seed(&[n; 32]).unwrap()
     }
 
-    fn trusting(artefact: u8, root: u8) -> Documents {
+    fn trusting(artifact: u8, root: u8) -> Documents {
         let downlink = Downlink {
-            artifact_keys: vec![key(artefact).public().to_string()],
+            artifact_keys: vec![key(artifact).public().to_string()],
             root_keys: vec![key(root).public().to_string()],
             ..Downlink::default()
         };
@@ -250,11 +250,11 @@ mod tests {
     #[test]
     fn a_keyring_adds_keys_and_takes_them_away() {
         let mut documents = trusting(1, 9);
-        let ring = |version, artefact: Vec<u8>, revoked: Vec<u8>| Keyring {
+        let ring = |version, artifact: Vec<u8>, revoked: Vec<u8>| Keyring {
             version,
             epoch: 0,
             issued_at: Timestamp::from_unix_ms(0),
-            artefact_keys: artefact.into_iter().map(|n| key(n).public().clone()).collect(),
+            artifact_keys: artifact.into_iter().map(|n| key(n).public().clone()).collect(),
             controller_keys: Vec::new(),
             revoked: revoked.into_iter().map(|n| key(n).public().id()).collect(),
         };

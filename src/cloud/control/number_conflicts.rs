@@ -166,7 +166,7 @@ mod tests {
                 version,
                 epoch,
                 issued_at: Timestamp::from_unix_ms(0),
-                artefact_keys: vec![],
+                artifact_keys: vec![],
                 controller_keys: vec![],
                 revoked: vec![],
             };

@@ -113,12 +113,12 @@ mod tests {
         SecretKey::from_seed(&[n; 32]).unwrap()
     }
 
-    fn keyring(version: u64, artefact: &[u8], revoked: &[u8]) -> Envelope {
+    fn keyring(version: u64, artifact: &[u8], revoked: &[u8]) -> Envelope {
         let keyring = Keyring {
             version,
             epoch: 0,
             issued_at: Timestamp::from_unix_ms(0),
-            artefact_keys: artefact.iter().map(|n| key(*n).public().clone()).collect(),
+            artifact_keys: artifact.iter().map(|n| key(*n).public().clone()).collect(),
             controller_keys: Vec::new(),
             revoked: revoked.iter().map(|n| key(*n).public().id()).collect(),
         };
@@ -192,7 +192,7 @@ mod tests {
                 version,
                 epoch,
                 issued_at: Timestamp::from_unix_ms(0),
-                artefact_keys: Vec::new(),
+                artifact_keys: Vec::new(),
                 controller_keys: named.iter().map(|key| key.public().clone()).collect(),
                 revoked: revoked.iter().map(|key| key.public().id()).collect(),
             };

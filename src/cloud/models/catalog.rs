@@ -181,51 +181,51 @@ mod tests {
 
     #[test]
     fn the_first_of_a_version_counts_and_no_lower_one_after_it() {
-        let mut catalogue = Catalog::default();
-        assert_eq!(catalogue.apply(&event("a", 2, "anna")).unwrap().by, "anna");
+        let mut catalog = Catalog::default();
+        assert_eq!(catalog.apply(&event("a", 2, "anna")).unwrap().by, "anna");
         for again in [1, 2] {
-            let void = catalogue.apply(&event("a", again, "bert"));
+            let void = catalog.apply(&event("a", again, "bert"));
             assert_eq!(
                 void,
                 Err(CatalogRejection::NotHigher { name: ModelName::parse("a").unwrap(), version: again, highest: 2 })
             );
         }
-        assert_eq!(catalogue.apply(b"{}"), Err(CatalogRejection::Unreadable));
-        assert_eq!(catalogue.apply(&event("b", 1, "bert")).unwrap().by, "bert");
+        assert_eq!(catalog.apply(b"{}"), Err(CatalogRejection::Unreadable));
+        assert_eq!(catalog.apply(&event("b", 1, "bert")).unwrap().by, "bert");
         let name = ModelName::parse("a").unwrap();
-        assert_eq!(catalogue.get(&name, 2).map(|known| known.by.as_str()), Some("anna"));
-        let names = |after| catalogue.models(after).map(|(v, _)| v.manifest.name.to_string()).collect::<Vec<_>>();
+        assert_eq!(catalog.get(&name, 2).map(|known| known.by.as_str()), Some("anna"));
+        let names = |after| catalog.models(after).map(|(v, _)| v.manifest.name.to_string()).collect::<Vec<_>>();
         assert_eq!((names(None), names(Some("a"))), (vec!["a".to_owned(), "b".to_owned()], vec!["b".to_owned()]));
     }
 
     #[test]
     fn memory_is_bounded_and_a_forgotten_version_does_not_come_again() {
-        let (mut catalogue, name) = (Catalog::default(), ModelName::parse("a").unwrap());
+        let (mut catalog, name) = (Catalog::default(), ModelName::parse("a").unwrap());
         let many = VERSIONS_MAX as u64 + 5;
         for version in 1..=many {
-            catalogue.apply(&event("a", version, "anna")).unwrap();
+            catalog.apply(&event("a", version, "anna")).unwrap();
         }
-        assert_eq!(catalogue.versions(&name).unwrap().count(), VERSIONS_MAX);
-        assert!(catalogue.get(&name, 5).is_none() && catalogue.get(&name, 6).is_some());
-        assert!(catalogue.apply(&event("a", 5, "anna")).is_err());
+        assert_eq!(catalog.versions(&name).unwrap().count(), VERSIONS_MAX);
+        assert!(catalog.get(&name, 5).is_none() && catalog.get(&name, 6).is_some());
+        assert!(catalog.apply(&event("a", 5, "anna")).is_err());
         for n in 1..MODELS_MAX {
-            catalogue.apply(&event(&format!("m{n}"), 1, "anna")).unwrap();
+            catalog.apply(&event(&format!("m{n}"), 1, "anna")).unwrap();
         }
-        assert_eq!(catalogue.apply(&event("one-more", 1, "anna")), Err(CatalogRejection::TooMany));
+        assert_eq!(catalog.apply(&event("one-more", 1, "anna")), Err(CatalogRejection::TooMany));
     }
 
     #[test]
     fn the_newest_versions_are_kept_and_the_parent() {
-        let mut catalogue = Catalog::default();
+        let mut catalog = Catalog::default();
         for version in 1..=9 {
-            catalogue.apply(&event("a", version, "anna")).unwrap();
+            catalog.apply(&event("a", version, "anna")).unwrap();
         }
         let manifest = |parent| {
-            let what = catalogue.get(&ModelName::parse("a").unwrap(), 9).unwrap().manifest.clone();
+            let what = catalog.get(&ModelName::parse("a").unwrap(), 9).unwrap().manifest.clone();
             Manifest { version: 10, parent, ..what }
         };
         let kept =
-            |parent| catalogue.delta_bases(&manifest(parent), 3).iter().map(|v| v.manifest.version).collect::<Vec<_>>();
+            |parent| catalog.delta_bases(&manifest(parent), 3).iter().map(|v| v.manifest.version).collect::<Vec<_>>();
         assert_eq!(kept(None), [9, 8, 7]);
         assert_eq!(kept(Some(8)), [9, 8, 7]);
         assert_eq!(kept(Some(2)), [9, 8, 7, 2]);

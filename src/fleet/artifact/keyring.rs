@@ -43,7 +43,8 @@ pub struct Keyring {
     pub issued_at: Timestamp,
     /// Keys that may sign documents, in addition to those in the gateway's local configuration.
     #[serde(default)]
-    pub artefact_keys: Vec<PublicKey>,
+    #[serde(rename = "artefact_keys")] // the signed format keeps this spelling
+    pub artifact_keys: Vec<PublicKey>,
     /// Keys that may sign assignments, in addition to those in the gateway's local configuration.
     #[serde(default)]
     pub controller_keys: Vec<PublicKey>,
@@ -73,7 +74,7 @@ impl Keyring {
             return Err(malformed(format!("its epoch is {}, expected 0 to {NUMBER_MAX}", read.epoch)));
         }
         for (what, found, max) in [
-            ("artefact_keys", read.artefact_keys.len(), KEYS_MAX),
+            ("artefact_keys", read.artifact_keys.len(), KEYS_MAX),
             ("controller_keys", read.controller_keys.len(), KEYS_MAX),
             ("revoked", read.revoked.len(), REVOKED_MAX),
         ] {

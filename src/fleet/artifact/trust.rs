@@ -124,7 +124,7 @@ impl TrustStore {
     pub fn keys(&self, role: Role) -> impl Iterator<Item = &PublicKey> {
         let added = self.keyring.as_ref().map(|keyring| match role {
             Role::Root => &[],
-            Role::Artifact => keyring.artefact_keys.as_slice(),
+            Role::Artifact => keyring.artifact_keys.as_slice(),
             Role::Controller => keyring.controller_keys.as_slice(),
         });
         let configured = match role {

@@ -215,22 +215,22 @@ const CASES: u32 = 1500;
 
 #[test]
 fn whatever_happens_waves_hold_numbers_grow_and_it_ends() {
-    count("roll-out, whatever happens", cases(CASES), whatever_happens);
+    count("rollout, whatever happens", cases(CASES), whatever_happens);
 }
 
 #[test]
 fn a_roll_out_ends_although_every_decision_is_the_last_of_its_controller() {
-    count("roll-out, controllers die", cases(CASES), controllers_die);
+    count("rollout, controllers die", cases(CASES), controllers_die);
 }
 
 #[test]
 fn a_wave_ends_when_it_has_soaked_whatever_the_clocks_show() {
-    count("roll-out, clocks are wrong", cases(CASES), clocks_are_wrong);
+    count("rollout, clocks are wrong", cases(CASES), clocks_are_wrong);
 }
 
 #[test]
 fn a_bad_push_stops_in_its_first_wave() {
-    count("roll-out, a bad push", cases(CASES), a_bad_push);
+    count("rollout, a bad push", cases(CASES), a_bad_push);
 }
 
 proptest! {

@@ -214,7 +214,7 @@ impl Model {
             return;
         }
         self.waves.insert(id.clone(), wave);
-        assert!(changed.is_empty() || progress.paused.is_none(), "a paused roll-out exposes nobody");
+        assert!(changed.is_empty() || progress.paused.is_none(), "a paused rollout exposes nobody");
         for node in changed {
             assert!(self.members.get(id).is_some_and(|m| m.contains(node)));
             let is_new = self.exposed.entry(id.clone()).or_default().insert(node.clone());

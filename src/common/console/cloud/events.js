@@ -17,7 +17,7 @@ export function events(view, _, query) {
     h(
       "section",
       { "aria-labelledby": "events-title" },
-      h("h2", { id: "events-title" }, "Live events ", h("small", {}, `the last ${ROWS_MAX}, newest first; filters must match exactly`)),
+      h("h2", { id: "events-title" }, "Live events ", h("small", {}, `up to ${ROWS_MAX} since this page was opened, newest first; filters must match exactly`)),
       h("form", { class: "tools", id: "filter", role: "search" }, field("node", "Gateway"), field("device", "Device"), field("type", "Type"), field("lane", "Lane"), h("button", {}, "Filter"), h("button", { type: "button", id: "pause", "aria-pressed": "false" }, "Pause")),
       h("p", {}, h("span", { id: "listening", role: "status" }), h("span", { id: "pace" })),
       h("ol", { class: "log", id: "log", "aria-label": "Events" }),

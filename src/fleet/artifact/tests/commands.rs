@@ -30,7 +30,7 @@ fn a_command_is_taken_from_a_controller_key_alone() {
     assert_eq!(judged(envelope.clone().signed_by(&key(CONTROLLER))), Ok(command()));
     for (signed, code) in [
         (envelope.clone(), "unsigned"),
-        (envelope.clone().signed_by(&key(ARTEFACT)), "wrong-role"),
+        (envelope.clone().signed_by(&key(ARTIFACT)), "wrong-role"),
         (envelope.clone().signed_by(&key(STRANGER)), "unknown-key"),
     ] {
         assert_eq!(judged(signed).unwrap_err().code(), code);

@@ -69,7 +69,7 @@ fn secret_keys_are_plain_pkcs_8() {
 fn nothing_secret_is_shown() {
     let key = key(7);
     assert_eq!(format!("{key:?}"), format!("SecretKey({})", key.public().id()));
-    let envelope = signed_document("[uplink]\ntoken = \"s3cret\"\n[document]\nversion = 1", ARTEFACT);
+    let envelope = signed_document("[uplink]\ntoken = \"s3cret\"\n[document]\nversion = 1", ARTIFACT);
     let verified = trust().verify(envelope.clone(), PayloadKind::Config).unwrap();
     let document = acceptance::verify_document(envelope.clone(), &trust(), None).unwrap();
     let shown = format!("{envelope:?} {verified:?} {document:?}");
@@ -80,7 +80,7 @@ fn nothing_secret_is_shown() {
 
 #[test]
 fn both_alphabets_of_base64_are_read_and_no_mixture() {
-    let envelope = signed_document("\u{3ff}\u{3ff}~~???>>>", ARTEFACT);
+    let envelope = signed_document("\u{3ff}\u{3ff}~~???>>>", ARTIFACT);
     let json = envelope.encode();
     assert!(json.contains('+') && json.contains('/'), "{json}");
     let (head, payload) = json.split_once("\"payload\":\"").unwrap();
@@ -137,12 +137,12 @@ fn the_largest_document_fits_into_a_message() {
     let mut assigned = assignment(1, Some(&text), 1);
     assigned.reason = "\u{10ffff}".repeat(128);
     largest.assignment = assigned.to_envelope().signed_by(&key(CONTROLLER));
-    largest.document = Some(signed_document(&text, ARTEFACT));
+    largest.document = Some(signed_document(&text, ARTIFACT));
     let keyring = Keyring {
         version: 1,
         epoch: 0,
         issued_at: at(0),
-        artefact_keys: vec![key(4).public().clone(); keyring::KEYS_MAX],
+        artifact_keys: vec![key(4).public().clone(); keyring::KEYS_MAX],
         controller_keys: vec![key(5).public().clone(); keyring::KEYS_MAX],
         revoked: vec![key(6).public().id(); keyring::REVOKED_MAX],
     };

@@ -47,7 +47,7 @@ fn keyring(version: u64, epoch: u64, controller: u8, revoked: Option<u8>) -> Env
         version,
         epoch,
         issued_at: at(0),
-        artefact_keys: vec![],
+        artifact_keys: vec![],
         controller_keys: vec![key(controller).public().clone()],
         revoked: revoked.iter().map(|n| key(*n).public().id()).collect(),
     };

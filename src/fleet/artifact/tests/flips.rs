@@ -11,7 +11,7 @@ fn whole() -> (Vec<u8>, TrustStore, DesiredState, TrustStore) {
         version: 5,
         epoch: 0,
         issued_at: at(1_800_000_000),
-        artefact_keys: vec![key(12).public().clone()],
+        artifact_keys: vec![key(12).public().clone()],
         controller_keys: vec![key(13).public().clone()],
         revoked: vec![key(14).public().id()],
     };
@@ -87,7 +87,7 @@ proptest! {
         kind in 0_usize..3,
     ) {
         let kind = PayloadKind::ALL[kind];
-        let right = [ARTEFACT, CONTROLLER, ROOT][PayloadKind::ALL.iter().position(|k| *k == kind).unwrap()];
+        let right = [ARTIFACT, CONTROLLER, ROOT][PayloadKind::ALL.iter().position(|k| *k == kind).unwrap()];
         let good = Envelope::new(kind, payload.clone()).signed_by(&key(right));
         prop_assert!(trust().verify(good.clone(), kind).is_ok());
         for wrong in PayloadKind::ALL.into_iter().filter(|wrong| *wrong != kind) {

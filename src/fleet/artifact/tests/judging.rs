@@ -14,7 +14,7 @@ fn a_message_in_order_is_offered() {
     assert_eq!(offer.accepted.number, 4);
     let document = offer.document.unwrap();
     assert_eq!((document.text.as_str(), document.version), (super::document(4).as_str(), 4));
-    assert_eq!(document.signer, key(ARTEFACT).public().id());
+    assert_eq!(document.signer, key(ARTIFACT).public().id());
     // A return to the local configuration has no document, and an attached one is ignored.
     let mut back = message(5);
     back.assignment = assignment(5, None, 0).to_envelope().signed_by(&key(CONTROLLER));
@@ -39,8 +39,8 @@ fn each_refusal_says_the_thing_the_reason_and_the_way_out() {
         keyring: None,
     };
     let (own, revoking) = (
-        key(ARTEFACT).public().id(),
-        Downlink { revoked: vec![key(ARTEFACT).public().id().to_string()], ..downlink() },
+        key(ARTIFACT).public().id(),
+        Downlink { revoked: vec![key(ARTIFACT).public().id().to_string()], ..downlink() },
     );
     let revoking = TrustStore::new(&revoking).unwrap();
     let swapped = InboxMessage { document: message(3).document, ..message(4) };
@@ -90,26 +90,26 @@ fn each_refusal_says_the_thing_the_reason_and_the_way_out() {
         (swapped, plain, "digest-mismatch", "but the assignment expects".to_owned()),
         (missing, plain, "document-missing", "document version 4 is missing from the inbox message".to_owned()),
         (
-            with_document(&document(3), ARTEFACT, 4),
+            with_document(&document(3), ARTIFACT, 4),
             plain,
             "version-mismatch",
             "has version 3, but the assignment expects 4".to_owned(),
         ),
-        (with_document("[log]\n", ARTEFACT, 4), plain, "document-unreadable", "no [document] version".to_owned()),
+        (with_document("[log]\n", ARTIFACT, 4), plain, "document-unreadable", "no [document] version".to_owned()),
         (
-            with_document("[log\n", ARTEFACT, 4),
+            with_document("[log\n", ARTIFACT, 4),
             plain,
             "document-unreadable",
             "document:1:5: is not valid TOML".to_owned(),
         ),
         (
-            with_document("[document]\nversion = 0\n", ARTEFACT, 4),
+            with_document("[document]\nversion = 0\n", ARTIFACT, 4),
             plain,
             "document-unreadable",
             "document:2:11: document.version: 0 is out of range".to_owned(),
         ),
         (
-            with_document(expired, ARTEFACT, 4),
+            with_document(expired, ARTIFACT, 4),
             plain,
             "expired",
             "the configuration document expired at 2026-01-01T00:00:00Z (the time is now 2027-01-15T08:00:00Z)"
@@ -121,7 +121,7 @@ fn each_refusal_says_the_thing_the_reason_and_the_way_out() {
         assert!(refusal.to_string().contains(&words), "{refusal}\n{words}");
     }
     // Expiry is not checked when the clock is untrusted.
-    assert!(judged(&with_document(expired, ARTEFACT, 4), &VerifyContext { now: None, ..plain }).is_ok());
+    assert!(judged(&with_document(expired, ARTIFACT, 4), &VerifyContext { now: None, ..plain }).is_ok());
 }
 
 #[test]
@@ -179,7 +179,7 @@ struct PushScenario {
 
 fn pushed() -> impl Strategy<Value = PushScenario> {
     let mostly = |right: u8| prop_oneof![6 => Just(right), 1 => Just(STRANGER), 1 => 1_u8..4];
-    let base = (1_u64..6, any::<bool>(), prop::bool::weighted(0.9), mostly(CONTROLLER), mostly(ARTEFACT));
+    let base = (1_u64..6, any::<bool>(), prop::bool::weighted(0.9), mostly(CONTROLLER), mostly(ARTIFACT));
     let rest = (
         prop::option::weighted(0.3, 0_i64..10),
         prop::option::weighted(0.7, 0_i64..10),
@@ -213,7 +213,7 @@ impl PushScenario {
             && self.number > last
             && !over
             && !self.changed
-            && self.signed_by == ARTEFACT
+            && self.signed_by == ARTIFACT
     }
 }
 

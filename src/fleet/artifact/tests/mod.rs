@@ -22,14 +22,14 @@ fn text(n: u8) -> String {
 }
 
 const ROOT: u8 = 1;
-const ARTEFACT: u8 = 2;
+const ARTIFACT: u8 = 2;
 const CONTROLLER: u8 = 3;
 const STRANGER: u8 = 9;
 
 fn downlink() -> Downlink {
     Downlink {
         root_keys: vec![text(ROOT)],
-        artifact_keys: vec![text(ARTEFACT)],
+        artifact_keys: vec![text(ARTIFACT)],
         controller_keys: vec![text(CONTROLLER)],
         revoked: vec![],
         ..Downlink::default()
@@ -72,7 +72,7 @@ fn message(number: u64) -> InboxMessage {
     InboxMessage {
         keyring: None,
         assignment: assignment(number, Some(&text), number).to_envelope().signed_by(&key(CONTROLLER)),
-        document: Some(signed_document(&text, ARTEFACT)),
+        document: Some(signed_document(&text, ARTIFACT)),
     }
 }
 

@@ -16,7 +16,7 @@ struct KeyringSpec {
     version: u64,
     epoch: u64,
     root: u8,
-    artefact: BTreeSet<u8>,
+    artifact: BTreeSet<u8>,
     controller: BTreeSet<u8>,
     revoked: BTreeSet<u8>,
 }
@@ -28,7 +28,7 @@ impl KeyringSpec {
             version: self.version,
             epoch: self.epoch,
             issued_at: at(0),
-            artefact_keys: public(&self.artefact),
+            artifact_keys: public(&self.artifact),
             controller_keys: public(&self.controller),
             revoked: self.revoked.iter().map(|n| key(*n).public().id()).collect(),
         };
@@ -38,14 +38,14 @@ impl KeyringSpec {
 
 fn ring() -> impl Strategy<Value = KeyringSpec> {
     let some = || prop::collection::btree_set(prop::sample::select(KEYS.to_vec()), 0..3);
-    let root = prop_oneof![4 => Just(ROOTS[0]), 4 => Just(ROOTS[1]), 1 => Just(20), 1 => Just(ARTEFACT)];
+    let root = prop_oneof![4 => Just(ROOTS[0]), 4 => Just(ROOTS[1]), 1 => Just(20), 1 => Just(ARTIFACT)];
     let revoked = prop::collection::btree_set(prop::sample::select(vec![1, 2, 3, 4, 5, 6, 11]), 0..3);
     (1_u64..6, 0_u64..3, root, some(), some(), revoked).prop_map(
-        |(version, epoch, root, artefact, controller, revoked)| KeyringSpec {
+        |(version, epoch, root, artifact, controller, revoked)| KeyringSpec {
             version,
             epoch,
             root,
-            artefact,
+            artifact,
             controller,
             revoked,
         },
@@ -68,7 +68,7 @@ impl Model {
             |keys: fn(&KeyringSpec) -> &BTreeSet<u8>| self.ring.as_ref().is_some_and(|ring| keys(ring).contains(&n));
         let listed = match kind {
             PayloadKind::Keyring => ROOTS.contains(&n),
-            PayloadKind::Config => n == ARTEFACT || added(|ring| &ring.artefact),
+            PayloadKind::Config => n == ARTIFACT || added(|ring| &ring.artifact),
             PayloadKind::Assignment | PayloadKind::Command => n == CONTROLLER || added(|ring| &ring.controller),
         };
         listed && !self.is_revoked(n)
@@ -123,7 +123,7 @@ proptest! {
 }
 
 fn keyring(version: u64) -> Keyring {
-    Keyring { version, epoch: 0, issued_at: at(0), artefact_keys: vec![], controller_keys: vec![], revoked: vec![] }
+    Keyring { version, epoch: 0, issued_at: at(0), artifact_keys: vec![], controller_keys: vec![], revoked: vec![] }
 }
 
 /// A keyring that replaces a stolen controller key takes effect immediately, even if it arrives with an assignment
@@ -167,7 +167,7 @@ fn a_keyring_counts_before_the_assignment_that_it_came_with() {
 fn a_keyring_has_bounds() {
     let refused =
         |ring: Keyring| trust().with_keyring(ring.to_envelope().signed_by(&key(ROOT))).unwrap_err().to_string();
-    let many = Keyring { artefact_keys: vec![key(4).public().clone(); keyring::KEYS_MAX + 1], ..keyring(1) };
+    let many = Keyring { artifact_keys: vec![key(4).public().clone(); keyring::KEYS_MAX + 1], ..keyring(1) };
     assert!(refused(many).contains("artefact_keys list has 65 entries, the limit is 64"));
     assert!(refused(keyring(0)).contains("version is 0"));
     let own = Keyring { revoked: vec![key(ROOT).public().id()], ..keyring(1) };
