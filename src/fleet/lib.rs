@@ -2,6 +2,7 @@
 //! rollout plans.
 
 pub mod artifact;
+pub mod assignment_number;
 pub mod chunks;
 pub mod delta;
 pub mod gates;
@@ -9,7 +10,6 @@ pub mod hash;
 pub mod index;
 pub mod manifest;
 pub mod names;
-pub mod number;
 pub mod pack;
 pub mod plan;
 pub mod reason;

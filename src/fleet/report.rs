@@ -16,7 +16,7 @@ use base64::engine::general_purpose::STANDARD;
 use super::artifact::envelope::pae;
 use super::artifact::model::ModelName;
 use super::artifact::{PublicKey, SecretKey, Sha256Digest};
-use super::number::{AssignmentNumber, is_zero};
+use super::assignment_number::{AssignmentNumber, is_zero};
 
 /// The DSSE payload type under which a node signs its reports.
 pub const MEDIA_TYPE: &str = "application/vnd.tidegate.report.v1+json";

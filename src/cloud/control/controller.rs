@@ -16,7 +16,7 @@ use crate::rollout::{
     Assignment, Author, BATCH_MAX, EventKind, EventRejection, NodeId, NodeVerdict, RolloutId, TargetDigest, UnixMs,
     Verdict, VerdictModel,
 };
-use tidegate_fleet::number::AssignmentNumber;
+use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::report::MODELS_NOT_STORED;
 
 /// Interval at which the rollout controller processes gateway reports. Gateways of one wave respond within this time,

@@ -7,7 +7,7 @@ use super::super::rollout::{self, NodeId, Verdict, VerdictModel};
 use super::reports::ReportRejection;
 use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
 use tidegate_fleet::artifact::{Mode, Sha256Digest};
-use tidegate_fleet::number::AssignmentNumber;
+use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::reason::ConfigFailureReason;
 use tidegate_fleet::report::{
     GatewayReport, LaneBacklog, ModelOutcome, ModelStatus, Outcome, ReportBody, RunningConfig,

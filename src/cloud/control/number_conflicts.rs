@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::state::{ControlState, artifact};
 use crate::rollout::{NodeId, RAISED_MAX};
-use tidegate_fleet::number::AssignmentNumber;
+use tidegate_fleet::assignment_number::AssignmentNumber;
 
 /// Time to wait before flagging a gateway that reports an assignment number unknown to this cloud. Reports and log
 /// events use separate topics and connections, so a report can be read before its event.

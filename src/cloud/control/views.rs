@@ -15,7 +15,7 @@ use crate::rollout::{Assignment, Audience, NodeId, Progress, RolloutId, RolloutP
 use tidegate_common::event::Timestamp;
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{ModelAssignment, Sha256Digest};
-use tidegate_fleet::number::AssignmentNumber;
+use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::report::{LaneBacklog, ModelOutcome, ModelStatus, Outcome, RunningConfig};
 
 /// Maximum in-memory size of one page of nodes, in bytes. Its JSON is at most twice as large, and clients accept 10 MB.

@@ -18,8 +18,8 @@ use super::store::Version;
 use crate::downlink::trial::STARTS_MAX;
 use tidegate_fleet::artifact::model::MODELS_MAX;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
+use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::manifest::ModelName;
-use tidegate_fleet::number::AssignmentNumber;
 use tidegate_fleet::report::{ModelOutcome, ReportBody};
 
 /// Maximum size of the encoded state in bytes: two lists of [`VERSIONS_MAX`] entries, plus the reports with their

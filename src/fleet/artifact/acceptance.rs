@@ -11,7 +11,7 @@ use super::keys::KeyId;
 use super::message::InboxMessage;
 use super::rejection::Rejection;
 use super::trust::TrustStore;
-use crate::number::{AssignmentNumber, is_zero};
+use crate::assignment_number::{AssignmentNumber, is_zero};
 use tidegate_common::event::time::Timestamp;
 use tidegate_config::overlay::Header;
 

@@ -8,7 +8,7 @@ use super::envelope::{Envelope, PayloadKind, VerifiedPayload};
 use super::json;
 use super::model::{self, ModelAssignment};
 use super::rejection::Rejection;
-use crate::number::{AssignmentNumber, is_zero};
+use crate::assignment_number::{AssignmentNumber, is_zero};
 use tidegate_common::event::time::Timestamp;
 use tidegate_common::sys::hex::{parse_hex, to_hex};
 use tidegate_config::overlay::VERSION_MAX;

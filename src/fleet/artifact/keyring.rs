@@ -16,7 +16,7 @@ use super::envelope::{Envelope, PayloadKind, VerifiedPayload};
 use super::json;
 use super::keys::{KeyId, PublicKey};
 use super::rejection::Rejection;
-use crate::number::is_zero;
+use crate::assignment_number::is_zero;
 use tidegate_common::event::time::Timestamp;
 use tidegate_config::overlay::VERSION_MAX;
 

@@ -4,7 +4,7 @@ use super::assignment::Sha256Digest;
 use super::envelope::PayloadKind;
 use super::keys::KeyId;
 use super::trust::Role;
-use crate::number::AssignmentNumber;
+use crate::assignment_number::AssignmentNumber;
 use tidegate_common::event::time::Timestamp;
 
 /// The reason why a signed message or one of its envelopes was rejected.

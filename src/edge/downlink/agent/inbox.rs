@@ -8,7 +8,7 @@ use tidegate_fleet::artifact::{
     DesiredState, Envelope, InboxVerdict, KeyError, KeyId, LastAccepted, Rejection, Role, Sha256Digest, TrustStore,
     VerifyContext, verify_inbox_message,
 };
-use tidegate_fleet::number::AssignmentNumber;
+use tidegate_fleet::assignment_number::AssignmentNumber;
 
 /// Number of rejections remembered, so that a message redelivered on every connection is reported only once.
 const REPORTED_MAX: usize = 16;

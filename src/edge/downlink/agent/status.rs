@@ -10,7 +10,7 @@ use crate::downlink::link::Link;
 use crate::downlink::trial::{self, Machine, Millis, Stage, TrialRecord};
 use tidegate_common::observe::status::LinkStatus;
 use tidegate_fleet::artifact::{Role, Sha256Digest};
-use tidegate_fleet::number::{AssignmentNumber, is_zero};
+use tidegate_fleet::assignment_number::{AssignmentNumber, is_zero};
 use tidegate_fleet::report::{ModelStatus, Outcome, RunningConfig};
 
 /// The `downlink` section of the gateway's status.

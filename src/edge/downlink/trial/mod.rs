@@ -72,7 +72,7 @@ pub use record::{
     TrialRecord,
 };
 pub use start::{SlotContents, StoredDocument};
-pub use tidegate_fleet::number::AssignmentNumber;
+pub use tidegate_fleet::assignment_number::AssignmentNumber;
 
 /// Milliseconds on a clock that is monotonic within one process.
 pub type Millis = u64;

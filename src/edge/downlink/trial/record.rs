@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::fmt;
 
 use tidegate_common::sys::fields::{FieldReader, FieldWriter};
-use tidegate_fleet::number::AssignmentNumber;
+use tidegate_fleet::assignment_number::AssignmentNumber;
 pub use tidegate_fleet::reason::ConfigFailureReason;
 
 /// SHA-256 hash of a configuration document from the cloud.

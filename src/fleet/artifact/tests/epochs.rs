@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::assignment::NUMBER_MAX;
 use super::*;
-use crate::number::AssignmentNumber;
+use crate::assignment_number::AssignmentNumber;
 
 /// The key that replaces the stolen one.
 const NEXT: u8 = 13;
