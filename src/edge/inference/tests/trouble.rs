@@ -119,9 +119,10 @@ async fn only_what_is_proven_is_run_and_only_the_bytes_that_were() {
 
 #[tokio::test]
 async fn models_that_hang_cost_a_bounded_number_of_threads() {
-    let site = with(b"times 1", Config { latency_max: Duration::from_millis(5), ..anomaly() }).await;
+    // A worker skips an event that is already late, and then the model never hangs. Give it time to start.
+    let site = with(b"times 1", Config { latency_max: Duration::from_millis(500), ..anomaly() }).await;
     for version in 2..12 {
-        site.switch("current", version, b"sleep 6000");
+        site.switch("current", version, b"sleep 60000");
         site.set().await;
         site.score_one(1.0, 2.0).await;
     }
