@@ -121,8 +121,8 @@ impl AckHistory {
         Self { seed, ..Self::default() }
     }
 
-    /// Records the output of the child process of `round`.
-    pub(super) fn hear<'l>(&mut self, round: u64, lines: impl Iterator<Item = &'l str>) {
+    /// Records the output of the child process of `round`. Fails if a sequence number was used twice.
+    pub(super) fn hear<'l>(&mut self, round: u64, lines: impl Iterator<Item = &'l str>) -> Result<(), String> {
         let seed = self.seed;
         for line in lines.filter(|l| l.starts_with("A ") || l.starts_with("C ")) {
             let fields: Vec<u64> = line.split(' ').skip(1).map_while(|f| f.parse().ok()).collect();
@@ -135,13 +135,15 @@ impl AckHistory {
                         if let Some(before) = self.acknowledged.insert(first + i, now.clone()) {
                             let start = |text: &Bytes| text.slice(..text.len().min(40));
                             let (before, now) = (start(&before), start(&now));
-                            panic!("seed {seed}: sequence {} was given twice: {before:?}, {now:?}", first + i);
+                            let seq = first + i;
+                            return Err(format!("seed {seed}: sequence {seq} was given twice: {before:?}, {now:?}"));
                         }
                     }
                 }
                 _ => panic!("seed {seed}: {line}"),
             }
         }
+        Ok(())
     }
 
     /// Checks that the outbox in `dir` has every acknowledged event at its sequence number and reports no losses.
@@ -189,7 +191,7 @@ async fn kill_9_loses_nothing_and_leaves_no_gap() {
     let rounds = setting("TIDEGATE_TEST_KILL_ROUNDS").unwrap_or(ROUNDS);
     for round in 0..rounds {
         let life = Duration::from_millis(60 + dice.roll(350));
-        account.hear(round, run_child(dir.path(), round, life).iter().map(String::as_str));
+        account.hear(round, run_child(dir.path(), round, life).iter().map(String::as_str)).unwrap();
         // In some rounds the next child has to recover from the kill itself.
         if round % 3 == 2 || round + 1 == rounds {
             account.judge(dir.path()).await.unwrap();

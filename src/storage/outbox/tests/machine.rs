@@ -157,7 +157,9 @@ async fn cut(cuts: u64, seed: u64, without: &str) -> Option<Result<(), String>> 
             std::thread::sleep(Duration::from_millis(dice.roll(4000)));
         }
         drop(running);
-        account.hear(round, machine.said().lines());
+        if let Err(wrong) = account.hear(round, machine.said().lines()) {
+            return Some(Err(format!("after cut {round}: {wrong}")));
+        }
         if round % 3 == 2 || round + 1 == cuts {
             let _file_system = mounted("loop", &machine.dir.path().join("data"), &place)?;
             if let Err(wrong) = account.judge(&place).await {

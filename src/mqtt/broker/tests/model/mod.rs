@@ -236,6 +236,22 @@ fn a_kill_before_the_answer_to_a_clean_start_doubles_nothing() {
     assert_eq!(run(Site::Mixed, false, InjectedFault::KeptAfterCleanStart, &ops), doubled);
 }
 
+/// Neither message was acknowledged, so a crash between their records can leave the first one retained.
+#[test]
+fn a_crash_within_a_batch_may_keep_its_earlier_retained_message() {
+    let publish = || Op::Publish { device: 1, topic: 2, qos: QoS::ExactlyOnce, retain: true, empty: false };
+    let ops = [
+        publish(),
+        publish(),
+        Op::Server { device: 1, packets: 3 },
+        Op::Store { device: 1, pick: 0, count: 2, ok: true, tell: true },
+        Op::Connect { device: 0, clean: false, expiry_s: 0 },
+        Op::Crash { part: 1, long: false },
+        Op::Connect { device: 1, clean: true, expiry_s: 0 },
+    ];
+    assert_eq!(run(Site::Shared, true, InjectedFault::None, &ops), Ok(()));
+}
+
 /// Number of cases generated per seed.
 const CASES_OF_SEED: u32 = 50;
 

@@ -380,13 +380,13 @@ impl World {
             self.oracle.routed(self.now, *payload, topic, ExactlyOnce);
         }
         self.shell(Some(device), reaction);
-        for (payload, topic, retain) in handed_out {
-            let topic = *TOPICS.iter().find(|t| ***t == *topic).unwrap();
-            if retain {
-                // Of several messages in one batch, the last is retained.
-                if self.is_retained(topic, payload) || self.limits.max_retained > 2 {
-                    self.oracle.retained(topic, payload, before, self.log.len());
-                }
+        for (index, (payload, topic, retain)) in handed_out.iter().enumerate() {
+            // The last message of a batch is retained, but a crash in the middle of its records restores an earlier one.
+            let was_retained =
+                handed_out[index..].iter().any(|(later, on, _)| on == topic && self.is_retained(on, *later));
+            if *retain && (was_retained || self.limits.max_retained > 2) {
+                let topic = *TOPICS.iter().find(|t| ***t == **topic).unwrap();
+                self.oracle.retained(topic, *payload, before, self.log.len());
             }
         }
         Ok(())
