@@ -104,6 +104,9 @@ mod tests {
             line,
             ["press-7", "telemetry", "00ff", "20", "12", "5", "full,", "2", "thinned", "6", "1,3-4,6,8,…"]
         );
-        assert!(render(&json!({ "streams": [] })).starts_with("no matching events have arrived; "));
+        assert_eq!(
+            render(&json!({ "streams": [] })),
+            "no matching events have arrived; if you named a gateway, check its name with `tidegate nodes`\n"
+        );
     }
 }
