@@ -15,11 +15,8 @@ const MAY_NOT_USE: &[(&str, &[&str])] = &[
     ("src/storage/outbox", &["crate::journal", "crate::state"]),
     ("src/storage/journal", &["crate::outbox", "crate::state", "tidegate_config"]),
     ("src/storage/state", &["crate::outbox"]),
-    ("src/edge/downlink", &["crate::ingest", "crate::uplink", "crate::inference", "crate::models", "crate::app"]),
-    ("src/edge/models", &["crate::ingest", "crate::uplink", "crate::inference", "crate::app"]),
-    ("src/edge/inference", &["crate::ingest", "crate::uplink", "crate::models", "crate::app", "tidegate_pulsar"]),
-    ("src/edge/ingest", &["crate::uplink", "crate::models", "crate::app", "tidegate_pulsar"]),
-    ("src/edge/uplink", &["crate::ingest", "crate::downlink", "crate::inference", "crate::models", "crate::app"]),
+    ("src/edge/inference", &["crate::ingest", "crate::app", "tidegate_uplink", "tidegate_models", "tidegate_pulsar"]),
+    ("src/edge/ingest", &["crate::app", "tidegate_uplink", "tidegate_models", "tidegate_pulsar"]),
 ];
 
 /// Strings that a pure file must not contain outside its tests.

@@ -13,7 +13,7 @@ use crate::support::{eventually, topic};
 use futures_util::future::join_all;
 use prost::Message as _;
 use pulsar::message::proto::MessageMetadata;
-use tidegate_edge::downlink::link::{COMMANDS_MAX, LinkEvent, Settings};
+use tidegate_downlink::link::{COMMANDS_MAX, LinkEvent, Settings};
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::wire::Connector;
 

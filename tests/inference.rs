@@ -16,7 +16,7 @@ use crate::support::outbox::events_in;
 use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
 use tidegate_common::event::Event;
-use tidegate_edge::models::store::active::ActiveRecord;
+use tidegate_models::store::active::ActiveRecord;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Format, Manifest, ModelName};
 

@@ -2,9 +2,9 @@
 
 use tidegate_config::overlay::Header;
 use tidegate_config::{EdgeConfig, LocalConfig};
-use tidegate_edge::downlink::agent::store::{self, DIR, DOCUMENT};
-use tidegate_edge::downlink::trial::slots::Slots;
-use tidegate_edge::downlink::trial::{Config, ConfigSource, Stage, TrialRecord};
+use tidegate_downlink::agent::store::{self, DIR, DOCUMENT};
+use tidegate_downlink::trial::slots::Slots;
+use tidegate_downlink::trial::{Config, ConfigSource, Stage, TrialRecord};
 use tidegate_fleet::artifact::Sha256Digest;
 
 /// A gateway's local configuration, overlaid with the settings that were pushed from the cloud and committed.
@@ -84,8 +84,8 @@ fn name(slots: &Slots, config: &Config) -> String {
 mod tests {
     use super::*;
     use tidegate_config::Env;
-    use tidegate_edge::downlink::agent::ConfigStore;
-    use tidegate_edge::downlink::trial::Slot;
+    use tidegate_downlink::agent::ConfigStore;
+    use tidegate_downlink::trial::Slot;
 
     #[test]
     fn what_is_committed_is_shown_or_why_it_cannot_be() {

@@ -7,12 +7,9 @@
 //!                          └── 202 ◄─┘
 //! ```
 //!
-//! Configuration and commands ([`downlink`]) and models ([`models`]) travel in the opposite direction.
+//! Configuration, commands and models travel in the opposite direction. The directories `uplink`, `downlink` and `models`
+//! are crates of their own, so that a change to ingest does not compile them again.
 
 pub mod app;
-pub mod downlink;
 pub mod inference;
 pub mod ingest;
-mod model_layout;
-pub mod models;
-pub mod uplink;

@@ -9,6 +9,7 @@ pub mod gates;
 pub mod hash;
 pub mod index;
 pub mod manifest;
+pub mod model_layout;
 pub mod names;
 pub mod pack;
 pub mod plan;

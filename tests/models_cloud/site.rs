@@ -10,7 +10,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tidegate_cloud::control::wire::{Cluster, Entry, read_all};
 use tidegate_config::edge::Downlink;
-use tidegate_edge::models::plan::FetchPlan;
+use tidegate_models::plan::FetchPlan;
 use tidegate_fleet::artifact::{SecretKey, TrustStore};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::index::ChunkIndex;

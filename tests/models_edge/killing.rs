@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use tidegate_edge::models::plan::FetchPlan;
+use tidegate_models::plan::FetchPlan;
 use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::report::ModelOutcome;
 

@@ -10,7 +10,7 @@ use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
-use tidegate_edge::downlink::commands::Commands;
+use tidegate_downlink::commands::Commands;
 use tidegate_edge::inference::Inference;
 use tidegate_edge::ingest::Router;
 use tidegate_edge::ingest::identity::Authenticator as Identities;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
-use tidegate_edge::downlink::link::{CommandAck, ControlLinkMetrics, Link, LinkEvent, ReportError, Settings};
+use tidegate_downlink::link::{CommandAck, ControlLinkMetrics, Link, LinkEvent, ReportError, Settings};
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_fleet::report::{GatewayReport, ReportBody, RunningConfig};
 use tidegate_pulsar::credentials::Credentials;

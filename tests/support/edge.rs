@@ -9,7 +9,7 @@ use tidegate_common::observe::status::{LinkStatus, Links};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::EdgeConfig;
-use tidegate_edge::uplink::{AddressAllowlist, Uplink};
+use tidegate_uplink::{AddressAllowlist, Uplink};
 use tidegate_storage::outbox::Outbox;
 
 pub struct Edge {

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use tidegate_edge::downlink::trial::TrialRecord;
-use tidegate_edge::downlink::trial::slots::Slots;
+use tidegate_downlink::trial::TrialRecord;
+use tidegate_downlink::trial::slots::Slots;
 
 use super::ports::free_port;
 use super::process::Tidegate;

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use tidegate_edge::downlink::agent::ConfigStore;
-use tidegate_edge::downlink::trial::{Config, ConfigSource, Slot, TrialRecord};
+use tidegate_downlink::agent::ConfigStore;
+use tidegate_downlink::trial::{Config, ConfigSource, Slot, TrialRecord};
 use tidegate_fleet::artifact::Sha256Digest;
 
 use super::BINARY;

@@ -10,10 +10,10 @@ use super::super::{ConfigArgs, print_warnings, service_env};
 use super::{CliError, parse_name};
 use tidegate_config::EdgeConfig;
 use tidegate_edge::app::models::control_socket;
-use tidegate_edge::downlink::agent;
-use tidegate_edge::downlink::trial::AssignmentNumber;
-use tidegate_edge::models::store::model_dir::ModelDir;
-use tidegate_edge::models::store::{DIR, Files, ModelStore, StoreError, disk};
+use tidegate_downlink::agent;
+use tidegate_downlink::trial::AssignmentNumber;
+use tidegate_models::store::model_dir::ModelDir;
+use tidegate_models::store::{DIR, Files, ModelStore, StoreError, disk};
 use tidegate_fleet::manifest::ModelName;
 
 #[derive(clap::Args, Clone, Debug)]

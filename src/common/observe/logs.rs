@@ -42,9 +42,10 @@ impl Logs {
     }
 }
 
-/// Tidegate's crate names. In `log.level`, operators write `tidegate::uplink` for a target such as
-/// `tidegate_edge::uplink`, without knowing which crate has the module.
-const CRATES: [&str; 9] = ["cli", "cloud", "common", "config", "edge", "fleet", "mqtt", "pulsar", "storage"];
+/// Tidegate's crate names. In `log.level`, operators write `tidegate::outbox` for a target such as
+/// `tidegate_storage::outbox`, without knowing which crate has the module.
+const CRATES: [&str; 12] =
+    ["cli", "cloud", "common", "config", "downlink", "edge", "fleet", "models", "mqtt", "pulsar", "storage", "uplink"];
 
 /// Parses `log.level` into a filter of targets and levels. `EnvFilter` is avoided because its extra features pull in a
 /// regex engine.
@@ -73,7 +74,7 @@ mod tests {
     #[test]
     fn a_part_can_say_more_than_the_rest() {
         let filter = filter("info, tidegate::uplink=debug").unwrap();
-        assert!(filter.would_enable("tidegate_edge::uplink::lane", &Level::DEBUG));
+        assert!(filter.would_enable("tidegate_uplink::lane", &Level::DEBUG));
         assert!(filter.would_enable("tidegate_storage::outbox", &Level::INFO));
         assert!(!filter.would_enable("tidegate_storage::outbox", &Level::DEBUG));
         let filter = super::filter("info,tidegate::cloud=debug").unwrap();

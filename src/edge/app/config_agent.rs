@@ -26,11 +26,11 @@ use tokio_util::sync::CancellationToken;
 
 use self::gateway::Reconfigurable;
 use super::models::Models;
-use crate::downlink::agent::command_receiver::{CommandReceiver, RejectedCommand};
-use crate::downlink::agent::metrics::ConfigMetrics;
-use crate::downlink::agent::{ConfigStore, Inbox, StartupConfig, Status, status};
-use crate::downlink::link::{self, CommandAck, Link, LinkEvent};
-use crate::downlink::trial::{self, Action, AssignmentNumber, ConfigSource, Input, Millis, TrialPolicy};
+use tidegate_downlink::agent::command_receiver::{CommandReceiver, RejectedCommand};
+use tidegate_downlink::agent::metrics::ConfigMetrics;
+use tidegate_downlink::agent::{ConfigStore, Inbox, StartupConfig, Status, status};
+use tidegate_downlink::link::{self, CommandAck, Link, LinkEvent};
+use tidegate_downlink::trial::{self, Action, AssignmentNumber, ConfigSource, Input, Millis, TrialPolicy};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::sd_notify;
 use tidegate_common::sys::tasks::Tasks;
@@ -77,7 +77,7 @@ pub struct ConfigAgentParts<G> {
     pub status: Status,
     pub metrics: ConfigMetrics,
     pub clock: Clock,
-    pub commands: crate::downlink::commands::Commands,
+    pub commands: tidegate_downlink::commands::Commands,
     /// Reference instant for the millisecond timestamps passed to the configuration state machine.
     pub origin: Instant,
 }

@@ -15,7 +15,7 @@ use crate::ingest::identity::{Authenticator, IdentityError};
 use crate::ingest::mqtt::SharedBroker;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::router::{Router, RouterError};
-use crate::uplink::{self, AddressAllowlist, Uplink};
+use tidegate_uplink::{self, AddressAllowlist, Uplink};
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::security::certificates::ClientCertificateMonitor;
 use tidegate_common::sys::tasks::Tasks;

@@ -10,15 +10,15 @@ use super::config_agent::gateway::Reconfigurable;
 use super::config_agent::{self, ConfigAgent, ConfigAgentParts, verified_addresses};
 use super::models::{Models, start_with_retry, verify_only};
 use super::{AppError, ConfigInput};
-use crate::downlink::agent::metrics::ConfigMetrics;
-use crate::downlink::agent::report_key::report_key;
-use crate::downlink::agent::store::StoreError;
-use crate::downlink::agent::{ConfigStore, Inbox, StartupConfig, Status, choose_startup_config, open_inbox};
-use crate::downlink::commands::{Commands, Publisher};
-use crate::downlink::link::{Link, LinkEvent};
-use crate::downlink::trial::{ConfigSource, Machine, SlotContents, TrialPolicy};
+use tidegate_downlink::agent::metrics::ConfigMetrics;
+use tidegate_downlink::agent::report_key::report_key;
+use tidegate_downlink::agent::store::StoreError;
+use tidegate_downlink::agent::{ConfigStore, Inbox, StartupConfig, Status, choose_startup_config, open_inbox};
+use tidegate_downlink::commands::{Commands, Publisher};
+use tidegate_downlink::link::{Link, LinkEvent};
+use tidegate_downlink::trial::{ConfigSource, Machine, SlotContents, TrialPolicy};
 use crate::inference::Inference;
-use crate::uplink::{AddressAllowlist, Uplink};
+use tidegate_uplink::{AddressAllowlist, Uplink};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
@@ -190,7 +190,7 @@ impl StartupPlan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::downlink::trial::{AssignmentNumber, Config, Slot, TrialRecord};
+    use tidegate_downlink::trial::{AssignmentNumber, Config, Slot, TrialRecord};
     use tidegate_config::Env;
 
     #[test]

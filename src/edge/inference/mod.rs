@@ -44,7 +44,7 @@ pub use self::pending::{Alarm, PendingEvents, ScoredEvents};
 use self::scorer::Scorer;
 pub use self::verifier::ModelVerifier;
 use self::verifier::VerifierSlot;
-use crate::model_layout::DIR;
+use tidegate_fleet::model_layout::DIR;
 use tidegate_common::event::Event;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::tasks::Tasks;

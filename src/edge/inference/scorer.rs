@@ -11,7 +11,7 @@ use super::metrics::{InferenceMetrics, RoleMetrics, ScorerMetrics};
 use super::score_stats::{ScoreRecord, ScoreStats};
 use super::verifier::VerifierSlot;
 use super::worker::{Worker, WorkerSettings, WorkerStats};
-use crate::model_layout::{CURRENT, MODEL, SHADOW};
+use tidegate_fleet::model_layout::{CURRENT, MODEL, SHADOW};
 use tidegate_common::event::Event;
 use tidegate_common::event::pattern::matches;
 use tidegate_config::edge::Inference;

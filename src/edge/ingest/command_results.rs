@@ -4,7 +4,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::Router;
-use crate::downlink::commands::{EventStore, EventStoreError};
+use tidegate_downlink::commands::{EventStore, EventStoreError};
 use tidegate_common::event::Event;
 use tidegate_storage::outbox::AppendError;
 

@@ -15,7 +15,7 @@ use std::collections::{BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use super::store::Version;
-use crate::downlink::trial::STARTS_MAX;
+use tidegate_downlink::trial::STARTS_MAX;
 use tidegate_fleet::artifact::model::MODELS_MAX;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::assignment_number::AssignmentNumber;
@@ -370,7 +370,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::models::scheduler::ModelScheduler;
+    use crate::scheduler::ModelScheduler;
     use tidegate_fleet::artifact::Sha256Digest;
 
     /// Returns the next work item, assuming none is in backoff.
@@ -406,7 +406,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: crate::models::tests::cases(1_000), ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig { cases: crate::tests::cases(1_000), ..ProptestConfig::default() })]
 
         #[test]
         fn every_assigned_version_is_decided_once_and_a_trial_is_never_left_half_done(ops in ops()) {

@@ -16,7 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::uplink::{Uplink, lane};
+use crate::{Uplink, lane};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::status::Links;
 use tidegate_common::sys::clock::Clock;

@@ -4,7 +4,7 @@
 use super::ConfigAgent;
 use super::gateway::Reconfigurable;
 use super::probe;
-use crate::downlink::trial::{ConfigSource, Input};
+use tidegate_downlink::trial::{ConfigSource, Input};
 use tidegate_pulsar::wire::Address;
 
 /// State kept while the gateway tries older Pulsar settings to regain contact with the cloud.

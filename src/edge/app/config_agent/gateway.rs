@@ -3,9 +3,9 @@
 use tokio::sync::{mpsc, watch};
 
 use super::device_access::DeviceAccess;
-use crate::downlink::agent::health;
-use crate::downlink::trial::Input;
-use crate::uplink::AddressAllowlist;
+use tidegate_downlink::agent::health;
+use tidegate_downlink::trial::Input;
+use tidegate_uplink::AddressAllowlist;
 use tidegate_common::event::Event;
 use tidegate_config::edge::Downlink;
 use tidegate_config::{Changes, EdgeConfig};

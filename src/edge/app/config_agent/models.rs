@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use super::gateway::Reconfigurable;
 use super::{ConfigAgent, reporter};
 use crate::app::models::{ModelSnapshot, Models};
-use crate::downlink::agent::store::PendingModels;
-use crate::downlink::trial::AssignmentNumber;
+use tidegate_downlink::agent::store::PendingModels;
+use tidegate_downlink::trial::AssignmentNumber;
 use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::report::{MODELS_NOT_STORED, ModelOutcome, ModelStatus, ReportBody};
 
@@ -212,7 +212,7 @@ mod tests {
     use crate::app::models::start_with_retry;
     use crate::app::models::tests::{Nobody, config};
     use crate::inference::Inference;
-    use crate::models::store::DIR;
+    use tidegate_models::store::DIR;
     use tidegate_common::observe::metrics::Metrics;
     use tidegate_common::sys::tasks::Tasks;
     use tidegate_fleet::artifact::model::ModelName;

@@ -19,8 +19,8 @@
 
 use super::gateway::{PROBE_TYPE, ProbeRequest, Reconfigurable};
 use super::{ConfigAgent, RunningConfig};
-use crate::downlink::agent::store;
-use crate::downlink::trial::{ConfigSource, Input};
+use tidegate_downlink::agent::store;
+use tidegate_downlink::trial::{ConfigSource, Input};
 use tidegate_common::event::{Event, Timestamp};
 use tidegate_common::sys::random;
 use tidegate_config::EdgeConfig;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::gateway::Reconfigurable;
 use super::{ConfigAgent, disk_jobs, policy, trial_of};
 use crate::app::run_blocking;
-use crate::downlink::agent::{ConfigStore, StartupConfig, choose_startup_config, open_inbox};
+use tidegate_downlink::agent::{ConfigStore, StartupConfig, choose_startup_config, open_inbox};
 
 /// Delay before the first retry. It doubles up to [`WAIT_MAX`].
 const WAIT_FIRST: Duration = Duration::from_secs(5);

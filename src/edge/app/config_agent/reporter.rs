@@ -9,10 +9,10 @@ use tokio::time::Instant;
 
 use super::ConfigAgent;
 use super::gateway::Reconfigurable;
-use crate::downlink::agent::report_key::report_key;
-use crate::downlink::agent::{status, trusted_now};
-use crate::downlink::link::{Link, ReportError};
-use crate::downlink::trial::Input;
+use tidegate_downlink::agent::report_key::report_key;
+use tidegate_downlink::agent::{status, trusted_now};
+use tidegate_downlink::link::{Link, ReportError};
+use tidegate_downlink::trial::Input;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::report::{GatewayReport, LostEvents, ReportBody};
@@ -233,7 +233,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::downlink::link::ControlLinkMetrics;
+    use tidegate_downlink::link::ControlLinkMetrics;
     use tidegate_common::observe::metrics::Metrics;
     use tidegate_common::sys::clock::Clock;
     use tidegate_fleet::artifact::SecretKey;

@@ -7,8 +7,8 @@
 use super::gateway::Reconfigurable;
 use super::{ConfigAgent, sha256};
 use crate::app::run_blocking;
-use crate::downlink::trial::{AssignmentNumber, ConfigSource};
-use crate::uplink::AddressAllowlist;
+use tidegate_downlink::trial::{AssignmentNumber, ConfigSource};
+use tidegate_uplink::AddressAllowlist;
 use tidegate_config::EdgeConfig;
 use tidegate_pulsar::wire::Address;
 

@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::ModelRequest;
-use crate::models::store::DIR;
+use tidegate_models::store::DIR;
 use tidegate_fleet::manifest::{ModelName, NAME_BYTES_MAX};
 
 /// File name of the socket. It is in the models directory, under a name that no model can have.

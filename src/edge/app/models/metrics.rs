@@ -5,7 +5,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
-use crate::models::desired::PendingReport;
+use tidegate_models::desired::PendingReport;
 use tidegate_common::observe::metrics::family;
 use tidegate_fleet::report::{ModelOutcome, ModelStatus};
 

@@ -7,10 +7,10 @@ use tokio::sync::oneshot;
 
 use super::{Models, hooks, steps};
 use crate::app::run_blocking;
-use crate::downlink::commands::Publisher;
+use tidegate_downlink::commands::Publisher;
 use crate::inference::{self, Inference};
-use crate::models::desired::{DesiredModels, RECORD_BYTES_MAX};
-use crate::models::store::{self, Files, ModelStore, StoreError, disk};
+use tidegate_models::desired::{DesiredModels, RECORD_BYTES_MAX};
+use tidegate_models::store::{self, Files, ModelStore, StoreError, disk};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::Tasks;

@@ -8,12 +8,12 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::hooks::{self, VersionChange};
-use crate::downlink::commands::Publisher;
-use crate::downlink::link::Settings;
+use tidegate_downlink::commands::Publisher;
+use tidegate_downlink::link::Settings;
 use crate::inference::Inference;
-use crate::models::desired::{DesiredVersion, Step};
-use crate::models::fetch::run::{DownloadProgress, FetchError, FetchJob, SharedFetchBudget, SharedStore, fetch};
-use crate::models::store::{Files, ModelStore, StoreError, Version};
+use tidegate_models::desired::{DesiredVersion, Step};
+use tidegate_models::fetch::run::{DownloadProgress, FetchError, FetchJob, SharedFetchBudget, SharedStore, fetch};
+use tidegate_models::store::{Files, ModelStore, StoreError, Version};
 use tidegate_config::edge::Model;
 use tidegate_fleet::artifact::{Mode, TrustStore};
 use tidegate_fleet::manifest::{Format, ModelName};

@@ -12,10 +12,10 @@ use tokio::sync::watch;
 
 use super::steps::{StepContext, StepOutcome};
 use super::*;
-use crate::downlink::commands::{Publisher, Retained};
-use crate::downlink::trial::STARTS_MAX;
+use tidegate_downlink::commands::{Publisher, Retained};
+use tidegate_downlink::trial::STARTS_MAX;
 use crate::inference::engine::{Engine, ModelShape};
-use crate::models::store::Files;
+use tidegate_models::store::Files;
 use tidegate_common::event::Event;
 use tidegate_common::event::testing::sample;
 use tidegate_config::edge::Inference as Scoring;

@@ -10,7 +10,7 @@ use super::{RunningEdge, check};
 use crate::app::config_agent::device_access::{AccessCounts, DeviceAccess};
 use crate::app::config_agent::gateway::{PROBE_TYPE, ProbeRequest, Reconfigurable};
 use crate::ingest::router::Router;
-use crate::uplink::{AckCounters, AddressAllowlist};
+use tidegate_uplink::{AckCounters, AddressAllowlist};
 use tidegate_common::event::Event;
 use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_common::sys::random;

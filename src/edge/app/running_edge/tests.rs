@@ -6,7 +6,7 @@ use super::RunningEdge;
 use crate::app::Components;
 use crate::ingest::http::Settings;
 use crate::ingest::identity::Authenticator;
-use crate::uplink::{AddressAllowlist, Uplink};
+use tidegate_uplink::{AddressAllowlist, Uplink};
 use tidegate_common::event::Event;
 use tidegate_common::event::testing::sample;
 use tidegate_common::observe::logs::Logs;

@@ -10,8 +10,8 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::trusted_now;
-use crate::downlink::commands::{CommandError, CommandRejection, Commands, Request};
-use crate::downlink::link::{COMMANDS_MAX, CommandAck};
+use crate::commands::{CommandError, CommandRejection, Commands, Request};
+use crate::link::{COMMANDS_MAX, CommandAck};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
@@ -121,7 +121,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::downlink::commands::{EventStore, EventStoreError};
+    use crate::commands::{EventStore, EventStoreError};
     use tidegate_common::event::{Event, Timestamp};
     use tidegate_common::observe::metrics::Metrics;
     use tidegate_config::EdgeConfig;

@@ -5,7 +5,7 @@ use std::io;
 
 use super::inbox::{Inbox, accepted_after_loss};
 use super::store::{self, ConfigStore};
-use crate::downlink::trial::{Action, AssignmentNumber, ConfigSource, Input, Machine, TrialPolicy};
+use crate::trial::{Action, AssignmentNumber, ConfigSource, Input, Machine, TrialPolicy};
 use tidegate_config::{EdgeConfig, LocalConfig, Warning};
 use tidegate_fleet::artifact::KeyError;
 
@@ -149,7 +149,7 @@ pub fn inbox(local: &EdgeConfig, store: Option<&ConfigStore>, settled: Assignmen
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::downlink::trial::{
+    use crate::trial::{
         AssignmentNumber, Candidate, Config, ConfigFailureReason, Outcome, STARTS_MAX, Slot, Stage, TrialRecord,
     };
     use tidegate_config::Env;

@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::Serialize;
 
-use crate::downlink::agent::Inbox;
-use crate::downlink::link::Link;
-use crate::downlink::trial::{self, Machine, Millis, Stage, TrialRecord};
+use crate::agent::Inbox;
+use crate::link::Link;
+use crate::trial::{self, Machine, Millis, Stage, TrialRecord};
 use tidegate_common::observe::status::LinkStatus;
 use tidegate_fleet::artifact::{Role, Sha256Digest};
 use tidegate_fleet::assignment_number::{AssignmentNumber, is_zero};

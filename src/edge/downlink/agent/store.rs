@@ -19,8 +19,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::downlink::trial::slots::Slots;
-use crate::downlink::trial::{self, AssignmentNumber, ConfigSource, Slot, SlotContents, TrialRecord};
+use crate::trial::slots::Slots;
+use crate::trial::{self, AssignmentNumber, ConfigSource, Slot, SlotContents, TrialRecord};
 use tidegate_common::sys::files::{self, DirLock};
 use tidegate_config::overlay::PushedDocument;
 use tidegate_config::{EdgeConfig, LocalConfig, Warning};

@@ -82,7 +82,7 @@ pub fn event(node: &str, subject: &CommandRef, outcome: &Outcome, time: Timestam
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::downlink::commands::command::{DEVICE_BYTES_MAX, ID_BYTES_MAX, NAME_BYTES_MAX};
+    use crate::commands::command::{DEVICE_BYTES_MAX, ID_BYTES_MAX, NAME_BYTES_MAX};
 
     #[test]
     fn an_answer_is_read_as_it_was_meant_or_refused() {

@@ -20,8 +20,8 @@ use warp::path::FullPath;
 use warp::{Filter, Reply};
 
 use super::{ServerState, devices, problem};
-use crate::downlink::agent::status::Snapshot;
-use crate::downlink::commands;
+use tidegate_downlink::agent::status::Snapshot;
+use tidegate_downlink::commands;
 use crate::ingest::bridge::BridgeStatus;
 use crate::ingest::identity::IdentityStatus;
 use crate::ingest::mqtt::local_publisher::LocalPublisher;

@@ -33,8 +33,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
-use crate::downlink::agent;
-use crate::downlink::commands::Commands;
+use tidegate_downlink::agent;
+use tidegate_downlink::commands::Commands;
 use crate::ingest::Router;
 use crate::ingest::bridge::BridgeStatuses;
 use crate::ingest::identity::Authenticator;

@@ -21,7 +21,7 @@ use super::quota_table::QuotaTable;
 use super::reload::{self, IdentityError, IdentityStatus};
 use super::secrets::{self, NoRandomness, PasswordCache};
 use super::{ConnectionGuard, Denied, DeniedAction, Identity, Inner, PresentedCredentials};
-use crate::downlink::commands::Topics;
+use tidegate_downlink::commands::Topics;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::security::local_token::LocalToken;
 use tidegate_common::security::login_throttle::LoginThrottle;

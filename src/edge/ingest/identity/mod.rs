@@ -39,7 +39,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::downlink::commands::{TopicOwner, Topics};
+use tidegate_downlink::commands::{TopicOwner, Topics};
 pub use authenticator::Authenticator;
 use directory::DeviceEntry;
 pub use jwt::{KeyError, Keys};

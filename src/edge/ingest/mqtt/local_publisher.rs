@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::shared_broker::SharedBroker;
-use crate::downlink::commands::{TopicOwner, Topics};
+use tidegate_downlink::commands::{TopicOwner, Topics};
 use tidegate_common::event::Event;
 use tidegate_config::EdgeConfig;
 use tidegate_mqtt::broker::record::AppMessage;

@@ -24,7 +24,7 @@ mod websocket;
 
 use std::sync::Arc;
 
-use crate::downlink::commands::Commands;
+use tidegate_downlink::commands::Commands;
 use crate::ingest::http::memory_budget::MemoryBudget;
 use crate::ingest::identity::Authenticator;
 use tidegate_common::observe::log_throttle::LogThrottle;

@@ -94,7 +94,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(crate::models::tests::cases(2_000)))]
+        #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(2_000)))]
 
         #[test]
         fn a_slow_link_is_asked_for_one_at_a_time_and_no_link_is_left_idle_for_long(

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::assembly_lock::AssemblyLock;
 use super::disk::Disk;
-use crate::models::plan::FetchPlan;
+use crate::plan::FetchPlan;
 use tidegate_fleet::hash::{Hash, Hasher};
 use tidegate_fleet::index::ChunkIndex;
 use tidegate_fleet::manifest::Manifest;

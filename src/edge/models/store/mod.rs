@@ -39,7 +39,7 @@ pub use self::disk::{Disk, Files};
 pub use self::error::StoreError;
 pub use self::recovery::StartupFinding;
 pub use self::verified::{VerifiedVersions, VerifyError};
-pub use crate::model_layout::DIR;
+pub use tidegate_fleet::model_layout::DIR;
 
 use self::active::ActiveRecord;
 use self::assemble::VerifyOutcome;

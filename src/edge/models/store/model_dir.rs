@@ -21,7 +21,7 @@ use super::disk::{self, Disk, NEW};
 use tidegate_fleet::index::{ChunkIndex, INDEX_BYTES_MAX};
 use tidegate_fleet::manifest::{ENVELOPE_BYTES_MAX, Manifest};
 
-pub use crate::model_layout::{CURRENT, MODEL, SHADOW};
+pub use tidegate_fleet::model_layout::{CURRENT, MODEL, SHADOW};
 
 /// Name of the model file while the version is being assembled.
 pub const DATA: &str = "data";

@@ -9,7 +9,7 @@ use super::disk::{Disk, Files};
 use super::error::WithPath as _;
 use super::model_dir::ModelDir;
 use super::{ModelStore, StoreError, VerifiedVersions};
-use crate::model_layout::DIR;
+use tidegate_fleet::model_layout::DIR;
 use tidegate_common::sys::files::{self, DirLock};
 use tidegate_fleet::manifest::ModelName;
 

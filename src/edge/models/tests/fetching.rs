@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use crate::models::fetch::{AHEAD_MAX, BAD_MAX, Content, Fetch, FetchAction, FetchEvent, ReadStart, budget};
-use crate::models::plan::{FetchPlan, MissingParts};
+use crate::fetch::{AHEAD_MAX, BAD_MAX, Content, Fetch, FetchAction, FetchEvent, ReadStart, budget};
+use crate::plan::{FetchPlan, MissingParts};
 use tidegate_fleet::pack::PIECE_BYTES_MAX;
 
 #[derive(Clone, Copy, Debug)]
@@ -132,7 +132,7 @@ impl Link<'_> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::models::tests::cases(1000)))]
+    #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(1000)))]
 
     #[test]
     fn what_is_lacking_comes_within_the_budget_or_a_bad_pack_is_given_up(

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::travel::file;
 use super::*;
-use crate::models::plan::FetchPlan;
+use crate::plan::FetchPlan;
 use tidegate_fleet::chunks::ChunkSizes;
 use tidegate_fleet::pack::{Body, PIECE_BYTES_MAX, PIECE_CHUNKS_MAX, PackError, PackHeaderReader};
 
@@ -50,7 +50,7 @@ fn mend_crc(bytes: &mut [u8]) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::models::tests::cases(1000)))]
+    #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(1000)))]
 
     #[test]
     fn any_bytes_are_swallowed(

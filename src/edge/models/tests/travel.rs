@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::models::plan::FetchPlan;
+use crate::plan::FetchPlan;
 use tidegate_fleet::pack::{Body, PackHeaderReader};
 
 #[derive(Clone, Debug)]
@@ -109,7 +109,7 @@ fn read_head(published: &Published) -> pack::PackHeader {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::models::tests::cases(300)))]
+    #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(300)))]
 
     #[test]
     fn any_file_and_any_edits_give_the_same_file_from_the_pieces_that_are_lacking(

@@ -5,9 +5,9 @@
 use futures_util::StreamExt as _;
 
 use super::DeliverySession;
-use crate::uplink::error::LaneError;
-use crate::uplink::refusal::{self, ORDINARY_BYTES};
-use crate::uplink::resume::{Effect, Input, Seq, StateMismatch};
+use crate::error::LaneError;
+use crate::refusal::{self, ORDINARY_BYTES};
+use crate::resume::{Effect, Input, Seq, StateMismatch};
 use tidegate_pulsar::wire::LinkError;
 use tidegate_pulsar::wire::connection::is_final;
 use tidegate_storage::outbox::{DeadLetterError, StoredEvent};

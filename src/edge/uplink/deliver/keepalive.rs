@@ -7,9 +7,9 @@ use futures_util::StreamExt as _;
 use pulsar::message::proto::{BaseCommand, ProducerAccessMode};
 
 use super::{BrokerConnection, DeliverySession};
-use crate::uplink::error::LaneError;
-use crate::uplink::pump::BrokerMessage;
-use crate::uplink::resume::Input;
+use crate::error::LaneError;
+use crate::pump::BrokerMessage;
+use crate::resume::Input;
 use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
 use tidegate_pulsar::wire::keep_alive::Check;
 use tidegate_pulsar::wire::{LinkError, frame, requests};

@@ -5,7 +5,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::uplink::Uplink;
+use crate::Uplink;
 use tidegate_common::event::Event;
 use tidegate_common::event::testing::sample;
 use tidegate_common::observe::metrics::Metrics;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::CommandQueue;
-use crate::downlink::commands::record::CommandRecord;
+use crate::commands::record::CommandRecord;
 use tidegate_storage::journal::timeline::TimeSample;
 use tidegate_storage::persisted::JournaledState;
 

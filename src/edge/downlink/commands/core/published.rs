@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::CommandQueue;
-use crate::downlink::commands::record::CommandRecord;
+use crate::commands::record::CommandRecord;
 
 impl CommandQueue {
     /// Returns whether a waiting command has been published over MQTT.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::{CommandQueue, Key};
-use crate::downlink::commands::Millis;
-use crate::downlink::commands::record::CommandRecord;
+use crate::commands::Millis;
+use crate::commands::record::CommandRecord;
 
 impl CommandQueue {
     /// Records the sender of a waiting command. Returns `None` if the command is not waiting.

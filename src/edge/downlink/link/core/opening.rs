@@ -15,7 +15,7 @@ use pulsar::message::proto::{
 };
 
 use super::{BrokerConnection, ChannelState, Effect, LinkChannel, LinkCore, send, unacked};
-use crate::downlink::link::COMMANDS_MAX;
+use crate::link::COMMANDS_MAX;
 use tidegate_pulsar::wire::LinkError;
 use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
 use tidegate_pulsar::wire::keep_alive::KeepAlive;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use pulsar::message::proto::MessageIdData;
 
-use crate::downlink::link::COMMANDS_MAX;
+use crate::link::COMMANDS_MAX;
 
 /// Delay before asking Pulsar to redeliver a command that could not be stored. It allows time for a full disk to be
 /// freed.

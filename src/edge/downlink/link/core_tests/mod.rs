@@ -9,7 +9,7 @@ use pulsar::message::proto::{
 };
 
 use super::*;
-use crate::downlink::link::{COMMANDS_MAX, REPORTS_MAX};
+use crate::link::{COMMANDS_MAX, REPORTS_MAX};
 use world::{UnreadableLast, World};
 
 #[derive(Clone, Debug)]

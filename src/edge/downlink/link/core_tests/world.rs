@@ -11,7 +11,7 @@ use pulsar::message::proto::{
 };
 
 use super::*;
-use crate::downlink::link::{COMMANDS_MAX, REPORTS_MAX};
+use crate::link::{COMMANDS_MAX, REPORTS_MAX};
 use tidegate_pulsar::names;
 
 /// A consumer that the broker has open on a connection.

@@ -9,8 +9,8 @@ use std::time::Instant;
 use proptest::prelude::*;
 
 use super::{nth, place_of};
-use crate::downlink::trial::slots::{DOCUMENT_BYTES_MAX, SlotError, Slots};
-use crate::downlink::trial::{
+use crate::trial::slots::{DOCUMENT_BYTES_MAX, SlotError, Slots};
+use crate::trial::{
     Action, AssignmentNumber, ConfigSource, DocumentDigest, Input, Machine, OfferedConfig, Slot, SlotContents, Status,
     TrialPolicy, TrialRecord,
 };
@@ -153,7 +153,7 @@ fn answer(slots: &Slots, action: Action) -> Vec<Input> {
 /// inside the next trial at any disk speed.
 fn run_child(dir: &Path, moment: u32) -> Vec<(u64, u64)> {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "downlink::trial::tests::disk::child", "--ignored", "--nocapture", "--test-threads=1"])
+        .args(["--exact", "trial::tests::disk::child", "--ignored", "--nocapture", "--test-threads=1"])
         .env(CHILD_DIR, dir)
         .stdout(Stdio::piped())
         .stderr(Stdio::null())

@@ -2,7 +2,7 @@
 
 use super::place_of;
 use super::world::{DiskFault, Document, DocumentBehavior, World};
-use crate::downlink::trial::{
+use crate::trial::{
     Action, Config, ConfigFailureReason, ConfigSource, Input, Machine, Outcome, Slot, SlotContents, Status,
     StoredDocument, TrialPolicy, TrialRecord,
 };

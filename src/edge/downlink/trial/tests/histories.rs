@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::world::{DiskFault, Document, DocumentBehavior, World, document_of};
 use super::{nth, place_of};
-use crate::downlink::trial::{
+use crate::trial::{
     ConfigFailureReason, ConfigSource, Input, Millis, Outcome, Status, TrialPolicy, TrialRecord,
 };
 use tidegate_common::sys::proptest_runs::{cases, count, count_case};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::world::{Disk, DocumentBehavior, document_of};
-use crate::downlink::trial::{
+use crate::trial::{
     ATTEMPTS_MAX, Action, AssignmentNumber, ConfigFailureReason, ConfigSource, DocumentDigest, Input, Outcome, Report,
     STARTS_MAX, Slot, Stage, TrialRecord,
 };

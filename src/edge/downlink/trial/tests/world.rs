@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::nth;
 use super::oracle::Oracle;
-use crate::downlink::trial::{
+use crate::trial::{
     Action, ConfigSource, DocumentDigest, Input, Machine, Millis, OfferedConfig, Slot, SlotContents, StoredDocument,
     TrialPolicy, TrialRecord,
 };

@@ -12,7 +12,7 @@ use hyper::{Response, StatusCode};
 
 use super::device::no_store;
 use super::{ServerState, long_poll, parse_wait, query, read_small_body, with_commit_timeout};
-use crate::downlink::commands::command::{Config, check_content_type};
+use tidegate_downlink::commands::command::{Config, check_content_type};
 use crate::ingest::http::problem;
 use crate::ingest::identity::Identity;
 use crate::ingest::rejection::{Rejection, RejectionKind};

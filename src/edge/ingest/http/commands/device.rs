@@ -11,8 +11,8 @@ use hyper::{Response, StatusCode};
 
 use super::stream::{self, LAST_EVENT_ID};
 use super::{ServerState, json, long_poll, parse_wait, query, read_small_body, whole, with_commit_timeout};
-use crate::downlink::commands::result::{ANSWER_BYTES_MAX, parse};
-use crate::downlink::commands::{AnswerResult, CommandError, CommandState, Transport};
+use tidegate_downlink::commands::result::{ANSWER_BYTES_MAX, parse};
+use tidegate_downlink::commands::{AnswerResult, CommandError, CommandState, Transport};
 use crate::ingest::http::problem::{self, HttpResponse};
 use crate::ingest::identity::Identity;
 use crate::ingest::rejection::{Rejection, RejectionKind};

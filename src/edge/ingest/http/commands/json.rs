@@ -9,8 +9,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::downlink::commands::command::{Command, FinishedCommand, Millis, check_content_type, check_id, check_name};
-use crate::downlink::commands::{CommandState, Request};
+use tidegate_downlink::commands::command::{Command, FinishedCommand, Millis, check_content_type, check_id, check_name};
+use tidegate_downlink::commands::{CommandState, Request};
 use crate::ingest::decode::{BASE64, is_json, json_text};
 use crate::ingest::http::problem::to_json;
 use crate::ingest::rejection::{Rejection, RejectionKind};

@@ -9,7 +9,7 @@ use hyper::{Response, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{ServerState, json, query, read_small_body, with_commit_timeout};
-use crate::downlink::commands::{AddResult, CommandError, CommandState};
+use tidegate_downlink::commands::{AddResult, CommandError, CommandState};
 use crate::ingest::decode::essence;
 use crate::ingest::http::problem;
 use crate::ingest::identity::Identity;

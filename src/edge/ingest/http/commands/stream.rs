@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::device::no_store;
 use super::{ListenerPermit, ServerState, json, with_commit_timeout};
-use crate::downlink::commands::{Commands, DeviceWatcher, Transport};
+use tidegate_downlink::commands::{Commands, DeviceWatcher, Transport};
 use crate::ingest::http::problem::HttpResponse;
 use crate::ingest::identity::Identity;
 use crate::ingest::rejection::Rejection;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use super::Connection;
-use crate::downlink::commands::{CommandError, Commands, EventStoreError, result};
+use tidegate_downlink::commands::{CommandError, Commands, EventStoreError, result};
 use crate::ingest::mqtt::event_forwarder::{ForwardError, ForwardErrorKind};
 use crate::ingest::mqtt::metrics::MessageOutcome;
 use tidegate_mqtt::broker::record::AppMessage;

@@ -4,7 +4,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::models::store::active::ActiveRecord;
+use crate::store::active::ActiveRecord;
 
 fn store(bytes_max: u64) -> (Sim, ModelStore<Sim>) {
     let sim = Sim::new();
@@ -154,7 +154,7 @@ fn a_version_is_never_another_one() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::models::tests::cases(1000)))]
+    #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(1000)))]
 
     #[test]
     fn the_budget_holds_and_what_is_in_use_stays(

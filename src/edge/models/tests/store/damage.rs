@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::models::store::StartupFinding;
+use crate::store::StartupFinding;
 
 fn in_use(family: &[Published], versions: &[u64]) -> (Sim, ModelStore<Sim>) {
     let sim = Sim::new();
@@ -146,7 +146,7 @@ fn names_that_are_no_models_do_not_stop_a_start() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::models::tests::cases(500)))]
+    #![proptest_config(ProptestConfig::with_cases(crate::tests::cases(500)))]
 
     /// A flipped bit is either detected or harmless, and every version can be downloaded again.
     #[test]

@@ -74,7 +74,7 @@ fn child() {
 /// Runs the child, kills it after `life`, and returns its output lines.
 fn run_child(dir: &Path, life: Duration) -> Vec<String> {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "models::tests::store::files::child", "--ignored", "--nocapture", "--test-threads=1"])
+        .args(["--exact", "tests::store::files::child", "--ignored", "--nocapture", "--test-threads=1"])
         .env(CHILD_DIR, dir)
         .stdout(Stdio::piped())
         .stderr(Stdio::null())

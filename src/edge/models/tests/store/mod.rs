@@ -13,7 +13,7 @@ use std::sync::{Arc, LazyLock};
 use self::sim::Sim;
 use super::travel::file;
 use super::*;
-use crate::models::store::{Disk, ModelStore, PartialVersion, StoreError, VerifiedVersion, Version};
+use crate::store::{Disk, ModelStore, PartialVersion, StoreError, VerifiedVersion, Version};
 use tidegate_fleet::pack::{Body, PackPiece};
 
 pub const DIR: &str = "/models";

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Component, Path};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use crate::models::store::Disk;
+use crate::store::Disk;
 
 /// A write that is not durable yet.
 #[derive(Clone, Debug)]

@@ -1,4 +1,4 @@
-//! File and directory names that the model store writes and inference reads. The two modules do not import each other.
+//! File and directory names that a gateway's model store writes, and that inference and other programs read.
 
 /// Subdirectory of the data directory that holds the models.
 pub const DIR: &str = "models";
