@@ -53,7 +53,9 @@ async fn a_fetch_keeps_to_its_rate_and_finds_a_pack_in_two_ledgers() {
         let (broker, path) = (site.broker.clone(), path.clone());
         let stats = tokio::task::spawn_blocking(move || broker.admin("GET", &path, "")).await.unwrap();
         let stats: serde_json::Value = serde_json::from_str(&stats).unwrap();
-        sent.push((begun.elapsed(), stats["bytesOutCounter"].as_u64().unwrap()));
+        // Pulsar 4.0.7 sometimes reports a lower count than before.
+        let bytes = stats["bytesOutCounter"].as_u64().unwrap().max(sent.last().unwrap().1);
+        sent.push((begun.elapsed(), bytes));
         assert!(begun.elapsed() < Duration::from_secs(60), "{}", site.node.alive());
     }
     // The burst is one second's worth, and the broker may count requested messages slightly later.
