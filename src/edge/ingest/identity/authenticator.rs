@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -21,7 +21,6 @@ use super::quota_table::QuotaTable;
 use super::reload::{self, IdentityError, IdentityStatus};
 use super::secrets::{self, NoRandomness, PasswordCache};
 use super::{ConnectionGuard, Denied, DeniedAction, Identity, Inner, PresentedCredentials};
-use tidegate_downlink::commands::Topics;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::security::local_token::LocalToken;
 use tidegate_common::security::login_throttle::LoginThrottle;
@@ -30,6 +29,7 @@ use tidegate_common::sys::file_watch::ReloadTrigger;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{self, IdentityMode};
+use tidegate_downlink::commands::Topics;
 
 /// Maximum number of passwords hashed concurrently. Each hash needs 7 MiB and one core.
 const HASHING_MAX: usize = 2;
@@ -263,8 +263,8 @@ impl Authenticator {
             std::mem::replace(&mut *now, Arc::new(state))
         };
         // Revoke only after the swap, so that a client that reconnects immediately sees the new state.
-        before.policy.revoke();
-        before.directory.all().for_each(|listed| listed.revoke());
+        before.policy.revocation.revoke();
+        before.directory.all().for_each(|listed| listed.revocation.revoke());
         shared.changes.send_replace(());
         tracing::info!("[identity] has changed; connected clients must authenticate again");
         Ok(())
@@ -305,7 +305,7 @@ impl Authenticator {
             let is_current = Arc::ptr_eq(&state, &self.state());
             if is_current || rounds == ROUNDS_MAX {
                 if !is_current && !identity.name().is_empty() {
-                    identity.revoke();
+                    identity.0.revocation.revoke();
                 }
                 break (state, Ok((credential, identity)));
             }
@@ -567,8 +567,7 @@ impl Authenticator {
             operator: policy.everyone_is_operator() || matches!(who, Principal::LocalOperator),
             entry: None,
             policy: policy.clone(),
-            revoked: policy.revoked.child_token(),
-            is_revoked: AtomicBool::new(false),
+            revocation: policy.revocation.child(),
             quota: None,
             quotas: shared.quotas.clone(),
             rate_limited: false,
@@ -592,7 +591,7 @@ impl Authenticator {
                     inner.permissions = defaults.device_permissions(&listed);
                 }
                 inner.operator |= listed.device.role == Role::Operator;
-                inner.revoked = listed.revoked().child_token();
+                inner.revocation = listed.revocation.child();
                 tracking = expires_ms.map(|expires| (true, Some(expires)));
                 inner.entry = Some(listed);
             }
@@ -666,7 +665,7 @@ impl AuthenticatorInner {
                 || (keys_changed && entry.by_token)
                 || (files_changed && inner.entry.is_none() && listed_now());
             if is_stale {
-                Identity(inner).revoke();
+                inner.revocation.revoke();
             }
             !is_stale
         });

@@ -3,42 +3,18 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-
-use tokio_util::sync::CancellationToken;
 
 use super::devices_file::Device;
 use super::devices_file_guard::{LoadedDevices, Names};
+use super::revocation::Revocation;
 use super::secrets;
 
-/// A device from the devices file, with a `CancellationToken` that revokes its logins when its entry changes.
+/// A device from the devices file, whose logins are revoked when its entry changes.
 #[derive(Debug)]
 pub struct DeviceEntry {
     pub device: Device,
-    revoked: CancellationToken,
-    // Mirrors `revoked`, because checking the token takes a lock that all of the device's connections share.
-    is_revoked: AtomicBool,
-}
-
-impl DeviceEntry {
-    fn new(device: Device) -> Arc<Self> {
-        Arc::new(Self { device, revoked: CancellationToken::new(), is_revoked: AtomicBool::new(false) })
-    }
-
-    /// Returns the token that is cancelled when the device is changed, disabled or removed.
-    pub fn revoked(&self) -> &CancellationToken {
-        &self.revoked
-    }
-
-    pub fn is_revoked(&self) -> bool {
-        self.is_revoked.load(Ordering::Acquire)
-    }
-
-    /// Revokes every identity that was authenticated through this entry.
-    pub fn revoke(&self) {
-        self.is_revoked.store(true, Ordering::Release);
-        self.revoked.cancel();
-    }
+    /// Revoked when the device is changed, disabled or removed.
+    pub revocation: Revocation,
 }
 
 /// An indexed snapshot of the devices file. Cheap to clone.
@@ -68,7 +44,7 @@ impl Directory {
         };
         for device in devices {
             let kept = self.0.by_name.get(device.name.as_str()).filter(|old| old.device == device).cloned();
-            let listed = kept.unwrap_or_else(|| DeviceEntry::new(device));
+            let listed = kept.unwrap_or_else(|| Arc::new(DeviceEntry { device, revocation: Revocation::default() }));
             for token in &listed.device.tokens {
                 next.by_token.insert(*token, listed.clone());
             }

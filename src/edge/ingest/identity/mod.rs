@@ -29,17 +29,16 @@ mod policy;
 pub mod quota;
 mod quota_table;
 mod reload;
+mod revocation;
 pub mod secrets;
 
 use std::borrow::Cow;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use tidegate_downlink::commands::{TopicOwner, Topics};
 pub use authenticator::Authenticator;
 use directory::DeviceEntry;
 pub use jwt::{KeyError, Keys};
@@ -47,6 +46,7 @@ pub use quota::QuotaExceeded;
 use quota_table::{QuotaTable, SharedQuota};
 pub use reload::{IdentityError, IdentityStatus};
 use tidegate_common::security::login_throttle;
+use tidegate_downlink::commands::{TopicOwner, Topics};
 use tidegate_mqtt::broker;
 use tidegate_mqtt::permissions::Permissions;
 
@@ -185,9 +185,7 @@ struct Inner {
     operator: bool,
     entry: Option<Arc<DeviceEntry>>,
     policy: Arc<policy::IdentityPolicy>,
-    revoked: CancellationToken,
-    // Mirrors `revoked`, because checking the token takes a lock.
-    is_revoked: AtomicBool,
+    revocation: revocation::Revocation,
     quota: Option<SharedQuota>,
     quotas: Arc<QuotaTable>,
     /// Whether any per-device or gateway-wide rate limit applies.
@@ -250,14 +248,14 @@ impl Identity {
     /// Returns the token that is cancelled when the credentials or permissions change or expire. The connection must
     /// then be closed.
     pub fn revoked(&self) -> &CancellationToken {
-        &self.0.revoked
+        self.0.revocation.token()
     }
 
     /// Returns `true` if the identity has been revoked. Cheap enough to call for every request.
     pub fn is_revoked(&self) -> bool {
-        self.0.is_revoked.load(Ordering::Acquire)
-            || self.0.policy.is_revoked()
-            || self.0.entry.as_ref().is_some_and(|listed| listed.is_revoked())
+        self.0.revocation.is_revoked()
+            || self.0.policy.revocation.is_revoked()
+            || self.0.entry.as_ref().is_some_and(|listed| listed.revocation.is_revoked())
     }
 
     /// Returns `true` if a quota applies, so that [`Identity::admit`] can fail.
@@ -271,11 +269,6 @@ impl Identity {
             Some(quota) if self.0.rate_limited => self.0.quotas.admit(quota, events, bytes),
             _ => Ok(()),
         }
-    }
-
-    fn revoke(&self) {
-        self.0.is_revoked.store(true, Ordering::Release);
-        self.0.revoked.cancel();
     }
 }
 

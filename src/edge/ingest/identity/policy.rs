@@ -1,13 +1,11 @@
 //! Derives the authenticator's policy and default permissions from the `[identity]` configuration.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-
-use tokio_util::sync::CancellationToken;
 
 use super::directory::DeviceEntry;
 use super::jwt::GrantedPermissions;
 use super::quota::Rates;
+use super::revocation::Revocation;
 use tidegate_config::edge::{self, IdentityMode};
 use tidegate_mqtt::permissions::{Patterns, Permissions, Subjects};
 
@@ -18,10 +16,8 @@ pub struct IdentityPolicy {
     /// Whether clients without credentials are accepted.
     pub open: bool,
     pub defaults: Defaults,
-    /// Cancelled when the policy is replaced, which revokes the identities authenticated under it.
-    pub revoked: CancellationToken,
-    // Mirrors `revoked`, because checking the token takes a lock.
-    is_revoked: AtomicBool,
+    /// Revoked when the policy is replaced, and with it the identities authenticated under it.
+    pub revocation: Revocation,
 }
 
 impl Default for IdentityPolicy {
@@ -50,13 +46,7 @@ impl IdentityPolicy {
             rates: Rates { events: config.max_events_per_second, bytes: config.max_bytes_per_second },
         };
         let open = config.mode != Some(IdentityMode::Required);
-        Self {
-            config: config.clone(),
-            open,
-            defaults,
-            revoked: CancellationToken::new(),
-            is_revoked: AtomicBool::new(false),
-        }
+        Self { config: config.clone(), open, defaults, revocation: Revocation::default() }
     }
 
     /// Returns `true` if every client is an operator, which requires an explicit `identity.mode = "open"`.
@@ -69,17 +59,6 @@ impl IdentityPolicy {
     /// Returns `true` if the local token grants operator access, which is the case when `identity.mode` is not set.
     pub fn accepts_local_token(&self) -> bool {
         self.config.mode.is_none()
-    }
-
-    /// Returns `true` if a newer policy has replaced this one.
-    pub fn is_revoked(&self) -> bool {
-        self.is_revoked.load(Ordering::Acquire)
-    }
-
-    /// Marks the policy as replaced, and revokes every identity that was authenticated under it.
-    pub fn revoke(&self) {
-        self.is_revoked.store(true, Ordering::Release);
-        self.revoked.cancel();
     }
 }
 

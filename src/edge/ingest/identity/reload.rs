@@ -164,7 +164,7 @@ impl Authenticator {
         };
         // Revoke only after the swap, so that a client that reconnects immediately sees the new state.
         for listed in &replaced {
-            listed.revoke();
+            listed.revocation.revoke();
         }
         self.0.changes.send_replace(());
         self.0.counters.revoked.inc_by(replaced.len() as u64);

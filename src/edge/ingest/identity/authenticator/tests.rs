@@ -46,7 +46,7 @@ fn change(gate: &Authenticator, devices: Vec<Device>) {
     let (directory, over) = state.directory.next(file(devices));
     *state = Arc::new(AuthSnapshot { directory, keys: None, policy: state.policy.clone() });
     drop(state);
-    over.iter().for_each(|listed| listed.revoke());
+    over.iter().for_each(|listed| listed.revocation.revoke());
 }
 
 /// Authenticates device "a" and replaces the devices file while another thread verifies the password.

@@ -1,0 +1,32 @@
+//! Tells the connections that depend on a policy, a device entry or a login that it has been revoked.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio_util::sync::CancellationToken;
+
+#[derive(Debug, Default)]
+pub struct Revocation {
+    token: CancellationToken,
+    // Mirrors `token`, because checking the token takes a lock that many connections may share.
+    is_revoked: AtomicBool,
+}
+
+impl Revocation {
+    /// Returns a revocation whose token is also cancelled with this one. Its [`Self::is_revoked`] does not follow.
+    pub fn child(&self) -> Self {
+        Self { token: self.token.child_token(), is_revoked: AtomicBool::new(false) }
+    }
+
+    pub fn token(&self) -> &CancellationToken {
+        &self.token
+    }
+
+    pub fn is_revoked(&self) -> bool {
+        self.is_revoked.load(Ordering::Acquire)
+    }
+
+    pub fn revoke(&self) {
+        self.is_revoked.store(true, Ordering::Release);
+        self.token.cancel();
+    }
+}
