@@ -28,21 +28,15 @@ impl Default for IdentityPolicy {
 
 impl IdentityPolicy {
     pub fn new(config: &edge::Identity) -> Self {
-        let list = |list: &[String]| -> Patterns { list.into() };
-        let deny_subscribe = list(&config.deny_subscribe);
-        let (publish, subscribe) = (list(&config.publish), list(&config.subscribe));
-        let guest = Permissions {
-            publish: publish.clone(),
-            subscribe: subscribe.clone(),
-            deny_subscribe: deny_subscribe.clone(),
+        let standard = Permissions {
+            publish: config.publish.as_slice().into(),
+            subscribe: config.subscribe.as_slice().into(),
+            deny_subscribe: config.deny_subscribe.as_slice().into(),
             subjects: Subjects::Own(Patterns::default()),
         };
         let defaults = Defaults {
-            publish,
-            subscribe,
-            open: Arc::new(Permissions::open(deny_subscribe.clone())),
-            standard: Arc::new(guest),
-            deny_subscribe,
+            open: Arc::new(Permissions::open(standard.deny_subscribe.clone())),
+            standard: Arc::new(standard),
             rates: Rates { events: config.max_events_per_second, bytes: config.max_bytes_per_second },
         };
         let open = config.mode != Some(IdentityMode::Required);
@@ -65,9 +59,6 @@ impl IdentityPolicy {
 /// Default permissions and quotas, used where neither the devices file nor a JWT overrides them.
 #[derive(Debug)]
 pub struct Defaults {
-    publish: Patterns,
-    subscribe: Patterns,
-    deny_subscribe: Patterns,
     pub open: Arc<Permissions>,
     /// Permissions of an identity for which neither the devices file nor a JWT specifies any.
     pub standard: Arc<Permissions>,
@@ -77,30 +68,30 @@ pub struct Defaults {
 impl Defaults {
     /// Returns the permissions of a device in the devices file.
     pub fn device_permissions(&self, listed: &DeviceEntry) -> Arc<Permissions> {
-        let (device, defaults) = (&listed.device, self);
-        if device.publish.is_none() && device.subscribe.is_none() && device.speaks_for.is_empty() {
-            return defaults.standard.clone();
-        }
-        Arc::new(Permissions {
-            publish: device.publish.clone().unwrap_or_else(|| defaults.publish.clone()),
-            subscribe: device.subscribe.clone().unwrap_or_else(|| defaults.subscribe.clone()),
-            deny_subscribe: defaults.deny_subscribe.clone(),
-            subjects: Subjects::Own(device.speaks_for.as_slice().into()),
-        })
+        let device = &listed.device;
+        self.overridden(device.publish.clone(), device.subscribe.clone(), &device.speaks_for)
     }
 
     /// Returns the permissions of a client that is not in the devices file: the defaults, overridden by those in its
     /// JWT.
     pub fn jwt_permissions(&self, granted: GrantedPermissions) -> Arc<Permissions> {
-        let defaults = self;
-        if granted.publish.is_none() && granted.subscribe.is_none() && granted.speaks_for.is_empty() {
-            return defaults.standard.clone();
+        self.overridden(granted.publish.map(Into::into), granted.subscribe.map(Into::into), &granted.speaks_for)
+    }
+
+    fn overridden(
+        &self,
+        publish: Option<Patterns>,
+        subscribe: Option<Patterns>,
+        speaks_for: &[String],
+    ) -> Arc<Permissions> {
+        if publish.is_none() && subscribe.is_none() && speaks_for.is_empty() {
+            return self.standard.clone();
         }
         Arc::new(Permissions {
-            publish: granted.publish.map_or_else(|| defaults.publish.clone(), Into::into),
-            subscribe: granted.subscribe.map_or_else(|| defaults.subscribe.clone(), Into::into),
-            deny_subscribe: defaults.deny_subscribe.clone(),
-            subjects: Subjects::Own(granted.speaks_for.into()),
+            publish: publish.unwrap_or_else(|| self.standard.publish.clone()),
+            subscribe: subscribe.unwrap_or_else(|| self.standard.subscribe.clone()),
+            deny_subscribe: self.standard.deny_subscribe.clone(),
+            subjects: Subjects::Own(speaks_for.into()),
         })
     }
 }
