@@ -168,7 +168,7 @@ pub(super) fn parse_with_warnings(file: &str, text: &str) -> Result<(Vec<Device>
         // Omit the parser's source excerpt, because the line may contain a secret.
         DevicesError::Invalid { problems: vec![format!("{}: {}", lines.location(at), parser_message(e.message()))] }
     })?;
-    let mut check = Check { lines, problems: Vec::new(), warnings: BTreeMap::new(), seen: HashMap::new() };
+    let mut check = Check { lines, ..Check::default() };
     if read.device.len() > DEVICES_MAX {
         check.problems.push(format!("{file}: {} devices, the limit is {DEVICES_MAX}", read.device.len()));
         return Err(DevicesError::Invalid { problems: check.problems });
@@ -192,6 +192,7 @@ fn parser_message(message: &str) -> String {
     }
 }
 
+#[derive(Default)]
 struct SourceText<'a> {
     file: &'a str,
     text: &'a str,
@@ -212,6 +213,7 @@ enum Key {
     Certificate(String),
 }
 
+#[derive(Default)]
 struct Check<'a> {
     lines: SourceText<'a>,
     problems: Vec<String>,
@@ -219,13 +221,16 @@ struct Check<'a> {
     warnings: BTreeMap<&'static str, String>,
     /// Byte offset of the device entry that uses each name, token or certificate name, for reporting duplicates.
     seen: HashMap<Key, usize>,
+    /// Byte offset and name of the device entry that is being checked.
+    at: usize,
+    name: String,
 }
 
 impl Check<'_> {
-    fn add_problem(&mut self, at: usize, name: &str, text: impl std::fmt::Display) {
+    fn add_problem(&mut self, text: impl std::fmt::Display) {
         match self.problems.len() {
             n if n < PROBLEMS_MAX => {
-                self.problems.push(format!("{}: device {name:?}: {text}", self.lines.location(at)))
+                self.problems.push(format!("{}: device {:?}: {text}", self.lines.location(self.at), self.name))
             }
             PROBLEMS_MAX => self.problems.push("… and more".to_owned()),
             _ => {}
@@ -236,15 +241,13 @@ impl Check<'_> {
     /// one, and reports an error if both are set.
     fn renamed<T>(
         &mut self,
-        at: usize,
-        name: &str,
         (old, old_value): (&'static str, Option<T>),
         (new, new_value): (&str, Option<T>),
     ) -> Option<T> {
         if old_value.is_some() && new_value.is_some() {
-            self.add_problem(at, name, format!("{old}: {}", both_names_error(new)));
+            self.add_problem(format!("{old}: {}", both_names_error(new)));
         } else if old_value.is_some() {
-            let lines = &self.lines;
+            let (lines, at) = (&self.lines, self.at);
             self.warnings
                 .entry(old)
                 .or_insert_with(|| format!("{}: {old}: {}", lines.location(at), old_name_warning(new)));
@@ -252,60 +255,44 @@ impl Check<'_> {
         new_value.or(old_value)
     }
 
-    fn unique(&mut self, at: usize, name: &str, key: Key, what: &str) {
-        if let Some(first) = self.seen.insert(key, at) {
+    fn unique(&mut self, key: Key, what: &str) {
+        if let Some(first) = self.seen.insert(key, self.at) {
             let first = self.lines.location(first);
-            self.add_problem(
-                at,
-                name,
-                format!("{what} is already used by the [[device]] at {first}; keep one of them"),
-            );
+            self.add_problem(format!("{what} is already used by the [[device]] at {first}; keep one of them"));
         }
     }
 
     fn device(&mut self, entry: Spanned<Entry>) -> Option<Device> {
-        let at = entry.span().start;
+        self.at = entry.span().start;
         let entry = entry.into_inner();
         let before = self.problems.len();
-        let name = entry.name.clone();
-        if !is_valid_name(&name) {
+        self.name.clone_from(&entry.name);
+        if !is_valid_name(&entry.name) {
             self.add_problem(
-                at,
-                &name,
                 "name: must be 1 to 256 bytes without +, # or control characters, and must not start with $",
             );
         }
-        let tokens = self.token_hashes(at, &name, &entry.token_sha256);
+        let tokens = self.token_hashes(&entry.token_sha256);
         if let Some(Err(reason)) = entry.password.as_deref().map(secrets::check_password_hash) {
-            self.add_problem(at, &name, format!("password: {reason}"));
+            self.add_problem(format!("password: {reason}"));
         }
         if entry.certificate.as_ref().is_some_and(|c| c.is_empty() || c.len() > PATTERN_BYTES_MAX) {
             self.add_problem(
-                at,
-                &name,
                 "certificate: must be the name in the certificate; omit the key if that is the device's name",
             );
         }
         for (key, patterns) in [("publish", &entry.publish), ("subscribe", &entry.subscribe)] {
-            self.filters(at, &name, key, patterns.as_deref().unwrap_or_default());
+            self.filters(key, patterns.as_deref().unwrap_or_default());
         }
-        self.subjects(at, &name, &entry.speaks_for);
-        let max_events_per_second = self.renamed(
-            at,
-            &name,
-            ("max_events", entry.max_events),
-            ("max_events_per_second", entry.max_events_per_second),
-        );
-        let max_bytes = self.renamed(
-            at,
-            &name,
-            ("max_bytes", entry.max_bytes),
-            ("max_bytes_per_second", entry.max_bytes_per_second),
-        );
+        self.subjects(&entry.speaks_for);
+        let max_events_per_second =
+            self.renamed(("max_events", entry.max_events), ("max_events_per_second", entry.max_events_per_second));
+        let max_bytes =
+            self.renamed(("max_bytes", entry.max_bytes), ("max_bytes_per_second", entry.max_bytes_per_second));
         let max_bytes_per_second = max_bytes.and_then(|size| match size {
             Size::Bytes(bytes) => Some(bytes),
             Size::Text(text) => {
-                parse_size(&text).map_err(|e| self.add_problem(at, &name, format!("max_bytes_per_second: {e}"))).ok()
+                parse_size(&text).map_err(|e| self.add_problem(format!("max_bytes_per_second: {e}"))).ok()
             }
         });
         let device = Device {
@@ -321,30 +308,24 @@ impl Check<'_> {
             max_bytes_per_second,
             disabled: entry.disabled,
         };
-        self.unique(at, &name, Key::Name(name.clone()), "the name");
-        self.unique(at, &name, Key::Certificate(device.certificate_name().to_owned()), "the certificate's name");
+        self.unique(Key::Name(device.name.clone()), "the name");
+        self.unique(Key::Certificate(device.certificate_name().to_owned()), "the certificate's name");
         for token in &device.tokens {
-            self.unique(at, &name, Key::Token(*token), "a token");
+            self.unique(Key::Token(*token), "a token");
         }
         (self.problems.len() == before).then_some(device)
     }
 
-    fn token_hashes(&mut self, at: usize, name: &str, texts: &[String]) -> Vec<[u8; 32]> {
+    fn token_hashes(&mut self, texts: &[String]) -> Vec<[u8; 32]> {
         let mut tokens = Vec::with_capacity(texts.len());
         if texts.len() > TOKENS_MAX {
-            self.add_problem(
-                at,
-                name,
-                format!("token_sha256: at most {TOKENS_MAX} tokens are allowed; remove the old ones"),
-            );
+            self.add_problem(format!("token_sha256: at most {TOKENS_MAX} tokens are allowed; remove the old ones"));
         }
         for text in texts.iter().take(TOKENS_MAX) {
             match secrets::from_hex(text) {
                 Some(hash) => tokens.push(hash),
                 // Do not echo the value, because it may be the token itself.
                 None => self.add_problem(
-                    at,
-                    name,
                     "token_sha256: write the SHA-256 of the token in 64 hexadecimal digits, never the token: \
                      printf %s TOKEN | sha256sum",
                 ),
@@ -353,30 +334,26 @@ impl Check<'_> {
         tokens
     }
 
-    fn filters(&mut self, at: usize, name: &str, key: &str, filters: &[String]) {
+    fn filters(&mut self, key: &str, filters: &[String]) {
         if filters.len() > PATTERNS_MAX {
-            self.add_problem(at, name, format!("{key}: at most {PATTERNS_MAX} topics"));
+            self.add_problem(format!("{key}: at most {PATTERNS_MAX} topics"));
         }
         for filter in filters.iter().take(PATTERNS_MAX).filter(|f| !is_filter(f)) {
-            self.add_problem(
-                at,
-                name,
-                format!("{key}: {filter:?} is not a topic filter; use one such as \"devices/{{device}}/#\""),
-            );
+            self.add_problem(format!(
+                "{key}: {filter:?} is not a topic filter; use one such as \"devices/{{device}}/#\""
+            ));
         }
     }
 
-    fn subjects(&mut self, at: usize, name: &str, patterns: &[String]) {
+    fn subjects(&mut self, patterns: &[String]) {
         if patterns.len() > PATTERNS_MAX {
-            self.add_problem(at, name, format!("speaks_for: at most {PATTERNS_MAX} patterns"));
+            self.add_problem(format!("speaks_for: at most {PATTERNS_MAX} patterns"));
         }
         let bad = |p: &&String| p.is_empty() || p.len() > PATTERN_BYTES_MAX || p.contains(char::is_control);
         for pattern in patterns.iter().take(PATTERNS_MAX).filter(bad) {
-            self.add_problem(
-                at,
-                name,
-                format!("speaks_for: {pattern:?} matches no subject; use a pattern such as \"press-7-*\""),
-            );
+            self.add_problem(format!(
+                "speaks_for: {pattern:?} matches no subject; use a pattern such as \"press-7-*\""
+            ));
         }
     }
 }
