@@ -18,7 +18,7 @@ use super::metrics::IdentityMetrics;
 use super::policy::IdentityPolicy;
 use super::quota::Rates;
 use super::quota_table::QuotaTable;
-use super::reload::{self, IdentityError, IdentityStatus};
+use super::reload::{self, IdentityError};
 use super::secrets::{self, NoRandomness, PasswordCache};
 use super::{ConnectionGuard, Denied, DeniedAction, Identity, Inner, PresentedCredentials};
 use tidegate_common::observe::metrics::Metrics;
@@ -276,10 +276,6 @@ impl Authenticator {
         let state = self.state();
         let devices = state.directory.all().map(|listed| &listed.device);
         devices.for_each(|device| visit(&device.name, device.role == Role::Operator, device.disabled));
-    }
-
-    pub fn status(&self) -> IdentityStatus {
-        reload::status(self)
     }
 
     pub(super) fn state(&self) -> Arc<AuthSnapshot> {

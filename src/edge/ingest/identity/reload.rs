@@ -53,16 +53,6 @@ pub struct IdentityStatus {
     pub jwt_key_file_error: Option<String>,
 }
 
-pub(super) fn status(authenticator: &Authenticator) -> IdentityStatus {
-    let errors = authenticator.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    IdentityStatus {
-        mode: if authenticator.is_open() { "open" } else { "required" },
-        devices: authenticator.0.state.read().unwrap_or_else(PoisonError::into_inner).directory.len(),
-        devices_file_error: errors.devices,
-        jwt_key_file_error: errors.keys,
-    }
-}
-
 /// Change detection for the devices file and the JWT key file. Created before the files are read, so that no change is
 /// missed.
 pub(super) struct WatchedFiles {
@@ -112,8 +102,18 @@ pub(super) fn watch(tasks: &Tasks, gate: Authenticator, files: WatchedFiles) -> 
 }
 
 impl Authenticator {
+    pub fn status(&self) -> IdentityStatus {
+        let errors = self.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        IdentityStatus {
+            mode: if self.is_open() { "open" } else { "required" },
+            devices: self.state().directory.len(),
+            devices_file_error: errors.devices,
+            jwt_key_file_error: errors.keys,
+        }
+    }
+
     pub(super) fn check_files(&self, mut files: WatchedFiles, trigger: ReloadTrigger) -> WatchedFiles {
-        let state = self.0.state.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let state = self.state();
         let config = &state.policy.config;
         let paths_changed = [&config.devices_file, &config.jwt_key_file] != files.paths.each_ref();
         if paths_changed {
@@ -132,21 +132,10 @@ impl Authenticator {
     fn load_devices(&self, snapshot: &AuthSnapshot, file: &mut FileWatcher) -> bool {
         let Some(path) = &snapshot.policy.config.devices_file else { return false };
         let read = self.0.devices_file_guard.load(path).map_err(|e| e.to_string());
-        let is_new_error = file.record_result(read.as_ref().err().map(String::as_str));
-        let mut errors = self.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner);
-        self.0.counters.file_bad("devices", read.is_err());
-        let loaded = match read {
-            Ok(loaded) => loaded,
-            Err(reason) => {
-                if is_new_error {
-                    tracing::error!(%reason, "cannot load the devices file; keeping the previous list of devices");
-                }
-                errors.devices = Some(reason);
-                return false;
-            }
+        let failure = "cannot load the devices file; keeping the previous list of devices";
+        let Some(loaded) = self.report_load(read, file, "devices", |errors| &mut errors.devices, failure) else {
+            return false;
         };
-        errors.devices = None;
-        drop(errors);
         let (replaced, directory) = {
             let mut state = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
             if !Arc::ptr_eq(&state.policy, &snapshot.policy) {
@@ -177,35 +166,44 @@ impl Authenticator {
     fn load_keys(&self, snapshot: &AuthSnapshot, file: &mut FileWatcher) -> bool {
         let Some(path) = &snapshot.policy.config.jwt_key_file else { return false };
         let read = read_keys(&snapshot.policy.config).map_err(|e| e.to_string());
-        let is_new_error = file.record_result(read.as_ref().err().map(String::as_str));
-        let mut errors = self.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner);
-        self.0.counters.file_bad("jwt-key", read.is_err());
-        match read {
-            Ok(keys) => {
-                errors.keys = None;
-                drop(errors);
-                let mut state = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
-                if !Arc::ptr_eq(&state.policy, &snapshot.policy) {
-                    return false;
-                }
-                if let (Some(old), Some(new)) = (&state.keys, &keys)
-                    && old.is_same(new)
-                {
-                    return false;
-                }
-                let (directory, policy) = (state.directory.clone(), state.policy.clone());
-                *state = Arc::new(AuthSnapshot { directory, keys: keys.map(Arc::new), policy });
-                tracing::info!(file = %path.display(), "reloaded the JWT key file");
-                true
-            }
-            Err(reason) => {
-                if is_new_error {
-                    tracing::error!(%reason, "cannot load the JWT key file; keeping the previous keys");
-                }
-                errors.keys = Some(reason);
-                false
-            }
+        let failure = "cannot load the JWT key file; keeping the previous keys";
+        let Some(keys) = self.report_load(read, file, "jwt-key", |errors| &mut errors.keys, failure) else {
+            return false;
+        };
+        let mut state = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
+        if !Arc::ptr_eq(&state.policy, &snapshot.policy) {
+            return false;
         }
+        if let (Some(old), Some(new)) = (&state.keys, &keys)
+            && old.is_same(new)
+        {
+            return false;
+        }
+        let (directory, policy) = (state.directory.clone(), state.policy.clone());
+        *state = Arc::new(AuthSnapshot { directory, keys: keys.map(Arc::new), policy });
+        tracing::info!(file = %path.display(), "reloaded the JWT key file");
+        true
+    }
+
+    /// Shows the result of reading a file in the metrics and the status, and logs `failure` if the error is new.
+    fn report_load<T>(
+        &self,
+        read: Result<T, String>,
+        file: &mut FileWatcher,
+        label: &'static str,
+        error_of: fn(&mut FileErrors) -> &mut Option<String>,
+        failure: &str,
+    ) -> Option<T> {
+        let error = read.as_ref().err();
+        if file.record_result(error.map(String::as_str))
+            && let Some(reason) = error
+        {
+            tracing::error!(%reason, "{failure}");
+        }
+        let mut errors = self.0.file_errors.lock().unwrap_or_else(PoisonError::into_inner);
+        self.0.counters.file_bad(label, error.is_some());
+        *error_of(&mut errors) = error.cloned();
+        read.ok()
     }
 }
 
@@ -241,13 +239,13 @@ mod tests {
         gate.set(&config).unwrap();
         std::fs::write(&file, "stands for a disk that fails to read it").unwrap();
         let mut files = gate.check_files(watched(&config), ReloadTrigger::Requested);
-        assert!(status(&gate).devices_file_error.is_some());
+        assert!(gate.status().devices_file_error.is_some());
         std::fs::write(&file, "[[device]]\nname = \"a\"\n").unwrap();
         files.devices.changed(); // as if the failed check had already seen this version
         for _ in 0..100 {
             files = gate.check_files(files, ReloadTrigger::Interval);
         }
-        let status = status(&gate);
+        let status = gate.status();
         assert_eq!((status.devices, status.devices_file_error), (1, None));
     }
 }
