@@ -39,31 +39,28 @@ const NAME: &str = "refusals.ndjson";
 const OLD_NAME: &str = "refusals.1.ndjson";
 
 /// One denied request or login, to be written to the audit log.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize)]
 pub struct Entry<'a> {
     /// Stable identifier of the denial reason.
     pub reason: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<IpAddr>,
     /// The device's name, if it is a known device.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<&'a str>,
     /// The user name that was sent, if it belongs to no device.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub unknown: Option<&'a str>,
     /// The denied topic or subject, or an explanatory message.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub what: Option<&'a str>,
 }
 
 #[derive(Serialize)]
 struct AuditLine<'a> {
     time: String,
-    reason: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    source: Option<IpAddr>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    device: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    unknown: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    what: Option<&'a str>,
+    #[serde(flatten)]
+    entry: Entry<'a>,
     /// Number of similar entries that were suppressed in the preceding ten seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     left_out: Option<u64>,
@@ -115,7 +112,7 @@ impl AuditLog {
         let written = limiter.record(key, now);
         drop(limiter);
         if written {
-            self.send(lines, &self.line(entry, None));
+            self.send(lines, entry, None);
         }
     }
 
@@ -126,24 +123,16 @@ impl AuditLog {
         for window in suppressed {
             let Key { reason, source, device } = window.key;
             let entry = Entry { reason, source, device: device.as_deref(), ..Entry::default() };
-            self.send(lines, &self.line(&entry, Some(window.count)));
+            self.send(lines, &entry, Some(window.count));
         }
     }
 
-    fn line<'a>(&self, entry: &Entry<'a>, left_out: Option<u64>) -> AuditLine<'a> {
-        AuditLine {
-            time: Timestamp::from_unix_ms(self.0.clock.unix_ms()).to_string(),
-            reason: entry.reason,
-            source: entry.source,
-            device: entry.device.map(truncate),
-            unknown: entry.unknown.map(abbreviate),
-            what: entry.what.map(truncate),
-            left_out,
-        }
-    }
-
-    fn send(&self, lines: &mpsc::Sender<Vec<u8>>, line: &AuditLine<'_>) {
-        let Ok(mut text) = serde_json::to_vec(line) else { return };
+    fn send(&self, lines: &mpsc::Sender<Vec<u8>>, entry: &Entry<'_>, left_out: Option<u64>) {
+        let unknown = entry.unknown.map(abbreviate);
+        let (device, what) = (entry.device.map(truncate), entry.what.map(truncate));
+        let entry = Entry { device, unknown: unknown.as_deref(), what, ..*entry };
+        let time = Timestamp::from_unix_ms(self.0.clock.unix_ms()).to_string();
+        let Ok(mut text) = serde_json::to_vec(&AuditLine { time, entry, left_out }) else { return };
         text.push(b'\n');
         if lines.try_send(text).is_err() {
             self.0.lost.inc();
