@@ -10,6 +10,7 @@ mod command_results;
 pub mod dapr;
 pub mod decode;
 pub mod device_activity;
+mod gauge_guard;
 pub mod http;
 pub mod identity;
 pub mod mapping;

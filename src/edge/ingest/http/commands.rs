@@ -38,13 +38,14 @@ use super::commit;
 use super::cross_site;
 use super::events::admit;
 use super::problem::{self, HttpResponse};
-use tidegate_downlink::commands::command::{check_device, check_id};
-use tidegate_downlink::commands::{CommandError, CommandRejection, EventStoreError};
+use crate::ingest::gauge_guard::GaugeGuard;
 use crate::ingest::identity::{self, Identity};
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use crate::ingest::url;
 use tidegate_common::security::connection_limit;
 use tidegate_config::units::parse_duration;
+use tidegate_downlink::commands::command::{check_device, check_id};
+use tidegate_downlink::commands::{CommandError, CommandRejection, EventStoreError};
 use tidegate_storage::journal::{AppendError, JournalError};
 
 /// Returns how many clients may wait for commands concurrently. A quarter of `connections_max` stays free, so that
@@ -260,8 +261,8 @@ fn parse_wait(shared: &ServerState, wait: Option<&str>) -> Result<Duration, Reje
 
 /// A slot for one long poll or event stream, released when dropped.
 struct ListenerPermit {
+    _open: GaugeGuard,
     _permit: connection_limit::ConnectionPermit,
-    gauge: prometheus_client::metrics::gauge::Gauge,
 }
 
 impl ListenerPermit {
@@ -277,15 +278,7 @@ impl ListenerPermit {
                 ),
             )
         })?;
-        let gauge = shared.counters.listeners_open.clone();
-        gauge.inc();
-        Ok(Self { _permit: permit, gauge })
-    }
-}
-
-impl Drop for ListenerPermit {
-    fn drop(&mut self) {
-        self.gauge.dec();
+        Ok(Self { _open: GaugeGuard::new(&shared.counters.listeners_open), _permit: permit })
     }
 }
 

@@ -26,6 +26,7 @@ use super::events::{self, Target};
 use super::problem::{self, HttpResponse, ResponseBody};
 use super::stall_guard::StallGuard;
 use super::{ServerState, admin};
+use crate::ingest::gauge_guard::GaugeGuard;
 use crate::ingest::rejection::Rejection;
 use tidegate_common::security::server::ServerTls;
 
@@ -103,7 +104,8 @@ impl Server {
         let io = TokioIo::new(StallGuard::new(stream, unread.clone()));
         let (shared, pages) = (self.shared.clone(), self.pages.clone());
         let caller = Arc::new(caller);
-        let open = OpenConnectionCount::new(&shared);
+        shared.counters.connections.inc();
+        let open = GaugeGuard::new(&shared.counters.connections_open);
         // Use a child token, because with the shared token every request of every connection would take the same lock.
         let stopping = shared.stopping.child_token();
         let mut http = self.http.clone();
@@ -211,23 +213,6 @@ fn operator_path(path: &str) -> Option<&'static str> {
 /// Sets `Connection: close`, because an unread part of the body would be parsed as the next request.
 fn close(response: &mut Response<ResponseBody>) {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-}
-
-/// Keeps a connection counted in the open connections gauge until dropped.
-struct OpenConnectionCount(Arc<ServerState>);
-
-impl OpenConnectionCount {
-    fn new(shared: &Arc<ServerState>) -> Self {
-        shared.counters.connections.inc();
-        shared.counters.connections_open.inc();
-        Self(shared.clone())
-    }
-}
-
-impl Drop for OpenConnectionCount {
-    fn drop(&mut self) {
-        self.0.counters.connections_open.dec();
-    }
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use prometheus_client::metrics::histogram::Histogram;
 
 use super::event_forwarder::ForwardErrorKind;
 use super::transport::TransportKind;
+use crate::ingest::gauge_guard::GaugeGuard;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_mqtt::packet::{Packet, QoS};
 
@@ -138,10 +139,9 @@ impl MqttMetrics {
     }
 
     /// Counts an accepted connection, which stays in the open connections gauge until the result is dropped.
-    pub fn open(&self, kind: TransportKind) -> OpenConnectionGuard {
+    pub fn open(&self, kind: TransportKind) -> GaugeGuard {
         self.0.connections[kind as usize].inc();
-        self.0.open[kind as usize].inc();
-        OpenConnectionGuard(self.clone(), kind)
+        GaugeGuard::new(&self.0.open[kind as usize])
     }
 
     pub fn packet_in(&self, packet: &Packet) {
@@ -217,15 +217,6 @@ pub struct Totals {
     pub bytes_out: u64,
     pub sockets: u64,
     pub connects: u64,
-}
-
-/// Keeps a connection counted in the open connections gauge until dropped.
-pub struct OpenConnectionGuard(MqttMetrics, TransportKind);
-
-impl Drop for OpenConnectionGuard {
-    fn drop(&mut self) {
-        self.0.0.open[self.1 as usize].dec();
-    }
 }
 
 /// Number of packets of each type, indexed by type number.
