@@ -85,11 +85,11 @@ struct Inner {
     packets_out: [Counter; 16],
     outcomes: [[Counter; OUTCOMES.len()]; 3],
     refused: [Counter; ForwardErrorKind::ALL.len()],
-    plain: UnlabeledMetrics,
+    registered: RegisteredMetrics,
 }
 
 tidegate_common::metrics! {
-    struct UnlabeledMetrics {
+    struct RegisteredMetrics {
         bytes_in: Counter = "mqtt_received_bytes", "Bytes received from clients, excluding TLS and WebSocket overhead";
         bytes_out: Counter = "mqtt_sent_bytes", "Bytes sent to clients, excluding TLS and WebSocket overhead";
         connects_refused: Counter = "mqtt_connects_refused", "Connections that closed before a session was established";
@@ -97,6 +97,12 @@ tidegate_common::metrics! {
         ack_seconds: Histogram = "mqtt_ack_seconds", "Time from receiving a QoS 1 or 2 PUBLISH to its PUBACK or PUBREC",
             Histogram::new(ACK_BUCKETS_S);
         memory: Gauge = "mqtt_memory_bytes", "Memory reserved for large packets and for messages waiting to be written to disk";
+        connections: Family<KindLabel, Counter> = "mqtt_connections", "Accepted connections by transport";
+        open: Family<KindLabel, Gauge> = "mqtt_connections_open", "Currently open connections";
+        packets_in: Family<TypeLabel, Counter> = "mqtt_packets_received", "Packets from clients";
+        packets_out: Family<TypeLabel, Counter> = "mqtt_packets_sent", "Packets to clients";
+        messages: Family<OutcomeLabel, Counter> = "mqtt_messages", "Messages from clients by QoS and outcome";
+        refused: Family<ReasonLabel, Counter> = "mqtt_refused", "Messages that were not stored in the outbox, by reason";
     }
 }
 
@@ -110,32 +116,18 @@ where
 
 impl MqttMetrics {
     pub fn new(metrics: &Metrics) -> Self {
-        let connections = Family::<KindLabel, Counter>::default();
-        let open = Family::<KindLabel, Gauge>::default();
-        let (packets_in, packets_out) =
-            (Family::<TypeLabel, Counter>::default(), Family::<TypeLabel, Counter>::default());
-        let messages = Family::<OutcomeLabel, Counter>::default();
-        let refused = Family::<ReasonLabel, Counter>::default();
+        let registered = RegisteredMetrics::new(metrics);
         let kind = |i: usize| KindLabel { kind: TransportKind::ALL[i].name() };
         let packet_type = |i: usize| TypeLabel { r#type: TYPES[i] };
-        let new = Inner {
-            connections: each(&connections, kind),
-            open: each(&open, kind),
-            packets_in: each(&packets_in, packet_type),
-            packets_out: each(&packets_out, packet_type),
-            outcomes: [0, 1, 2].map(|qos| each(&messages, |i| OutcomeLabel { qos, fate: OUTCOMES[i] })),
-            refused: each(&refused, |i| ReasonLabel { reason: ForwardErrorKind::ALL[i].name() }),
-            plain: UnlabeledMetrics::new(metrics),
-        };
-        metrics.register(|r| {
-            r.register("mqtt_connections", "Accepted connections by transport", connections);
-            r.register("mqtt_connections_open", "Currently open connections", open);
-            r.register("mqtt_packets_received", "Packets from clients", packets_in);
-            r.register("mqtt_packets_sent", "Packets to clients", packets_out);
-            r.register("mqtt_messages", "Messages from clients by QoS and outcome", messages);
-            r.register("mqtt_refused", "Messages that were not stored in the outbox, by reason", refused);
-        });
-        Self(Arc::new(new))
+        Self(Arc::new(Inner {
+            connections: each(&registered.connections, kind),
+            open: each(&registered.open, kind),
+            packets_in: each(&registered.packets_in, packet_type),
+            packets_out: each(&registered.packets_out, packet_type),
+            outcomes: [0, 1, 2].map(|qos| each(&registered.messages, |i| OutcomeLabel { qos, fate: OUTCOMES[i] })),
+            refused: each(&registered.refused, |i| ReasonLabel { reason: ForwardErrorKind::ALL[i].name() }),
+            registered,
+        }))
     }
 
     /// Counts an accepted connection, which stays in the open connections gauge until the result is dropped.
@@ -168,30 +160,30 @@ impl MqttMetrics {
     }
 
     pub fn bytes_in(&self, n: usize) {
-        self.0.plain.bytes_in.inc_by(n as u64);
+        self.0.registered.bytes_in.inc_by(n as u64);
     }
 
     pub fn bytes_out(&self, n: usize) {
-        self.0.plain.bytes_out.inc_by(n as u64);
+        self.0.registered.bytes_out.inc_by(n as u64);
     }
 
     /// Counts a connection that closed before a session was established.
     pub fn connect_refused(&self) {
-        self.0.plain.connects_refused.inc();
+        self.0.registered.connects_refused.inc();
     }
 
     pub fn accept_errors(&self) -> &Counter {
-        &self.0.plain.accept_errors
+        &self.0.registered.accept_errors
     }
 
     /// Records the time from a PUBLISH to its acknowledgment.
     pub fn ack_seconds(&self, seconds: f64) {
-        self.0.plain.ack_seconds.observe(seconds);
+        self.0.registered.ack_seconds.observe(seconds);
     }
 
     /// Returns the gauge to which the memory budgets report their usage.
     pub fn memory(&self) -> Gauge {
-        self.0.plain.memory.clone()
+        self.0.registered.memory.clone()
     }
 
     /// Returns the totals that are published under `$SYS`.
@@ -200,8 +192,8 @@ impl MqttMetrics {
         Totals {
             packets_in: sum(&self.0.packets_in),
             packets_out: sum(&self.0.packets_out),
-            bytes_in: self.0.plain.bytes_in.get(),
-            bytes_out: self.0.plain.bytes_out.get(),
+            bytes_in: self.0.registered.bytes_in.get(),
+            bytes_out: self.0.registered.bytes_out.get(),
             sockets: sum(&self.0.connections),
             connects: self.0.packets_in[1].get(),
         }
