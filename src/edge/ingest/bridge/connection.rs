@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
-use tokio::io::{self, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::io::{self, AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
@@ -16,6 +16,7 @@ use tokio_rustls::TlsConnector;
 use super::codec::{Codec, CodecError, ConnectOptions, Incoming, IncomingPublish};
 use super::error::BridgeError;
 use super::window::AckWindow;
+use crate::ingest::mqtt::transport::Stream;
 use tidegate_mqtt::packet::Oversized;
 
 /// Timeout for DNS, the TCP and TLS handshakes, and the CONNACK together.
@@ -63,9 +64,6 @@ pub struct Target {
     pub codec: Codec,
     pub login: ConnectOptions,
 }
-
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// An established MQTT client connection to the remote broker.
 pub struct Connection {

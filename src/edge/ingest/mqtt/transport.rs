@@ -40,6 +40,9 @@ pub enum Transport {
     Wss(Box<WebSocket<TlsStream<TcpStream>>>),
 }
 
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
 impl Transport {
     /// Returns the number of unread bytes in the kernel's receive buffer.
     pub fn received(&self) -> usize {
@@ -52,47 +55,34 @@ impl Transport {
         // `FIONREAD` fails only if the descriptor is not a socket.
         rustix::io::ioctl_fionread(socket).map_or(0, |bytes| usize::try_from(bytes).unwrap_or(usize::MAX))
     }
-}
 
-macro_rules! each {
-    ($self:ident, $stream:ident => $call:expr) => {
-        match &mut *$self {
-            Transport::Tcp(stream) => {
-                let $stream = Pin::new(stream);
-                $call
-            }
-            Transport::Tls(stream) => {
-                let $stream = Pin::new(stream.as_mut());
-                $call
-            }
-            Transport::Ws(stream) => {
-                let $stream = Pin::new(stream.as_mut());
-                $call
-            }
-            Transport::Wss(stream) => {
-                let $stream = Pin::new(stream.as_mut());
-                $call
-            }
-        }
-    };
+    fn stream(self: Pin<&mut Self>) -> Pin<&mut dyn Stream> {
+        let stream: &mut dyn Stream = match self.get_mut() {
+            Self::Tcp(socket) => socket,
+            Self::Tls(tls) => &mut **tls,
+            Self::Ws(websocket) => &mut **websocket,
+            Self::Wss(websocket) => &mut **websocket,
+        };
+        Pin::new(stream)
+    }
 }
 
 impl AsyncRead for Transport {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        each!(self, stream => stream.poll_read(cx, buf))
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.stream().poll_read(cx, buf)
     }
 }
 
 impl AsyncWrite for Transport {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        each!(self, stream => stream.poll_write(cx, buf))
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.stream().poll_write(cx, buf)
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        each!(self, stream => stream.poll_flush(cx))
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream().poll_flush(cx)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        each!(self, stream => stream.poll_shutdown(cx))
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream().poll_shutdown(cx)
     }
 }
