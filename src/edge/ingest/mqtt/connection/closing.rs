@@ -2,11 +2,9 @@
 //! it.
 
 use std::io;
-use std::pin::Pin;
-use std::task::{Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::Instant;
 
 use super::final_read::FinalRead;
@@ -169,18 +167,13 @@ pub async fn close(connection: Box<Connection>) {
 
 /// Shuts down the write half, then discards input until the client closes or [`LINGER_BYTES_MAX`] is reached.
 pub async fn linger(stream: &mut Transport) -> io::Result<()> {
-    std::future::poll_fn(|cx| Pin::new(&mut *stream).poll_shutdown(cx)).await?;
-    let mut left = LINGER_BYTES_MAX;
-    std::future::poll_fn(|cx| {
-        let mut scratch = [0; 1 << 10];
-        loop {
-            let mut buf = ReadBuf::new(&mut scratch);
-            ready!(Pin::new(&mut *stream).poll_read(cx, &mut buf))?;
-            left = left.saturating_sub(buf.filled().len());
-            if buf.filled().is_empty() || left == 0 {
-                return Poll::Ready(Ok(()));
-            }
+    stream.shutdown().await?;
+    let (mut scratch, mut left) = ([0; 1 << 10], LINGER_BYTES_MAX);
+    while left > 0 {
+        match stream.read(&mut scratch).await? {
+            0 => break,
+            n => left = left.saturating_sub(n),
         }
-    })
-    .await
+    }
+    Ok(())
 }
