@@ -13,6 +13,8 @@
 //!
 //! The bridge sends PUBREC once the message is on disk, and answers every PUBREL with PUBCOMP, whatever its packet ID.
 
+use std::sync::Arc;
+
 use bytes::{Bytes, BytesMut};
 use rumqttc::v5::mqttbytes::{self as v5_bytes, v5};
 use rumqttc::{Packet as V4Packet, mqttbytes as v4_bytes, mqttbytes::v4};
@@ -236,33 +238,22 @@ fn write_v5(packet: &v5::Packet, out: &mut BytesMut) -> Result<(), CodecError> {
     packet.write(out, None).map(|_| ()).map_err(|e| CodecError::Malformed(e.to_string()))
 }
 
-fn handle(packet_id: u16, qos: u8) -> Option<AckHandle> {
-    (qos > 0).then_some(AckHandle { packet_id, exactly_once: qos == 2 })
+/// Builds a message without properties. `packet_id` is ignored for QoS 0.
+fn incoming(topic: Arc<str>, payload: &[u8], qos: u8, packet_id: u16, dup: bool, retain: bool) -> IncomingPublish {
+    let handle = (qos > 0).then_some(AckHandle { packet_id, exactly_once: qos == 2 });
+    let qos = match qos {
+        0 => QoS::AtMostOnce,
+        1 => QoS::AtLeastOnce,
+        _ => QoS::ExactlyOnce,
+    };
+    let payload = Bytes::copy_from_slice(payload);
+    let message = AppMessage { topic, qos, retain, payload, properties: None, expires_at: None, publisher: None };
+    IncomingPublish { handle, dup, message }
 }
 
 fn without_payload(publish: Publish) -> IncomingPublish {
     let Publish { dup, qos, retain, topic, packet_id, .. } = publish;
-    IncomingPublish {
-        handle: packet_id.map(|id| AckHandle { packet_id: id.get(), exactly_once: qos == QoS::ExactlyOnce }),
-        dup,
-        message: AppMessage {
-            topic,
-            qos,
-            retain,
-            payload: Bytes::new(),
-            properties: None,
-            expires_at: None,
-            publisher: None,
-        },
-    }
-}
-
-fn qos(number: u8) -> QoS {
-    match number {
-        0 => QoS::AtMostOnce,
-        1 => QoS::AtLeastOnce,
-        _ => QoS::ExactlyOnce,
-    }
+    incoming(topic, &[], qos as u8, packet_id.map_or(0, |id| id.get()), dup, retain)
 }
 
 fn from_v4(packet: V4Packet) -> Result<Incoming, CodecError> {
@@ -280,19 +271,9 @@ fn from_v4(packet: V4Packet) -> Result<Incoming, CodecError> {
                 Incoming::Rejected(format!("{code:?}"), remedy)
             }
         },
-        V4Packet::Publish(publish) => Incoming::Message(Box::new(IncomingPublish {
-            handle: handle(publish.pkid, publish.qos as u8),
-            dup: publish.dup,
-            message: AppMessage {
-                topic: publish.topic.into(),
-                qos: qos(publish.qos as u8),
-                retain: publish.retain,
-                payload: Bytes::copy_from_slice(&publish.payload),
-                properties: None,
-                expires_at: None,
-                publisher: None,
-            },
-        })),
+        V4Packet::Publish(v4::Publish { topic, payload, qos, pkid, dup, retain, .. }) => {
+            Incoming::Message(Box::new(incoming(topic.into(), &payload, qos as u8, pkid, dup, retain)))
+        }
         V4Packet::SubAck(suback) => Incoming::Subscribed(
             suback
                 .return_codes
@@ -363,19 +344,10 @@ fn delivery_v5(publish: v5::Publish) -> Result<IncomingPublish, CodecError> {
         // An empty topic requires a topic alias, and the bridge allows none (§3.1.2.11.5).
         return Err(CodecError::Malformed("the PUBLISH has an empty topic".to_owned()));
     }
-    Ok(IncomingPublish {
-        handle: handle(publish.pkid, publish.qos as u8),
-        dup: publish.dup,
-        message: AppMessage {
-            topic: topic.into(),
-            qos: qos(publish.qos as u8),
-            retain: publish.retain,
-            payload: Bytes::copy_from_slice(&publish.payload),
-            properties: publish.properties.map(|p| Box::new(properties(p))),
-            expires_at: None,
-            publisher: None,
-        },
-    })
+    let v5::Publish { qos, pkid, dup, retain, .. } = publish;
+    let mut delivery = incoming(topic.into(), &publish.payload, qos as u8, pkid, dup, retain);
+    delivery.message.properties = publish.properties.map(|p| Box::new(properties(p)));
+    Ok(delivery)
 }
 
 fn properties(given: v5::PublishProperties) -> Properties {
