@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use tidegate_storage::outbox::{AppendError, Batch, PendingAppend};
 
-/// Retry interval for an append while the outbox's write queue is full.
+/// Retry interval for an append while the outbox's write queue is full. That queue drains within milliseconds.
 pub const BUSY_RETRY: Duration = Duration::from_millis(5);
 
 /// Submits `batch`, and retries while the write queue is full. Returns the error of the first attempt that fails at or

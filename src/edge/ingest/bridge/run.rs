@@ -70,7 +70,6 @@ pub async fn run(
     jobs: mpsc::Sender<StoreJob>,
     stored: mpsc::Receiver<Vec<MessageTicket>>,
 ) -> Result<(), Infallible> {
-    let stopping = context.stopping.clone();
     let mut session = BridgeSession {
         window: AckWindow::default(),
         ids: are_disjoint(&context.bridge.topics).then(PacketIdTracker::default),
@@ -104,14 +103,8 @@ pub async fn run(
             }
             ConnectionEnd::Failed(error) => context.report.failed(&error),
         }
-        let mut wait = pin!(backoff.wait());
-        loop {
-            tokio::select! {
-                biased;
-                () = stopping.cancelled() => return Ok(()),
-                Some(tickets) = session.stored.recv() => session.mark_stored(&tickets),
-                () = &mut wait => break,
-            }
+        if session.wait_for(backoff.wait(), &context.stopping).await.is_none() {
+            return Ok(());
         }
     }
 }
@@ -125,17 +118,10 @@ async fn run_connection(context: &BridgeContext, session: &mut BridgeSession) ->
             |e: tokio::task::JoinError| BridgeError::Lost { url: context.bridge.url.clone(), reason: e.to_string() };
         Connection::open(read.map_err(ended)??).await
     };
-    let mut opening = pin!(opening);
-    let mut connection = loop {
-        tokio::select! {
-            biased;
-            () = context.stopping.cancelled() => return ConnectionEnd::Stopped,
-            Some(tickets) = session.stored.recv() => session.mark_stored(&tickets),
-            opened = &mut opening => match opened {
-                Ok(connection) => break connection,
-                Err(e) => return ConnectionEnd::Failed(e),
-            },
-        }
+    let mut connection = match session.wait_for(opening, &context.stopping).await {
+        Some(Ok(connection)) => connection,
+        Some(Err(e)) => return ConnectionEnd::Failed(e),
+        None => return ConnectionEnd::Stopped,
     };
     let mut link = SubscriptionSync { setup: context, plan: SubscriptionPlan::default() };
     if let Err(e) = link.start(&mut connection, session).await {
@@ -406,6 +392,19 @@ impl BridgeSession {
             return EventId { session: digest(1, message), number: digest(2, message) };
         }
         EventId { session: self.id_seed, number: ticket }
+    }
+
+    /// Awaits `work` and meanwhile records which messages are stored. Returns `None` if the bridge stops first.
+    async fn wait_for<T>(&mut self, work: impl Future<Output = T>, stopping: &CancellationToken) -> Option<T> {
+        let mut work = pin!(work);
+        loop {
+            tokio::select! {
+                biased;
+                () = stopping.cancelled() => return None,
+                Some(tickets) = self.stored.recv() => self.mark_stored(&tickets),
+                done = &mut work => return Some(done),
+            }
+        }
     }
 
     fn mark_stored(&mut self, tickets: &[MessageTicket]) {

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::loop_detection;
 use super::status::BridgeReporter;
 use super::window::MessageTicket;
+use crate::ingest::busy_retry::BUSY_RETRY;
 use crate::ingest::mqtt::event_forwarder::{EventForwarder, ForwardError, ForwardErrorKind, MessageOrigin};
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use tidegate_common::event::Event;
@@ -29,9 +30,6 @@ const ROUND_MAX: usize = 1024;
 /// The remote broker may send nothing more until it gets acknowledgments. mosquitto allows 20 messages in flight
 /// (`max_inflight_messages`).
 const WAITING_MAX: usize = 10;
-
-/// Retry delay while the outbox's commit queue is full. That queue drains within milliseconds.
-const BUSY_RETRY: Duration = Duration::from_millis(5);
 
 /// Retry delay while the outbox is full or the disk is failing. Recovery depends on the uplink or an operator.
 const FULL_RETRY: Duration = Duration::from_millis(500);
@@ -74,13 +72,13 @@ impl BridgeWriter {
             let mut more = !self.report.is_waiting();
             loop {
                 let failed = self.store(&mut round, std::mem::take(&mut more)).await;
-                let wait = match failed.as_ref().map(|e| (matches!(e, AppendError::Busy { .. }), e)) {
+                let wait = match &failed {
                     None => {
                         self.report.waiting(None);
                         break;
                     }
-                    Some((true, _)) => BUSY_RETRY,
-                    Some((false, e)) => {
+                    Some(AppendError::Busy { .. }) => BUSY_RETRY,
+                    Some(e) => {
                         self.report.waiting(Some(&e.to_string()));
                         FULL_RETRY
                     }
