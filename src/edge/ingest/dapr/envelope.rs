@@ -12,7 +12,7 @@
 use bytes::Bytes;
 
 use super::metadata::Metadata;
-use crate::ingest::decode::{self, Attributes, Context, Format, essence};
+use crate::ingest::decode::{self, Attributes, Context, essence};
 use crate::ingest::mapping::dapr::DaprMapping;
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_common::event::content::EXPIRATION;
@@ -56,9 +56,7 @@ impl PublishCall {
         let raw = metadata.is_raw().map_err(|reason| Rejection::new(RejectionKind::BadRequest, reason))?;
         let is_cloudevent = self.mapped.is_cloudevent || content_type.is_some_and(is_cloudevent);
         let mut event = if is_cloudevent && !raw {
-            let decoded = decode::decode(Format::Structured, &self.context(metadata), body)?;
-            let none = || Rejection::new(RejectionKind::MalformedBody, "the body contains no event");
-            decoded.events.into_iter().next().ok_or_else(none)?
+            decode::structured_event(&self.context(metadata), body)?
         } else {
             let content_type = content_type.or(self.mapped.content_type.as_deref());
             let content_type = content_type.or((!raw).then_some(CONTENT_TYPE));

@@ -26,7 +26,7 @@ use super::rejection::{ItemPosition, Rejection, RejectionKind};
 pub use binary::Attributes;
 pub use json::text as json_text;
 pub use media::{Format, essence, is_json};
-pub(in crate::ingest) use structured::BASE64;
+pub(in crate::ingest) use structured::{BASE64, json_data, one as structured_event};
 
 /// Default event type for plain data.
 pub const TYPE_DEFAULT: &str = "reading";

@@ -136,7 +136,10 @@ impl<'de> Visitor<'de> for EventVisitor<'_> {
             (Some(_), Some(_)) => {
                 return Err(A::Error::custom("\"data\" and \"data_base64\" are both given; send one"));
             }
-            (Some(raw), None) => set_json_data(&mut draft, self.body, raw).map_err(A::Error::custom)?,
+            (Some(raw), None) => {
+                let data = json_data(raw, &mut draft.datacontenttype, |json| self.body.slice_ref(json));
+                draft.data = data.map_err(A::Error::custom)?;
+            }
             (None, Some(text)) => {
                 let decoded = BASE64.decode(text.as_bytes());
                 draft.data = decoded.map_err(|e| A::Error::custom(format_args!("data_base64: {e}")))?.into();
@@ -147,19 +150,20 @@ impl<'de> Visitor<'de> for EventVisitor<'_> {
     }
 }
 
-/// Sets the event's data from the `data` field (CloudEvents JSON format §3.1).
+/// Returns the content of a `data` field (CloudEvents JSON format §3.1), and sets the content type if there is none.
 ///
-/// If the content type is not JSON, a string is the content itself. Any other value is JSON and is kept byte for byte.
-fn set_json_data(draft: &mut PartialEvent, body: &Bytes, raw: &RawValue) -> Result<(), serde_json::Error> {
-    let bytes = raw.get().as_bytes();
-    let is_text = draft.datacontenttype.as_deref().is_some_and(|t| !is_json(t));
-    if is_text && bytes.first() == Some(&b'"') {
-        draft.data = serde_json::from_str::<String>(raw.get())?.into();
-        return Ok(());
+/// If the content type is not JSON, a string is the content itself. Any other value is JSON and is kept byte for byte,
+/// as a slice or a copy that `keep` makes.
+pub fn json_data(
+    raw: &RawValue,
+    content_type: &mut Option<String>,
+    keep: impl FnOnce(&[u8]) -> Bytes,
+) -> serde_json::Result<Bytes> {
+    if content_type.as_deref().is_some_and(|t| !is_json(t)) && raw.get().starts_with('"') {
+        return serde_json::from_str::<String>(raw.get()).map(Bytes::from);
     }
-    draft.data = body.slice_ref(bytes);
-    draft.datacontenttype.get_or_insert_with(|| "application/json".to_owned());
-    Ok(())
+    content_type.get_or_insert_with(|| "application/json".to_owned());
+    Ok(keep(raw.get().as_bytes()))
 }
 
 /// Deserializes a string, borrowing it from the input if it has no escapes.

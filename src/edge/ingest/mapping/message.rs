@@ -12,7 +12,7 @@
 use bytes::Bytes;
 
 use super::UpstreamRoute;
-use crate::ingest::decode::{self, Attributes, Context, Decoded, Format, SEGMENT};
+use crate::ingest::decode::{self, Attributes, Context, SEGMENT};
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, EXTENSIONS_MAX, Event, Timestamp};
 use tidegate_config::edge::Payload;
@@ -200,9 +200,7 @@ fn decode_structured(context: &Context, content_type: Option<&str>, payload: &By
             ));
         }
     }
-    let Decoded { events, .. } = decode::decode(Format::Structured, context, payload)?;
-    let none = || Rejection::new(RejectionKind::MalformedBody, "the payload contains no event");
-    events.into_iter().next().ok_or_else(none)
+    decode::structured_event(context, payload)
 }
 
 /// Sets the `mqtttopic` attribute to the actual topic, replacing any value that the sender supplied.

@@ -9,13 +9,15 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use tidegate_downlink::commands::command::{Command, FinishedCommand, Millis, check_content_type, check_id, check_name};
-use tidegate_downlink::commands::{CommandState, Request};
-use crate::ingest::decode::{BASE64, is_json, json_text};
+use crate::ingest::decode::{BASE64, is_json, json_data, json_text};
 use crate::ingest::http::problem::to_json;
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_common::event::Timestamp;
 use tidegate_config::units::parse_duration;
+use tidegate_downlink::commands::command::{
+    Command, FinishedCommand, Millis, check_content_type, check_id, check_name,
+};
+use tidegate_downlink::commands::{CommandState, Request};
 
 /// Request body with which an operator sends a command.
 #[derive(Deserialize)]
@@ -52,25 +54,13 @@ pub fn request(sender: &str, device: &str, body: &[u8]) -> Result<Request, Rejec
     let mut content_type = document.datacontenttype;
     let payload = match (document.data, document.data_base64) {
         (Some(_), Some(_)) => return Err(wrong("\"data\" and \"data_base64\" are both given; send one".to_owned())),
-        (Some(raw), None) => payload_from_json(raw, &mut content_type)?,
+        (Some(raw), None) => json_data(raw, &mut content_type, Bytes::copy_from_slice)
+            .map_err(|e| Rejection::new(RejectionKind::MalformedBody, format!("data: {e}")))?,
         (None, Some(text)) => BASE64.decode(text.as_bytes()).map_err(|e| wrong(format!("data_base64: {e}")))?.into(),
         (None, None) => Bytes::new(),
     };
     let (device, sender) = (device.to_owned(), Some(sender.to_owned()));
     Ok(Request { device, id: document.id, name: document.name, content_type, payload, expires_in, sender })
-}
-
-/// Extracts the payload from the `data` field (CloudEvents JSON format §3.1).
-///
-/// If the content type is not JSON, a string is the content itself. Any other value is JSON and is kept byte for byte.
-fn payload_from_json(raw: &RawValue, content_type: &mut Option<String>) -> Result<Bytes, Rejection> {
-    if content_type.as_deref().is_some_and(|t| !is_json(t)) && raw.get().starts_with('"') {
-        let text: String = serde_json::from_str(raw.get())
-            .map_err(|e| Rejection::new(RejectionKind::MalformedBody, format!("data: {e}")))?;
-        return Ok(text.into());
-    }
-    content_type.get_or_insert_with(|| "application/json".to_owned());
-    Ok(Bytes::copy_from_slice(raw.get().as_bytes()))
 }
 
 /// Converts a point on the command queue's timeline to a wall-clock timestamp.
