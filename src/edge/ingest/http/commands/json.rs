@@ -74,8 +74,9 @@ enum Data<'a> {
     Text(&'a str),
 }
 
-#[derive(Serialize)]
-struct WaitingCommandView<'a> {
+/// A waiting command with its payload, or a finished one with `ended` and `detail`.
+#[derive(Default, Serialize)]
+struct CommandView<'a> {
     id: &'a str,
     device: &'a str,
     name: &'a str,
@@ -88,17 +89,8 @@ struct WaitingCommandView<'a> {
     data: Option<Data<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     data_base64: Option<String>,
-}
-
-#[derive(Serialize)]
-struct FinishedCommandView<'a> {
-    id: &'a str,
-    device: &'a str,
-    name: &'a str,
-    state: &'static str,
-    created: String,
-    expires: String,
-    ended: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ended: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     detail: Option<&'a RawValue>,
 }
@@ -113,7 +105,7 @@ pub fn waiting(to_timestamp: ToTimestamp<'_>, command: &Command) -> Vec<u8> {
         _ => None,
     };
     let bare = data.is_none() && !command.payload.is_empty();
-    to_json(&WaitingCommandView {
+    to_json(&CommandView {
         id: &command.id,
         device: &command.device,
         name: &command.name,
@@ -123,19 +115,21 @@ pub fn waiting(to_timestamp: ToTimestamp<'_>, command: &Command) -> Vec<u8> {
         datacontenttype: command.content_type.as_deref(),
         data,
         data_base64: bare.then(|| STANDARD.encode(&command.payload)),
+        ..CommandView::default()
     })
 }
 
 fn finished(to_timestamp: ToTimestamp<'_>, closed: &FinishedCommand) -> Vec<u8> {
-    to_json(&FinishedCommandView {
+    to_json(&CommandView {
         id: &closed.id,
         device: &closed.device,
         name: &closed.name,
         state: closed.outcome.status.text(),
         created: to_timestamp(closed.created).to_string(),
         expires: to_timestamp(closed.expires).to_string(),
-        ended: to_timestamp(closed.closed).to_string(),
+        ended: Some(to_timestamp(closed.closed).to_string()),
         detail: serde_json::from_slice(&closed.outcome.detail).ok(),
+        ..CommandView::default()
     })
 }
 
