@@ -7,7 +7,6 @@ use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::HeaderValue;
@@ -19,9 +18,8 @@ use warp::filters::BoxedFilter;
 use warp::path::FullPath;
 use warp::{Filter, Reply};
 
-use super::{ServerState, devices, problem};
-use tidegate_downlink::agent::status::Snapshot;
-use tidegate_downlink::commands;
+use super::problem::{self, FullResponse};
+use super::{ServerState, devices};
 use crate::ingest::bridge::BridgeStatus;
 use crate::ingest::identity::IdentityStatus;
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
@@ -30,6 +28,8 @@ use tidegate_common::console;
 use tidegate_common::observe::metrics;
 use tidegate_common::observe::status::LinkStatus;
 use tidegate_common::security::server::{ServerTls, TlsStatus};
+use tidegate_downlink::agent::status::Snapshot;
+use tidegate_downlink::commands;
 use tidegate_mqtt::broker::Counts;
 use tidegate_storage::outbox::{LaneStatus, Wear};
 
@@ -51,12 +51,10 @@ impl AdminRoutes {
     }
 }
 
-pub(super) type Page = Response<Full<Bytes>>;
-
 /// Builds the admin routes. The last route matches every path, so that warp never sends one of its plain-text
 /// rejections.
 pub fn routes(shared: &Arc<ServerState>) -> AdminRoutes {
-    let page = |build: fn(&ServerState) -> Page| {
+    let page = |build: fn(&ServerState) -> FullResponse| {
         let shared = shared.clone();
         move |method: Method| match method {
             Method::GET | Method::HEAD => build(&shared),
@@ -83,7 +81,7 @@ pub fn routes(shared: &Arc<ServerState>) -> AdminRoutes {
     AdminRoutes(routes.map(warp_reply).boxed())
 }
 
-fn warp_reply(page: Page) -> warp::reply::Response {
+fn warp_reply(page: FullResponse) -> warp::reply::Response {
     // A `Full` body is always ready, so it can be collected without awaiting.
     let (head, body) = page.into_parts();
     let bytes = futures_util::FutureExt::now_or_never(http_body_util::BodyExt::collect(body));
@@ -92,7 +90,7 @@ fn warp_reply(page: Page) -> warp::reply::Response {
 }
 
 /// Serves a static file of the status page, or 404.
-fn static_file(method: &Method, path: FullPath, if_none_match: Option<HeaderValue>) -> Page {
+fn static_file(method: &Method, path: FullPath, if_none_match: Option<HeaderValue>) -> FullResponse {
     match console::Page::Edge.respond(path.as_str(), if_none_match.as_ref()) {
         None => not_found(path.as_str()),
         Some(file) if [Method::GET, Method::HEAD].contains(method) => file.map(Full::new),
@@ -100,7 +98,7 @@ fn static_file(method: &Method, path: FullPath, if_none_match: Option<HeaderValu
     }
 }
 
-fn not_found(path: &str) -> Page {
+fn not_found(path: &str) -> FullResponse {
     problem::respond(&Rejection::new(
         RejectionKind::NotFound,
         format!(
@@ -112,12 +110,12 @@ fn not_found(path: &str) -> Page {
 }
 
 /// Handles `/healthz`. Always reports alive, because a restart fixes neither an unreachable cloud nor a full disk.
-fn healthz(_: &ServerState) -> Page {
+fn healthz(_: &ServerState) -> FullResponse {
     json(StatusCode::OK, &BTreeMap::from([("alive", true)]))
 }
 
 /// Handles `/readyz`, which succeeds while at least one lane accepts events.
-fn readyz(shared: &ServerState) -> Page {
+fn readyz(shared: &ServerState) -> FullResponse {
     match not_ready(shared) {
         Some(reason) => problem::respond(&Rejection::new(RejectionKind::NotReady, reason)),
         None => json(StatusCode::OK, &Ready { ready: true, warnings: warnings(shared) }),
@@ -163,15 +161,15 @@ fn warnings(shared: &ServerState) -> Vec<String> {
     journals.into_iter().filter_map(fails).collect()
 }
 
-fn metrics_text(shared: &ServerState) -> Page {
+fn metrics_text(shared: &ServerState) -> FullResponse {
     match shared.gateway.metrics.text() {
         Ok(text) => problem::full_response(StatusCode::OK, metrics::CONTENT_TYPE, text),
         Err(_) => problem::respond(&Rejection::new(RejectionKind::Internal, "failed to encode the metrics as text")),
     }
 }
 
-fn openapi(_: &ServerState) -> Page {
-    problem::full_response(StatusCode::OK, "application/json", OPENAPI)
+fn openapi(_: &ServerState) -> FullResponse {
+    problem::json_response(StatusCode::OK, OPENAPI)
 }
 
 #[derive(Serialize)]
@@ -284,7 +282,7 @@ struct Limits {
     body_timeout_ms: u128,
 }
 
-fn status(shared: &ServerState) -> Page {
+fn status(shared: &ServerState) -> FullResponse {
     let gateway = &shared.gateway;
     let mut links = gateway.links.snapshot();
     let now_ms = gateway.clock.unix_ms();
@@ -365,12 +363,12 @@ fn lane_view(lane: LaneStatus, link: LinkStatus, rates: Option<[f64; 2]>, now_ms
     }
 }
 
-fn history(shared: &ServerState) -> Page {
+fn history(shared: &ServerState) -> FullResponse {
     json(StatusCode::OK, &shared.history.snapshot())
 }
 
-pub(super) fn json(status: StatusCode, value: &impl Serialize) -> Page {
+pub(super) fn json(status: StatusCode, value: &impl Serialize) -> FullResponse {
     let mut body = problem::to_json(value);
     body.push(b'\n');
-    problem::full_response(status, "application/json", body)
+    problem::json_response(status, body)
 }

@@ -24,11 +24,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{Either, Full};
+use http_body_util::Either;
 use hyper::body::{Body, Incoming};
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
-use hyper::{Method, Request, Response};
+use hyper::{Method, Request};
 use tokio::time::Instant;
 
 use super::ServerState;
@@ -37,7 +37,7 @@ use super::client;
 use super::commit;
 use super::cross_site;
 use super::events::admit;
-use super::problem::{self, HttpResponse};
+use super::problem::{self, FullResponse, HttpResponse};
 use crate::ingest::gauge_guard::GaugeGuard;
 use crate::ingest::identity::{self, Identity};
 use crate::ingest::rejection::{Rejection, RejectionKind};
@@ -202,7 +202,7 @@ async fn handle(
     Ok(whole(response))
 }
 
-fn whole(response: Response<Full<Bytes>>) -> HttpResponse {
+fn whole(response: FullResponse) -> HttpResponse {
     response.map(Either::Left)
 }
 

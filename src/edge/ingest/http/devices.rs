@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use hyper::{Method, StatusCode};
 use serde::Serialize;
 
-use super::admin::{Page, json};
-use super::{ServerState, problem};
+use super::ServerState;
+use super::admin::json;
+use super::problem::{self, FullResponse};
 use crate::ingest::device_activity::Device;
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use crate::ingest::url;
@@ -50,7 +51,7 @@ struct DeviceList {
     forgotten: bool,
 }
 
-pub fn respond(shared: &ServerState, method: &Method, query: &str) -> Page {
+pub fn respond(shared: &ServerState, method: &Method, query: &str) -> FullResponse {
     if ![Method::GET, Method::HEAD].contains(method) {
         return problem::method_not_allowed("GET, HEAD");
     }

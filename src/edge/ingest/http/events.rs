@@ -4,10 +4,9 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use http_body_util::Full;
 use hyper::body::{Body, Incoming};
 use hyper::http::request::Parts;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Method, Request, StatusCode};
 use percent_encoding::percent_decode_str;
 
 use super::ServerState;
@@ -16,7 +15,7 @@ use super::client::{self, ClientAuth};
 use super::commit::COMMIT_TIMEOUT;
 use super::inflate::{self, Encoding};
 use super::memory_budget::MemoryReservation;
-use super::problem;
+use super::problem::{self, FullResponse};
 use crate::ingest::decode::{self, Context, Decoded, Format, ItemPositions};
 use crate::ingest::identity::{DeniedAction, Identity};
 use crate::ingest::rejection::{Rejection, RejectionKind};
@@ -71,11 +70,7 @@ pub(super) struct LaneReceipt {
 }
 
 /// Handles a POST of events. The returned flag is `true` if part of the body was left unread.
-pub async fn post(
-    shared: &ServerState,
-    caller: &ClientAuth,
-    request: Request<Incoming>,
-) -> (Response<Full<Bytes>>, bool) {
+pub async fn post(shared: &ServerState, caller: &ClientAuth, request: Request<Incoming>) -> (FullResponse, bool) {
     let started = Instant::now();
     let (head, mut body) = request.into_parts();
     let job = read_request(shared, caller, &head, &mut body).await;
@@ -367,13 +362,13 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     done.await.unwrap_or_else(|_| Err(closed()))
 }
 
-fn accepted(receipt: &LaneReceipt) -> Response<Full<Bytes>> {
+fn accepted(receipt: &LaneReceipt) -> FullResponse {
     let AppendReceipt { accepted, repeated, first, last } = receipt.durable;
     // Lane names contain only lowercase letters, digits and '-', so they need no JSON escaping.
     let lane = receipt.writer.lane();
     let repeated = if repeated == 0 { String::new() } else { format!(",\"repeated\":{repeated}") };
     let body = format!("{{\"accepted\":{accepted},\"lane\":\"{lane}\",\"first\":{first},\"last\":{last}{repeated}}}\n");
-    problem::full_response(StatusCode::ACCEPTED, "application/json", body)
+    problem::json_response(StatusCode::ACCEPTED, body)
 }
 
 #[cfg(test)]

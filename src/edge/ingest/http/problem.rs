@@ -15,6 +15,8 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub type ResponseBody = Either<Full<Bytes>, UnsyncBoxBody<Bytes, BoxError>>;
 
 pub type HttpResponse = Response<ResponseBody>;
+/// A response whose body is a single buffer.
+pub type FullResponse = Response<Full<Bytes>>;
 
 /// Prefix of every problem document's `type`. The rejection's slug follows it.
 const TYPE_PREFIX: &str = "urn:tidegate:problem:";
@@ -34,7 +36,7 @@ struct Document<'a> {
 }
 
 /// Renders a rejection as a problem document, with the status and headers of its kind.
-pub fn respond(rejection: &Rejection) -> Response<Full<Bytes>> {
+pub fn respond(rejection: &Rejection) -> FullResponse {
     let info = rejection.kind.info();
     let document = Document {
         r#type: format!("{TYPE_PREFIX}{}", info.slug),
@@ -66,17 +68,27 @@ const ACCEPT_POST: &str =
     "application/json, application/x-ndjson, application/cloudevents+json, application/cloudevents-batch+json";
 
 /// Returns a 405 response whose `Allow` header lists the `allowed` methods.
-pub fn method_not_allowed(allowed: &'static str) -> Response<Full<Bytes>> {
+pub fn method_not_allowed(allowed: &'static str) -> FullResponse {
     let mut response =
         respond(&Rejection::new(RejectionKind::MethodNotAllowed, format!("this path supports only {allowed}")));
     set(&mut response, ALLOW, allowed);
     response
 }
 
-pub fn full_response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Full<Bytes>> {
+pub fn full_response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> FullResponse {
     let mut response = Response::new(Full::new(body.into()));
     *response.status_mut() = status;
     set(&mut response, CONTENT_TYPE, content_type);
+    response
+}
+
+pub fn json_response(status: StatusCode, body: impl Into<Bytes>) -> FullResponse {
+    full_response(status, "application/json", body)
+}
+
+pub fn empty_response(status: StatusCode) -> FullResponse {
+    let mut response = Response::new(Full::default());
+    *response.status_mut() = status;
     response
 }
 

@@ -12,10 +12,10 @@ use hyper::{Response, StatusCode};
 
 use super::device::no_store;
 use super::{ServerState, long_poll, parse_wait, query, read_small_body, with_commit_timeout};
-use tidegate_downlink::commands::command::{Config, check_content_type};
-use crate::ingest::http::problem;
+use crate::ingest::http::problem::{self, FullResponse};
 use crate::ingest::identity::Identity;
 use crate::ingest::rejection::{Rejection, RejectionKind};
+use tidegate_downlink::commands::command::{Config, check_content_type};
 
 /// Content type reported for a configuration that was stored without one.
 const CONTENT_TYPE_DEFAULT: &str = "application/octet-stream";
@@ -23,12 +23,7 @@ const CONTENT_TYPE_DEFAULT: &str = "application/octet-stream";
 /// Responds with the configuration, with 304 if it matches `If-None-Match`, or with 404 if there is none.
 ///
 /// With `?wait=`, waits up to that long for a different configuration.
-pub async fn get(
-    shared: &ServerState,
-    who: &Identity,
-    device: &str,
-    head: &Parts,
-) -> Result<Response<Full<Bytes>>, Rejection> {
+pub async fn get(shared: &ServerState, who: &Identity, device: &str, head: &Parts) -> Result<FullResponse, Rejection> {
     let [wait] = query(head, ["wait"])?;
     let wait = parse_wait(shared, wait.as_deref())?;
     let (commands, known) = (&shared.gateway.commands, &tags(&head.headers, IF_NONE_MATCH));
@@ -45,8 +40,7 @@ pub async fn get(
     }
     match with_commit_timeout(shared.gateway.commands.config(device)).await? {
         Some(config) => {
-            let mut response = no_store(Response::new(Full::default()));
-            *response.status_mut() = StatusCode::NOT_MODIFIED;
+            let mut response = no_store(problem::empty_response(StatusCode::NOT_MODIFIED));
             tag(&mut response, &config);
             Ok(response)
         }
@@ -69,7 +63,7 @@ pub async fn put(
     device: &str,
     head: &Parts,
     body: &mut Incoming,
-) -> Result<Response<Full<Bytes>>, Rejection> {
+) -> Result<FullResponse, Rejection> {
     let [] = query(head, [])?;
     if head.headers.contains_key(CONTENT_ENCODING) {
         return Err(Rejection::new(
@@ -107,20 +101,18 @@ pub async fn put(
     .await?;
     let status = if changed && config.version == 1 { StatusCode::CREATED } else { StatusCode::OK };
     let text = format!("{{\"version\":{},\"changed\":{changed}}}\n", config.version);
-    let mut response = problem::full_response(status, "application/json", text);
+    let mut response = problem::json_response(status, text);
     tag(&mut response, &config);
     Ok(response)
 }
 
 /// Removes the configuration. Responds with 412 if a precondition header fails.
-pub async fn delete(shared: &ServerState, device: &str, head: &Parts) -> Result<Response<Full<Bytes>>, Rejection> {
+pub async fn delete(shared: &ServerState, device: &str, head: &Parts) -> Result<FullResponse, Rejection> {
     let expects = |now: &Config| preconditions_hold(&head.headers, Some(now));
     if !with_commit_timeout(shared.gateway.commands.remove_config(device, expects)).await? {
         return Err(not_found(device));
     }
-    let mut response = Response::new(Full::default());
-    *response.status_mut() = StatusCode::NO_CONTENT;
-    Ok(response)
+    Ok(problem::empty_response(StatusCode::NO_CONTENT))
 }
 
 fn tag<B>(response: &mut Response<B>, config: &Config) {

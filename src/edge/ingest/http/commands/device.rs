@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{ACCEPT, CACHE_CONTROL, HeaderValue};
 use hyper::http::request::Parts;
@@ -11,11 +9,11 @@ use hyper::{Response, StatusCode};
 
 use super::stream::{self, LAST_EVENT_ID};
 use super::{ServerState, json, long_poll, parse_wait, query, read_small_body, whole, with_commit_timeout};
-use tidegate_downlink::commands::result::{ANSWER_BYTES_MAX, parse};
-use tidegate_downlink::commands::{AnswerResult, CommandError, CommandState, Transport};
-use crate::ingest::http::problem::{self, HttpResponse};
+use crate::ingest::http::problem::{self, FullResponse, HttpResponse};
 use crate::ingest::identity::Identity;
 use crate::ingest::rejection::{Rejection, RejectionKind};
+use tidegate_downlink::commands::result::{ANSWER_BYTES_MAX, parse};
+use tidegate_downlink::commands::{AnswerResult, CommandError, CommandState, Transport};
 
 /// Maximum payload bytes in one poll response. At least one command is always returned, and the next poll gets the
 /// rest.
@@ -54,7 +52,7 @@ pub async fn all(
         commands.delivered(Transport::Poll);
     }
     body.extend_from_slice(b"]}\n");
-    Ok(whole(no_store(problem::full_response(StatusCode::OK, "application/json", body))))
+    Ok(whole(no_store(problem::json_response(StatusCode::OK, body))))
 }
 
 /// Responds with the state of a command. With `?wait=`, waits up to that long for it to finish.
@@ -64,7 +62,7 @@ pub async fn one(
     device: &str,
     id: &str,
     head: &Parts,
-) -> Result<Response<Full<Bytes>>, Rejection> {
+) -> Result<FullResponse, Rejection> {
     let [wait] = query(head, ["wait"])?;
     let commands = &shared.gateway.commands;
     let unknown = || super::rejection(&CommandError::Unknown { device: device.to_owned(), id: id.to_owned() });
@@ -79,11 +77,7 @@ pub async fn one(
             None => with_commit_timeout(commands.state(device, id)).await?.ok_or_else(unknown)?,
         };
     }
-    Ok(no_store(problem::full_response(
-        StatusCode::OK,
-        "application/json",
-        json::state(&|at| commands.to_timestamp(at), &state),
-    )))
+    Ok(no_store(problem::json_response(StatusCode::OK, json::state(&|at| commands.to_timestamp(at), &state))))
 }
 
 /// Stores a device's result for a command, and responds with 200 once it is in the outbox.
@@ -95,7 +89,7 @@ pub async fn result(
     device: &str,
     id: &str,
     body: &mut Incoming,
-) -> Result<Response<Full<Bytes>>, Rejection> {
+) -> Result<FullResponse, Rejection> {
     let body = read_small_body(shared, who, body, ANSWER_BYTES_MAX as u64).await?;
     let outcome = parse(&body).map_err(|e| Rejection::new(RejectionKind::MalformedBody, e))?;
     let status = match with_commit_timeout(shared.gateway.commands.answer(device, id, &outcome)).await? {
@@ -108,7 +102,7 @@ pub async fn result(
     }
     // Command IDs need no JSON escaping.
     let text = format!("{{\"id\":\"{id}\",\"state\":\"{}\"}}\n", status.text());
-    Ok(problem::full_response(StatusCode::OK, "application/json", text))
+    Ok(problem::json_response(StatusCode::OK, text))
 }
 
 pub fn no_store<B>(mut response: Response<B>) -> Response<B> {

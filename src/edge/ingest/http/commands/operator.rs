@@ -1,19 +1,17 @@
 //! Handles the operator side of the command API: sending and canceling commands.
 
-use bytes::Bytes;
-use http_body_util::Full;
+use hyper::StatusCode;
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, LOCATION};
 use hyper::http::request::Parts;
-use hyper::{Response, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{ServerState, json, query, read_small_body, with_commit_timeout};
-use tidegate_downlink::commands::{AddResult, CommandError, CommandState};
 use crate::ingest::decode::essence;
-use crate::ingest::http::problem;
+use crate::ingest::http::problem::{self, FullResponse};
 use crate::ingest::identity::Identity;
 use crate::ingest::rejection::{Rejection, RejectionKind};
+use tidegate_downlink::commands::{AddResult, CommandError, CommandState};
 
 /// Allowance for the JSON fields of a command other than its data, in bytes.
 const ENVELOPE_BYTES: u64 = 16 << 10;
@@ -25,7 +23,7 @@ pub async fn post(
     device: &str,
     head: &Parts,
     body: &mut Incoming,
-) -> Result<Response<Full<Bytes>>, Rejection> {
+) -> Result<FullResponse, Rejection> {
     let [] = query(head, [])?;
     plain_json(head)?;
     let commands = &shared.gateway.commands;
@@ -41,8 +39,7 @@ pub async fn post(
         CommandState::Closed(closed) => &closed.id,
     };
     let location = format!("/v1/devices/{}/commands/{id}", utf8_percent_encode(device, NON_ALPHANUMERIC));
-    let mut response =
-        problem::full_response(status, "application/json", json::state(&|at| commands.to_timestamp(at), &state));
+    let mut response = problem::json_response(status, json::state(&|at| commands.to_timestamp(at), &state));
     if let Ok(location) = HeaderValue::try_from(location) {
         response.headers_mut().insert(LOCATION, location);
     }
@@ -70,7 +67,7 @@ fn plain_json(head: &Parts) -> Result<(), Rejection> {
 }
 
 /// Cancels a command. Responds with 200 and its final state, or with 409 if it had already finished.
-pub async fn cancel(shared: &ServerState, device: &str, id: &str) -> Result<Response<Full<Bytes>>, Rejection> {
+pub async fn cancel(shared: &ServerState, device: &str, id: &str) -> Result<FullResponse, Rejection> {
     let commands = &shared.gateway.commands;
     let before = with_commit_timeout(commands.state(device, id)).await?;
     if let Some(CommandState::Closed(closed)) = before {
@@ -78,11 +75,7 @@ pub async fn cancel(shared: &ServerState, device: &str, id: &str) -> Result<Resp
         return Err(Rejection::new(RejectionKind::CommandFinished, detail));
     }
     match with_commit_timeout(commands.cancel(device, id)).await? {
-        Some(state) => Ok(problem::full_response(
-            StatusCode::OK,
-            "application/json",
-            json::state(&|at| commands.to_timestamp(at), &state),
-        )),
+        Some(state) => Ok(problem::json_response(StatusCode::OK, json::state(&|at| commands.to_timestamp(at), &state))),
         None => Err(super::rejection(&CommandError::Unknown { device: device.to_owned(), id: id.to_owned() })),
     }
 }

@@ -1,12 +1,11 @@
 //! Serves Dapr's health and metadata calls, which apps make before they start using the sidecar.
 
-use bytes::Bytes;
-use http_body_util::Full;
-use hyper::{Response, StatusCode};
+use hyper::StatusCode;
 use serde::Serialize;
 
 use super::{DaprCall, DaprError, no_content};
-use crate::ingest::http::{ServerState, admin, problem};
+use crate::ingest::http::problem::{self, FullResponse};
+use crate::ingest::http::{ServerState, admin};
 use crate::ingest::rejection::{Rejection, RejectionKind};
 
 /// Default component names, taken from Dapr's examples.
@@ -14,7 +13,7 @@ const PUBSUB: &str = "pubsub";
 const STORE: &str = "statestore";
 
 /// Handles `GET /v1.0/healthz`, which succeeds while the gateway accepts events.
-pub fn health(shared: &ServerState) -> Result<Response<Full<Bytes>>, DaprError> {
+pub fn health(shared: &ServerState) -> Result<FullResponse, DaprError> {
     match admin::not_ready(shared) {
         None => Ok(no_content()),
         Some(reason) => Err(Rejection::new(RejectionKind::NotReady, format!("dapr is not ready: {reason}")).into()),
@@ -22,7 +21,7 @@ pub fn health(shared: &ServerState) -> Result<Response<Full<Bytes>>, DaprError> 
 }
 
 /// Handles `GET /v1.0/healthz/outbound`, which succeeds while both pub/sub and the state store work.
-pub fn outbound(shared: &ServerState) -> Result<Response<Full<Bytes>>, DaprError> {
+pub fn outbound(shared: &ServerState) -> Result<FullResponse, DaprError> {
     let journal =
         || shared.gateway.state.failure().map(|reason| format!("the journal of the state store is failing: {reason}"));
     match admin::not_ready(shared).or_else(journal) {
@@ -57,7 +56,7 @@ struct Extended<'a> {
 }
 
 /// Handles `GET /v1.0/metadata`. Lists the configured component names, or Dapr's default names if none are configured.
-pub fn metadata(call: &DaprCall<'_>) -> Response<Full<Bytes>> {
+pub fn metadata(call: &DaprCall<'_>) -> FullResponse {
     let gateway = &call.shared.gateway;
     let names = |known: &[String], usual: &str| if known.is_empty() { vec![usual.to_owned()] } else { known.to_vec() };
     let pubsubs = names(&gateway.http.current().dapr_pubsubs, PUBSUB).into_iter();
@@ -73,5 +72,5 @@ pub fn metadata(call: &DaprCall<'_>) -> Response<Full<Bytes>> {
         components: pubsubs.map(pubsub).chain(stores.map(store)).collect(),
         extended: Extended { node: &gateway.node },
     };
-    problem::full_response(StatusCode::OK, "application/json", problem::to_json(&document))
+    problem::json_response(StatusCode::OK, problem::to_json(&document))
 }

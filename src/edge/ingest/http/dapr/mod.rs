@@ -30,7 +30,7 @@ use super::cross_site;
 use super::events::{INLINE_BYTES_MAX, run_blocking};
 use super::inflate::Encoding;
 use super::memory_budget::MemoryReservation;
-use super::problem::{self, HttpResponse};
+use super::problem::{self, FullResponse, HttpResponse};
 use crate::ingest::identity::Identity;
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use crate::ingest::url;
@@ -188,7 +188,7 @@ async fn handle(
     caller: &ClientAuth,
     head: &Parts,
     (body, body_read): (&mut Incoming, &mut bool),
-) -> Result<Response<Full<Bytes>>, DaprError> {
+) -> Result<FullResponse, DaprError> {
     let Some(target) = Target::parse(&head.method, head.uri.path())? else {
         return Err(not_supported(head.uri.path()));
     };
@@ -280,10 +280,8 @@ fn is_known(known: &[String], name: &str) -> bool {
     !name.is_empty() && (known.is_empty() || known.iter().any(|known| known == name))
 }
 
-fn no_content() -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::default());
-    *response.status_mut() = StatusCode::NO_CONTENT;
-    response
+fn no_content() -> FullResponse {
+    problem::empty_response(StatusCode::NO_CONTENT)
 }
 
 #[cfg(test)]

@@ -3,8 +3,6 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use http_body_util::Full;
-use hyper::Response;
 use hyper::header::CONTENT_TYPE;
 use serde::Serialize;
 
@@ -15,6 +13,7 @@ use crate::ingest::dapr::requests::{Entry, entries};
 use crate::ingest::decode::{Decoded, ItemPositions};
 use crate::ingest::http::events::{RequestTrace, append_events};
 use crate::ingest::http::memory_budget::MemoryReservation;
+use crate::ingest::http::problem::FullResponse;
 use crate::ingest::mapping::Sender;
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use crate::ingest::trace;
@@ -38,7 +37,7 @@ impl FailedEntry {
 }
 
 /// Handles `POST /v1.0/publish/{pubsub}/{topic}`.
-pub async fn one(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Result<Response<Full<Bytes>>, DaprError> {
+pub async fn one(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Result<FullResponse, DaprError> {
     let publish = publish_call(call, pubsub, topic)?;
     let (metadata, lane) = (Metadata::from_query(call.query()), publish.mapped.lane.clone());
     let content_type = match call.head.headers.get(CONTENT_TYPE).map(|value| value.to_str()) {
@@ -57,7 +56,7 @@ pub async fn one(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Resu
 
 /// Handles `POST /v1.0-alpha1/publish/bulk/{pubsub}/{topic}`. Each lane's events are stored atomically, and the
 /// response lists the failed entries.
-pub async fn many(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Result<Response<Full<Bytes>>, DaprError> {
+pub async fn many(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Result<FullResponse, DaprError> {
     let publish = publish_call(call, pubsub, topic)?;
     let (metadata, lane) = (Metadata::from_query(call.query()), publish.mapped.lane.clone());
     let (body, lease) = call.read_body().await?;

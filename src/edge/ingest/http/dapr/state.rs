@@ -3,9 +3,8 @@
 use std::future::Future;
 
 use bytes::Bytes;
-use http_body_util::Full;
+use hyper::StatusCode;
 use hyper::header::{ETAG, HeaderName, HeaderValue, IF_MATCH};
-use hyper::{Response, StatusCode};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -16,7 +15,7 @@ use crate::ingest::http::body::memory_full;
 use crate::ingest::http::commit;
 use crate::ingest::http::events::admit;
 use crate::ingest::http::memory_budget::MemoryReservation;
-use crate::ingest::http::problem;
+use crate::ingest::http::problem::{self, FullResponse};
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_storage::journal::{AppendError, JournalError};
 use tidegate_storage::state::core::WriteError;
@@ -26,12 +25,12 @@ use tidegate_storage::state::{StateError, StoredValue, Write};
 const EXPIRES: HeaderName = HeaderName::from_static("metadata.ttlexpiretime");
 
 /// Handles `POST /v1.0/state/{store}`, which saves keys.
-pub async fn save(call: &mut DaprCall<'_>, store: String) -> Result<Response<Full<Bytes>>, DaprError> {
+pub async fn save(call: &mut DaprCall<'_>, store: String) -> Result<FullResponse, DaprError> {
     write_body(call, store, requests::save, "ERR_STATE_SAVE").await
 }
 
 /// Handles `POST /v1.0/state/{store}/transaction`, which applies several writes atomically.
-pub async fn transaction(call: &mut DaprCall<'_>, store: String) -> Result<Response<Full<Bytes>>, DaprError> {
+pub async fn transaction(call: &mut DaprCall<'_>, store: String) -> Result<FullResponse, DaprError> {
     write_body(call, store, requests::transaction, "ERR_STATE_TRANSACTION").await
 }
 
@@ -42,7 +41,7 @@ async fn write_body(
     store: String,
     read: WriteParser,
     code: &'static str,
-) -> Result<Response<Full<Bytes>>, DaprError> {
+) -> Result<FullResponse, DaprError> {
     let (scope, metadata) = (key_scope(call, store)?, Metadata::from_query(call.query()));
     let (body, _lease) = call.read_body().await?;
     let writes = call.parse(&body, move |body| read(&scope, &metadata, body)).await.map_err(malformed)?;
@@ -51,7 +50,7 @@ async fn write_body(
 }
 
 /// Handles `DELETE /v1.0/state/{store}/{key}`, conditional on `If-Match` if present.
-pub async fn delete(call: &DaprCall<'_>, store: String, key: &str) -> Result<Response<Full<Bytes>>, DaprError> {
+pub async fn delete(call: &DaprCall<'_>, store: String, key: &str) -> Result<FullResponse, DaprError> {
     let scope = key_scope(call, store)?;
     let etag = call.head.headers.get(IF_MATCH).map(|etag| String::from_utf8_lossy(etag.as_bytes()));
     let delete = scope.delete(key, etag.as_deref()).map_err(malformed)?;
@@ -60,7 +59,7 @@ pub async fn delete(call: &DaprCall<'_>, store: String, key: &str) -> Result<Res
 }
 
 /// Handles `GET /v1.0/state/{store}/{key}`. Responds with 204 if the key does not exist.
-pub async fn read(call: &DaprCall<'_>, store: String, key: &str) -> Result<Response<Full<Bytes>>, DaprError> {
+pub async fn read(call: &DaprCall<'_>, store: String, key: &str) -> Result<FullResponse, DaprError> {
     let key = key_scope(call, store)?.key(key).map_err(malformed)?;
     let found = with_commit_timeout(call.shared.gateway.state.read(&[key]))
         .await
@@ -68,7 +67,7 @@ pub async fn read(call: &DaprCall<'_>, store: String, key: &str) -> Result<Respo
     let Some(StoredValue { bytes, revision, expires }) = found.into_iter().next().flatten() else {
         return Ok(no_content());
     };
-    let mut response = problem::full_response(StatusCode::OK, "application/json", bytes);
+    let mut response = problem::json_response(StatusCode::OK, bytes);
     response.headers_mut().insert(ETAG, HeaderValue::from(revision));
     if let Some(Ok(at)) = expires.map(|at| HeaderValue::try_from(at.to_string())) {
         response.headers_mut().insert(EXPIRES, at);
@@ -95,7 +94,7 @@ struct Expiry {
 
 /// Handles `POST /v1.0/state/{store}/bulk`. The response counts toward `http.max_memory` until it is sent, because a
 /// short request can read a lot of data.
-pub async fn read_many(call: &mut DaprCall<'_>, store: String) -> Result<Response<Full<Bytes>>, DaprError> {
+pub async fn read_many(call: &mut DaprCall<'_>, store: String) -> Result<FullResponse, DaprError> {
     const CODE: &str = "ERR_STATE_BULK_GET";
     let scope = key_scope(call, store)?;
     let (body, mut lease) = call.read_body().await?;
@@ -124,7 +123,7 @@ pub async fn read_many(call: &mut DaprCall<'_>, store: String) -> Result<Respons
         });
     }
     let sent = ReservedBody { bytes: problem::to_json(&found), _lease: lease };
-    Ok(problem::full_response(StatusCode::OK, "application/json", Bytes::from_owner(sent)))
+    Ok(problem::json_response(StatusCode::OK, Bytes::from_owner(sent)))
 }
 
 /// Upper bound on the JSON overhead per key in a bulk response, in bytes, excluding name and value.
