@@ -38,11 +38,6 @@ impl Listener {
         self.socket.local_addr()
     }
 
-    /// Returns the bound address of `http.tls_listen`, if that is set.
-    pub fn tls_local_addr(&self) -> Option<SocketAddr> {
-        self.tls_socket.as_ref().map(BoundListener::local_addr)
-    }
-
     /// Serves connections until `tasks` stops. Each connection then has [`connection::SHUTDOWN_GRACE`] to finish its
     /// request.
     pub fn start(self, tasks: &Tasks, gateway: HttpContext) {
