@@ -9,9 +9,11 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 
 use super::event_forwarder::ForwardErrorKind;
+use super::sys_topics::SysCounters;
 use super::transport::TransportKind;
 use crate::ingest::gauge_guard::GaugeGuard;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_mqtt::broker::Counts;
 use tidegate_mqtt::packet::{Packet, QoS};
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -187,28 +189,18 @@ impl MqttMetrics {
     }
 
     /// Returns the totals that are published under `$SYS`.
-    pub fn totals(&self) -> Totals {
+    pub fn sys_counters(&self, broker: Counts) -> SysCounters {
         let sum = |counters: &[Counter]| counters.iter().map(Counter::get).sum();
-        Totals {
-            packets_in: sum(&self.0.packets_in),
-            packets_out: sum(&self.0.packets_out),
-            bytes_in: self.0.registered.bytes_in.get(),
-            bytes_out: self.0.registered.bytes_out.get(),
+        SysCounters {
+            broker,
+            messages_received: sum(&self.0.packets_in),
+            messages_sent: sum(&self.0.packets_out),
+            bytes_received: self.0.registered.bytes_in.get(),
+            bytes_sent: self.0.registered.bytes_out.get(),
             sockets: sum(&self.0.connections),
             connects: self.0.packets_in[1].get(),
         }
     }
-}
-
-/// Traffic totals since startup.
-#[derive(Clone, Copy, Debug)]
-pub struct Totals {
-    pub packets_in: u64,
-    pub packets_out: u64,
-    pub bytes_in: u64,
-    pub bytes_out: u64,
-    pub sockets: u64,
-    pub connects: u64,
 }
 
 /// Number of packets of each type, indexed by type number.

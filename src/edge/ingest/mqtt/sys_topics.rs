@@ -8,30 +8,18 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use tidegate_mqtt::broker::Counts;
+
 const VERSION: &str = concat!("tidegate version ", env!("CARGO_PKG_VERSION"));
 
 /// A snapshot of the broker's counters, from which the `$SYS` topics are computed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SysCounters {
-    pub clients_connected: u64,
-    /// Number of sessions, both connected and offline.
-    pub clients_total: u64,
-    /// Sessions that have expired since startup.
-    pub clients_expired: u64,
+    pub broker: Counts,
     /// Packets of any type received since startup.
     pub messages_received: u64,
     /// Packets of any type sent since startup.
     pub messages_sent: u64,
-    /// PUBLISH packets received since startup.
-    pub publish_received: u64,
-    /// PUBLISH packets sent since startup.
-    pub publish_sent: u64,
-    /// Messages dropped instead of delivered to a subscriber since startup.
-    pub publish_dropped: u64,
-    /// PUBLISH payload bytes received since startup.
-    pub publish_bytes_received: u64,
-    /// PUBLISH payload bytes sent since startup.
-    pub publish_bytes_sent: u64,
     /// Total bytes received since startup.
     pub bytes_received: u64,
     /// Total bytes sent since startup.
@@ -40,14 +28,14 @@ pub struct SysCounters {
     pub sockets: u64,
     /// CONNECT packets received since startup.
     pub connects: u64,
-    /// Number of retained messages plus messages queued for clients.
-    pub stored_messages: u64,
-    /// Total payload size of the retained and queued messages.
-    pub stored_bytes: u64,
-    /// Number of subscriptions, including shared ones.
-    pub subscriptions: u64,
-    pub shared_subscriptions: u64,
-    pub retained: u64,
+}
+
+impl SysCounters {
+    /// Returns the number of messages dropped instead of delivered to a subscriber since startup.
+    fn publish_dropped(&self) -> u64 {
+        let dropped = self.broker.dropped;
+        dropped.slow + dropped.full + dropped.total + dropped.expired + dropped.too_large
+    }
 }
 
 /// The values published for one lane under `$SYS/tidegate/lanes/`.
@@ -64,35 +52,35 @@ pub struct LaneSnapshot<'a> {
 type Source = (&'static str, fn(&SysCounters) -> u64);
 
 const NUMBERS: [Source; 19] = [
-    ("clients/connected", |c| c.clients_connected),
-    ("clients/disconnected", |c| c.clients_total.saturating_sub(c.clients_connected)),
-    ("clients/total", |c| c.clients_total),
-    ("clients/expired", |c| c.clients_expired),
+    ("clients/connected", |c| c.broker.connections as u64),
+    ("clients/disconnected", |c| c.broker.sessions.saturating_sub(c.broker.connections) as u64),
+    ("clients/total", |c| c.broker.sessions as u64),
+    ("clients/expired", |c| c.broker.sessions_expired),
     ("messages/received", |c| c.messages_received),
     ("messages/sent", |c| c.messages_sent),
-    ("messages/stored", |c| c.stored_messages),
-    ("store/messages/count", |c| c.stored_messages),
-    ("store/messages/bytes", |c| c.stored_bytes),
-    ("publish/messages/received", |c| c.publish_received),
-    ("publish/messages/sent", |c| c.publish_sent),
-    ("publish/messages/dropped", |c| c.publish_dropped),
-    ("publish/bytes/received", |c| c.publish_bytes_received),
-    ("publish/bytes/sent", |c| c.publish_bytes_sent),
+    ("messages/stored", |c| (c.broker.retained + c.broker.queued) as u64),
+    ("store/messages/count", |c| (c.broker.retained + c.broker.queued) as u64),
+    ("store/messages/bytes", |c| (c.broker.retained_bytes + c.broker.queued_bytes) as u64),
+    ("publish/messages/received", |c| c.broker.received),
+    ("publish/messages/sent", |c| c.broker.sent),
+    ("publish/messages/dropped", SysCounters::publish_dropped),
+    ("publish/bytes/received", |c| c.broker.received_bytes),
+    ("publish/bytes/sent", |c| c.broker.sent_bytes),
     ("bytes/received", |c| c.bytes_received),
     ("bytes/sent", |c| c.bytes_sent),
-    ("subscriptions/count", |c| c.subscriptions),
-    ("shared_subscriptions/count", |c| c.shared_subscriptions),
+    ("subscriptions/count", |c| c.broker.subscriptions as u64),
+    ("shared_subscriptions/count", |c| c.broker.shared_subscriptions as u64),
     // Mosquitto's topic name really contains a space.
-    ("retained messages/count", |c| c.retained),
+    ("retained messages/count", |c| c.broker.retained as u64),
 ];
 
 /// Counters for which per-minute load averages are published.
 const LOADS: [Source; 9] = [
     ("messages/received", |c| c.messages_received),
     ("messages/sent", |c| c.messages_sent),
-    ("publish/received", |c| c.publish_received),
-    ("publish/sent", |c| c.publish_sent),
-    ("publish/dropped", |c| c.publish_dropped),
+    ("publish/received", |c| c.broker.received),
+    ("publish/sent", |c| c.broker.sent),
+    ("publish/dropped", SysCounters::publish_dropped),
     ("bytes/received", |c| c.bytes_received),
     ("bytes/sent", |c| c.bytes_sent),
     ("sockets", |c| c.sockets),
@@ -149,7 +137,7 @@ impl SysTopics {
             load.add(count(&counters).saturating_sub(count(&self.counters)), elapsed);
         }
         (self.uptime, self.counters) = (uptime, counters);
-        self.clients_maximum = self.clients_maximum.max(counters.clients_connected);
+        self.clients_maximum = self.clients_maximum.max(counters.broker.connections as u64);
 
         let mut all = self.broker();
         for lane in lanes {
@@ -191,26 +179,31 @@ mod tests {
 
     /// Returns counters that all have distinct values.
     fn sample() -> SysCounters {
+        let mut broker = Counts {
+            connections: 3,
+            sessions: 10,
+            sessions_expired: 4,
+            received: 60,
+            sent: 120,
+            received_bytes: 11,
+            sent_bytes: 12,
+            subscriptions: 15,
+            shared_subscriptions: 16,
+            retained: 17,
+            queued: 2,
+            retained_bytes: 9,
+            queued_bytes: 5,
+            ..Counts::default()
+        };
+        broker.dropped.slow = 6;
         SysCounters {
-            clients_connected: 3,
-            clients_total: 10,
-            clients_expired: 4,
+            broker,
             messages_received: 600,
             messages_sent: 1200,
-            publish_received: 60,
-            publish_sent: 120,
-            publish_dropped: 6,
-            publish_bytes_received: 11,
-            publish_bytes_sent: 12,
             bytes_received: 6000,
             bytes_sent: 12_000,
             sockets: 30,
             connects: 24,
-            stored_messages: 13,
-            stored_bytes: 14,
-            subscriptions: 15,
-            shared_subscriptions: 16,
-            retained: 17,
         }
     }
 
@@ -232,8 +225,8 @@ mod tests {
             ("broker/clients/expired", "4"),
             ("broker/messages/received", "600"),
             ("broker/messages/sent", "1200"),
-            ("broker/messages/stored", "13"),
-            ("broker/store/messages/count", "13"),
+            ("broker/messages/stored", "19"),
+            ("broker/store/messages/count", "19"),
             ("broker/store/messages/bytes", "14"),
             ("broker/publish/messages/received", "60"),
             ("broker/publish/messages/sent", "120"),
@@ -268,13 +261,16 @@ mod tests {
     fn only_what_has_changed_is_said_again() {
         let mut topics = SysTopics::default();
         let lane = |link| [LaneSnapshot { name: "alarms", backlog_events: 0, link }];
-        let quiet = SysCounters { clients_connected: 2, clients_total: 2, ..SysCounters::default() };
+        let quiet = SysCounters {
+            broker: Counts { connections: 2, sessions: 2, ..Counts::default() },
+            ..SysCounters::default()
+        };
         assert_eq!(topics.update(Duration::ZERO, quiet, &lane("up")).len(), 51);
         assert_eq!(topics.update(Duration::ZERO, quiet, &lane("up")), []);
         assert_eq!(topics.update(S / 2, quiet, &lane("up")), []);
         let said = |topic: &str, text: &str| (format!("$SYS/{topic}"), text.to_owned());
         assert_eq!(topics.update(S, quiet, &lane("up")), [said("broker/uptime", "1 seconds")]);
-        let fewer = SysCounters { clients_connected: 1, ..quiet };
+        let fewer = SysCounters { broker: Counts { connections: 1, ..quiet.broker }, ..quiet };
         assert_eq!(
             topics.update(S, fewer, &lane("down")),
             [

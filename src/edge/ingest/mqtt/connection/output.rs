@@ -339,7 +339,9 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
+    use crate::ingest::mqtt::sys_topics::SysCounters;
     use tidegate_common::observe::metrics::Metrics;
+    use tidegate_mqtt::broker::Counts;
     use tidegate_mqtt::packet::{Ack, Connack, Disconnect, PacketId, ReasonCode};
     use tidegate_storage::journal::{Journal, JournalMetricsFamily, Settings};
 
@@ -350,6 +352,10 @@ mod tests {
 
     fn counters() -> MqttMetrics {
         MqttMetrics::new(&Metrics::default())
+    }
+
+    fn totals(counters: &MqttMetrics) -> SysCounters {
+        counters.sys_counters(Counts::default())
     }
 
     async fn pair() -> (Transport, TcpStream) {
@@ -389,7 +395,7 @@ mod tests {
         let mut got = [0; 18];
         client.read_exact(&mut got).await.unwrap();
         assert_eq!(got[14..], [0x40, 2, 0, 4]);
-        assert_eq!(counters.totals().packets_out, 5);
+        assert_eq!(totals(&counters).messages_sent, 5);
     }
 
     #[test]
@@ -423,14 +429,14 @@ mod tests {
         output.discard_deferred();
         let (mut server, _client) = pair().await;
         std::future::poll_fn(|cx| output.poll_write(&mut server, cx, &counters)).await.unwrap();
-        assert_eq!((counters.totals().packets_out, counters.totals().bytes_out), (2, 8));
+        assert_eq!((totals(&counters).messages_sent, totals(&counters).bytes_sent), (2, 8));
         // Packets are counted as they are written.
         output.push_ordered(&mut vec![puback(3); 3_000], None).unwrap();
         assert_eq!(output.counts.0.len(), 3);
         output.counts.advance(1_025 * 4, &counters);
-        assert_eq!(counters.totals().packets_out, 2 + 1_024);
+        assert_eq!(totals(&counters).messages_sent, 2 + 1_024);
         output.counts.advance(1_975 * 4, &counters);
-        assert_eq!((counters.totals().packets_out, output.counts.0.len()), (3_002, 0));
+        assert_eq!((totals(&counters).messages_sent, output.counts.0.len()), (3_002, 0));
     }
 
     #[test]

@@ -273,7 +273,8 @@ impl SysPublisher {
                 link: link_state_name(links.get(&lane.lane).map(|l| l.state).unwrap_or_default()),
             })
             .collect();
-        for (topic, text) in self.topics.update(self.started.elapsed(), self.count(), &lanes) {
+        let counters = self.counters.sys_counters(self.broker.counts());
+        for (topic, text) in self.topics.update(self.started.elapsed(), counters, &lanes) {
             let message = AppMessage {
                 topic: topic.into(),
                 qos: QoS::AtMostOnce,
@@ -284,32 +285,6 @@ impl SysPublisher {
                 publisher: None,
             };
             self.broker.with_broker(|broker, now| broker.publish_local(now, Source::Gateway, message, false));
-        }
-    }
-
-    fn count(&self) -> sys_topics::SysCounters {
-        let (broker, traffic) = (self.broker.counts(), self.counters.totals());
-        let dropped = broker.dropped;
-        sys_topics::SysCounters {
-            clients_connected: broker.connections as u64,
-            clients_total: broker.sessions as u64,
-            clients_expired: broker.sessions_expired,
-            messages_received: traffic.packets_in,
-            messages_sent: traffic.packets_out,
-            publish_received: broker.received,
-            publish_sent: broker.sent,
-            publish_dropped: dropped.slow + dropped.full + dropped.total + dropped.expired + dropped.too_large,
-            publish_bytes_received: broker.received_bytes,
-            publish_bytes_sent: broker.sent_bytes,
-            bytes_received: traffic.bytes_in,
-            bytes_sent: traffic.bytes_out,
-            sockets: traffic.sockets,
-            connects: traffic.connects,
-            stored_messages: (broker.retained + broker.queued) as u64,
-            stored_bytes: (broker.retained_bytes + broker.queued_bytes) as u64,
-            subscriptions: broker.subscriptions as u64,
-            shared_subscriptions: broker.shared_subscriptions as u64,
-            retained: broker.retained as u64,
         }
     }
 }
