@@ -124,31 +124,34 @@ impl From<MappingError> for ForwardError {
 
 impl From<AppendError> for ForwardError {
     fn from(e: AppendError) -> Self {
-        // PUBACK and PUBREC have no reason code for an oversized message (MQTT 5.0 §3.4.2.1).
-        let (kind, reason, remedy) = match &e {
+        let (kind, remedy) = match &e {
             AppendError::Full { .. } | AppendError::OverShare { .. } => {
-                (ForwardErrorKind::Full, ReasonCode::QUOTA_EXCEEDED, "nothing was stored, retry later")
+                (ForwardErrorKind::Full, "nothing was stored, retry later")
             }
-            AppendError::Busy { .. } => {
-                (ForwardErrorKind::Busy, ReasonCode::QUOTA_EXCEEDED, "nothing was stored, retry shortly")
-            }
+            AppendError::Busy { .. } => (ForwardErrorKind::Busy, "nothing was stored, retry shortly"),
             AppendError::TooLarge { .. } => {
-                (ForwardErrorKind::TooLarge, ReasonCode::QUOTA_EXCEEDED, "split the message, or raise outbox.max_event")
+                (ForwardErrorKind::TooLarge, "split the message, or raise outbox.max_event")
             }
-            AppendError::Disk { .. } => (
-                ForwardErrorKind::Disk,
-                ReasonCode::IMPLEMENTATION_SPECIFIC,
-                "the message is not acknowledged, retry later",
-            ),
-            AppendError::Closed => {
-                (ForwardErrorKind::Closed, ReasonCode::IMPLEMENTATION_SPECIFIC, "retry after the gateway has restarted")
-            }
+            AppendError::Disk { .. } => (ForwardErrorKind::Disk, "the message is not acknowledged, retry later"),
+            AppendError::Closed => (ForwardErrorKind::Closed, "retry after the gateway has restarted"),
         };
-        Self { reason, text: format!("{e}; {remedy}"), kind }
+        Self::new(kind, format!("{e}; {remedy}"))
     }
 }
 
 impl ForwardError {
+    /// Creates an error with the usual reason code for its `kind`.
+    pub fn new(kind: ForwardErrorKind, text: String) -> Self {
+        use ForwardErrorKind as Kind;
+        let reason = match kind {
+            // PUBACK and PUBREC have no reason code for an oversized message (MQTT 5.0 §3.4.2.1).
+            Kind::Full | Kind::Busy | Kind::Quota | Kind::TooLarge => ReasonCode::QUOTA_EXCEEDED,
+            Kind::Disk | Kind::Closed | Kind::Invalid => ReasonCode::IMPLEMENTATION_SPECIFIC,
+            Kind::Subject => ReasonCode::NOT_AUTHORIZED,
+        };
+        Self { reason, text, kind }
+    }
+
     pub fn to_store_failure(&self) -> StoreFailure {
         StoreFailure {
             reason: self.reason,
@@ -165,16 +168,12 @@ impl ForwardError {
     pub fn oversized(bytes: usize, max: u32) -> Self {
         let text =
             format!("the packet has {bytes} bytes, the limit is {max}; split the message, or raise mqtt.max_packet");
-        Self { reason: ReasonCode::QUOTA_EXCEEDED, text, kind: ForwardErrorKind::TooLarge }
+        Self::new(ForwardErrorKind::TooLarge, text)
     }
 
     /// Returns the error for a QoS 2 message whose event ID could not be made durable in the journal.
     pub fn journal_failed(e: &JournalError) -> Self {
-        Self {
-            reason: ReasonCode::IMPLEMENTATION_SPECIFIC,
-            text: format!("{e}; retry later"),
-            kind: ForwardErrorKind::Disk,
-        }
+        Self::new(ForwardErrorKind::Disk, format!("{e}; retry later"))
     }
 }
 
@@ -220,7 +219,7 @@ impl MessageOrigin {
                      {topic_subject:?}",
                     identity.name()
                 );
-                return Err(ForwardError { reason: ReasonCode::NOT_AUTHORIZED, text, kind: ForwardErrorKind::Subject });
+                return Err(ForwardError::new(ForwardErrorKind::Subject, text));
             }
             SubjectRule::Authorize(gate, identity, _) => {
                 let text = format!("{}; used the topic's subject {topic_subject} instead", event.key());
@@ -318,11 +317,8 @@ impl ForwardingRules {
     ) -> Result<Option<(&OutboxWriter, Event)>, ForwardError> {
         let sender = Sender { device: &origin.device, client: &origin.client };
         let Route::Upstream(route) = self.mapper.route(&message.topic, sender) else { return Ok(None) };
-        let source = origin.source.as_ref().map_err(|text| ForwardError {
-            reason: ReasonCode::IMPLEMENTATION_SPECIFIC,
-            text: text.clone(),
-            kind: ForwardErrorKind::Invalid,
-        })?;
+        let source =
+            origin.source.as_ref().map_err(|text| ForwardError::new(ForwardErrorKind::Invalid, text.clone()))?;
         let properties = message.properties.as_deref();
         let view = MessageView {
             topic: &message.topic,

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use super::Connection;
-use tidegate_downlink::commands::{CommandError, Commands, EventStoreError, result};
 use crate::ingest::mqtt::event_forwarder::{ForwardError, ForwardErrorKind};
 use crate::ingest::mqtt::metrics::MessageOutcome;
+use tidegate_downlink::commands::{CommandError, Commands, EventStoreError, result};
 use tidegate_mqtt::broker::record::AppMessage;
-use tidegate_mqtt::packet::{PacketId, QoS, ReasonCode};
+use tidegate_mqtt::packet::{PacketId, QoS};
 
 /// Number of in-flight command results per connection at which reading pauses.
 const RESULTS_MAX: usize = 32;
@@ -95,16 +95,12 @@ async fn store_result(commands: &Commands, device: &str, id: &str, payload: &[u8
 }
 
 fn forward_error(e: &CommandError) -> ForwardError {
-    let (kind, reason) = match e {
-        CommandError::NotStored(EventStoreError::Full(_)) => (ForwardErrorKind::Full, ReasonCode::QUOTA_EXCEEDED),
-        CommandError::NotStored(EventStoreError::Busy(_)) => (ForwardErrorKind::Busy, ReasonCode::QUOTA_EXCEEDED),
-        CommandError::NotStored(EventStoreError::TooLarge(_)) => {
-            (ForwardErrorKind::TooLarge, ReasonCode::QUOTA_EXCEEDED)
-        }
-        CommandError::NotStored(EventStoreError::Closed(_)) => {
-            (ForwardErrorKind::Closed, ReasonCode::IMPLEMENTATION_SPECIFIC)
-        }
-        _ => (ForwardErrorKind::Disk, ReasonCode::IMPLEMENTATION_SPECIFIC),
+    let kind = match e {
+        CommandError::NotStored(EventStoreError::Full(_)) => ForwardErrorKind::Full,
+        CommandError::NotStored(EventStoreError::Busy(_)) => ForwardErrorKind::Busy,
+        CommandError::NotStored(EventStoreError::TooLarge(_)) => ForwardErrorKind::TooLarge,
+        CommandError::NotStored(EventStoreError::Closed(_)) => ForwardErrorKind::Closed,
+        _ => ForwardErrorKind::Disk,
     };
-    ForwardError { reason, text: e.to_string(), kind }
+    ForwardError::new(kind, e.to_string())
 }

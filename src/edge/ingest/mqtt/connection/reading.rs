@@ -465,8 +465,7 @@ impl Connection {
             return self.appends.push(append, now, lease);
         }
         let text = "too many messages are waiting in memory for the disk; nothing was stored, retry shortly";
-        let refused =
-            ForwardError { reason: ReasonCode::QUOTA_EXCEEDED, text: text.to_owned(), kind: ForwardErrorKind::Busy };
+        let refused = ForwardError::new(ForwardErrorKind::Busy, text.to_owned());
         self.appends.reject(append, now, lease, refused);
     }
 }
