@@ -68,29 +68,18 @@ struct PartialEvent {
 impl PartialEvent {
     /// Sets one attribute by its CloudEvents name. The error is a message for the sender.
     fn set(&mut self, name: &str, value: String) -> Result<(), String> {
-        let slot = match name {
-            "specversion" => {
-                if value != "1.0" {
-                    return Err(format!("specversion {value:?} is not supported; send CloudEvents \"1.0\""));
-                }
-                return if std::mem::replace(&mut self.specversion, true) {
-                    Err(duplicate_attribute(name))
-                } else {
-                    Ok(())
-                };
+        let is_duplicate = match name {
+            "specversion" if value != "1.0" => {
+                return Err(format!("specversion {value:?} is not supported; send CloudEvents \"1.0\""));
             }
-            "time" => {
-                return match self.time.replace(Timestamp::parse(&value)?) {
-                    Some(_) => Err(duplicate_attribute(name)),
-                    None => Ok(()),
-                };
-            }
-            "id" => &mut self.id,
-            "source" => &mut self.source,
-            "type" => &mut self.ty,
-            "subject" => &mut self.subject,
-            "datacontenttype" => &mut self.datacontenttype,
-            "dataschema" => &mut self.dataschema,
+            "specversion" => std::mem::replace(&mut self.specversion, true),
+            "time" => self.time.replace(Timestamp::parse(&value)?).is_some(),
+            "id" => self.id.replace(value).is_some(),
+            "source" => self.source.replace(value).is_some(),
+            "type" => self.ty.replace(value).is_some(),
+            "subject" => self.subject.replace(value).is_some(),
+            "datacontenttype" => self.datacontenttype.replace(value).is_some(),
+            "dataschema" => self.dataschema.replace(value).is_some(),
             // `Event::check` would be too late: six bytes of JSON need a hundred in memory, and a small compressed body
             // can hold millions of attributes.
             _ if self.extensions.len() == EXTENSIONS_MAX => {
@@ -99,18 +88,11 @@ impl PartialEvent {
             // `Event::check` validates the name and detects duplicates.
             _ => {
                 self.extensions.push((name.to_owned(), value));
-                return Ok(());
+                false
             }
         };
-        match slot.replace(value) {
-            Some(_) => Err(duplicate_attribute(name)),
-            None => Ok(()),
-        }
+        if is_duplicate { Err(format!("attribute {name:?} is given twice")) } else { Ok(()) }
     }
-}
-
-fn duplicate_attribute(name: &str) -> String {
-    format!("attribute {name:?} is given twice")
 }
 
 impl Context {
