@@ -24,7 +24,6 @@ mod websocket;
 
 use std::sync::Arc;
 
-use tidegate_downlink::commands::Commands;
 use crate::ingest::http::memory_budget::MemoryBudget;
 use crate::ingest::identity::Authenticator;
 use tidegate_common::observe::log_throttle::LogThrottle;
@@ -33,6 +32,7 @@ use tidegate_common::observe::status::Links;
 use tidegate_common::security::server::ServerTls;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, edge};
+use tidegate_downlink::commands::Commands;
 use tidegate_storage::outbox::Outbox;
 
 pub use listener::Listener;
@@ -126,7 +126,7 @@ impl MqttServerState {
             sys_interval: config.mqtt.sys_interval,
         };
         broker.start(tasks, work);
-        metrics.register(|r| r.register_collector(Box::new(shared_broker::Collector::new(broker.clone()))));
+        metrics.register(|r| r.register_collector(Box::new(shared_broker::Collector(broker.clone()))));
         Arc::new(Self {
             broker,
             forwarder,

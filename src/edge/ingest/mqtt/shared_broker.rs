@@ -24,8 +24,8 @@ use crate::ingest::http::memory_budget::{MemoryBudget, MemoryReservation};
 use crate::ingest::identity::Authenticator;
 use tidegate_mqtt::broker::record::{AppMessage, BrokerRecord, Millis};
 use tidegate_mqtt::broker::{
-    Broker, BrokerEffects, Client, ConnectionId, Counts, DeniedOperation, LastWill, Limits, Notice,
-    PLAUSIBLE_DOWNTIME_MAX_MS, Source,
+    Broker, BrokerEffects, Client, ConnectionId, Counts, DeniedOperation, LastWill, Notice, PLAUSIBLE_DOWNTIME_MAX_MS,
+    Source,
 };
 use tidegate_mqtt::packet::{Packet, PacketId, ReasonCode};
 use tidegate_storage::journal::{AppendError, Journal, JournalError, Position};
@@ -180,10 +180,6 @@ impl SharedBroker {
     /// Returns `true` if `owner` has a persistent session with this client ID.
     pub fn has_persistent_session(&self, client_id: &str, owner: &str) -> bool {
         self.lock().broker.has_persistent_session(client_id, owner)
-    }
-
-    fn set_limits(&self, limits: Limits) {
-        self.lock().broker.set_limits(limits);
     }
 
     pub fn is_empty(&self) -> bool {

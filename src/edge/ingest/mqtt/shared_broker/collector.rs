@@ -10,7 +10,7 @@ use super::SharedBroker;
 use tidegate_mqtt::broker::Counts;
 
 /// Prometheus collector for the broker's [`Counts`].
-pub struct Collector(SharedBroker);
+pub struct Collector(pub SharedBroker);
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct ReasonLabel {
@@ -34,12 +34,6 @@ const GAUGES: [Source; 9] = [
         c.session_state_bytes
     }),
 ];
-
-impl Collector {
-    pub fn new(broker: SharedBroker) -> Self {
-        Self(broker)
-    }
-}
 
 impl std::fmt::Debug for Collector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -50,12 +50,11 @@ impl SharedBroker {
         };
         self.with_broker(|broker, _| broker.resolve_intents(is_stored));
     }
-}
 
-impl SharedBroker {
     /// Applies the limits of `config` that can change while clients are connected. Existing state that exceeds a
     /// lowered limit is kept.
     pub fn set(&self, config: &EdgeConfig) {
-        self.set_limits(limits(config));
+        let limits = limits(config);
+        self.lock().broker.set_limits(limits);
     }
 }
