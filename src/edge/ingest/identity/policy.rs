@@ -1,13 +1,11 @@
 //! Derives the authenticator's policy and default permissions from the `[identity]` configuration.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-
-use tokio_util::sync::CancellationToken;
 
 use super::directory::DeviceEntry;
 use super::jwt::GrantedPermissions;
 use super::quota::Rates;
+use super::revocation::Revocation;
 use tidegate_config::edge::{self, IdentityMode};
 use tidegate_mqtt::permissions::{Patterns, Permissions, Subjects};
 
@@ -18,10 +16,8 @@ pub struct IdentityPolicy {
     /// Whether clients without credentials are accepted.
     pub open: bool,
     pub defaults: Defaults,
-    /// Cancelled when the policy is replaced, which revokes the identities authenticated under it.
-    pub revoked: CancellationToken,
-    // Mirrors `revoked`, because checking the token takes a lock.
-    is_revoked: AtomicBool,
+    /// Revoked when the policy is replaced, and with it the identities authenticated under it.
+    pub revocation: Revocation,
 }
 
 impl Default for IdentityPolicy {
@@ -32,31 +28,19 @@ impl Default for IdentityPolicy {
 
 impl IdentityPolicy {
     pub fn new(config: &edge::Identity) -> Self {
-        let list = |list: &[String]| -> Patterns { list.into() };
-        let deny_subscribe = list(&config.deny_subscribe);
-        let (publish, subscribe) = (list(&config.publish), list(&config.subscribe));
-        let guest = Permissions {
-            publish: publish.clone(),
-            subscribe: subscribe.clone(),
-            deny_subscribe: deny_subscribe.clone(),
+        let standard = Permissions {
+            publish: config.publish.as_slice().into(),
+            subscribe: config.subscribe.as_slice().into(),
+            deny_subscribe: config.deny_subscribe.as_slice().into(),
             subjects: Subjects::Own(Patterns::default()),
         };
         let defaults = Defaults {
-            publish,
-            subscribe,
-            open: Arc::new(Permissions::open(deny_subscribe.clone())),
-            standard: Arc::new(guest),
-            deny_subscribe,
+            open: Arc::new(Permissions::open(standard.deny_subscribe.clone())),
+            standard: Arc::new(standard),
             rates: Rates { events: config.max_events_per_second, bytes: config.max_bytes_per_second },
         };
         let open = config.mode != Some(IdentityMode::Required);
-        Self {
-            config: config.clone(),
-            open,
-            defaults,
-            revoked: CancellationToken::new(),
-            is_revoked: AtomicBool::new(false),
-        }
+        Self { config: config.clone(), open, defaults, revocation: Revocation::default() }
     }
 
     /// Returns `true` if every client is an operator, which requires an explicit `identity.mode = "open"`.
@@ -70,25 +54,11 @@ impl IdentityPolicy {
     pub fn accepts_local_token(&self) -> bool {
         self.config.mode.is_none()
     }
-
-    /// Returns `true` if a newer policy has replaced this one.
-    pub fn is_revoked(&self) -> bool {
-        self.is_revoked.load(Ordering::Acquire)
-    }
-
-    /// Marks the policy as replaced, and revokes every identity that was authenticated under it.
-    pub fn revoke(&self) {
-        self.is_revoked.store(true, Ordering::Release);
-        self.revoked.cancel();
-    }
 }
 
 /// Default permissions and quotas, used where neither the devices file nor a JWT overrides them.
 #[derive(Debug)]
 pub struct Defaults {
-    publish: Patterns,
-    subscribe: Patterns,
-    deny_subscribe: Patterns,
     pub open: Arc<Permissions>,
     /// Permissions of an identity for which neither the devices file nor a JWT specifies any.
     pub standard: Arc<Permissions>,
@@ -98,30 +68,30 @@ pub struct Defaults {
 impl Defaults {
     /// Returns the permissions of a device in the devices file.
     pub fn device_permissions(&self, listed: &DeviceEntry) -> Arc<Permissions> {
-        let (device, defaults) = (&listed.device, self);
-        if device.publish.is_none() && device.subscribe.is_none() && device.speaks_for.is_empty() {
-            return defaults.standard.clone();
-        }
-        Arc::new(Permissions {
-            publish: device.publish.clone().unwrap_or_else(|| defaults.publish.clone()),
-            subscribe: device.subscribe.clone().unwrap_or_else(|| defaults.subscribe.clone()),
-            deny_subscribe: defaults.deny_subscribe.clone(),
-            subjects: Subjects::Own(device.speaks_for.as_slice().into()),
-        })
+        let device = &listed.device;
+        self.overridden(device.publish.clone(), device.subscribe.clone(), &device.speaks_for)
     }
 
     /// Returns the permissions of a client that is not in the devices file: the defaults, overridden by those in its
     /// JWT.
     pub fn jwt_permissions(&self, granted: GrantedPermissions) -> Arc<Permissions> {
-        let defaults = self;
-        if granted.publish.is_none() && granted.subscribe.is_none() && granted.speaks_for.is_empty() {
-            return defaults.standard.clone();
+        self.overridden(granted.publish.map(Into::into), granted.subscribe.map(Into::into), &granted.speaks_for)
+    }
+
+    fn overridden(
+        &self,
+        publish: Option<Patterns>,
+        subscribe: Option<Patterns>,
+        speaks_for: &[String],
+    ) -> Arc<Permissions> {
+        if publish.is_none() && subscribe.is_none() && speaks_for.is_empty() {
+            return self.standard.clone();
         }
         Arc::new(Permissions {
-            publish: granted.publish.map_or_else(|| defaults.publish.clone(), Into::into),
-            subscribe: granted.subscribe.map_or_else(|| defaults.subscribe.clone(), Into::into),
-            deny_subscribe: defaults.deny_subscribe.clone(),
-            subjects: Subjects::Own(granted.speaks_for.into()),
+            publish: publish.unwrap_or_else(|| self.standard.publish.clone()),
+            subscribe: subscribe.unwrap_or_else(|| self.standard.subscribe.clone()),
+            deny_subscribe: self.standard.deny_subscribe.clone(),
+            subjects: Subjects::Own(speaks_for.into()),
         })
     }
 }

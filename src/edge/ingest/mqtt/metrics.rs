@@ -9,8 +9,11 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 
 use super::event_forwarder::ForwardErrorKind;
+use super::sys_topics::SysCounters;
 use super::transport::TransportKind;
+use crate::ingest::gauge_guard::GaugeGuard;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_mqtt::broker::Counts;
 use tidegate_mqtt::packet::{Packet, QoS};
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -84,11 +87,11 @@ struct Inner {
     packets_out: [Counter; 16],
     outcomes: [[Counter; OUTCOMES.len()]; 3],
     refused: [Counter; ForwardErrorKind::ALL.len()],
-    plain: UnlabeledMetrics,
+    registered: RegisteredMetrics,
 }
 
 tidegate_common::metrics! {
-    struct UnlabeledMetrics {
+    struct RegisteredMetrics {
         bytes_in: Counter = "mqtt_received_bytes", "Bytes received from clients, excluding TLS and WebSocket overhead";
         bytes_out: Counter = "mqtt_sent_bytes", "Bytes sent to clients, excluding TLS and WebSocket overhead";
         connects_refused: Counter = "mqtt_connects_refused", "Connections that closed before a session was established";
@@ -96,6 +99,12 @@ tidegate_common::metrics! {
         ack_seconds: Histogram = "mqtt_ack_seconds", "Time from receiving a QoS 1 or 2 PUBLISH to its PUBACK or PUBREC",
             Histogram::new(ACK_BUCKETS_S);
         memory: Gauge = "mqtt_memory_bytes", "Memory reserved for large packets and for messages waiting to be written to disk";
+        connections: Family<KindLabel, Counter> = "mqtt_connections", "Accepted connections by transport";
+        open: Family<KindLabel, Gauge> = "mqtt_connections_open", "Currently open connections";
+        packets_in: Family<TypeLabel, Counter> = "mqtt_packets_received", "Packets from clients";
+        packets_out: Family<TypeLabel, Counter> = "mqtt_packets_sent", "Packets to clients";
+        messages: Family<OutcomeLabel, Counter> = "mqtt_messages", "Messages from clients by QoS and outcome";
+        refused: Family<ReasonLabel, Counter> = "mqtt_refused", "Messages that were not stored in the outbox, by reason";
     }
 }
 
@@ -109,39 +118,24 @@ where
 
 impl MqttMetrics {
     pub fn new(metrics: &Metrics) -> Self {
-        let connections = Family::<KindLabel, Counter>::default();
-        let open = Family::<KindLabel, Gauge>::default();
-        let (packets_in, packets_out) =
-            (Family::<TypeLabel, Counter>::default(), Family::<TypeLabel, Counter>::default());
-        let messages = Family::<OutcomeLabel, Counter>::default();
-        let refused = Family::<ReasonLabel, Counter>::default();
+        let registered = RegisteredMetrics::new(metrics);
         let kind = |i: usize| KindLabel { kind: TransportKind::ALL[i].name() };
         let packet_type = |i: usize| TypeLabel { r#type: TYPES[i] };
-        let new = Inner {
-            connections: each(&connections, kind),
-            open: each(&open, kind),
-            packets_in: each(&packets_in, packet_type),
-            packets_out: each(&packets_out, packet_type),
-            outcomes: [0, 1, 2].map(|qos| each(&messages, |i| OutcomeLabel { qos, fate: OUTCOMES[i] })),
-            refused: each(&refused, |i| ReasonLabel { reason: ForwardErrorKind::ALL[i].name() }),
-            plain: UnlabeledMetrics::new(metrics),
-        };
-        metrics.register(|r| {
-            r.register("mqtt_connections", "Accepted connections by transport", connections);
-            r.register("mqtt_connections_open", "Currently open connections", open);
-            r.register("mqtt_packets_received", "Packets from clients", packets_in);
-            r.register("mqtt_packets_sent", "Packets to clients", packets_out);
-            r.register("mqtt_messages", "Messages from clients by QoS and outcome", messages);
-            r.register("mqtt_refused", "Messages that were not stored in the outbox, by reason", refused);
-        });
-        Self(Arc::new(new))
+        Self(Arc::new(Inner {
+            connections: each(&registered.connections, kind),
+            open: each(&registered.open, kind),
+            packets_in: each(&registered.packets_in, packet_type),
+            packets_out: each(&registered.packets_out, packet_type),
+            outcomes: [0, 1, 2].map(|qos| each(&registered.messages, |i| OutcomeLabel { qos, fate: OUTCOMES[i] })),
+            refused: each(&registered.refused, |i| ReasonLabel { reason: ForwardErrorKind::ALL[i].name() }),
+            registered,
+        }))
     }
 
     /// Counts an accepted connection, which stays in the open connections gauge until the result is dropped.
-    pub fn open(&self, kind: TransportKind) -> OpenConnectionGuard {
+    pub fn open(&self, kind: TransportKind) -> GaugeGuard {
         self.0.connections[kind as usize].inc();
-        self.0.open[kind as usize].inc();
-        OpenConnectionGuard(self.clone(), kind)
+        GaugeGuard::new(&self.0.open[kind as usize])
     }
 
     pub fn packet_in(&self, packet: &Packet) {
@@ -168,63 +162,44 @@ impl MqttMetrics {
     }
 
     pub fn bytes_in(&self, n: usize) {
-        self.0.plain.bytes_in.inc_by(n as u64);
+        self.0.registered.bytes_in.inc_by(n as u64);
     }
 
     pub fn bytes_out(&self, n: usize) {
-        self.0.plain.bytes_out.inc_by(n as u64);
+        self.0.registered.bytes_out.inc_by(n as u64);
     }
 
     /// Counts a connection that closed before a session was established.
     pub fn connect_refused(&self) {
-        self.0.plain.connects_refused.inc();
+        self.0.registered.connects_refused.inc();
     }
 
     pub fn accept_errors(&self) -> &Counter {
-        &self.0.plain.accept_errors
+        &self.0.registered.accept_errors
     }
 
     /// Records the time from a PUBLISH to its acknowledgment.
     pub fn ack_seconds(&self, seconds: f64) {
-        self.0.plain.ack_seconds.observe(seconds);
+        self.0.registered.ack_seconds.observe(seconds);
     }
 
     /// Returns the gauge to which the memory budgets report their usage.
     pub fn memory(&self) -> Gauge {
-        self.0.plain.memory.clone()
+        self.0.registered.memory.clone()
     }
 
     /// Returns the totals that are published under `$SYS`.
-    pub fn totals(&self) -> Totals {
+    pub fn sys_counters(&self, broker: Counts) -> SysCounters {
         let sum = |counters: &[Counter]| counters.iter().map(Counter::get).sum();
-        Totals {
-            packets_in: sum(&self.0.packets_in),
-            packets_out: sum(&self.0.packets_out),
-            bytes_in: self.0.plain.bytes_in.get(),
-            bytes_out: self.0.plain.bytes_out.get(),
+        SysCounters {
+            broker,
+            messages_received: sum(&self.0.packets_in),
+            messages_sent: sum(&self.0.packets_out),
+            bytes_received: self.0.registered.bytes_in.get(),
+            bytes_sent: self.0.registered.bytes_out.get(),
             sockets: sum(&self.0.connections),
             connects: self.0.packets_in[1].get(),
         }
-    }
-}
-
-/// Traffic totals since startup.
-#[derive(Clone, Copy, Debug)]
-pub struct Totals {
-    pub packets_in: u64,
-    pub packets_out: u64,
-    pub bytes_in: u64,
-    pub bytes_out: u64,
-    pub sockets: u64,
-    pub connects: u64,
-}
-
-/// Keeps a connection counted in the open connections gauge until dropped.
-pub struct OpenConnectionGuard(MqttMetrics, TransportKind);
-
-impl Drop for OpenConnectionGuard {
-    fn drop(&mut self) {
-        self.0.0.open[self.1 as usize].dec();
     }
 }
 

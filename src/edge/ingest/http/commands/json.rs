@@ -9,13 +9,15 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use tidegate_downlink::commands::command::{Command, FinishedCommand, Millis, check_content_type, check_id, check_name};
-use tidegate_downlink::commands::{CommandState, Request};
-use crate::ingest::decode::{BASE64, is_json, json_text};
+use crate::ingest::decode::{BASE64, is_json, json_data, json_text};
 use crate::ingest::http::problem::to_json;
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_common::event::Timestamp;
 use tidegate_config::units::parse_duration;
+use tidegate_downlink::commands::command::{
+    Command, FinishedCommand, Millis, check_content_type, check_id, check_name,
+};
+use tidegate_downlink::commands::{CommandState, Request};
 
 /// Request body with which an operator sends a command.
 #[derive(Deserialize)]
@@ -52,25 +54,13 @@ pub fn request(sender: &str, device: &str, body: &[u8]) -> Result<Request, Rejec
     let mut content_type = document.datacontenttype;
     let payload = match (document.data, document.data_base64) {
         (Some(_), Some(_)) => return Err(wrong("\"data\" and \"data_base64\" are both given; send one".to_owned())),
-        (Some(raw), None) => payload_from_json(raw, &mut content_type)?,
+        (Some(raw), None) => json_data(raw, &mut content_type, Bytes::copy_from_slice)
+            .map_err(|e| Rejection::new(RejectionKind::MalformedBody, format!("data: {e}")))?,
         (None, Some(text)) => BASE64.decode(text.as_bytes()).map_err(|e| wrong(format!("data_base64: {e}")))?.into(),
         (None, None) => Bytes::new(),
     };
     let (device, sender) = (device.to_owned(), Some(sender.to_owned()));
     Ok(Request { device, id: document.id, name: document.name, content_type, payload, expires_in, sender })
-}
-
-/// Extracts the payload from the `data` field (CloudEvents JSON format §3.1).
-///
-/// If the content type is not JSON, a string is the content itself. Any other value is JSON and is kept byte for byte.
-fn payload_from_json(raw: &RawValue, content_type: &mut Option<String>) -> Result<Bytes, Rejection> {
-    if content_type.as_deref().is_some_and(|t| !is_json(t)) && raw.get().starts_with('"') {
-        let text: String = serde_json::from_str(raw.get())
-            .map_err(|e| Rejection::new(RejectionKind::MalformedBody, format!("data: {e}")))?;
-        return Ok(text.into());
-    }
-    content_type.get_or_insert_with(|| "application/json".to_owned());
-    Ok(Bytes::copy_from_slice(raw.get().as_bytes()))
 }
 
 /// Converts a point on the command queue's timeline to a wall-clock timestamp.
@@ -84,8 +74,9 @@ enum Data<'a> {
     Text(&'a str),
 }
 
-#[derive(Serialize)]
-struct WaitingCommandView<'a> {
+/// A waiting command with its payload, or a finished one with `ended` and `detail`.
+#[derive(Default, Serialize)]
+struct CommandView<'a> {
     id: &'a str,
     device: &'a str,
     name: &'a str,
@@ -98,17 +89,8 @@ struct WaitingCommandView<'a> {
     data: Option<Data<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     data_base64: Option<String>,
-}
-
-#[derive(Serialize)]
-struct FinishedCommandView<'a> {
-    id: &'a str,
-    device: &'a str,
-    name: &'a str,
-    state: &'static str,
-    created: String,
-    expires: String,
-    ended: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ended: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     detail: Option<&'a RawValue>,
 }
@@ -123,7 +105,7 @@ pub fn waiting(to_timestamp: ToTimestamp<'_>, command: &Command) -> Vec<u8> {
         _ => None,
     };
     let bare = data.is_none() && !command.payload.is_empty();
-    to_json(&WaitingCommandView {
+    to_json(&CommandView {
         id: &command.id,
         device: &command.device,
         name: &command.name,
@@ -133,19 +115,21 @@ pub fn waiting(to_timestamp: ToTimestamp<'_>, command: &Command) -> Vec<u8> {
         datacontenttype: command.content_type.as_deref(),
         data,
         data_base64: bare.then(|| STANDARD.encode(&command.payload)),
+        ..CommandView::default()
     })
 }
 
 fn finished(to_timestamp: ToTimestamp<'_>, closed: &FinishedCommand) -> Vec<u8> {
-    to_json(&FinishedCommandView {
+    to_json(&CommandView {
         id: &closed.id,
         device: &closed.device,
         name: &closed.name,
         state: closed.outcome.status.text(),
         created: to_timestamp(closed.created).to_string(),
         expires: to_timestamp(closed.expires).to_string(),
-        ended: to_timestamp(closed.closed).to_string(),
+        ended: Some(to_timestamp(closed.closed).to_string()),
         detail: serde_json::from_slice(&closed.outcome.detail).ok(),
+        ..CommandView::default()
     })
 }
 
