@@ -1,46 +1,45 @@
 //! Reconfigures the running edge without dropping connections. Changes that need a restart are returned to the caller
 //! instead of being applied.
 
-mod gateway;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use tokio::sync::watch;
+
+use super::config_agent::device_access::{AccessCounts, DeviceAccess};
+use super::config_agent::gateway::{PROBE_TYPE, ProbeRequest, Reconfigurable};
 use crate::inference::Inference;
 use crate::ingest::bridge::BridgeManager;
 use crate::ingest::http::Settings;
-use crate::ingest::identity::{Authenticator, IdentityError};
+use crate::ingest::identity::Authenticator;
 use crate::ingest::mqtt::SharedBroker;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
-use crate::ingest::router::{Router, RouterError};
+use crate::ingest::router::Router;
+use tidegate_common::event::Event;
 use tidegate_common::observe::logs::Logs;
+use tidegate_common::observe::status::{LinkState, Links};
 use tidegate_common::security::certificates::ClientCertificateMonitor;
+use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::{Identity, Mqtt};
 use tidegate_config::{Changes, EdgeConfig};
-use tidegate_storage::outbox::{OpenError, Outbox};
-use tidegate_uplink::{AddressAllowlist, Uplink};
+use tidegate_fleet::report;
+use tidegate_storage::outbox::{OpenError, Outbox, OutboxWriter};
+use tidegate_uplink::{AckCounters, AddressAllowlist, Uplink};
 
-/// Error from applying a configuration. The previous configuration may be partly replaced, so the next one is applied
-/// in full.
-#[derive(Debug, thiserror::Error)]
-pub enum ApplyError {
-    #[error("{0}")]
-    Lane(#[from] OpenError),
-    #[error("{0}")]
-    Router(#[from] RouterError),
-    #[error("{0}")]
-    Uplink(#[from] tidegate_uplink::StartError),
-    #[error("{0}")]
-    Identity(#[from] IdentityError),
-    #[error("{0}")]
-    Log(String),
-    /// A blocking task panicked.
-    #[error("{0}")]
-    Failed(String),
-}
+/// Interval for polling Pulsar receipt counts while checking that a new configuration delivers events.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Number of polls between reports of why a lane has no receipt yet. A healthy broker responds within this time.
+const POLLS_PER_REPORT: u32 = 20;
+
+/// Maximum number of lost-event ranges in a report, across all lanes (about 30 KB). Beyond that, adjacent ranges are
+/// merged.
+const LOSSES_MAX: usize = 256;
 
 /// The reconfigurable components of the edge, and the configuration in effect.
 pub struct RunningEdge {
@@ -70,16 +69,10 @@ pub struct RunningEdge {
     pub partly_applied: bool,
 }
 
-/// Checks that a valid `config` can also be applied on this machine. Reads the files that it refers to.
-pub fn check(config: &EdgeConfig) -> Result<(), String> {
-    Uplink::check(&config.uplink).map_err(|e| e.to_string())?;
-    Authenticator::check(&config.identity).map_err(|e| e.to_string())
-}
-
 impl RunningEdge {
     /// Starts the uplink, inference and the bridges.
-    pub async fn start(&mut self) -> Result<(), ApplyError> {
-        self.uplink.configure(&self.uplink_tasks, &self.config, self.allowlist.clone(), &self.outbox).await?;
+    pub async fn start(&mut self) -> Result<(), String> {
+        self.configure_uplink().await?;
         self.inference.configure(&self.config).await;
         self.inference.start(&self.tasks);
         self.bridges.configure(&self.tasks, &self.config).await;
@@ -87,103 +80,9 @@ impl RunningEdge {
         Ok(())
     }
 
-    /// Applies `new` for a trial, deferring the changes that could lose accepted events if the trial is reverted.
-    ///
-    /// - Routing and eviction settings (lanes, mappings) wait for [`RunningEdge::commit`]. A new lane may have no
-    ///   topic, and a mapping may withhold events from the cloud.
-    /// - The uplink waits for [`RunningEdge::switch_uplink`], because the wrong Pulsar cluster may accept events too.
-    ///
-    /// The larger of the old and the new disk budget applies.
-    pub async fn apply_provisionally(&mut self, new: EdgeConfig) -> Result<Changes, ApplyError> {
-        let changes = Changes::between(&self.config, &new);
-        Uplink::check(&new.uplink)?;
-        self.open_lanes(&new).await?;
-        let EdgeConfig { lanes, mappings, uplink, mqtt, .. } = &self.config;
-        let mut first = EdgeConfig {
-            lanes: lanes.clone(),
-            mappings: mappings.clone(),
-            uplink: uplink.clone(),
-            mqtt: Mqtt { unmapped: mqtt.unmapped, ..new.mqtt.clone() },
-            ..new.clone()
-        };
-        first.outbox.max_bytes = new.outbox.max_bytes.max(self.config.outbox.max_bytes);
-        self.apply(first, self.allowlist.clone()).await?;
-        self.on_trial = Some(new);
-        Ok(changes)
-    }
-
-    /// Applies the uplink settings on trial, after the control link has found the assignment at the `allowed`
-    /// addresses.
-    pub async fn switch_uplink(&mut self, allowed: AddressAllowlist) -> Result<(), ApplyError> {
-        let Some(new) = &self.on_trial else { return Ok(()) };
-        self.partly_applied = true;
-        (self.config.uplink, self.allowlist) = (new.uplink.clone(), allowed.clone());
-        self.uplink.configure(&self.uplink_tasks, &self.config, allowed, &self.outbox).await?;
-        self.export_certificates();
-        self.partly_applied = false;
-        Ok(())
-    }
-
-    /// Applies the deferred parts of the configuration on trial.
-    pub async fn commit(&mut self) -> Result<(), ApplyError> {
-        match self.on_trial.take() {
-            Some(new) => self.apply(new, self.allowlist.clone()).await.map(drop),
-            None => Ok(()),
-        }
-    }
-
-    /// Returns the configuration on trial, including its deferred parts, or else the one in effect.
-    pub fn desired_config(&self) -> &EdgeConfig {
-        self.on_trial.as_ref().unwrap_or(&self.config)
-    }
-
-    /// Restricts the uplink to the `allowed` addresses of the configuration in effect.
-    pub async fn set_allowlist(&mut self, allowed: AddressAllowlist) -> Result<(), ApplyError> {
-        self.allowlist = allowed.clone();
-        Ok(self.uplink.configure(&self.uplink_tasks, &self.config, allowed, &self.outbox).await?)
-    }
-
-    /// Applies every change in `new` that needs no restart. Events are sent only to the `allowed` addresses.
-    pub async fn apply(&mut self, new: EdgeConfig, allowed: AddressAllowlist) -> Result<Changes, ApplyError> {
-        self.on_trial = None;
-        let mut changes = Changes::between(&self.config, &new);
-        if self.partly_applied {
-            changes.mark_all_live();
-        }
-        // Do the fallible steps first. If one fails, at most an unused lane is left behind.
-        Uplink::check(&new.uplink)?;
-        if changes.lanes {
-            self.open_lanes(&new).await?;
-        }
-        if changes.identity {
-            self.set_identity(&new).await?;
-        }
-        self.partly_applied = true;
-        self.set_limits(&changes, &new);
-        self.outbox.set_policies(&new.lanes);
-        if changes.lanes {
-            self.router.set(&new.lanes, &self.outbox)?;
-        }
-        if changes.log_level {
-            self.logs.set(&new.log.level).map_err(ApplyError::Log)?;
-        }
-        if changes.mappings {
-            self.forwarder.set(&new, &self.router);
-        }
-        if changes.lanes || changes.uplink || self.allowlist != allowed {
-            self.allowlist = allowed.clone();
-            self.uplink.configure(&self.uplink_tasks, &new, allowed, &self.outbox).await?;
-        }
-        if changes.inferences {
-            self.inference.configure(&new).await;
-        }
-        if changes.bridges {
-            self.bridges.configure(&self.tasks, &new).await;
-        }
-        self.config = self.config.clone().with_changes_of(new);
-        self.export_certificates();
-        self.partly_applied = false;
-        Ok(changes)
+    async fn configure_uplink(&mut self) -> Result<(), String> {
+        let allowed = self.allowlist.clone();
+        self.uplink.configure(&self.uplink_tasks, &self.config, allowed, &self.outbox).await.map_err(|e| e.to_string())
     }
 
     /// Exports the expiry of the client certificates presented to Pulsar and to bridged brokers.
@@ -194,10 +93,10 @@ impl RunningEdge {
     }
 
     /// Applies the `[identity]` section atomically.
-    async fn set_identity(&mut self, new: &EdgeConfig) -> Result<(), ApplyError> {
+    async fn set_identity(&mut self, new: &EdgeConfig) -> Result<(), String> {
         let (authenticator, identity) = (self.authenticator.clone(), new.identity.clone());
         let set = tokio::task::spawn_blocking(move || authenticator.set(&identity)).await;
-        set.map_err(|e| ApplyError::Failed(format!("cannot read the files of [identity]: {e}")))??;
+        set.map_err(|e| format!("cannot read the files of [identity]: {e}"))?.map_err(|e| e.to_string())?;
         // Record the change now, because it stays in effect even if a later step fails.
         let audit_bytes = self.config.identity.audit_bytes;
         self.config.identity = Identity { audit_bytes, ..new.identity.clone() };
@@ -217,9 +116,272 @@ impl RunningEdge {
         }
     }
 
-    async fn open_lanes(&self, new: &EdgeConfig) -> Result<(), OpenError> {
+    async fn open_lanes(&self, new: &EdgeConfig) -> Result<(), String> {
         let (outbox, names) = (self.outbox.clone(), new.lanes.iter().map(|l| l.name.clone()).collect::<Vec<_>>());
         let opened = tokio::task::spawn_blocking(move || names.iter().try_for_each(|name| outbox.add(name)));
-        opened.await.unwrap_or_else(|e| Err(OpenError(format!("cannot open a lane: {e}"))))
+        opened.await.unwrap_or_else(|e| Err(OpenError(format!("cannot open a lane: {e}")))).map_err(|e| e.to_string())
+    }
+}
+
+impl Reconfigurable for RunningEdge {
+    type ReceiptMarks = Vec<LaneReceiptMark>;
+
+    fn check(config: &EdgeConfig) -> Result<(), String> {
+        Uplink::check(&config.uplink).map_err(|e| e.to_string())?;
+        Authenticator::check(&config.identity).map_err(|e| e.to_string())
+    }
+
+    fn desired_config(&self) -> &EdgeConfig {
+        self.on_trial.as_ref().unwrap_or(&self.config)
+    }
+
+    fn incarnation(&self) -> &str {
+        self.outbox.incarnation()
+    }
+
+    fn backlog(&self) -> Vec<report::LaneBacklog> {
+        let lanes = self.outbox.status().into_iter();
+        lanes
+            .map(|lane| report::LaneBacklog { name: lane.lane, events: lane.backlog_events, bytes: lane.backlog_bytes })
+            .collect()
+    }
+
+    fn lost(&self) -> Vec<report::LostEvents> {
+        let lanes: Vec<String> =
+            self.outbox.status().into_iter().filter(|lane| !lane.lost.is_empty()).map(|lane| lane.lane).collect();
+        let each = LOSSES_MAX / lanes.len().max(1);
+        let of = |lane: String| {
+            let losses = self.outbox.losses(&lane, each).into_iter();
+            losses.map(move |loss| report::LostEvents {
+                lane: lane.clone(),
+                first: loss.first,
+                last: loss.last,
+                events: loss.events,
+                reason: loss.reason.code().to_owned(),
+                at_ms: loss.at_ms,
+            })
+        };
+        lanes.into_iter().flat_map(of).collect()
+    }
+
+    fn cluster_of(&self, config: &EdgeConfig) -> usize {
+        self.uplink.cluster_of(&config.uplink)
+    }
+
+    fn cluster(&self) -> Option<watch::Receiver<usize>> {
+        Some(self.uplink.cluster())
+    }
+
+    fn has_duplicate_identity(&self) -> bool {
+        self.uplink.links().snapshot().values().any(|link| link.duplicate_identity.is_some())
+    }
+
+    /// Applies `new` for a trial, deferring the changes that could lose accepted events if the trial is reverted.
+    ///
+    /// - Routing and eviction settings (lanes, mappings) wait for [`RunningEdge::commit`]. A new lane may have no
+    ///   topic, and a mapping may withhold events from the cloud.
+    /// - The uplink waits for [`RunningEdge::switch_uplink`], because the wrong Pulsar cluster may accept events too.
+    ///
+    /// The larger of the old and the new disk budget applies.
+    async fn apply_provisionally(&mut self, new: EdgeConfig) -> Result<Changes, String> {
+        let changes = Changes::between(&self.config, &new);
+        Uplink::check(&new.uplink).map_err(|e| e.to_string())?;
+        self.open_lanes(&new).await?;
+        let EdgeConfig { lanes, mappings, uplink, mqtt, .. } = &self.config;
+        let mut first = EdgeConfig {
+            lanes: lanes.clone(),
+            mappings: mappings.clone(),
+            uplink: uplink.clone(),
+            mqtt: Mqtt { unmapped: mqtt.unmapped, ..new.mqtt.clone() },
+            ..new.clone()
+        };
+        first.outbox.max_bytes = new.outbox.max_bytes.max(self.config.outbox.max_bytes);
+        self.apply(first, self.allowlist.clone()).await?;
+        self.on_trial = Some(new);
+        Ok(changes)
+    }
+
+    /// Applies the uplink settings on trial, after the control link has found the assignment at the `allowed`
+    /// addresses.
+    async fn switch_uplink(&mut self, allowed: AddressAllowlist) -> Result<(), String> {
+        let Some(new) = &self.on_trial else { return Ok(()) };
+        self.partly_applied = true;
+        (self.config.uplink, self.allowlist) = (new.uplink.clone(), allowed);
+        self.configure_uplink().await?;
+        self.export_certificates();
+        self.partly_applied = false;
+        Ok(())
+    }
+
+    async fn commit(&mut self) -> Result<(), String> {
+        match self.on_trial.take() {
+            Some(new) => self.apply(new, self.allowlist.clone()).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
+    async fn set_allowlist(&mut self, allowed: AddressAllowlist) -> Result<(), String> {
+        self.allowlist = allowed;
+        self.configure_uplink().await
+    }
+
+    async fn apply(&mut self, new: EdgeConfig, allowed: AddressAllowlist) -> Result<Changes, String> {
+        self.on_trial = None;
+        let mut changes = Changes::between(&self.config, &new);
+        if self.partly_applied {
+            changes.mark_all_live();
+        }
+        // Do the fallible steps first. If one fails, at most an unused lane is left behind.
+        Uplink::check(&new.uplink).map_err(|e| e.to_string())?;
+        if changes.lanes {
+            self.open_lanes(&new).await?;
+        }
+        if changes.identity {
+            self.set_identity(&new).await?;
+        }
+        self.partly_applied = true;
+        self.set_limits(&changes, &new);
+        self.outbox.set_policies(&new.lanes);
+        if changes.lanes {
+            self.router.set(&new.lanes, &self.outbox).map_err(|e| e.to_string())?;
+        }
+        if changes.log_level {
+            self.logs.set(&new.log.level)?;
+        }
+        if changes.mappings {
+            self.forwarder.set(&new, &self.router);
+        }
+        if changes.lanes || changes.uplink || self.allowlist != allowed {
+            self.allowlist = allowed.clone();
+            self.uplink.configure(&self.uplink_tasks, &new, allowed, &self.outbox).await.map_err(|e| e.to_string())?;
+        }
+        if changes.inferences {
+            self.inference.configure(&new).await;
+        }
+        if changes.bridges {
+            self.bridges.configure(&self.tasks, &new).await;
+        }
+        self.config = self.config.clone().with_changes_of(new);
+        self.export_certificates();
+        self.partly_applied = false;
+        Ok(changes)
+    }
+
+    fn receipt_marks(&self, committed: Option<&EdgeConfig>) -> Self::ReceiptMarks {
+        let lanes = &self.desired_config().lanes;
+        // The lanes are open, because the configuration has been applied.
+        let routed = Router::new(lanes, &self.outbox).map(|router| router.table());
+        let mut names: Vec<String> = routed.iter().map(|table| table.lane_for(PROBE_TYPE).lane().to_owned()).collect();
+        if let Some(committed) = committed {
+            let is_new = |name: &String| committed.lanes.iter().all(|lane| lane.name != *name);
+            names.extend(lanes.iter().map(|lane| lane.name.clone()).filter(is_new));
+            names.dedup();
+        }
+        let mark = |lane: String| {
+            let acknowledged = self.uplink.acknowledged(&lane);
+            LaneReceiptMark { from: acknowledged.events(), lane, acknowledged }
+        };
+        names.into_iter().map(mark).collect()
+    }
+
+    fn device_access(&self) -> DeviceAccess {
+        let (outbox, authenticator, probes) = (self.outbox.clone(), self.authenticator.clone(), self.probes.clone());
+        DeviceAccess::new(move || {
+            let stored: u64 = outbox.status().iter().map(|lane| lane.last).sum();
+            let accepted = stored.saturating_sub(probes.load(Ordering::Relaxed));
+            AccessCounts { accepted, rejected: authenticator.denials() }
+        })
+    }
+
+    fn probe(&self, from: &Self::ReceiptMarks, probe: ProbeRequest) -> impl Future<Output = ()> + Send + 'static {
+        let lane = |mark: &LaneReceiptMark| {
+            let writer = self.outbox.writer(&mark.lane)?;
+            // Each lane's probe event gets its own ID.
+            let event = Some(Event { id: random::uuid_v7(), ..probe.event.clone() });
+            Some(ProbedLane { writer, acknowledged: mark.acknowledged.clone(), from: mark.from, event })
+        };
+        let lanes: Vec<ProbedLane> = from.iter().filter_map(lane).collect();
+        let run = ProbeRun {
+            lanes,
+            probes: self.probes.clone(),
+            outbox: self.outbox.clone(),
+            links: self.uplink.links().clone(),
+        };
+        run.until_acknowledged(probe)
+    }
+}
+
+/// A lane's count of events confirmed by Pulsar when the test of a new configuration began.
+pub struct LaneReceiptMark {
+    lane: String,
+    acknowledged: AckCounters,
+    from: u64,
+}
+
+/// A running check that events reach Pulsar, with the lanes that still need a receipt.
+struct ProbeRun {
+    lanes: Vec<ProbedLane>,
+    probes: Arc<AtomicU64>,
+    outbox: Outbox,
+    links: Links,
+}
+
+/// A lane being checked for delivery to Pulsar. It passes once its count of confirmed events exceeds `from`.
+struct ProbedLane {
+    writer: OutboxWriter,
+    acknowledged: AckCounters,
+    from: u64,
+    event: Option<Event>,
+}
+
+impl ProbeRun {
+    /// Waits until Pulsar has confirmed an event on every lane, then reports success. Meanwhile, reports why a receipt
+    /// is missing.
+    async fn until_acknowledged(mut self, probe: ProbeRequest) {
+        let mut reported = None;
+        for poll in 1_u32.. {
+            self.lanes.retain(|lane| lane.acknowledged.events() <= lane.from);
+            if self.lanes.is_empty() {
+                return probe.acknowledged().await;
+            }
+            let refused = self.append().await.err();
+            let reason = refused.or_else(|| (poll % POLLS_PER_REPORT == 0).then(|| self.failure()).flatten());
+            if let Some(detail) = reason.filter(|reason| reported.as_ref() != Some(reason)) {
+                reported = Some(detail.clone());
+                probe.report_delay(detail).await;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Appends a test event to each connected lane that has no backlog, so that Pulsar has something to confirm.
+    ///
+    /// A backlog serves as proof too. If the broker turns out to have the whole backlog already, no receipt arrives,
+    /// and the test event is appended after all. The lane must be connected first: in a lane without a Pulsar topic,
+    /// the event would stay forever, even after the configuration is reverted.
+    async fn append(&mut self) -> Result<(), String> {
+        let (status, links) = (self.outbox.status(), self.links.snapshot());
+        let is_up = |name: &str| links.get(name).is_some_and(|link| link.state == LinkState::Up);
+        for lane in &mut self.lanes {
+            let backlog = status.iter().find(|s| s.lane == lane.writer.lane()).map_or(0, |s| s.backlog_events);
+            if backlog == 0
+                && is_up(lane.writer.lane())
+                && let Some(event) = lane.event.take()
+            {
+                // Count the probe before it is stored, so that it is never mistaken for a device's event.
+                self.probes.fetch_add(1, Ordering::Relaxed);
+                lane.writer.append(vec![event]).await.map_err(|e| e.to_string())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Describes why the first remaining lane has no receipt yet.
+    fn failure(&self) -> Option<String> {
+        let name = self.lanes.first()?.writer.lane();
+        let links = self.links.snapshot();
+        let error =
+            links.get(name).filter(|link| link.state != LinkState::Up).and_then(|link| link.last_error.as_deref());
+        Some(format!("lane {name}: {}", error.unwrap_or("no receipt yet")))
     }
 }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use super::RunningEdge;
 use crate::app::Components;
+use crate::app::config_agent::gateway::Reconfigurable as _;
 use crate::ingest::http::Settings;
 use crate::ingest::identity::Authenticator;
-use tidegate_uplink::{AddressAllowlist, Uplink};
 use tidegate_common::event::Event;
 use tidegate_common::event::testing::sample;
 use tidegate_common::observe::logs::Logs;
@@ -18,6 +18,7 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{Bridge, OnFull};
 use tidegate_storage::outbox::{AppendError, testing};
+use tidegate_uplink::{AddressAllowlist, Uplink};
 
 const MIB: u64 = 1 << 20;
 
