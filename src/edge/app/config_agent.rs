@@ -25,16 +25,18 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::gateway::Reconfigurable;
+use super::ConfigInput;
 use super::models::Models;
+use super::startup::{AgentContext, StartupPlan};
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::sd_notify;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::{ConfigErrors, EdgeConfig, LocalConfig};
 use tidegate_downlink::agent::command_receiver::{CommandReceiver, RejectedCommand};
 use tidegate_downlink::agent::metrics::ConfigMetrics;
 use tidegate_downlink::agent::{ConfigStore, Inbox, StartupConfig, Status, status};
 use tidegate_downlink::link::{self, CommandAck, Link, LinkEvent};
 use tidegate_downlink::trial::{self, Action, AssignmentNumber, ConfigSource, Input, Millis, TrialPolicy};
-use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::sd_notify;
-use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::{ConfigErrors, EdgeConfig, LocalConfig};
 use tidegate_fleet::artifact::{Sha256Digest, TrustStore};
 use tidegate_fleet::report::ReportBody;
 use tidegate_pulsar::wire::Address;
@@ -52,48 +54,22 @@ const VERSIONS_MAX: usize = 4;
 /// Callback that reloads the local configuration from its file.
 pub type ReloadFn = Box<dyn Fn() -> Result<LocalConfig, ConfigErrors> + Send + Sync>;
 
-pub struct ConfigAgentParts<G> {
-    pub edge: G,
-    /// Task group for the agent's background tasks. The control link may outlive it.
-    pub tasks: Tasks,
-    pub local: LocalConfig,
-    pub reload: ReloadFn,
-    /// The configuration chosen at startup, with the initial inputs and actions of the state machine that tests new
-    /// configurations.
-    pub startup: StartupConfig,
-    /// On-disk store for configuration pushed from the cloud. If `None`, pushed messages are not processed.
-    pub store: Option<Arc<ConfigStore>>,
-    /// Whether to use only the local configuration file (`--ignore-pushed`). If so, the store for pushed configuration
-    /// is never opened.
-    pub ignore_pushed: bool,
-    /// Verifies inbox messages against the trusted keys.
-    pub inbox: Inbox,
-    /// Publishes keyring changes to the command receiver and the model agent.
-    pub trust: watch::Sender<Arc<TrustStore>>,
-    /// Delivers the handle of the model download agent once it has started, or `None` if the gateway only verifies the
-    /// models already on disk.
-    pub models: oneshot::Receiver<Option<Models>>,
-    pub link: Link,
-    pub status: Status,
-    pub metrics: ConfigMetrics,
-    pub clock: Clock,
-    pub commands: tidegate_downlink::commands::Commands,
-    /// Reference instant for the millisecond timestamps passed to the configuration state machine.
-    pub origin: Instant,
-}
-
 /// Applies pushed configuration to the running gateway, then commits or reverts it.
 pub struct ConfigAgent<G: Reconfigurable> {
     edge: G,
+    /// Task group for the agent's background tasks. The control link may outlive it.
     tasks: Tasks,
     local: LocalConfig,
     reload: ReloadFn,
     machine: trial::Machine,
+    /// If `None`, pushed messages are not processed.
     store: Option<Arc<ConfigStore>>,
+    /// Whether the gateway was started with `--ignore-pushed`. If so, the store is never opened.
     ignore_pushed: bool,
     /// Time of the next attempt to open the store, and the delay that precedes it.
     reopen: Option<(Instant, Duration)>,
     inbox: Inbox,
+    /// Publishes keyring changes to the command receiver and the model agent.
     trust: watch::Sender<Arc<TrustStore>>,
     models: models::ModelReports,
     link: Link,
@@ -158,6 +134,7 @@ struct Connection {
 
 /// Channels that [`ConfigAgent::run`] receives from, and the actions and inputs left over from startup.
 pub struct AgentInputs {
+    heard: mpsc::Receiver<LinkEvent>,
     results: mpsc::Receiver<Input>,
     rejected_commands: mpsc::Receiver<RejectedCommand>,
     sent: mpsc::Receiver<reporter::SentReport>,
@@ -165,45 +142,57 @@ pub struct AgentInputs {
 }
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    pub fn new(parts: ConfigAgentParts<G>) -> (Self, AgentInputs) {
+    /// `models` delivers the handle of the model agent once it has started, or `None` if the gateway only verifies the
+    /// models already on disk.
+    pub fn new(
+        plan: StartupPlan,
+        input: ConfigInput,
+        context: AgentContext<G>,
+        inbox: Inbox,
+        trust: watch::Sender<Arc<TrustStore>>,
+        models: oneshot::Receiver<Option<Models>>,
+        metrics: ConfigMetrics,
+    ) -> (Self, AgentInputs) {
+        let AgentContext { edge, tasks, link: (link, heard), status, clock, commands, .. } = context;
+        let StartupPlan { startup, store, ignore_pushed, origin } = plan;
         let (results_tx, results) = mpsc::channel(RESULTS_MAX);
-        let jobs = disk_jobs::start(&parts.tasks, parts.store.clone(), results_tx.clone());
+        let jobs = disk_jobs::start(&tasks, store.clone(), results_tx.clone());
         let (rejected, rejected_commands) = mpsc::channel(link::COMMANDS_MAX);
         // The link has at most `COMMANDS_MAX` unacknowledged commands, so this channel never fills up.
         let (commands_tx, commands_rx) = mpsc::channel(link::COMMANDS_MAX);
         let receiver = CommandReceiver {
-            commands: parts.commands,
-            node: parts.local.config().node.id.clone(),
-            clock: parts.clock.clone(),
-            trust: parts.trust.subscribe(),
+            commands,
+            node: input.local.config().node.id.clone(),
+            clock: clock.clone(),
+            trust: trust.subscribe(),
             rejected,
         };
-        let stopping = parts.tasks.stopping().clone();
-        parts.tasks.spawn_contained("commands from the cloud", receiver.run(commands_rx, stopping));
-        let (reporter, sent) = reporter::Reporter::start(&parts.tasks, parts.link.clone());
-        parts.status.set_link(parts.link.clone());
-        let StartupConfig { machine, source, generation, inputs, actions, decided_from, on_trial, .. } = parts.startup;
+        let stopping = tasks.stopping().clone();
+        tasks.spawn_contained("commands from the cloud", receiver.run(commands_rx, stopping));
+        let (reporter, sent) = reporter::Reporter::start(&tasks, link.clone());
+        status.set_link(link.clone());
+        let StartupConfig { machine, source, generation, inputs, actions, decided_from, on_trial, .. } = startup;
         let running = RunningConfig::new(source, generation, on_trial.then(|| trial_of(&machine, source)).flatten());
         let mut agent = Self {
-            edge: parts.edge,
-            tasks: parts.tasks,
-            local: parts.local,
-            reload: parts.reload,
+            edge,
+            tasks,
+            local: input.local,
+            reload: input.reload,
             machine,
-            reopen: (parts.store.is_none() && !parts.ignore_pushed).then(reopen::first),
-            store: parts.store,
-            ignore_pushed: parts.ignore_pushed,
-            inbox: parts.inbox,
-            trust: parts.trust,
-            models: models::ModelReports::from_receiver(parts.models),
-            link: parts.link,
+            reopen: (store.is_none() && !ignore_pushed).then(reopen::first),
+            store,
+            ignore_pushed,
+            inbox,
+            trust,
+            models: models::ModelReports::from_receiver(models),
+            link,
             settings: None,
             verified_addresses: Vec::new(),
             fallback_search: None,
-            status: parts.status,
-            metrics: parts.metrics,
-            clock: parts.clock,
-            origin: parts.origin,
+            status,
+            metrics,
+            clock,
+            origin,
             running,
             recent_activity: device_access::ActivitySamples::default(),
             connection: Connection::default(),
@@ -219,16 +208,11 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         };
         agent.verified_addresses = agent.stored_addresses(agent.machine.record().committed.source);
         agent.export_status();
-        (agent, AgentInputs { results, rejected_commands, sent, startup: (generation, actions, inputs) })
+        (agent, AgentInputs { heard, results, rejected_commands, sent, startup: (generation, actions, inputs) })
     }
 
     /// Runs the agent until the gateway stops accepting events, then notifies the cloud of the shutdown.
-    pub async fn run(
-        mut self,
-        mut hang_up: Signal,
-        mut heard: mpsc::Receiver<LinkEvent>,
-        mut receivers: AgentInputs,
-    ) -> Result<(), Infallible> {
+    pub async fn run(mut self, mut hang_up: Signal, mut receivers: AgentInputs) -> Result<(), Infallible> {
         let stopping = self.tasks.stopping().clone();
         let mut cluster = self.edge.cluster();
         let (generation, actions, inputs) = receivers.startup;
@@ -258,7 +242,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             tokio::select! {
                 () = stopping.cancelled() => break,
                 Some(input) = receivers.results.recv() => self.handle(input).await,
-                Some(heard) = heard.recv() => self.handle_link_event(heard).await,
+                Some(heard) = receivers.heard.recv() => self.handle_link_event(heard).await,
                 Some(RejectedCommand { bytes, reason, detail }) = receivers.rejected_commands.recv() => self.reject(&bytes, reason, detail),
                 Some(sent) = receivers.sent.recv() => self.handle_send_result(sent).await,
                 () = self.models.changed() => {

@@ -7,9 +7,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::config_agent::gateway::Reconfigurable;
-use super::config_agent::{self, ConfigAgent, ConfigAgentParts, verified_addresses};
+use super::config_agent::{self, ConfigAgent, verified_addresses};
 use super::models::{Models, start_with_retry, verify_only};
 use super::{AppError, ConfigInput};
+use crate::inference::Inference;
+use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::tasks::Tasks;
+use tidegate_config::{EdgeConfig, LocalConfig};
 use tidegate_downlink::agent::metrics::ConfigMetrics;
 use tidegate_downlink::agent::report_key::report_key;
 use tidegate_downlink::agent::store::StoreError;
@@ -17,13 +22,8 @@ use tidegate_downlink::agent::{ConfigStore, Inbox, StartupConfig, Status, choose
 use tidegate_downlink::commands::{Commands, Publisher};
 use tidegate_downlink::link::{Link, LinkEvent};
 use tidegate_downlink::trial::{ConfigSource, Machine, SlotContents, TrialPolicy};
-use crate::inference::Inference;
-use tidegate_uplink::{AddressAllowlist, Uplink};
-use tidegate_common::observe::metrics::Metrics;
-use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::tasks::Tasks;
-use tidegate_config::{EdgeConfig, LocalConfig};
 use tidegate_fleet::artifact::Sha256Digest;
+use tidegate_uplink::{AddressAllowlist, Uplink};
 
 /// The parts of the running gateway that the config agent uses.
 pub struct AgentContext<G> {
@@ -118,15 +118,14 @@ impl StartupPlan {
         hang_up: Signal,
     ) -> Result<(), AppError> {
         let inbox = self.inbox(&source.local)?;
-        let AgentContext { edge, tasks, link: (link, events), status, clock, commands, inference, publisher } = context;
-        let ConfigInput { local, reload, .. } = source;
-        let Self { startup, store, ignore_pushed, origin } = self;
+        let (local, tasks, ignore_pushed) = (&source.local, context.tasks.clone(), self.ignore_pushed);
         let config_metrics = ConfigMetrics::new(metrics);
         if let Some(key) = report_key(&local.config().node.data_dir) {
-            link.sign_with(key);
+            context.link.0.sign_with(key);
         }
         let (trust, trusted) = watch::channel(Arc::new(inbox.trust().clone()));
         let (model_tasks, config, metrics) = (tasks.clone(), local.config().clone(), metrics.clone());
+        let (inference, publisher) = (context.inference.clone(), context.publisher.clone());
         // Active models are verified and reported even if nothing was pushed. With `--ignore-pushed` they are verified
         // but never changed.
         let models = start_with_retry(&tasks, move || match ignore_pushed {
@@ -136,25 +135,8 @@ impl StartupPlan {
                 Models::start(&model_tasks, &config, trusted.clone(), users, &metrics).map(Some)
             }
         });
-        let (agent, inputs) = ConfigAgent::new(ConfigAgentParts {
-            edge,
-            tasks: tasks.clone(),
-            local,
-            reload,
-            startup,
-            store,
-            ignore_pushed,
-            inbox,
-            trust,
-            models,
-            link,
-            status,
-            metrics: config_metrics,
-            clock,
-            commands,
-            origin,
-        });
-        tasks.spawn("configuration", agent.run(hang_up, events, inputs));
+        let (agent, inputs) = ConfigAgent::new(self, source, context, inbox, trust, models, config_metrics);
+        tasks.spawn("configuration", agent.run(hang_up, inputs));
         Ok(())
     }
 
@@ -190,8 +172,8 @@ impl StartupPlan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_downlink::trial::{AssignmentNumber, Config, Slot, TrialRecord};
     use tidegate_config::Env;
+    use tidegate_downlink::trial::{AssignmentNumber, Config, Slot, TrialRecord};
 
     #[test]
     fn what_is_committed_is_started_also_with_a_devices_file_that_a_power_cut_has_ruined() {
