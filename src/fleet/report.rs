@@ -298,7 +298,7 @@ impl ModelOutcome {
     }
 }
 
-/// The result of an assignment as reported to the cloud. Mirrors `trial::Outcome`.
+/// The result of an assignment as reported to the cloud.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
@@ -310,7 +310,8 @@ pub enum Outcome {
     Refused,
     /// A newer assignment arrived before the trial finished.
     Superseded,
-    /// The committed configuration is unavailable, so the node runs its local configuration.
+    /// The committed configuration is unusable or can no longer reach Pulsar, so the previous or the local
+    /// configuration runs instead.
     Fallback,
 }
 

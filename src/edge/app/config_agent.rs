@@ -332,10 +332,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     fn log_decisions(&mut self) {
         let record = self.machine.record();
         for report in record.reports.iter().filter(|report| report.seq >= self.next_decision) {
-            let (number, outcome) =
-                (report.number.to_string(), tidegate_fleet::report::Outcome::from(report.outcome).text());
+            let (number, outcome) = (report.number.to_string(), report.outcome.text());
             let reason = report.failure.as_ref().map_or("", |failure| failure.reason.code());
-            self.metrics.count_decision(report.outcome.into(), reason);
+            self.metrics.count_decision(report.outcome, reason);
             match &report.failure {
                 None if report.outcome == trial::Outcome::Committed => {
                     tracing::info!(number, "committed the pushed configuration");

@@ -177,7 +177,7 @@ pub fn of(
         last: record.last.as_ref().map(|last| Decision {
             epoch: last.number.epoch,
             number: last.number.n,
-            outcome: last.outcome.into(),
+            outcome: last.outcome,
             reason: last.failure.as_ref().map(|failure| failure.reason.code()),
             detail: last.failure.as_ref().map(|failure| failure.detail.clone()).unwrap_or_default(),
         }),

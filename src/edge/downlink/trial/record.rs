@@ -19,6 +19,7 @@ use std::fmt;
 use tidegate_common::sys::fields::{FieldReader, FieldWriter};
 use tidegate_fleet::assignment_number::AssignmentNumber;
 pub use tidegate_fleet::reason::ConfigFailureReason;
+pub use tidegate_fleet::report::Outcome;
 
 /// SHA-256 hash of a configuration document from the cloud.
 pub type DocumentDigest = [u8; 32];
@@ -151,26 +152,9 @@ fn truncate(text: &str, max: usize) -> &str {
     (0..=max.min(text.len())).rev().find_map(|at| text.get(..at)).unwrap_or_default()
 }
 
-/// The result of a configuration change requested by the cloud.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// The configuration passed its trial and stays in effect.
-    Committed,
-    /// The configuration failed its trial and was reverted.
-    Reverted,
-    /// The configuration was rejected without a trial.
-    Refused,
-    /// A newer configuration arrived before this one was committed or reverted.
-    Superseded,
-    /// The committed configuration is unusable or can no longer reach Pulsar, so the previous or the local
-    /// configuration runs instead.
-    Fallback,
-}
-
-impl Outcome {
-    /// All outcomes, in the order of their codes on disk.
-    pub const ALL: [Self; 5] = [Self::Committed, Self::Reverted, Self::Refused, Self::Superseded, Self::Fallback];
-}
+/// All outcomes, in the order of their codes on disk.
+const OUTCOMES: [Outcome; 5] =
+    [Outcome::Committed, Outcome::Reverted, Outcome::Refused, Outcome::Superseded, Outcome::Fallback];
 
 /// A report to the cloud about the outcome of an assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -342,7 +326,7 @@ impl RecordWriter {
     fn report(&mut self, report: &Report) {
         self.fields.u64(report.seq);
         self.number(report.number);
-        self.fields.u8(index(&Outcome::ALL, &report.outcome));
+        self.fields.u8(index(&OUTCOMES, &report.outcome));
         self.failure(report.failure.as_ref());
     }
 
@@ -436,7 +420,7 @@ impl RecordReader<'_> {
 
     fn report(&mut self) -> Option<Report> {
         let (seq, number) = (self.fields.u64()?, self.number()?);
-        Some(Report { seq, number, outcome: self.one(&Outcome::ALL)?, failure: self.failure()? })
+        Some(Report { seq, number, outcome: self.one(&OUTCOMES)?, failure: self.failure()? })
     }
 }
 

@@ -1,19 +1,7 @@
 //! Converts the outcome of a trial into the report format that is sent to the cloud. [pure]
 
-use super::record::{Outcome, Report};
-use tidegate_fleet::report::{self, ReportBody};
-
-impl From<Outcome> for report::Outcome {
-    fn from(outcome: Outcome) -> Self {
-        match outcome {
-            Outcome::Committed => Self::Committed,
-            Outcome::Reverted => Self::Reverted,
-            Outcome::Refused => Self::Refused,
-            Outcome::Superseded => Self::Superseded,
-            Outcome::Fallback => Self::Fallback,
-        }
-    }
-}
+use super::record::Report;
+use tidegate_fleet::report::ReportBody;
 
 impl From<&Report> for ReportBody {
     fn from(report: &Report) -> Self {
@@ -22,7 +10,7 @@ impl From<&Report> for ReportBody {
             seq: report.seq,
             epoch: report.number.epoch,
             number: report.number.n,
-            outcome: report.outcome.into(),
+            outcome: report.outcome,
             reason: failure.map_or_else(String::new, |failure| failure.reason.code().to_owned()),
             detail: failure.map_or_else(String::new, |failure| failure.detail.clone()),
         }

@@ -43,7 +43,7 @@ fn any_candidate() -> impl Strategy<Value = Candidate> {
 prop_compose! {
     fn any_record()(
         previous in prop::option::of(any_config()), away in (0..3u64, 0..3u8), committed in any_config(), settled in any_number(), candidate in prop::option::of(any_candidate()),
-        reports in prop::collection::vec((any_number(), prop::sample::select(&Outcome::ALL[..]), any_failure()), 0..40),
+        reports in prop::collection::vec((any_number(), prop::sample::select(&OUTCOMES[..]), any_failure()), 0..40),
     ) -> TrialRecord {
         let mut record = TrialRecord { committed, settled, candidate, previous, offline_ms: away.0, fallback_attempts: away.1, ..TrialRecord::default() };
         reports.into_iter().for_each(|(number, outcome, failure)| record.report(number, outcome, failure));
