@@ -1,7 +1,7 @@
 //! State machine that commits or reverts a configuration on trial. The parent module documents its rules. [pure]
 
 use super::link_loss::LinkLoss;
-use super::proof::{Evidence, TrialCheck};
+use super::proof::Evidence;
 use super::record::{Candidate, ConfigFailureReason, ConfigSource, Failure, Outcome, Slot, Stage, TrialRecord};
 use super::{
     Action, AssignmentNumber, Input, Millis, OfferedConfig, REPORT_RETRY_MS, RETRY_MS_FIRST, RETRY_MS_MAX, STEP_MS_MAX,
@@ -260,16 +260,9 @@ impl Machine {
     fn advance(&mut self, now: Millis) {
         if self.needs_proof() {
             let health = self.policy.health && self.running.candidate;
-            match self.running.proof.next_check(now, health, self.next_number) {
-                Some(TrialCheck::Probe) => {
-                    let probe = self.next_id();
-                    self.actions.push(Action::Probe { probe });
-                }
-                Some(TrialCheck::CheckHealth) => {
-                    let check = self.next_id();
-                    self.actions.push(Action::CheckHealth { check });
-                }
-                None => {}
+            if let Some(check) = self.running.proof.next_check(now, health, self.next_number) {
+                self.next_number += 1;
+                self.actions.push(check);
             }
         }
         let proof = &self.running.proof;

@@ -1,7 +1,7 @@
 //! Collects the evidence that a running configuration works, and schedules the checks that are still missing. [pure]
 
 use super::record::{ConfigFailureReason, Failure};
-use super::{HEALTH_RETRY_MS, Millis, PROBE_RETRY_MS};
+use super::{Action, HEALTH_RETRY_MS, Millis, PROBE_RETRY_MS};
 
 /// The checks that the running configuration has passed since it was applied.
 #[derive(Clone, Debug, Default)]
@@ -19,13 +19,6 @@ pub(super) struct Evidence {
     check: Option<u64>,
     check_due: Millis,
     last: Option<Failure>,
-}
-
-/// The next check to run on the configuration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TrialCheck {
-    Probe,
-    CheckHealth,
 }
 
 impl Evidence {
@@ -73,14 +66,14 @@ impl Evidence {
 
     /// Returns the next check to start (a test message to Pulsar, then the health command), if one is due. `number` is
     /// the ID for that check.
-    pub fn next_check(&mut self, now: Millis, health: bool, number: u64) -> Option<TrialCheck> {
+    pub fn next_check(&mut self, now: Millis, health: bool, number: u64) -> Option<Action> {
         if self.applied && self.connected && !self.acknowledged && self.probe_due.is_none_or(|due| due <= now) {
             self.probe_due = Some(now.saturating_add(PROBE_RETRY_MS));
-            return Some(TrialCheck::Probe);
+            return Some(Action::Probe { probe: number });
         }
         if self.acknowledged && health && !self.healthy && self.check.is_none() && self.check_due <= now {
             self.check = Some(number);
-            return Some(TrialCheck::CheckHealth);
+            return Some(Action::CheckHealth { check: number });
         }
         None
     }
