@@ -18,6 +18,7 @@ use super::AssignmentNumber;
 use super::record::{DocumentDigest, RECORD_BYTES_MAX, RecordError, Slot, TrialRecord};
 use super::start::{SlotContents, StoredDocument};
 use tidegate_common::sys::files;
+use tidegate_common::sys::hex::{parse_hex, to_hex};
 
 /// Maximum size of a configuration document in bytes, limited by the size of the Pulsar message that delivers it.
 pub const DOCUMENT_BYTES_MAX: usize = 1 << 20;
@@ -139,7 +140,7 @@ fn header(number: AssignmentNumber, digest: &DocumentDigest, document: &[u8]) ->
         }
     };
     let (crc, length, n) = (crc.finalize(), document.len(), number.n);
-    let digest: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+    let digest = to_hex(digest);
     format!("tidegate-slot 1{epoch} number={n} length={length} crc={crc:08x} digest={digest}\n")
 }
 
@@ -150,17 +151,6 @@ fn parse(mut bytes: Vec<u8>) -> Option<(StoredDocument, Vec<u8>)> {
     let field = |name: &str| line.trim_end().split(' ').skip(2).find_map(|f| f.strip_prefix(name));
     let epoch = field("epoch=").map_or(Some(0), |epoch| epoch.parse().ok())?;
     let number = AssignmentNumber::new(epoch, field("number=")?.parse().ok()?);
-    let digest = unhex(field("digest=")?)?;
+    let digest: DocumentDigest = parse_hex(field("digest=")?)?;
     (line == header(number, &digest, &document)).then_some((StoredDocument { number, digest }, document))
-}
-
-fn unhex(text: &str) -> Option<DocumentDigest> {
-    let mut digest = [0; 32];
-    if text.len() != 2 * digest.len() {
-        return None;
-    }
-    for (i, byte) in digest.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(text.get(2 * i..2 * i + 2)?, 16).ok()?;
-    }
-    Some(digest)
 }
