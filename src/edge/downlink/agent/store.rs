@@ -12,14 +12,15 @@
 //! Deleting the directory while the gateway is stopped discards all pushed configuration. The cloud's current
 //! assignment then goes on trial as if it were new.
 
-use std::fs::{self, File, Permissions};
-use std::io::{self, Read as _};
+use std::fs::{self, Permissions};
+use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::trial::slots::Slots;
+use crate::trial::slots::{Slots, read_at_most};
 use crate::trial::{self, AssignmentNumber, ConfigSource, Slot, SlotContents, TrialRecord};
 use tidegate_common::sys::files::{self, DirLock};
 use tidegate_config::overlay::PushedDocument;
@@ -160,27 +161,22 @@ impl ConfigStore {
     /// Returns the last accepted assignment. If the file is missing or unreadable, returns `None`, and the trial record
     /// decides which assignments are new.
     pub fn accepted(&self) -> Option<LastAccepted> {
-        let bytes = self.read("accepted", ACCEPTED_BYTES_MAX)?;
-        let read = serde_json::from_slice(&bytes);
-        read.inspect_err(|_| self.log_damaged("accepted")).ok()
+        self.read_json("accepted", ACCEPTED_BYTES_MAX)
     }
 
     /// Durably stores the last accepted assignment.
     pub fn save_accepted(&self, accepted: &LastAccepted) -> io::Result<()> {
-        let bytes = serde_json::to_vec(accepted)?;
-        self.with_reserve(|| files::replace(&self.dir.join("accepted"), &bytes))
+        self.replace("accepted", &serde_json::to_vec(accepted)?)
     }
 
     /// Returns the assigned models that still have to be passed to the model agent.
     pub fn pending_models(&self) -> Option<PendingModels> {
-        let bytes = self.read("models", MODELS_BYTES_MAX)?;
-        serde_json::from_slice(&bytes).inspect_err(|_| self.log_damaged("models")).ok()
+        self.read_json("models", MODELS_BYTES_MAX)
     }
 
     /// Durably replaces the list of pending models.
     pub fn save_pending_models(&self, waiting: &PendingModels) -> io::Result<()> {
-        let bytes = serde_json::to_vec(waiting)?;
-        self.with_reserve(|| files::replace(&self.dir.join("models"), &bytes))
+        self.replace("models", &serde_json::to_vec(waiting)?)
     }
 
     /// Removes the list of pending models. The list may reappear after a power cut, which is harmless.
@@ -224,15 +220,21 @@ impl ConfigStore {
 
     /// Durably replaces the stored keyring.
     pub fn save_keyring(&self, keyring: &Envelope) -> io::Result<()> {
-        self.with_reserve(|| files::replace(&self.dir.join("keyring"), keyring.encode().as_bytes()))
+        self.replace("keyring", keyring.encode().as_bytes())
+    }
+
+    fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        self.with_reserve(|| files::replace(&self.dir.join(name), bytes))
+    }
+
+    fn read_json<T: DeserializeOwned>(&self, name: &str, bytes_max: usize) -> Option<T> {
+        serde_json::from_slice(&self.read(name, bytes_max)?).inspect_err(|_| self.log_damaged(name)).ok()
     }
 
     /// Reads a file of the store. Returns `None` if it is missing, unreadable or larger than `bytes_max`.
     fn read(&self, name: &str, bytes_max: usize) -> Option<Vec<u8>> {
-        let mut bytes = Vec::new();
-        let limit = u64::try_from(bytes_max).unwrap_or(u64::MAX).saturating_add(1);
-        match File::open(self.dir.join(name)).and_then(|file| file.take(limit).read_to_end(&mut bytes)) {
-            Ok(_) if bytes.len() <= bytes_max => Some(bytes),
+        match read_at_most(&self.dir.join(name), bytes_max) {
+            Ok(Some(bytes)) => Some(bytes),
             Err(e) if e.kind() == io::ErrorKind::NotFound => None,
             _ => {
                 self.log_damaged(name);

@@ -120,7 +120,7 @@ impl Slots {
 }
 
 /// Reads a file. Returns `None` if it is larger than `most` bytes.
-fn read_at_most(path: &Path, most: usize) -> io::Result<Option<Vec<u8>>> {
+pub(crate) fn read_at_most(path: &Path, most: usize) -> io::Result<Option<Vec<u8>>> {
     let mut bytes = Vec::new();
     let limit = u64::try_from(most).unwrap_or(u64::MAX).saturating_add(1);
     File::open(path)?.take(limit).read_to_end(&mut bytes)?;
