@@ -232,19 +232,15 @@ impl Commands {
             expires_in: millis(request.expires_in.unwrap_or(self.0.expiry)),
         };
         let sender = request.sender.map(Arc::from);
-        let (added, position) = self.0.change(|core, now| match core.add(now, new) {
-            Ok((added, record)) => {
-                let sender = match (&added, &sender) {
-                    (AddResult::New(command), Some(sender)) => core.set_sender(&command.device, &command.id, sender),
-                    _ => None,
-                };
-                (Ok(added), record.into_iter().chain(sender).collect())
-            }
-            Err(refused) => (Err(refused), Vec::new()),
-        });
-        let added = added?;
-        self.0.queue.journal().durable(position?).await?;
-        Ok(added)
+        let add = |core: &mut CommandQueue, now: Millis| {
+            let (added, record) = core.add(now, new)?;
+            let sender = match (&added, &sender) {
+                (AddResult::New(command), Some(sender)) => core.set_sender(&command.device, &command.id, sender),
+                _ => None,
+            };
+            Ok((added, record.into_iter().chain(sender).collect()))
+        };
+        self.0.change_durably(add).await
     }
 
     /// Returns the reason why the journal is currently unavailable, if it is.
@@ -302,21 +298,20 @@ impl Commands {
             claimed.maybe_stored = e.may_be_stored();
             return Err(e.into());
         }
-        let ((), position) =
-            self.0.change(|core, now| ((), core.end(now, &claimed.subject, &outcome).into_iter().collect()));
-        self.0.queue.journal().durable(position?).await?;
+        self.0
+            .change_durably(|core, now| Ok(((), core.end(now, &claimed.subject, &outcome).into_iter().collect())))
+            .await?;
         Ok(AnswerResult::Accepted(outcome))
     }
 
     /// Cancels a command if it is still waiting, and returns its state, or `None` if it is unknown. The device may
     /// already have started executing it.
     pub async fn cancel(&self, device: &str, id: &str) -> Result<Option<CommandState>, CommandError> {
-        let (state, position) = self.0.change(|core, now| {
+        let cancel = |core: &mut CommandQueue, now: Millis| {
             let records = core.cancel(now, device, id).into_iter().collect();
-            (core.state(device, id), records)
-        });
-        self.0.queue.journal().durable(position?).await?;
-        Ok(state)
+            Ok((core.state(device, id), records))
+        };
+        self.0.change_durably(cancel).await
     }
 
     /// Cancels the waiting commands of senders for which `may_send` returns `false`. An empty name means anonymous.
@@ -341,18 +336,14 @@ impl Commands {
         payload: Bytes,
         expects: impl FnOnce(Option<&Config>) -> bool,
     ) -> Result<(Arc<Config>, bool), CommandError> {
-        let (set, position) = self.0.change(|core, now| {
+        let configure = |core: &mut CommandQueue, now: Millis| {
             if !expects(core.config(device).as_deref()) {
-                return (Err(CommandError::Changed { device: device.to_owned() }), Vec::new());
+                return Err(CommandError::Changed { device: device.to_owned() });
             }
-            match core.configure(now, device.into(), content_type, payload) {
-                Ok((config, record)) => (Ok((config, record.is_some())), record.into_iter().collect()),
-                Err(refused) => (Err(refused.into()), Vec::new()),
-            }
-        });
-        let set = set?;
-        self.0.queue.journal().durable(position?).await?;
-        Ok(set)
+            let (config, record) = core.configure(now, device.into(), content_type, payload)?;
+            Ok(((config, record.is_some()), record.into_iter().collect()))
+        };
+        self.0.change_durably(configure).await
     }
 
     pub async fn config(&self, device: &str) -> Result<Option<Arc<Config>>, CommandError> {
@@ -366,16 +357,14 @@ impl Commands {
         device: &str,
         expects: impl FnOnce(&Config) -> bool,
     ) -> Result<bool, CommandError> {
-        let (had, position) = self.0.change(|core, _| {
+        let remove = |core: &mut CommandQueue, _: Millis| {
             if core.config(device).is_some_and(|config| !expects(&config)) {
-                return (Err(CommandError::Changed { device: device.to_owned() }), Vec::new());
+                return Err(CommandError::Changed { device: device.to_owned() });
             }
             let record = core.remove_config(device);
-            (Ok(record.is_some()), record.into_iter().collect())
-        });
-        let had = had?;
-        self.0.queue.journal().durable(position?).await?;
-        Ok(had)
+            Ok((record.is_some(), record.into_iter().collect()))
+        };
+        self.0.change_durably(remove).await
     }
 
     /// Returns the device and command ID if `topic` is a command result topic.
@@ -430,6 +419,20 @@ impl Inner {
         });
         records.iter().for_each(|record| self.notify(record));
         (result, position)
+    }
+
+    /// Like [`Inner::change`], but returns once the change is on disk. An error from `work` is returned immediately.
+    async fn change_durably<T>(
+        &self,
+        work: impl FnOnce(&mut CommandQueue, Millis) -> Result<(T, Vec<CommandRecord>), CommandError>,
+    ) -> Result<T, CommandError> {
+        let (result, position) = self.change(|core, now| match work(core, now) {
+            Ok((result, records)) => (Ok(result), records),
+            Err(error) => (Err(error), Vec::new()),
+        });
+        let result = result?;
+        self.queue.journal().durable(position?).await?;
+        Ok(result)
     }
 
     fn notify(&self, record: &CommandRecord) {
