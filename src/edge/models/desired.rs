@@ -176,10 +176,11 @@ impl DesiredModels {
             let same = |wanted: &&DesiredVersion| wanted.assigned == assigned && wanted.step == Step::Done;
             let stays = replaced.iter().any(|wanted| same(&wanted)) && used(&assigned);
             let (mode, step) = (assigned.mode, if stays { Step::Done } else { Step::Fetch });
-            self.wanted.push(DesiredVersion { assigned: assigned.clone(), number: at, step, starts: 0 });
+            let desired = DesiredVersion { assigned, number: at, step, starts: 0 };
             if stays {
-                self.report(&assigned, at, success_outcome(mode), "", "");
+                self.report(&desired, success_outcome(mode), "", "");
             }
+            self.wanted.push(desired);
         }
         let excess = self.wanted.len().saturating_sub(VERSIONS_MAX);
         self.wanted.drain(..excess);
@@ -235,7 +236,7 @@ impl DesiredModels {
     /// Returns the versions that must not be evicted to free disk space.
     pub fn pinned(&self) -> BTreeSet<Version> {
         let uses = self.wanted.iter().filter(|w| w.assigned.mode != Mode::Off && w.step != Step::Over);
-        uses.map(|wanted| (wanted.assigned.name.clone(), wanted.assigned.version)).collect()
+        uses.map(DesiredVersion::version).collect()
     }
 
     /// Returns whether a version of `name` is assigned in shadow mode.
@@ -248,14 +249,14 @@ impl DesiredModels {
     pub fn fetched(&mut self, desired: &DesiredVersion) {
         let step = if desired.assigned.mode == Mode::Active { Step::Trial } else { Step::Fetch };
         if self.set(desired, step) {
-            self.report(&desired.assigned, desired.number, ModelOutcome::Fetched, "", "");
+            self.report(desired, ModelOutcome::Fetched, "", "");
         }
     }
 
     /// Records that a version has reached its assigned mode.
     pub fn done(&mut self, desired: &DesiredVersion) {
         if self.set(desired, Step::Done) {
-            self.report(&desired.assigned, desired.number, success_outcome(desired.assigned.mode), "", "");
+            self.report(desired, success_outcome(desired.assigned.mode), "", "");
         }
     }
 
@@ -270,14 +271,14 @@ impl DesiredModels {
         if let Step::Reverting { reason, detail } = &desired.step
             && self.set(desired, Step::Over)
         {
-            self.report(&desired.assigned, desired.number, ModelOutcome::Reverted, reason, detail);
+            self.report(desired, ModelOutcome::Reverted, reason, detail);
         }
     }
 
     /// Records that a version was rejected and must not be used.
     pub fn rejected(&mut self, desired: &DesiredVersion, reason: &str, detail: &str) {
         if self.set(desired, Step::Over) {
-            self.report(&desired.assigned, desired.number, ModelOutcome::Refused, reason, detail);
+            self.report(desired, ModelOutcome::Refused, reason, detail);
         }
     }
 
@@ -292,7 +293,7 @@ impl DesiredModels {
         let damaged: Vec<DesiredVersion> = damaged.collect();
         let detail = "the model file on this gateway's disk was damaged and is being fetched again; check the disk";
         for of in damaged {
-            self.report(&of.assigned, of.number, ModelOutcome::Reverted, "damaged", detail);
+            self.report(&of, ModelOutcome::Reverted, "damaged", detail);
         }
     }
 
@@ -334,19 +335,12 @@ impl DesiredModels {
         found.map(|wanted| (wanted.step, wanted.starts) = (step, 0)).is_some()
     }
 
-    fn report(
-        &mut self,
-        assigned: &ModelAssignment,
-        number: AssignmentNumber,
-        outcome: ModelOutcome,
-        reason: &str,
-        detail: &str,
-    ) {
+    fn report(&mut self, desired: &DesiredVersion, outcome: ModelOutcome, reason: &str, detail: &str) {
         self.last_report += 1;
         if self.reports.len() >= REPORTS_MAX {
             self.reports.pop_front();
         }
-        let (name, version, seq) = (assigned.name.clone(), assigned.version, self.last_report);
+        let ((name, version), number, seq) = (desired.version(), desired.number, self.last_report);
         let (reason, detail) = (truncate(reason), truncate(detail));
         self.reports.push_back(PendingReport { seq, number, name, version, outcome, reason, detail });
     }
