@@ -76,8 +76,7 @@ impl<D: Disk> ModelStore<D> {
     pub(super) fn demote_to_partial(&mut self, model_dir: &ModelDir, this: &Version) -> Result<ModelDir, StoreError> {
         let version = this.1;
         let (dir, partial) = (model_dir.version_dir(version), model_dir.partial_dir(version));
-        let usable =
-            |other: u64| other != version && model_dir.versions.get(&other).is_some_and(|held| held.has_expected_size);
+        let usable = |other: u64| other != version && model_dir.is_complete(other);
         model_dir.set_active(&self.disk, model_dir.active().restricted(usable)).with_path(&model_dir.dir)?;
         if model_dir.partials.contains_key(&version) {
             model_dir.remove(&self.disk, &partial).with_path(&partial)?;

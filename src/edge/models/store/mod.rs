@@ -236,9 +236,7 @@ impl<D: Disk> ModelStore<D> {
     pub fn activate(&mut self, verified: &VerifiedVersion) -> Result<(), StoreError> {
         let (name, version) = (&verified.name, verified.version);
         let model_dir = self.model_dir(name)?;
-        if !self.verified.has(&(name.clone(), version))
-            || !model_dir.versions.get(&version).is_some_and(|h| h.has_expected_size)
-        {
+        if !self.verified.has(&(name.clone(), version)) || !model_dir.is_complete(version) {
             return Err(StoreError::Missing { name: name.clone(), version });
         }
         model_dir.set_active(&self.disk, model_dir.active().with(version)).with_path(&model_dir.dir)
@@ -255,8 +253,7 @@ impl<D: Disk> ModelStore<D> {
             self.verify(name, version, trust)?;
         }
         // The next rollback target may have been evicted.
-        let exists =
-            |other: u64| other == version || model_dir.versions.get(&other).is_some_and(|held| held.has_expected_size);
+        let exists = |other: u64| other == version || model_dir.is_complete(other);
         model_dir.set_active(&self.disk, back.restricted(exists)).with_path(&model_dir.dir)?;
         Ok(version)
     }

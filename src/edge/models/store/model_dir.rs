@@ -102,6 +102,11 @@ impl ModelDir {
         self.record.unwrap_or_else(linked)
     }
 
+    /// Returns whether `version` is stored, and its model file has the size stated in its manifest.
+    pub fn is_complete(&self, version: u64) -> bool {
+        self.versions.get(&version).is_some_and(|held| held.has_expected_size)
+    }
+
     pub fn version_dir(&self, version: u64) -> PathBuf {
         self.dir.join(version.to_string())
     }

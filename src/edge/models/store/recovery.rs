@@ -9,9 +9,9 @@ use super::disk::{Disk, Files};
 use super::error::WithPath as _;
 use super::model_dir::ModelDir;
 use super::{ModelStore, StoreError, VerifiedVersions};
-use tidegate_fleet::model_layout::DIR;
 use tidegate_common::sys::files::{self, DirLock};
 use tidegate_fleet::manifest::ModelName;
+use tidegate_fleet::model_layout::DIR;
 
 /// Damage found while opening the model store, which should be reported to the operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -69,8 +69,7 @@ impl<D: Disk> ModelStore<D> {
 /// that was found.
 fn check_active(name: &ModelName, model_dir: &ModelDir) -> (ActiveRecord, Vec<StartupFinding>) {
     let recorded = model_dir.active();
-    let active =
-        recorded.restricted(|version| model_dir.versions.get(&version).is_some_and(|held| held.has_expected_size));
+    let active = recorded.restricted(|version| model_dir.is_complete(version));
     let (name, now) = (name.clone(), active.current);
     let mut found = Vec::new();
     if model_dir.record.is_none() {
