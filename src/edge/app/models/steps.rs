@@ -8,16 +8,16 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::hooks::{self, VersionChange};
+use crate::inference::Inference;
+use tidegate_config::edge::Model;
 use tidegate_downlink::commands::Publisher;
 use tidegate_downlink::link::Settings;
-use crate::inference::Inference;
-use tidegate_models::desired::{DesiredVersion, Step};
-use tidegate_models::fetch::run::{DownloadProgress, FetchError, FetchJob, SharedFetchBudget, SharedStore, fetch};
-use tidegate_models::store::{Files, ModelStore, StoreError, Version};
-use tidegate_config::edge::Model;
 use tidegate_fleet::artifact::{Mode, TrustStore};
 use tidegate_fleet::manifest::{Format, ModelName};
 use tidegate_fleet::report::ModelStatus;
+use tidegate_models::desired::{DesiredVersion, Step};
+use tidegate_models::fetch::run::{DownloadProgress, FetchError, FetchJob, SharedFetchBudget, SharedStore, fetch};
+use tidegate_models::store::{Files, ModelStore, StoreError, Version};
 
 /// How long a new version must score events before it counts as healthy, unless enough events arrive sooner.
 const OBSERVATION_TIME: Duration = Duration::from_secs(5);
@@ -123,10 +123,8 @@ impl StepContext {
             Ok(change) => change,
             // The version was verified earlier, but is now missing or damaged on disk.
             Err(FetchError::Rejected { reason, detail }) => return Ok(StepOutcome::Failing { reason, detail }),
-            Err(
-                FetchError::Pack { detail, .. } | FetchError::Transient { detail } | FetchError::Yielded { detail },
-            ) => {
-                return Ok(StepOutcome::Failing { reason: "not-activated", detail });
+            Err(error) => {
+                return Ok(StepOutcome::Failing { reason: "not-activated", detail: error.detail().to_owned() });
             }
         };
         // Check the version before the hooks announce it.

@@ -15,10 +15,10 @@ use super::entry_locator::{EntryId, EntryLocator};
 use super::prefetch::PrefetchDepth;
 use super::reader::{PackReader, TopicMessage};
 use super::{Content, Fetch, FetchAction, FetchEvent, RESERVE_BYTES, ReadStart, budget, reserve};
-use tidegate_downlink::link::Settings;
 use crate::store::{Files, ModelStore, PartialVersion, StoreError, VerifiedVersion, Version};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::token_bucket::TokenBucket;
+use tidegate_downlink::link::Settings;
 use tidegate_fleet::artifact::{ModelAssignment, TrustStore};
 use tidegate_fleet::index::ChunkIndex;
 use tidegate_fleet::manifest::{Format, SignedManifest};
@@ -181,10 +181,8 @@ pub async fn fetch(job: &FetchJob) -> Result<VerifiedVersion, FetchError> {
     let mut run = FetchRun { job, started: Instant::now(), backoff: Backoff::default() };
     let (name, version) = (job.assigned.name.clone(), job.assigned.version);
     run.report_progress(0, 0);
-    let stored_header = blocking({
-        let (store, name) = (job.store.clone(), name.clone());
-        move || store.0.lock().unwrap_or_else(PoisonError::into_inner).header(&name, version)
-    });
+    let of = name.clone();
+    let stored_header = job.store.with(move |store| Ok(store.header(&of, version)));
     let (signed, index) = match stored_header.await?.map(|head| run.check(head)) {
         Some(Ok(checked)) => checked,
         // The header on disk is missing, damaged, or belongs to another manifest.
