@@ -22,22 +22,22 @@ use self::metrics::ModelMetrics;
 pub use self::start::{start_with_retry, verify_only};
 use self::steps::{StepContext, StepOutcome};
 use crate::app::run_blocking;
-use tidegate_downlink::commands::Publisher;
-use tidegate_downlink::link::Settings;
-use tidegate_downlink::trial::AssignmentNumber;
 use crate::inference::Inference;
-use tidegate_models::desired::{DesiredModels, DesiredVersion, PendingReport, Step};
-use tidegate_models::fetch::run::{DownloadProgress, FetchError, SharedFetchBudget, SharedStore};
-use tidegate_models::scheduler::ModelScheduler;
-use tidegate_models::store::{DIR, Files, ModelStore, StartupFinding, StoreError, Version};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
+use tidegate_downlink::commands::Publisher;
+use tidegate_downlink::link::Settings;
+use tidegate_downlink::trial::AssignmentNumber;
 use tidegate_fleet::artifact::model::MODELS_MAX;
 use tidegate_fleet::artifact::{Mode, ModelAssignment, TrustStore};
 use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::report::{ModelScores, ModelStatus};
+use tidegate_models::desired::{DesiredModels, DesiredVersion, PendingReport, Step};
+use tidegate_models::fetch::run::{DownloadProgress, FetchError, SharedFetchBudget, SharedStore};
+use tidegate_models::scheduler::ModelScheduler;
+use tidegate_models::store::{DIR, Files, ModelStore, StartupFinding, StoreError, Version};
 
 /// File that records the model assignments. It is in the models directory, under a name that no model can have.
 const RECORD: &str = "assigned.json";
@@ -147,10 +147,7 @@ impl Models {
 
     /// Passes an assignment's models to the agent, and returns once the assignment is on disk.
     pub async fn assign(&self, number: AssignmentNumber, models: Vec<ModelAssignment>) -> Result<(), String> {
-        let (answer, answered) = oneshot::channel();
-        let stopped = || "the gateway is stopping".to_owned();
-        self.requests.send(ModelRequest::Assign(number, models, answer)).await.map_err(|_| stopped())?;
-        answered.await.unwrap_or_else(|_| Err(stopped()))
+        ask(&self.requests, |answer| ModelRequest::Assign(number, models, answer)).await
     }
 
     /// Marks report `seq` as acknowledged by the cloud.
@@ -506,6 +503,17 @@ impl ModelAgent {
     fn needs_fetch(&self, version: &Version) -> bool {
         self.desired.versions().iter().any(|target| target.step == Step::Fetch && target.version() == *version)
     }
+}
+
+/// Sends a request to the model agent and waits for its answer.
+async fn ask<T>(
+    requests: &mpsc::Sender<ModelRequest>,
+    request: impl FnOnce(oneshot::Sender<Result<T, String>>) -> ModelRequest,
+) -> Result<T, String> {
+    let (answer, answered) = oneshot::channel();
+    // If the agent has stopped, the request is dropped, and with it `answer`.
+    let _ = requests.send(request(answer)).await;
+    answered.await.unwrap_or_else(|_| Err("the gateway is stopping".to_owned()))
 }
 
 /// Returns whether the model is already in the assigned state (active, shadow or off).

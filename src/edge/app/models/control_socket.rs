@@ -13,12 +13,12 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::ModelRequest;
-use tidegate_models::store::DIR;
+use super::{ModelRequest, ask};
 use tidegate_fleet::manifest::{ModelName, NAME_BYTES_MAX};
+use tidegate_models::store::DIR;
 
 /// File name of the socket. It is in the models directory, under a name that no model can have.
 const SOCKET_FILE: &str = "door.sock";
@@ -67,14 +67,7 @@ async fn serve(stream: UnixStream, requests: &mpsc::Sender<ModelRequest>) -> io:
     timeout(REQUEST_TIMEOUT, tokio::io::BufReader::new(read.take(LINE_BYTES_MAX)).read_line(&mut line)).await??;
     let answer = match line.trim_end().strip_prefix("rollback ").and_then(ModelName::parse) {
         None => Err("invalid request; send `rollback NAME`".to_owned()),
-        Some(name) => {
-            let (answer, answered) = oneshot::channel();
-            let stopping = || Err("the gateway is stopping".to_owned());
-            match requests.send(ModelRequest::Rollback(name, answer)).await {
-                Ok(()) => answered.await.unwrap_or_else(|_| stopping()),
-                Err(_) => stopping(),
-            }
-        }
+        Some(name) => ask(requests, |answer| ModelRequest::Rollback(name, answer)).await,
     };
     let answer = answer.map_or_else(|error| json!({ "error": error }), |version| json!({ "version": version }));
     write.write_all(format!("{answer}\n").as_bytes()).await
