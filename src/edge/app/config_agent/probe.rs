@@ -19,29 +19,19 @@
 
 use super::gateway::{PROBE_TYPE, ProbeRequest, Reconfigurable};
 use super::{ConfigAgent, RunningConfig};
-use tidegate_downlink::agent::store;
-use tidegate_downlink::trial::{ConfigSource, Input};
 use tidegate_common::event::{Event, Timestamp};
 use tidegate_common::sys::random;
-use tidegate_config::EdgeConfig;
+use tidegate_downlink::trial::{ConfigSource, Input};
 
 impl<G: Reconfigurable> ConfigAgent<G> {
     /// Saves the current Pulsar receipt counts, so that only later receipts prove that the running configuration
     /// delivers events.
     pub(super) async fn start_proof(&mut self) {
         let committed = match self.running.trial {
-            Some(_) => self.committed().await,
+            Some(_) => self.load(self.local.clone(), self.machine.record().committed.source).await.ok(),
             None => None,
         };
-        self.running.marks = Some(self.edge.receipt_marks(committed.as_ref()));
-    }
-
-    async fn committed(&self) -> Option<EdgeConfig> {
-        let (local, store) = (self.local.clone(), self.store.clone()?);
-        let source = self.machine.record().committed.source;
-        let load = move || store::load(&local, store.slots(), &source).ok();
-        let (config, _) = tokio::task::spawn_blocking(load).await.ok().flatten()?;
-        Some(config)
+        self.running.marks = Some(self.edge.receipt_marks(committed.as_ref().map(|(config, _)| config)));
     }
 
     /// Starts a background check that events reach Pulsar, and cancels the previous check.
