@@ -9,21 +9,17 @@ use tidegate_config::edge::Inference;
 pub const DATA_BYTES_MAX: usize = 64 << 10;
 
 /// Error from extracting a model's input row from event data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FeatureError {
     /// The data exceeds [`DATA_BYTES_MAX`].
-    #[error("the event data is too large to be parsed for scoring")]
     TooLarge,
     /// The data is not JSON, or is nested deeper than 128 levels.
-    #[error("the event data is not valid JSON")]
     NotJson,
     /// A field is absent or null, and `inference.missing` sets no default.
-    #[error("an input field is missing from the event data")]
     Missing,
     /// A field is a string, an array or an object.
-    #[error("an input field in the event data is not a number")]
     WrongType,
-    #[error("an input field in the event data is outside the range of a 32-bit float")]
+    /// A field is outside the range of a 32-bit float.
     OutOfRange,
 }
 

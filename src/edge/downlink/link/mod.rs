@@ -176,8 +176,6 @@ pub enum ReportError {
     /// The broker rejected the report.
     #[error("{0}")]
     Rejected(String),
-    #[error("Pulsar did not confirm the report within {} s", RECEIPT_MAX.as_secs())]
-    NoReceipt,
     #[error("{REPORTS_MAX} reports are already waiting for a receipt from Pulsar")]
     Busy,
     #[error("the report is {0} bytes, but the limit is {REPORT_BYTES_MAX}")]
