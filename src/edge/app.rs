@@ -16,9 +16,6 @@ use running_edge::RunningEdge;
 use startup::{AgentContext, StartupPlan};
 use tokio::signal::unix::SignalKind;
 
-use tidegate_downlink::agent::Status;
-use tidegate_downlink::commands::Commands;
-use tidegate_downlink::link::{self, Link};
 use crate::inference::Inference;
 use crate::ingest::bridge::BridgeManager;
 use crate::ingest::http::{HttpContext, Listener, Settings};
@@ -28,7 +25,6 @@ use crate::ingest::mqtt::local_publisher::LocalPublisher;
 use crate::ingest::mqtt::{self, MqttContext, SharedBroker};
 use crate::ingest::router::Router;
 use crate::ingest::scoring::Scoring;
-use tidegate_uplink::Uplink;
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::observe::spans::{self, Collector};
@@ -41,9 +37,13 @@ use tidegate_common::sys::run::{AppError, StopSignals, exit_result, listen, run,
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Trace;
 use tidegate_config::{EdgeConfig, LocalConfig};
+use tidegate_downlink::agent::Status;
+use tidegate_downlink::commands::Commands;
+use tidegate_downlink::link::{self, Link};
 use tidegate_storage::journal::JournalMetricsFamily;
 use tidegate_storage::outbox::Outbox;
 use tidegate_storage::state::StateStore as Programs;
+use tidegate_uplink::Uplink;
 
 /// Time limit for finishing in-flight requests at shutdown.
 const STOP_INGEST_MAX: Duration = Duration::from_secs(10);

@@ -44,11 +44,11 @@ pub use self::pending::{Alarm, PendingEvents, ScoredEvents};
 use self::scorer::Scorer;
 pub use self::verifier::ModelVerifier;
 use self::verifier::VerifierSlot;
-use tidegate_fleet::model_layout::DIR;
 use tidegate_common::event::Event;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{EdgeConfig, edge as config};
+use tidegate_fleet::model_layout::DIR;
 use tidegate_fleet::report::ModelScores;
 
 /// Interval between checks for a changed model version. A check costs two system calls per model.

@@ -11,10 +11,10 @@ use super::metrics::{InferenceMetrics, RoleMetrics, ScorerMetrics};
 use super::score_stats::{ScoreRecord, ScoreStats};
 use super::verifier::VerifierSlot;
 use super::worker::{Worker, WorkerSettings, WorkerStats};
-use tidegate_fleet::model_layout::{CURRENT, MODEL, SHADOW};
 use tidegate_common::event::Event;
 use tidegate_common::event::pattern::matches;
 use tidegate_config::edge::Inference;
+use tidegate_fleet::model_layout::{CURRENT, MODEL, SHADOW};
 use tidegate_fleet::report::ModelScores;
 
 /// Delay before retrying a version that failed to load. The cause may be transient, such as a busy disk.

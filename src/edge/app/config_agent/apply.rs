@@ -3,10 +3,10 @@
 
 use super::gateway::Reconfigurable;
 use super::{ConfigAgent, RunningConfig, policy, probe, trial_of, verified_addresses};
+use tidegate_config::{Changes, EdgeConfig, LocalConfig, Warning};
 use tidegate_downlink::agent::store;
 use tidegate_downlink::link::Settings;
 use tidegate_downlink::trial::{AssignmentNumber, ConfigSource, Input};
-use tidegate_config::{Changes, EdgeConfig, LocalConfig, Warning};
 use tidegate_fleet::artifact::TrustStore;
 
 impl<G: Reconfigurable> ConfigAgent<G> {

@@ -8,14 +8,14 @@ use tokio::time::Instant;
 use super::ConfigAgent;
 use super::gateway::Reconfigurable;
 use crate::app::run_blocking;
+use tidegate_config::edge::Uplink;
+use tidegate_config::overlay::PushedDocument;
+use tidegate_config::{Changes, LocalConfig};
 use tidegate_downlink::agent::inbox::{InboxOutcome, InboxRequest};
 use tidegate_downlink::agent::store::{self, DOCUMENT};
 use tidegate_downlink::agent::trusted_now;
 use tidegate_downlink::link::LinkEvent;
 use tidegate_downlink::trial::{AssignmentNumber, Input, OfferedConfig};
-use tidegate_config::edge::Uplink;
-use tidegate_config::overlay::PushedDocument;
-use tidegate_config::{Changes, LocalConfig};
 use tidegate_fleet::artifact::DesiredState;
 use tidegate_pulsar::wire::Address;
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use tidegate_common::sys::tasks::Tasks;
 use tidegate_downlink::agent::ConfigStore;
 use tidegate_downlink::trial::{AssignmentNumber, DocumentDigest, Input, Slot, TrialRecord};
-use tidegate_common::sys::tasks::Tasks;
 
 /// Capacity of the disk job queue. At most one write of the state file and one write of a configuration are in flight.
 const JOBS_MAX: usize = 4;

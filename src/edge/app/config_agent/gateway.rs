@@ -3,13 +3,13 @@
 use tokio::sync::{mpsc, watch};
 
 use super::device_access::DeviceAccess;
-use tidegate_downlink::agent::health;
-use tidegate_downlink::trial::Input;
-use tidegate_uplink::AddressAllowlist;
 use tidegate_common::event::Event;
 use tidegate_config::edge::Downlink;
 use tidegate_config::{Changes, EdgeConfig};
+use tidegate_downlink::agent::health;
+use tidegate_downlink::trial::Input;
 use tidegate_fleet::report::{LaneBacklog, LostEvents};
+use tidegate_uplink::AddressAllowlist;
 
 pub const PROBE_TYPE: &str = "tidegate.probe";
 

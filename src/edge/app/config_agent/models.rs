@@ -212,11 +212,11 @@ mod tests {
     use crate::app::models::start_with_retry;
     use crate::app::models::tests::{Nobody, config};
     use crate::inference::Inference;
-    use tidegate_models::store::DIR;
     use tidegate_common::observe::metrics::Metrics;
     use tidegate_common::sys::tasks::Tasks;
     use tidegate_fleet::artifact::model::ModelName;
     use tidegate_fleet::artifact::{Mode, Sha256Digest, TrustStore};
+    use tidegate_models::store::DIR;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn models_whose_directory_cannot_be_used_at_the_start_are_looked_after_once_it_can_be() {

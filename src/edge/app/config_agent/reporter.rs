@@ -9,12 +9,12 @@ use tokio::time::Instant;
 
 use super::ConfigAgent;
 use super::gateway::Reconfigurable;
+use tidegate_common::sys::random;
+use tidegate_common::sys::tasks::Tasks;
 use tidegate_downlink::agent::report_key::report_key;
 use tidegate_downlink::agent::{status, trusted_now};
 use tidegate_downlink::link::{Link, ReportError};
 use tidegate_downlink::trial::Input;
-use tidegate_common::sys::random;
-use tidegate_common::sys::tasks::Tasks;
 use tidegate_fleet::report::{GatewayReport, LostEvents, ReportBody};
 
 /// Capacity of the queue of reports to the cloud. Overflow is harmless for configuration results and heartbeats, which
@@ -233,9 +233,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_downlink::link::ControlLinkMetrics;
     use tidegate_common::observe::metrics::Metrics;
     use tidegate_common::sys::clock::Clock;
+    use tidegate_downlink::link::ControlLinkMetrics;
     use tidegate_fleet::artifact::SecretKey;
     use tidegate_fleet::report::RunningConfig;
 

@@ -7,10 +7,10 @@
 use super::gateway::Reconfigurable;
 use super::{ConfigAgent, sha256};
 use crate::app::run_blocking;
-use tidegate_downlink::trial::{AssignmentNumber, ConfigSource};
-use tidegate_uplink::AddressAllowlist;
 use tidegate_config::EdgeConfig;
+use tidegate_downlink::trial::{AssignmentNumber, ConfigSource};
 use tidegate_pulsar::wire::Address;
+use tidegate_uplink::AddressAllowlist;
 
 /// Returns the broker addresses that events can be sent to under `config`: those in the local file, plus the `verified`
 /// ones.

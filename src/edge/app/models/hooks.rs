@@ -8,9 +8,9 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::app::run_blocking;
+use tidegate_config::edge::Model;
 use tidegate_downlink::agent::health;
 use tidegate_downlink::commands::{Publisher, Retained};
-use tidegate_config::edge::Model;
 
 /// Interval for retrying a failed health check. A program needs some time to load a model.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,9 +5,9 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
-use tidegate_models::desired::PendingReport;
 use tidegate_common::observe::metrics::family;
 use tidegate_fleet::report::{ModelOutcome, ModelStatus};
+use tidegate_models::desired::PendingReport;
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct Outcome {

@@ -7,17 +7,17 @@ use tokio::sync::oneshot;
 
 use super::{Models, hooks, steps};
 use crate::app::run_blocking;
-use tidegate_downlink::commands::Publisher;
 use crate::inference::{self, Inference};
-use tidegate_models::desired::{DesiredModels, RECORD_BYTES_MAX};
-use tidegate_models::store::{self, Files, ModelStore, StoreError, disk};
 use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Model;
+use tidegate_downlink::commands::Publisher;
 use tidegate_fleet::artifact::TrustStore;
 use tidegate_fleet::manifest::ModelName;
+use tidegate_models::desired::{DesiredModels, RECORD_BYTES_MAX};
+use tidegate_models::store::{self, Files, ModelStore, StoreError, disk};
 
 /// Lets inference check whether the model store has verified a version.
 pub(super) struct StoreVerifier(pub(super) store::VerifiedVersions);

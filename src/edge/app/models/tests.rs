@@ -12,19 +12,19 @@ use tokio::sync::watch;
 
 use super::steps::{StepContext, StepOutcome};
 use super::*;
-use tidegate_downlink::commands::{Publisher, Retained};
-use tidegate_downlink::trial::STARTS_MAX;
 use crate::inference::engine::{Engine, ModelShape};
-use tidegate_models::store::Files;
 use tidegate_common::event::Event;
 use tidegate_common::event::testing::sample;
 use tidegate_config::edge::Inference as Scoring;
+use tidegate_downlink::commands::{Publisher, Retained};
+use tidegate_downlink::trial::STARTS_MAX;
 use tidegate_fleet::artifact::{SecretKey, Sha256Digest};
 use tidegate_fleet::chunks::{self, ChunkSizes};
 use tidegate_fleet::delta::PackLayout;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Format, Manifest, SignedManifest};
 use tidegate_fleet::pack::{self, Body, PIECE_BYTES_MAX};
+use tidegate_models::store::Files;
 
 /// Delay of the slow model version, well above `LATENCY_MAX`.
 const SLOW: Duration = Duration::from_millis(300);

@@ -10,8 +10,8 @@ use pulsar::message::proto::{BaseCommand, MessageIdData};
 use tokio::time::timeout_at;
 
 use super::entry_locator::EntryId;
-use tidegate_downlink::link::{MESSAGE_BYTES_MAX, Settings};
 use tidegate_common::sys::random;
+use tidegate_downlink::link::{MESSAGE_BYTES_MAX, Settings};
 use tidegate_pulsar::wire::entry::Limits;
 use tidegate_pulsar::wire::requests::{self, Start, unexpected};
 use tidegate_pulsar::wire::{Cluster, Connection, Entry, Frame, LinkError};
