@@ -124,6 +124,18 @@ impl BlockIndex {
         (range.1 - range.0 + 1).saturating_sub(absent + present)
     }
 
+    /// Reads all events at or after `from`, in order, about [`CHUNK_BYTES`] at a time. Stop at the first error.
+    pub fn batches(&self, from: Seq, codec: &Codec) -> impl Iterator<Item = io::Result<Vec<StoredEvent>>> {
+        let mut next = from;
+        std::iter::from_fn(move || {
+            let batch = self.read(next, CHUNK_BYTES, codec);
+            if let Ok(events) = &batch {
+                next = events.last()?.seq + 1;
+            }
+            Some(batch)
+        })
+    }
+
     /// Reads the events at or after `from`, in order, until they reach `max_bytes` or the segment ends.
     pub fn read(&self, from: Seq, max_bytes: usize, codec: &Codec) -> io::Result<Vec<StoredEvent>> {
         let file = File::open(&self.path)?;

@@ -16,9 +16,6 @@ use tidegate_common::event::content::Content;
 /// takes two entries.
 pub const ENTRIES_MAX: usize = 131_072;
 
-/// Bytes of stored events read per step while the window is rebuilt at startup.
-pub const READ_BYTES: usize = 256 * 1024;
-
 /// A sender that holds more than `1 / SHARES` of the deduplication entries loses its entries first when the window is
 /// full.
 const SHARES: usize = 4;

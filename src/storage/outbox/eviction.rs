@@ -42,9 +42,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// them.
 const FREED_DIVISOR: u64 = 16;
 
-/// Bytes read from a segment per step while thinning or counting.
-const READ_BYTES: usize = 256 * 1024;
-
 /// Directory name prefix for a downsampled copy of a segment, until it replaces the original.
 const THINNED: &str = "thinned-";
 
@@ -300,14 +297,11 @@ impl OutboxLane {
         let mut index = BlockIndex::build(&self.segment_dir(segment.first), self.settings.tag)?;
         index.restrict(segment.first..=segment.summary.last);
         self.report_damage(segment.first, &index, segment.first..=segment.summary.last)?;
-        let (mut next, mut count) = (segment.first, 0);
-        loop {
-            let events = index.read(next, READ_BYTES, &self.settings.codec)?;
-            let Some(last) = events.last() else { return Ok(count) };
-            next = last.seq + 1;
-            let within = |event: &&StoredEvent| gaps.iter().any(|gap| (gap.0..=gap.1).contains(&event.seq));
-            count += events.iter().filter(within).count() as u64;
-        }
+        let within = |event: &&StoredEvent| gaps.iter().any(|gap| (gap.0..=gap.1).contains(&event.seq));
+        index
+            .batches(segment.first, &self.settings.codec)
+            .map(|events| events.map(|events| events.iter().filter(within).count() as u64))
+            .sum()
     }
 
     fn thin_segment(&self, segment: &SegmentInfo, step: EvictionStep) -> io::Result<()> {
@@ -374,17 +368,15 @@ impl OutboxLane {
         let _ = fs::remove_dir_all(copy_dir);
         fs::create_dir(copy_dir)?;
         let mut out = BufWriter::new(File::create(copy_dir.join(block_index::FILE))?);
-        let (mut thinner, mut next) = (Thinner::default(), first_left);
+        let mut thinner = Thinner::default();
         let (mut bytes, mut payload, mut kept, mut lost) = (segment::OVERHEAD_BYTES, 0, 0, 0);
         let largest = self.usage.largest_devices();
         let is_spared = |device: &str| step.targets_largest() && !largest.contains(usage::truncate_name(device));
         let mut keeps = |device: &str| is_spared(device) || (step.thins() && thinner.keeps(device));
         let (lane_usage, held, mut sampler) =
             (LaneUsage::default(), SegmentUsage::default(), Sampler::for_remainder(disk_max));
-        loop {
-            let mut events = index.read(next, READ_BYTES, &self.settings.codec)?;
-            let Some(last) = events.last() else { break };
-            next = last.seq + 1;
+        for events in index.batches(first_left, &self.settings.codec) {
+            let mut events = events?;
             {
                 let state = self.state();
                 events.retain(|stored| !state.cursor.is_gone(stored.seq));

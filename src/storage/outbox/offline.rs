@@ -14,9 +14,6 @@ use super::{DIR, OpenError, ReadError, Seq, StoredEvent, segment};
 use tidegate_common::event::record;
 use tidegate_common::sys::files::{DirLock, LockHolder};
 
-/// Bytes of events read from a segment per step.
-const READ_BYTES: usize = 256 * 1024;
-
 /// Read-only access to the outbox of a gateway that is not running.
 #[derive(Debug)]
 pub struct OfflineOutbox {
@@ -235,14 +232,11 @@ impl OfflineOutbox {
         from: Seq,
         mut seen: impl FnMut(&StoredEvent) -> ControlFlow<()>,
     ) -> io::Result<ControlFlow<()>> {
-        let mut next = from;
-        loop {
-            let events = index.read(next, READ_BYTES, &self.codec)?;
-            let Some(last) = events.last() else { return Ok(ControlFlow::Continue(())) };
-            next = last.seq + 1;
-            if events.iter().try_for_each(&mut seen).is_break() {
+        for events in index.batches(from, &self.codec) {
+            if events?.iter().try_for_each(&mut seen).is_break() {
                 return Ok(ControlFlow::Break(()));
             }
         }
+        Ok(ControlFlow::Continue(()))
     }
 }

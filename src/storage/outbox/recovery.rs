@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::block_index::BlockIndex;
 use super::checkpoint::CheckpointFile;
-use super::dedup_window::{self, DedupWindow, ENTRIES_MAX, Fingerprint, Fingerprints, age_ms};
+use super::dedup_window::{DedupWindow, ENTRIES_MAX, Fingerprint, Fingerprints, age_ms};
 use super::disk_budget::DiskBudget;
 use super::eviction;
 use super::lane::{LaneState, OutboxLane, SegmentInfo, Settings};
@@ -204,12 +204,9 @@ fn restore_usage(lane: &OutboxLane) {
 fn charge_devices(lane: &OutboxLane, first: Seq, last: Seq) -> io::Result<()> {
     let mut index = BlockIndex::build(&lane.segment_dir(first), lane.settings.tag)?;
     index.restrict(first..=last);
-    let (mut sampler, mut next) = (Sampler::new(lane.settings.segment_bytes_max), first);
-    loop {
-        let events = index.read(next, dedup_window::READ_BYTES, &lane.settings.codec)?;
-        let Some(last) = events.last() else { return Ok(()) };
-        next = last.seq + 1;
-        for stored in &events {
+    let mut sampler = Sampler::new(lane.settings.segment_bytes_max);
+    for events in index.batches(first, &lane.settings.codec) {
+        for stored in &events? {
             let bytes = sampler.advance(stored.record.len() as u64);
             if bytes > 0
                 && let Ok((event, _)) = record::decode(&stored.record)
@@ -219,6 +216,7 @@ fn charge_devices(lane: &OutboxLane, first: Seq, last: Seq) -> io::Result<()> {
             }
         }
     }
+    Ok(())
 }
 
 /// Returns the instant `ms` milliseconds ago, or the current one if that cannot be represented.
@@ -290,12 +288,8 @@ fn identified_events(
     let mut index = BlockIndex::build(&settings.dir.join(segment::dir_name(segment.first)), settings.tag)?;
     index.restrict(segment.first..=segment.summary.last);
     let mut names = Vec::new();
-    let mut from = segment.first;
-    loop {
-        let events = index.read(from, dedup_window::READ_BYTES, &settings.codec)?;
-        let Some(last) = events.last() else { return Ok(names) };
-        from = last.seq + 1;
-        for stored in &events {
+    for events in index.batches(segment.first, &settings.codec) {
+        for stored in &events? {
             if let Ok((event, _)) = record::decode(&stored.record)
                 && !event.id_is_ours
             {
@@ -310,4 +304,5 @@ fn identified_events(
             }
         }
     }
+    Ok(names)
 }
