@@ -108,10 +108,7 @@ pub enum BlockError {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EncodedBlock {
-    pub first: Seq,
-    pub last: Seq,
-    /// Part index and part count of a split event; `(0, 1)` otherwise.
-    pub part: (u16, u16),
+    pub head: BlockHeader,
     /// Header and payload in their stored form.
     pub bytes: Bytes,
     /// The payload before compression and encryption, for readers.
@@ -122,8 +119,8 @@ impl EncodedBlock {
     /// Returns the block's key in sled. Keys sort by sequence number, then by part.
     pub fn key(&self) -> [u8; 10] {
         let mut key = [0; 10];
-        key[..8].copy_from_slice(&self.first.to_be_bytes());
-        key[8..].copy_from_slice(&self.part.0.to_be_bytes());
+        key[..8].copy_from_slice(&self.head.first.to_be_bytes());
+        key[8..].copy_from_slice(&self.head.part.0.to_be_bytes());
         key
     }
 }
@@ -262,11 +259,10 @@ impl<'a> Packer<'a> {
             decoded_len: len,
             form: 0,
         };
-        let (first, last) = self.span;
         if self.sealer.is_plain() {
             let bytes = Bytes::from(self.write_with_checksum(&head, open));
             let payload = bytes.slice(HEADER_LEN..);
-            self.out.push(EncodedBlock { first, last, part, bytes, payload });
+            self.out.push(EncodedBlock { head, bytes, payload });
             return Ok(());
         }
         let payload = Bytes::from(open).slice(HEADER_LEN..);
@@ -281,7 +277,7 @@ impl<'a> Packer<'a> {
         self.write(&head, &mut bytes);
         self.sealer.put(body, &mut bytes, IDENTITY_OFFSET);
         let bytes = Bytes::from(self.write_with_checksum(&head, bytes));
-        self.out.push(EncodedBlock { first, last, part, bytes, payload });
+        self.out.push(EncodedBlock { head, bytes, payload });
         Ok(())
     }
 
@@ -450,7 +446,7 @@ mod tests {
         let mut out: Vec<(Seq, Vec<u8>)> = Vec::new();
         for block in blocks {
             let head = parse(&block.bytes, TAG).unwrap();
-            assert_eq!((head.first, head.last, head.part), (block.first, block.last, block.part));
+            assert_eq!((head.first, head.last, head.part), (block.head.first, block.head.last, block.head.part));
             assert_eq!(head.total(), block.bytes.len());
             let payload = open(&block.bytes, &head, codec).unwrap();
             assert_eq!((&payload, payload.len()), (&block.payload, head.decoded_len));
@@ -530,7 +526,7 @@ mod tests {
         let codec = &codecs()[1];
         let records: Vec<_> = (0..100_u8).map(|i| record(500, i)).collect();
         let blocks = pack(&group(1, 100), codec.sealer(), records.iter().map(Vec::as_slice));
-        assert_eq!((blocks.len(), blocks[0].last), (1, 100), "50 KB in one value");
+        assert_eq!((blocks.len(), blocks[0].head.last), (1, 100), "50 KB in one value");
     }
 
     proptest! {

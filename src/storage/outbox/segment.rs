@@ -152,9 +152,9 @@ impl ActiveSegment {
     pub fn is_full_for(&self, block: &EncodedBlock, bytes_max: u64) -> bool {
         let tree_full = self.tree.is_none() || self.in_tree >= TREE_VALUES_MAX;
         // Never split an event's parts across segments.
-        let starts = block.part.0 == 0;
+        let starts = block.head.part.0 == 0;
         let by_trees = tree_full && self.trees >= TREES_MAX;
-        let by_count = block.last + 1 - self.first > EVENTS_MAX;
+        let by_count = block.head.last + 1 - self.first > EVENTS_MAX;
         starts && self.bytes > 0 && (self.bytes + block.bytes.len() as u64 > bytes_max || by_trees || by_count)
     }
 

@@ -14,10 +14,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 
 use super::Seq;
-use super::block::{BlockHeader, EncodedBlock};
+use super::block::EncodedBlock;
 use super::disk_budget::OutOfSpace;
 use super::lane::{CachedBlock, OutboxLane, SegmentInfo};
 use super::maintenance;
@@ -178,9 +178,9 @@ impl SegmentWriter {
                         entry.disk = full.disk_bytes();
                     }
                     self.lane.retire(full);
-                    self.open_next(block.first)?;
+                    self.open_next(block.head.first)?;
                 } else {
-                    self.open(block.first)?;
+                    self.open(block.head.first)?;
                 }
                 started = true;
             }
@@ -191,7 +191,7 @@ impl SegmentWriter {
                 started = false;
             }
             if let Some(entry) = filled.last_mut() {
-                entry.last = block.last;
+                entry.last = block.head.last;
                 entry.payload += block.payload.len() as u64;
             }
         }
@@ -236,7 +236,7 @@ impl SegmentWriter {
 
     /// Publishes a completed commit to the lane's state and wakes the readers.
     fn publish(&mut self, filled: &[SegmentWrite], blocks: &[EncodedBlock], accepted_ms: i64, named: bool) {
-        let recent = cached_blocks(blocks, accepted_ms);
+        let recent = cached_blocks(blocks);
         let store_bytes_max = self.lane.settings.segment_bytes_max;
         let half_full = self.active.as_ref().is_some_and(|a| a.is_half_full(store_bytes_max));
         let mut state = self.lane.state();
@@ -277,7 +277,7 @@ impl SegmentWriter {
         state.half_full = half_full;
         state.refusing = None;
         if let Some(last) = blocks.last() {
-            state.last = last.last;
+            state.last = last.head.last;
         }
         recent.into_iter().for_each(|r| state.cache_block(r));
         drop(state);
@@ -349,37 +349,21 @@ fn clear_from(lane_dir: &Path, first: Seq) -> io::Result<()> {
     Ok(())
 }
 
-/// Converts a commit's blocks for the cache, reassembling split events.
-fn cached_blocks(blocks: &[EncodedBlock], accepted_ms: i64) -> Vec<CachedBlock> {
+/// Converts a commit's blocks for the cache, reassembling split events under the header of their last part.
+fn cached_blocks(blocks: &[EncodedBlock]) -> Vec<CachedBlock> {
     let mut out = Vec::with_capacity(blocks.len());
     let mut whole = BytesMut::new();
     for block in blocks {
-        let payload = if block.part.1 > 1 {
+        let payload = if block.head.is_part() {
             whole.extend_from_slice(&block.payload);
-            if block.part.0 + 1 < block.part.1 {
+            if block.head.part.0 + 1 < block.head.part.1 {
                 continue;
             }
             std::mem::take(&mut whole).freeze()
         } else {
             block.payload.clone()
         };
-        out.push(CachedBlock { head: head(block, &payload, accepted_ms), payload });
+        out.push(CachedBlock { head: block.head, payload });
     }
     out
-}
-
-fn head(block: &EncodedBlock, payload: &Bytes, accepted_ms: i64) -> BlockHeader {
-    let (first, last, bytes) = (block.first, block.last, payload.len());
-    BlockHeader {
-        first,
-        last,
-        events: last - first + 1,
-        scattered: false,
-        part: (0, 1),
-        group: (first, last),
-        accepted_ms,
-        payload: bytes,
-        decoded_len: bytes,
-        form: 0,
-    }
 }
