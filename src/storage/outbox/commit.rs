@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use super::block::{self, Group};
 use super::dedup_window::{DedupWindow, Fingerprint};
 use super::lane::OutboxLane;
-use super::segment_writer::{CommitError, SegmentWriter};
+use super::segment_writer::SegmentWriter;
 use super::usage::Sampler;
 use super::{AppendError, AppendReceipt, Seq};
 use crate::gather::Gather;
@@ -282,7 +282,7 @@ impl Committer {
                     next -= (new.len() - taken) as u64;
                     new.truncate(taken);
                     fresh.retain(|_, seq| *seq < next);
-                    self.refuse(append, error);
+                    self.send_rejection(append, error);
                 }
             }
         }
@@ -307,7 +307,7 @@ impl Committer {
                     let _ = append.reply.send(Ok(answer)); // the caller may have dropped its future
                 }
             }
-            Err(error) => planned.into_iter().for_each(|p| self.refuse(p.append, error.clone())),
+            Err(error) => planned.into_iter().for_each(|p| self.send_rejection(p.append, error.clone())),
         }
     }
 
@@ -354,16 +354,6 @@ impl Committer {
         let accepted = append.fingerprints.len() as u64;
         let (first, last) = if *next > start { (start, *next - 1) } else { (earliest, latest) };
         AppendReceipt { accepted, repeated, first, last }
-    }
-
-    fn refuse(&self, append: AppendRequest, error: CommitError) {
-        let lane = self.lane.name.clone();
-        let error = match error {
-            CommitError::Full(reason) => AppendError::Full { lane, reason },
-            CommitError::OverShare(reason) => AppendError::OverShare { lane, reason },
-            CommitError::Disk(reason) => AppendError::Disk { lane, reason },
-        };
-        self.send_rejection(append, error);
     }
 
     fn send_rejection(&self, append: AppendRequest, error: AppendError) {

@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 
-use super::Seq;
 use super::block::EncodedBlock;
 use super::disk_budget::OutOfSpace;
 use super::lane::{CachedBlock, OutboxLane, SegmentInfo};
@@ -24,6 +23,7 @@ use super::maintenance;
 use super::metadata::{SegmentSummary, write_reserve};
 use super::segment::{self, ActiveSegment, EVENTS_MAX, PreparedSegment};
 use super::wear::PAGE_BYTES;
+use super::{AppendError, Seq};
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::panic_message;
 
@@ -36,31 +36,6 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Maximum bytes that sled adds to an append: the list of trees (128 names), two empty pages and headers.
 const APPEND_OVERHEAD_BYTES: u64 = 4096;
 
-/// The reason why a commit failed or an append was not admitted to it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CommitError {
-    /// The disk budget, the lane's limit or the file system is full.
-    Full(String),
-    /// The sender has exceeded its fair share of the disk.
-    OverShare(String),
-    /// A write or sync failed for a reason other than a full disk.
-    Disk(String),
-}
-
-impl CommitError {
-    fn of(error: &io::Error) -> Self {
-        match files::is_full(error) {
-            true => Self::Full(format!("{error}; free up disk space")),
-            false => Self::Disk(error.to_string()),
-        }
-    }
-
-    fn reason(&self) -> &str {
-        let (Self::Full(reason) | Self::OverShare(reason) | Self::Disk(reason)) = self;
-        reason
-    }
-}
-
 /// Writes a lane's commits to its segments. Owned by the committer thread.
 pub struct SegmentWriter {
     lane: Arc<OutboxLane>,
@@ -69,7 +44,7 @@ pub struct SegmentWriter {
     counted: u64,
     /// Bytes of the budget that are reserved for the current commit.
     reserved: u64,
-    failed: Option<(CommitError, Instant)>,
+    failed: Option<(AppendError, Instant)>,
 }
 
 /// The events and bytes that one commit added to one segment.
@@ -87,7 +62,7 @@ impl SegmentWriter {
     }
 
     /// Reserves disk space for an append of `bytes`. Must be followed by [`SegmentWriter::commit`].
-    pub fn admit(&mut self, bytes: u64, sender: Option<&str>) -> Result<(), CommitError> {
+    pub fn admit(&mut self, bytes: u64, sender: Option<&str>) -> Result<(), AppendError> {
         if bytes == 0 {
             return Ok(());
         }
@@ -116,17 +91,17 @@ impl SegmentWriter {
                         "rejecting events from a sender that has used up its share of the disk"
                     );
                 }
-                Err(CommitError::OverShare(reason))
+                Err(AppendError::OverShare { lane: self.lane.name.clone(), reason })
             }
             Err(OutOfSpace { reason, .. }) => {
                 self.lane.state().refusing = Some(reason.clone());
-                Err(CommitError::Full(reason))
+                Err(AppendError::Full { lane: self.lane.name.clone(), reason })
             }
         }
     }
 
     /// Writes and flushes `blocks`, then makes them visible to readers. After an error, no reader ever sees them.
-    pub fn commit(&mut self, blocks: &[EncodedBlock], accepted_ms: i64, named: bool) -> Result<(), CommitError> {
+    pub fn commit(&mut self, blocks: &[EncodedBlock], accepted_ms: i64, named: bool) -> Result<(), AppendError> {
         if blocks.is_empty() {
             self.release_reservation();
             return Ok(());
@@ -298,19 +273,16 @@ impl SegmentWriter {
         self.fail(&io::Error::other(format!("the committer panicked: {}", panic_message(panic))));
     }
 
-    fn fail(&mut self, error: &io::Error) -> CommitError {
-        let failure = CommitError::of(error);
-        if self.lane.log_throttle.should_log(failure.reason()) {
-            tracing::error!(
-                lane = self.lane.name,
-                reason = failure.reason(),
-                "outbox commit failed; none of its events are acknowledged"
-            );
+    fn fail(&mut self, error: &io::Error) -> AppendError {
+        let is_full = files::is_full(error);
+        let reason = if is_full { format!("{error}; free up disk space") } else { error.to_string() };
+        if self.lane.log_throttle.should_log(&reason) {
+            tracing::error!(lane = self.lane.name, reason, "outbox commit failed; none of its events are acknowledged");
         }
         let acknowledged = {
             let mut state = self.lane.state();
             state.active = false;
-            state.refusing = Some(failure.reason().to_owned());
+            state.refusing = Some(reason.clone());
             state.last
         };
         // sled may wait for its own threads here, but they have already failed.
@@ -321,6 +293,8 @@ impl SegmentWriter {
         }
         self.release_reservation();
         maintenance::recount(&self.lane);
+        let lane = self.lane.name.clone();
+        let failure = if is_full { AppendError::Full { lane, reason } } else { AppendError::Disk { lane, reason } };
         self.failed = Some((failure.clone(), Instant::now()));
         failure
     }
