@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::record::{Change, Set, StateRecord, changes_len};
+use super::record::{Change, StateRecord, changes_len};
 use crate::journal::RECORD_BYTES_MAX;
 use crate::journal::running_timeline::Millis;
 use crate::journal::timeline::TimeSample;
@@ -38,7 +38,7 @@ pub struct Key {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
     pub bytes: Bytes,
-    /// A number that increases with every write to any key.
+    /// A number that starts at 1 and increases with every write to any key.
     pub revision: u64,
     /// The expiry time in milliseconds on the store's monotonic clock, or `None` if the value never expires.
     pub expires: Option<Millis>,
@@ -171,7 +171,7 @@ impl StateTable {
         }
         staged.retain(|key, value| value.is_some() || self.values.contains_key(key));
         self.check_capacity(&staged)?;
-        let changes: Vec<Change> = staged.into_iter().map(|(key, value)| change(key, value)).collect();
+        let changes: Vec<Change> = staged.into_iter().map(|(key, set)| Change { key, set }).collect();
         changes.iter().cloned().for_each(|change| self.apply(change));
         // Values that were overwritten within the transaction have also consumed revisions.
         self.revision = revision;
@@ -231,9 +231,8 @@ impl StateTable {
                 self.deadlines.remove(&(at, key.clone()));
             }
         }
-        let Some(Set { revision, expires, bytes }) = set else { return };
-        self.revision = self.revision.max(revision);
-        let value = Value { bytes, revision, expires };
+        let Some(value) = set else { return };
+        self.revision = self.revision.max(value.revision);
         let bytes = weight(&key, &value);
         self.bytes += bytes;
         let usage = self.apps.entry(key.app.clone()).or_default();
@@ -294,7 +293,7 @@ impl JournaledState for StateTable {
                 return (vec![StateRecord::Changes(changes)], last);
             }
             size += weight(key, value);
-            changes.push(change(key.clone(), Some(value.clone())));
+            changes.push(Change { key: key.clone(), set: Some(value.clone()) });
         }
         // Revisions of deleted keys are never used again.
         (vec![StateRecord::Changes(changes), StateRecord::Revision(self.revision)], None)
@@ -310,10 +309,6 @@ fn check_condition(key: &Key, condition: Condition, current: Option<&Value>) -> 
         Condition::Revision(expected) if current.is_some_and(|value| value.revision == expected) => Ok(()),
         Condition::Revision(_) => Err(WriteError::Changed { name: name() }),
     }
-}
-
-fn change(key: Key, value: Option<Value>) -> Change {
-    Change { key, set: value.map(|Value { bytes, revision, expires }| Set { revision, expires, bytes }) }
 }
 
 /// Returns the bytes that a key and its value count toward the limits.

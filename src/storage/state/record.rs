@@ -11,8 +11,7 @@
 
 use bytes::Bytes;
 
-use super::core::Key;
-use crate::journal::running_timeline::Millis;
+use super::core::{Key, Value};
 use crate::journal::timeline::{SAMPLE_LEN, TimeSample};
 use tidegate_common::sys::fields::{FieldReader, FieldWriter};
 
@@ -38,16 +37,7 @@ pub enum StateRecord {
 pub struct Change {
     pub key: Key,
     /// The new value, or `None` if the key is deleted.
-    pub set: Option<Set>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Set {
-    /// The value's revision, starting at 1.
-    pub revision: u64,
-    /// The expiry time in milliseconds on the store's monotonic clock, or `None` if the value never expires.
-    pub expires: Option<Millis>,
-    pub bytes: Bytes,
+    pub set: Option<Value>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -101,7 +91,7 @@ pub fn changes_len<'k>(changes: impl Iterator<Item = (&'k Key, Option<usize>)>) 
 /// `state.max_value` is at most 16 MiB.
 fn put(out: &mut FieldWriter, Change { key, set }: &Change) {
     [&key.app, &key.store, &key.name].into_iter().for_each(|text| out.text(text));
-    let Some(Set { revision, expires, bytes }) = set else { return out.u64(0) };
+    let Some(Value { revision, expires, bytes }) = set else { return out.u64(0) };
     out.u64(*revision);
     out.u64(expires.unwrap_or(0));
     out.bytes(bytes);
@@ -130,7 +120,7 @@ fn change(from: &mut FieldReader<'_>) -> Option<Change> {
     }
     let expires = Some(from.u64()?).filter(|at| *at > 0);
     let bytes = Bytes::copy_from_slice(from.bytes()?);
-    Some(Change { key, set: Some(Set { revision, expires, bytes }) })
+    Some(Change { key, set: Some(Value { revision, expires, bytes }) })
 }
 
 #[cfg(test)]
@@ -140,7 +130,7 @@ mod tests {
 
     fn every() -> Vec<StateRecord> {
         let key = |name: &str| Key { app: "press-7".into(), store: "s".into(), name: name.into() };
-        let set = |expires| Some(Set { revision: 7, expires, bytes: Bytes::from_static(b"{}") });
+        let set = |expires| Some(Value { revision: 7, expires, bytes: Bytes::from_static(b"{}") });
         vec![
             StateRecord::Changes(vec![
                 Change { key: key("a"), set: set(None) },
