@@ -37,9 +37,10 @@ pub enum WriterRequest {
 }
 
 /// The health of the journal, which decides whether appends are accepted.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Phase {
     /// Normal operation: the journal has accepted every change to the in-memory state.
+    #[default]
     Healthy,
     /// An append was rejected. Earlier appends are still written, then the journal fails.
     Incomplete(Arc<str>),
@@ -52,7 +53,7 @@ pub enum Phase {
 }
 
 /// The journal's queue and bookkeeping, guarded by one mutex.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct JournalState {
     pub requests: VecDeque<WriterRequest>,
     queued_bytes: usize,
@@ -111,29 +112,7 @@ impl SharedJournal {
         Self {
             settings,
             metrics,
-            state: Mutex::new(JournalState {
-                requests: VecDeque::new(),
-                queued_bytes: 0,
-                appended: 0,
-                sync_requested: 0,
-                appends: 0,
-                closed: false,
-                phase: Phase::Healthy,
-                compaction: None,
-                compactions_started: 0,
-                old_log_bytes: 0,
-                new_log_bytes: 0,
-                compacted_bytes: 0,
-                live_bytes: 0,
-                expected_bytes: 0,
-                disk_limit: 0,
-                segments: 0,
-                damaged: false,
-                wake_at: 0,
-                #[cfg(test)]
-                polls: 0,
-                killed: false,
-            }),
+            state: Mutex::default(),
             changed: Condvar::new(),
             capacity: Notify::new(),
             durable: watch::channel(Progress::default()).0,

@@ -116,7 +116,7 @@ impl RecoveredIds {
 
 /// Maps the fingerprints of recent events to their sequence numbers. Times can come from any monotonic millisecond
 /// counter.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct DedupWindow {
     span_ms: i64,
     entries_max: usize,
@@ -135,15 +135,7 @@ impl DedupWindow {
     /// Creates an empty window. A `span` of zero disables deduplication.
     pub fn new(span: Duration, entries_max: usize) -> Self {
         let span_ms = i64::try_from(span.as_millis()).unwrap_or(i64::MAX);
-        Self {
-            span_ms,
-            entries_max,
-            seen: HashMap::new(),
-            order: BTreeMap::new(),
-            count: 0,
-            by_sender: HashMap::new(),
-            over_share: Vec::new(),
-        }
+        Self { span_ms, entries_max, ..Self::default() }
     }
 
     /// Returns the sequence number under which `event` was stored, if it is in the window.
