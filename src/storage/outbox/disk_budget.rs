@@ -87,19 +87,21 @@ impl DiskBudget {
 
     /// Returns the fraction of the budget that commits can still use. It is 0 if the budget or the file system is full.
     pub fn free_ratio(&self) -> f64 {
-        let (max, rest) = (self.max(), self.headroom.load(Ordering::Relaxed));
-        let left = max.saturating_sub(rest).saturating_sub(self.used());
-        let keep = self.free_min().saturating_add(rest);
-        let left = self.free().map_or(left, |free| left.min(free.saturating_sub(keep)));
-        left as f64 / max.max(1) as f64
+        self.left(self.free()) as f64 / self.max().max(1) as f64
     }
 
     /// Returns the bytes that commits can still use, based on the cached free space of the file system.
     pub fn available(&self) -> u64 {
+        let free = self.free_space().left();
+        self.left(free)
+    }
+
+    /// Returns the bytes that commits can still use if the file system has `free` bytes left.
+    fn left(&self, free: Option<u64>) -> u64 {
         let rest = self.headroom.load(Ordering::Relaxed);
         let left = self.max().saturating_sub(rest).saturating_sub(self.used());
         let keep = self.free_min().saturating_add(rest);
-        self.free_space().left().map_or(left, |free| left.min(free.saturating_sub(keep)))
+        free.map_or(left, |free| left.min(free.saturating_sub(keep)))
     }
 
     /// Returns whether space is so low that fully delivered segments should be deleted, even if deduplication could
