@@ -71,24 +71,20 @@ impl Fingerprints {
 
     /// Returns the fingerprint of an event's source and ID.
     pub fn of(&self, source: &str, id: &str) -> Fingerprint {
-        self.make(&[source, id])
-    }
-
-    pub fn sender(&self, name: &str) -> Sender {
-        #[allow(clippy::cast_possible_truncation)] // truncating a hash is fine
-        Sender(self.0[0].hash_one(name) as u32)
-    }
-
-    fn make(&self, parts: &[&str]) -> Fingerprint {
         let half = |state: &RandomState| {
             let mut hasher = state.build_hasher();
-            for part in parts {
+            for part in [source, id] {
                 hasher.write_usize(part.len()); // so that ("ab", "c") is not ("a", "bc")
                 hasher.write(part.as_bytes());
             }
             hasher.finish()
         };
         Fingerprint { hash: [half(&self.0[0]), half(&self.0[1])], sender: Sender::default() }
+    }
+
+    pub fn sender(&self, name: &str) -> Sender {
+        #[allow(clippy::cast_possible_truncation)] // truncating a hash is fine
+        Sender(self.0[0].hash_one(name) as u32)
     }
 }
 

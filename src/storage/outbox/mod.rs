@@ -299,8 +299,10 @@ impl Outbox {
         let outbox = Inner { context, lanes, threads: Mutex::default(), recovered_ids, barrier, lock };
         // Set the retention before the first maintenance pass can remove confirmed segments.
         opened.iter().for_each(|opened| opened.lane.state().redelivery.set_retention(config.uplink.resend_window()));
-        let started =
-            opened.into_iter().try_for_each(|lane| outbox.start(lane)).and_then(|()| outbox.spawn_maintenance());
+        let started = opened
+            .into_iter()
+            .try_for_each(|lane| outbox.spawn_committer(lane, &mut outbox.threads()))
+            .and_then(|()| outbox.spawn_maintenance());
         started.map_err(|e| thread_error(&e))?;
         let outbox = Self(Arc::new(outbox));
         outbox.set_policies(&config.lanes);
@@ -450,10 +452,6 @@ impl Inner {
         self.threads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn start(&self, opened: RecoveredLane) -> std::io::Result<()> {
-        self.spawn_committer(opened, &mut self.threads())
-    }
-
     /// Starts the lane's committer thread and adds the lane to the open lanes.
     fn spawn_committer(&self, opened: RecoveredLane, threads: &mut Vec<JoinHandle<()>>) -> std::io::Result<()> {
         let RecoveredLane { lane, window, .. } = opened;
@@ -480,7 +478,6 @@ impl Inner {
         for thread in threads.drain(..) {
             if let Err(panic) = thread.join() {
                 tracing::error!(reason = tasks::panic_message(panic.as_ref()), "a thread of the outbox panicked");
-                continue;
             }
         }
         for lane in self.lanes() {
