@@ -2,12 +2,8 @@
 
 use std::sync::Arc;
 
-use super::forms::Forms;
-use super::inbound::Inbound;
-use super::outgoing::{OutgoingQueue, Queue};
-use super::queue_budget::SessionUsage;
+use super::outgoing::Queue;
 use super::record::{AppMessage, BrokerRecord, Millis};
-use super::retained_delivery::RetainedDeliveries;
 use super::session::{ClientSession, Connection, Slot, Will};
 use super::session_memory::LimitKind;
 use super::{
@@ -241,37 +237,18 @@ impl Broker {
             id,
             client_id,
             owner,
-            bridge: false,
             persistent: expiry_s > 0,
             expiry_s,
-            expires_at: None,
-            offline_since: None,
-            subscriptions: Vec::new(),
-            subscription_bytes: 0,
-            subscription_levels: 0,
-            forms: Forms::default(),
-            retained_deliveries: RetainedDeliveries::default(),
-            inbound: Inbound::default(),
-            outgoing: OutgoingQueue::default(),
             will,
             connection: Some(link),
-            shared_turn: 0,
-            usage: SessionUsage::default(),
-            evicted: 0,
-            eviction_logged_at: None,
+            ..ClientSession::default()
         });
         if session.persistent {
             effects.records.push(BrokerRecord::Session(Box::new(session.state())));
         } else if session.is_on_disk() {
             effects.background_records.push(BrokerRecord::Session(Box::new(session.state())));
         }
-        let name = session.name();
-        let slot = self.sessions.insert(session).ok_or((ReasonCode::QUOTA_EXCEEDED, "the session table is full"))?;
-        self.owners.add_session(&name.0);
-        self.clients.insert(name, slot);
-        self.by_id.insert(id, slot);
-        self.update_usage(slot);
-        Ok(slot)
+        self.insert_session(session).ok_or((ReasonCode::QUOTA_EXCEEDED, "the session table is full"))
     }
 
     /// Adds the broker's limits to a CONNACK (MQTT 5.0 §3.2.2.3).

@@ -456,6 +456,17 @@ impl Broker {
         session.is_some_and(|session| session.persistent)
     }
 
+    /// Adds a session to the table and its indexes. Returns `None` if the table is full.
+    fn insert_session(&mut self, session: Box<ClientSession>) -> Option<Slot> {
+        let (id, name) = (session.id, session.name());
+        let slot = self.sessions.insert(session)?;
+        self.owners.add_session(&name.0);
+        self.clients.insert(name, slot);
+        self.by_id.insert(id, slot);
+        self.update_usage(slot);
+        Some(slot)
+    }
+
     fn new_session_id(&mut self) -> SessionId {
         while self.by_id.contains_key(&self.next_session) {
             self.next_session = self.next_session.wrapping_add(1);

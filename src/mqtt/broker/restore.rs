@@ -2,12 +2,9 @@
 
 use std::sync::Arc;
 
-use super::forms::Forms;
 use super::inbound::{Inbound, IncomingPublish, Stage};
 use super::outgoing::{OutgoingDelivery, OutgoingQueue};
-use super::queue_budget::SessionUsage;
 use super::record::{AppMessage, BrokerRecord, Intent, MessageId, Millis, QueuedDelivery, SessionId, SessionState};
-use super::retained_delivery::RetainedDeliveries;
 use super::session::{ClientSession, Slot, SubscriptionOptions, Will};
 use super::{Broker, BrokerEffects, EventId, PLAUSIBLE_DOWNTIME_MAX_MS, Timer};
 use crate::packet::{FilterOptions, PacketId, QoS};
@@ -214,31 +211,13 @@ impl Broker {
             id: state.session,
             client_id: state.client_id.as_str().into(),
             owner: state.owner.as_str().into(),
-            bridge: false,
             persistent: true,
             expiry_s: state.expiry_s,
-            expires_at: None,
-            offline_since: None,
-            subscriptions: Vec::new(),
-            subscription_bytes: 0,
-            subscription_levels: 0,
-            forms: Forms::default(),
-            retained_deliveries: RetainedDeliveries::default(),
             inbound,
             outgoing,
-            will: None,
-            connection: None,
-            shared_turn: 0,
-            usage: SessionUsage::default(),
-            evicted: 0,
-            eviction_logged_at: None,
+            ..ClientSession::default()
         });
-        let name = session.name();
-        let Some(slot) = self.sessions.insert(session) else { return };
-        self.owners.add_session(&name.0);
-        self.clients.insert(name, slot);
-        self.by_id.insert(state.session, slot);
-        self.update_usage(slot);
+        let Some(slot) = self.insert_session(session) else { return };
         self.set_expiry(slot, state.expires_at, state.expiry_s);
         for (options, id) in state.subscriptions {
             self.restore_subscription(slot, &options, id);

@@ -71,7 +71,7 @@ impl Will {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ClientSession {
     pub id: SessionId,
     pub client_id: Arc<str>,
