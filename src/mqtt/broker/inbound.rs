@@ -42,6 +42,12 @@ pub(super) struct IncomingPublish {
     pub message: Option<Arc<AppMessage>>,
 }
 
+impl IncomingPublish {
+    pub fn new(packet_id: PacketId, qos: QoS, stage: Stage, digest: u64) -> Self {
+        Self { packet_id, qos, stage, digest, event_number: None, is_retry: false, in_outbox: false, message: None }
+    }
+}
+
 /// Memory used by one incoming message's state in bytes. Its record on disk is smaller.
 pub(super) const INCOMING_BYTES: usize = size_of::<IncomingPublish>();
 

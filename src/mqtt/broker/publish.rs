@@ -361,18 +361,7 @@ impl Broker {
             return PublishOutcome::Answered;
         }
         if message.qos == QoS::AtLeastOnce {
-            let stage = Stage::Storing;
-            let (qos, is_retry, in_outbox) = (message.qos, false, false);
-            let incoming = IncomingPublish {
-                packet_id,
-                qos,
-                stage,
-                digest,
-                event_number: None,
-                is_retry,
-                in_outbox,
-                message: None,
-            };
+            let incoming = IncomingPublish::new(packet_id, message.qos, Stage::Storing, digest);
             let Some(session) = self.sessions.get_mut(slot) else { return PublishOutcome::Answered };
             session.inbound.put_unanswered(incoming);
             // Only retransmissions have the DUP flag (§3.3.1.1).
@@ -440,18 +429,9 @@ impl Broker {
             }
             None => None,
         };
-        let (stage, message) = (Stage::Storing, Some(message.clone()));
-        let qos = QoS::ExactlyOnce;
-        session.inbound.put_unanswered(IncomingPublish {
-            packet_id,
-            qos,
-            stage,
-            digest,
-            event_number,
-            is_retry,
-            in_outbox,
-            message,
-        });
+        let new = IncomingPublish::new(packet_id, QoS::ExactlyOnce, Stage::Storing, digest);
+        let message = Some(message.clone());
+        session.inbound.put_unanswered(IncomingPublish { event_number, is_retry, in_outbox, message, ..new });
         event_number.map(|number| EventId { session: session.id, number })
     }
 
@@ -470,17 +450,8 @@ impl Broker {
         if let Some(session) = self.sessions.get_mut(slot) {
             let known = session.inbound.get_mut(packet_id).map(|i| (i.event_number, i.digest, i.in_outbox));
             let (event_number, digest, in_outbox) = known.unwrap_or_default();
-            let (is_retry, message) = (false, None);
-            session.inbound.put_unanswered(IncomingPublish {
-                packet_id,
-                qos,
-                stage,
-                digest,
-                event_number,
-                is_retry,
-                in_outbox,
-                message,
-            });
+            let new = IncomingPublish::new(packet_id, qos, stage, digest);
+            session.inbound.put_unanswered(IncomingPublish { event_number, in_outbox, ..new });
         }
         self.send_acks(now, slot, effects);
     }

@@ -295,14 +295,5 @@ impl Broker {
 }
 
 fn qos_2(packet_id: PacketId, stage: Stage, event_number: Option<u64>, digest: u64) -> IncomingPublish {
-    IncomingPublish {
-        packet_id,
-        qos: QoS::ExactlyOnce,
-        stage,
-        digest,
-        event_number,
-        is_retry: false,
-        in_outbox: false,
-        message: None,
-    }
+    IncomingPublish { event_number, ..IncomingPublish::new(packet_id, QoS::ExactlyOnce, stage, digest) }
 }
