@@ -142,7 +142,7 @@ impl Broker {
                 self.counts.dropped.not_allowed += u64::from(rejection.is_none());
                 return None;
             };
-            self.deliver(now, &message, Some(slot), effects);
+            self.deliver(now, &message, slot, None, effects);
             return Some(PublishOutcome::New { message, name: None });
         };
         match (verdict, message) {
@@ -349,7 +349,7 @@ impl Broker {
         if !fits && version == Some(Version::V5) && !again {
             // Current subscribers still get a QoS 1 message. QoS 2 is withheld, because the client may send it again.
             if message.qos == QoS::AtLeastOnce {
-                self.deliver(now, &message, Some(slot), effects);
+                self.deliver(now, &message, slot, None, effects);
             } else {
                 self.counts.dropped.not_retained += 1;
             }
@@ -369,7 +369,7 @@ impl Broker {
                 // Make the acknowledgment wait until the records of the first delivery are on disk.
                 effects.records.push(BrokerRecord::Time(now));
             } else {
-                self.deliver(now, &message, Some(slot), effects);
+                self.deliver(now, &message, slot, None, effects);
             }
             return PublishOutcome::New { message, name: None };
         }
@@ -554,7 +554,7 @@ impl Broker {
             let message = message.filter(|message| !self.is_withdrawn(message));
             match (message, received) {
                 _ if again => {}
-                (Some(message), received) => self.deliver_received(now, &message, Some(slot), received, effects),
+                (Some(message), received) => self.deliver(now, &message, slot, received, effects),
                 (None, Some((session, packet_id))) => {
                     effects.records.push(BrokerRecord::Received { session, packet_id })
                 }

@@ -68,34 +68,19 @@ impl NewDelivery<'_> {
 
 impl Broker {
     /// Delivers a message to all subscribers, and retains it if its RETAIN flag is set. `from` is the publisher's
-    /// session.
+    /// session. The QoS 2 receipt in `received` is recorded atomically with the queue entries.
     pub(super) fn deliver(
         &mut self,
         now: Millis,
         message: &Arc<AppMessage>,
-        from: Option<Slot>,
-        effects: &mut BrokerEffects,
-    ) {
-        self.deliver_received(now, message, from, None, effects);
-    }
-
-    /// Like [`Self::deliver`], but records the QoS 2 receipt in `received` atomically with the queue entries.
-    pub(super) fn deliver_received(
-        &mut self,
-        now: Millis,
-        message: &Arc<AppMessage>,
-        from: Option<Slot>,
+        from: Slot,
         received: Option<(SessionId, PacketId)>,
         effects: &mut BrokerEffects,
     ) {
-        if message.retain
-            && !self.retain(from, message, true, effects)
-            && let Some(slot) = from
-        {
-            self.log_limit(now, slot, LimitKind::Retained, &message.topic, effects);
+        if message.retain && !self.retain(Some(from), message, true, effects) {
+            self.log_limit(now, from, LimitKind::Retained, &message.topic, effects);
         }
-        let source = from.map_or(Source::Gateway, Source::Client);
-        match (self.route(now, message, source, effects), received) {
+        match (self.route(now, message, Source::Client(from), effects), received) {
             (Some((id, to)), _) => {
                 effects.records.push(BrokerRecord::Queued { id, message: message.clone(), to, received, moved: None });
             }

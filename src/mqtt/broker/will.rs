@@ -79,7 +79,7 @@ impl Broker {
             message
         };
         self.counts.wills += 1;
-        self.deliver(now, &message, Some(slot), effects);
+        self.deliver(now, &message, slot, None, effects);
         effects.published.push(LastWill { message, client_id, owner, bytes });
         // Clear the will last, so that a power failure repeats it rather than losing it.
         self.set_will(slot, None, effects);
