@@ -8,7 +8,7 @@ use super::session::{ClientSession, Connection, Slot, Will};
 use super::session_memory::LimitKind;
 use super::{
     ALIASES_OUT_MAX, Broker, BrokerEffects, CLIENT_ID_BYTES_MAX, ClientIdentity, ConnectionId, DeniedOperation, Timer,
-    WILL_BYTES_MAX, WINDOW_MAX, wake,
+    WILL_BYTES_MAX, WINDOW_MAX, reschedule, wake,
 };
 use crate::packet::{Connack, Connect, Packet, ReasonCode, Version, Will as SentWill};
 use crate::topic::Filter;
@@ -191,9 +191,7 @@ impl Broker {
         effects: &mut BrokerEffects,
     ) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
-        if let Some(at) = session.expires_at.take() {
-            self.timers.remove(&(at, Timer::Session(session.id)));
-        }
+        reschedule(&mut self.timers, Timer::Session(session.id), session.expires_at.take(), None);
         session.expiry_s = expiry_s;
         self.set_offline_since(slot, None);
         let Some(session) = self.sessions.get_mut(slot) else { return };

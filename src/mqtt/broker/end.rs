@@ -3,7 +3,7 @@
 use super::queue_budget::SessionUsage;
 use super::record::{AppMessage, BrokerRecord, Millis};
 use super::session::{ClientSession, NEVER, Slot};
-use super::{Broker, BrokerEffects, ClosingConnection, ConnectionId, Source, Timer};
+use super::{Broker, BrokerEffects, ClosingConnection, ConnectionId, Source, Timer, reschedule};
 use crate::topic::Filter;
 use tidegate_common::event::topic;
 
@@ -122,9 +122,7 @@ impl Broker {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let expiry_s = session.expiry_s;
         session.expires_at = (expiry_s != NEVER).then(|| now + u64::from(expiry_s) * 1000);
-        if let Some(at) = session.expires_at {
-            self.timers.insert((at, Timer::Session(session.id)));
-        }
+        reschedule(&mut self.timers, Timer::Session(session.id), None, session.expires_at);
         let (session, expires_at) = (session.id, session.expires_at);
         effects.records.push(BrokerRecord::SessionExpiry { session, expires_at, expiry_s });
         self.set_offline_since(slot, Some(now));
@@ -148,12 +146,8 @@ impl Broker {
         self.subscriptions.remove_all(filters, slot);
         self.clients.remove(&session.name());
         self.by_id.remove(&session.id);
-        if let Some(at) = session.expires_at {
-            self.timers.remove(&(at, Timer::Session(session.id)));
-        }
-        if let Some(at) = session.will.as_ref().and_then(|will| will.due_at) {
-            self.timers.remove(&(at, Timer::Will(session.id)));
-        }
+        reschedule(&mut self.timers, Timer::Session(session.id), session.expires_at, None);
+        reschedule(&mut self.timers, Timer::Will(session.id), session.will.as_ref().and_then(|will| will.due_at), None);
         self.apply_usage_change(slot, &session.owner, session.usage, SessionUsage::default());
         self.owners.update_matches(&session.owner, session.forms.matches(), 0);
         self.owners.update_offline_subscriber(&session.owner, slot, session.offline_since, None);

@@ -498,5 +498,13 @@ fn wake(session: &mut ClientSession, effects: &mut BrokerEffects) {
     }
 }
 
+/// Moves `key` from time `old` to time `new` in a set that is ordered by time. `None` stands for no entry.
+fn reschedule<K: Ord + Clone>(set: &mut BTreeSet<(Millis, K)>, key: K, old: Option<Millis>, new: Option<Millis>) {
+    if let Some(at) = old {
+        set.remove(&(at, key.clone()));
+    }
+    set.extend(new.map(|at| (at, key)));
+}
+
 #[cfg(test)]
 pub mod tests;

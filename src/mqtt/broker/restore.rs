@@ -6,7 +6,7 @@ use super::inbound::{Inbound, IncomingPublish, Stage};
 use super::outgoing::{OutgoingDelivery, OutgoingQueue};
 use super::record::{AppMessage, BrokerRecord, Intent, MessageId, Millis, QueuedDelivery, SessionId, SessionState};
 use super::session::{ClientSession, Slot, SubscriptionOptions, Will};
-use super::{Broker, BrokerEffects, EventId, PLAUSIBLE_DOWNTIME_MAX_MS, Timer};
+use super::{Broker, BrokerEffects, EventId, PLAUSIBLE_DOWNTIME_MAX_MS, Timer, reschedule};
 use crate::packet::{FilterOptions, PacketId, QoS};
 use crate::topic::Filter;
 
@@ -230,12 +230,7 @@ impl Broker {
 
     fn set_expiry(&mut self, slot: Slot, expires_at: Option<Millis>, expiry_s: u32) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
-        if let Some(at) = session.expires_at {
-            self.timers.remove(&(at, Timer::Session(session.id)));
-        }
-        if let Some(at) = expires_at {
-            self.timers.insert((at, Timer::Session(session.id)));
-        }
+        reschedule(&mut self.timers, Timer::Session(session.id), session.expires_at, expires_at);
         session.expires_at = expires_at;
         session.expiry_s = expiry_s;
         self.set_offline_since(slot, expires_at.map(|at| at.saturating_sub(u64::from(expiry_s) * 1000)));
@@ -277,12 +272,8 @@ impl Broker {
 
     fn restore_will(&mut self, slot: Slot, will: Option<Box<Will>>) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
-        if let Some(at) = session.will.as_ref().and_then(|will| will.due_at) {
-            self.timers.remove(&(at, Timer::Will(session.id)));
-        }
-        if let Some(at) = will.as_ref().and_then(|will| will.due_at) {
-            self.timers.insert((at, Timer::Will(session.id)));
-        }
+        let [old, new] = [&session.will, &will].map(|will| will.as_ref().and_then(|will| will.due_at));
+        reschedule(&mut self.timers, Timer::Will(session.id), old, new);
         session.will = will;
     }
 

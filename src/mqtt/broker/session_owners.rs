@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::outgoing::OutgoingDelivery;
 use super::record::Millis;
 use super::session::Slot;
-use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice};
+use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice, reschedule};
 use crate::topic::Filter;
 
 /// Session counts and resource usage of each identity.
@@ -45,10 +45,7 @@ impl SessionOwners {
 
     /// Updates the time at which a session went offline. `None` means that it is connected.
     pub fn update_offline_since(&mut self, owner: &Arc<str>, slot: Slot, old: Option<Millis>, new: Option<Millis>) {
-        self.change(owner, |sessions| {
-            old.map(|since| sessions.offline.remove(&(since, slot)));
-            sessions.offline.extend(new.map(|since| (since, slot)));
-        });
+        self.change(owner, |sessions| reschedule(&mut sessions.offline, slot, old, new));
     }
 
     /// Updates how many of an identity's subscriptions one message can match, after one session's count changed from
@@ -63,8 +60,7 @@ impl SessionOwners {
     /// if the session is connected or has no subscriptions.
     pub fn update_offline_subscriber(&mut self, owner: &str, slot: Slot, old: Option<Millis>, new: Option<Millis>) {
         if let Some(sessions) = self.by_owner.get_mut(owner) {
-            old.map(|since| sessions.offline_subscribers.remove(&(since, slot)));
-            sessions.offline_subscribers.extend(new.map(|since| (since, slot)));
+            reschedule(&mut sessions.offline_subscribers, slot, old, new);
         }
     }
 

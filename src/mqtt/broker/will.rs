@@ -4,16 +4,14 @@ use std::sync::Arc;
 
 use super::record::{AppMessage, BrokerRecord, Millis};
 use super::session::{Slot, Will};
-use super::{Broker, BrokerEffects, LastWill, Timer, WithheldWill};
+use super::{Broker, BrokerEffects, LastWill, Timer, WithheldWill, reschedule};
 
 impl Broker {
     /// Replaces or clears a session's will, and records the change.
     pub(super) fn set_will(&mut self, slot: Slot, will: Option<Box<Will>>, effects: &mut BrokerEffects) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         let old = std::mem::replace(&mut session.will, will);
-        if let Some(at) = old.as_ref().and_then(|old| old.due_at) {
-            self.timers.remove(&(at, Timer::Will(session.id)));
-        }
+        reschedule(&mut self.timers, Timer::Will(session.id), old.as_ref().and_then(|old| old.due_at), None);
         if session.persistent && (old.is_some() || session.will.is_some()) {
             let will = session.will.as_ref();
             effects.records.push(BrokerRecord::Will {
