@@ -30,9 +30,9 @@ pub enum Version {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum QoS {
     #[default]
-    AtMostOnce,
-    AtLeastOnce,
-    ExactlyOnce,
+    AtMostOnce = 0,
+    AtLeastOnce = 1,
+    ExactlyOnce = 2,
 }
 
 /// An MQTT 5.0 reason code (§2.4). For 3.1.1, the encoder translates it into the return codes of CONNACK and SUBACK.
@@ -238,10 +238,10 @@ pub struct FilterOptions {
 pub enum RetainHandling {
     /// Send retained messages on every SUBSCRIBE.
     #[default]
-    Send,
+    Send = 0,
     /// Send retained messages only if the subscription is new.
-    SendIfNew,
-    DoNotSend,
+    SendIfNew = 1,
+    DoNotSend = 2,
 }
 
 /// The fields of a SUBACK or UNSUBACK packet.

@@ -4,7 +4,7 @@
 
 use super::PacketId;
 use super::error::{ProtocolViolation, forbidden, malformed, violation};
-use super::{QoS, ReasonCode};
+use super::{QoS, ReasonCode, RetainHandling};
 
 /// A cursor over the unread bytes of a packet.
 #[derive(Clone, Copy, Debug)]
@@ -155,10 +155,13 @@ impl QoS {
     }
 
     pub(crate) fn bits(self) -> u8 {
-        match self {
-            Self::AtMostOnce => 0,
-            Self::AtLeastOnce => 1,
-            Self::ExactlyOnce => 2,
-        }
+        self as u8
+    }
+}
+
+impl RetainHandling {
+    /// Decodes the wire value, returning `None` for a value above 2.
+    pub(crate) fn from_bits(bits: u8) -> Option<Self> {
+        [Self::Send, Self::SendIfNew, Self::DoNotSend].into_iter().find(|handling| *handling as u8 == bits)
     }
 }

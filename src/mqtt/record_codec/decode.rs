@@ -161,12 +161,7 @@ impl RecordReader<'_> {
     fn subscription(&mut self) -> Result<(FilterOptions, Option<u32>)> {
         let filter = self.text()?.to_owned();
         let options = self.byte("subscription options")?;
-        let retain_handling = match options >> 2 {
-            0 => RetainHandling::Send,
-            1 => RetainHandling::SendIfNew,
-            2 => RetainHandling::DoNotSend,
-            _ => return Err(DecodeError::Value("retain handling")),
-        };
+        let retain_handling = RetainHandling::from_bits(options >> 2).ok_or(DecodeError::Value("retain handling"))?;
         let [no_local, retain_as_published, has_id] = self.flags("flags of the subscription")?;
         let qos = Self::qos(options & 3)?;
         let id = self.optional(has_id, Self::number32)?;

@@ -2,7 +2,7 @@
 
 use super::{VERSION, VERSION_DEFAULT, VERSION_TWICE, kind};
 use crate::broker::record::{AppMessage, BrokerRecord, Intent, QueuedDelivery, SessionState};
-use crate::packet::{FilterOptions, PacketId, Properties, RetainHandling};
+use crate::packet::{FilterOptions, PacketId, Properties};
 
 /// Encodes a record in the oldest format version, from 3 on, that can represent it.
 pub fn encode(record: &BrokerRecord) -> Vec<u8> {
@@ -150,12 +150,7 @@ impl RecordWriter {
 
     fn subscription(&mut self, options: &FilterOptions, id: Option<u32>) {
         self.bytes(options.filter.as_bytes());
-        let handling = match options.retain_handling {
-            RetainHandling::Send => 0,
-            RetainHandling::SendIfNew => 1,
-            RetainHandling::DoNotSend => 2,
-        };
-        self.0.push(options.qos.bits() | handling << 2);
+        self.0.push(options.qos.bits() | (options.retain_handling as u8) << 2);
         self.flags(&[options.no_local, options.retain_as_published, id.is_some()]);
         id.iter().for_each(|id| self.number((*id).into()));
     }

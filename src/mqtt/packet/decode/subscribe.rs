@@ -49,12 +49,8 @@ fn options(filter: &str, bits: u8, version: Version) -> Result<FilterOptions, Pr
         return Err(malformed("reserved bits in subscription options (MQTT 5.0 §3.8.3.1, 3.1.1 §3.8.3)"));
     }
     let qos = QoS::from_bits(bits & 0x03);
-    let retain_handling = match bits >> 4 {
-        0 => RetainHandling::Send,
-        1 => RetainHandling::SendIfNew,
-        2 => RetainHandling::DoNotSend,
-        _ => return Err(forbidden("retain handling 3 (MQTT 5.0 §3.8.3.1)")),
-    };
+    let retain_handling =
+        RetainHandling::from_bits(bits >> 4).ok_or(forbidden("retain handling 3 (MQTT 5.0 §3.8.3.1)"))?;
     let no_local = bits & 0x04 != 0;
     if no_local && filter.starts_with("$share/") {
         return Err(forbidden("no local on a shared subscription (MQTT 5.0 §3.8.3.1)"));

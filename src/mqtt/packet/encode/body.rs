@@ -4,8 +4,8 @@
 use mqtt_protocol_core::mqtt::packet::PropertyId;
 
 use super::super::{
-    Ack, Connack, Connect, Disconnect, FilterOptions, Packet, Properties, Publish, ReasonCode, RetainHandling,
-    SubscriptionAck, Version, Will,
+    Ack, Connack, Connect, Disconnect, FilterOptions, Packet, Properties, Publish, ReasonCode, SubscriptionAck,
+    Version, Will,
 };
 use super::{Count, Sink, return_code};
 
@@ -206,12 +206,7 @@ fn connect_properties(connect: &Connect, to: &mut dyn Sink) {
 
 /// Encodes the subscription options byte (MQTT 5.0 §3.8.3.1).
 fn options(filter: &FilterOptions) -> u8 {
-    let retain_handling = match filter.retain_handling {
-        RetainHandling::Send => 0,
-        RetainHandling::SendIfNew => 1,
-        RetainHandling::DoNotSend => 2,
-    };
-    retain_handling << 4
+    (filter.retain_handling as u8) << 4
         | u8::from(filter.retain_as_published) << 3
         | u8::from(filter.no_local) << 2
         | filter.qos.bits()
