@@ -73,16 +73,6 @@ impl PacketError {
 impl Connack {
     /// Creates a CONNACK that carries only the reason code.
     pub fn with_reason(reason: ReasonCode) -> Self {
-        Self {
-            session_present: false,
-            reason,
-            reason_string: None,
-            session_expiry_s: None,
-            receive_maximum: None,
-            maximum_packet_size: None,
-            assigned_client_id: None,
-            topic_alias_maximum: None,
-            server_keep_alive_s: None,
-        }
+        Self { reason, ..Self::default() }
     }
 }

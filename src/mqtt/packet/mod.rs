@@ -36,12 +36,11 @@ pub enum QoS {
 }
 
 /// An MQTT 5.0 reason code (§2.4). For 3.1.1, the encoder translates it into the return codes of CONNACK and SUBACK.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ReasonCode(pub u8);
 impl ReasonCode {
     pub const SUCCESS: Self = Self(0x00);
     pub const DISCONNECT_WITH_WILL: Self = Self(0x04);
-    pub const NO_MATCHING_SUBSCRIBERS: Self = Self(0x10);
     pub const NO_SUBSCRIPTION_EXISTED: Self = Self(0x11);
     pub const UNSPECIFIED: Self = Self(0x80);
     pub const MALFORMED_PACKET: Self = Self(0x81);
@@ -60,18 +59,13 @@ impl ReasonCode {
     pub const SESSION_TAKEN_OVER: Self = Self(0x8E);
     pub const TOPIC_FILTER_INVALID: Self = Self(0x8F);
     pub const TOPIC_NAME_INVALID: Self = Self(0x90);
-    pub const PACKET_ID_IN_USE: Self = Self(0x91);
     pub const PACKET_ID_NOT_FOUND: Self = Self(0x92);
     pub const RECEIVE_MAXIMUM_EXCEEDED: Self = Self(0x93);
     pub const TOPIC_ALIAS_INVALID: Self = Self(0x94);
     pub const PACKET_TOO_LARGE: Self = Self(0x95);
-    pub const MESSAGE_RATE_TOO_HIGH: Self = Self(0x96);
     pub const QUOTA_EXCEEDED: Self = Self(0x97);
     pub const ADMINISTRATIVE_ACTION: Self = Self(0x98);
     pub const PAYLOAD_FORMAT_INVALID: Self = Self(0x99);
-    pub const RETAIN_NOT_SUPPORTED: Self = Self(0x9A);
-    pub const QOS_NOT_SUPPORTED: Self = Self(0x9B);
-    pub const SHARED_SUBSCRIPTIONS_NOT_SUPPORTED: Self = Self(0x9E);
     pub const CONNECTION_RATE_EXCEEDED: Self = Self(0x9F);
 
     /// Returns `true` for failure codes, which are 0x80 or greater.
@@ -151,7 +145,7 @@ pub struct Will {
 }
 
 /// The fields of a CONNACK packet (MQTT 5.0 §3.2). Properties that are `None` are omitted.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Connack {
     pub session_present: bool,
     pub reason: ReasonCode,
