@@ -138,45 +138,11 @@ pub fn is_denied(deny_subscribe: &[String], name: &str, topic: &str) -> bool {
     deny_subscribe.iter().any(|pattern| matches(pattern, name, topic))
 }
 
-fn subject_matches(pattern: &str, name: &str, subject: &str) -> bool {
-    if pattern.contains(DEVICE) {
-        // A `*` in the device name is not a wildcard, so the name is inserted as literal text.
-        let literal: Vec<GlobToken> = tokenize(pattern, name);
-        return glob(&literal, subject);
-    }
-    glob(&tokenize(pattern, ""), subject)
-}
-
-/// A token of a subject pattern: a wildcard or literal text.
-#[derive(Clone, Copy)]
-enum GlobToken<'a> {
-    Star,
-    Text(&'a str),
-}
-
-fn tokenize<'a>(pattern: &'a str, name: &'a str) -> Vec<GlobToken<'a>> {
-    let mut out = Vec::new();
-    for (i, part) in pattern.split(DEVICE).enumerate() {
-        if i > 0 {
-            out.push(GlobToken::Text(name));
-        }
-        for (j, text) in part.split('*').enumerate() {
-            if j > 0 {
-                out.push(GlobToken::Star);
-            }
-            out.push(GlobToken::Text(text));
-        }
-    }
-    out
-}
-
 /// Matches `subject` against a glob from left to right. No backtracking is needed, because the first occurrence of each
 /// literal run is as good as any later one.
-fn glob(tokens: &[GlobToken<'_>], subject: &str) -> bool {
-    let runs: Vec<String> = tokens
-        .split(|piece| matches!(piece, GlobToken::Star))
-        .map(|run| run.iter().map(|piece| if let GlobToken::Text(text) = piece { *text } else { "" }).collect())
-        .collect();
+fn subject_matches(pattern: &str, name: &str, subject: &str) -> bool {
+    // A `*` in the device name is not a wildcard, so the name is inserted after the split.
+    let runs: Vec<String> = pattern.split('*').map(|run| run.replace(DEVICE, name)).collect();
     let [first, middle @ .., last] = &runs[..] else {
         return runs.first().is_some_and(|only| only == subject);
     };
