@@ -173,9 +173,9 @@ impl OutgoingQueue {
         self.queue.insert(at, delivery);
     }
 
-    /// Removes queued messages up to and including `last`, or all of them for `None`.
-    pub fn clear_through(&mut self, last: Option<MessageId>) {
-        while self.queue.front().is_some_and(|d| last.is_none_or(|last| d.id <= last)) {
+    /// Removes queued messages up to and including `last`.
+    pub fn clear_through(&mut self, last: MessageId) {
+        while self.queue.front().is_some_and(|d| d.id <= last) {
             self.pop();
         }
     }

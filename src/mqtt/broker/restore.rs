@@ -183,7 +183,7 @@ impl Broker {
         let outgoing = match self.restored_slot(state.session) {
             Some(slot) if state.queue_continues => {
                 let last = state.queue.last().map_or(0, |(id, ..)| *id);
-                self.update_queue(slot, |outgoing| outgoing.clear_through(Some(last)));
+                self.update_queue(slot, |outgoing| outgoing.clear_through(last));
                 let outgoing = self.sessions.get_mut(slot).map(|s| std::mem::take(&mut s.outgoing)).unwrap_or_default();
                 self.update_usage(slot);
                 outgoing

@@ -287,10 +287,7 @@ fn is_client_reason(reason: ReasonCode) -> bool {
 /// Decodes an AUTH packet (MQTT 5.0 §3.15). A client must name a method, and must not send the success code.
 fn auth(body: &mut PacketReader<'_>) -> Result<ReasonCode, ProtocolViolation> {
     const NO_METHOD: ProtocolViolation = forbidden("AUTH without an authentication method (MQTT 5.0 §3.15.2.2.2)");
-    if body.is_empty() {
-        return Err(forbidden("AUTH with success, which only a server sends (MQTT 5.0 §3.15.2.1)"));
-    }
-    let reason = reason::<AuthReasonCode>(body)?;
+    let reason = if body.is_empty() { ReasonCode::SUCCESS } else { reason::<AuthReasonCode>(body)? };
     if reason == ReasonCode::SUCCESS {
         return Err(forbidden("AUTH with success, which only a server sends (MQTT 5.0 §3.15.2.1)"));
     }
