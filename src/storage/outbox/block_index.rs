@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use super::block::{self, BlockHeader, BlockSearch};
 use super::codec::{self, Codec};
-use super::cursor::SeqRange;
+use super::cursor::{SeqRange, uncovered};
 use super::keys::KeyId;
 use super::wear::PAGE_BYTES;
 use super::{Seq, StoredEvent};
@@ -103,18 +103,9 @@ impl BlockIndex {
 
     /// Returns the sequence ranges within `range` that no block covers.
     pub fn missing(&self, range: RangeInclusive<Seq>) -> Vec<SeqRange> {
-        let mut gaps = Vec::new();
-        let mut next = *range.start();
-        for head in self.headers().filter(|h| h.last >= *range.start() && h.first <= *range.end()) {
-            if head.first > next {
-                gaps.push((next, head.first - 1));
-            }
-            next = next.max(head.last + 1);
-        }
-        if next <= *range.end() {
-            gaps.push((next, *range.end()));
-        }
-        gaps
+        let (first, last) = range.into_inner();
+        let present = self.headers().filter(|h| h.last >= first && h.first <= last);
+        uncovered((first, last), present.map(|h| (h.first, h.last)))
     }
 
     /// Returns how many events in `range` were lost to corruption. `absent` is the number that eviction removed on

@@ -5,6 +5,21 @@ use super::Seq;
 /// An inclusive range of sequence numbers whose events no longer exist.
 pub type SeqRange = (Seq, Seq);
 
+/// Returns the parts of `range` that are in none of the `covered` ranges. Those must be sorted and overlap it.
+pub fn uncovered(range: SeqRange, covered: impl Iterator<Item = SeqRange>) -> Vec<SeqRange> {
+    let (mut next, mut holes) = (range.0, Vec::new());
+    for (first, last) in covered {
+        if first > next {
+            holes.push((next, first - 1));
+        }
+        next = next.max(last + 1);
+    }
+    if next <= range.1 {
+        holes.push((next, range.1));
+    }
+    holes
+}
+
 /// The confirmed position of a lane. It never moves backward or past the last sequence number on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
@@ -43,18 +58,9 @@ impl Cursor {
 
     /// Returns the parts of `gap` that are neither confirmed nor already marked as lost.
     pub fn unknown(&self, gap: SeqRange) -> Vec<SeqRange> {
-        let (from, mut unknown) = (gap.0.max(self.confirmed + 1), Vec::new());
-        let mut next = from;
-        for known in self.gaps.iter().skip_while(|g| g.1 < from).take_while(|g| g.0 <= gap.1) {
-            if known.0 > next {
-                unknown.push((next, known.0 - 1));
-            }
-            next = known.1 + 1;
-        }
-        if next <= gap.1 {
-            unknown.push((next, gap.1));
-        }
-        unknown
+        let from = gap.0.max(self.confirmed + 1);
+        let known = self.gaps.iter().skip_while(|g| g.1 < from).take_while(|g| g.0 <= gap.1);
+        uncovered((from, gap.1), known.copied())
     }
 
     /// Returns whether every event in `gap` is confirmed or marked as lost.
