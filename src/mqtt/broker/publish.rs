@@ -142,7 +142,7 @@ impl Broker {
                 self.counts.dropped.not_allowed += u64::from(rejection.is_none());
                 return None;
             };
-            self.deliver(now, &message, Some(slot), effects);
+            self.deliver(now, &message, slot, None, effects);
             return Some(PublishOutcome::New { message, name: None });
         };
         match (verdict, message) {
@@ -349,7 +349,7 @@ impl Broker {
         if !fits && version == Some(Version::V5) && !again {
             // Current subscribers still get a QoS 1 message. QoS 2 is withheld, because the client may send it again.
             if message.qos == QoS::AtLeastOnce {
-                self.deliver(now, &message, Some(slot), effects);
+                self.deliver(now, &message, slot, None, effects);
             } else {
                 self.counts.dropped.not_retained += 1;
             }
@@ -361,18 +361,7 @@ impl Broker {
             return PublishOutcome::Answered;
         }
         if message.qos == QoS::AtLeastOnce {
-            let stage = Stage::Storing;
-            let (qos, is_retry, in_outbox) = (message.qos, false, false);
-            let incoming = IncomingPublish {
-                packet_id,
-                qos,
-                stage,
-                digest,
-                event_number: None,
-                is_retry,
-                in_outbox,
-                message: None,
-            };
+            let incoming = IncomingPublish::new(packet_id, message.qos, Stage::Storing, digest);
             let Some(session) = self.sessions.get_mut(slot) else { return PublishOutcome::Answered };
             session.inbound.put_unanswered(incoming);
             // Only retransmissions have the DUP flag (§3.3.1.1).
@@ -380,7 +369,7 @@ impl Broker {
                 // Make the acknowledgment wait until the records of the first delivery are on disk.
                 effects.records.push(BrokerRecord::Time(now));
             } else {
-                self.deliver(now, &message, Some(slot), effects);
+                self.deliver(now, &message, slot, None, effects);
             }
             return PublishOutcome::New { message, name: None };
         }
@@ -440,18 +429,9 @@ impl Broker {
             }
             None => None,
         };
-        let (stage, message) = (Stage::Storing, Some(message.clone()));
-        let qos = QoS::ExactlyOnce;
-        session.inbound.put_unanswered(IncomingPublish {
-            packet_id,
-            qos,
-            stage,
-            digest,
-            event_number,
-            is_retry,
-            in_outbox,
-            message,
-        });
+        let new = IncomingPublish::new(packet_id, QoS::ExactlyOnce, Stage::Storing, digest);
+        let message = Some(message.clone());
+        session.inbound.put_unanswered(IncomingPublish { event_number, is_retry, in_outbox, message, ..new });
         event_number.map(|number| EventId { session: session.id, number })
     }
 
@@ -470,17 +450,8 @@ impl Broker {
         if let Some(session) = self.sessions.get_mut(slot) {
             let known = session.inbound.get_mut(packet_id).map(|i| (i.event_number, i.digest, i.in_outbox));
             let (event_number, digest, in_outbox) = known.unwrap_or_default();
-            let (is_retry, message) = (false, None);
-            session.inbound.put_unanswered(IncomingPublish {
-                packet_id,
-                qos,
-                stage,
-                digest,
-                event_number,
-                is_retry,
-                in_outbox,
-                message,
-            });
+            let new = IncomingPublish::new(packet_id, qos, stage, digest);
+            session.inbound.put_unanswered(IncomingPublish { event_number, in_outbox, ..new });
         }
         self.send_acks(now, slot, effects);
     }
@@ -583,7 +554,7 @@ impl Broker {
             let message = message.filter(|message| !self.is_withdrawn(message));
             match (message, received) {
                 _ if again => {}
-                (Some(message), received) => self.deliver_received(now, &message, Some(slot), received, effects),
+                (Some(message), received) => self.deliver(now, &message, slot, received, effects),
                 (None, Some((session, packet_id))) => {
                     effects.records.push(BrokerRecord::Received { session, packet_id })
                 }

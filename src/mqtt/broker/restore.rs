@@ -2,14 +2,11 @@
 
 use std::sync::Arc;
 
-use super::forms::Forms;
 use super::inbound::{Inbound, IncomingPublish, Stage};
 use super::outgoing::{OutgoingDelivery, OutgoingQueue};
-use super::queue_budget::SessionUsage;
 use super::record::{AppMessage, BrokerRecord, Intent, MessageId, Millis, QueuedDelivery, SessionId, SessionState};
-use super::retained_delivery::RetainedDeliveries;
 use super::session::{ClientSession, Slot, SubscriptionOptions, Will};
-use super::{Broker, BrokerEffects, EventId, PLAUSIBLE_DOWNTIME_MAX_MS, Timer};
+use super::{Broker, BrokerEffects, EventId, PLAUSIBLE_DOWNTIME_MAX_MS, Timer, reschedule};
 use crate::packet::{FilterOptions, PacketId, QoS};
 use crate::topic::Filter;
 
@@ -186,7 +183,7 @@ impl Broker {
         let outgoing = match self.restored_slot(state.session) {
             Some(slot) if state.queue_continues => {
                 let last = state.queue.last().map_or(0, |(id, ..)| *id);
-                self.update_queue(slot, |outgoing| outgoing.clear_through(Some(last)));
+                self.update_queue(slot, |outgoing| outgoing.clear_through(last));
                 let outgoing = self.sessions.get_mut(slot).map(|s| std::mem::take(&mut s.outgoing)).unwrap_or_default();
                 self.update_usage(slot);
                 outgoing
@@ -214,31 +211,13 @@ impl Broker {
             id: state.session,
             client_id: state.client_id.as_str().into(),
             owner: state.owner.as_str().into(),
-            bridge: false,
             persistent: true,
             expiry_s: state.expiry_s,
-            expires_at: None,
-            offline_since: None,
-            subscriptions: Vec::new(),
-            subscription_bytes: 0,
-            subscription_levels: 0,
-            forms: Forms::default(),
-            retained_deliveries: RetainedDeliveries::default(),
             inbound,
             outgoing,
-            will: None,
-            connection: None,
-            shared_turn: 0,
-            usage: SessionUsage::default(),
-            evicted: 0,
-            eviction_logged_at: None,
+            ..ClientSession::default()
         });
-        let name = session.name();
-        let Some(slot) = self.sessions.insert(session) else { return };
-        self.owners.add_session(&name.0);
-        self.clients.insert(name, slot);
-        self.by_id.insert(state.session, slot);
-        self.update_usage(slot);
+        let Some(slot) = self.insert_session(session) else { return };
         self.set_expiry(slot, state.expires_at, state.expiry_s);
         for (options, id) in state.subscriptions {
             self.restore_subscription(slot, &options, id);
@@ -251,12 +230,7 @@ impl Broker {
 
     fn set_expiry(&mut self, slot: Slot, expires_at: Option<Millis>, expiry_s: u32) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
-        if let Some(at) = session.expires_at {
-            self.timers.remove(&(at, Timer::Session(session.id)));
-        }
-        if let Some(at) = expires_at {
-            self.timers.insert((at, Timer::Session(session.id)));
-        }
+        reschedule(&mut self.timers, Timer::Session(session.id), session.expires_at, expires_at);
         session.expires_at = expires_at;
         session.expiry_s = expiry_s;
         self.set_offline_since(slot, expires_at.map(|at| at.saturating_sub(u64::from(expiry_s) * 1000)));
@@ -298,12 +272,8 @@ impl Broker {
 
     fn restore_will(&mut self, slot: Slot, will: Option<Box<Will>>) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
-        if let Some(at) = session.will.as_ref().and_then(|will| will.due_at) {
-            self.timers.remove(&(at, Timer::Will(session.id)));
-        }
-        if let Some(at) = will.as_ref().and_then(|will| will.due_at) {
-            self.timers.insert((at, Timer::Will(session.id)));
-        }
+        let [old, new] = [&session.will, &will].map(|will| will.as_ref().and_then(|will| will.due_at));
+        reschedule(&mut self.timers, Timer::Will(session.id), old, new);
         session.will = will;
     }
 
@@ -316,14 +286,5 @@ impl Broker {
 }
 
 fn qos_2(packet_id: PacketId, stage: Stage, event_number: Option<u64>, digest: u64) -> IncomingPublish {
-    IncomingPublish {
-        packet_id,
-        qos: QoS::ExactlyOnce,
-        stage,
-        digest,
-        event_number,
-        is_retry: false,
-        in_outbox: false,
-        message: None,
-    }
+    IncomingPublish { event_number, ..IncomingPublish::new(packet_id, QoS::ExactlyOnce, stage, digest) }
 }

@@ -16,9 +16,6 @@ use tidegate_common::event::content::Content;
 /// takes two entries.
 pub const ENTRIES_MAX: usize = 131_072;
 
-/// Bytes of stored events read per step while the window is rebuilt at startup.
-pub const READ_BYTES: usize = 256 * 1024;
-
 /// A sender that holds more than `1 / SHARES` of the deduplication entries loses its entries first when the window is
 /// full.
 const SHARES: usize = 4;
@@ -74,24 +71,20 @@ impl Fingerprints {
 
     /// Returns the fingerprint of an event's source and ID.
     pub fn of(&self, source: &str, id: &str) -> Fingerprint {
-        self.make(&[source, id])
-    }
-
-    pub fn sender(&self, name: &str) -> Sender {
-        #[allow(clippy::cast_possible_truncation)] // truncating a hash is fine
-        Sender(self.0[0].hash_one(name) as u32)
-    }
-
-    fn make(&self, parts: &[&str]) -> Fingerprint {
         let half = |state: &RandomState| {
             let mut hasher = state.build_hasher();
-            for part in parts {
+            for part in [source, id] {
                 hasher.write_usize(part.len()); // so that ("ab", "c") is not ("a", "bc")
                 hasher.write(part.as_bytes());
             }
             hasher.finish()
         };
         Fingerprint { hash: [half(&self.0[0]), half(&self.0[1])], sender: Sender::default() }
+    }
+
+    pub fn sender(&self, name: &str) -> Sender {
+        #[allow(clippy::cast_possible_truncation)] // truncating a hash is fine
+        Sender(self.0[0].hash_one(name) as u32)
     }
 }
 
@@ -119,7 +112,7 @@ impl RecoveredIds {
 
 /// Maps the fingerprints of recent events to their sequence numbers. Times can come from any monotonic millisecond
 /// counter.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct DedupWindow {
     span_ms: i64,
     entries_max: usize,
@@ -138,15 +131,7 @@ impl DedupWindow {
     /// Creates an empty window. A `span` of zero disables deduplication.
     pub fn new(span: Duration, entries_max: usize) -> Self {
         let span_ms = i64::try_from(span.as_millis()).unwrap_or(i64::MAX);
-        Self {
-            span_ms,
-            entries_max,
-            seen: HashMap::new(),
-            order: BTreeMap::new(),
-            count: 0,
-            by_sender: HashMap::new(),
-            over_share: Vec::new(),
-        }
+        Self { span_ms, entries_max, ..Self::default() }
     }
 
     /// Returns the sequence number under which `event` was stored, if it is in the window.

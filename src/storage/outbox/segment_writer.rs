@@ -14,16 +14,16 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 
-use super::Seq;
-use super::block::{BlockHeader, EncodedBlock};
+use super::block::EncodedBlock;
 use super::disk_budget::OutOfSpace;
 use super::lane::{CachedBlock, OutboxLane, SegmentInfo};
 use super::maintenance;
 use super::metadata::{SegmentSummary, write_reserve};
 use super::segment::{self, ActiveSegment, EVENTS_MAX, PreparedSegment};
 use super::wear::PAGE_BYTES;
+use super::{AppendError, Seq};
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::panic_message;
 
@@ -36,31 +36,6 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Maximum bytes that sled adds to an append: the list of trees (128 names), two empty pages and headers.
 const APPEND_OVERHEAD_BYTES: u64 = 4096;
 
-/// The reason why a commit failed or an append was not admitted to it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CommitError {
-    /// The disk budget, the lane's limit or the file system is full.
-    Full(String),
-    /// The sender has exceeded its fair share of the disk.
-    OverShare(String),
-    /// A write or sync failed for a reason other than a full disk.
-    Disk(String),
-}
-
-impl CommitError {
-    fn of(error: &io::Error) -> Self {
-        match files::is_full(error) {
-            true => Self::Full(format!("{error}; free up disk space")),
-            false => Self::Disk(error.to_string()),
-        }
-    }
-
-    fn reason(&self) -> &str {
-        let (Self::Full(reason) | Self::OverShare(reason) | Self::Disk(reason)) = self;
-        reason
-    }
-}
-
 /// Writes a lane's commits to its segments. Owned by the committer thread.
 pub struct SegmentWriter {
     lane: Arc<OutboxLane>,
@@ -69,7 +44,7 @@ pub struct SegmentWriter {
     counted: u64,
     /// Bytes of the budget that are reserved for the current commit.
     reserved: u64,
-    failed: Option<(CommitError, Instant)>,
+    failed: Option<(AppendError, Instant)>,
 }
 
 /// The events and bytes that one commit added to one segment.
@@ -87,7 +62,7 @@ impl SegmentWriter {
     }
 
     /// Reserves disk space for an append of `bytes`. Must be followed by [`SegmentWriter::commit`].
-    pub fn admit(&mut self, bytes: u64, sender: Option<&str>) -> Result<(), CommitError> {
+    pub fn admit(&mut self, bytes: u64, sender: Option<&str>) -> Result<(), AppendError> {
         if bytes == 0 {
             return Ok(());
         }
@@ -116,17 +91,17 @@ impl SegmentWriter {
                         "rejecting events from a sender that has used up its share of the disk"
                     );
                 }
-                Err(CommitError::OverShare(reason))
+                Err(AppendError::OverShare { lane: self.lane.name.clone(), reason })
             }
             Err(OutOfSpace { reason, .. }) => {
                 self.lane.state().refusing = Some(reason.clone());
-                Err(CommitError::Full(reason))
+                Err(AppendError::Full { lane: self.lane.name.clone(), reason })
             }
         }
     }
 
     /// Writes and flushes `blocks`, then makes them visible to readers. After an error, no reader ever sees them.
-    pub fn commit(&mut self, blocks: &[EncodedBlock], accepted_ms: i64, named: bool) -> Result<(), CommitError> {
+    pub fn commit(&mut self, blocks: &[EncodedBlock], accepted_ms: i64, named: bool) -> Result<(), AppendError> {
         if blocks.is_empty() {
             self.release_reservation();
             return Ok(());
@@ -178,9 +153,9 @@ impl SegmentWriter {
                         entry.disk = full.disk_bytes();
                     }
                     self.lane.retire(full);
-                    self.open_next(block.first)?;
+                    self.open_next(block.head.first)?;
                 } else {
-                    self.open(block.first)?;
+                    self.open(block.head.first)?;
                 }
                 started = true;
             }
@@ -191,7 +166,7 @@ impl SegmentWriter {
                 started = false;
             }
             if let Some(entry) = filled.last_mut() {
-                entry.last = block.last;
+                entry.last = block.head.last;
                 entry.payload += block.payload.len() as u64;
             }
         }
@@ -236,7 +211,7 @@ impl SegmentWriter {
 
     /// Publishes a completed commit to the lane's state and wakes the readers.
     fn publish(&mut self, filled: &[SegmentWrite], blocks: &[EncodedBlock], accepted_ms: i64, named: bool) {
-        let recent = cached_blocks(blocks, accepted_ms);
+        let recent = cached_blocks(blocks);
         let store_bytes_max = self.lane.settings.segment_bytes_max;
         let half_full = self.active.as_ref().is_some_and(|a| a.is_half_full(store_bytes_max));
         let mut state = self.lane.state();
@@ -277,7 +252,7 @@ impl SegmentWriter {
         state.half_full = half_full;
         state.refusing = None;
         if let Some(last) = blocks.last() {
-            state.last = last.last;
+            state.last = last.head.last;
         }
         recent.into_iter().for_each(|r| state.cache_block(r));
         drop(state);
@@ -298,19 +273,16 @@ impl SegmentWriter {
         self.fail(&io::Error::other(format!("the committer panicked: {}", panic_message(panic))));
     }
 
-    fn fail(&mut self, error: &io::Error) -> CommitError {
-        let failure = CommitError::of(error);
-        if self.lane.log_throttle.should_log(failure.reason()) {
-            tracing::error!(
-                lane = self.lane.name,
-                reason = failure.reason(),
-                "outbox commit failed; none of its events are acknowledged"
-            );
+    fn fail(&mut self, error: &io::Error) -> AppendError {
+        let is_full = files::is_full(error);
+        let reason = if is_full { format!("{error}; free up disk space") } else { error.to_string() };
+        if self.lane.log_throttle.should_log(&reason) {
+            tracing::error!(lane = self.lane.name, reason, "outbox commit failed; none of its events are acknowledged");
         }
         let acknowledged = {
             let mut state = self.lane.state();
             state.active = false;
-            state.refusing = Some(failure.reason().to_owned());
+            state.refusing = Some(reason.clone());
             state.last
         };
         // sled may wait for its own threads here, but they have already failed.
@@ -321,6 +293,8 @@ impl SegmentWriter {
         }
         self.release_reservation();
         maintenance::recount(&self.lane);
+        let lane = self.lane.name.clone();
+        let failure = if is_full { AppendError::Full { lane, reason } } else { AppendError::Disk { lane, reason } };
         self.failed = Some((failure.clone(), Instant::now()));
         failure
     }
@@ -349,37 +323,21 @@ fn clear_from(lane_dir: &Path, first: Seq) -> io::Result<()> {
     Ok(())
 }
 
-/// Converts a commit's blocks for the cache, reassembling split events.
-fn cached_blocks(blocks: &[EncodedBlock], accepted_ms: i64) -> Vec<CachedBlock> {
+/// Converts a commit's blocks for the cache, reassembling split events under the header of their last part.
+fn cached_blocks(blocks: &[EncodedBlock]) -> Vec<CachedBlock> {
     let mut out = Vec::with_capacity(blocks.len());
     let mut whole = BytesMut::new();
     for block in blocks {
-        let payload = if block.part.1 > 1 {
+        let payload = if block.head.is_part() {
             whole.extend_from_slice(&block.payload);
-            if block.part.0 + 1 < block.part.1 {
+            if block.head.part.0 + 1 < block.head.part.1 {
                 continue;
             }
             std::mem::take(&mut whole).freeze()
         } else {
             block.payload.clone()
         };
-        out.push(CachedBlock { head: head(block, &payload, accepted_ms), payload });
+        out.push(CachedBlock { head: block.head, payload });
     }
     out
-}
-
-fn head(block: &EncodedBlock, payload: &Bytes, accepted_ms: i64) -> BlockHeader {
-    let (first, last, bytes) = (block.first, block.last, payload.len());
-    BlockHeader {
-        first,
-        last,
-        events: last - first + 1,
-        scattered: false,
-        part: (0, 1),
-        group: (first, last),
-        accepted_ms,
-        payload: bytes,
-        decoded_len: bytes,
-        form: 0,
-    }
 }
