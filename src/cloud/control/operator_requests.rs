@@ -535,20 +535,6 @@ impl Control {
         }
     }
 
-    /// Returns the hash of the only document with this version.
-    pub fn of_version(&self, version: u64) -> Result<Sha256Digest, RequestError> {
-        self.with(|state| {
-            let mut found = state.documents.newest_first().filter(|known| known.version == version);
-            match (found.next(), found.next()) {
-                (Some(known), None) => Ok(known.sha256),
-                (Some(_), Some(_)) => Err(RequestError::Conflict(format!(
-                    "several documents have version {version}; specify one by its SHA-256"
-                ))),
-                (None, _) => Err(RequestError::NotFound(format!("there is no document with version {version}"))),
-            }
-        })
-    }
-
     /// Returns the encoded envelope of the document with this hash.
     pub async fn document(&self, sha256: Sha256Digest) -> Result<String, RequestError> {
         if self.with(|state| state.documents.get(sha256).is_none()) {
