@@ -3,11 +3,9 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use ureq::Agent;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use super::super::PublishError;
 use super::super::upload::anonymous_file;
@@ -68,19 +66,7 @@ fn file(url: &str, path: &str, sources: &[String]) -> Result<File, SourceError> 
 /// Starts an HTTPS download. Redirects are not followed, because they could lead outside `models.sources`.
 fn https(url: &str, ca_file: Option<&Path>) -> Result<Box<dyn Read>, SourceError> {
     let unreachable = |why: String| SourceError::Unreachable { url: url.to_owned(), why };
-    let roots = match ca_file {
-        None => RootCerts::WebPki,
-        Some(path) => {
-            let authorities =
-                tls::ca_certificates(path).map_err(|e| unreachable(format!("{e}; check models.ca_file")))?;
-            RootCerts::from(authorities.iter().map(|der| Certificate::from_der(der).to_owned()).collect::<Vec<_>>())
-        }
-    };
-    // Set the crypto provider explicitly, or ureq panics on the first HTTPS request.
-    let tls = TlsConfig::builder()
-        .root_certs(roots)
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .build();
+    let tls = tls::web(ca_file).map_err(|e| unreachable(format!("{e}; check models.ca_file")))?;
     let agent: Agent = Agent::config_builder()
         .tls_config(tls)
         .https_only(true)
@@ -105,6 +91,7 @@ fn https(url: &str, ca_file: Option<&Path>) -> Result<Box<dyn Read>, SourceError
 mod tests {
     use std::io::Write as _;
     use std::net::TcpListener;
+    use std::sync::Arc;
 
     use super::*;
     use tidegate_common::sys::tasks;
