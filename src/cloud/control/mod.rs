@@ -44,7 +44,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::documents::UploadInfo;
@@ -52,8 +52,8 @@ use self::metrics::ControlMetrics;
 use self::reports::ReportRejection;
 use self::state::{ApplyResult, ControlState};
 use self::wire::{
-    Cluster, Entry, FanoutWriter, LeaderElection, LeaderLease, OutgoingMessage, READ_BACK_MAX, TopicError, TopicEvent,
-    WriteError, Writer, read_back,
+    Cluster, Entry, FanoutWriter, LeaderElection, LeaderLease, OutgoingMessage, READ_BACK_MAX, ReadBackWriter,
+    TopicError, TopicEvent, WriteError, Writer,
 };
 use crate::lane_monitor::LaneMonitor;
 use crate::rollout::{Author, Event, EventKind};
@@ -76,9 +76,6 @@ const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Interval between updates of the gauges that are computed from the state.
 const METRICS_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Message property with a random ID, by which the writer recognizes its message when reading it back.
-const ID: &str = "tg_id";
 
 /// Message property with the name of the operator who made the change.
 const BY: &str = "tg_by";
@@ -112,8 +109,8 @@ struct Inner {
     state: Mutex<SharedState>,
     /// Per-lane delivery monitors, which are notified when a gateway reports that it lost events.
     lanes: Arc<[LaneMonitor]>,
-    log: Writer,
-    documents: Writer,
+    log: ReadBackWriter<ApplyResult>,
+    documents: ReadBackWriter<Result<(), String>>,
     keys: Writer,
     /// Writes assignments to inboxes, and device commands to command topics.
     inboxes: FanoutWriter,
@@ -124,9 +121,6 @@ struct Inner {
 struct SharedState {
     state: ControlState,
     topics: [TopicProgress; 4],
-    /// Callers waiting for their message to be read back, by message ID.
-    waiting: HashMap<String, oneshot::Sender<ApplyResult>>,
-    stored: HashMap<String, oneshot::Sender<Result<(), String>>>,
     is_leader: bool,
     term: Option<LeaderTerm>,
     election_problem: Option<String>,
@@ -212,8 +206,6 @@ impl Control {
         let shared = SharedState {
             state: ControlState::new(trust),
             topics: Default::default(),
-            waiting: HashMap::new(),
-            stored: HashMap::new(),
             is_leader: false,
             term: None,
             election_problem: None,
@@ -230,8 +222,8 @@ impl Control {
             metrics: ControlMetrics::new(metrics),
             state: Mutex::new(shared),
             lanes,
-            log,
-            documents,
+            log: ReadBackWriter::new(log),
+            documents: ReadBackWriter::new(documents),
             keys,
             inboxes,
             command_locks: [const { tokio::sync::Mutex::const_new(()) }; COMMAND_LOCKS],
@@ -411,9 +403,7 @@ impl Control {
             // A new leader sends all outstanding assignments anyway.
             shared.state.to_send.clear();
         }
-        if let Some(waiting) = entry.property(ID).and_then(|id| shared.waiting.remove(id)) {
-            let _ = waiting.send(applied);
-        }
+        self.0.log.notify(&entry, applied);
     }
 
     fn handle_document(&self, entry: Entry) {
@@ -431,9 +421,7 @@ impl Control {
         if !shared.is_leader {
             shared.state.to_send.clear();
         }
-        if let Some(waiting) = entry.property(ID).and_then(|id| shared.stored.remove(id)) {
-            let _ = waiting.send(stored.map(|_| ()).map_err(|refusal| refusal.to_string()));
-        }
+        self.0.documents.notify(&entry, stored.map(|_| ()).map_err(|refusal| refusal.to_string()));
     }
 
     fn handle_keys(&self, entry: Entry) {
@@ -481,26 +469,10 @@ impl Control {
 
     async fn append_one(&self, at_ms: u64, by: Author, what: EventKind) -> Result<ApplyResult, AppendError> {
         let event = Event { at_ms, by, what };
-        let (waiter, (sender, receiver)) = (ReadBackWaiter::new(self), oneshot::channel());
-        self.lock().waiting.insert(waiter.id.clone(), sender);
         // Serializing strings, numbers and lists cannot fail.
-        let payload = serde_json::to_vec(&event).unwrap_or_default();
-        let message = OutgoingMessage {
-            key: "event".to_owned(),
-            properties: vec![(ID, waiter.id.clone())],
-            payload: payload.into(),
-        };
-        let written = self.0.log.write(message).await;
-        read_back(written, receiver, AppendError::NotReadBack).await
-    }
-
-    /// Writes a signed document or keyring to the documents topic, and waits until this process has read it back.
-    async fn store(&self, key: String, by: &str, bytes: Vec<u8>) -> Result<(), StoreError> {
-        let (waiter, (sender, receiver)) = (ReadBackWaiter::new(self), oneshot::channel());
-        self.lock().stored.insert(waiter.id.clone(), sender);
-        let properties = vec![(ID, waiter.id.clone()), (BY, by.to_owned())];
-        let written = self.0.documents.write(OutgoingMessage { key, properties, payload: bytes.into() }).await;
-        read_back(written, receiver, AppendError::NotReadBack).await?.map_err(StoreError::Refused)
+        let payload = serde_json::to_vec(&event).unwrap_or_default().into();
+        let message = OutgoingMessage { key: "event".to_owned(), properties: Vec::new(), payload };
+        self.0.log.write(message, AppendError::NotReadBack).await
     }
 }
 
@@ -514,35 +486,6 @@ impl SharedState {
                  reason are counted but not logged");
         }
     }
-}
-
-/// A registration for being notified when a message is read back. Unregisters on drop.
-struct ReadBackWaiter<'c> {
-    control: &'c Control,
-    id: String,
-}
-
-impl<'c> ReadBackWaiter<'c> {
-    fn new(control: &'c Control) -> Self {
-        Self { control, id: random::hex16() }
-    }
-}
-
-impl Drop for ReadBackWaiter<'_> {
-    fn drop(&mut self) {
-        let mut shared = self.control.lock();
-        shared.waiting.remove(&self.id);
-        shared.stored.remove(&self.id);
-    }
-}
-
-/// Error from storing a signed document. The document was either not stored or not confirmed.
-#[derive(Debug, Clone, thiserror::Error)]
-enum StoreError {
-    #[error(transparent)]
-    Append(#[from] AppendError),
-    #[error("{0}")]
-    Refused(String),
 }
 
 fn secret_key(path: &PathBuf) -> Result<SecretKey, SetupError> {

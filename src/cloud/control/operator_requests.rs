@@ -9,7 +9,8 @@ use serde::Deserialize;
 use super::number_conflicts::NumberConflict;
 use super::state::{artifact, is_node, target};
 use super::trust_check::would_revoke_own_key;
-use super::{AppendError, Control, DOCUMENTS, LOG, REPORTS, StoreError, TopicState};
+use super::wire::OutgoingMessage;
+use super::{AppendError, BY, Control, DOCUMENTS, LOG, REPORTS, TopicState};
 use crate::policy::{DocumentPolicy, POLICY_BYTES_MAX};
 use crate::rollout::{Audience, Author, BATCH_MAX, EventKind, EventRejection, NodeId, RolloutId, RolloutPlan, Stage};
 use tidegate_common::event::Timestamp;
@@ -263,11 +264,10 @@ impl Control {
         Ok(KeyringResult { version, already_stored, warnings })
     }
 
+    /// Writes a signed document or keyring to the documents topic, and waits until this process has read it back.
     async fn store_envelope(&self, key: String, by: &str, envelope: &Envelope) -> Result<(), RequestError> {
-        self.store(key, by, envelope.encode().into_bytes()).await.map_err(|e| match e {
-            StoreError::Append(e) => e.into(),
-            StoreError::Refused(why) => RequestError::Conflict(why),
-        })
+        let message = OutgoingMessage { key, properties: vec![(BY, by.to_owned())], payload: envelope.encode().into() };
+        self.0.documents.write(message, AppendError::NotReadBack).await?.map_err(RequestError::Conflict)
     }
 
     /// Checks a document against the gateway's validation rules and the policy, and returns any warnings.

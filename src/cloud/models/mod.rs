@@ -25,19 +25,18 @@ mod updates;
 mod upload;
 mod views;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::Semaphore;
 
 use self::catalog::{Catalog, CatalogRejection, Version};
 pub use self::error::{ErrorClass, PublishError};
 use self::metrics::CatalogMetrics;
 use super::control::Control;
-use super::control::wire::{self, Cluster, Entry, OutgoingMessage, TopicError, TopicEvent, Writer};
+use super::control::wire::{self, Cluster, Entry, OutgoingMessage, ReadBackWriter, TopicError, TopicEvent, Writer};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_config::cloud;
@@ -47,9 +46,6 @@ use tidegate_pulsar::names;
 /// Number of locks that serialize publications. Model names are hashed onto them, so up to this many models are
 /// published concurrently.
 const PUBLISH_LOCKS: usize = 16;
-
-/// Message property with a random ID, by which the writer recognizes its message when reading it back.
-const ID: &str = "tg_id";
 
 /// Handle to the model catalog and publisher. Cheap to clone.
 #[derive(Clone)]
@@ -63,7 +59,7 @@ struct Inner {
     clock: Clock,
     metrics: CatalogMetrics,
     state: Mutex<CatalogState>,
-    catalog: Writer,
+    catalog: ReadBackWriter<Result<Version, CatalogRejection>>,
     /// Limits the number of concurrent uploads.
     upload_permits: Arc<Semaphore>,
     publish_locks: [tokio::sync::Mutex<()>; PUBLISH_LOCKS],
@@ -74,8 +70,6 @@ struct CatalogState {
     catalog: Catalog,
     is_read: bool,
     problem: Option<String>,
-    /// Callers waiting for their entry to be read back, by message ID.
-    waiting: HashMap<String, oneshot::Sender<Result<Version, CatalogRejection>>>,
     /// Publications in progress in this process, by model.
     publishing: BTreeMap<ModelName, PublishProgress>,
 }
@@ -111,7 +105,7 @@ impl Models {
             clock: clock.clone(),
             metrics: CatalogMetrics::new(metrics),
             state: Mutex::default(),
-            catalog,
+            catalog: ReadBackWriter::new(catalog),
             publish_locks: [const { tokio::sync::Mutex::const_new(()) }; PUBLISH_LOCKS],
         }));
         let topics = names::results_topic(&this.0.tenant);
@@ -152,9 +146,7 @@ impl Models {
         if let Err(reason) = &taken {
             tracing::warn!(%reason, "skipping an entry of the model catalog");
         }
-        if let Some(waiting) = entry.property(ID).and_then(|id| shared.waiting.remove(id)) {
-            let _ = waiting.send(taken);
-        }
+        self.0.catalog.notify(entry, taken);
     }
 
     /// Fails until the catalog topic has been read to its end, because a partial catalog would be wrong.
@@ -169,24 +161,9 @@ impl Models {
 
     /// Appends an event to the catalog, waits until it is read back, and returns the published version.
     async fn append(&self, event: &catalog::Event) -> Result<Version, PublishError> {
-        let (waiter, (sender, receiver)) = (ReadBackWaiter { models: self, id: random::hex16() }, oneshot::channel());
-        self.lock().waiting.insert(waiter.id.clone(), sender);
         // Serializing strings and numbers cannot fail.
         let payload = serde_json::to_vec(event).unwrap_or_default().into();
-        let message = OutgoingMessage { key: "model".to_owned(), properties: vec![(ID, waiter.id.clone())], payload };
-        let written = self.0.catalog.write(message).await;
-        Ok(wire::read_back(written, receiver, PublishError::NotReadBack).await??)
-    }
-}
-
-/// A registration for being notified when a catalog entry is read back. Unregisters on drop.
-struct ReadBackWaiter<'m> {
-    models: &'m Models,
-    id: String,
-}
-
-impl Drop for ReadBackWaiter<'_> {
-    fn drop(&mut self) {
-        self.models.lock().waiting.remove(&self.id);
+        let message = OutgoingMessage { key: "model".to_owned(), properties: Vec::new(), payload };
+        Ok(self.0.catalog.write(message, PublishError::NotReadBack).await??)
     }
 }

@@ -18,7 +18,7 @@ pub use consumer::{Consumer, ConsumerDriver};
 pub use fanout_writer::{FanoutWriter, OutgoingMessage, SendError};
 pub use leader_election::{LeaderElection, LeaderLease};
 pub use pipelined_writer::PipelinedWriter;
-pub use read_back::{READ_BACK_MAX, read_back};
+pub use read_back::{READ_BACK_MAX, ReadBackWriter};
 pub use reader::{Entry, EntryId, Start, TopicEvent, UNNAMED, fetch, read_all, tail, unacknowledged};
 pub use topic::{Cluster, RawEntry, TopicError};
 pub use topic_range::{TopicRange, newest};

@@ -1,29 +1,72 @@
-//! Waits until a message that this process wrote to a topic has been read back from it.
+//! Writes a message to a topic and waits until this process has read it back.
 
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::writer::WriteError;
+use super::reader::Entry;
+use super::writer::{OutgoingMessage, WriteError, Writer};
+use tidegate_common::sys::random;
 
 /// Time limit for reading back a message after it was written. A reader that has just lost its connection needs
 /// several seconds.
 pub const READ_BACK_MAX: Duration = Duration::from_secs(20);
 
-/// Returns the result that the topic's reader sends to `receiver` when it reads the written message.
-///
-/// Also waits after a write with an unknown outcome, because the message may be stored. After [`READ_BACK_MAX`], fails
-/// with the write's error, or with `not_read_back` if the write succeeded.
-pub async fn read_back<T, E: From<WriteError>>(
-    written: Result<(), WriteError>,
-    receiver: oneshot::Receiver<T>,
-    not_read_back: E,
-) -> Result<T, E> {
-    if let Err(e @ WriteError::NotStored { .. }) = written {
-        return Err(e.into());
+/// Message property with a random ID, by which the writer recognizes its message when reading it back.
+const ID: &str = "tg_id";
+
+/// A writer whose callers wait for the result `T` that the topic's reader gets from applying their message.
+pub struct ReadBackWriter<T> {
+    writer: Writer,
+    /// Callers waiting for their message to be read back, by message ID.
+    waiting: Mutex<HashMap<String, oneshot::Sender<T>>>,
+}
+
+impl<T> ReadBackWriter<T> {
+    pub fn new(writer: Writer) -> Self {
+        Self { writer, waiting: Mutex::default() }
     }
-    match tokio::time::timeout(READ_BACK_MAX, receiver).await {
-        Ok(Ok(result)) => Ok(result),
-        _ => Err(written.err().map_or(not_read_back, E::from)),
+
+    /// Writes `message` and returns the result that the topic's reader passes to [`Self::notify`] for it.
+    ///
+    /// Also waits after a write with an unknown outcome, because the message may be stored. After [`READ_BACK_MAX`],
+    /// fails with the write's error, or with `not_read_back` if the write succeeded.
+    pub async fn write<E: From<WriteError>>(&self, mut message: OutgoingMessage, not_read_back: E) -> Result<T, E> {
+        let (waiter, (sender, receiver)) = (Waiter { of: self, id: random::hex16() }, oneshot::channel());
+        self.waiting().insert(waiter.id.clone(), sender);
+        message.properties.insert(0, (ID, waiter.id.clone()));
+        let written = self.writer.write(message).await;
+        if let Err(e @ WriteError::NotStored { .. }) = written {
+            return Err(e.into());
+        }
+        match tokio::time::timeout(READ_BACK_MAX, receiver).await {
+            Ok(Ok(result)) => Ok(result),
+            _ => Err(written.err().map_or(not_read_back, E::from)),
+        }
+    }
+
+    /// Passes `result` to the caller that wrote `entry`, if it is in this process and still waiting.
+    pub fn notify(&self, entry: &Entry, result: T) {
+        if let Some(waiting) = entry.property(ID).and_then(|id| self.waiting().remove(id)) {
+            let _ = waiting.send(result);
+        }
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, HashMap<String, oneshot::Sender<T>>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A registration for being notified when a message is read back. Unregisters on drop.
+struct Waiter<'w, T> {
+    of: &'w ReadBackWriter<T>,
+    id: String,
+}
+
+impl<T> Drop for Waiter<'_, T> {
+    fn drop(&mut self) {
+        self.of.waiting().remove(&self.id);
     }
 }
