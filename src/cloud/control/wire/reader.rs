@@ -15,7 +15,6 @@ use pulsar::message::proto::{
     command_ack::AckType,
     command_subscribe::{InitialPosition, SubType},
 };
-use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -246,34 +245,7 @@ pub async fn fetch(cluster: &Cluster, topic: &str, position: EntryId) -> Result<
     Ok(None)
 }
 
-/// Passes each message of `topic` to `take`, until it breaks or the current end is reached. Prefetches up to `permits`
-/// messages.
-pub async fn read_all(
-    cluster: &Cluster,
-    topic: &str,
-    permits: u32,
-    mut take: impl FnMut(Entry) -> ControlFlow<()>,
-) -> Result<(), TopicError> {
-    let mut entries = EntryReader::open(cluster, topic, Start::First, permits).await?;
-    let Some(end) = entries.end().await? else { return Ok(()) };
-    let mut last_received = Instant::now();
-    loop {
-        if let Some((position, payload)) = entries.next().await? {
-            if payload.is_ok_and(|payload| take(entry(position, payload)).is_break()) || position >= end {
-                return Ok(());
-            }
-            last_received = Instant::now();
-        }
-        if entries.is_at_end {
-            return Ok(());
-        }
-        if last_received.elapsed() > SILENT_MAX {
-            return Err(entries.silent(SILENT_MAX));
-        }
-    }
-}
-
-fn entry(position: EntryId, payload: Payload) -> Entry {
+pub(super) fn entry(position: EntryId, payload: Payload) -> Entry {
     // A batch of one is still a batch: its payload starts with per-message metadata.
     let is_batch = payload.metadata.num_messages_in_batch.is_some();
     let is_plain = !is_batch && payload.metadata.compression.unwrap_or(0) == 0 && !payload.is_opaque();

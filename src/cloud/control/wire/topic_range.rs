@@ -2,9 +2,10 @@
 //!
 //! The subscription is non-durable and leaves no state at the broker.
 
+use std::ops::ControlFlow;
 use std::time::Instant;
 
-use super::reader::{EntryId, EntryReader, SILENT_MAX, Start};
+use super::reader::{Entry, EntryId, EntryReader, SILENT_MAX, Start, entry};
 use super::topic::{Cluster, RawEntry, TopicError};
 
 /// Number of messages that the broker may prefetch, equal to one gateway batch. They wait in the socket, not in memory.
@@ -13,6 +14,24 @@ const PERMITS: u32 = 1000;
 /// Returns the position of the newest entry of `topic` or [`UNNAMED`](super::UNNAMED), or `None` if the topic is empty.
 pub async fn newest(cluster: &Cluster, topic: &str) -> Result<Option<EntryId>, TopicError> {
     Ok(TopicRange::open(cluster, topic, Start::At(EntryId { ledger: 0, entry: 0 })).await?.end)
+}
+
+/// Passes each message of `topic` to `take`, until it breaks or the current end is reached. Prefetches up to `permits`
+/// messages.
+pub async fn read_all(
+    cluster: &Cluster,
+    topic: &str,
+    permits: u32,
+    mut take: impl FnMut(Entry) -> ControlFlow<()>,
+) -> Result<(), TopicError> {
+    let entries = EntryReader::open(cluster, topic, Start::First, permits).await?;
+    let mut range = TopicRange::of(entries).await?;
+    while let Some((position, payload)) = range.next().await? {
+        if payload.is_ok_and(|payload| take(entry(position, payload)).is_break()) {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// A reader that stops at the end that its topic had when it was opened.
@@ -25,7 +44,10 @@ pub struct TopicRange {
 
 impl TopicRange {
     pub async fn open(cluster: &Cluster, topic: &str, start: Start) -> Result<Self, TopicError> {
-        let mut entries = EntryReader::open(cluster, topic, start, PERMITS).await?;
+        Self::of(EntryReader::open(cluster, topic, start, PERMITS).await?).await
+    }
+
+    async fn of(mut entries: EntryReader) -> Result<Self, TopicError> {
         let end = entries.end().await?;
         Ok(Self { entries, last: None, end })
     }
