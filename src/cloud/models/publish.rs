@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
+use pulsar::message::proto::ProducerAccessMode;
 use tokio::sync::mpsc;
 
 use super::catalog::{CatalogEventKind, CatalogRejection, Event, Pack, Version};
@@ -165,10 +166,8 @@ impl Models {
     ) -> Result<Pack, PublishError> {
         let Manifest { name, version, .. } = signed.manifest();
         let topic = names::pack_topic(&self.0.tenant, name.as_str(), *version);
-        let mut writer = PipelinedWriter::open(&self.0.cluster, &topic).await.map_err(|e| match e {
-            e if e.is_taken() => PublishError::Busy,
-            e => e.into(),
-        })?;
+        let opened = PipelinedWriter::open(&self.0.cluster, &topic, ProducerAccessMode::Exclusive).await;
+        let mut writer = opened.map_err(|e| if e.is_taken() { PublishError::Busy } else { e.into() })?;
         let PartialPack { next, bytes, base_ms, layout, .. } = self.partial_pack(signed, cut, layout, &topic).await?;
         // Always `Some`: `partial_pack` falls back to the new layout if the topic has none.
         let layout = Arc::new(layout.ok_or(PublishError::Busy)?);
@@ -196,7 +195,7 @@ impl Models {
             }
         }
         maker.await.map_err(|e| PublishError::Disk(io::Error::other(e)))??;
-        writer.finish().await?;
+        writer.wait_until_confirmed().await?;
         Ok(Pack {
             heads: layout.heads,
             pieces: u32::try_from(layout.pieces.len()).unwrap_or(u32::MAX),

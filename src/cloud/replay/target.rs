@@ -5,7 +5,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use pulsar::message::proto::KeyValue;
+use pulsar::message::proto::{KeyValue, ProducerAccessMode};
 use tidegate_pulsar::wire::Payload;
 use tokio::sync::mpsc;
 
@@ -126,7 +126,8 @@ impl Copier {
         }
         if !self.producers.contains_key(&index) {
             let topic = if partitions == 0 { self.topic.clone() } else { names::partition(&self.topic, index) };
-            let producer = PipelinedWriter::open_shared(&self.cluster, &topic).await.map_err(ReplayError::Target)?;
+            let opened = PipelinedWriter::open(&self.cluster, &topic, ProducerAccessMode::Shared).await;
+            let producer = opened.map_err(ReplayError::Target)?;
             self.producers.insert(index, (producer, Instant::now()));
             self.has_opened = true;
         }

@@ -31,17 +31,9 @@ pub struct PipelinedWriter {
 }
 
 impl PipelinedWriter {
-    /// Opens an exclusive producer. If the topic has another producer, the error satisfies [`TopicError::is_taken`].
-    pub async fn open(cluster: &Cluster, topic: &str) -> Result<Self, TopicError> {
-        Self::open_as(cluster, topic, ProducerAccessMode::Exclusive).await
-    }
-
-    /// Opens a producer that shares the topic with others.
-    pub async fn open_shared(cluster: &Cluster, topic: &str) -> Result<Self, TopicError> {
-        Self::open_as(cluster, topic, ProducerAccessMode::Shared).await
-    }
-
-    async fn open_as(cluster: &Cluster, topic: &str, mode: ProducerAccessMode) -> Result<Self, TopicError> {
+    /// Opens a producer. If it is exclusive and the topic has another one, the error satisfies
+    /// [`TopicError::is_taken`].
+    pub async fn open(cluster: &Cluster, topic: &str, mode: ProducerAccessMode) -> Result<Self, TopicError> {
         let (connection, name) = open_producer(cluster, topic, mode).await?;
         Ok(Self { connection, topic: topic.to_owned(), name, next: 0, in_flight: VecDeque::new() })
     }
@@ -70,11 +62,6 @@ impl PipelinedWriter {
         self.in_flight.push_back(self.next);
         self.next += 1;
         Ok(())
-    }
-
-    /// Waits until all messages are confirmed, then closes the writer.
-    pub async fn finish(mut self) -> Result<(), TopicError> {
-        self.wait_until_confirmed().await
     }
 
     /// Waits until all messages sent so far are confirmed.
