@@ -21,16 +21,12 @@ pub struct PackResumer<'p> {
     /// The versions of this model that are completely stored in Pulsar.
     published: &'p BTreeSet<u64>,
     head: PackHeaderReader,
-    parts: Vec<Vec<u8>>,
-    layout: Option<PackLayout>,
     message_count: Option<u32>,
-    next: u32,
-    bytes: u64,
-    base_ms: Option<u64>,
+    stored: PartialPack,
 }
 
 /// The messages that an interrupted model publication already stored, and the point at which to resume writing.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct PartialPack {
     /// Position of the first missing message.
     pub next: u32,
@@ -59,12 +55,8 @@ impl<'p> PackResumer<'p> {
             trust,
             published,
             head: PackHeaderReader::default(),
-            parts: Vec::new(),
-            layout: None,
             message_count: None,
-            next: 0,
-            bytes: 0,
-            base_ms: None,
+            stored: PartialPack::default(),
         }
     }
 
@@ -72,25 +64,25 @@ impl<'p> PackResumer<'p> {
     /// different publication.
     pub fn push(&mut self, bytes: &[u8], published_ms: u64) -> Result<(), String> {
         let message = pack::decode(bytes).map_err(|e| e.to_string())?;
-        if message.position != self.next
+        if message.position != self.stored.next
             || *self.message_count.get_or_insert(message.message_count) != message.message_count
         {
             return Err(format!(
                 "its pack has message {} of {} where message {} was expected",
-                message.position, message.message_count, self.next
+                message.position, message.message_count, self.stored.next
             ));
         }
         match message.body {
-            Body::Head(part) if self.layout.is_none() => {
+            Body::Head(part) if self.stored.layout.is_none() => {
                 let head = self.head.push(message.position, part).map_err(|e| e.to_string())?;
-                self.parts.push(bytes.to_vec());
+                self.stored.parts.push(bytes.to_vec());
                 if let Some(head) = head {
-                    self.layout = Some(self.layout_of(&head, message.message_count)?);
-                    self.parts.clear();
+                    self.stored.layout = Some(self.layout_of(&head, message.message_count)?);
+                    self.stored.parts.clear();
                 }
             }
             Body::Piece(piece) => {
-                let layout = self.layout.as_ref().ok_or("its pack has a piece before the end of the header")?;
+                let layout = self.stored.layout.as_ref().ok_or("its pack has a piece before the end of the header")?;
                 let wanted = layout.pieces.get((message.position - layout.heads.min(message.position)) as usize);
                 let wanted: Vec<Hash> = wanted.into_iter().flatten().map(|chunk| chunk.hash).collect();
                 if !piece.chunks().map(|(hash, _)| hash).eq(wanted) {
@@ -102,9 +94,9 @@ impl<'p> PackResumer<'p> {
             }
             Body::Head(_) => return Err("its pack has two headers".to_owned()),
         }
-        self.base_ms.get_or_insert(published_ms.saturating_sub(u64::from(message.position)));
-        self.next += 1;
-        self.bytes += bytes.len() as u64;
+        self.stored.base_ms.get_or_insert(published_ms.saturating_sub(u64::from(message.position)));
+        self.stored.next += 1;
+        self.stored.bytes += bytes.len() as u64;
         Ok(())
     }
 
@@ -129,8 +121,7 @@ impl<'p> PackResumer<'p> {
 
     /// Returns the resume point, after all stored messages have been validated.
     pub fn finish(self) -> PartialPack {
-        let Self { next, bytes, base_ms, layout, parts, .. } = self;
-        PartialPack { next, bytes, base_ms, layout, parts }
+        self.stored
     }
 }
 
