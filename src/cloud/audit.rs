@@ -6,9 +6,12 @@
 
 use std::collections::HashMap;
 
+use prost::encoding::encode_varint;
+
 use super::dedup_cache::DedupCache;
 use super::intervals::{Intervals, Outcome};
 use super::losses::{self, LOSSES_MAX, Loss, REASON_BYTES_MAX};
+use tidegate_common::sys::fields::FieldReader;
 
 /// Maximum number of event streams audited per lane, which bounds memory if a producer invents stream names.
 ///
@@ -213,7 +216,7 @@ impl LaneAudit {
     /// Combines serialized streams into one snapshot and appends it to `out`.
     pub fn join(parts: &[Vec<u8>], out: &mut Vec<u8>) {
         out.push(SNAPSHOT_VERSION);
-        write_varint(out, parts.len() as u64);
+        encode_varint(parts.len() as u64, out);
         parts.iter().for_each(|part| out.extend_from_slice(part));
     }
 
@@ -224,22 +227,22 @@ impl LaneAudit {
     /// Appends a snapshot of all streams to `out`.
     pub fn snapshot(&self, out: &mut Vec<u8>) {
         out.push(SNAPSHOT_VERSION);
-        write_varint(out, self.streams.len() as u64);
+        encode_varint(self.streams.len() as u64, out);
         for stream in &self.streams {
             stream.snapshot(out);
         }
     }
 
     /// Parses the output of [`LaneAudit::snapshot`]. Trailing bytes are an error.
-    pub fn restore(mut bytes: &[u8]) -> Result<Self, SnapshotError> {
-        let (&version, rest) = bytes.split_first().ok_or(SnapshotError)?;
-        bytes = rest;
+    pub fn restore(bytes: &[u8]) -> Result<Self, SnapshotError> {
+        let mut fields = FieldReader(bytes);
+        let version = fields.u8().ok_or(SnapshotError)?;
         if !(1..=SNAPSHOT_VERSION).contains(&version) {
             return Err(SnapshotError);
         }
         let mut audit = Self::default();
-        for _ in 0..read_varint(&mut bytes)? {
-            let stream = StreamAudit::restore(&mut bytes, version)?;
+        for _ in 0..read_varint(&mut fields).ok_or(SnapshotError)? {
+            let stream = StreamAudit::restore(&mut fields, version).ok_or(SnapshotError)?;
             if audit.names.insert(stream.name.clone(), audit.streams.len()).is_some() {
                 return Err(SnapshotError);
             }
@@ -247,7 +250,7 @@ impl LaneAudit {
             audit.intervals += stream.seen.interval_count();
             audit.streams.push(stream);
         }
-        if bytes.is_empty() { Ok(audit) } else { Err(SnapshotError) }
+        if fields.0.is_empty() { Ok(audit) } else { Err(SnapshotError) }
     }
 }
 
@@ -305,121 +308,93 @@ impl StreamAudit {
     }
 
     fn snapshot(&self, out: &mut Vec<u8>) {
-        write_varint(out, self.name.len() as u64);
+        encode_varint(self.name.len() as u64, out);
         out.extend_from_slice(self.name.as_bytes());
         for number in [self.duplicates, self.violations, self.unchecked] {
-            write_varint(out, number);
+            encode_varint(number, out);
         }
         for ms in [self.first_ms, self.last_ms] {
             out.extend_from_slice(&ms.to_le_bytes());
         }
-        write_varint(out, self.highest.len() as u64);
+        encode_varint(self.highest.len() as u64, out);
         for (partition, highest) in &self.highest {
-            write_varint(out, u64::from(*partition));
-            write_varint(out, *highest);
+            encode_varint(u64::from(*partition), out);
+            encode_varint(*highest, out);
         }
-        write_varint(out, self.seen.floor());
-        write_varint(out, self.seen.count());
-        write_varint(out, self.seen.interval_count() as u64);
+        encode_varint(self.seen.floor(), out);
+        encode_varint(self.seen.count(), out);
+        encode_varint(self.seen.interval_count() as u64, out);
         let mut before = self.seen.floor();
         for (start, end) in self.seen.iter() {
-            write_varint(out, start - before);
-            write_varint(out, end - start);
+            encode_varint(start - before, out);
+            encode_varint(end - start, out);
             before = end;
         }
-        write_varint(out, self.losses.len() as u64);
+        encode_varint(self.losses.len() as u64, out);
         for loss in &self.losses {
             for number in [loss.first, loss.last - loss.first, loss.events, loss.reason.len() as u64] {
-                write_varint(out, number);
+                encode_varint(number, out);
             }
             out.extend_from_slice(loss.reason.as_bytes());
         }
     }
 
-    fn restore(bytes: &mut &[u8], version: u8) -> Result<Self, SnapshotError> {
-        let length = usize::try_from(read_varint(bytes)?).map_err(|_| SnapshotError)?;
-        let name = take_bytes(bytes, length)?;
+    fn restore(fields: &mut FieldReader<'_>, version: u8) -> Option<Self> {
         let mut stream = Self {
-            name: std::str::from_utf8(name).map_err(|_| SnapshotError)?.into(),
-            duplicates: read_varint(bytes)?,
-            violations: read_varint(bytes)?,
-            unchecked: read_varint(bytes)?,
-            first_ms: take_ms(bytes)?,
-            last_ms: take_ms(bytes)?,
+            name: read_text(fields)?.into(),
+            duplicates: read_varint(fields)?,
+            violations: read_varint(fields)?,
+            unchecked: read_varint(fields)?,
+            first_ms: i64::from_le_bytes(fields.array()?),
+            last_ms: i64::from_le_bytes(fields.array()?),
             ..Self::default()
         };
-        for _ in 0..read_varint(bytes)? {
-            let partition = u32::try_from(read_varint(bytes)?).map_err(|_| SnapshotError)?;
-            stream.highest.push((partition, read_varint(bytes)?));
+        for _ in 0..read_varint(fields)? {
+            let partition = u32::try_from(read_varint(fields)?).ok()?;
+            stream.highest.push((partition, read_varint(fields)?));
         }
-        let (floor, count, mut left) = (read_varint(bytes)?, read_varint(bytes)?, read_varint(bytes)?);
-        let (mut before, mut damaged) = (floor, false);
-        let intervals = std::iter::from_fn(|| {
-            left = left.checked_sub(1)?;
-            let mut read = || {
-                let start = before.checked_add(read_varint(bytes).ok()?)?;
-                let end = start.checked_add(read_varint(bytes).ok()?)?;
-                before = end;
-                Some((start, end))
-            };
-            let interval = read();
-            damaged |= interval.is_none();
-            interval
-        });
-        stream.seen = Intervals::from_parts(floor, count, intervals).ok_or(SnapshotError)?;
-        if damaged {
-            return Err(SnapshotError);
+        let (floor, count) = (read_varint(fields)?, read_varint(fields)?);
+        let (mut end, mut intervals) = (floor, Vec::new());
+        for _ in 0..read_varint(fields)? {
+            let start = end.checked_add(read_varint(fields)?)?;
+            end = start.checked_add(read_varint(fields)?)?;
+            intervals.push((start, end));
         }
-        let kept = if version == 1 { 0 } else { read_varint(bytes)? };
+        stream.seen = Intervals::from_parts(floor, count, intervals)?;
+        let kept = if version == 1 { 0 } else { read_varint(fields)? };
         if kept > LOSSES_MAX as u64 {
-            return Err(SnapshotError);
+            return None;
         }
-        let losses = (0..kept).map(|_| take_loss(bytes)).collect::<Result<Vec<_>, _>>()?;
+        let losses = (0..kept).map(|_| read_loss(fields)).collect::<Option<Vec<_>>>()?;
         stream.losses = losses::sorted(losses);
-        Ok(stream)
+        Some(stream)
     }
 }
 
-/// Appends `n` in LEB128.
-fn write_varint(out: &mut Vec<u8>, mut n: u64) {
-    while n >= 0x80 {
-        out.push((n & 0x7f) as u8 | 0x80);
-        n >>= 7;
-    }
-    out.push(n as u8);
-}
-
-fn read_varint(bytes: &mut &[u8]) -> Result<u64, SnapshotError> {
+/// Reads a number in LEB128.
+fn read_varint(fields: &mut FieldReader<'_>) -> Option<u64> {
     let mut n = 0u64;
     for shift in (0..64).step_by(7) {
-        let (&byte, rest) = bytes.split_first().ok_or(SnapshotError)?;
-        *bytes = rest;
+        let byte = fields.u8()?;
         n |= u64::from(byte & 0x7f) << shift;
         if byte < 0x80 {
-            return Ok(n);
+            return Some(n);
         }
     }
-    Err(SnapshotError)
+    None
 }
 
-fn take_bytes<'a>(bytes: &mut &'a [u8], length: usize) -> Result<&'a [u8], SnapshotError> {
-    let (head, rest) = bytes.split_at_checked(length).ok_or(SnapshotError)?;
-    *bytes = rest;
-    Ok(head)
+fn read_text<'a>(fields: &mut FieldReader<'a>) -> Option<&'a str> {
+    let length = usize::try_from(read_varint(fields)?).ok()?;
+    std::str::from_utf8(fields.take(length)?).ok()
 }
 
-fn take_loss(bytes: &mut &[u8]) -> Result<Loss, SnapshotError> {
-    let first = read_varint(bytes)?;
-    let last = first.checked_add(read_varint(bytes)?).ok_or(SnapshotError)?;
-    let (events, length) = (read_varint(bytes)?, read_varint(bytes)?);
-    let length = usize::try_from(length).ok().filter(|length| *length <= REASON_BYTES_MAX).ok_or(SnapshotError)?;
-    let reason = std::str::from_utf8(take_bytes(bytes, length)?).map_err(|_| SnapshotError)?;
-    Ok(Loss { first, last, events, reason: reason.into() })
-}
-
-fn take_ms(bytes: &mut &[u8]) -> Result<i64, SnapshotError> {
-    let raw = take_bytes(bytes, 8)?.try_into().map_err(|_| SnapshotError)?;
-    Ok(i64::from_le_bytes(raw))
+fn read_loss(fields: &mut FieldReader<'_>) -> Option<Loss> {
+    let first = read_varint(fields)?;
+    let last = first.checked_add(read_varint(fields)?)?;
+    let events = read_varint(fields)?;
+    let reason = read_text(fields).filter(|reason| reason.len() <= REASON_BYTES_MAX)?;
+    Some(Loss { first, last, events, reason: reason.into() })
 }
 
 #[cfg(test)]
