@@ -7,8 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use super::files::{FilesError, LaneFiles};
-use super::state::StateError;
+use super::files::{FilesError, LaneFiles, failed, read_state};
 use super::{CommitStats, Event, LaneSink, OpenOutcome, SinkError, state};
 use crate::checkpoint::Checkpoint;
 use tidegate_common::sys::clock::Clock;
@@ -57,22 +56,14 @@ impl LaneLock {
 pub fn open(config: &FilesSink, lane_lock: &LaneLock, lane: &str, clock: &Clock) -> Result<OpenOutcome, SinkError> {
     let dir = &config.dir.join(lane);
     let path = dir.join(state::FILE);
-    let cannot = |action, path: &Path| {
-        let path = path.to_owned();
-        move |source| FilesError::Io { action, path, source }
-    };
     let restore = |snapshot: Option<Vec<u8>>| {
         let checkpoint = snapshot.map_or_else(|| Ok(Checkpoint::default()), |snapshot| Checkpoint::restore(&snapshot));
         let wrong = |e| format!("cannot be loaded ({e}), so run the Tidegate version that wrote it if possible");
         checkpoint.map_err(|e| FilesError::State { path: path.clone(), reason: wrong(e) })
     };
-    files::create_dir_durable(dir).map_err(cannot("cannot create directory", dir))?;
-    if !lane_lock.try_acquire(dir).map_err(cannot("cannot lock", dir))? {
-        let kept = match state::read(dir) {
-            Ok(kept) => kept.map(|(_, snapshot)| snapshot).filter(|snapshot| !snapshot.is_empty()),
-            Err(StateError::Io(e)) => return Err(cannot("cannot read", &path)(e).into()),
-            Err(e @ StateError::Damaged(_)) => return Err(FilesError::State { path, reason: e.to_string() }.into()),
-        };
+    files::create_dir_durable(dir).map_err(failed("cannot create directory", dir))?;
+    if !lane_lock.try_acquire(dir).map_err(failed("cannot lock", dir))? {
+        let (_, kept) = read_state(dir)?;
         return Ok(OpenOutcome::OwnedByOther(restore(kept)?));
     }
     let (files, snapshot) = LaneFiles::open(config, lane, clock)?;

@@ -77,15 +77,8 @@ impl LaneFiles {
     pub fn open(config: &FilesSink, lane: &str, clock: &Clock) -> Result<(Self, Option<Vec<u8>>), FilesError> {
         let dir = config.dir.join(lane);
         files::create_dir_durable(&dir).map_err(failed("cannot create directory", &dir))?;
-        let (state, snapshot, has_state) = match state::read(&dir) {
-            // An empty snapshot is the initial state written below, with no commit since.
-            Ok(Some((state, snapshot))) => (state, Some(snapshot).filter(|s| !s.is_empty()), true),
-            Ok(None) => (FileSinkState::default(), None, false),
-            Err(StateError::Io(e)) => return Err(failed("cannot read", &dir.join(state::FILE))(e)),
-            Err(e @ StateError::Damaged(_)) => {
-                return Err(FilesError::State { path: dir.join(state::FILE), reason: e.to_string() });
-            }
-        };
+        let (state, snapshot) = read_state(&dir)?;
+        let (has_state, state) = (state.is_some(), state.unwrap_or_default());
         let encoder = encoder(config.level).map_err(failed("cannot set up compression for", &dir))?;
         let (config, clock) = (config.clone(), clock.clone());
         let out = Vec::with_capacity(OUT_BYTES);
@@ -273,6 +266,18 @@ pub fn completed(dir: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
+/// Reads the state file in `dir`, if there is one, and the snapshot of its last commit, if there was one.
+pub(super) fn read_state(dir: &Path) -> Result<(Option<FileSinkState>, Option<Vec<u8>>), FilesError> {
+    let path = dir.join(state::FILE);
+    match state::read(dir) {
+        // An empty snapshot is the initial state that `LaneFiles::open` writes, with no commit since.
+        Ok(Some((state, snapshot))) => Ok((Some(state), Some(snapshot).filter(|s| !s.is_empty()))),
+        Ok(None) => Ok((None, None)),
+        Err(StateError::Io(source)) => Err(FilesError::Io { action: "cannot read", path, source }),
+        Err(e @ StateError::Damaged(_)) => Err(FilesError::State { path, reason: e.to_string() }),
+    }
+}
+
 fn encoder(level: i32) -> io::Result<Encoder<'static>> {
     let mut encoder = Encoder::new(level)?;
     // Frame checksums let readers detect a corrupted file.
@@ -285,7 +290,7 @@ fn number_of(name: &str) -> Option<u64> {
     name.split_once(EXTENSION)?.0.rsplit('-').next()?.parse().ok()
 }
 
-fn failed<'a>(action: &'static str, path: &'a Path) -> impl Fn(io::Error) -> FilesError + 'a {
+pub(super) fn failed<'a>(action: &'static str, path: &'a Path) -> impl Fn(io::Error) -> FilesError + 'a {
     move |source| FilesError::Io { action, path: path.to_owned(), source }
 }
 
