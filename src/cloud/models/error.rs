@@ -78,15 +78,6 @@ pub enum PublishError {
     NotReadBack,
 }
 
-/// Whether a failed publication is worth retrying.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ErrorClass {
-    /// The same upload can never succeed.
-    Permanent,
-    /// The same upload may succeed later.
-    Transient,
-}
-
 impl PublishError {
     /// Returns a machine-readable reason code, also used as a metric label.
     pub fn code(&self) -> &'static str {
@@ -112,17 +103,18 @@ impl PublishError {
         }
     }
 
-    pub fn class(&self) -> ErrorClass {
-        match self {
+    /// Returns whether the same upload may succeed later.
+    pub fn is_transient(&self) -> bool {
+        matches!(
+            self,
             Self::Busy
-            | Self::Disk(_)
-            | Self::Catalog(_)
-            | Self::Pulsar(_)
-            | Self::Write(_)
-            | Self::NotReadBack
-            | Self::Message { .. } => ErrorClass::Transient,
-            _ => ErrorClass::Permanent,
-        }
+                | Self::Disk(_)
+                | Self::Catalog(_)
+                | Self::Pulsar(_)
+                | Self::Write(_)
+                | Self::NotReadBack
+                | Self::Message { .. }
+        )
     }
 }
 

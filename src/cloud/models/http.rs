@@ -12,7 +12,7 @@ use warp::reply::Response;
 use super::catalog::CatalogRejection;
 use super::publish::PublishResult;
 use super::upload::{UploadError, UploadReader};
-use super::{ErrorClass, Models, PublishError};
+use super::{Models, PublishError};
 use crate::api::response::{Problem, json, json_with_summary};
 use crate::api::{AuthorizedRequest, no_handler};
 use crate::control::http::{self as orders, not_found, read};
@@ -178,7 +178,7 @@ fn problem(error: &PublishError) -> Problem {
         | PublishError::CannotResume { .. } => StatusCode::CONFLICT,
         PublishError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
         PublishError::NotReadBack => StatusCode::ACCEPTED,
-        _ if error.class() == ErrorClass::Transient => StatusCode::SERVICE_UNAVAILABLE,
+        _ if error.is_transient() => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::UNPROCESSABLE_ENTITY,
     };
     Problem::new(status, format!("{}: {error}", error.code()))

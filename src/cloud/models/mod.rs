@@ -31,7 +31,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
 
 use self::catalog::{Catalog, CatalogRejection, Version};
-pub use self::error::{ErrorClass, PublishError};
+pub use self::error::PublishError;
 use self::metrics::CatalogMetrics;
 use super::control::Control;
 use super::control::wire::{self, Cluster, Entry, OutgoingMessage, ReadBackWriter, TopicError, TopicEvent, Writer};

@@ -28,7 +28,7 @@ use self::assembler::{Step, UpdateAssembler, UpdatePart};
 use self::source::SourceError;
 use super::publish::PublishResult;
 use super::upload::anonymous_file;
-use super::{ErrorClass, Models, PublishError};
+use super::{Models, PublishError};
 use crate::control::wire::{Consumer, EntryId, OutgoingMessage, TopicError, Writer};
 use crate::unpack;
 use tidegate_common::event::Timestamp;
@@ -303,7 +303,7 @@ impl UpdateSession {
         let (mut backoff, mut logged) = (Backoff::default(), None);
         loop {
             match attempt().await {
-                Err(e) if e.class() == ErrorClass::Transient => {
+                Err(e) if e.is_transient() => {
                     let why = e.to_string();
                     if logged.as_ref() != Some(&why) {
                         tracing::warn!(reason = why, "cannot publish a model update; retrying");
