@@ -354,12 +354,6 @@ impl Control {
         u64::try_from(self.0.clock.unix_ms()).unwrap_or(0)
     }
 
-    fn update_topic(&self, which: usize, change: impl FnOnce(&mut TopicProgress)) {
-        if let Some(topic) = self.lock().topics.get_mut(which) {
-            change(topic);
-        }
-    }
-
     fn caught_up(&self, which: usize) {
         let mut shared = self.lock();
         let rollouts = &shared.state.rollouts;
@@ -378,14 +372,14 @@ impl Control {
     }
 
     fn set_problem(&self, which: usize, why: String) {
-        self.update_topic(which, |topic| {
-            topic.is_current = false;
-            // Log each distinct reason once, because the reader retries every few seconds.
-            if topic.problem.as_ref() != Some(&why) {
-                tracing::warn!(reason = why, "cannot read a control topic; retrying");
-                topic.problem = Some(why);
-            }
-        });
+        let mut shared = self.lock();
+        let Some(topic) = shared.topics.get_mut(which) else { return };
+        topic.is_current = false;
+        // Log each distinct reason once, because the reader retries every few seconds.
+        if topic.problem.as_ref() != Some(&why) {
+            tracing::warn!(reason = why, "cannot read a control topic; retrying");
+            topic.problem = Some(why);
+        }
     }
 
     fn handle_event(&self, entry: Entry) {
@@ -453,12 +447,8 @@ impl Control {
         }
     }
 
-    /// Appends an event to the rollout log, waits until it is read back, and returns its result.
-    async fn append(&self, by: Author, what: EventKind) -> Result<ApplyResult, AppendError> {
-        self.append_at(self.now_ms(), by, what).await
-    }
-
-    /// Appends an event with timestamp `at_ms`. If the log is empty, writes its start event first.
+    /// Appends an event with timestamp `at_ms` to the rollout log, waits until it is read back, and returns its result.
+    /// If the log is empty, writes its start event first.
     async fn append_at(&self, at_ms: u64, by: Author, what: EventKind) -> Result<ApplyResult, AppendError> {
         if self.with(|state| state.rollouts.index()) == 0 {
             // If two processes race here, the second start event is rejected.

@@ -512,7 +512,7 @@ impl Control {
         by: &str,
         what: EventKind,
     ) -> Result<Result<(), EventRejection>, RequestError> {
-        Ok(self.append(Author::Operator { name: by.to_owned() }, what).await?.result)
+        Ok(self.append_at(self.now_ms(), Author::Operator { name: by.to_owned() }, what).await?.result)
     }
 
     /// Waits briefly for a condition to hold, because another process may have just stored the same operator's previous

@@ -10,7 +10,7 @@ use super::gate_monitor::measurements;
 use super::history::{Change, HistoryEntry};
 use super::node_filter::NodeFilter;
 use super::number_conflicts::{ConflictGroup, NumberConflict};
-use super::state::{ControlState, artifact};
+use super::state::{ControlState, artifact, target};
 use crate::rollout::{Assignment, Audience, NodeId, Progress, RolloutId, RolloutPlan, TargetDigest as Target, Verdict};
 use tidegate_common::event::Timestamp;
 use tidegate_fleet::artifact::model::ModelName;
@@ -42,11 +42,6 @@ pub struct NamedDocument {
 impl NamedDocument {
     fn of(state: &ControlState, target: Option<Target>) -> Self {
         Self { sha256: target.map(artifact), version: state.version_of(target) }
-    }
-
-    fn running(state: &ControlState, running: &RunningConfig) -> Self {
-        let version = running.sha256.and_then(|sha256| state.documents.get(sha256)).map(|known| known.version);
-        Self { sha256: running.sha256, version }
     }
 }
 
@@ -186,7 +181,7 @@ impl NodeView {
         let assigned = state.rollouts.assignment(node);
         let running = |running: &RunningConfig| RunningView {
             number: running.number,
-            document: NamedDocument::running(state, running),
+            document: NamedDocument::of(state, running.sha256.map(target)),
         };
         let accepted = seen.and_then(|seen| seen.accepted).map(|(accepted, _)| accepted);
         let is_past = accepted.is_some_and(|accepted| accepted.epoch < state.documents.trust().epoch());
