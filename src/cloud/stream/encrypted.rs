@@ -4,13 +4,12 @@
 use std::collections::VecDeque;
 use std::io;
 
-use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use super::Subscription;
-use super::socket::{STALL_MAX, close_frame};
-use tidegate_common::websocket::{FrameBuf, FrameDecoder};
+use super::socket::{STALL_MAX, close_frame, handle_input};
+use tidegate_common::websocket::FrameDecoder;
 
 /// Sends the events of `feed` over `stream` until the subscription or the connection ends.
 pub async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, mut feed: Subscription) {
@@ -30,12 +29,7 @@ async fn run(stream: impl AsyncRead + AsyncWrite + Unpin, feed: &mut Subscriptio
             more = feed.fill(&mut out) => is_open = more,
             read = input.read(&mut buffer) => {
                 let read = read?;
-                let (answer, stays) = match reader.feed(&mut buffer[..read]) {
-                    Ok(fed) => (fed.reply, !fed.closed),
-                    Err(fault) => (Some(FrameBuf::close_for_error(fault)), false),
-                };
-                out.extend(answer.map(|small| Bytes::copy_from_slice(small.remaining())));
-                is_connected = read > 0 && stays;
+                is_connected = handle_input(&mut reader, &mut buffer[..read], &mut out) && read > 0;
             }
         }
         if !is_open {

@@ -59,7 +59,7 @@ struct SocketSubscriber {
 
 impl SocketSubscriber {
     async fn run(&mut self, mut early: Vec<u8>) -> io::Result<()> {
-        let mut is_connected = self.handle_input(&mut early);
+        let mut is_connected = handle_input(&mut self.reader, &mut early, &mut self.out);
         self.write().await?;
         while is_connected {
             let mut is_open = true;
@@ -84,19 +84,10 @@ impl SocketSubscriber {
         let mut buffer = [0; 1024];
         match self.stream.try_read(&mut buffer) {
             Ok(0) => Ok(false),
-            Ok(n) => Ok(self.handle_input(&mut buffer[..n])),
+            Ok(n) => Ok(handle_input(&mut self.reader, &mut buffer[..n], &mut self.out)),
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(true),
             Err(e) => Err(e),
         }
-    }
-
-    fn handle_input(&mut self, input: &mut [u8]) -> bool {
-        let (answer, is_open) = match self.reader.feed(input) {
-            Ok(fed) => (fed.reply, !fed.closed),
-            Err(fault) => (Some(FrameBuf::close_for_error(fault)), false),
-        };
-        self.out.extend(answer.as_ref().map(bytes));
-        is_open
     }
 
     async fn write(&mut self) -> io::Result<()> {
@@ -145,6 +136,16 @@ pub(super) fn close_frame(feed: &Subscription) -> Bytes {
         (false, false) => (CloseCode::Policy, "the subscriber is too slow; use a filter"),
     };
     bytes(&FrameBuf::close_with(why, text))
+}
+
+/// Decodes what the subscriber sent and queues the reply in `out`. Returns whether the connection stays open.
+pub(super) fn handle_input(reader: &mut FrameDecoder, input: &mut [u8], out: &mut VecDeque<Bytes>) -> bool {
+    let (answer, is_open) = match reader.feed(input) {
+        Ok(fed) => (fed.reply, !fed.closed),
+        Err(fault) => (Some(FrameBuf::close_for_error(fault)), false),
+    };
+    out.extend(answer.as_ref().map(bytes));
+    is_open
 }
 
 fn bytes(small: &FrameBuf) -> Bytes {
