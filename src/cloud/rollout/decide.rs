@@ -20,17 +20,6 @@ impl Rollouts {
         };
         self.active().filter_map(one).collect()
     }
-
-    /// Returns the time at which the leader next needs to call [`Rollouts::decide`], unless an event arrives first.
-    pub fn next_decision_ms(&self) -> Option<UnixMs> {
-        let due = |r: &Rollout| match r.is_past_threshold() || (r.needs_soak_start() && r.soaked_at_ms().is_none()) {
-            true => Some(0),
-            false => r.soaked_at_ms().filter(|_| r.can_advance()),
-        };
-        let running = self.active().filter(|(_, r)| r.stage == Stage::Running && r.paused.is_none());
-        let drafts = self.active().filter(|(_, r)| r.stage == Stage::Draft).map(|(_, r)| draft_ends_ms(r));
-        running.filter_map(|(_, r)| due(r)).chain(drafts).min()
-    }
 }
 
 fn draft_ends_ms(draft: &Rollout) -> UnixMs {

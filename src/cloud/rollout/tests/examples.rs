@@ -73,7 +73,6 @@ fn waves_follow_one_another_when_enough_have_succeeded_for_long_enough() {
         assert_eq!(state.decide(now), []);
         report(&mut state, now, usize::MAX, Verdict::Success);
         assert_eq!(state.decide(now + 10 * MINUTE - 1), []);
-        assert_eq!(state.next_decision_ms(), Some(now + 10 * MINUTE));
         let next = EventKind::Advanced { rollout: rollout(0), wave };
         assert_eq!(state.decide(now + 10 * MINUTE).first(), Some(&next));
         assert_eq!(lead(&mut state, now + MINUTE, next.clone()), Err(EventRejection::NotYet(rollout(0))));
@@ -325,7 +324,6 @@ fn a_draft_that_nobody_starts_is_ended_after_a_day_and_nobody_joins_it() {
     operator(&mut state, created).unwrap();
     assert_eq!((state.to_join(&node(1), &[]), state.has_audience()), (None, false));
     assert_eq!(state.decide(MINUTE + DRAFT_MS_MAX - 1), []);
-    assert_eq!(state.next_decision_ms(), Some(MINUTE + DRAFT_MS_MAX));
     let decided = state.decide(MINUTE + DRAFT_MS_MAX).remove(0);
     assert!(matches!(decided, EventKind::Aborted { .. }));
     assert_eq!(lead(&mut state, MINUTE + DRAFT_MS_MAX, decided), Ok(0));
