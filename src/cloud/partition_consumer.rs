@@ -17,14 +17,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pulsar::message::proto::CommandSubscribe;
-use pulsar::message::proto::command_subscribe::{InitialPosition, SubType};
+use pulsar::message::proto::command_subscribe::InitialPosition;
 use tidegate_pulsar::wire::{EntryError, Payload};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::contiguity::ContiguityTracker;
-use super::control::wire::{Cluster, Consumer, ConsumerDriver, EntryId, RawEntry};
+use super::control::wire::{Cluster, Consumer, ConsumerDriver, EntryId, RawEntry, failover};
 use super::gap_reader::{self, GapError, GapReader};
 use super::lane_monitor::LaneMonitor;
 use super::lane_writer::{Acks, MessageChunk, Position, ReceivedMessage};
@@ -200,30 +200,18 @@ impl PartitionConsumer {
     }
 
     async fn subscribe(&self) -> Result<(Consumer, ConsumerDriver), ConsumeError> {
-        let (subscription, subscribe) = match self.lane.purpose {
-            Purpose::Store(priority) => {
-                let begin = Some(InitialPosition::Earliest as i32);
-                let subscribe = CommandSubscribe {
-                    durable: Some(true),
-                    initial_position: begin,
-                    priority_level: Some(priority),
-                    ..CommandSubscribe::default()
-                };
-                (self.lane.pulsar.subscription.clone(), subscribe)
-            }
-            Purpose::LiveStream => {
-                let begin = Some(InitialPosition::Latest as i32);
-                let subscribe =
-                    CommandSubscribe { durable: Some(false), initial_position: begin, ..CommandSubscribe::default() };
-                (format!("tidegate-show-{}", random::hex16()), subscribe)
-            }
+        let subscribe = match self.lane.purpose {
+            Purpose::Store(priority) => CommandSubscribe {
+                priority_level: Some(priority),
+                ..failover(&self.lane.pulsar.subscription, "tidegate")
+            },
+            Purpose::LiveStream => CommandSubscribe {
+                durable: Some(false),
+                initial_position: Some(InitialPosition::Latest as i32),
+                ..failover(&format!("tidegate-show-{}", random::hex16()), "tidegate")
+            },
         };
-        let subscribe = CommandSubscribe {
-            subscription: subscription.clone(),
-            sub_type: SubType::Failover as i32,
-            consumer_name: Some(format!("tidegate-{}", random::hex16())),
-            ..subscribe
-        };
+        let subscription = subscribe.subscription.clone();
         let subscribed =
             async { Consumer::open(&Cluster::of(&self.lane.pulsar)?, &self.topic, subscribe, PERMITS).await };
         subscribed.await.map_err(|e| ConsumeError::Subscribe {

@@ -17,8 +17,6 @@ use std::fs::File;
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use pulsar::message::proto::CommandSubscribe;
-use pulsar::message::proto::command_subscribe::{InitialPosition, SubType};
 use serde_json::json;
 use tidegate_pulsar::wire::{EntryError, Payload};
 use tokio::time::timeout;
@@ -29,11 +27,10 @@ use self::source::SourceError;
 use super::publish::PublishResult;
 use super::upload::anonymous_file;
 use super::{Models, PublishError};
-use crate::control::wire::{Consumer, EntryId, OutgoingMessage, TopicError, Writer};
+use crate::control::wire::{Consumer, EntryId, OutgoingMessage, TopicError, Writer, failover};
 use crate::unpack;
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::backoff::Backoff;
-use tidegate_common::sys::random;
 use tidegate_fleet::manifest::SignedManifest;
 use tidegate_pulsar::names;
 
@@ -127,14 +124,7 @@ struct UpdateSession {
 
 impl UpdateSession {
     async fn run(mut self, subscription: &str, backoff: &mut Backoff) -> Result<(), TopicError> {
-        let subscribe = CommandSubscribe {
-            subscription: subscription.to_owned(),
-            sub_type: SubType::Failover as i32,
-            consumer_name: Some(format!("tidegate-{}", random::hex16())),
-            durable: Some(true),
-            initial_position: Some(InitialPosition::Earliest as i32),
-            ..CommandSubscribe::default()
-        };
+        let subscribe = failover(subscription, "tidegate");
         let inner = &self.models.0;
         let topic = names::updates_topic(&inner.tenant);
         let (mut consumer, driver) = Consumer::open(&inner.cluster, &topic, subscribe, PERMITS).await?;

@@ -19,7 +19,7 @@ pub use fanout_writer::{FanoutWriter, OutgoingMessage, SendError};
 pub use leader_election::{LeaderElection, LeaderLease};
 pub use pipelined_writer::PipelinedWriter;
 pub use read_back::{READ_BACK_MAX, ReadBackWriter};
-pub use reader::{Entry, EntryId, Start, TopicEvent, UNNAMED, fetch, tail, unacknowledged};
+pub use reader::{Entry, EntryId, Start, TopicEvent, UNNAMED, failover, fetch, tail, unacknowledged};
 pub use topic::{Cluster, RawEntry, TopicError};
 pub use topic_range::{TopicRange, newest, read_all};
 pub use writer::{WriteError, Writer};

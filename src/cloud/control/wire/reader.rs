@@ -273,6 +273,19 @@ async fn subscribe(connection: &mut Connection, topic: &str, start: Start) -> Re
     requests::subscribed(&connection.broker, topic, answer)
 }
 
+/// Returns the request for the durable Failover subscription `name`, which starts at the oldest message if it is new.
+/// The consumer's name is `prefix` with a random suffix.
+pub fn failover(name: &str, prefix: &str) -> CommandSubscribe {
+    CommandSubscribe {
+        subscription: name.to_owned(),
+        sub_type: SubType::Failover as i32,
+        consumer_name: Some(format!("{prefix}-{}", random::hex16())),
+        durable: Some(true),
+        initial_position: Some(InitialPosition::Earliest as i32),
+        ..CommandSubscribe::default()
+    }
+}
+
 /// Returns the first position that the Failover subscription `name` has not acknowledged, which may not exist yet.
 /// Returns `None` if the broker cannot tell right now.
 ///
@@ -280,15 +293,7 @@ async fn subscribe(connection: &mut Connection, topic: &str, start: Start) -> Re
 /// 4.0.7, `AbstractDispatcherSingleActiveConsumer.pickAndScheduleActiveConsumer`).
 pub async fn unacknowledged(cluster: &Cluster, topic: &str, name: &str) -> Result<Option<EntryId>, TopicError> {
     let mut connection = Box::pin(cluster.connect_to(topic)).await?;
-    let observer = CommandSubscribe {
-        subscription: name.to_owned(),
-        sub_type: SubType::Failover as i32,
-        consumer_name: Some(format!("tidegate-looks-{}", random::hex16())),
-        priority_level: Some(i32::MAX),
-        durable: Some(true),
-        initial_position: Some(InitialPosition::Earliest as i32),
-        ..CommandSubscribe::default()
-    };
+    let observer = CommandSubscribe { priority_level: Some(i32::MAX), ..failover(name, "tidegate-looks") };
     start_subscription(&mut connection, topic, observer).await?;
     let acknowledged =
         last_message(&mut connection, topic).await?.and_then(|found| found.consumer_mark_delete_position);
