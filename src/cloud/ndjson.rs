@@ -107,6 +107,15 @@ impl<'a> Attributes<'a> {
             out.extend_from_slice(b",\"late\":true");
         }
         let content_type = self.content_type.filter(|kind| *kind != "application/json");
+        self.write_optional(out, content_type, payload, self.position().is_some());
+        if let Some(comma) = out.get_mut(start) {
+            *comma = b'{';
+            out.push(b'}');
+        }
+    }
+
+    /// Appends the fields that are left out when the event does not have them.
+    fn write_optional(&self, out: &mut Vec<u8>, content_type: Option<&str>, payload: &Payload, is_ours: bool) {
         for (name, value) in [("datacontenttype", content_type), ("dataschema", self.dataschema)] {
             if value.is_some() {
                 key(out, name);
@@ -114,11 +123,7 @@ impl<'a> Attributes<'a> {
             }
         }
         if self.others > 0 {
-            write_extensions(out, payload, self.position().is_some());
-        }
-        if let Some(comma) = out.get_mut(start) {
-            *comma = b'{';
-            out.push(b'}');
+            write_extensions(out, payload, is_ours);
         }
     }
 }
@@ -149,15 +154,7 @@ pub fn write(out: &mut Vec<u8>, origin: EventOrigin<'_>, attributes: &Attributes
         None => string(out, &broker_time(payload).to_string()),
     }
     out.extend_from_slice(if attributes.late { b",\"late\":true" } else { b",\"late\":false" });
-    for (name, value) in [("datacontenttype", attributes.content_type), ("dataschema", attributes.dataschema)] {
-        if value.is_some() {
-            key(out, name);
-            optional(out, value);
-        }
-    }
-    if attributes.others > 0 {
-        write_extensions(out, payload, origin.stream.is_some());
-    }
+    attributes.write_optional(out, attributes.content_type, payload, origin.stream.is_some());
     let data_at = out.len();
     data(out, attributes.content_type, &payload.data);
     out.extend_from_slice(b"}\n");
