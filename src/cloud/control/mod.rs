@@ -318,10 +318,7 @@ impl Control {
         tasks.spawn_contained("control leader election", lead.run(stop, has, waits));
         tasks.spawn_contained("controller", controller::run(self.clone(), holds.clone(), tasks.stopping().clone()));
         tasks.spawn_contained("control pins", key_pinning::run(self.clone(), tasks.stopping().clone()));
-        tasks.spawn_contained(
-            "control sender",
-            sender::run(self.clone(), self.0.inboxes.clone(), tasks.stopping().clone()),
-        );
+        tasks.spawn_contained("control sender", sender::run(self.clone(), tasks.stopping().clone()));
     }
 
     fn lock(&self) -> MutexGuard<'_, SharedState> {

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::documents::EnvelopeLocation;
 use super::inbox_retries::InboxRetryQueue;
 use super::state::artifact;
-use super::wire::{self, FanoutWriter, OutgoingMessage, SendError};
+use super::wire::{self, OutgoingMessage, SendError};
 use super::{Control, SharedState};
 use crate::rollout::{self, NodeId};
 use tidegate_common::event::Timestamp;
@@ -40,8 +40,8 @@ const FETCH_FAILURE_TTL: Duration = Duration::from_secs(3);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Sends assignments to the gateways' inbox topics while this process is the leader, until `stop` is canceled.
-pub async fn run(control: Control, inboxes: FanoutWriter, stop: CancellationToken) {
-    let mut sender = Sender::new(control, inboxes);
+pub async fn run(control: Control, stop: CancellationToken) {
+    let mut sender = Sender::new(control);
     let mut flights = FuturesUnordered::new();
     while !stop.is_cancelled() {
         while let Some(node) = sender.next() {
@@ -64,13 +64,9 @@ struct Sender {
 }
 
 impl Sender {
-    fn new(control: Control, inboxes: FanoutWriter) -> Self {
-        let work = InboxWriter {
-            control,
-            inboxes,
-            memory: Arc::new(Semaphore::new(MEMORY_BUDGET_KIB)),
-            fetching: Arc::default(),
-        };
+    fn new(control: Control) -> Self {
+        let work =
+            InboxWriter { control, memory: Arc::new(Semaphore::new(MEMORY_BUDGET_KIB)), fetching: Arc::default() };
         Self { work, in_flight: BTreeSet::new(), retries: InboxRetryQueue::default(), last_logged: None }
     }
 
@@ -142,7 +138,6 @@ impl Sender {
 #[derive(Clone)]
 struct InboxWriter {
     control: Control,
-    inboxes: FanoutWriter,
     memory: Arc<Semaphore>,
     /// Locked during a document fetch. Holds the most recent fetch failure.
     fetching: Arc<tokio::sync::Mutex<Option<(Sha256Digest, Instant, String)>>>,
@@ -168,7 +163,7 @@ impl InboxWriter {
             let now = shared.state.rollouts.assignment(node).map(|assigned| assigned.number);
             shared.may_send() && now == Some(number)
         };
-        self.inboxes.send(&topic, &message, is_due).await
+        self.control.0.inboxes.send(&topic, &message, is_due).await
     }
 
     async fn message(&self, node: &NodeId) -> Result<Option<(u64, OutgoingMessage)>, String> {
@@ -304,7 +299,7 @@ mod tests {
     async fn who_has_lost_the_lead_shows_no_inboxes_that_wait() {
         let (config, metrics) = (CloudConfig::default(), Metrics::default());
         let control = Control::start(&Tasks::new(), &config, Default::default(), &Clock::system(), &metrics).unwrap();
-        let mut sender = Sender::new(control.clone(), control.0.inboxes.clone());
+        let mut sender = Sender::new(control.clone());
         control.lock().is_leader = true;
         sender.handle_result(NodeId::from("press-7"), Err(SendError::Link("the broker is away".to_owned())));
         assert_eq!(control.0.metrics.waiting.get(), 1);
