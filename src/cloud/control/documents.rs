@@ -59,6 +59,7 @@ pub enum EnvelopeLocation {
 
 /// Index of the signed configuration documents and trusted keys published to a Pulsar topic. Every process that has
 /// read to the same position has the same state.
+#[derive(Default)]
 pub struct Documents {
     trust: TrustStore,
     keyring: Option<Envelope>,
@@ -91,14 +92,7 @@ pub struct UploadInfo {
 impl Documents {
     /// Creates an empty index that accepts documents and keyrings signed by the keys in `trust`.
     pub fn new(trust: TrustStore) -> Self {
-        Self {
-            trust,
-            keyring: None,
-            known: BTreeMap::new(),
-            order: VecDeque::new(),
-            cached: VecDeque::new(),
-            cached_bytes: 0,
-        }
+        Self { trust, ..Self::default() }
     }
 
     /// Adds the next message of the topic, a signed document or keyring, to the index. Verifies it by the same rules as

@@ -19,7 +19,7 @@ pub const CHANGES_MAX: usize = 8;
 const NAMED_MAX: usize = 20;
 
 /// One entry of the rollout history: a change made by an operator, or an automatic decision of the rollout controller.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistoryEntry {
     /// Index of the event in the rollout log.
     pub index: u64,
@@ -195,19 +195,8 @@ impl HistoryEntry {
             Author::Controller { epoch, name } => format!("controller {name} ({epoch})"),
             Author::Operator { name } => name.clone(),
         };
-        let mut line = Self {
-            index,
-            at_ms: event.at_ms,
-            by,
-            what: "",
-            rollout: None,
-            target: None,
-            wave: None,
-            reason: String::new(),
-            nodes: 0,
-            named: Vec::new(),
-            rejection: result.as_ref().err().map(ToString::to_string),
-        };
+        let rejection = result.as_ref().err().map(ToString::to_string);
+        let mut line = Self { index, at_ms: event.at_ms, by, rejection, ..Self::default() };
         line.describe(&event.what);
         line
     }

@@ -118,6 +118,7 @@ struct Inner {
     command_locks: [tokio::sync::Mutex<()>; COMMAND_LOCKS],
 }
 
+#[derive(Default)]
 struct SharedState {
     state: ControlState,
     topics: [TopicProgress; 4],
@@ -203,14 +204,7 @@ impl Control {
         tasks.spawn_contained("control keys", keys_work);
         tasks.spawn_contained("control log", log_work);
         tasks.spawn_contained("control documents", documents_work);
-        let shared = SharedState {
-            state: ControlState::new(trust),
-            topics: Default::default(),
-            is_leader: false,
-            term: None,
-            election_problem: None,
-            rejection_logged_at: HashMap::new(),
-        };
+        let shared = SharedState { state: ControlState::new(trust), ..SharedState::default() };
         let inboxes = FanoutWriter::new(tasks, cluster.clone(), clock.clone());
         let this = Self(Arc::new(Inner {
             config: control.clone(),

@@ -145,27 +145,23 @@ struct ResolvedNodes {
 
 /// Request body of `POST /v1/rollouts/{id}/{action}`.
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, default)]
 pub struct RolloutActionRequest {
-    #[serde(default)]
     pub reason: String,
     /// Zero-based wave to approve or promote. Defaults to the next wave for approval, and to the current one for
     /// promotion.
-    #[serde(default)]
     pub wave: Option<usize>,
     /// The groups whose new nodes should no longer be added to the rollout. Empty means all nodes. Used only when
     /// closing a rollout.
-    #[serde(default)]
     pub groups: Vec<String>,
 }
 
 /// Request body of `POST /v1/log/raise`.
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, default)]
 pub struct RenumberRequest {
     /// New assignment numbers will be above this value. Defaults to the highest number that a gateway reports as
     /// accepted.
-    #[serde(default)]
     pub to: Option<u64>,
 }
 

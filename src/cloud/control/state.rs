@@ -18,6 +18,7 @@ use tidegate_fleet::report::{GatewayReport, LostEvents, REPORT_BYTES_MAX, Report
 use tidegate_pulsar::names::Stream;
 
 /// The control plane's state, as read from the control topics.
+#[derive(Default)]
 pub struct ControlState {
     /// All rollouts and every node's assignment.
     pub rollouts: Rollouts,
@@ -47,17 +48,7 @@ pub struct ApplyResult {
 impl ControlState {
     /// Creates an empty state that accepts documents and keyrings signed by the keys in `trust`.
     pub fn new(trust: TrustStore) -> Self {
-        Self {
-            rollouts: Rollouts::default(),
-            history: History::default(),
-            documents: Documents::new(trust),
-            fleet: Fleet::default(),
-            keys: Keys::default(),
-            lost: BTreeMap::new(),
-            to_send: BTreeSet::new(),
-            aborted_ms: 0,
-            unknown_event: None,
-        }
+        Self { documents: Documents::new(trust), ..Self::default() }
     }
 
     /// Applies the next message of the rollout log. Even an unreadable message takes an index, so that all processes
