@@ -107,10 +107,7 @@ pub async fn run(setup: LaneSetup) -> Result<(), std::convert::Infallible> {
                 backoff.after_failure(random::bits())
             }
         };
-        tokio::select! {
-            () = stopping.cancelled() => {}
-            () = tokio::time::sleep(wait) => {}
-        }
+        stopping.run_until_cancelled(tokio::time::sleep(wait)).await;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@
 use std::fmt::Write as _;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -310,10 +310,6 @@ impl LaneSink for Table {
 
     fn is_full(&self) -> bool {
         self.ends.len() >= self.server.config.batch as usize
-    }
-
-    fn due(&self) -> Option<Instant> {
-        None
     }
 
     /// Returns the lane's checkpoint if another process has written a newer one. Before this process can commit again,

@@ -105,7 +105,9 @@ pub trait LaneSink {
     fn is_full(&self) -> bool;
 
     /// Returns the time at which a commit is required even if no events arrive.
-    fn due(&self) -> Option<Instant>;
+    fn due(&self) -> Option<Instant> {
+        None
+    }
 
     /// Checks that an idle sink is still reachable. If another process has written this lane's events in the meantime,
     /// returns that process's checkpoint for display.

@@ -15,7 +15,7 @@ mod session;
 mod tls;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
@@ -160,10 +160,6 @@ impl LaneSink for Table {
 
     fn is_full(&self) -> bool {
         self.rows.len() >= self.config.batch as usize
-    }
-
-    fn due(&self) -> Option<Instant> {
-        None
     }
 
     /// Pings the database. The lane's lock ends with the session, so a lost session lets another process take over.
