@@ -179,7 +179,7 @@ fn routes(
         },
     );
     // These filters never reject a request, but their types allow it.
-    let refuse = |_| async { Ok(Problem::new(StatusCode::BAD_REQUEST, "the request cannot be read").response()) };
+    let refuse = |_| async { Ok(Problem::bad_request("the request cannot be read").response()) };
     answered.recover(refuse).unify()
 }
 
@@ -245,7 +245,7 @@ async fn respond<B: Buf + Send + 'static>(
     receiver.await.unwrap_or_else(|_| {
         let text = "the process stopped or failed before the result of the request was known; check the current state \
              before you retry";
-        Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, text))
+        Err(Problem::unavailable(text))
     })
 }
 
@@ -308,7 +308,7 @@ fn get(
 /// Returns a 404 for a route that is in the route table but has no handler. A test of the whole API checks that no such
 /// route exists.
 pub(super) fn no_handler(request: &AuthorizedRequest<'_>) -> Problem {
-    Problem::new(StatusCode::NOT_FOUND, format!("no handler for {} {}", request.method, request.path.join("/")))
+    Problem::not_found(format!("no handler for {} {}", request.method, request.path.join("/")))
 }
 
 /// Response body of `/v1/status`.
@@ -345,7 +345,7 @@ fn ready(shared: &ApiContext) -> Result<warp::reply::Response, Problem> {
         let reason = if problems.is_empty() { "connecting".to_owned() } else { problems.join("; ") };
         format!("lane {} in sink {}: {reason}", lane.lane, lane.sink)
     });
-    Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, reasons.collect::<Vec<_>>().join(" | ")))
+    Err(Problem::unavailable(reasons.collect::<Vec<_>>().join(" | ")))
 }
 
 fn metrics_text(shared: &ApiContext) -> Result<warp::reply::Response, Problem> {
@@ -361,10 +361,7 @@ fn lane_exists(shared: &ApiContext, lane: Option<&str>) -> Result<(), Problem> {
             let mut lanes: Vec<_> = shared.monitors.iter().map(|board| board.lane().to_string()).collect();
             lanes.sort();
             lanes.dedup();
-            Err(Problem::new(
-                StatusCode::NOT_FOUND,
-                format!("unknown lane {name:?}; the lanes are {}", lanes.join(", ")),
-            ))
+            Err(Problem::not_found(format!("unknown lane {name:?}; the lanes are {}", lanes.join(", "))))
         }
         _ => Ok(()),
     }

@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use warp::http::StatusCode;
 
 use super::response::{Problem, Query};
 use super::{ApiContext, lane_exists};
@@ -79,7 +78,7 @@ pub fn handle(shared: &ApiContext, query: &Query) -> Result<AuditResponse, Probl
     for monitor in monitors {
         if let Some(reason) = monitor.unavailable_reason() {
             let text = format!("the audit of lane {} in sink {sink} is not available yet: {reason}", monitor.lane());
-            return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, text));
+            return Err(Problem::unavailable(text));
         }
         let of_node = |name: &str| node.is_none_or(|node| name.split('.').next() == Some(node));
         let (found, without_stream) = monitor.audit(of_node);
@@ -108,7 +107,7 @@ fn select_sink<'a>(shared: &'a ApiContext, requested: Option<&str>) -> Result<&'
     let found = sinks.iter().find(|sink| requested.is_none_or(|asked| asked == **sink));
     let none = || {
         let text = format!("unknown sink {:?}; the sinks are {}", requested.unwrap_or_default(), sinks.join(", "));
-        Problem::new(StatusCode::NOT_FOUND, text)
+        Problem::not_found(text)
     };
     found.copied().ok_or_else(none)
 }

@@ -48,7 +48,7 @@ impl Body {
         let full = |_| {
             let text =
                 format!("other requests are using all {ALL_BYTES_MAX} bytes of memory for request bodies; try again");
-            Problem::new(StatusCode::SERVICE_UNAVAILABLE, text)
+            Problem::unavailable(text)
         };
         let permit = bodies.0.clone().try_acquire_many_owned(more).map_err(full)?;
         match &mut self.reservation {
@@ -81,8 +81,8 @@ impl BodyBudget {
     ) -> Result<Body, Problem> {
         let (mut body, mut whole) = (std::pin::pin!(body), Body::default());
         while let Some(chunk) = body.next().await {
-            let mut chunk = chunk
-                .map_err(|e| Problem::new(StatusCode::BAD_REQUEST, format!("the request body was interrupted: {e}")))?;
+            let mut chunk =
+                chunk.map_err(|e| Problem::bad_request(format!("the request body was interrupted: {e}")))?;
             let bytes = whole.bytes.len() + chunk.remaining();
             if bytes > bytes_max {
                 return Err(too_large(bytes_max));

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use warp::http::StatusCode;
 use warp::reply::Response;
 
 use super::Request;
@@ -142,10 +141,7 @@ impl OperatorLog {
         let cache = self.cache();
         if !cache.is_read {
             let why = cache.problem.as_deref().unwrap_or("its topic is still being read; try again in a moment");
-            return Err(Problem::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                format!("the operator log is not available: {why}"),
-            ));
+            return Err(Problem::unavailable(format!("the operator log is not available: {why}")));
         }
         let items = cache.lines.iter().rev().take(limit).cloned().collect();
         let truncated = cache.lines.len() >= LINES_MAX;

@@ -44,6 +44,18 @@ impl Problem {
         Self { status, detail: detail.into(), allow: None, retry_after }
     }
 
+    pub fn bad_request(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, detail)
+    }
+
+    pub fn not_found(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::NOT_FOUND, detail)
+    }
+
+    pub fn unavailable(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, detail)
+    }
+
     #[must_use]
     pub fn allowing(mut self, methods: String) -> Self {
         self.allow = Some(methods);
@@ -105,9 +117,11 @@ pub struct Query(Vec<(String, String)>);
 impl Query {
     /// Parses a query string such as `a=1&b=x%20y`.
     pub fn parse(text: &str) -> Result<Self, Problem> {
-        let refuse = |why: String| Problem::new(StatusCode::BAD_REQUEST, why);
         if text.len() > QUERY_BYTES_MAX {
-            return Err(refuse(format!("the query string has {} bytes, the limit is {QUERY_BYTES_MAX}", text.len())));
+            return Err(Problem::bad_request(format!(
+                "the query string has {} bytes, the limit is {QUERY_BYTES_MAX}",
+                text.len()
+            )));
         }
         let mut query = Self::default();
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
@@ -115,11 +129,11 @@ impl Query {
             let decode = |part: &str| {
                 let spaced = part.replace('+', " ");
                 let decoded = percent_decode_str(&spaced).decode_utf8().map(|text| text.into_owned());
-                decoded.map_err(|_| refuse(format!("{part:?} in the query string is not valid UTF-8")))
+                decoded.map_err(|_| Problem::bad_request(format!("{part:?} in the query string is not valid UTF-8")))
             };
             let (name, value) = (decode(name)?, decode(value)?);
             if query.get(&name).is_some() {
-                return Err(refuse(format!("duplicate query parameter {name:?}")));
+                return Err(Problem::bad_request(format!("duplicate query parameter {name:?}")));
             }
             query.0.push((name, value));
         }
@@ -133,9 +147,10 @@ impl Query {
     /// Returns the page size from the `limit` parameter, or the default.
     pub fn limit(&self) -> Result<usize, Problem> {
         let Some(text) = self.get("limit") else { return Ok(PAGE) };
-        text.parse().ok().filter(|n| (1..=PAGE_MAX).contains(n)).ok_or_else(|| {
-            Problem::new(StatusCode::BAD_REQUEST, format!("invalid limit {text:?}; use a number from 1 to {PAGE_MAX}"))
-        })
+        text.parse()
+            .ok()
+            .filter(|n| (1..=PAGE_MAX).contains(n))
+            .ok_or_else(|| Problem::bad_request(format!("invalid limit {text:?}; use a number from 1 to {PAGE_MAX}")))
     }
 
     /// Returns the parameters that start with `$`. Each is a path into the event data and the value to match there.
@@ -151,7 +166,7 @@ impl Query {
             None => Ok(()),
             Some((name, _)) => {
                 let detail = format!("unknown query parameter {name:?}; the valid parameters are {}", known.join(", "));
-                Err(Problem::new(StatusCode::BAD_REQUEST, detail))
+                Err(Problem::bad_request(detail))
             }
         }
     }

@@ -140,7 +140,7 @@ pub fn find(method: &Method, path: &str) -> Result<(&'static Route, Vec<String>)
 
 fn decoded(part: &str) -> Result<String, Problem> {
     let decoded = percent_decode_str(part).decode_utf8().map(|text| text.into_owned());
-    decoded.map_err(|_| Problem::new(StatusCode::BAD_REQUEST, "the request path is not valid UTF-8"))
+    decoded.map_err(|_| Problem::bad_request("the request path is not valid UTF-8"))
 }
 
 /// Returns 404 if no route has this path, or 405 if only the method is wrong.
@@ -149,7 +149,7 @@ fn no_match(path: &str, candidates: &[&Route]) -> Problem {
         let mut whole: Vec<&str> = ROUTES.iter().map(|route| route.path).filter(|path| !path.contains('{')).collect();
         whole.dedup();
         let text = format!("unknown path {path}; see /openapi.json for the available paths: {}", whole.join(", "));
-        return Problem::new(StatusCode::NOT_FOUND, text);
+        return Problem::not_found(text);
     }
     let with_head = |route: &&Route| if route.method == "GET" { "GET, HEAD" } else { route.method };
     let methods = candidates.iter().map(with_head).collect::<Vec<_>>().join(", ");

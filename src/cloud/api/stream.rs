@@ -100,11 +100,11 @@ pub fn subscribe(
         return Ok(response);
     }
     require_same_origin(&request.headers)?;
-    let refuse = |why: String| Problem::new(StatusCode::BAD_REQUEST, why);
     let mut upgrading = HttpRequest::new(());
     *upgrading.headers_mut() = request.headers.clone();
-    let response = create_response(&upgrading).map_err(|e| refuse(format!("invalid WebSocket handshake: {e}")))?;
-    let upgrade = request.upgrade.clone().ok_or_else(|| refuse("a WebSocket needs HTTP/1.1".to_owned()))?;
+    let response =
+        create_response(&upgrading).map_err(|e| Problem::bad_request(format!("invalid WebSocket handshake: {e}")))?;
+    let upgrade = request.upgrade.clone().ok_or_else(|| Problem::bad_request("a WebSocket needs HTTP/1.1"))?;
     request.slot.lock().upgrade = Some((upgrade, join(Transport::WebSocket)?));
     Ok(response.map(|()| bytes::Bytes::new().into()))
 }
@@ -119,7 +119,7 @@ fn filter(query: &Query) -> Result<Filter, Problem> {
         data: Vec::new(),
     };
     for (path, value) in query.paths() {
-        filter.require(path, value).map_err(|e| Problem::new(StatusCode::BAD_REQUEST, e.to_string()))?;
+        filter.require(path, value).map_err(|e| Problem::bad_request(e.to_string()))?;
     }
     Ok(filter)
 }
@@ -129,17 +129,13 @@ fn filter(query: &Query) -> Result<Filter, Problem> {
 fn resume_position(query: &Query, headers: &HeaderMap) -> Result<Option<StreamPosition>, Problem> {
     let header = headers.get("last-event-id").and_then(|id| id.to_str().ok());
     let Some(id) = header.or(query.get("after")).filter(|id| !id.is_empty()) else { return Ok(None) };
-    let wrong = |e| {
-        Problem::new(
-            StatusCode::BAD_REQUEST,
-            format!("invalid resume position {id:?}: {e}; omit it to start with the next event"),
-        )
-    };
+    let wrong =
+        |e| Problem::bad_request(format!("invalid resume position {id:?}: {e}; omit it to start with the next event"));
     id.parse().map(Some).map_err(wrong)
 }
 
 fn full(full: SubscriberLimitError) -> Problem {
-    Problem::new(StatusCode::SERVICE_UNAVAILABLE, full.to_string())
+    Problem::unavailable(full.to_string())
 }
 
 /// Rejects cross-origin WebSocket requests. Browsers hide HTTP responses from other sites, but let any page read from a

@@ -34,8 +34,9 @@ impl Control {
             }
             ["nodes", node] => {
                 self.require_loaded(REPORTS)?;
-                let view =
-                    self.node(node).ok_or_else(|| not_found(format!("the gateway {node:?} has never reported")))?;
+                let view = self
+                    .node(node)
+                    .ok_or_else(|| Problem::not_found(format!("the gateway {node:?} has never reported")))?;
                 Ok(json(StatusCode::OK, &view))
             }
             ["documents"] => {
@@ -44,7 +45,7 @@ impl Control {
                 Ok(json(StatusCode::OK, &self.documents(after, query.limit()?)))
             }
             ["documents", digest] => {
-                let envelope = self.document(sha256(digest)?).await.map_err(problem)?;
+                let envelope = self.document(sha256(digest)?).await?;
                 Ok(typed(StatusCode::OK, "application/json", envelope))
             }
             ["rollouts"] => {
@@ -53,8 +54,9 @@ impl Control {
             }
             ["rollouts", id] => {
                 self.require_loaded(LOG)?;
-                let view =
-                    self.rollout(id, usize::MAX).ok_or_else(|| not_found(format!("there is no rollout {id:?}")))?;
+                let view = self
+                    .rollout(id, usize::MAX)
+                    .ok_or_else(|| Problem::not_found(format!("there is no rollout {id:?}")))?;
                 Ok(json(StatusCode::OK, &view))
             }
             ["history"] => {
@@ -69,7 +71,7 @@ impl Control {
         let (by, status) = (request.by, |is_new: bool| if is_new { StatusCode::CREATED } else { StatusCode::OK });
         match (request.method, request.path) {
             ("POST", ["documents"]) => {
-                let stored = self.upload(body, by).await.map_err(problem)?;
+                let stored = self.upload(body, by).await?;
                 let about = format!("document version {}, {}", stored.version, stored.sha256);
                 let answer = json!({
                     "sha256": stored.sha256,
@@ -79,7 +81,7 @@ impl Control {
                 Ok(json_with_summary(status(!stored.already_stored), &answer, about))
             }
             ("POST", ["keyrings"]) => {
-                let ring = self.upload_keyring(body, by).await.map_err(problem)?;
+                let ring = self.upload_keyring(body, by).await?;
                 let answer = json!({ "version": ring.version, "warnings": ring.warnings });
                 Ok(json_with_summary(
                     status(!ring.already_stored),
@@ -89,19 +91,19 @@ impl Control {
             }
             ("POST", ["rollouts"]) => {
                 let order: RolloutRequest = read(body)?;
-                let (is_new, warnings) = Box::pin(self.create(&order, by)).await.map_err(problem)?;
+                let (is_new, warnings) = Box::pin(self.create(&order, by)).await?;
                 let answer = json!({ "rollout": self.rollout(&order.id, usize::MAX), "warnings": warnings });
                 Ok(json_with_summary(status(is_new), &answer, format!("rollout {}", order.id)))
             }
             ("POST", ["rollouts", id, action]) => {
                 let act: RolloutActionRequest =
                     if body.is_empty() { RolloutActionRequest::default() } else { read(body)? };
-                self.act(id, action, &act, by).await.map_err(problem)?;
+                self.act(id, action, &act, by).await?;
                 Ok(json_with_summary(StatusCode::OK, &json!({ "rollout": self.rollout(id, usize::MAX) }), act.reason))
             }
             ("POST", ["log", "raise"]) => {
                 let raise: RenumberRequest = if body.is_empty() { RenumberRequest::default() } else { read(body)? };
-                let index = self.raise(raise.to, by).await.map_err(problem)?;
+                let index = self.raise(raise.to, by).await?;
                 Ok(json_with_summary(
                     StatusCode::OK,
                     &json!({ "log": index }),
@@ -111,16 +113,16 @@ impl Control {
             ("POST", ["nodes", node, "devices", device, "commands"]) => {
                 let order: CommandRequest = read(body)?;
                 let about = format!("command {}", order.name);
-                let (id, expires) = Box::pin(self.command((node, device), order, by)).await.map_err(problem)?;
+                let (id, expires) = Box::pin(self.command((node, device), order, by)).await?;
                 let answer = json!({ "id": id, "expires": expires.to_string() });
                 Ok(json_with_summary(StatusCode::CREATED, &answer, format!("{about}, {id}")))
             }
             ("DELETE", ["nodes", node]) => {
-                self.remove_node(valid_node_name(node)?, by).await.map_err(problem)?;
+                self.remove_node(valid_node_name(node)?, by).await?;
                 Ok(json(StatusCode::OK, &json!({ "node": node })))
             }
             ("DELETE", ["nodes", node, "key"]) => {
-                self.release(valid_node_name(node)?, by).await.map_err(problem)?;
+                self.release(valid_node_name(node)?, by).await?;
                 Ok(json(StatusCode::OK, &json!({ "node": node })))
             }
             _ => Err(no_handler(request)),
@@ -134,16 +136,16 @@ impl Control {
             TopicState::Reading => {
                 let text =
                     "this process has just started and is still reading its control topics; try again in a moment";
-                Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, text))
+                Err(Problem::unavailable(text))
             }
-            TopicState::Problem(why) => Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, why)),
+            TopicState::Problem(why) => Err(Problem::unavailable(why)),
         }
     }
 }
 
 /// Returns `node`, or fails with 404 if it is not a valid gateway name.
 fn valid_node_name(node: &str) -> Result<&str, Problem> {
-    let none = || not_found(format!("there is no gateway named {node:?}"));
+    let none = || Problem::not_found(format!("there is no gateway named {node:?}"));
     Some(node).filter(|node| is_node(node)).ok_or_else(none)
 }
 
@@ -152,38 +154,32 @@ fn node_filter(query: &Query) -> Result<NodeFilter, Problem> {
     let which = |text: &str| {
         NodeStateFilter::ALL.iter().find(|(name, _)| *name == text).map(|(_, which)| *which).ok_or_else(|| {
             let all = NodeStateFilter::ALL.map(|(name, _)| name).join(", ");
-            Problem::new(StatusCode::BAD_REQUEST, format!("unknown state {text:?}; the states are {all}"))
+            Problem::bad_request(format!("unknown state {text:?}; the states are {all}"))
         })
     };
     let state = query.get("state").map(which).transpose()?;
     Ok(NodeFilter { group: parameter("group"), name: query.get("name").map(str::to_lowercase), state })
 }
 
-pub(crate) fn not_found(text: String) -> Problem {
-    Problem::new(StatusCode::NOT_FOUND, text)
-}
-
-/// Maps the error of an operator request to a problem document.
-pub(crate) fn problem(error: RequestError) -> Problem {
-    let status = match &error {
-        RequestError::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
-        RequestError::NotFound(_) => StatusCode::NOT_FOUND,
-        RequestError::Conflict(_) => StatusCode::CONFLICT,
-        RequestError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
-        RequestError::Pending(_) => StatusCode::ACCEPTED,
-    };
-    Problem::new(status, error.to_string())
+impl From<RequestError> for Problem {
+    fn from(error: RequestError) -> Self {
+        let status = match &error {
+            RequestError::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
+            RequestError::NotFound(_) => StatusCode::NOT_FOUND,
+            RequestError::Conflict(_) => StatusCode::CONFLICT,
+            RequestError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+            RequestError::Pending(_) => StatusCode::ACCEPTED,
+        };
+        Self::new(status, error.to_string())
+    }
 }
 
 /// Parses a JSON request body, or fails with 400.
 pub(crate) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
-    serde_json::from_slice(body)
-        .map_err(|e| Problem::new(StatusCode::BAD_REQUEST, format!("invalid request body: {e}")))
+    serde_json::from_slice(body).map_err(|e| Problem::bad_request(format!("invalid request body: {e}")))
 }
 
 fn sha256(text: &str) -> Result<Sha256Digest, Problem> {
-    let wrong = || {
-        Problem::new(StatusCode::BAD_REQUEST, format!("{text:?} is not a SHA-256 hash; expected 64 hexadecimal digits"))
-    };
+    let wrong = || Problem::bad_request(format!("{text:?} is not a SHA-256 hash; expected 64 hexadecimal digits"));
     Sha256Digest::parse(text).ok_or_else(wrong)
 }

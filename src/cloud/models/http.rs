@@ -15,7 +15,7 @@ use super::upload::{UploadError, UploadReader};
 use super::{Models, PublishError};
 use crate::api::response::{Problem, json, json_with_summary};
 use crate::api::{AuthorizedRequest, no_handler};
-use crate::control::http::{self as orders, not_found, read};
+use crate::control::http::read;
 use crate::control::models::{AssignRequest, ModelRolloutRequest};
 use crate::control::operator_requests::RequestError;
 use tidegate_fleet::artifact::{KeyId, Mode, ModelAssignment};
@@ -33,7 +33,10 @@ impl Models {
             }
             ("GET", ["models", name]) => {
                 let view = ModelName::parse(name).and_then(|name| self.details(&name));
-                Ok(json(StatusCode::OK, &view.ok_or_else(|| not_found(format!("there is no model {name:?}")))?))
+                Ok(json(
+                    StatusCode::OK,
+                    &view.ok_or_else(|| Problem::not_found(format!("there is no model {name:?}")))?,
+                ))
             }
             ("POST", ["models", name, "assign"]) => self.assign(name, &read(body)?, request.by).await,
             ("POST", ["models", name, "rollouts"]) => self.roll_out(name, read(body)?, request.by).await,
@@ -42,9 +45,9 @@ impl Models {
     }
 
     async fn assign(&self, name: &str, order: &AssignRequest, by: &str) -> Result<Response, Problem> {
-        let model = self.resolve_version(name, order.version, order.mode).map_err(orders::problem)?;
+        let model = self.resolve_version(name, order.version, order.mode)?;
         let (version, mode) = (model.version, model.mode.text());
-        let given = self.0.control.assign_model(model, order, by).await.map_err(orders::problem)?;
+        let given = self.0.control.assign_model(model, order, by).await?;
         let nodes: Vec<&str> = given.nodes.iter().take(NODES_SHOWN).map(|node| node.as_str()).collect();
         let answer = serde_json::json!({
             "name": name,
@@ -58,10 +61,10 @@ impl Models {
     }
 
     async fn roll_out(&self, name: &str, order: ModelRolloutRequest, by: &str) -> Result<Response, Problem> {
-        let model = self.resolve_version(name, order.version, order.mode).map_err(orders::problem)?;
+        let model = self.resolve_version(name, order.version, order.mode)?;
         let (version, mode, control) = (model.version, model.mode.text(), &self.0.control);
         let order = order.into_request(model);
-        let (is_new, warnings) = control.create(&order, by).await.map_err(orders::problem)?;
+        let (is_new, warnings) = control.create(&order, by).await?;
         let answer = serde_json::json!({ "rollout": control.rollout(&order.id, usize::MAX), "warnings": warnings });
         let about = format!("rollout {}: version {version}, {mode}", order.id);
         Ok(json_with_summary(if is_new { StatusCode::CREATED } else { StatusCode::OK }, &answer, about))
@@ -116,7 +119,7 @@ impl Models {
             let max = self.0.config.uploads_max;
             let text =
                 format!("the limit of {max} concurrent model uploads is reached (models.uploads_max); try again later");
-            Problem::new(StatusCode::SERVICE_UNAVAILABLE, text)
+            Problem::unavailable(text)
         };
         let _permit = self.0.upload_permits.clone().try_acquire_owned().map_err(full)?;
         let mut incoming = UploadReader::new(body);
@@ -140,7 +143,7 @@ impl Models {
                 Err(match error {
                     UploadError::Publish(e) => problem(&e),
                     UploadError::Slow => Problem::new(StatusCode::REQUEST_TIMEOUT, error.to_string()),
-                    _ => Problem::new(StatusCode::BAD_REQUEST, error.to_string()),
+                    _ => Problem::bad_request(error.to_string()),
                 })
             }
         }

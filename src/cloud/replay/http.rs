@@ -12,7 +12,7 @@ use super::request::ReplayRequest;
 use super::{ReplayJob, Replays};
 use crate::api::response::{Problem, RequestSummary, json, json_with_summary};
 use crate::api::{AuthorizedRequest, no_handler};
-use crate::control::http::{not_found, read};
+use crate::control::http::read;
 
 /// `Retry-After` value of the response that rejects a replay because too many are running.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -34,12 +34,7 @@ impl Replays {
             ("DELETE", ["replays", id]) => self.stop(id),
             ("POST", ["trigger", _]) => {
                 let parameter = |name| request.query.get(name).map(str::to_owned);
-                let wrong = |_| {
-                    Problem::new(
-                        StatusCode::BAD_REQUEST,
-                        "the query parameter `partition` must be a non-negative integer",
-                    )
-                };
+                let wrong = |_| Problem::bad_request("the query parameter `partition` must be a non-negative integer");
                 let partition = parameter("partition").map(|text| text.parse()).transpose().map_err(wrong)?;
                 let replay = ReplayRequest {
                     topic: parameter("topic"),
@@ -50,12 +45,8 @@ impl Replays {
                 self.create(&replay, by, StatusCode::ACCEPTED)
             }
             ("DELETE", ["trigger", _]) => {
-                let missing = || {
-                    Problem::new(
-                        StatusCode::BAD_REQUEST,
-                        "the replay ID is missing; add ?id=… with an ID from the GET response",
-                    )
-                };
+                let missing =
+                    || Problem::bad_request("the replay ID is missing; add ?id=… with an ID from the GET response");
                 self.stop(request.query.get("id").ok_or_else(missing)?)
             }
             _ => Err(no_handler(request)),
@@ -98,7 +89,7 @@ impl Replays {
 
     fn require_job(&self, id: &str) -> Result<std::sync::Arc<ReplayJob>, Problem> {
         self.find(id).ok_or_else(|| {
-            not_found(format!("replay {id:?} does not exist; GET {PATH} lists the replays of this process"))
+            Problem::not_found(format!("replay {id:?} does not exist; GET {PATH} lists the replays of this process"))
         })
     }
 }
