@@ -9,7 +9,8 @@ use serde::Deserialize;
 use super::number_conflicts::NumberConflict;
 use super::state::{artifact, is_node, target};
 use super::trust_check::would_revoke_own_key;
-use super::{AppendError, Control, DOCUMENTS, LOG, REPORTS, StoreError, TopicState};
+use super::wire::OutgoingMessage;
+use super::{AppendError, BY, Control, DOCUMENTS, LOG, REPORTS, TopicState};
 use crate::policy::{DocumentPolicy, POLICY_BYTES_MAX};
 use crate::rollout::{Audience, Author, BATCH_MAX, EventKind, EventRejection, NodeId, RolloutId, RolloutPlan, Stage};
 use tidegate_common::event::Timestamp;
@@ -144,27 +145,23 @@ struct ResolvedNodes {
 
 /// Request body of `POST /v1/rollouts/{id}/{action}`.
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, default)]
 pub struct RolloutActionRequest {
-    #[serde(default)]
     pub reason: String,
     /// Zero-based wave to approve or promote. Defaults to the next wave for approval, and to the current one for
     /// promotion.
-    #[serde(default)]
     pub wave: Option<usize>,
     /// The groups whose new nodes should no longer be added to the rollout. Empty means all nodes. Used only when
     /// closing a rollout.
-    #[serde(default)]
     pub groups: Vec<String>,
 }
 
 /// Request body of `POST /v1/log/raise`.
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, default)]
 pub struct RenumberRequest {
     /// New assignment numbers will be above this value. Defaults to the highest number that a gateway reports as
     /// accepted.
-    #[serde(default)]
     pub to: Option<u64>,
 }
 
@@ -263,11 +260,10 @@ impl Control {
         Ok(KeyringResult { version, already_stored, warnings })
     }
 
+    /// Writes a signed document or keyring to the documents topic, and waits until this process has read it back.
     async fn store_envelope(&self, key: String, by: &str, envelope: &Envelope) -> Result<(), RequestError> {
-        self.store(key, by, envelope.encode().into_bytes()).await.map_err(|e| match e {
-            StoreError::Append(e) => e.into(),
-            StoreError::Refused(why) => RequestError::Conflict(why),
-        })
+        let message = OutgoingMessage { key, properties: vec![(BY, by.to_owned())], payload: envelope.encode().into() };
+        self.0.documents.write(message, AppendError::NotReadBack).await?.map_err(RequestError::Conflict)
     }
 
     /// Checks a document against the gateway's validation rules and the policy, and returns any warnings.
@@ -512,7 +508,7 @@ impl Control {
         by: &str,
         what: EventKind,
     ) -> Result<Result<(), EventRejection>, RequestError> {
-        Ok(self.append(Author::Operator { name: by.to_owned() }, what).await?.result)
+        Ok(self.append_at(self.now_ms(), Author::Operator { name: by.to_owned() }, what).await?.result)
     }
 
     /// Waits briefly for a condition to hold, because another process may have just stored the same operator's previous
@@ -533,20 +529,6 @@ impl Control {
             TopicState::Reading => Err(RequestError::Unavailable(format!("{what} is still being read; try again"))),
             TopicState::Problem(why) => Err(RequestError::Unavailable(format!("{what} cannot be read: {why}"))),
         }
-    }
-
-    /// Returns the hash of the only document with this version.
-    pub fn of_version(&self, version: u64) -> Result<Sha256Digest, RequestError> {
-        self.with(|state| {
-            let mut found = state.documents.newest_first().filter(|known| known.version == version);
-            match (found.next(), found.next()) {
-                (Some(known), None) => Ok(known.sha256),
-                (Some(_), Some(_)) => Err(RequestError::Conflict(format!(
-                    "several documents have version {version}; specify one by its SHA-256"
-                ))),
-                (None, _) => Err(RequestError::NotFound(format!("there is no document with version {version}"))),
-            }
-        })
     }
 
     /// Returns the encoded envelope of the document with this hash.

@@ -15,7 +15,6 @@ use pulsar::message::proto::{
     command_ack::AckType,
     command_subscribe::{InitialPosition, SubType},
 };
-use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -246,34 +245,7 @@ pub async fn fetch(cluster: &Cluster, topic: &str, position: EntryId) -> Result<
     Ok(None)
 }
 
-/// Passes each message of `topic` to `take`, until it breaks or the current end is reached. Prefetches up to `permits`
-/// messages.
-pub async fn read_all(
-    cluster: &Cluster,
-    topic: &str,
-    permits: u32,
-    mut take: impl FnMut(Entry) -> ControlFlow<()>,
-) -> Result<(), TopicError> {
-    let mut entries = EntryReader::open(cluster, topic, Start::First, permits).await?;
-    let Some(end) = entries.end().await? else { return Ok(()) };
-    let mut last_received = Instant::now();
-    loop {
-        if let Some((position, payload)) = entries.next().await? {
-            if payload.is_ok_and(|payload| take(entry(position, payload)).is_break()) || position >= end {
-                return Ok(());
-            }
-            last_received = Instant::now();
-        }
-        if entries.is_at_end {
-            return Ok(());
-        }
-        if last_received.elapsed() > SILENT_MAX {
-            return Err(entries.silent(SILENT_MAX));
-        }
-    }
-}
-
-fn entry(position: EntryId, payload: Payload) -> Entry {
+pub(super) fn entry(position: EntryId, payload: Payload) -> Entry {
     // A batch of one is still a batch: its payload starts with per-message metadata.
     let is_batch = payload.metadata.num_messages_in_batch.is_some();
     let is_plain = !is_batch && payload.metadata.compression.unwrap_or(0) == 0 && !payload.is_opaque();
@@ -301,6 +273,19 @@ async fn subscribe(connection: &mut Connection, topic: &str, start: Start) -> Re
     requests::subscribed(&connection.broker, topic, answer)
 }
 
+/// Returns the request for the durable Failover subscription `name`, which starts at the oldest message if it is new.
+/// The consumer's name is `prefix` with a random suffix.
+pub fn failover(name: &str, prefix: &str) -> CommandSubscribe {
+    CommandSubscribe {
+        subscription: name.to_owned(),
+        sub_type: SubType::Failover as i32,
+        consumer_name: Some(format!("{prefix}-{}", random::hex16())),
+        durable: Some(true),
+        initial_position: Some(InitialPosition::Earliest as i32),
+        ..CommandSubscribe::default()
+    }
+}
+
 /// Returns the first position that the Failover subscription `name` has not acknowledged, which may not exist yet.
 /// Returns `None` if the broker cannot tell right now.
 ///
@@ -308,15 +293,7 @@ async fn subscribe(connection: &mut Connection, topic: &str, start: Start) -> Re
 /// 4.0.7, `AbstractDispatcherSingleActiveConsumer.pickAndScheduleActiveConsumer`).
 pub async fn unacknowledged(cluster: &Cluster, topic: &str, name: &str) -> Result<Option<EntryId>, TopicError> {
     let mut connection = Box::pin(cluster.connect_to(topic)).await?;
-    let observer = CommandSubscribe {
-        subscription: name.to_owned(),
-        sub_type: SubType::Failover as i32,
-        consumer_name: Some(format!("tidegate-looks-{}", random::hex16())),
-        priority_level: Some(i32::MAX),
-        durable: Some(true),
-        initial_position: Some(InitialPosition::Earliest as i32),
-        ..CommandSubscribe::default()
-    };
+    let observer = CommandSubscribe { priority_level: Some(i32::MAX), ..failover(name, "tidegate-looks") };
     start_subscription(&mut connection, topic, observer).await?;
     let acknowledged =
         last_message(&mut connection, topic).await?.and_then(|found| found.consumer_mark_delete_position);
