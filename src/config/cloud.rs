@@ -16,7 +16,7 @@ use super::reader::{ConfigReader, OtherMode, TableReader};
 use super::secret::Secret;
 use super::table::{Key, Section, changes, key, section};
 use super::units::{GIB, MIB, TIB};
-use super::urls::{AdminUrl, BucketUrl, CLICKHOUSE_URL, COLLECTOR_URL, PostgresUrl, ServiceUrl, SourceUrl};
+use super::urls::{ADMIN_URL, BucketUrl, CLICKHOUSE_URL, COLLECTOR_URL, PostgresUrl, SERVICE_URL, SourceUrl};
 use super::value_types::{Address, Count, FilePath, Flag, List, OneOf, Optional, SecretText, Size, Time, TokenFile};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -46,10 +46,10 @@ section! {
     /// `[pulsar]`: the Pulsar cluster that this process consumes events from and manages gateways through.
     "pulsar" => Pulsar {
         /// Service URL of the Pulsar cluster, `pulsar://` or `pulsar+ssl://`.
-        service: String = "pulsar://127.0.0.1:6650".into(), key(ServiceUrl);
+        service: String = "pulsar://127.0.0.1:6650".into(), key(SERVICE_URL);
         /// URL of Pulsar's admin API, `http://` or `https://`. Used by `tidegate provision`, and to read subscription
         /// positions that a broker does not report over the binary protocol.
-        admin: String = "http://127.0.0.1:8080".into(), key(AdminUrl);
+        admin: String = "http://127.0.0.1:8080".into(), key(ADMIN_URL);
         /// Pulsar tenant that holds all of Tidegate's namespaces and topics. Must match `uplink.tenant` on the
         /// gateways.
         tenant: String = "tidegate".into(), key(PULSAR_NAME);
@@ -80,9 +80,9 @@ section! {
         /// Name of the cluster as configured in Pulsar.
         name: String = String::new(), key(PULSAR_NAME).required().example("\"east\"");
         /// Service URL under which the other clusters reach this cluster.
-        service: String = String::new(), key(ServiceUrl).required().example("\"pulsar://east.example:6650\"");
+        service: String = String::new(), key(SERVICE_URL).required().example("\"pulsar://east.example:6650\"");
         /// URL of this cluster's admin API.
-        admin: String = String::new(), key(AdminUrl).required().example("\"http://east.example:8080\"");
+        admin: String = String::new(), key(ADMIN_URL).required().example("\"http://east.example:8080\"");
     }
 }
 

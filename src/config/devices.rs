@@ -9,7 +9,7 @@ use super::names::{LANE_NAME, TopicFilter};
 use super::secret::Secret;
 use super::table::{key, section};
 use super::units::{GIB, KIB, MIB};
-use super::urls::MqttUrl;
+use super::urls::MQTT_URL;
 use super::value_types::{Address, Count, FilePath, Flag, List, OneOf, Optional, OrOff, SecretText, Size, Text, Time};
 use tidegate_common::security::server;
 pub use tidegate_common::security::server::{ClientCertificates, TlsVersion};
@@ -273,7 +273,7 @@ section! {
         /// Unique name of the bridge: 1 to 32 lower-case letters, digits or `-`.
         name: String = "bridge".into(), key(LANE_NAME).required().example("\"old-broker\"");
         /// Address of the remote broker: `mqtt://host:port`, or `mqtts://host:port` for TLS.
-        url: String = "mqtt://127.0.0.1:1883".into(), key(MqttUrl).required().example("\"mqtt://192.168.1.5:1883\"");
+        url: String = "mqtt://127.0.0.1:1883".into(), key(MQTT_URL).required().example("\"mqtt://192.168.1.5:1883\"");
         /// Topic filters to subscribe to on the remote broker.
         topics: Vec<String> = vec!["#".into()], key(List(TopicFilter, 64));
         /// Maximum QoS of the subscriptions. QoS 2 prevents duplicates while the gateway runs, but not after a crash or

@@ -28,7 +28,7 @@ pub use super::state::State;
 use super::table::{Section, changes, key, section};
 pub use super::trace::Trace;
 use super::units::{GIB, KIB, MIB, TIB};
-use super::urls::ServiceUrl;
+use super::urls::SERVICE_URL;
 use super::value_types::{
     Address, Count, FilePath, Flag, List, OneOf, Optional, OrOff, SecretText, Size, Text, Time, TokenFile,
 };
@@ -251,7 +251,7 @@ section! {
     "uplink" => Uplink {
         /// Service URLs of the Pulsar cluster (`pulsar://` or `pulsar+ssl://`), tried in turn. If the list is empty,
         /// events are only buffered on disk.
-        pulsar: Vec<String> = Vec::new(), key(List(ServiceUrl, 16)).example("[\"pulsar://127.0.0.1:6650\"]");
+        pulsar: Vec<String> = Vec::new(), key(List(SERVICE_URL, 16)).example("[\"pulsar://127.0.0.1:6650\"]");
         /// Pulsar tenant that events are delivered to. Must match `pulsar.tenant` in cloud.toml.
         tenant: String = "tidegate".into(), key(PULSAR_NAME);
         /// Name of the Pulsar cluster. It is part of the producer name, so do not change it while events are waiting

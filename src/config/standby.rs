@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::edge::Uplink;
 use super::names::PULSAR_NAME;
-use super::urls::ServiceUrl;
+use super::urls::SERVICE_URL;
 use super::value_types::{ValueType, quoted};
 
 /// One item of `uplink.standby`: a cluster name and one of its service URLs.
@@ -57,7 +57,7 @@ impl ValueType for StandbyUrl {
         // The error does not quote the input, because a URL may contain a password.
         let (cluster, url) =
             text.trim().split_once(' ').ok_or_else(|| format!("has one word; write {}", self.expected()))?;
-        Ok(Standby { cluster: PULSAR_NAME.parse_text(cluster)?, url: ServiceUrl.parse_text(url.trim())? })
+        Ok(Standby { cluster: PULSAR_NAME.parse_text(cluster)?, url: SERVICE_URL.parse_text(url.trim())? })
     }
 
     fn render(&self, value: &Standby) -> Option<String> {

@@ -26,107 +26,53 @@ const TOKEN: &str = "the token as token_file";
 const MQTT_PORT: u16 = 1883;
 const MQTT_TLS_PORT: u16 = 8883;
 
-/// Value type for `mqtt://host:port` or `mqtts://host:port`. A missing port is set to the default.
-pub(super) struct MqttUrl;
-
-impl ValueType for MqttUrl {
-    type Value = String;
-
-    fn expected(&self) -> String {
-        "a broker's address such as \"mqtt://127.0.0.1:1883\"".to_owned()
-    }
-
-    fn parse_text(&self, text: &str) -> Result<String, String> {
-        let (scheme, rest) = scheme(text, "mqtt", "them as user_name and password_file")?;
-        match scheme {
-            "mqtt" => authority(text, rest, MQTT_PORT),
-            "mqtts" => authority(text, rest, MQTT_TLS_PORT),
-            other => return Err(format!("{} has the scheme {other:?}; write mqtt:// or mqtts://", echo(text))),
-        }
-        .map(|rest| format!("{scheme}://{rest}"))
-    }
-
-    fn render(&self, value: &String) -> Option<String> {
-        Some(format!("{value:?}"))
-    }
-}
-
-/// Value type for `pulsar://host:port` or `pulsar+ssl://host:port`. A missing port is set to the default.
-pub(super) struct ServiceUrl;
-
-/// Value type for the `http://` or `https://` URL of Pulsar's admin API. A missing port is set to the default.
-pub(super) struct AdminUrl;
-
-impl ValueType for ServiceUrl {
-    type Value = String;
-
-    fn expected(&self) -> String {
-        "a service URL such as \"pulsar://127.0.0.1:6650\"".to_owned()
-    }
-
-    fn parse_text(&self, text: &str) -> Result<String, String> {
-        let (scheme, rest) = scheme(text, "pulsar", TOKEN)?;
-        match scheme {
-            "pulsar" => authority(text, rest, SERVICE_PORT),
-            "pulsar+ssl" => authority(text, rest, SERVICE_TLS_PORT),
-            "http" | "https" => {
-                return Err(format!("{} is the address of an admin interface; write {}", echo(text), self.expected()));
-            }
-            other => {
-                return Err(format!("{} has the scheme {other:?}; write pulsar:// or pulsar+ssl://", echo(text)));
-            }
-        }
-        .map(|rest| format!("{scheme}://{rest}"))
-    }
-
-    fn render(&self, value: &String) -> Option<String> {
-        Some(format!("{value:?}"))
-    }
-}
-
-impl ValueType for AdminUrl {
-    type Value = String;
-
-    fn expected(&self) -> String {
-        "an admin URL such as \"http://127.0.0.1:8080\"".to_owned()
-    }
-
-    fn parse_text(&self, text: &str) -> Result<String, String> {
-        let (scheme, rest) = scheme(text, "http", TOKEN)?;
-        match scheme {
-            "http" => authority(text, rest, ADMIN_PORT),
-            "https" => authority(text, rest, ADMIN_TLS_PORT),
-            "pulsar" | "pulsar+ssl" => {
-                return Err(format!("{} is a service URL; write {}", echo(text), self.expected()));
-            }
-            other => return Err(format!("{} has the scheme {other:?}; write http:// or https://", echo(text))),
-        }
-        .map(|rest| format!("{scheme}://{rest}"))
-    }
-
-    fn render(&self, value: &String) -> Option<String> {
-        Some(format!("{value:?}"))
-    }
-}
-
-/// Value type for the `http://` or `https://` URL of a server. A missing port is set to `port`.
-pub(super) struct WebUrl {
+/// Value type for a server's address, `scheme://host:port`. A missing port is set to the scheme's default.
+pub(super) struct ServerUrl {
     expected: &'static str,
-    port: u16,
+    /// The schemes without and with TLS, each with its default port.
+    schemes: [(&'static str, u16); 2],
     /// Hint that names the keys to use instead of credentials in the URL.
     credentials: &'static str,
+    /// The schemes of an address that is easily confused with this one, and what to call that address.
+    confused_with: Option<([&'static str; 2], &'static str)>,
 }
 
-pub(super) const COLLECTOR_URL: WebUrl =
-    WebUrl { expected: "a collector's address such as \"http://127.0.0.1:4318\"", port: OTLP_PORT, credentials: TOKEN };
-
-pub(super) const CLICKHOUSE_URL: WebUrl = WebUrl {
-    expected: "a server's address such as \"http://127.0.0.1:8123\"",
-    port: CLICKHOUSE_PORT,
-    credentials: "them as user and password_file",
+pub(super) const MQTT_URL: ServerUrl = ServerUrl {
+    expected: "a broker's address such as \"mqtt://127.0.0.1:1883\"",
+    schemes: [("mqtt", MQTT_PORT), ("mqtts", MQTT_TLS_PORT)],
+    credentials: "them as user_name and password_file",
+    confused_with: None,
 };
 
-impl ValueType for WebUrl {
+pub(super) const SERVICE_URL: ServerUrl = ServerUrl {
+    expected: "a service URL such as \"pulsar://127.0.0.1:6650\"",
+    schemes: [("pulsar", SERVICE_PORT), ("pulsar+ssl", SERVICE_TLS_PORT)],
+    credentials: TOKEN,
+    confused_with: Some((["http", "https"], "the address of an admin interface")),
+};
+
+pub(super) const ADMIN_URL: ServerUrl = ServerUrl {
+    expected: "an admin URL such as \"http://127.0.0.1:8080\"",
+    schemes: [("http", ADMIN_PORT), ("https", ADMIN_TLS_PORT)],
+    credentials: TOKEN,
+    confused_with: Some((["pulsar", "pulsar+ssl"], "a service URL")),
+};
+
+pub(super) const COLLECTOR_URL: ServerUrl = ServerUrl {
+    expected: "a collector's address such as \"http://127.0.0.1:4318\"",
+    schemes: [("http", OTLP_PORT), ("https", OTLP_PORT)],
+    credentials: TOKEN,
+    confused_with: None,
+};
+
+pub(super) const CLICKHOUSE_URL: ServerUrl = ServerUrl {
+    expected: "a server's address such as \"http://127.0.0.1:8123\"",
+    schemes: [("http", CLICKHOUSE_PORT), ("https", CLICKHOUSE_PORT)],
+    credentials: "them as user and password_file",
+    confused_with: None,
+};
+
+impl ValueType for ServerUrl {
     type Value = String;
 
     fn expected(&self) -> String {
@@ -134,12 +80,17 @@ impl ValueType for WebUrl {
     }
 
     fn parse_text(&self, text: &str) -> Result<String, String> {
-        match scheme(text, "http", self.credentials)? {
-            (scheme @ ("http" | "https"), rest) => {
-                authority(text, rest, self.port).map(|rest| format!("{scheme}://{rest}"))
-            }
-            (other, _) => Err(format!("{} has the scheme {other:?}; write http:// or https://", echo(text))),
+        let [(plain, _), (tls, _)] = self.schemes;
+        let (scheme, rest) = scheme(text, plain, self.credentials)?;
+        if let Some((_, port)) = self.schemes.into_iter().find(|(known, _)| *known == scheme) {
+            return authority(text, rest, port).map(|rest| format!("{scheme}://{rest}"));
         }
+        Err(match self.confused_with {
+            Some((schemes, what)) if schemes.contains(&scheme) => {
+                format!("{} is {what}; write {}", echo(text), self.expected)
+            }
+            _ => format!("{} has the scheme {scheme:?}; write {plain}:// or {tls}://", echo(text)),
+        })
     }
 
     fn render(&self, value: &String) -> Option<String> {
@@ -322,7 +273,7 @@ mod tests {
         assert_eq!(keys_named::<cloud::Trace>(&COLLECTOR_URL, http), ["token_file"]);
         assert_eq!(keys_named::<cloud::ClickHouseSink>(&CLICKHOUSE_URL, http), ["user", "password_file"]);
         assert_eq!(keys_named::<cloud::FilesSink>(&BucketUrl, http), ["access_key", "secret_key_file"]);
-        assert_eq!(keys_named::<edge::Bridge>(&MqttUrl, mqtt), ["user_name", "password_file"]);
+        assert_eq!(keys_named::<edge::Bridge>(&MQTT_URL, mqtt), ["user_name", "password_file"]);
     }
 
     #[test]
@@ -377,9 +328,9 @@ mod tests {
             ("pulsar://[::1]", "pulsar://[::1]:6650"),
             ("pulsar://[::1]:7", "pulsar://[::1]:7"),
         ] {
-            assert_eq!(ServiceUrl.parse_text(text).as_deref(), Ok(url));
+            assert_eq!(SERVICE_URL.parse_text(text).as_deref(), Ok(url));
         }
-        assert_eq!(AdminUrl.parse_text("https://broker").as_deref(), Ok("https://broker:8443"));
+        assert_eq!(ADMIN_URL.parse_text("https://broker").as_deref(), Ok("https://broker:8443"));
     }
 
     #[test]
@@ -406,7 +357,7 @@ mod tests {
                 "contains credentials; write pulsar://host:port and give the token as token_file",
             ),
         ] {
-            assert_eq!(ServiceUrl.parse_text(text), Err(answer.to_owned()));
+            assert_eq!(SERVICE_URL.parse_text(text), Err(answer.to_owned()));
         }
     }
 
