@@ -5,7 +5,7 @@ use std::fmt;
 use toml::de::DeValue;
 
 use super::units::{format_rate, parse_rate};
-use super::value_types::{ValueError, ValueType, echo, quoted, wrong_type};
+use super::value_types::{ValueError, ValueType, echo, in_range, parse_with_unit, quoted};
 
 const MINUTES_PER_DAY: u16 = 24 * 60;
 
@@ -82,22 +82,11 @@ impl ValueType for Rate {
     }
 
     fn parse_text(&self, text: &str) -> Result<u64, String> {
-        let rate = parse_rate(text)?;
-        if (self.0..=self.1).contains(&rate) {
-            return Ok(rate);
-        }
-        let (given, low, high) = (format_rate(rate), format_rate(self.0), format_rate(self.1));
-        Err(format!("{given} is out of range; write a rate from {low} to {high}"))
+        in_range(parse_rate(text)?, self.0, self.1, "rate", format_rate)
     }
 
     fn parse_toml(&self, value: &DeValue<'_>) -> Result<u64, Vec<ValueError>> {
-        let text = match value {
-            // Parse a bare integer as text, so that the error mentions the missing unit instead of the wrong type.
-            DeValue::Integer(n) => n.to_string(),
-            DeValue::String(text) => text.to_string(),
-            other => return Err(wrong_type(other, &self.expected())),
-        };
-        self.parse_text(&text).map_err(|text| vec![ValueError { span: None, text }])
+        parse_with_unit(self, value)
     }
 
     fn render(&self, value: &u64) -> Option<String> {

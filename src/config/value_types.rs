@@ -91,18 +91,33 @@ pub(super) fn quoted(text: &str) -> String {
     toml::Value::from(text).to_string()
 }
 
+/// Checks that `value` is from `low` to `high`. `what` names the quantity in the error, such as "size".
+pub(super) fn in_range<T: Copy + PartialOrd>(
+    value: T,
+    low: T,
+    high: T,
+    what: &str,
+    show: fn(T) -> String,
+) -> Result<T, String> {
+    if (low..=high).contains(&value) {
+        return Ok(value);
+    }
+    Err(format!("{} is out of range; write a {what} from {} to {}", show(value), show(low), show(high)))
+}
+
+/// Parses a quantity that needs a unit. A bare integer is parsed as text, so that the error mentions the missing unit
+/// instead of the wrong type.
+pub(super) fn parse_with_unit<K: ValueType>(kind: &K, value: &DeValue<'_>) -> Result<K::Value, Vec<ValueError>> {
+    let text = match value {
+        DeValue::Integer(n) => n.to_string(),
+        DeValue::String(text) => text.to_string(),
+        other => return Err(wrong_type(other, &kind.expected())),
+    };
+    kind.parse_text(&text).map_err(|text| vec![ValueError { span: None, text }])
+}
+
 /// Value type for a size in bytes, with an inclusive minimum and maximum.
 pub(super) struct Size(pub(super) u64, pub(super) u64);
-
-impl Size {
-    fn check(&self, bytes: u64) -> Result<u64, String> {
-        if (self.0..=self.1).contains(&bytes) {
-            return Ok(bytes);
-        }
-        let (given, low, high) = (format_size(bytes), format_size(self.0), format_size(self.1));
-        Err(format!("{given} is out of range; write a size from {low} to {high}"))
-    }
-}
 
 impl ValueType for Size {
     type Value = u64;
@@ -116,13 +131,13 @@ impl ValueType for Size {
     }
 
     fn parse_text(&self, text: &str) -> Result<u64, String> {
-        parse_size(text).and_then(|bytes| self.check(bytes))
+        in_range(parse_size(text)?, self.0, self.1, "size", format_size)
     }
 
     fn parse_toml(&self, value: &DeValue<'_>) -> Result<u64, Vec<ValueError>> {
         let read = match value {
             DeValue::Integer(n) => match u64::from_str_radix(n.as_str(), n.radix()) {
-                Ok(bytes) => self.check(bytes),
+                Ok(bytes) => in_range(bytes, self.0, self.1, "size", format_size),
                 Err(_) => Err(format!("{n} is not a valid number of bytes; write {}", self.expected())),
             },
             DeValue::String(text) => self.parse_text(text),
@@ -155,22 +170,11 @@ impl ValueType for Time {
     }
 
     fn parse_text(&self, text: &str) -> Result<Duration, String> {
-        let time = parse_duration(text)?;
-        if (self.0..=self.1).contains(&time) {
-            return Ok(time);
-        }
-        let (given, low, high) = (format_duration(time), format_duration(self.0), format_duration(self.1));
-        Err(format!("{given} is out of range; write a duration from {low} to {high}"))
+        in_range(parse_duration(text)?, self.0, self.1, "duration", format_duration)
     }
 
     fn parse_toml(&self, value: &DeValue<'_>) -> Result<Duration, Vec<ValueError>> {
-        let text = match value {
-            // Parse a bare integer as text, so that the error mentions the missing unit instead of the wrong type.
-            DeValue::Integer(n) => n.to_string(),
-            DeValue::String(text) => text.to_string(),
-            other => return Err(wrong_type(other, &self.expected())),
-        };
-        self.parse_text(&text).map_err(|text| vec![ValueError { span: None, text }])
+        parse_with_unit(self, value)
     }
 
     fn render(&self, value: &Duration) -> Option<String> {
