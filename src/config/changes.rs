@@ -66,24 +66,19 @@ impl Changes {
     /// Marks all settings that need no restart as changed, so that they are applied again. `identity` is left as it is,
     /// because applying it disconnects clients.
     pub fn mark_all_live(&mut self) {
-        let needs_restart = std::mem::take(&mut self.needs_restart);
-        *self = Self { needs_restart, identity: self.identity, ..Self::everything() };
-    }
-
-    fn everything() -> Self {
-        Self {
+        *self = Self {
             lanes: true,
             mappings: true,
             bridges: true,
             inferences: true,
             uplink: true,
             limits: true,
-            identity: true,
+            identity: self.identity,
             budget: true,
             downlink: true,
             log_level: true,
-            needs_restart: Vec::new(),
-        }
+            needs_restart: std::mem::take(&mut self.needs_restart),
+        };
     }
 
     /// Returns the names of the changed settings that apply without a restart.

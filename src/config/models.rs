@@ -12,17 +12,17 @@ use super::units::{GIB, KIB, MIB};
 use super::value_types::{List, Optional, Size, Text, Time};
 
 /// Naming rule for models. It must match the rule for manifests (`ModelName`), which a test verifies.
-pub(super) const MODEL_NAME: NameRule = NameRule::new(
-    64,
-    |c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-',
-    "1 to 64 lower-case letters, digits or -",
-    |name| match name {
+pub(super) const MODEL_NAME: NameRule = NameRule {
+    max_len: 64,
+    allowed: |c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-',
+    rule: "1 to 64 lower-case letters, digits or -",
+    reserved: |name| match name {
         _ if name.starts_with('-') || name.ends_with('-') => Some("starts or ends with -"),
         _ if name.contains("-partition-") => Some("has -partition- in it, which Pulsar reserves for partitions"),
         "lock" => Some("is reserved for the lock file in the models directory"),
         _ => None,
     },
-);
+};
 
 section! {
     /// `[models]`: limits for the models that the cloud assigns to this gateway. Pushed configuration cannot change

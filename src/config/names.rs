@@ -9,23 +9,12 @@ pub(super) const NODE_ID_MAX: usize = 64;
 
 /// Value type for a name with a maximum length, an allowed character set and reserved forms.
 pub(super) struct NameRule {
-    max_len: usize,
-    allowed: fn(char) -> bool,
-    rule: &'static str,
-    reserved: fn(&str) -> Option<&'static str>,
-}
-
-impl NameRule {
-    /// Creates a naming rule. `rule` describes it in error messages, and `reserved` returns the reason if a name is
-    /// reserved.
-    pub(super) const fn new(
-        max_len: usize,
-        allowed: fn(char) -> bool,
-        rule: &'static str,
-        reserved: fn(&str) -> Option<&'static str>,
-    ) -> Self {
-        Self { max_len, allowed, rule, reserved }
-    }
+    pub(super) max_len: usize,
+    pub(super) allowed: fn(char) -> bool,
+    /// Describes the rule in error messages.
+    pub(super) rule: &'static str,
+    /// Returns the reason if a name is reserved.
+    pub(super) reserved: fn(&str) -> Option<&'static str>,
 }
 
 /// Naming rule for gateways. Dots are forbidden because they are the separator in composite names

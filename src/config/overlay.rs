@@ -179,18 +179,14 @@ fn merge<'d>(both: &'d Document, env: &Env) -> Result<MergedTables<'d>, ConfigEr
     let mut merged = MergedTables { root, sets: BTreeSet::new(), problems: Vec::new(), warnings: Vec::new() };
     if let Some((header_key, _)) = merged.root.remove_entry(Header::NAME) {
         let text = "belongs in a pushed document; remove it from this file".to_owned();
-        merged.problems.push(Problem {
-            location: both.location(header_key.span().start),
-            key: Header::NAME.to_owned(),
-            text,
-        });
+        merged.problem(both, &header_key, Header::NAME.to_owned(), text);
     }
     for (name, value) in pushed {
         if name.get_ref() == Header::NAME {
             continue;
         }
         let rule = RULES.iter().find(|(section, _)| *section == name.get_ref());
-        match (rule, value.into_parts()) {
+        match (rule, into_parts(value)) {
             (Some((section, Rule::Never)), _) => merged.reject_local_only(both, &name, (*section).to_owned()),
             // Plain tables are merged key by key. Arrays of tables are replaced as a whole below.
             (Some((section, rule)), (span, DeValue::Table(table))) => {
@@ -209,14 +205,8 @@ fn merge<'d>(both: &'d Document, env: &Env) -> Result<MergedTables<'d>, ConfigEr
 }
 
 /// Splits a spanned value into its span and its content.
-trait IntoParts<T> {
-    fn into_parts(self) -> (std::ops::Range<usize>, T);
-}
-
-impl<T> IntoParts<T> for Spanned<T> {
-    fn into_parts(self) -> (std::ops::Range<usize>, T) {
-        (self.span(), self.into_inner())
-    }
+fn into_parts<T>(spanned: Spanned<T>) -> (std::ops::Range<usize>, T) {
+    (spanned.span(), spanned.into_inner())
 }
 
 type Key<'d> = Spanned<toml::de::DeString<'d>>;
@@ -230,9 +220,9 @@ impl<'d> MergedTables<'d> {
         pushed: Spanned<DeTable<'d>>,
         name: Key<'d>,
     ) {
-        let (span, table) = pushed.into_parts();
+        let (span, table) = into_parts(pushed);
         // Start from the local table. A local value of another type under this name is an error anyway.
-        let mut local = match self.root.remove(section).map(IntoParts::into_parts) {
+        let mut local = match self.root.remove(section).map(into_parts) {
             Some((span, DeValue::Table(local_table))) => (span, local_table),
             _ => (span, DeTable::new()),
         };
