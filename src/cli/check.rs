@@ -12,7 +12,7 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_config::cloud::Sink;
 use tidegate_config::mode::{self, LoadedConfig};
 use tidegate_config::units::format_size;
-use tidegate_config::{CloudConfig, ConfigErrors, EdgeConfig, Env, LocalConfig, Mode, Warning};
+use tidegate_config::{CloudConfig, ConfigErrors, EdgeConfig, Env, Mode, Warning};
 use tidegate_edge::ingest::identity::{Keys, devices_file};
 use tidegate_edge::ingest::mqtt::memory_bytes_max;
 
@@ -64,15 +64,9 @@ fn check(file: Option<&Path>, given: Option<Mode>, env: &Env) -> Report {
 
 /// Loads and validates the configuration. `name` identifies it in the output.
 fn validate(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> Report {
-    let loaded = match (file, given) {
-        (Some(path), _) => mode::load(path, given, env),
-        (None, Some(Mode::Cloud)) => {
-            CloudConfig::load(None, env).map(|(c, w)| Some((LoadedConfig::Cloud(Box::new(c)), w)))
-        }
-        (None, _) => LocalConfig::load(None, env.clone()).map(|local| {
-            let warnings = local.warnings().to_vec();
-            Some((LoadedConfig::Edge(Box::new(local)), warnings))
-        }),
+    let loaded = match file {
+        Some(path) => mode::load(path, given, env),
+        None => mode::load_as(None, given.unwrap_or(Mode::Edge), env).map(Some),
     };
     match loaded {
         Ok(Some((LoadedConfig::Edge(local), warnings))) => {

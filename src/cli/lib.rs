@@ -134,6 +134,12 @@ struct CheckArgs {
     /// defaults and TIDEGATE_* variables]
     #[arg(env = "TIDEGATE_CONFIG")]
     file: Option<PathBuf>,
+    #[command(flatten)]
+    mode: ModeArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+struct ModeArgs {
     /// Treat the file as an edge configuration if its sections are ambiguous
     #[arg(long, conflicts_with = "cloud")]
     edge: bool,
@@ -142,8 +148,8 @@ struct CheckArgs {
     cloud: bool,
 }
 
-impl CheckArgs {
-    fn mode(&self) -> Option<Mode> {
+impl ModeArgs {
+    fn given(&self) -> Option<Mode> {
         match (self.edge, self.cloud) {
             (true, _) => Some(Mode::Edge),
             (_, true) => Some(Mode::Cloud),
@@ -219,7 +225,7 @@ pub fn main() -> ExitCode {
         Command::Edge(args) => run::edge(&args),
         #[cfg(feature = "cloud")]
         Command::Cloud(args) => run::cloud(&args),
-        Command::Check(args) => return check::run(args.file.as_deref(), args.mode()),
+        Command::Check(args) => return check::run(args.file.as_deref(), args.mode.given()),
         Command::Doctor(args) => return doctor::run(&args),
         Command::SupportBundle(args) => support::run(&args),
         Command::Config(command) => config::run(&command),

@@ -33,14 +33,22 @@ pub fn load(path: &Path, given: Option<Mode>, env: &Env) -> Result<Option<(Loade
         Some(mode) => Some(mode),
         None => detect(path, &document)?,
     };
+    mode.map(|mode| read(document, mode, env)).transpose()
+}
+
+/// Loads the file at `path`, or the defaults if there is no path, in `mode`.
+pub fn load_as(path: Option<&Path>, mode: Mode, env: &Env) -> Result<(LoadedConfig, Vec<Warning>), ConfigErrors> {
+    read(Document::load(path)?, mode, env)
+}
+
+fn read(document: Document, mode: Mode, env: &Env) -> Result<(LoadedConfig, Vec<Warning>), ConfigErrors> {
     match mode {
-        Some(Mode::Edge) => LocalConfig::of(document, env.clone()).map(|local| {
+        Mode::Edge => LocalConfig::of(document, env.clone()).map(|local| {
             let warnings = local.warnings().to_vec();
-            Some((LoadedConfig::Edge(Box::new(local)), warnings))
+            (LoadedConfig::Edge(Box::new(local)), warnings)
         }),
-        Some(Mode::Cloud) => CloudConfig::read(&document, env)
-            .map(|(config, warnings)| Some((LoadedConfig::Cloud(Box::new(config)), warnings))),
-        None => Ok(None),
+        Mode::Cloud => CloudConfig::read(&document, env)
+            .map(|(config, warnings)| (LoadedConfig::Cloud(Box::new(config)), warnings)),
     }
 }
 

@@ -31,9 +31,9 @@ pub use self::disk::used_bytes;
 pub use self::finding::list;
 use self::finding::{Finding, Level};
 pub use self::installed::{STATUS_CONFIG_HELP, status_config};
-use super::{ConfigArgs, print};
+use super::{ConfigArgs, ModeArgs, print};
 use tidegate_config::mode::{self, LoadedConfig};
-use tidegate_config::{CloudConfig, ConfigErrors, Env, LocalConfig, Mode, Warning};
+use tidegate_config::{ConfigErrors, Env, Mode, Warning};
 
 pub const AFTER: &str = "\
 Without --config, it checks the installed configuration: /etc/tidegate/edge.toml or /etc/tidegate/cloud.toml. If both
@@ -55,12 +55,8 @@ const EXIT_UNHEALTHY: u8 = 1;
 pub struct DoctorArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// Treat the file as an edge configuration if its sections are ambiguous
-    #[arg(long, conflicts_with = "cloud")]
-    edge: bool,
-    /// Treat the file as a cloud configuration if its sections are ambiguous
-    #[arg(long)]
-    cloud: bool,
+    #[command(flatten)]
+    mode: ModeArgs,
     /// Print the findings as JSON
     #[arg(long)]
     json: bool,
@@ -88,12 +84,7 @@ impl Report {
 }
 
 pub fn run(args: &DoctorArgs) -> ExitCode {
-    let mode = match (args.edge, args.cloud) {
-        (true, _) => Some(Mode::Edge),
-        (_, true) => Some(Mode::Cloud),
-        _ => None,
-    };
-    let report = examine(&Target::resolve(args.config.config.as_deref(), mode));
+    let report = examine(&Target::resolve(args.config.config.as_deref(), args.mode.given()));
     print(&if args.json { report.json() } else { format!("{}\n{}", report.heading, list(&report.findings)) });
     if report.is_healthy() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNHEALTHY) }
 }
@@ -134,19 +125,13 @@ impl Target {
     }
 
     pub fn load(&self) -> Result<(LoadedConfig, Vec<Warning>), ConfigErrors> {
-        let defaults = |own: LocalConfig| {
-            let warnings = own.warnings().to_vec();
-            (LoadedConfig::Edge(Box::new(own)), warnings)
+        let Some(path) = self.file.as_deref() else {
+            return mode::load_as(None, self.mode.unwrap_or(Mode::Edge), &self.env);
         };
-        match (&self.file, self.mode) {
-            (None, Some(Mode::Cloud)) => CloudConfig::load(None, &self.env)
-                .map(|(config, warnings)| (LoadedConfig::Cloud(Box::new(config)), warnings)),
-            (None, _) => LocalConfig::load(None, self.env.clone()).map(defaults),
-            (Some(path), mode) => match mode::load(path, mode, &self.env)? {
-                Some(loaded) => Ok(loaded),
-                // The sections fit either mode, so the file sets almost nothing and the choice hardly matters.
-                None => LocalConfig::load(Some(path), self.env.clone()).map(defaults),
-            },
+        match mode::load(path, self.mode, &self.env)? {
+            Some(loaded) => Ok(loaded),
+            // The sections fit either mode, so the file sets almost nothing and the choice hardly matters.
+            None => mode::load_as(Some(path), Mode::Edge, &self.env),
         }
     }
 
