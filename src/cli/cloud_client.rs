@@ -89,6 +89,13 @@ pub fn error_text(error: &ureq::Error, url: &str) -> String {
     }
 }
 
+pub fn unreachable_error(cloud: &str, reason: &str) -> CliError {
+    CliError::temporary(format!(
+        "cannot reach the cloud at {cloud}: {reason}; check that `tidegate cloud` is running and that --cloud or \
+         --config is correct"
+    ))
+}
+
 /// Blocking client for the cloud's HTTP API.
 #[derive(Clone)]
 pub struct CloudClient {
@@ -317,11 +324,7 @@ impl CloudClient {
     }
 
     fn unreachable(&self, error: &ureq::Error) -> CliError {
-        let (cloud, error) = (&self.url, error_text(error, &self.url));
-        CliError::temporary(format!(
-            "cannot reach the cloud at {cloud}: {error}; check that `tidegate cloud` is running and that --cloud or \
-             --config is correct"
-        ))
+        unreachable_error(&self.url, &error_text(error, &self.url))
     }
 
     fn check_status(&self, status: u16, json: Value) -> Result<Value, CliError> {

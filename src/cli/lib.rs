@@ -240,7 +240,7 @@ pub fn main() -> ExitCode {
         Command::Devices(command) => devices::run(&command),
         Command::Keys(command) => keys::run(&command),
         Command::ToDevice(command) => return command::run(&command),
-        Command::Tail(args) => run::tail(&args),
+        Command::Tail(args) => tail::run(&args),
         Command::Replay(command) => replay::run(&command),
         Command::Completions(args) => {
             help::completions(&args);

@@ -1,7 +1,6 @@
-//! Entry points of `edge`, `cloud`, `provision` and `tail`: load the configuration, run, and map errors to exit codes.
+//! Entry points of `edge`, `cloud` and `provision`: load the configuration, run, and map errors to exit codes.
 
 use super::provision::{self, ProvisionArgs};
-use super::tail::{self, TailArgs};
 use super::{CliError, print_warnings, service_env};
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::sys::run::AppError;
@@ -75,10 +74,6 @@ pub fn provision(args: &ProvisionArgs) -> Result<(), CliError> {
     print_warnings(&warnings);
     provision::run(args, &config, &mut std::io::stdout())
         .map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })
-}
-
-pub fn tail(args: &TailArgs) -> Result<(), CliError> {
-    tail::run(args).map_err(|e| CliError { code: e.exit_code(), message: e.to_string() })
 }
 
 impl From<AppError> for CliError {

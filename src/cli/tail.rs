@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use ureq::Agent;
 
-use super::cloud_client::{CloudArgs, CloudEndpoint, error_text, escape_control};
+use super::cloud_client::{CloudArgs, CloudEndpoint, error_text, escape_control, unreachable_error};
 use super::interrupt::{self, Outcome};
 use super::{CliError, http_agent};
 
@@ -63,43 +63,12 @@ pub struct TailArgs {
     at: CloudArgs,
 }
 
-#[derive(Debug, thiserror::Error)]
-pub enum TailError {
-    /// The cloud's address or the credentials cannot be loaded.
-    #[error(transparent)]
-    Endpoint(CliError),
-    /// The request is invalid or was denied, so a retry would fail too.
-    #[error("cannot stream events from {url}: {reason}")]
-    Rejected { url: String, reason: String },
-    /// The first connection attempt failed.
-    #[error(
-        "cannot reach the cloud at {url}: {reason}; check that `tidegate cloud` is running and that --cloud or \
-         --config is correct"
-    )]
-    Unreachable { url: String, reason: String },
-    #[error("cannot write to standard output: {0}")]
-    Output(io::Error),
-    /// Creating the runtime, the thread or the signal handler failed.
-    #[error("cannot set up the event stream: {0}")]
-    Start(io::Error),
-}
-
-impl TailError {
-    pub fn exit_code(&self) -> u8 {
-        match self {
-            Self::Endpoint(error) => error.code,
-            Self::Rejected { .. } => 64,
-            Self::Unreachable { .. } => 75,
-            Self::Output(_) | Self::Start(_) => 70,
-        }
-    }
-}
-
 /// Prints events until Ctrl-C or until the output pipe is closed.
-pub fn run(args: &TailArgs) -> Result<(), TailError> {
+pub fn run(args: &TailArgs) -> Result<(), CliError> {
     let tail = StreamFollower::new(args.clone())?;
     let follow = move || tail.follow(&mut io::stdout(), &mut io::stderr());
-    match interrupt::run("tail", follow).map_err(TailError::Start)? {
+    let failed = |e: io::Error| CliError::internal(format!("cannot set up the event stream: {e}"));
+    match interrupt::run("tail", follow).map_err(failed)? {
         Outcome::Finished(result) => result,
         Outcome::Interrupted | Outcome::Panicked => Ok(()),
     }
@@ -129,14 +98,14 @@ enum Disconnect {
     /// The reader of stdout closed the pipe.
     OutputClosed,
     /// A permanent error that ends the command.
-    Fatal(TailError),
+    Fatal(CliError),
     /// A temporary connection failure, with its reason.
     Lost(String),
 }
 
 impl StreamFollower {
-    fn new(args: TailArgs) -> Result<Self, TailError> {
-        let CloudEndpoint { url: cloud, token, tls } = args.at.resolve().map_err(TailError::Endpoint)?;
+    fn new(args: TailArgs) -> Result<Self, CliError> {
+        let CloudEndpoint { url: cloud, token, tls } = args.at.resolve()?;
         let url = url_of(&cloud, &args);
         // Try without a token if the local one is unavailable. If the cloud requires it, its response says so.
         let token = token.ok().flatten();
@@ -151,7 +120,7 @@ impl StreamFollower {
         Ok(Self { args, cloud, url, agent, token, last_id: RefCell::default(), width })
     }
 
-    fn follow(&self, out: &mut dyn Write, notes: &mut dyn Write) -> Result<(), TailError> {
+    fn follow(&self, out: &mut dyn Write, notes: &mut dyn Write) -> Result<(), CliError> {
         let (mut was_connected, mut loss_reported) = (false, false);
         loop {
             let disconnect = match self.connect() {
@@ -167,9 +136,7 @@ impl StreamFollower {
             match disconnect {
                 Disconnect::OutputClosed => return Ok(()),
                 Disconnect::Fatal(e) => return Err(e),
-                Disconnect::Lost(reason) if !was_connected => {
-                    return Err(TailError::Unreachable { url: self.cloud.clone(), reason });
-                }
+                Disconnect::Lost(reason) if !was_connected => return Err(unreachable_error(&self.cloud, &reason)),
                 Disconnect::Lost(reason) if !loss_reported => {
                     note(notes, &format!("lost the connection to the cloud ({reason}); reconnecting"));
                     loss_reported = true;
@@ -190,7 +157,7 @@ impl StreamFollower {
         }
         let mut response = request.call().map_err(|e| match e {
             ureq::Error::BadUri(_) | ureq::Error::Http(_) | ureq::Error::RequireHttpsOnly(_) => {
-                Disconnect::Fatal(TailError::Rejected { url: self.cloud.clone(), reason: e.to_string() })
+                self.rejected(&e.to_string())
             }
             e => Disconnect::Lost(error_text(&e, &self.cloud)),
         })?;
@@ -205,9 +172,14 @@ impl StreamFollower {
             .detail
             .unwrap_or_else(|| format!("the server responded with {status}; check that this is the cloud's address"));
         match status.is_client_error() {
-            true => Err(Disconnect::Fatal(TailError::Rejected { url: self.cloud.clone(), reason })),
+            true => Err(self.rejected(&reason)),
             false => Err(Disconnect::Lost(reason)),
         }
+    }
+
+    /// Ends the command, because the request is invalid or was denied, so a retry would fail too.
+    fn rejected(&self, reason: &str) -> Disconnect {
+        Disconnect::Fatal(CliError::usage(format!("cannot stream events from {}: {reason}", self.cloud)))
     }
 
     /// Prints the events of one connection until it ends.
@@ -235,7 +207,9 @@ impl StreamFollower {
                 match printed {
                     Ok(()) => {}
                     Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Disconnect::OutputClosed,
-                    Err(e) => return Disconnect::Fatal(TailError::Output(e)),
+                    Err(e) => {
+                        return Disconnect::Fatal(CliError::internal(format!("cannot write to standard output: {e}")));
+                    }
                 }
             }
             if let Some(id) = text.strip_prefix("id: ") {
@@ -438,7 +412,7 @@ mod tests {
         let answer = format!("HTTP/1.1 404 Not Found\r\ncontent-length: {}\r\n\r\n{problem}", problem.len());
         let (url, cloud) = cloud(vec![answer]);
         let error = StreamFollower::new(args(&url)).unwrap().follow(&mut Vec::new(), &mut Vec::new()).unwrap_err();
-        assert!(error.to_string().contains("there is no lane") && error.exit_code() == 64, "{error}");
+        assert!(error.to_string().contains("there is no lane") && error.code == 64, "{error}");
         cloud.join().unwrap();
     }
 
@@ -449,9 +423,9 @@ mod tests {
             .unwrap()
             .follow(&mut Vec::new(), &mut Vec::new())
             .unwrap_err();
-        assert!(error.to_string().contains("--cloud") && error.exit_code() == 75, "{error}");
+        assert!(error.to_string().contains("--cloud") && error.code == 75, "{error}");
         let error = StreamFollower::new(args("no url")).unwrap().follow(&mut Vec::new(), &mut Vec::new()).unwrap_err();
-        assert_eq!(error.exit_code(), 64, "{error}");
+        assert_eq!(error.code, 64, "{error}");
     }
 
     #[test]
