@@ -65,6 +65,15 @@ pub fn run(command: &ModelCommand) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Returns the API's name for the mode that `--shadow` and `--off` select.
+fn mode(shadow: bool, off: bool) -> &'static str {
+    match (shadow, off) {
+        (true, _) => "shadow",
+        (_, true) => "off",
+        _ => "active",
+    }
+}
+
 fn parse_name(text: &str) -> Result<ModelName, String> {
     let wrong = || {
         "a model name consists of 1 to 64 lowercase letters, digits or hyphens, with no hyphen at either end, such \

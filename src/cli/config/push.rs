@@ -127,33 +127,36 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     print_cloud_warnings(&stored);
     let version = stored["version"].as_u64().unwrap_or(0);
     eprintln!("stored as version {version}, sha256 {}", stored["sha256"].as_str().unwrap_or_default());
-    let id = args.how.id.clone().unwrap_or_else(|| format!("push-{version}-{}", &random::hex16()[..8]));
-    let how = &args.how;
-    let request = PushRequest { id: &id, document: &stored["sha256"], to: &args.to, plan: &plan, how, rollback: false };
-    let rollout = request.send(&cloud)?;
-    if !how.wait.wait {
-        return Ok(describe(&rollout));
-    }
-    eprintln!("rollout {id}");
-    wait(&cloud, &[id], &args.to.node, how.wait.timeout)
+    let id = args.how.id(&format!("push-{version}"));
+    let request = RolloutRequest { id: &id, to: &args.to, plan: &plan, how: &args.how, rollback: false };
+    request.run(&cloud, "/v1/rollouts", &[("document", stored["sha256"].clone())])
 }
 
-/// A request to create and start the rollout of a document.
-pub(super) struct PushRequest<'o> {
+/// A request to create and start the rollout of a document or a model version.
+pub(crate) struct RolloutRequest<'o> {
     pub id: &'o str,
-    pub document: &'o Value,
     pub to: &'o TargetArgs,
     pub plan: &'o RolloutPlan,
     pub how: &'o RolloutArgs,
     pub rollback: bool,
 }
 
-impl PushRequest<'_> {
-    /// Sends the request and returns the rollout's initial state.
-    pub(super) fn send(&self, cloud: &CloudClient) -> Result<Value, CliError> {
-        let request = json!({
-            "id": self.id,
-            "document": self.document,
+impl RolloutRequest<'_> {
+    /// Starts the rollout and describes it, with `--wait` after it has finished.
+    pub(crate) fn run(&self, cloud: &CloudClient, path: &str, what: &[(&str, Value)]) -> Result<String, CliError> {
+        let rollout = self.send(cloud, path, what)?;
+        if !self.how.wait.wait {
+            return Ok(describe(&rollout));
+        }
+        eprintln!("rollout {}", self.id);
+        wait(cloud, &[self.id.to_owned()], &self.to.node, self.how.wait.timeout)
+    }
+
+    /// Posts the request and returns the rollout's initial state. `what` holds the fields that say what to deliver.
+    pub(super) fn send(&self, cloud: &CloudClient, path: &str, what: &[(&str, Value)]) -> Result<Value, CliError> {
+        let id = self.id;
+        let mut request = json!({
+            "id": id,
             "nodes": self.to.node,
             "groups": self.to.group,
             "all": self.to.all,
@@ -163,22 +166,21 @@ impl PushRequest<'_> {
             "rollback": self.rollback,
             "skip_busy": self.how.skip_busy,
         });
-        create_rollout(cloud, "/v1/rollouts", self.id, &request)
-    }
-}
-
-/// Posts the request that creates rollout `id`, and returns the rollout's initial state.
-pub(crate) fn create_rollout(cloud: &CloudClient, path: &str, id: &str, request: &Value) -> Result<Value, CliError> {
-    let answer = cloud.post(path, &request.to_string()).map_err(|mut e| {
-        // The response may have been lost after the cloud accepted the request.
-        if e.code == super::super::EXIT_TEMPORARY {
-            e.message +=
-                &format!("\ncheck with `tidegate rollout show {id}`, or repeat the command with --id {id} to continue");
+        for (key, value) in what {
+            request[*key] = value.clone();
         }
-        e
-    })?;
-    print_cloud_warnings(&answer);
-    Ok(answer["rollout"].clone())
+        let answer = cloud.post(path, &request.to_string()).map_err(|mut e| {
+            // The response may have been lost after the cloud accepted the request.
+            if e.code == super::super::EXIT_TEMPORARY {
+                e.message += &format!(
+                    "\ncheck with `tidegate rollout show {id}`, or repeat the command with --id {id} to continue"
+                );
+            }
+            e
+        })?;
+        print_cloud_warnings(&answer);
+        Ok(answer["rollout"].clone())
+    }
 }
 
 pub(crate) fn print_cloud_warnings(answer: &Value) {
@@ -259,17 +261,9 @@ impl RolloutArgs {
         Ok(plan)
     }
 
-    /// Returns the rollout ID given with `--id`.
-    pub(crate) fn id(&self) -> Option<&str> {
-        self.id.as_deref()
-    }
-
-    pub(crate) fn reason(&self) -> &str {
-        &self.reason
-    }
-
-    pub(crate) fn skips_busy(&self) -> bool {
-        self.skip_busy
+    /// Returns the rollout ID given with `--id`, or else a random one that starts with `prefix`.
+    pub(crate) fn id(&self, prefix: &str) -> String {
+        self.id.clone().unwrap_or_else(|| format!("{prefix}-{}", &random::hex16()[..8]))
     }
 }
 

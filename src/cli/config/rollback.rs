@@ -7,8 +7,7 @@ use serde_json::{Value, json};
 use super::super::cloud_client::{CloudArgs, CloudClient, document_label, encode};
 use super::super::rollout::{describe, wait};
 use super::CliError;
-use super::push::{PushRequest, RolloutArgs, TargetArgs};
-use tidegate_common::sys::random;
+use super::push::{RolloutArgs, RolloutRequest, TargetArgs};
 
 pub(super) const AFTER: &str = "\
 Without --to, each gateway returns to the last document that it ran successfully before the current one, ignoring
@@ -48,13 +47,13 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         Some(to) => (vec![(document(&cloud, to)?, args.to_whom.clone())], BTreeSet::new()),
         None => previous_documents(&cloud, &args.to_whom)?,
     };
-    let id = args.how.id().map_or_else(|| format!("rollback-{}", &random::hex16()[..8]), str::to_owned);
+    let id = args.how.id("rollback");
     // Start all rollouts before waiting for any. A rejected one does not prevent the others.
     let (mut started, mut out, mut failed) = (Vec::new(), String::new(), None);
     for (i, (document, to)) in targets.iter().enumerate() {
         let id = if targets.len() == 1 { id.clone() } else { format!("{id}-{}", i + 1) };
-        let request = PushRequest { id: &id, document, to, plan: &plan, how: &args.how, rollback: true };
-        match request.send(&cloud) {
+        let request = RolloutRequest { id: &id, to, plan: &plan, how: &args.how, rollback: true };
+        match request.send(&cloud, "/v1/rollouts", &[("document", document.clone())]) {
             Ok(rollout) => {
                 out += &describe(&rollout);
                 started.push(id);

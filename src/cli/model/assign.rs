@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::super::cloud_client::{CloudArgs, encode};
 use super::super::config::push::{TargetArgs, print_cloud_warnings};
-use super::{CliError, parse_name};
+use super::{CliError, mode, parse_name};
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_fleet::manifest::ModelName;
 
@@ -48,11 +48,7 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
-    let mode = match (args.shadow, args.off) {
-        (true, _) => "shadow",
-        (_, true) => "off",
-        _ => "active",
-    };
+    let mode = mode(args.shadow, args.off);
     let TargetArgs { node, group, all } = &args.to;
     let request = json!({
         "version": args.version,

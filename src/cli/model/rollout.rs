@@ -1,13 +1,11 @@
 //! `tidegate model rollout`: delivers a model version to gateways in waves.
 
 use clap::ArgGroup;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::super::cloud_client::{CloudArgs, encode};
-use super::super::config::push::{RolloutArgs, TargetArgs, create_rollout, parse_share};
-use super::super::rollout::{describe, wait};
-use super::{CliError, parse_name};
-use tidegate_common::sys::random;
+use super::super::config::push::{RolloutArgs, RolloutRequest, TargetArgs, parse_share};
+use super::{CliError, mode, parse_name};
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_config::units::{parse_duration, parse_size};
 use tidegate_fleet::gates::Gates;
@@ -111,34 +109,11 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     // Validate the options before contacting the cloud.
     let mut plan = how.plan(!to.group.is_empty() || to.all)?;
     plan.gates = args.gates.gates()?;
-    let mode = match (shadow, off) {
-        (true, _) => "shadow",
-        (_, true) => "off",
-        _ => "active",
-    };
     let what = version.map_or_else(|| "off".to_owned(), |version| version.to_string());
-    let id = how.id().map_or_else(|| format!("{name}-{what}-{}", &random::hex16()[..8]), str::to_owned);
-    let request = json!({
-        "id": id,
-        "version": version,
-        "mode": mode,
-        "nodes": to.node,
-        "groups": to.group,
-        "all": to.all,
-        "plan": plan,
-        "reason": how.reason(),
-        "start": true,
-        "rollback": rollback,
-        "skip_busy": how.skips_busy(),
-    });
-    let cloud = args.at.client()?;
-    let rollout: Value =
-        create_rollout(&cloud, &format!("/v1/models/{}/rollouts", encode(name.as_str())), &id, &request)?;
-    if !how.wait.wait {
-        return Ok(describe(&rollout));
-    }
-    eprintln!("rollout {id}");
-    wait(&cloud, &[id], &to.node, how.wait.timeout)
+    let id = how.id(&format!("{name}-{what}"));
+    let request = RolloutRequest { id: &id, to, plan: &plan, how, rollback: *rollback };
+    let path = format!("/v1/models/{}/rollouts", encode(name.as_str()));
+    request.run(&args.at.client()?, &path, &[("version", json!(version)), ("mode", json!(mode(*shadow, *off)))])
 }
 
 #[cfg(test)]
