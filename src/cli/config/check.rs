@@ -44,19 +44,29 @@ pub struct Args {
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let text = DocumentFile::document(&args.file)?;
     let name = args.file.display().to_string();
-    let document = PushedDocument { name: &name, text: &text };
     let local_file = args.config.as_deref();
     let env = service_env(local_file);
-    let overlaid = match local_file {
-        Some(path) => EdgeConfig::load_with(Some(path), document, &env),
-        None => check_alone(document),
-    };
-    let overlaid = overlaid.map_err(|errors| invalid_document(&name, &errors))?;
+    let overlaid = validate(&name, &text, local_file, &env)?;
     check_no_restart(local_file, &env, &name, &overlaid)?;
     #[cfg(feature = "cloud")]
     check_policies(args, &name, &overlaid)?;
     overlaid.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     Ok(summary(&name, &overlaid))
+}
+
+/// Validates the document `text` on top of the gateway's `local_file`, or alone if there is none.
+pub(super) fn validate(
+    name: &str,
+    text: &str,
+    local_file: Option<&Path>,
+    env: &Env,
+) -> Result<OverlaidConfig, CliError> {
+    let document = PushedDocument { name, text };
+    let overlaid = match local_file {
+        Some(path) => EdgeConfig::load_with(Some(path), document, env),
+        None => check_alone(document),
+    };
+    overlaid.map_err(|errors| invalid_document(name, &errors))
 }
 
 /// Checks that the document changes no key that needs a restart, because gateways reject such documents.

@@ -2,11 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use super::check::invalid_document;
+use super::check::validate;
 use super::{CliError, DocumentFile};
 use crate::service_env;
-use tidegate_config::overlay::{OverlaidConfig, PushedDocument, check_alone};
-use tidegate_config::{EdgeConfig, Env, diff};
+use tidegate_config::{EdgeConfig, diff};
 
 pub(super) const AFTER: &str = "\
   tidegate config diff old.toml new.toml                      compares two documents
@@ -30,7 +29,9 @@ pub struct Args {
 
 pub(super) fn run(args: &Args) -> Result<String, CliError> {
     let env = service_env(args.config.as_deref());
-    let read = |path: &Path| read(path, args.config.as_deref(), &env);
+    let read = |path: &Path| {
+        validate(&path.display().to_string(), &DocumentFile::document(path)?, args.config.as_deref(), &env)
+    };
     let changes = match (args.files.as_slice(), &args.config) {
         ([old, new], None) => diff::documents(&read(old)?, &read(new)?),
         ([old, new], Some(_)) => diff::configurations(&read(old)?.config, &read(new)?.config),
@@ -48,15 +49,4 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         return Ok("no difference\n".to_owned());
     }
     Ok(changes.iter().map(|change| format!("{change}\n")).collect())
-}
-
-fn read(path: &Path, config: Option<&Path>, env: &Env) -> Result<OverlaidConfig, CliError> {
-    let name = path.display().to_string();
-    let text = DocumentFile::document(path)?;
-    let document = PushedDocument { name: &name, text: &text };
-    let read = match config {
-        Some(config) => EdgeConfig::load_with(Some(config), document, env),
-        None => check_alone(document),
-    };
-    read.map_err(|errors| invalid_document(&name, &errors))
 }

@@ -3,12 +3,11 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use super::check::{check_no_restart, invalid_document, summary};
+use super::check::{check_no_restart, summary, validate};
 use super::{CliError, DocumentFile};
 use crate::service_env;
 use tidegate_common::event::time::Timestamp;
 use tidegate_common::sys::clock::Clock;
-use tidegate_config::overlay::PushedDocument;
 use tidegate_config::{EdgeConfig, Env};
 use tidegate_fleet::artifact::acceptance::verify_document;
 use tidegate_fleet::artifact::{Assignment, Command, Envelope, PayloadKind, Rejection, TrustStore};
@@ -79,9 +78,7 @@ fn document(
 ) -> Result<String, CliError> {
     let name = args.file.display().to_string();
     let document = verify_document(envelope, trust, Some(now)).map_err(|refusal| rejected(&args.file, &refusal))?;
-    let pushed = PushedDocument { name: &name, text: &document.text };
-    let overlaid =
-        EdgeConfig::load_with(Some(&args.config), pushed, env).map_err(|errors| invalid_document(&name, &errors))?;
+    let overlaid = validate(&name, &document.text, Some(&args.config), env)?;
     check_no_restart(Some(&args.config), env, &name, &overlaid)?;
     overlaid.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     let mut out = summary(&name, &overlaid);
