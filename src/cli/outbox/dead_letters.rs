@@ -15,6 +15,7 @@ use serde_json::{Map, Value, json};
 use super::super::cloud_client::table;
 use super::super::{CliError, print};
 use super::DataDirArgs;
+use super::peek::attributes;
 use tidegate_common::event::{EventRef, Timestamp};
 use tidegate_common::sys::files::LockHolder;
 use tidegate_storage::outbox::dead_letters::{DeadLetter, DeadLetterContent, DeadLetterDir, RetryMark};
@@ -249,21 +250,9 @@ fn time(unix_ms: i64) -> String {
 
 /// Converts an event to the CloudEvents JSON format.
 fn cloud_event(event: &EventRef<'_>) -> Value {
-    let mut out = Map::new();
-    let mut put = |name: &str, value: Option<&str>| {
-        if let Some(value) = value {
-            out.insert(name.to_owned(), json!(value));
-        }
-    };
-    put("specversion", Some("1.0"));
-    put("id", Some(event.id));
-    put("source", Some(event.source));
-    put("type", Some(event.ty));
-    put("subject", event.subject);
-    put("time", Some(&event.time.to_string()));
-    put("datacontenttype", event.datacontenttype);
-    put("dataschema", event.dataschema);
-    event.extensions().for_each(|(name, value)| put(name, Some(value)));
+    let time = event.time.to_string();
+    let mut out: Map<String, Value> =
+        attributes(event, &time).map(|(name, value)| (name.to_owned(), json!(value))).collect();
     match serde_json::from_slice::<Value>(event.data) {
         Ok(data) => out.insert("data".to_owned(), data),
         Err(_) => out.insert("data_base64".to_owned(), json!(STANDARD.encode(event.data))),

@@ -186,28 +186,31 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Encodes an event as one line for `import` or `POST /v1/events`, preserving its data byte for byte.
-fn line(lane: &str, event: &EventRef<'_>) -> Vec<u8> {
-    let time = event.time.to_string();
-    let attributes = [
+/// Returns an event's CloudEvents attributes, followed by its extensions. `time` is the event's time as text.
+pub(super) fn attributes<'e>(event: &'e EventRef<'e>, time: &'e str) -> impl Iterator<Item = (&'e str, &'e str)> {
+    let standard = [
         ("specversion", Some("1.0")),
         ("id", Some(event.id)),
         ("source", Some(event.source)),
         ("type", Some(event.ty)),
         ("subject", event.subject),
-        ("time", Some(&*time)),
+        ("time", Some(time)),
         ("datacontenttype", event.datacontenttype),
         ("dataschema", event.dataschema),
-    ]
-    .into_iter()
-    .filter_map(|(name, value)| Some((name, value?)));
+    ];
+    standard.into_iter().filter_map(|(name, value)| Some((name, value?))).chain(event.extensions())
+}
+
+/// Encodes an event as one line for `import` or `POST /v1/events`, preserving its data byte for byte.
+fn line(lane: &str, event: &EventRef<'_>) -> Vec<u8> {
+    let time = event.time.to_string();
     // Omit the lane attribute if it would be a duplicate or exceed the extension limit, because the event would then be
     // rejected.
     let has_capacity =
         event.extensions().count() < EXTENSIONS_MAX && event.extensions().all(|(name, _)| name != LANE_ATTRIBUTE);
     let lane = has_capacity.then_some((LANE_ATTRIBUTE, lane));
     let mut out = String::from("{");
-    for (name, value) in attributes.chain(event.extensions()).chain(lane) {
+    for (name, value) in attributes(event, &time).chain(lane) {
         out += &format!("{}:{},", serde_json::Value::from(name), serde_json::Value::from(value));
     }
     let raw = raw_json(event).map(|data| format!("{out}\"data\":{data}}}\n"));
