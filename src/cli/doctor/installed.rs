@@ -5,45 +5,27 @@ use std::path::{Path, PathBuf};
 
 use tidegate_config::Mode;
 
-/// Paths that the installer and the package create for the edge or the cloud service.
-struct Installation {
-    mode: Mode,
-    config: &'static str,
-    /// Links that exist if the service is enabled in systemd or OpenRC.
-    enabled: [&'static str; 2],
-}
-
-const INSTALLATIONS: &[Installation] = &[
-    Installation {
-        mode: Mode::Edge,
-        config: "etc/tidegate/edge.toml",
-        enabled: [
-            "etc/systemd/system/multi-user.target.wants/tidegate-edge.service",
-            "etc/runlevels/default/tidegate-edge",
-        ],
-    },
-    Installation {
-        mode: Mode::Cloud,
-        config: "etc/tidegate/cloud.toml",
-        enabled: [
-            "etc/systemd/system/multi-user.target.wants/tidegate-cloud.service",
-            "etc/runlevels/default/tidegate-cloud",
-        ],
-    },
-];
+/// The services, with the name that the installer and the package use in their paths.
+const SERVICES: [(Mode, &str); 2] = [(Mode::Edge, "edge"), (Mode::Cloud, "cloud")];
 
 /// Finds the installed edge or cloud configuration file below `root`. Returns both if it is unclear which one is in
 /// use, because the package installs both.
 pub fn find(root: &Path, mode: Option<Mode>) -> Option<(PathBuf, Option<PathBuf>)> {
-    let is_wanted = |side: &&Installation| mode.is_none_or(|mode| mode == side.mode);
-    let there: Vec<&Installation> =
-        INSTALLATIONS.iter().filter(is_wanted).filter(|side| root.join(side.config).exists()).collect();
-    // Do not follow the link, because this user may be unable to access its target.
-    let is_enabled = |side: &&Installation| side.enabled.iter().any(|link| root.join(link).symlink_metadata().is_ok());
-    let enabled: Vec<&Installation> = there.iter().copied().filter(is_enabled).collect();
+    let config = |name: &str| root.join(format!("etc/tidegate/{name}.toml"));
+    let wanted = SERVICES.into_iter().filter(|(of, _)| mode.is_none_or(|mode| mode == *of)).map(|(_, name)| name);
+    let there: Vec<&str> = wanted.filter(|name| config(name).exists()).collect();
+    let enabled: Vec<&str> = there.iter().copied().filter(|name| is_enabled(root, name)).collect();
     let sides = if enabled.len() == 1 { enabled } else { there };
-    let mut files = sides.iter().map(|side| root.join(side.config));
+    let mut files = sides.into_iter().map(config);
     Some((files.next()?, files.next()))
+}
+
+/// Returns whether systemd or OpenRC has a link that enables the service `name`.
+fn is_enabled(root: &Path, name: &str) -> bool {
+    let systemd = format!("etc/systemd/system/multi-user.target.wants/tidegate-{name}.service");
+    let openrc = format!("etc/runlevels/default/tidegate-{name}");
+    // Do not follow the link, because this user may be unable to access its target.
+    [systemd, openrc].iter().any(|link| root.join(link).symlink_metadata().is_ok())
 }
 
 /// Help for `--config` in the commands that use [`status_config`].
