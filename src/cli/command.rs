@@ -210,7 +210,7 @@ fn body_of(args: &SendArgs) -> Result<String, CliError> {
         body[key] = json!(value);
     }
     if let Some(file) = &args.file {
-        let bytes = fs::read(file).map_err(|e| CliError::usage(format!("cannot read {}: {e}", file.display())))?;
+        let bytes = fs::read(file).map_err(|e| CliError::cannot_read(file, &e))?;
         body["data_base64"] = json!(STANDARD.encode(bytes));
         body["datacontenttype"] = json!(args.content_type);
     }
@@ -287,8 +287,7 @@ impl GatewayClient {
         let token = match &at.token_file {
             None => endpoint::token(&url, config, Mode::Edge),
             Some(file) => {
-                let text = fs::read_to_string(file)
-                    .map_err(|e| CliError::usage(format!("cannot read {}: {e}", file.display())))?;
+                let text = fs::read_to_string(file).map_err(|e| CliError::cannot_read(file, &e))?;
                 Ok(Some(text.trim().to_owned()))
             }
         };

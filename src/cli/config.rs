@@ -82,7 +82,7 @@ pub(super) fn read(path: &Path, bytes_max: usize) -> Result<Zeroizing<Vec<u8>>, 
     let limit = u64::try_from(bytes_max).unwrap_or(u64::MAX).saturating_add(1);
     File::open(path)
         .and_then(|file| file.take(limit).read_to_end(&mut bytes))
-        .map_err(|e| CliError::usage(format!("cannot read {}: {e}", path.display())))?;
+        .map_err(|e| CliError::cannot_read(path, &e))?;
     if bytes.len() > bytes_max {
         return Err(CliError::usage(format!("{} is larger than the limit of {bytes_max} bytes", path.display())));
     }
@@ -142,6 +142,6 @@ pub(super) fn write_output(json: &str, out: Option<&Path>, note: &str) -> Result
         return Ok(format!("{json}\n"));
     };
     tidegate_common::sys::files::replace(path, format!("{json}\n").as_bytes())
-        .map_err(|e| CliError::temporary(format!("cannot write {}: {e}", path.display())))?;
+        .map_err(|e| CliError::cannot_write(path, &e))?;
     Ok(format!("{}: {note}\n", path.display()))
 }

@@ -309,7 +309,7 @@ impl CertificateAuthority {
         set_validity(&mut params, now, CA_DAYS);
         let key = KeyPair::generate().map_err(CliError::internal)?;
         let made = params.self_signed(&key).map_err(CliError::internal)?;
-        files::create_dir_durable(&options.dir).map_err(|e| failed_to_write(&options.dir, &e))?;
+        files::create_dir_durable(&options.dir).map_err(|e| CliError::cannot_write(&options.dir, &e))?;
         // Write the key first: a certificate without its key is useless and would block the next run.
         write(&options.dir.join("ca.key"), &key.serialize_pem(), 0o600)?;
         write(&options.dir.join("ca.pem"), &made.pem(), 0o644)?;
@@ -413,18 +413,10 @@ fn read(path: &Path) -> Result<Option<String>, CliError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(failed_to_read(path, &e)),
+        Err(e) => Err(CliError::cannot_read(path, &e)),
     }
 }
 
-fn failed_to_read(path: &Path, e: &io::Error) -> CliError {
-    CliError::usage(format!("cannot read {}: {e}", path.display()))
-}
-
 fn write(path: &Path, pem: &str, mode: u32) -> Result<(), CliError> {
-    files::replace_private(path, pem.as_bytes(), mode).map_err(|e| failed_to_write(path, &e))
-}
-
-fn failed_to_write(path: &Path, e: &io::Error) -> CliError {
-    CliError::temporary(format!("cannot write {}: {e}", path.display()))
+    files::replace_private(path, pem.as_bytes(), mode).map_err(|e| CliError::cannot_write(path, &e))
 }

@@ -198,6 +198,14 @@ impl CliError {
     pub fn temporary(message: impl ToString) -> Self {
         Self { code: EXIT_TEMPORARY, message: message.to_string() }
     }
+
+    fn cannot_read(path: &Path, error: &std::io::Error) -> Self {
+        Self::usage(format!("cannot read {}: {error}", path.display()))
+    }
+
+    fn cannot_write(path: &Path, error: &std::io::Error) -> Self {
+        Self::temporary(format!("cannot write {}: {error}", path.display()))
+    }
 }
 
 /// Parses the process's arguments, runs the command and returns its exit code.

@@ -7,15 +7,14 @@ use chrono::DateTime;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
-use super::failed_to_read;
 use crate::CliError;
 use tidegate_common::security::certificates::Expiry;
 
 /// Formats a table with one row per `.pem` certificate in `dir`, sorted by file name.
 pub fn list(dir: &Path, now_s: i64) -> Result<String, CliError> {
     let mut names = Vec::new();
-    for entry in fs::read_dir(dir).map_err(|e| failed_to_read(dir, &e))? {
-        names.push(entry.map_err(|e| failed_to_read(dir, &e))?.file_name());
+    for entry in fs::read_dir(dir).map_err(|e| CliError::cannot_read(dir, &e))? {
+        names.push(entry.map_err(|e| CliError::cannot_read(dir, &e))?.file_name());
     }
     names.sort();
     let rows: Vec<Row> = names

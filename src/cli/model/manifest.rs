@@ -114,7 +114,7 @@ pub(super) fn sign_manifest(
 
 /// Returns the size and BLAKE3 hash of a model file. Fails if the file is empty or too large.
 pub(super) fn hash_file(path: &Path) -> Result<(u64, Hash), CliError> {
-    let failed = |e: std::io::Error| CliError::usage(format!("cannot read {}: {e}", path.display()));
+    let failed = |e: std::io::Error| CliError::cannot_read(path, &e);
     let mut from = BufReader::with_capacity(READ_BUFFER_BYTES, File::open(path).map_err(failed)?);
     let (mut hasher, mut size, mut part, started) =
         (Hasher::default(), 0_u64, vec![0; READ_BUFFER_BYTES], Instant::now());

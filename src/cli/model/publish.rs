@@ -77,8 +77,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     }
     let path = format!("/v1/models/{}/versions", encode(args.name.as_str()));
     let body = || {
-        let file =
-            File::open(&args.file).map_err(|e| CliError::usage(format!("cannot read {}: {e}", args.file.display())))?;
+        let file = File::open(&args.file).map_err(|e| CliError::cannot_read(&args.file, &e))?;
         let line = Cursor::new(format!("{envelope}\n").into_bytes());
         let size = line.get_ref().len() as u64 + manifest.size;
         Ok((ProgressReader::new(line.chain(file), size), size))
