@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use super::effective_config::{self, EffectiveConfig};
+use super::text::pluralize;
 use super::{EXIT_TEMPORARY, EXIT_USAGE, SERVICE_ENV_HINT};
 use tidegate_common::security::server;
 use tidegate_common::sys::clock::Clock;
@@ -120,9 +121,7 @@ fn with_files(report: Report, name: &str, config: &EdgeConfig) -> Report {
     if wrong.is_empty() {
         return Report { err, ..report };
     }
-    let count = wrong.len();
-    let plural = if count == 1 { "" } else { "s" };
-    let err = format!("{err}{}\n{name}: {count} error{plural}\n", wrong.join("\n"));
+    let err = format!("{err}{}\n{name}: {}\n", wrong.join("\n"), pluralize(wrong.len(), "error"));
     Report { ok: false, only_files: true, out: String::new(), err }
 }
 
@@ -155,9 +154,7 @@ pub fn check_identity_files(config: &EdgeConfig) -> FileProblems {
 }
 
 fn reject(name: &str, errors: &ConfigErrors) -> Report {
-    let count = errors.problems().len();
-    let plural = if count == 1 { "" } else { "s" };
-    let err = format!("{errors}\n{name}: {count} error{plural}\n");
+    let err = format!("{errors}\n{name}: {}\n", pluralize(errors.problems().len(), "error"));
     Report { ok: false, only_files: errors.is_transient(), out: String::new(), err }
 }
 
@@ -166,7 +163,7 @@ fn edge_summary(config: &EdgeConfig) -> String {
         [] => "no uplink, events are only buffered".to_owned(),
         urls => format!("uplink to {}", urls.join(" or ")),
     };
-    format!("(edge): {}, {uplink}", lanes(config.lanes.len()))
+    format!("(edge): {}, {uplink}", pluralize(config.lanes.len(), "lane"))
 }
 
 /// Describes the maximum disk usage that the configuration allows.
@@ -189,11 +186,12 @@ fn cloud_summary(config: &CloudConfig) -> String {
         Sink::ClickHouse(table) => format!("ClickHouse table {}", table.table),
     };
     let sinks: Vec<String> = config.sinks.iter().map(place).collect();
-    format!("(cloud): {} from {} to {}", lanes(config.lanes.len()), config.pulsar.service, sinks.join(" and "))
-}
-
-fn lanes(count: usize) -> String {
-    format!("{count} lane{}", if count == 1 { "" } else { "s" })
+    format!(
+        "(cloud): {} from {} to {}",
+        pluralize(config.lanes.len(), "lane"),
+        config.pulsar.service,
+        sinks.join(" and ")
+    )
 }
 
 #[cfg(test)]

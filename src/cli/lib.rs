@@ -26,6 +26,7 @@ mod rollout;
 mod run;
 mod support;
 mod tail;
+mod text;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

@@ -4,6 +4,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use super::text::pluralize;
 use super::{EXIT_INTERNAL, EXIT_TEMPORARY, EXIT_USAGE};
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::admin_error::{AdminError, ErrorClass};
@@ -83,14 +84,12 @@ pub fn run(args: &ProvisionArgs, config: &CloudConfig, out: &mut dyn Write) -> R
     let seconds = started.elapsed().as_secs_f64();
     match (args.dry_run, summary.steps) {
         (_, 0) => writeln!(out, "nothing to do: Pulsar is fully provisioned ({seconds:.1} s)")?,
-        (true, n) => writeln!(out, "{} to do; --dry-run: nothing was changed", steps(n))?,
-        (false, n) => writeln!(out, "done: {} in {seconds:.1} s; a second check found nothing left to do", steps(n))?,
+        (true, n) => writeln!(out, "{} to do; --dry-run: nothing was changed", pluralize(n, "step"))?,
+        (false, n) => {
+            writeln!(out, "done: {} in {seconds:.1} s; a second check found nothing left to do", pluralize(n, "step"))?
+        }
     }
     Ok(())
-}
-
-fn steps(n: usize) -> String {
-    if n == 1 { "1 step".to_owned() } else { format!("{n} steps") }
 }
 
 /// Prints provisioning progress. A failed write stops the output but not the work, to avoid a half-provisioned cluster.

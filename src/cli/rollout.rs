@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 pub use self::wait::{WaitArgs, wait};
 use super::CliError;
 use super::cloud_client::{CloudArgs, document_label, encode, table};
+use super::text::text;
 use tidegate_common::event::Timestamp;
 
 /// Maximum number of failed gateways, and of pending gateways, that are listed by name.
@@ -185,10 +186,6 @@ fn raise(args: &RaiseArgs) -> Result<String, CliError> {
     Ok(format!("assignment numbers now continue above {}\n", answer["log"]))
 }
 
-fn text(value: &Value, key: &str) -> String {
-    value[key].as_str().unwrap_or_default().to_owned()
-}
-
 /// Returns the rollout's stage as one word, such as "running", "paused" or "aborted".
 fn stage(rollout: &Value) -> String {
     match &rollout["stage"] {
@@ -273,10 +270,6 @@ fn target_label(rollout: &Value) -> String {
         "shadow" => format!("{name} version {} as shadow", model["version"]),
         _ => format!("{name} version {}", model["version"]),
     }
-}
-
-fn name_of(rollout: &Value) -> String {
-    text(rollout, "id")
 }
 
 /// Formats the "waiting for" line for a gateway that has been sent a rollout's change but has not reported a result

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::{CliError, DocumentFile};
 use crate::service_env;
+use crate::text::pluralize;
 use tidegate_config::overlay::{OverlaidConfig, PushedDocument, check_alone};
 use tidegate_config::{Changes, ConfigErrors, EdgeConfig, Env, diff};
 
@@ -121,8 +122,7 @@ fn check_policies(args: &Args, name: &str, overlaid: &OverlaidConfig) -> Result<
 
 /// Builds an error that lists all problems, followed by their count.
 pub(super) fn invalid_document(name: &str, errors: &ConfigErrors) -> CliError {
-    let count = errors.problems().len();
-    CliError::usage(format!("{errors}\n{name}: {count} error{}", if count == 1 { "" } else { "s" }))
+    CliError::usage(format!("{errors}\n{name}: {}", pluralize(errors.problems().len(), "error")))
 }
 
 /// Formats the output for a valid document: its version, its expiry and the keys that it sets.

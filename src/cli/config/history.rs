@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::super::cloud_client::{CloudArgs, document_label, encode, table};
 use super::CliError;
+use crate::text::text;
 
 pub(super) const AFTER: &str = "\
   tidegate config history
@@ -33,13 +34,12 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     if args.json {
         return Ok(format!("{answer}\n"));
     }
-    let word = |value: &Value, key: &str| value[key].as_str().unwrap_or_default().to_owned();
     let lines = answer["lines"].as_array().cloned().unwrap_or_default();
     if lines.is_empty() {
         return Ok("the history is empty\n".to_owned());
     }
     let row = |line: &Value| {
-        let mut what = word(line, "what");
+        let mut what = text(line, "what");
         if let Some(wave) = line["wave"].as_u64() {
             what += &format!(" wave {}", wave + 1);
         }
@@ -53,9 +53,9 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
         }
         let why = match line["rejected"].as_str() {
             Some(void) => format!("(no effect: {void})"),
-            None => word(line, "reason"),
+            None => text(line, "reason"),
         };
-        vec![word(line, "at"), word(line, "by"), word(line, "rollout"), what, why]
+        vec![text(line, "at"), text(line, "by"), text(line, "rollout"), what, why]
     };
     let mut out = table(&["WHEN", "WHO", "ROLLOUT", "WHAT", "WHY"], &lines.iter().map(row).collect::<Vec<_>>());
     let assignments = answer["assignments"].as_array().cloned().unwrap_or_default();
@@ -64,12 +64,12 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
             let outcome = change["outcome"].as_str().unwrap_or("pending").to_owned();
             let number = change["number"].to_string();
             vec![
-                word(change, "at"),
+                text(change, "at"),
                 number,
                 document_label(&change["document"]),
-                word(change, "rollout"),
+                text(change, "rollout"),
                 outcome,
-                word(change, "reason"),
+                text(change, "reason"),
             ]
         };
         out.push('\n');

@@ -4,6 +4,8 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 
+use crate::text::pluralize;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
@@ -92,10 +94,6 @@ pub fn list(findings: &[Finding]) -> String {
 /// Indents every line after the first, to align it with the finding's text.
 fn indent_continuation(text: &str) -> String {
     text.trim_end().replace('\n', &format!("\n{:INDENT$}", ""))
-}
-
-fn pluralize(count: usize, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]

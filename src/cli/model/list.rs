@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::super::cloud_client::{CloudArgs, encode, table};
 use super::{CliError, parse_name};
+use crate::text::text;
 use tidegate_fleet::manifest::ModelName;
 
 #[derive(clap::Args, Clone, Debug)]
@@ -40,9 +41,9 @@ pub(super) fn list(args: &ListArgs) -> Result<String, CliError> {
     }
     let row = |item: &Value| {
         vec![
-            word(item, "name"),
+            text(item, "name"),
             item["version"].to_string(),
-            word(item, "format"),
+            text(item, "format"),
             megabytes(&item["size"]),
             when(item),
         ]
@@ -61,7 +62,7 @@ pub(super) fn show(args: &ShowArgs) -> Result<String, CliError> {
         let metadata = version["metadata"].as_object().into_iter().flatten();
         let about: Vec<String> =
             metadata.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
-        let signer = word(version, "signer") + if version["revoked"] == true { " (revoked)" } else { "" };
+        let signer = text(version, "signer") + if version["revoked"] == true { " (revoked)" } else { "" };
         vec![
             version["version"].to_string(),
             megabytes(&version["size"]),
@@ -108,7 +109,7 @@ fn scores(node: &Value, name: &ModelName) -> Vec<Vec<String>> {
             _ => "-".to_owned(),
         };
         Some(vec![
-            word(node, "node"),
+            text(node, "node"),
             use_.to_owned(),
             version.to_string(),
             number(&run["scored"]),
@@ -122,12 +123,8 @@ fn scores(node: &Value, name: &ModelName) -> Vec<Vec<String>> {
     active.into_iter().chain(row("shadow", &model["shadow"], &scores["shadow"])).collect()
 }
 
-fn word(value: &Value, key: &str) -> String {
-    value[key].as_str().unwrap_or_default().to_owned()
-}
-
 fn when(version: &Value) -> String {
-    format!("{} by {}", word(version, "at"), word(version, "by"))
+    format!("{} by {}", text(version, "at"), text(version, "by"))
 }
 
 fn megabytes(bytes: &Value) -> String {

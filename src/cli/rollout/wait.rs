@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::{describe, name_of, progress_line, stage};
+use super::{describe, progress_line, stage};
 use crate::cloud_client::{CloudClient, EXIT_FAILED, encode};
 use crate::interrupt::{self, Outcome};
+use crate::text::text;
 use crate::{CliError, EXIT_TEMPORARY, nodes};
 use tidegate_config::units::parse_duration;
 
@@ -36,12 +37,8 @@ pub struct WaitArgs {
     #[arg(long)]
     pub wait: bool,
     /// Stop waiting after this time, such as 10min; the rollout continues
-    #[arg(long, value_name = "TIME", requires = "wait", value_parser = duration)]
+    #[arg(long, value_name = "TIME", requires = "wait", value_parser = parse_duration)]
     pub timeout: Option<Duration>,
-}
-
-fn duration(text: &str) -> Result<Duration, String> {
-    parse_duration(text).map_err(|e| e.to_string())
 }
 
 /// Prints the progress of the rollouts `ids` until all have finished. The worst outcome determines the exit code.
@@ -198,7 +195,7 @@ impl PrintedProgress {
         let mut news = Vec::new();
         let mut now = progress_line(rollout);
         if rollout["waits_for_approval"] == true {
-            let id = name_of(rollout);
+            let id = text(rollout, "id");
             let _ = write!(now, "; the next wave needs: tidegate rollout approve {id}"); // writing to a string cannot fail
         }
         if now != self.line {
