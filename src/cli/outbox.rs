@@ -42,7 +42,7 @@ pub enum OutboxCommand {
     DeadLetters(dead_letters::DeadLettersCommand),
 }
 
-/// Options that locate a gateway's outbox.
+/// Options that locate a gateway's data directory.
 #[derive(Args, Clone, Debug)]
 pub struct DataDirArgs {
     #[command(flatten)]
@@ -54,8 +54,14 @@ pub struct DataDirArgs {
 
 impl DataDirArgs {
     /// Loads the gateway's configuration and applies `--data-dir` to it.
-    fn config(&self) -> Result<EdgeConfig, CliError> {
+    pub fn config(&self) -> Result<EdgeConfig, CliError> {
         self.load(self.config.config.as_deref())
+    }
+
+    /// Like [`Self::config`], but falls back to the installed configuration; see [`status_config`].
+    pub fn config_for_status(&self) -> Result<EdgeConfig, CliError> {
+        let file = status_config(Path::new("/"), self.config.config.as_deref(), self.data_dir.as_deref());
+        self.load(file.as_deref())
     }
 
     fn load(&self, file: Option<&Path>) -> Result<EdgeConfig, CliError> {
@@ -109,11 +115,7 @@ pub fn run(command: &OutboxCommand) -> Result<(), CliError> {
     };
     let status = match &args.url {
         Some(url) => remote_status(url, args)?,
-        None => {
-            let data_dir = args.place.data_dir.as_deref();
-            let file = status_config(Path::new("/"), args.place.config.config.as_deref(), data_dir);
-            read_status(&args.place.load(file.as_deref())?, data_dir)?
-        }
+        None => read_status(&args.place.config_for_status()?, args.place.data_dir.as_deref())?,
     };
     print(&if args.json { format!("{status:#}\n") } else { table(&status) });
     Ok(())

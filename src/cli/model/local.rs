@@ -2,28 +2,24 @@
 //! network.
 
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::super::cloud_client::table;
-use super::super::doctor::{STATUS_CONFIG_HELP, status_config};
-use super::super::{ConfigArgs, print_warnings, service_env};
+use super::super::doctor::STATUS_CONFIG_HELP;
+use super::super::outbox::DataDirArgs;
 use super::{CliError, parse_name};
-use tidegate_config::EdgeConfig;
-use tidegate_edge::app::models::control_socket;
 use tidegate_downlink::agent;
 use tidegate_downlink::trial::AssignmentNumber;
+use tidegate_edge::app::models::control_socket;
+use tidegate_fleet::manifest::ModelName;
 use tidegate_models::store::model_dir::ModelDir;
 use tidegate_models::store::{DIR, Files, ModelStore, StoreError, disk};
-use tidegate_fleet::manifest::ModelName;
 
 #[derive(clap::Args, Clone, Debug)]
 #[command(mut_arg("config", |arg| arg.help(STATUS_CONFIG_HELP)))]
 pub struct StatusArgs {
     #[command(flatten)]
-    config: ConfigArgs,
-    /// Data directory of the gateway [default: node.data_dir of the configuration]
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
+    place: DataDirArgs,
     /// Print the status as JSON
     #[arg(long)]
     json: bool,
@@ -35,24 +31,13 @@ pub struct RollbackArgs {
     #[arg(value_parser = parse_name)]
     name: ModelName,
     #[command(flatten)]
-    config: ConfigArgs,
-    /// Data directory of the gateway [default: node.data_dir of the configuration]
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
+    place: DataDirArgs,
 }
 
 pub(super) const AFTER: &str = "\
 Run this on the gateway, as the gateway's user. A running gateway is contacted through the socket in its data directory;
 for a stopped gateway, the files are changed directly. The gateway reports the rollback to the cloud and keeps the older
 version until it receives a newer assignment.";
-
-fn load(file: Option<&Path>, data_dir: Option<&PathBuf>) -> Result<(EdgeConfig, PathBuf), CliError> {
-    let (config, warnings) = EdgeConfig::load(file, &service_env(file)).map_err(CliError::usage)?;
-    print_warnings(&warnings);
-    let dir = data_dir.unwrap_or(&config.node.data_dir).clone();
-    find_models(&dir)?;
-    Ok((config, dir))
-}
 
 fn find_models(data_dir: &Path) -> Result<(), CliError> {
     let dir = data_dir.display();
@@ -69,8 +54,8 @@ fn find_models(data_dir: &Path) -> Result<(), CliError> {
 
 /// Reads the model status from disk. This is safe while the gateway runs, because it changes the files atomically.
 pub(super) fn status(args: &StatusArgs) -> Result<String, CliError> {
-    let file = status_config(Path::new("/"), args.config.config.as_deref(), args.data_dir.as_deref());
-    let (_, dir) = load(file.as_deref(), args.data_dir.as_ref())?;
+    let dir = args.place.config_for_status()?.node.data_dir;
+    find_models(&dir)?;
     let models = dir.join(DIR);
     let names = disk::Disk::names(&Files, &models).map_err(CliError::temporary)?;
     let mut names: Vec<ModelName> = names.iter().filter_map(|name| ModelName::parse(name)).collect();
@@ -117,16 +102,18 @@ pub(super) fn status(args: &StatusArgs) -> Result<String, CliError> {
 }
 
 pub(super) fn rollback(args: &RollbackArgs) -> Result<String, CliError> {
-    let (config, dir) = load(args.config.config.as_deref(), args.data_dir.as_ref())?;
-    let version = match ModelStore::open(&dir, config.models.max_bytes) {
+    let config = args.place.config()?;
+    let dir = &config.node.data_dir;
+    find_models(dir)?;
+    let version = match ModelStore::open(dir, config.models.max_bytes) {
         Ok((mut store, found)) => {
             found.iter().for_each(|found| eprintln!("{found}"));
-            let pushed = agent::ConfigStore::open(&dir).map_err(CliError::temporary)?;
+            let pushed = agent::ConfigStore::open(dir).map_err(CliError::temporary)?;
             let inbox =
                 agent::open_inbox(&config, Some(&pushed), AssignmentNumber::default()).map_err(CliError::usage)?;
             store.rollback(&args.name, inbox.trust()).map_err(CliError::temporary)?
         }
-        Err(StoreError::InUse(_)) => control_socket::request_rollback(&dir, &args.name).map_err(CliError::temporary)?,
+        Err(StoreError::InUse(_)) => control_socket::request_rollback(dir, &args.name).map_err(CliError::temporary)?,
         Err(e) => return Err(CliError::temporary(e)),
     };
     Ok(format!("version {version} of {} is now active\n", args.name))
