@@ -6,13 +6,14 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use super::effective_config::{self, EffectiveConfig};
+use super::text::pluralize;
 use super::{EXIT_TEMPORARY, EXIT_USAGE, SERVICE_ENV_HINT};
 use tidegate_common::security::server;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::cloud::Sink;
 use tidegate_config::mode::{self, LoadedConfig};
 use tidegate_config::units::format_size;
-use tidegate_config::{CloudConfig, ConfigErrors, EdgeConfig, Env, LocalConfig, Mode, Warning};
+use tidegate_config::{CloudConfig, ConfigErrors, EdgeConfig, Env, Mode, Warning};
 use tidegate_edge::ingest::identity::{Keys, devices_file};
 use tidegate_edge::ingest::mqtt::memory_bytes_max;
 
@@ -64,15 +65,9 @@ fn check(file: Option<&Path>, given: Option<Mode>, env: &Env) -> Report {
 
 /// Loads and validates the configuration. `name` identifies it in the output.
 fn validate(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> Report {
-    let loaded = match (file, given) {
-        (Some(path), _) => mode::load(path, given, env),
-        (None, Some(Mode::Cloud)) => {
-            CloudConfig::load(None, env).map(|(c, w)| Some((LoadedConfig::Cloud(Box::new(c)), w)))
-        }
-        (None, _) => LocalConfig::load(None, env.clone()).map(|local| {
-            let warnings = local.warnings().to_vec();
-            Some((LoadedConfig::Edge(Box::new(local)), warnings))
-        }),
+    let loaded = match file {
+        Some(path) => mode::load(path, given, env),
+        None => mode::load_as(None, given.unwrap_or(Mode::Edge), env).map(Some),
     };
     match loaded {
         Ok(Some((LoadedConfig::Edge(local), warnings))) => {
@@ -126,9 +121,7 @@ fn with_files(report: Report, name: &str, config: &EdgeConfig) -> Report {
     if wrong.is_empty() {
         return Report { err, ..report };
     }
-    let count = wrong.len();
-    let plural = if count == 1 { "" } else { "s" };
-    let err = format!("{err}{}\n{name}: {count} error{plural}\n", wrong.join("\n"));
+    let err = format!("{err}{}\n{name}: {}\n", wrong.join("\n"), pluralize(wrong.len(), "error"));
     Report { ok: false, only_files: true, out: String::new(), err }
 }
 
@@ -161,9 +154,7 @@ pub fn check_identity_files(config: &EdgeConfig) -> FileProblems {
 }
 
 fn reject(name: &str, errors: &ConfigErrors) -> Report {
-    let count = errors.problems().len();
-    let plural = if count == 1 { "" } else { "s" };
-    let err = format!("{errors}\n{name}: {count} error{plural}\n");
+    let err = format!("{errors}\n{name}: {}\n", pluralize(errors.problems().len(), "error"));
     Report { ok: false, only_files: errors.is_transient(), out: String::new(), err }
 }
 
@@ -172,7 +163,7 @@ fn edge_summary(config: &EdgeConfig) -> String {
         [] => "no uplink, events are only buffered".to_owned(),
         urls => format!("uplink to {}", urls.join(" or ")),
     };
-    format!("(edge): {}, {uplink}", lanes(config.lanes.len()))
+    format!("(edge): {}, {uplink}", pluralize(config.lanes.len(), "lane"))
 }
 
 /// Describes the maximum disk usage that the configuration allows.
@@ -195,11 +186,12 @@ fn cloud_summary(config: &CloudConfig) -> String {
         Sink::ClickHouse(table) => format!("ClickHouse table {}", table.table),
     };
     let sinks: Vec<String> = config.sinks.iter().map(place).collect();
-    format!("(cloud): {} from {} to {}", lanes(config.lanes.len()), config.pulsar.service, sinks.join(" and "))
-}
-
-fn lanes(count: usize) -> String {
-    format!("{count} lane{}", if count == 1 { "" } else { "s" })
+    format!(
+        "(cloud): {} from {} to {}",
+        pluralize(config.lanes.len(), "lane"),
+        config.pulsar.service,
+        sinks.join(" and ")
+    )
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ mod rollout;
 mod run;
 mod support;
 mod tail;
+mod text;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -134,6 +135,12 @@ struct CheckArgs {
     /// defaults and TIDEGATE_* variables]
     #[arg(env = "TIDEGATE_CONFIG")]
     file: Option<PathBuf>,
+    #[command(flatten)]
+    mode: ModeArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+struct ModeArgs {
     /// Treat the file as an edge configuration if its sections are ambiguous
     #[arg(long, conflicts_with = "cloud")]
     edge: bool,
@@ -142,8 +149,8 @@ struct CheckArgs {
     cloud: bool,
 }
 
-impl CheckArgs {
-    fn mode(&self) -> Option<Mode> {
+impl ModeArgs {
+    fn given(&self) -> Option<Mode> {
         match (self.edge, self.cloud) {
             (true, _) => Some(Mode::Edge),
             (_, true) => Some(Mode::Cloud),
@@ -192,6 +199,14 @@ impl CliError {
     pub fn temporary(message: impl ToString) -> Self {
         Self { code: EXIT_TEMPORARY, message: message.to_string() }
     }
+
+    fn cannot_read(path: &Path, error: &std::io::Error) -> Self {
+        Self::usage(format!("cannot read {}: {error}", path.display()))
+    }
+
+    fn cannot_write(path: &Path, error: &std::io::Error) -> Self {
+        Self::temporary(format!("cannot write {}: {error}", path.display()))
+    }
 }
 
 /// Parses the process's arguments, runs the command and returns its exit code.
@@ -219,7 +234,7 @@ pub fn main() -> ExitCode {
         Command::Edge(args) => run::edge(&args),
         #[cfg(feature = "cloud")]
         Command::Cloud(args) => run::cloud(&args),
-        Command::Check(args) => return check::run(args.file.as_deref(), args.mode()),
+        Command::Check(args) => return check::run(args.file.as_deref(), args.mode.given()),
         Command::Doctor(args) => return doctor::run(&args),
         Command::SupportBundle(args) => support::run(&args),
         Command::Config(command) => config::run(&command),
@@ -234,7 +249,7 @@ pub fn main() -> ExitCode {
         Command::Devices(command) => devices::run(&command),
         Command::Keys(command) => keys::run(&command),
         Command::ToDevice(command) => return command::run(&command),
-        Command::Tail(args) => run::tail(&args),
+        Command::Tail(args) => tail::run(&args),
         Command::Replay(command) => replay::run(&command),
         Command::Completions(args) => {
             help::completions(&args);
