@@ -15,13 +15,13 @@ use crate::ingest::identity::{Authenticator, IdentityError};
 use crate::ingest::mqtt::SharedBroker;
 use crate::ingest::mqtt::event_forwarder::EventForwarder;
 use crate::ingest::router::{Router, RouterError};
-use tidegate_uplink::{self, AddressAllowlist, Uplink};
 use tidegate_common::observe::logs::Logs;
 use tidegate_common::security::certificates::ClientCertificateMonitor;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::{Identity, Mqtt};
 use tidegate_config::{Changes, EdgeConfig};
 use tidegate_storage::outbox::{OpenError, Outbox};
+use tidegate_uplink::{AddressAllowlist, Uplink};
 
 /// Error from applying a configuration. The previous configuration may be partly replaced, so the next one is applied
 /// in full.
@@ -32,7 +32,7 @@ pub enum ApplyError {
     #[error("{0}")]
     Router(#[from] RouterError),
     #[error("{0}")]
-    Uplink(#[from] uplink::StartError),
+    Uplink(#[from] tidegate_uplink::StartError),
     #[error("{0}")]
     Identity(#[from] IdentityError),
     #[error("{0}")]
