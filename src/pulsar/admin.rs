@@ -4,18 +4,16 @@
 //! binary protocol does not provide.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use ureq::http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, Body};
 
 use super::admin_error::{AdminError, status_error, transport};
 use super::credentials::{Credentials, CredentialsError};
-use tidegate_common::security::tls::{self, TlsError};
+use tidegate_common::security::tls;
 
 /// Timeout for connecting, including TLS. Even a broker on another continent responds within a second.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,15 +64,7 @@ impl Admin {
     /// `ca_file`, or the public CAs if there is no file.
     pub fn new(url: &str, credentials: &Credentials, ca_file: Option<&Path>) -> Result<Self, AdminError> {
         let base = base(url)?;
-        let roots = match ca_file {
-            Some(file) if base.starts_with("https:") => roots(file)?,
-            _ => RootCerts::WebPki,
-        };
-        // Set the crypto provider explicitly: without one, ureq panics on the first HTTPS request.
-        let tls = TlsConfig::builder()
-            .root_certs(roots)
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .build();
+        let tls = tls::web(ca_file.filter(|_| base.starts_with("https:")))?;
         let agent = Agent::config_builder()
             .tls_config(tls)
             .http_status_as_error(false)
@@ -231,13 +221,6 @@ fn follow(from: &str, to: &str) -> Result<String, AdminError> {
         Some("http") => Err(bad(format!("from https to {to}, which would send the token unencrypted"))),
         _ => Err(bad(format!("to {to:?}, which is not an absolute http or https URL"))),
     }
-}
-
-/// Loads CA certificates for ureq. ureq would silently skip unreadable ones, so [`tls::ca_certificates`] rejects them
-/// first.
-fn roots(ca_file: &Path) -> Result<RootCerts, TlsError> {
-    let certificates = tls::ca_certificates(ca_file)?;
-    Ok(RootCerts::from(certificates.iter().map(|der| Certificate::from_der(der).to_owned()).collect::<Vec<_>>()))
 }
 
 fn authorization(credentials: &Credentials) -> Result<Option<HeaderValue>, CredentialsError> {
