@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::names;
 use tidegate_config::CloudConfig;
 
@@ -65,10 +67,12 @@ pub struct Namespace {
 }
 
 /// A retention policy in Pulsar's units. A value of -1 means unlimited, and 0 in both fields retains nothing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retention {
+    #[serde(rename = "retentionTimeInMinutes")]
     pub minutes: i64,
     /// Size limit in MiB per topic or partition.
+    #[serde(rename = "retentionSizeInMB")]
     pub megabytes: i64,
 }
 

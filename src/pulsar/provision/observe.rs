@@ -50,7 +50,7 @@ pub struct Policies {
     pub deduplication: Option<bool>,
     /// The retention policy, or `None` for the broker's default.
     #[serde(default)]
-    pub retention_policies: Option<RetentionPolicies>,
+    pub retention_policies: Option<Retention>,
     /// The inactive topic policy, or `None` for the broker's default. Kept as raw JSON, because provisioning changes
     /// only one field.
     #[serde(default)]
@@ -67,21 +67,6 @@ pub struct Policies {
     /// Backlog quotas by quota type.
     #[serde(default)]
     pub backlog_quota_map: BTreeMap<String, BacklogQuota>,
-}
-
-/// A retention policy as returned by the Pulsar admin API.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-pub struct RetentionPolicies {
-    #[serde(rename = "retentionTimeInMinutes")]
-    pub minutes: i64,
-    #[serde(rename = "retentionSizeInMB")]
-    pub megabytes: i64,
-}
-
-impl From<RetentionPolicies> for Retention {
-    fn from(p: RetentionPolicies) -> Self {
-        Self { minutes: p.minutes, megabytes: p.megabytes }
-    }
 }
 
 /// A namespace's policy for creating topics automatically on first use.

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::conflict::{Conflict, conflicts};
-use super::desired::{ClusterEndpoint, DesiredSetup, Namespace, Retention, Topic};
+use super::desired::{ClusterEndpoint, DesiredSetup, Namespace, Topic};
 use super::observe::{Observed, Policies};
 use crate::admin::{Change, Verb, encode};
 use crate::names;
@@ -144,7 +144,7 @@ impl Planner<'_> {
             let mut body = json!({
                 "replication_clusters": self.desired.names,
                 "deduplicationEnabled": true,
-                "retention_policies": retention_json(expected.retention),
+                "retention_policies": expected.retention,
                 "inactive_topic_policies": inactive_json(None),
             });
             if let Some(bundles) = expected.bundles {
@@ -168,18 +168,12 @@ impl Planner<'_> {
             let description = format!("turn deduplication on in {name}");
             self.step(cluster_index, description, Verb::Post, format!("{path}/deduplication"), Some(json!(true)));
         }
-        let now = existing.retention_policies.map(Retention::from);
+        let now = existing.retention_policies;
         let target = now.map_or(expected.retention, |now| now.or_stronger(expected.retention));
         if now != Some(target) {
             let from = now.map_or_else(|| "the broker's default".to_owned(), |r| r.to_string());
             let description = format!("raise retention of {name} from {from} to {target}");
-            self.step(
-                cluster_index,
-                description,
-                Verb::Post,
-                format!("{path}/retention"),
-                Some(retention_json(target)),
-            );
+            self.step(cluster_index, description, Verb::Post, format!("{path}/retention"), Some(json!(target)));
         }
         if target != expected.retention {
             let text =
@@ -384,10 +378,6 @@ fn auto_topics_json(allowed: bool) -> Value {
         true => json!({ "allowAutoTopicCreation": true, "topicType": NOT_PARTITIONED }),
         false => json!({ "allowAutoTopicCreation": false }),
     }
-}
-
-fn retention_json(r: Retention) -> Value {
-    json!({ "retentionTimeInMinutes": r.minutes, "retentionSizeInMB": r.megabytes })
 }
 
 /// Builds a policy that keeps inactive topics, preserving the operator's other fields. The 60 s are Pulsar's default

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use serde_json::Map;
 
 use super::super::broker::BrokerSettings;
-use super::super::desired::DesiredError;
+use super::super::desired::{DesiredError, Retention};
 use super::super::observe;
 use super::*;
 use tidegate_config::CloudConfig;
@@ -172,8 +172,7 @@ fn one_observed(me: String, names: Vec<String>) -> impl Strategy<Value = Observe
                     .map(|(n, _)| n.clone())
                     .collect(),
                 deduplication: dedup,
-                retention_policies: retention
-                    .map(|(minutes, megabytes)| observe::RetentionPolicies { minutes, megabytes }),
+                retention_policies: retention.map(|(minutes, megabytes)| Retention { minutes, megabytes }),
                 inactive_topic_policies: inactive
                     .map(|b| json!({ "deleteWhileInactive": b, "kept": 1 }).as_object().unwrap().clone()),
                 auto_topics: auto.map(|allowed| observe::AutoTopics { allowed, kind: None }),
@@ -231,8 +230,7 @@ proptest! {
 
 fn nothing_lost(before: &Observed, after: &Observed) -> bool {
     let tenant = |o: &Observed| o.tenant.clone().unwrap_or_default();
-    let retention =
-        |o: &Observed| o.namespaces.get("telemetry").and_then(|n| n.retention_policies).map(Retention::from);
+    let retention = |o: &Observed| o.namespaces.get("telemetry").and_then(|n| n.retention_policies);
     let kept = |o: &Observed| o.known.values().filter(|d| d.contains_key("kept")).count();
     tenant(before).admin_roles.iter().all(|r| tenant(after).admin_roles.contains(r))
         && tenant(before).allowed_clusters.iter().all(|c| tenant(after).allowed_clusters.contains(c))
