@@ -31,59 +31,53 @@ pub struct Observed {
 
 /// A tenant as returned by the Pulsar admin API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(default, rename_all = "camelCase")]
 pub struct Tenant {
-    #[serde(default)]
     pub admin_roles: Vec<String>,
-    #[serde(default)]
     pub allowed_clusters: Vec<String>,
 }
 
 /// The namespace policies that provisioning checks, as returned by the Pulsar admin API.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
 pub struct Policies {
     /// The clusters that the namespace's topics are replicated to.
-    #[serde(default)]
     pub replication_clusters: Vec<String>,
     /// Whether deduplication is enabled, or `None` for the broker's default.
-    #[serde(default, rename = "deduplicationEnabled")]
+    #[serde(rename = "deduplicationEnabled")]
     pub deduplication: Option<bool>,
     /// The retention policy, or `None` for the broker's default.
-    #[serde(default)]
     pub retention_policies: Option<Retention>,
     /// The inactive topic policy, or `None` for the broker's default. Kept as raw JSON, because provisioning changes
     /// only one field.
-    #[serde(default)]
     pub inactive_topic_policies: Option<Map<String, Value>>,
     /// The automatic topic creation policy, or `None` for the broker's default.
-    #[serde(default, rename = "autoTopicCreationOverride")]
+    #[serde(rename = "autoTopicCreationOverride")]
     pub auto_topics: Option<AutoTopics>,
     /// Seconds after which unacknowledged messages are dropped.
-    #[serde(default)]
     pub message_ttl_in_seconds: Option<i64>,
     /// Minutes after which an unused subscription is deleted.
-    #[serde(default)]
     pub subscription_expiration_time_minutes: Option<i64>,
     /// Backlog quotas by quota type.
-    #[serde(default)]
     pub backlog_quota_map: BTreeMap<String, BacklogQuota>,
 }
 
 /// A namespace's policy for creating topics automatically on first use.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct AutoTopics {
-    #[serde(default, rename = "allowAutoTopicCreation")]
+    #[serde(rename = "allowAutoTopicCreation")]
     pub allowed: bool,
     /// Whether automatically created topics are partitioned or non-partitioned.
-    #[serde(default, rename = "topicType")]
+    #[serde(rename = "topicType")]
     pub kind: Option<String>,
 }
 
 /// A backlog quota as returned by the Pulsar admin API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct BacklogQuota {
     /// The broker's action when the quota is exceeded, such as `consumer_backlog_eviction`.
-    #[serde(default)]
     pub policy: String,
 }
 
@@ -101,12 +95,12 @@ pub struct Topic {
 
 /// Statistics of the replicator that copies a topic to another cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct Replicator {
     /// Whether the replicator is connected. An idle one may be disconnected.
-    #[serde(default)]
     pub connected: bool,
     /// Number of messages waiting to be replicated.
-    #[serde(default, rename = "replicationBacklog")]
+    #[serde(rename = "replicationBacklog")]
     pub backlog: i64,
 }
 
