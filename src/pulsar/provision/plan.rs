@@ -54,25 +54,22 @@ pub fn plan(desired: &DesiredSetup, observed: &[Observed]) -> Result<ProvisionPl
     if !conflicts.is_empty() {
         return Err(conflicts);
     }
-    let mut planner = Planner { desired, plan: ProvisionPlan::default(), last: Vec::new() };
-    let each = || desired.clusters.iter().zip(observed).enumerate();
-    each().for_each(|(cluster_index, (cluster, observed))| planner.clusters(cluster_index, cluster, observed));
-    each().for_each(|(cluster_index, (_, observed))| planner.tenant(cluster_index, observed));
+    let mut planner = Planner { desired, observed, cluster_index: 0, plan: ProvisionPlan::default(), last: Vec::new() };
+    planner.at_each_cluster(Planner::clusters);
+    planner.at_each_cluster(Planner::tenant);
     for namespace in &desired.namespaces {
-        each().for_each(|(cluster_index, (_, observed))| planner.namespace(cluster_index, observed, namespace));
+        planner.at_each_cluster(|planner, observed| planner.namespace(observed, namespace));
     }
     for topic in &desired.topics {
-        each().for_each(|(cluster_index, (_, observed))| planner.topic(cluster_index, observed, topic));
+        planner.at_each_cluster(|planner, observed| planner.topic(observed, topic));
     }
     for topic in &desired.topics {
         for subscription in &topic.subscriptions {
-            each().for_each(|(cluster_index, (_, observed))| {
-                planner.subscription(cluster_index, observed, topic, subscription)
-            });
+            planner.at_each_cluster(|planner, observed| planner.subscription(observed, topic, subscription));
         }
     }
-    each().for_each(|(cluster_index, (cluster, observed))| planner.replicators(cluster_index, cluster, observed));
-    each().for_each(|(cluster_index, (_, observed))| planner.broker(cluster_index, observed));
+    planner.at_each_cluster(Planner::replicators);
+    planner.at_each_cluster(Planner::broker);
     let Planner { mut plan, last, .. } = planner;
     plan.steps.extend(last);
     Ok(plan)
@@ -80,64 +77,83 @@ pub fn plan(desired: &DesiredSetup, observed: &[Observed]) -> Result<ProvisionPl
 
 struct Planner<'a> {
     desired: &'a DesiredSetup,
+    observed: &'a [Observed],
+    /// The cluster that steps, notes and warnings are now added for.
+    cluster_index: usize,
     plan: ProvisionPlan,
     last: Vec<Step>,
 }
 
-impl Planner<'_> {
-    fn step(&mut self, cluster_index: usize, description: String, verb: Verb, path: String, body: Option<Value>) {
-        self.plan.steps.push(Step { cluster_index, description, change: Change { verb, path, body } });
+impl<'a> Planner<'a> {
+    fn at_each_cluster(&mut self, phase: impl Fn(&mut Self, &Observed)) {
+        for (index, observed) in self.observed.iter().enumerate() {
+            self.cluster_index = index;
+            phase(self, observed);
+        }
     }
 
-    fn note(&mut self, cluster_index: usize, text: String) {
-        self.plan.notes.push(ClusterNote { cluster: self.desired.clusters[cluster_index].name.clone(), text });
+    fn cluster(&self) -> &'a ClusterEndpoint {
+        &self.desired.clusters[self.cluster_index]
     }
 
-    fn warn(&mut self, cluster_index: usize, text: String) {
-        self.plan.warnings.push(ClusterNote { cluster: self.desired.clusters[cluster_index].name.clone(), text });
+    fn step(&mut self, description: String, verb: Verb, path: String, body: Option<Value>) {
+        self.plan.steps.push(Step {
+            cluster_index: self.cluster_index,
+            description,
+            change: Change { verb, path, body },
+        });
+    }
+
+    fn note(&mut self, text: String) {
+        self.plan.notes.push(ClusterNote { cluster: self.cluster().name.clone(), text });
+    }
+
+    fn warn(&mut self, text: String) {
+        self.plan.warnings.push(ClusterNote { cluster: self.cluster().name.clone(), text });
     }
 
     /// Plans the registration of all other clusters at this one. The cluster's own entry is never changed.
-    fn clusters(&mut self, cluster_index: usize, cluster: &ClusterEndpoint, observed: &Observed) {
+    fn clusters(&mut self, observed: &Observed) {
+        let cluster = self.cluster();
         for other in self.desired.clusters.iter().filter(|c| c.name != cluster.name) {
             let expected = addresses(other);
             let path = format!("clusters/{}", encode(&other.name));
             match observed.known.get(&other.name) {
                 None => {
                     let description = format!("register cluster {} at {}", other.name, other.service);
-                    self.step(cluster_index, description, Verb::Put, path, Some(Value::Object(expected)));
+                    self.step(description, Verb::Put, path, Some(Value::Object(expected)));
                 }
                 Some(there) if expected.iter().all(|(k, v)| there.get(k) == Some(v)) => {}
                 Some(existing) => {
                     let mut merged = existing.clone();
                     merged.extend(expected);
                     let description = format!("correct the address of cluster {} to {}", other.name, other.service);
-                    self.step(cluster_index, description, Verb::Post, path, Some(Value::Object(merged)));
+                    self.step(description, Verb::Post, path, Some(Value::Object(merged)));
                 }
             }
         }
     }
 
-    fn tenant(&mut self, cluster_index: usize, observed: &Observed) {
+    fn tenant(&mut self, observed: &Observed) {
         let path = format!("tenants/{}", encode(&self.desired.tenant));
         let tenant = &self.desired.tenant;
         let Some(existing) = &observed.tenant else {
             let description = format!("create tenant {tenant}, allowed in {}", list(&self.desired.names));
             let body = json!({ "adminRoles": [], "allowedClusters": self.desired.names });
-            return self.step(cluster_index, description, Verb::Put, path, Some(body));
+            return self.step(description, Verb::Put, path, Some(body));
         };
         if let Some((all, added)) = union(&existing.allowed_clusters, &self.desired.names) {
             let description = format!("allow tenant {tenant} in {} as well", list(&added));
             let body = json!({ "adminRoles": existing.admin_roles, "allowedClusters": all });
-            self.step(cluster_index, description, Verb::Post, path, Some(body));
+            self.step(description, Verb::Post, path, Some(body));
         }
         let extra = others(&existing.allowed_clusters, &self.desired.names);
         if !extra.is_empty() {
-            self.note(cluster_index, format!("tenant {tenant} may also use {}; left as it is", list(&extra)));
+            self.note(format!("tenant {tenant} may also use {}; left as it is", list(&extra)));
         }
     }
 
-    fn namespace(&mut self, cluster_index: usize, observed: &Observed, expected: &Namespace) {
+    fn namespace(&mut self, observed: &Observed, expected: &Namespace) {
         let name = format!("{}/{}", self.desired.tenant, expected.name);
         let path = format!("namespaces/{}/{}", encode(&self.desired.tenant), encode(&expected.name));
         let Some(existing) = observed.namespaces.get(&expected.name) else {
@@ -156,40 +172,34 @@ impl Planner<'_> {
             if self.desired.names.len() > 1 {
                 description += &format!(", replicated between {}", list(&self.desired.names));
             }
-            return self.step(cluster_index, description, Verb::Put, path, Some(body));
+            return self.step(description, Verb::Put, path, Some(body));
         };
-        self.policies(cluster_index, &name, &path, existing, expected);
-        self.replication(cluster_index, &name, &path, existing);
-        self.risks(cluster_index, &name, existing);
+        self.policies(&name, &path, existing, expected);
+        self.replication(&name, &path, existing);
+        self.risks(&name, existing);
     }
 
-    fn policies(&mut self, cluster_index: usize, name: &str, path: &str, existing: &Policies, expected: &Namespace) {
+    fn policies(&mut self, name: &str, path: &str, existing: &Policies, expected: &Namespace) {
         if existing.deduplication != Some(true) {
             let description = format!("turn deduplication on in {name}");
-            self.step(cluster_index, description, Verb::Post, format!("{path}/deduplication"), Some(json!(true)));
+            self.step(description, Verb::Post, format!("{path}/deduplication"), Some(json!(true)));
         }
         let now = existing.retention_policies;
         let target = now.map_or(expected.retention, |now| now.or_stronger(expected.retention));
         if now != Some(target) {
             let from = now.map_or_else(|| "the broker's default".to_owned(), |r| r.to_string());
             let description = format!("raise retention of {name} from {from} to {target}");
-            self.step(cluster_index, description, Verb::Post, format!("{path}/retention"), Some(json!(target)));
+            self.step(description, Verb::Post, format!("{path}/retention"), Some(json!(target)));
         }
         if target != expected.retention {
             let text =
                 format!("{name} keeps {target}, longer than the configured {}; left as it is", expected.retention);
-            self.note(cluster_index, text);
+            self.note(text);
         }
         let inactive = existing.inactive_topic_policies.as_ref();
         if inactive.and_then(|p| p.get("deleteWhileInactive")) != Some(&Value::Bool(false)) {
             let description = format!("disable deletion of inactive topics in {name}");
-            self.step(
-                cluster_index,
-                description,
-                Verb::Post,
-                format!("{path}/inactiveTopicPolicies"),
-                Some(inactive_json(inactive)),
-            );
+            self.step(description, Verb::Post, format!("{path}/inactiveTopicPolicies"), Some(inactive_json(inactive)));
         }
         let auto_topics = existing.auto_topics.clone().unwrap_or_default();
         let is_right = match expected.auto_topics {
@@ -202,51 +212,42 @@ impl Planner<'_> {
                 false => format!("disable automatic topic creation in {name}"),
             };
             let body = auto_topics_json(expected.auto_topics);
-            self.step(cluster_index, description, Verb::Post, format!("{path}/autoTopicCreation"), Some(body));
+            self.step(description, Verb::Post, format!("{path}/autoTopicCreation"), Some(body));
         }
     }
 
-    fn replication(&mut self, cluster_index: usize, name: &str, path: &str, existing: &Policies) {
+    fn replication(&mut self, name: &str, path: &str, existing: &Policies) {
         if let Some((all, added)) = union(&existing.replication_clusters, &self.desired.names) {
             let description = format!("replicate {name} to {} as well", list(&added));
             let change = Change { verb: Verb::Post, path: format!("{path}/replication"), body: Some(json!(all)) };
-            self.last.push(Step { cluster_index, description, change });
+            self.last.push(Step { cluster_index: self.cluster_index, description, change });
         }
         let extra = others(&existing.replication_clusters, &self.desired.names);
         if !extra.is_empty() {
-            self.note(cluster_index, format!("{name} is also replicated to {}; left as it is", list(&extra)));
+            self.note(format!("{name} is also replicated to {}; left as it is", list(&extra)));
         }
     }
 
     /// Warns about namespace policies that lose events silently. They are not changed, since an operator set them
     /// deliberately.
-    fn risks(&mut self, cluster_index: usize, name: &str, existing: &Policies) {
+    fn risks(&mut self, name: &str, existing: &Policies) {
         if let Some(seconds) = existing.message_ttl_in_seconds.filter(|&n| n > 0) {
-            self.warn(
-                cluster_index,
-                format!("{name} drops unconsumed events after {seconds} s: remove its message TTL"),
-            );
+            self.warn(format!("{name} drops unconsumed events after {seconds} s: remove its message TTL"));
         }
         if let Some(minutes) = existing.subscription_expiration_time_minutes.filter(|&n| n > 0) {
-            self.warn(
-                cluster_index,
-                format!(
-                    "{name} deletes the cloud's subscription and its backlog if no cloud process runs for {minutes} \
-                     minutes: remove its subscription expiration time"
-                ),
-            );
+            self.warn(format!(
+                "{name} deletes the cloud's subscription and its backlog if no cloud process runs for {minutes} \
+                 minutes: remove its subscription expiration time"
+            ));
         }
         if existing.backlog_quota_map.values().any(|q| q.policy == "consumer_backlog_eviction") {
-            self.warn(
-                cluster_index,
-                format!(
-                    "{name} drops the oldest events of a backlog over its quota: use producer_request_hold instead"
-                ),
-            );
+            self.warn(format!(
+                "{name} drops the oldest events of a backlog over its quota: use producer_request_hold instead"
+            ));
         }
     }
 
-    fn topic(&mut self, cluster_index: usize, observed: &Observed, expected: &Topic) {
+    fn topic(&mut self, observed: &Observed, expected: &Topic) {
         let path = self.topic_path(&expected.name);
         let name = &expected.name;
         let existing = observed.topics.get(&expected.name);
@@ -256,27 +257,27 @@ impl Planner<'_> {
             (Some(n), None) => {
                 let description = format!("create topic {name} with {}", count(n, "partition"));
                 let path = format!("{path}/partitions?createLocalTopicOnly=true");
-                self.step(cluster_index, description, Verb::Put, path, Some(json!(n)));
+                self.step(description, Verb::Put, path, Some(json!(n)));
             }
             (None, None) => {
                 let description = format!("create topic {name} for events of {} that cannot be stored", expected.lane);
-                self.step(cluster_index, description, Verb::Put, path, None);
+                self.step(description, Verb::Put, path, None);
             }
             (Some(n), Some(existing)) if existing.partitions < n => {
                 let description =
                     format!("grow topic {name} from {} to {}", existing.partitions, count(n, "partition"));
                 let path = format!("{path}/partitions?updateLocalTopicOnly=true");
-                self.step(cluster_index, description, Verb::Post, path, Some(json!(n)));
+                self.step(description, Verb::Post, path, Some(json!(n)));
             }
             (Some(_), Some(existing)) if existing.subscriptions.iter().any(Option::is_none) => {
                 let description = format!("create the partitions that topic {name} is missing");
-                self.step(cluster_index, description, Verb::Post, format!("{path}/createMissedPartitions"), None);
+                self.step(description, Verb::Post, format!("{path}/createMissedPartitions"), None);
             }
             _ => {}
         }
     }
 
-    fn subscription(&mut self, cluster_index: usize, observed: &Observed, expected: &Topic, subscription: &String) {
+    fn subscription(&mut self, observed: &Observed, expected: &Topic, subscription: &String) {
         let existing = observed.topics.get(&expected.name);
         let has =
             |of_partition: &Option<BTreeSet<String>>| of_partition.as_ref().is_some_and(|s| s.contains(subscription));
@@ -300,7 +301,7 @@ impl Planner<'_> {
         for (path, name) in targets {
             let description = format!("create subscription {subscription} on {name}, from the first event on");
             let path = format!("{path}/subscription/{}", encode(subscription));
-            self.step(cluster_index, description, Verb::Put, path, Some(earliest.clone()));
+            self.step(description, Verb::Put, path, Some(earliest.clone()));
         }
     }
 
@@ -309,7 +310,8 @@ impl Planner<'_> {
     /// A new replicator starts at the latest message, and Pulsar creates those of existing topics some time *after* it
     /// confirms the replication change. Anything sent in between never reaches the other cluster. With 4.0.7, 3 of 16
     /// partitions still had no replicator after 170 ms.
-    fn replicators(&mut self, cluster_index: usize, here: &ClusterEndpoint, observed: &Observed) {
+    fn replicators(&mut self, observed: &Observed) {
+        let here = self.cluster();
         for (name, topic) in &observed.topics {
             let mut stuck = std::collections::BTreeMap::<&String, i64>::new();
             for (i, existing) in topic.replicators.iter().enumerate() {
@@ -325,23 +327,19 @@ impl Planner<'_> {
                 }
             }
             for (other, backlog) in stuck {
-                self.warn(
-                    cluster_index,
-                    format!(
-                        "{backlog} events of {name} wait for {other}, and replication is not connected: check that the \
-                         brokers of {} reach {other}'s service URL",
-                        here.name
-                    ),
-                );
+                self.warn(format!(
+                    "{backlog} events of {name} wait for {other}, and replication is not connected: check that the \
+                     brokers of {} reach {other}'s service URL",
+                    here.name
+                ));
             }
         }
     }
 
-    fn broker(&mut self, cluster_index: usize, observed: &Observed) {
+    fn broker(&mut self, observed: &Observed) {
         match &observed.broker {
-            Some(broker) => broker.warnings().into_iter().for_each(|text| self.warn(cluster_index, text)),
+            Some(broker) => broker.warnings().into_iter().for_each(|text| self.warn(text)),
             None => self.note(
-                cluster_index,
                 "the token may not read the broker's settings; check brokerDeduplicationProducerInactivityTimeoutMinutes \
                  and brokerDeduplicationMaxNumberOfProducers yourself"
                     .to_owned(),
