@@ -97,7 +97,7 @@ pub fn provision(
 ) -> Result<Summary, ProvisionError> {
     let started = Instant::now();
     let desired = DesiredSetup { grow, ..DesiredSetup::from_config(config)? };
-    let clusters = Clusters::connect(&desired, &config.pulsar)?;
+    let clusters = Clusters { desired: &desired, admins: connect(&desired.clusters, &config.pulsar)? };
     let mut summary = Summary::default();
     let mut observed = clusters.observe_all(wait, progress)?;
     let mut next = plan(&desired, &observed).map_err(ProvisionError::Conflicts)?;
@@ -154,11 +154,7 @@ struct Clusters<'a> {
     admins: Vec<Admin>,
 }
 
-impl<'a> Clusters<'a> {
-    fn connect(desired: &'a DesiredSetup, pulsar: &cloud::Pulsar) -> Result<Self, ProvisionError> {
-        Ok(Self { desired, admins: connect(&desired.clusters, pulsar)? })
-    }
-
+impl Clusters<'_> {
     /// Reads the current state of all clusters, before any of them is changed.
     fn observe_all(&self, wait: Duration, progress: &mut dyn Progress) -> Result<Vec<Observed>, ProvisionError> {
         let started = Instant::now();
