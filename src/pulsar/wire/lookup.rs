@@ -56,57 +56,38 @@ impl Lookup {
 
     /// Handles the response from `broker`. Returns the topic's owner, or `None` if the lookup was redirected.
     pub fn handle_response(&mut self, broker: &str, answer: BaseCommand) -> Result<Option<BrokerAddress>, LinkError> {
-        match parse_response(broker, &self.service, &self.topic, answer)? {
-            LookupResult::Found(address) => Ok(Some(address)),
-            LookupResult::Redirect(..) if self.redirects == REDIRECTS_MAX => {
-                Err(LinkError::Redirects { topic: self.topic.clone(), limit: REDIRECTS_MAX })
-            }
-            LookupResult::Redirect(address, authoritative) => {
-                (self.next, self.authoritative) = (address, authoritative);
-                self.redirects += 1;
-                Ok(None)
-            }
+        let (service, topic) = (&self.service, &self.topic);
+        let what = || format!("the lookup of {topic}");
+        if let Some(error) = answer.error {
+            return Err(refused(broker, what(), error.error, error.message));
         }
+        let Some(answer) = answer.lookup_topic_response else { return Err(unexpected(broker)) };
+        if answer.response() == LookupType::Failed {
+            return Err(refused(broker, what(), answer.error.unwrap_or(0), answer.message.unwrap_or_default()));
+        }
+        // A lookup must never downgrade TLS to plaintext, whatever scheme the returned URL has.
+        let url = if service.0.tls { &answer.broker_service_url_tls } else { &answer.broker_service_url };
+        let Some(url) = url.as_deref().filter(|u| !u.is_empty()) else {
+            let reason = "the lookup response has no broker URL for our transport (TLS or plaintext)".to_owned();
+            return Err(LinkError::Protocol { broker: broker.to_owned(), reason });
+        };
+        let mut owner = Address::parse(url)?;
+        owner.tls |= service.0.tls;
+        let address = match answer.proxy_through_service_url.unwrap_or(false) {
+            true => (service.0.clone(), Some(owner.authority())),
+            false if owner == service.0 => service.clone(),
+            false => (owner, None),
+        };
+        if answer.response() != LookupType::Redirect {
+            return Ok(Some(address));
+        }
+        if self.redirects == REDIRECTS_MAX {
+            return Err(LinkError::Redirects { topic: topic.clone(), limit: REDIRECTS_MAX });
+        }
+        (self.next, self.authoritative) = (address, answer.authoritative.unwrap_or(false));
+        self.redirects += 1;
+        Ok(None)
     }
-}
-
-enum LookupResult {
-    Found(BrokerAddress),
-    /// The broker to query next, and the `authoritative` flag to send to it.
-    Redirect(BrokerAddress, bool),
-}
-
-fn parse_response(
-    broker: &str,
-    service: &BrokerAddress,
-    topic: &str,
-    answer: BaseCommand,
-) -> Result<LookupResult, LinkError> {
-    let what = || format!("the lookup of {topic}");
-    if let Some(error) = answer.error {
-        return Err(refused(broker, what(), error.error, error.message));
-    }
-    let Some(answer) = answer.lookup_topic_response else { return Err(unexpected(broker)) };
-    if answer.response() == LookupType::Failed {
-        return Err(refused(broker, what(), answer.error.unwrap_or(0), answer.message.unwrap_or_default()));
-    }
-    // A lookup must never downgrade TLS to plaintext, whatever scheme the returned URL has.
-    let url = if service.0.tls { &answer.broker_service_url_tls } else { &answer.broker_service_url };
-    let Some(url) = url.as_deref().filter(|u| !u.is_empty()) else {
-        let reason = "the lookup response has no broker URL for our transport (TLS or plaintext)".to_owned();
-        return Err(LinkError::Protocol { broker: broker.to_owned(), reason });
-    };
-    let mut owner = Address::parse(url)?;
-    owner.tls |= service.0.tls;
-    let address = match answer.proxy_through_service_url.unwrap_or(false) {
-        true => (service.0.clone(), Some(owner.authority())),
-        false if owner == service.0 => service.clone(),
-        false => (owner, None),
-    };
-    Ok(match answer.response() {
-        LookupType::Redirect => LookupResult::Redirect(address, answer.authoritative.unwrap_or(false)),
-        _ => LookupResult::Found(address),
-    })
 }
 
 #[cfg(test)]
@@ -124,8 +105,8 @@ mod tests {
             ..CommandLookupTopicResponse::default()
         };
         let answer = BaseCommand { lookup_topic_response: Some(answer), ..BaseCommand::default() };
-        match parse_response("broker", &(Address::parse(service).unwrap(), None), "topic", answer) {
-            Ok(LookupResult::Found((address, None))) => Some(address.to_string()),
+        match Lookup::new(&(Address::parse(service).unwrap(), None), "topic").handle_response("broker", answer) {
+            Ok(Some((address, None))) => Some(address.to_string()),
             _ => None,
         }
     }
