@@ -102,10 +102,9 @@ pub struct Assignment {
     pub epoch: u64,
     /// Starts at 1 and increases with every assignment to the node.
     pub number: u64,
-    #[serde(with = "json::time")]
     pub issued_at: Timestamp,
     /// The time from which the node rejects the assignment.
-    #[serde(with = "json::optional_time", default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Timestamp>,
     /// The document to run, or `None` to run only the local configuration.
     pub document: Option<DocumentRef>,

@@ -33,10 +33,8 @@ pub struct Command {
     pub content_type: Option<String>,
     #[serde(with = "json::base64", default, skip_serializing_if = "Vec::is_empty")]
     pub payload: Vec<u8>,
-    #[serde(with = "json::time")]
     pub issued_at: Timestamp,
     /// The time at which the command is discarded if it is still pending.
-    #[serde(with = "json::time")]
     pub expires_at: Timestamp,
     /// Human-readable name of the person who sent the command.
     #[serde(default, skip_serializing_if = "String::is_empty")]

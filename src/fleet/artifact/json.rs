@@ -48,37 +48,3 @@ pub mod base64 {
         STANDARD.decode(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
     }
 }
-
-/// Serializes a timestamp as RFC 3339 text, for use with `#[serde(with)]`.
-pub mod time {
-    use serde::{Deserialize as _, Deserializer, Serializer};
-
-    use tidegate_common::event::time::Timestamp;
-
-    pub fn serialize<S: Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(time)
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Timestamp, D::Error> {
-        Timestamp::parse(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
-    }
-}
-
-/// Serializes an optional timestamp as RFC 3339 text or null, for use with `#[serde(with, default)]`.
-pub mod optional_time {
-    use serde::{Deserialize as _, Deserializer, Serializer};
-
-    use tidegate_common::event::time::Timestamp;
-
-    pub fn serialize<S: Serializer>(time: &Option<Timestamp>, serializer: S) -> Result<S::Ok, S::Error> {
-        match time {
-            Some(time) => serializer.collect_str(time),
-            None => serializer.serialize_none(),
-        }
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Timestamp>, D::Error> {
-        let text = Option::<String>::deserialize(deserializer)?;
-        text.map(|text| Timestamp::parse(&text).map_err(serde::de::Error::custom)).transpose()
-    }
-}

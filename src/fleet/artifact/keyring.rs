@@ -39,7 +39,6 @@ pub struct Keyring {
     /// Omitted while it is 0, because gateways from before epochs were introduced reject the field.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
-    #[serde(with = "json::time")]
     pub issued_at: Timestamp,
     /// Keys that may sign documents, in addition to those in the gateway's local configuration.
     #[serde(default)]
