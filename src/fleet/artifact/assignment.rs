@@ -5,7 +5,6 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::envelope::{Envelope, PayloadKind, VerifiedPayload};
-use super::json;
 use super::model::{self, ModelAssignment};
 use super::rejection::Rejection;
 use crate::assignment_number::{AssignmentNumber, is_zero};
@@ -129,13 +128,7 @@ impl Assignment {
 
     /// Parses and validates an assignment from a payload signed by a controller key.
     pub fn of(verified: &VerifiedPayload) -> Result<Self, Rejection> {
-        let malformed = |why: String| Rejection::Malformed { what: PayloadKind::Assignment, why };
-        if verified.kind() != PayloadKind::Assignment {
-            return Err(malformed(format!("it is a {}", verified.kind())));
-        }
-        let read: Self = json::read(verified.payload(), ASSIGNMENT_BYTES_MAX).map_err(|e| malformed(e.to_string()))?;
-        read.validate().map_err(malformed)?;
-        Ok(read)
+        verified.parse(PayloadKind::Assignment, ASSIGNMENT_BYTES_MAX, Self::validate)
     }
 
     /// Returns the sequence number that a node uses to tell whether this assignment is newer than the last one.

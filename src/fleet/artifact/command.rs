@@ -50,13 +50,7 @@ impl Command {
 
     /// Parses and validates a command from a payload signed by a controller key.
     pub fn of(verified: &VerifiedPayload) -> Result<Self, Rejection> {
-        let malformed = |why: String| Rejection::Malformed { what: PayloadKind::Command, why };
-        if verified.kind() != PayloadKind::Command {
-            return Err(malformed(format!("it is a {}", verified.kind())));
-        }
-        let read: Self = json::read(verified.payload(), COMMAND_BYTES_MAX).map_err(|e| malformed(e.to_string()))?;
-        read.validate().map_err(malformed)?;
-        Ok(read)
+        verified.parse(PayloadKind::Command, COMMAND_BYTES_MAX, Self::validate)
     }
 
     /// Checks that the command is for `node`, and returns the time left until it expires. Returns the full lifetime if

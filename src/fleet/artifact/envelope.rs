@@ -8,10 +8,12 @@ use base64::Engine as _;
 use base64::alphabet;
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig, STANDARD};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::json::{self, JsonError};
 use super::keys::{KeyId, SIGNATURE_BYTES, SecretKey};
+use super::rejection::Rejection;
 use tidegate_config::overlay::DOCUMENT_BYTES_MAX;
 
 /// Maximum size of an envelope in bytes: the largest document in base64, plus signatures and framing.
@@ -231,6 +233,22 @@ impl VerifiedPayload {
 
     pub fn signer(&self) -> KeyId {
         self.signer
+    }
+
+    /// Parses the payload as a `what` in JSON of at most `bytes_max` bytes, and checks it with `validate`.
+    pub(super) fn parse<T: DeserializeOwned>(
+        &self,
+        what: PayloadKind,
+        bytes_max: usize,
+        validate: impl FnOnce(&T) -> Result<(), String>,
+    ) -> Result<T, Rejection> {
+        let malformed = |why: String| Rejection::Malformed { what, why };
+        if self.kind != what {
+            return Err(malformed(format!("it is a {}", self.kind)));
+        }
+        let read: T = json::read(&self.payload, bytes_max).map_err(|e| malformed(e.to_string()))?;
+        validate(&read).map_err(malformed)?;
+        Ok(read)
     }
 }
 

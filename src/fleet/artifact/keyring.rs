@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 
 use super::assignment::NUMBER_MAX;
 use super::envelope::{Envelope, PayloadKind, VerifiedPayload};
-use super::json;
 use super::keys::{KeyId, PublicKey};
 use super::rejection::Rejection;
 use crate::assignment_number::is_zero;
@@ -61,30 +60,29 @@ impl Keyring {
 
     /// Parses and validates a keyring from a payload signed by a root key.
     pub fn of(verified: &VerifiedPayload) -> Result<Self, Rejection> {
-        let malformed = |why: String| Rejection::Malformed { what: PayloadKind::Keyring, why };
-        if verified.kind() != PayloadKind::Keyring {
-            return Err(malformed(format!("it is a {}", verified.kind())));
+        verified.parse(PayloadKind::Keyring, KEYRING_BYTES_MAX, |keyring: &Self| keyring.validate(verified.signer()))
+    }
+
+    fn validate(&self, signer: KeyId) -> Result<(), String> {
+        if !(1..=VERSION_MAX).contains(&self.version) {
+            return Err(format!("its version is {}, expected 1 to {VERSION_MAX}", self.version));
         }
-        let read: Self = json::read(verified.payload(), KEYRING_BYTES_MAX).map_err(|e| malformed(e.to_string()))?;
-        if !(1..=VERSION_MAX).contains(&read.version) {
-            return Err(malformed(format!("its version is {}, expected 1 to {VERSION_MAX}", read.version)));
-        }
-        if read.epoch > NUMBER_MAX {
-            return Err(malformed(format!("its epoch is {}, expected 0 to {NUMBER_MAX}", read.epoch)));
+        if self.epoch > NUMBER_MAX {
+            return Err(format!("its epoch is {}, expected 0 to {NUMBER_MAX}", self.epoch));
         }
         for (what, found, max) in [
-            ("artefact_keys", read.artifact_keys.len(), KEYS_MAX),
-            ("controller_keys", read.controller_keys.len(), KEYS_MAX),
-            ("revoked", read.revoked.len(), REVOKED_MAX),
+            ("artefact_keys", self.artifact_keys.len(), KEYS_MAX),
+            ("controller_keys", self.controller_keys.len(), KEYS_MAX),
+            ("revoked", self.revoked.len(), REVOKED_MAX),
         ] {
             if found > max {
-                return Err(malformed(format!("its {what} list has {found} entries, the limit is {max}")));
+                return Err(format!("its {what} list has {found} entries, the limit is {max}"));
             }
         }
-        if read.revoked.contains(&verified.signer()) {
+        if self.revoked.contains(&signer) {
             // The keyring would invalidate itself. Only another root key can revoke this one.
-            return Err(malformed(format!("it revokes the key that signed it, {}", verified.signer())));
+            return Err(format!("it revokes the key that signed it, {signer}"));
         }
-        Ok(read)
+        Ok(())
     }
 }
