@@ -140,8 +140,7 @@ fn verify_state(
             }
             let document = verify_document(envelope, trust, now)?;
             if document.version != wanted.version {
-                let found = Some(document.version);
-                return Err(Rejection::VersionMismatch { assigned: wanted.version, found });
+                return Err(Rejection::VersionMismatch { assigned: wanted.version, found: document.version });
             }
             Some(document)
         }

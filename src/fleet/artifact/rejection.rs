@@ -72,8 +72,8 @@ pub enum Rejection {
     DocumentMissing { version: u64 },
     #[error("the document's SHA-256 is {found}, but the assignment expects {assigned}; push it again")]
     DigestMismatch { assigned: Sha256Digest, found: Sha256Digest },
-    #[error("the document has version {}, but the assignment expects {assigned}; assign it with its own version", version(*found))]
-    VersionMismatch { assigned: u64, found: Option<u64> },
+    #[error("the document has version {found}, but the assignment expects {assigned}; assign it with its own version")]
+    VersionMismatch { assigned: u64, found: u64 },
     /// The document is not valid TOML, or its `[document]` table is invalid.
     #[error("the document cannot be read:\n{why}")]
     Document { why: String },
@@ -143,8 +143,4 @@ impl Rejection {
 
 fn key_list(keys: &[String]) -> String {
     if keys.is_empty() { "a key without an id".to_owned() } else { keys.join(", ") }
-}
-
-fn version(found: Option<u64>) -> String {
-    found.map_or_else(|| "unknown".to_owned(), |version| version.to_string())
 }
