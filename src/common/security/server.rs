@@ -314,25 +314,11 @@ impl Watcher {
     }
 }
 
-#[derive(Clone, Default)]
-struct TlsMetrics {
-    expiry: certificates::ExpiryGauges,
-    bad: Gauge,
-}
-
-impl TlsMetrics {
-    fn new(metrics: &Metrics) -> Self {
-        let new = Self::default();
-        let g = new.clone();
-        metrics.register(|r| {
-            r.register(
-                "tls_certificate_expiry_timestamp_seconds",
-                "Unix time at which the first certificate in the file expires",
-                g.expiry,
-            );
-            r.register("tls_files_bad", "1 while the changed TLS files are invalid and therefore not in use", g.bad);
-        });
-        new
+crate::metrics! {
+    struct TlsMetrics {
+        expiry: certificates::ExpiryGauges = "tls_certificate_expiry_timestamp_seconds",
+            "Unix time at which the first certificate in the file expires";
+        bad: Gauge = "tls_files_bad", "1 while the changed TLS files are invalid and therefore not in use";
     }
 }
 
