@@ -11,7 +11,7 @@ use std::time::Duration;
 use prometheus_client::metrics::gauge::Gauge;
 use rustls::crypto::ring;
 use rustls::server::{NoClientAuth, WebPkiClientVerifier, danger::ClientCertVerifier};
-use rustls::{RootCertStore, ServerConfig, version};
+use rustls::{ServerConfig, version};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde::Serialize;
@@ -374,10 +374,8 @@ fn verifier(config: &Tls, expiries: &mut Vec<Expiry>) -> Result<Arc<dyn ClientCe
     if mode == ClientCertificates::Off {
         return Ok(Arc::new(NoClientAuth));
     }
-    let ca_certificates = tls::ca_certificates(path).map_err(ServerTlsError::ClientCa)?;
+    let (ca_certificates, roots) = tls::private_roots(path).map_err(ServerTlsError::ClientCa)?;
     expiries.extend(Expiry::of(path, &ca_certificates));
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(ca_certificates);
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(ring::default_provider()));
     let builder = if mode == ClientCertificates::Optional { builder.allow_unauthenticated() } else { builder };
     let verifier = builder.build().map_err(|e| ServerTlsError::Setup(e.to_string()))?;

@@ -81,7 +81,7 @@ pub fn ca_certificates(ca_file: &Path) -> Result<Vec<CertificateDer<'static>>, T
     private_roots(ca_file).map(|(certificates, _)| certificates)
 }
 
-fn private_roots(path: &Path) -> Result<(Vec<CertificateDer<'static>>, RootCertStore), TlsError> {
+pub(super) fn private_roots(path: &Path) -> Result<(Vec<CertificateDer<'static>>, RootCertStore), TlsError> {
     let failed = |reason| TlsError::Read { path: path.to_owned(), reason };
     let (mut certificates, mut roots) = (Vec::new(), RootCertStore::empty());
     for certificate in CertificateDer::pem_file_iter(path).map_err(failed)? {
