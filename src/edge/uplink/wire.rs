@@ -10,6 +10,7 @@
 
 use bytes::{BufMut, BytesMut};
 use prost::Message as _;
+use prost::encoding::{encode_varint, encoded_len_varint};
 use pulsar::message::proto::{CommandSend, CompressionType};
 
 use super::ascii;
@@ -100,7 +101,7 @@ const SEQUENCE_ID: u8 = 8;
 
 fn attributes(out: &mut BytesMut, o: &OutgoingEvent<'_>) {
     let e = &o.event;
-    let mut put = |key: &str, value: &[u8]| property(out, PROPERTIES, "", key, value);
+    let mut put = |key: &str, value: &[u8]| property(out, "", key, value);
     put(names::STREAM, o.stream.as_bytes());
     put(names::SEQ, ascii::decimal(o.seq).as_bytes());
     if o.late {
@@ -119,12 +120,12 @@ fn attributes(out: &mut BytesMut, o: &OutgoingEvent<'_>) {
         }
     }
     for (name, value) in e.extensions() {
-        property(out, PROPERTIES, names::CE_PREFIX, name, value.as_bytes());
+        property(out, names::CE_PREFIX, name, value.as_bytes());
         if trace::is_trace_attribute(name) {
             // Add an unprefixed copy, where OpenTelemetry's Pulsar instrumentations expect it. The prefixed attribute
             // keeps the event's original context.
             let now = o.traceparent.filter(|_| name == trace::TRACEPARENT).unwrap_or(value);
-            property(out, PROPERTIES, "", name, now.as_bytes());
+            property(out, "", name, now.as_bytes());
         }
     }
     bytes_field(out, KEY, e.key().as_bytes());
@@ -134,14 +135,15 @@ fn attributes(out: &mut BytesMut, o: &OutgoingEvent<'_>) {
     }
 }
 
-/// Appends a protobuf `KeyValue { 1: key, 2: value }` as field `number`, with `prefix` before the key.
-fn property(out: &mut BytesMut, number: u8, prefix: &str, key: &str, value: &[u8]) {
+/// Appends a protobuf `KeyValue { 1: key, 2: value }` as a property, with `prefix` before the key.
+fn property(out: &mut BytesMut, prefix: &str, key: &str, value: &[u8]) {
     let key_len = prefix.len() + key.len();
-    let size = 1 + varint_len(key_len) + key_len + 1 + varint_len(value.len()) + value.len();
-    out.put_u8(number << 3 | 2);
-    varint(out, size as u64);
+    let field_len = |len: usize| 1 + encoded_len_varint(len as u64) + len;
+    let size = field_len(key_len) + field_len(value.len());
+    out.put_u8(PROPERTIES << 3 | 2);
+    encode_varint(size as u64, out);
     out.put_u8(1 << 3 | 2);
-    varint(out, key_len as u64);
+    encode_varint(key_len as u64, out);
     out.extend_from_slice(prefix.as_bytes());
     out.extend_from_slice(key.as_bytes());
     bytes_field(out, 2, value);
@@ -149,25 +151,13 @@ fn property(out: &mut BytesMut, number: u8, prefix: &str, key: &str, value: &[u8
 
 fn bytes_field(out: &mut BytesMut, number: u8, value: &[u8]) {
     out.put_u8(number << 3 | 2);
-    varint(out, value.len() as u64);
+    encode_varint(value.len() as u64, out);
     out.extend_from_slice(value);
 }
 
 fn varint_field(out: &mut BytesMut, number: u8, value: u64) {
     out.put_u8(number << 3);
-    varint(out, value);
-}
-
-fn varint(out: &mut BytesMut, mut value: u64) {
-    while value >= 0x80 {
-        out.put_u8(value as u8 | 0x80); // the low seven bits
-        value >>= 7;
-    }
-    out.put_u8(value as u8);
-}
-
-fn varint_len(value: usize) -> usize {
-    (value.max(1).ilog2() / 7 + 1) as usize
+    encode_varint(value, out);
 }
 
 #[cfg(test)]
