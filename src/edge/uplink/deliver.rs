@@ -104,15 +104,10 @@ enum SendOutcome {
     Sent(usize),
     /// The event must wait, because the in-flight window has no capacity for it.
     NoCapacity,
-    Undeliverable(Undeliverable),
-}
-
-/// Reason why an event cannot be turned into a Pulsar message.
-enum Undeliverable {
     /// The stored record cannot be decoded.
-    Record(String),
+    Undecodable(String),
     /// The encoded event, of this many bytes, exceeds the broker's maximum message size.
-    Size(usize),
+    TooLarge(usize),
 }
 
 /// Reason why a delivery session ended.
@@ -245,9 +240,7 @@ impl<'a> DeliverySession<'a> {
                 Ok(more) => more,
                 Err(error) => return error.into(),
             };
-            if let Err(error) = self.start_probe() {
-                return error.into();
-            }
+            self.start_probe();
             if self.is_paused {
                 self.stop().await;
                 return SessionEnd::Paused;
@@ -295,8 +288,8 @@ impl<'a> DeliverySession<'a> {
                     self.queue.requeue(stored);
                     break;
                 }
-                SendOutcome::Undeliverable(Undeliverable::Record(reason)) => self.start_dead_letter(stored, reason),
-                SendOutcome::Undeliverable(Undeliverable::Size(bytes)) => self.too_large(stored, bytes),
+                SendOutcome::Undecodable(reason) => self.start_dead_letter(stored, reason),
+                SendOutcome::TooLarge(bytes) => self.too_large(stored, bytes),
             }
         }
         if !more {
@@ -336,7 +329,7 @@ impl<'a> DeliverySession<'a> {
         let seq = stored.seq;
         let event = match record::decode(&stored.record) {
             Ok((event, _)) => event,
-            Err(e) => return Ok(SendOutcome::Undeliverable(Undeliverable::Record(e.to_string()))),
+            Err(e) => return Ok(SendOutcome::Undecodable(e.to_string())),
         };
         let late_by = self.lane.clock.unix_ms().saturating_sub(stored.accepted_ms);
         let late = seq <= self.backlog_end || late_by > LATE_AFTER.as_millis() as i64;
@@ -349,7 +342,7 @@ impl<'a> DeliverySession<'a> {
         wire::batch_entry(&mut self.entry, &outgoing);
         let bytes = self.entry.len();
         if bytes + MESSAGE_OVERHEAD > self.message_max {
-            return Ok(SendOutcome::Undeliverable(Undeliverable::Size(bytes)));
+            return Ok(SendOutcome::TooLarge(bytes));
         }
         let partition = super::batch::partition(event.key(), self.partitions.len());
         if !self.core.has_capacity(seq, partition, bytes) {

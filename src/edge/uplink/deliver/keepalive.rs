@@ -81,7 +81,7 @@ impl BrokerConnection {
 impl DeliverySession<'_> {
     /// Starts a check that the broker's deduplication works, if one is due, by closing the producer so that it can be
     /// reopened.
-    pub(super) fn start_probe(&mut self) -> Result<(), LaneError> {
+    pub(super) fn start_probe(&mut self) {
         if self.probe.is_none()
             && !self.stopping
             && let Some(partition) = self.core.needs_probe()
@@ -90,7 +90,6 @@ impl DeliverySession<'_> {
             self.probe = Some(DedupProbe { partition, request, started: Instant::now() });
             self.connections.iter_mut().for_each(BrokerConnection::flush);
         }
-        Ok(())
     }
 
     fn close(&mut self, partition: usize) -> u64 {
