@@ -1,7 +1,5 @@
 //! Queries about a lane's topic for `tidegate doctor` and the failover probe. No events are sent.
 
-use std::collections::HashMap;
-
 use super::error::LaneError;
 use super::open;
 use super::resume::Seq;
@@ -26,13 +24,9 @@ pub async fn topic(connector: &Connector, url: &str, topic: &str) -> Result<usiz
 /// would be locked out.
 pub async fn producer(connector: &Connector, url: &str, topic: &str, name: &str) -> Result<Option<Seq>, LaneError> {
     let session = open::open(connector, url, topic, name).await?;
-    let mut by_connection: HashMap<usize, Vec<u64>> = HashMap::new();
-    for (id, producer) in session.producers.iter().enumerate() {
-        by_connection.entry(producer.connection).or_default().push(id as u64);
-    }
     for (index, mut connection) in session.connections.into_iter().enumerate() {
-        let ids = by_connection.remove(&index).unwrap_or_default();
-        let numbered = ids.into_iter().map(|id| (connection.next_id(), id));
+        let producers = (0_u64..).zip(&session.producers).filter(|(_, producer)| producer.connection == index);
+        let numbered = producers.map(|(id, _)| (connection.next_id(), id));
         let closes = numbered.map(|(request, id)| (request, requests::close_producer(id, request))).collect();
         // Closing the producer frees its name immediately, without waiting for the broker to notice a dead connection.
         connection.requests("closing the producer", closes).await?;
