@@ -31,7 +31,7 @@ const REPORTS_MINUTES: i64 = 3 * 1440;
 const REPORTS_MB: i64 = 2048;
 
 /// The tenant, namespaces and topics that should exist on every cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct DesiredSetup {
     pub tenant: String,
     /// The clusters to provision, each through its own admin URL. Never empty.
@@ -45,13 +45,7 @@ pub struct DesiredSetup {
     pub grow: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClusterEndpoint {
-    pub name: String,
-    /// The service URL at which the other clusters reach this one.
-    pub service: String,
-    pub admin: String,
-}
+pub type ClusterEndpoint = tidegate_config::cloud::Cluster;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Namespace {
@@ -155,12 +149,7 @@ fn clusters(config: &CloudConfig) -> Result<(Vec<ClusterEndpoint>, Vec<String>),
     {
         return Err(DesiredError::UndefinedCluster { name: name.clone() });
     }
-    let at = |c: &tidegate_config::cloud::Cluster| ClusterEndpoint {
-        name: c.name.clone(),
-        service: c.service.clone(),
-        admin: c.admin.clone(),
-    };
-    Ok((config.clusters.iter().map(at).collect(), names))
+    Ok((config.clusters.clone(), names))
 }
 
 fn topics(config: &CloudConfig) -> Result<Vec<Topic>, DesiredError> {
