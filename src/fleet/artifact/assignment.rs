@@ -5,7 +5,6 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::envelope::{Envelope, PayloadKind, VerifiedPayload};
-use super::json;
 use super::model::{self, ModelAssignment};
 use super::rejection::Rejection;
 use crate::assignment_number::{AssignmentNumber, is_zero};
@@ -102,10 +101,9 @@ pub struct Assignment {
     pub epoch: u64,
     /// Starts at 1 and increases with every assignment to the node.
     pub number: u64,
-    #[serde(with = "json::time")]
     pub issued_at: Timestamp,
     /// The time from which the node rejects the assignment.
-    #[serde(with = "json::optional_time", default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Timestamp>,
     /// The document to run, or `None` to run only the local configuration.
     pub document: Option<DocumentRef>,
@@ -130,13 +128,7 @@ impl Assignment {
 
     /// Parses and validates an assignment from a payload signed by a controller key.
     pub fn of(verified: &VerifiedPayload) -> Result<Self, Rejection> {
-        let malformed = |why: String| Rejection::Malformed { what: PayloadKind::Assignment, why };
-        if verified.kind() != PayloadKind::Assignment {
-            return Err(malformed(format!("it is a {}", verified.kind())));
-        }
-        let read: Self = json::read(verified.payload(), ASSIGNMENT_BYTES_MAX).map_err(|e| malformed(e.to_string()))?;
-        read.validate().map_err(malformed)?;
-        Ok(read)
+        verified.parse(PayloadKind::Assignment, ASSIGNMENT_BYTES_MAX, Self::validate)
     }
 
     /// Returns the sequence number that a node uses to tell whether this assignment is newer than the last one.

@@ -33,10 +33,8 @@ pub struct Command {
     pub content_type: Option<String>,
     #[serde(with = "json::base64", default, skip_serializing_if = "Vec::is_empty")]
     pub payload: Vec<u8>,
-    #[serde(with = "json::time")]
     pub issued_at: Timestamp,
     /// The time at which the command is discarded if it is still pending.
-    #[serde(with = "json::time")]
     pub expires_at: Timestamp,
     /// Human-readable name of the person who sent the command.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -52,13 +50,7 @@ impl Command {
 
     /// Parses and validates a command from a payload signed by a controller key.
     pub fn of(verified: &VerifiedPayload) -> Result<Self, Rejection> {
-        let malformed = |why: String| Rejection::Malformed { what: PayloadKind::Command, why };
-        if verified.kind() != PayloadKind::Command {
-            return Err(malformed(format!("it is a {}", verified.kind())));
-        }
-        let read: Self = json::read(verified.payload(), COMMAND_BYTES_MAX).map_err(|e| malformed(e.to_string()))?;
-        read.validate().map_err(malformed)?;
-        Ok(read)
+        verified.parse(PayloadKind::Command, COMMAND_BYTES_MAX, Self::validate)
     }
 
     /// Checks that the command is for `node`, and returns the time left until it expires. Returns the full lifetime if
