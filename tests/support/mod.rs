@@ -60,7 +60,7 @@ pub async fn eventually<S: std::fmt::Debug>(
             return now;
         }
         assert!(begun.elapsed() < within, "not within {within:?}: {what}; last seen: {now:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(process::pause_since(begun)).await;
     }
 }
 

@@ -14,6 +14,12 @@ fn program(built: &Path) -> PathBuf {
     std::env::var_os("TIDEGATE_TEST_BINARY").map_or_else(|| built.to_owned(), PathBuf::from)
 }
 
+/// Returns the pause before the next look at something that has been awaited since `begun`. It grows with the wait,
+/// because each look takes processor time from what is awaited.
+pub fn pause_since(begun: Instant) -> Duration {
+    (begun.elapsed() / 20).clamp(Duration::from_millis(20), Duration::from_millis(100))
+}
+
 /// A Tidegate process that can be killed and started again with the same configuration.
 pub struct Tidegate {
     binary: PathBuf,
@@ -176,15 +182,15 @@ impl Tidegate {
         status["lanes"].as_array()?.iter().map(|l| l["backlog_events"].as_u64()).sum()
     }
 
-    /// Polls `done` every 20 ms; panics with the log's tail after `bound` or when the process ends.
+    /// Polls `done` every 20 to 100 ms; panics with the log's tail after `bound` or when the process ends.
     pub fn wait_for(&mut self, what: &str, bound: Duration, done: impl Fn(&Self) -> bool) {
-        let end = Instant::now() + bound;
+        let begun = Instant::now();
         while !done(self) {
             if let Some(code) = self.exited() {
                 panic!("{} ended with code {code} while waiting for it {what}\n{}", self.mode, self.log_tail());
             }
-            assert!(Instant::now() < end, "{bound:?} passed waiting for {} {what}\n{}", self.mode, self.log_tail());
-            std::thread::sleep(Duration::from_millis(20));
+            assert!(begun.elapsed() < bound, "{bound:?} passed waiting for {} {what}\n{}", self.mode, self.log_tail());
+            std::thread::sleep(pause_since(begun));
         }
     }
 
