@@ -289,12 +289,17 @@ impl Central {
 
     async fn wait<T>(&self, what: &str, mut alive: impl FnMut() -> String, done: impl Fn() -> Option<T>) -> T {
         let begun = Instant::now();
+        let mut looked = begun;
         loop {
             if let Some(found) = done() {
                 return found;
             }
-            let log = alive();
-            assert!(begun.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}\n{log}");
+            // `alive` asks the gateway for its status and reads its whole log.
+            if looked.elapsed() >= Duration::from_secs(1) {
+                let log = alive();
+                assert!(begun.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}\n{log}");
+                looked = Instant::now();
+            }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
