@@ -60,7 +60,7 @@ impl Pair {
         let begun = Instant::now();
         while self.standby()[1 - storing] != Some(false) {
             assert!(begun.elapsed() < TAKEOVER_MAX, "nobody has taken over");
-            std::thread::sleep(Duration::from_millis(10));
+            std::thread::sleep(Duration::from_millis(50));
         }
         let took = begun.elapsed();
         self.0[storing].restart();
@@ -77,7 +77,7 @@ impl Pair {
         let begun = Instant::now();
         while stands_by(&self.0[1 - storing]) != Some(false) {
             assert!(begun.elapsed() < TAKEOVER_MAX, "nobody has taken over");
-            std::thread::sleep(Duration::from_millis(10));
+            std::thread::sleep(Duration::from_millis(50));
         }
         std::thread::sleep(Duration::from_millis(300));
         self.0[storing].signal("CONT");
@@ -157,7 +157,7 @@ fn two_processes_store_each_event_once_whatever_is_killed() {
             let said = pair.0.each_ref().map(|cloud| (cloud.get("/v1/status"), cloud.log()));
             panic!("{} of {events} rows\n{said:#?}", count());
         }
-        std::thread::sleep(Duration::from_millis(100));
+        std::thread::sleep(Duration::from_millis(500));
     }
     println!("{events} events, {kills} kills, {:?}; the slowest takeover took {slowest:?}", begun.elapsed());
 
