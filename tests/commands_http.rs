@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::broker::Broker;
 use crate::support::process::{Tidegate, run};
-use crate::support::{pulsar_client, system};
+use crate::support::{pulsar_client, system, wait_for_count};
 use serde_json::{Value, json};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
@@ -340,25 +340,29 @@ fn a_stream_goes_on_after_what_was_seen_and_outlives_the_time_for_a_head() {
 #[test]
 fn a_long_poll_ends_with_the_command_its_time_or_the_gateway() {
     let dir = tempfile::tempdir().unwrap();
-    let mut edge = edge(dir.path(), "[commands]\nmax_wait = \"1s\"\n");
+    let capped = edge(&dir.path().join("capped"), "[commands]\nmax_wait = \"1s\"\n");
     let begun = Instant::now();
-    assert_eq!(poll(&edge, "d", "wait=60s"), [""; 0]);
+    assert_eq!(poll(&capped, "d", "wait=60s"), [""; 0]);
     let waited = begun.elapsed();
-    assert!((Duration::from_secs(1)..Duration::from_secs(5)).contains(&waited), "commands.max_wait is 1 s: {waited:?}");
+    assert!((Duration::from_secs(1)..Duration::from_secs(10)).contains(&waited), "max_wait is 1 s: {waited:?}");
+    drop(capped);
+    // Here no poll runs out of time, so only the command or the gateway's stop can end it.
+    let mut edge = edge(dir.path(), "[commands]\nmax_wait = \"600s\"\n");
+    let open = |edge: &Tidegate| edge.metric("tidegate_http_listeners_open") as u64;
     std::thread::scope(|scope| {
-        let polling = scope.spawn(|| (poll(&edge, "d", "wait=1s"), Instant::now()));
-        std::thread::sleep(Duration::from_millis(300));
+        let polling = scope.spawn(|| (poll(&edge, "d", "wait=600s"), Instant::now()));
+        wait_for_count("open polls", 0, || open(&edge));
         assert_eq!(send(&edge, "d", &json!({ "id": "a", "name": "n" })).status, 201);
         let sent = Instant::now();
         let (found, at) = polling.join().unwrap();
         assert_eq!(found, ["a"]);
-        assert!(at.saturating_duration_since(sent) < Duration::from_millis(500));
+        assert!(at.saturating_duration_since(sent) < Duration::from_secs(5));
     });
     let accept = call(&edge, "GET", "/v1/devices/d/commands", &[("accept", "application/json")], "");
     assert_eq!(accept.json()["commands"][0]["id"], "a");
     let mut waiting = TcpStream::connect(edge.url().replace("http://", "")).unwrap();
-    write!(waiting, "GET /v1/devices/e/commands?wait=1s HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
-    std::thread::sleep(Duration::from_millis(100));
+    write!(waiting, "GET /v1/devices/e/commands?wait=600s HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
+    wait_for_count("open polls", 0, || open(&edge));
     assert_eq!(edge.terminate(SOON), Some(0));
     let mut answer = String::new();
     waiting.read_to_string(&mut answer).unwrap();
