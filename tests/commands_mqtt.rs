@@ -47,6 +47,23 @@ impl Edge {
         client.subscribe("devices/d/commands/+", 1).await;
         client
     }
+
+    /// Waits until all earlier changes have reached MQTT and the journal says so on disk. `name` must be new.
+    ///
+    /// Changes are published batch after batch. The first marker may share a batch with them; the second cannot.
+    async fn wait_mirrored(&self, name: &str) {
+        for n in 0..2 {
+            let marker = format!("marker-{name}-{n}");
+            let url = format!("{}/v1/devices/{marker}/config", self.process.url());
+            let request = ureq::put(&url).header("content-type", "text/plain");
+            request.header("authorization", self.process.bearer()).send("x").unwrap();
+            let mut client = Client::connect(self.mqtt, Options::new(&marker)).await;
+            client.subscribe(&format!("devices/{marker}/config"), 1).await;
+            next(&mut client).await;
+        }
+        // A read is answered once the journal is on disk.
+        ureq::get(format!("{}/v1/devices/marker/commands?wait=0s", self.process.url())).call().unwrap();
+    }
 }
 
 /// Acknowledges the next message and returns its topic and payload.
@@ -108,7 +125,7 @@ async fn a_configuration_is_retained_until_it_is_another_one() {
     put("rate = 2");
     assert_eq!(next(&mut device).await.1, "rate = 2");
     assert_eq!(ureq::delete(&url).header("authorization", &token).call().unwrap().status(), 204);
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    edge.wait_mirrored("deleted").await;
     let mut other = Client::connect(edge.mqtt, Options::new("other")).await;
     other.subscribe("devices/d/config", 1).await;
     assert!(other.within(Duration::from_millis(300)).await.is_none());
@@ -161,8 +178,7 @@ async fn an_absent_session_gets_a_command_and_a_configuration_once_however_often
             fresh.subscribe(topic, 1).await;
             next(&mut fresh).await;
         }
-        // Give the session store time to sync.
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        edge.wait_mirrored(&restart.to_string()).await;
         if restart % 2 == 0 {
             edge.process.kill9();
         } else {
