@@ -84,7 +84,8 @@ async fn retained(version: &str) {
     broker.restart();
     broker.publish(&["-t", "devices/a/mode", "-m", "auto", "-q", "1", "-r"]);
     let arrived = Instant::now();
-    while gateway.stored() < 2 && arrived.elapsed() < PATIENCE {
+    // The first two may both be "auto".
+    while gateway.stored() < 3 && arrived.elapsed() < PATIENCE {
         broker.publish(&["-t", "devices/a/mode", "-m", "manual", "-q", "1"]);
         std::thread::sleep(Duration::from_millis(200));
     }
