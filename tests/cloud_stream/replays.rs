@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::live::{site, stream_of};
 use crate::support::broker::Broker;
 use crate::support::cloud::Cloud;
+use crate::support::eventually;
 use crate::support::gateway::Gateway;
 use crate::support::process;
 use tidegate_common::event::Timestamp;
@@ -114,6 +115,8 @@ async fn a_replay_waits_goes_on_and_ends_when_it_is_told() {
     let path = format!("/v1/replays/{}", begun["id"].as_str().unwrap());
     let read = |cloud: &Cloud| cloud.get(&path).unwrap()["read"].as_u64().unwrap();
     assert_eq!(order("POST", &format!("{path}/pause"), json!({})).1["state"], "paused");
+    // A replay pauses after an entry, and opening the topic for the first one may take long.
+    eventually("the first entry", Duration::from_secs(60), || read(&cloud), |read| *read > 0).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let before = read(&cloud);
     tokio::time::sleep(Duration::from_secs(1)).await;
