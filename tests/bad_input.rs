@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::fleet::{Fleet, Plan, simulated};
 use crate::support::process::{Tidegate, run};
+use crate::support::wait_for_count;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 
@@ -67,10 +68,26 @@ fn post_once(edge: &Tidegate, content_type: &str, headers: &[(&str, &str)], body
     }
 }
 
-fn gzip(bytes: &[u8]) -> Vec<u8> {
-    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
-    encoder.write_all(bytes).unwrap();
-    encoder.finish().unwrap()
+/// Returns one gzip member with `mib` MiB of zero digits. Compresses only one MiB and repeats its blocks.
+fn gzip_of_zeros(mib: u32) -> Vec<u8> {
+    const HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
+    const EMPTY_LAST_BLOCK: [u8; 2] = [3, 0];
+    let zeros = vec![b'0'; 1 << 20];
+    let mut encoder = flate2::write::DeflateEncoder::new(Vec::new(), flate2::Compression::best());
+    encoder.write_all(&zeros).unwrap();
+    // Ends the blocks at a whole byte without ending the stream.
+    encoder.flush().unwrap();
+    let (mut of_one, mut of_all) = (crc32fast::Hasher::new(), crc32fast::Hasher::new());
+    of_one.update(&zeros);
+    let mut member = HEADER.to_vec();
+    for _ in 0..mib {
+        member.extend_from_slice(encoder.get_ref());
+        of_all.combine(&of_one);
+    }
+    member.extend(EMPTY_LAST_BLOCK);
+    member.extend(of_all.finalize().to_le_bytes());
+    member.extend((mib << 20).to_le_bytes());
+    member
 }
 
 #[test]
@@ -100,7 +117,7 @@ fn refusals_name_the_reason_and_cost_nobody_else_anything() {
 
     let large = vec![b' '; 100 << 20];
     post(&edge, "application/json", &[], &large).problem(413);
-    let bomb = gzip(&vec![b'0'; 512 << 20]);
+    let bomb = gzip_of_zeros(512);
     post(&edge, "application/json", &[("content-encoding", "gzip")], &bomb).problem(413);
     let over = format!("\"{}\"", "x".repeat(5 << 20));
     let limit = post(&edge, "application/json", &[], over.as_bytes()).problem(413);
@@ -108,6 +125,7 @@ fn refusals_name_the_reason_and_cost_nobody_else_anything() {
     let deep = "[".repeat(100_000);
     post(&edge, "application/json", &[], deep.as_bytes()).problem(400);
 
+    wait_for_count("acknowledged events", 0, || fleet.acknowledged());
     let ledger = fleet.stop();
     let acknowledged: u64 = ledger.values().map(|d| d.acknowledged.len() as u64).sum();
     assert!(acknowledged > 0);
