@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use crate::support::broker::Broker;
 use crate::support::process::{Tidegate, run};
+use crate::support::provision::{config_for, provision};
 use crate::support::{node, system, topic};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
@@ -18,15 +19,18 @@ const SOON: Duration = Duration::from_secs(60);
 #[test]
 fn dapr_s_own_sdk_publishes_to_pulsar_and_keeps_its_state() {
     let dir = tempfile::tempdir().unwrap();
-    let broker = Broker::start();
-    system::provision(Path::new(BINARY), dir.path(), &broker, 1);
+    let broker = Broker::shared();
+    let mut cloud = config_for(&broker, "dapr-sdk");
+    cloud.lanes[0].partitions = 1;
+    provision(&cloud, false).unwrap();
     let devices = dir.path().join("devices.toml");
     let (code, token, err) = run(Path::new(BINARY), &["devices", "add", "shop", "--file", &devices.to_string_lossy()]);
     assert_eq!(code, 0, "{err}");
     let with_keys = fs::read_to_string(&devices).unwrap() + "speaks_for = [\"customer-*\"]\n";
     fs::write(&devices, with_keys).unwrap();
     let config = format!(
-        "dapr_pubsubs = [\"pubsub\"]\n\n[identity]\nmode = \"required\"\ndevices_file = {devices:?}\n\n{}",
+        "dapr_pubsubs = [\"pubsub\"]\n\n[identity]\nmode = \"required\"\ndevices_file = {devices:?}\n\n\
+         {}tenant = \"dapr-sdk\"\n",
         system::edge_toml(dir.path(), &broker)
     );
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
@@ -37,7 +41,7 @@ fn dapr_s_own_sdk_publishes_to_pulsar_and_keeps_its_state() {
     let out = story.env("DAPR_API_TOKEN", token.trim()).output().unwrap();
     assert!(out.status.success(), "{out:?}\n{}", edge.log_tail());
 
-    let messages = topic::read(&broker.service_url(), "persistent://tidegate/telemetry/telemetry", 7);
+    let messages = topic::read(&broker.service_url(), "persistent://dapr-sdk/telemetry/telemetry", 7);
     let seen: BTreeSet<(&str, &str)> = messages.iter().map(|m| (m.key.as_str(), m.data.as_str())).collect();
     let expected = [
         ("customer-1", "{\"n\":1}"),
