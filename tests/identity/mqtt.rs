@@ -285,18 +285,19 @@ async fn an_address_that_guesses_waits_and_tokens_still_come_in() {
     for n in 0..3 {
         assert_eq!(site.connack(guess(n)).await, 0x86);
     }
-    let mut waited = Duration::ZERO;
-    // The lockout doubles from one second; continue until it is long enough to observe reliably.
-    for n in 3.. {
+    // The lockout doubles from one second, so the sixth wrong guess begins one of 8 s: long enough to observe.
+    let (mut wrong, mut n) = (3, 3);
+    while wrong < 6 {
+        tokio::time::sleep(Duration::from_millis(200)).await;
         match site.connack(guess(n)).await {
-            0x9F if waited > Duration::from_secs(4) => break,
-            0x9F | 0x86 => {}
+            0x86 => wrong += 1,
+            0x9F => {}
             other => panic!("{other:#x}"),
         }
-        waited += Duration::from_millis(200);
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        assert!(n < 200, "it is never locked out");
+        n += 1;
+        assert!(n < 200, "a lockout does not end");
     }
+    assert_eq!(site.connack(guess(n)).await, 0x9F, "it is locked out");
     let credential = "authorization: Basic dHlwZWQ6cmlnaHQ=\r\n"; // typed:right
     let locked = site.post(user, credential).await;
     assert_eq!(locked.problem(), (429, "locked-out".to_owned()), "also with the right password, on every way in");
