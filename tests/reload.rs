@@ -154,11 +154,14 @@ async fn the_log_level_follows_and_a_bridge_comes_and_goes() {
     };
     edge.reload(&bridge("a/#"), RELOADED);
     let connected = |process: &Tidegate| process.get("/v1/status").unwrap()["bridges"]["plc"]["connected"] == true;
-    edge.process.wait_for("a bridge", SOON, connected);
+    // A bridge is connected before it has subscribed. It records a topic once the broker has granted it.
+    let record = edge.dir.path().join("data/bridges/plc");
+    let subscribed = |topic: &str| std::fs::read_to_string(&record).is_ok_and(|text| text.contains(topic));
+    edge.process.wait_for("a bridge", SOON, |process| connected(process) && subscribed("a/#"));
     mosquitto.publish(&["-q", "1", "-t", "a/x", "-m", "1"]);
     edge.process.wait_for("an event", SOON, |process| process.backlog() == Some(1));
     edge.reload(&bridge("b/#"), RELOADED);
-    edge.process.wait_for("the other bridge", SOON, connected);
+    edge.process.wait_for("the other bridge", SOON, |process| connected(process) && subscribed("b/#"));
     mosquitto.publish(&["-q", "1", "-t", "b/x", "-m", "2"]);
     edge.process.wait_for("an event", SOON, |process| process.backlog() == Some(2));
     edge.reload("[log]\nlevel = \"info\"\n", RELOADED);
