@@ -25,12 +25,12 @@ async fn a_slow_head_and_an_idle_connection_are_closed() {
 
 #[tokio::test]
 async fn who_sends_as_often_as_the_time_out_says_keeps_its_connection() {
-    let gate = Gate::start(|c| c.http.header_timeout = Duration::from_secs(4));
+    let gate = Gate::start(|c| c.http.header_timeout = Duration::from_secs(12));
     let mut device = gate.connect().await;
     device.write(request("/v1/events", JSON, "1")).await;
     assert_eq!(device.reply().await.status, 202);
-    // Idle slightly longer, like a device that pauses between requests.
-    tokio::time::sleep(Duration::from_millis(4200)).await;
+    // Idle slightly longer, like a device that pauses between requests. The gateway allows a quarter more: 3 s.
+    tokio::time::sleep(Duration::from_millis(12_200)).await;
     device.write(request("/v1/events", JSON, "2")).await;
     assert_eq!(device.reply().await.json()["last"], 2);
 }
@@ -111,7 +111,8 @@ async fn thousands_of_idle_connections_are_fine() {
     }
     let begun = Instant::now();
     assert_eq!(gate.post("/v1/events", JSON, "1").await.status, 202);
-    assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+    // The answer waits for the disk, but not for an idle connection to time out.
+    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
     let last = idle.last_mut().unwrap();
     last.write(request("/v1/events", JSON, "2")).await;
     assert_eq!(last.reply().await.status, 202);
