@@ -31,7 +31,7 @@ async fn cut_connections_and_a_killed_broker_cost_no_event_and_double_none() {
             edge.append(1_000, 50, 200).await;
         }
         // Cut by progress rather than time, so that each cut hits a working connection even on a slow machine.
-        if edge.counter("connects") > cuts && edge.confirmed() >= cut_after && cuts < CUTS {
+        if cuts < CUTS && edge.confirmed() >= cut_after && edge.counter("connects") > cuts {
             proxy.cut();
             cuts += 1;
             cut_after = edge.confirmed() + EVENTS / CUTS / 2;

@@ -1,6 +1,6 @@
 //! Tests that a publication interrupted by a crash stays invisible, and that the next cloud process resumes it.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::site::{PATIENCE, Site, post, signed, weights};
 use crate::support::setting;
@@ -31,6 +31,7 @@ fn a_publication_that_is_killed_is_not_seen_and_goes_on_where_it_broke_off() {
             let begun = Instant::now();
             while places(&site) <= version * 7 % 25 && !sent.is_finished() {
                 assert!(begun.elapsed() < PATIENCE, "it does not begin\n{}", site.cloud.log_tail());
+                std::thread::sleep(Duration::from_millis(3));
             }
             site.cloud.kill9();
             sent.join().unwrap()

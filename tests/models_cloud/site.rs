@@ -10,12 +10,12 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tidegate_cloud::control::wire::{Cluster, Entry, read_all};
 use tidegate_config::edge::Downlink;
-use tidegate_models::plan::FetchPlan;
 use tidegate_fleet::artifact::{SecretKey, TrustStore};
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::index::ChunkIndex;
 use tidegate_fleet::manifest::{Format, Manifest, ModelName, SignedManifest};
 use tidegate_fleet::pack::{self, Body, PackHeaderReader};
+use tidegate_models::plan::FetchPlan;
 use tidegate_pulsar::names;
 
 use crate::support::broker::Broker;
@@ -101,8 +101,8 @@ impl Site {
             if is_so(&node) {
                 return;
             }
-            let (cloud, edge) = (self.cloud.log_tail(), edge.log_tail());
-            assert!(begun.elapsed() < PATIENCE, "{name} is not {what}: {node:#}\n{cloud}\n---\n{edge}");
+            let logs = || format!("{}\n---\n{}", self.cloud.log_tail(), edge.log_tail());
+            assert!(begun.elapsed() < PATIENCE, "{name} is not {what}: {node:#}\n{}", logs());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
