@@ -16,9 +16,9 @@ use crate::support::outbox::events_in;
 use crate::support::ports::free_port;
 use crate::support::process::Tidegate;
 use tidegate_common::event::Event;
-use tidegate_models::store::active::ActiveRecord;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Format, Manifest, ModelName};
+use tidegate_models::store::active::ActiveRecord;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_tidegate");
 const SOON: Duration = Duration::from_secs(60);

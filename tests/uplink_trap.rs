@@ -9,8 +9,8 @@ use bytes::BytesMut;
 use pulsar::message::proto::{BaseCommand, CommandConnect, CommandLookupTopic, CommandProducer, base_command::Type};
 use tidegate_common::event::record;
 use tidegate_config::edge::Compression;
-use tidegate_uplink::wire::{self, OutgoingEvent};
 use tidegate_pulsar::wire::frame::{self, Sender};
+use tidegate_uplink::wire::{self, OutgoingEvent};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 

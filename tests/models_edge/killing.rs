@@ -3,9 +3,9 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use tidegate_models::plan::FetchPlan;
 use tidegate_fleet::artifact::Mode;
 use tidegate_fleet::report::ModelOutcome;
+use tidegate_models::plan::FetchPlan;
 
 use super::site::{MIB, SOON, Site, active};
 use crate::support::eventually;

@@ -9,8 +9,8 @@ use tidegate_common::observe::status::{LinkStatus, Links};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::EdgeConfig;
-use tidegate_uplink::{AddressAllowlist, Uplink};
 use tidegate_storage::outbox::Outbox;
+use tidegate_uplink::{AddressAllowlist, Uplink};
 
 pub struct Edge {
     pub tasks: Tasks,

@@ -16,19 +16,19 @@ use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::edge::Downlink;
 use tidegate_config::{Changes, EdgeConfig, Env, LocalConfig};
-use tidegate_edge::app::ConfigInput;
-use tidegate_edge::app::config_agent::device_access::{AccessCounts, DeviceAccess};
-use tidegate_edge::app::config_agent::gateway::{ProbeRequest, Reconfigurable};
-use tidegate_edge::app::startup::{AgentContext, StartupPlan};
 use tidegate_downlink::agent::{Status, status};
 use tidegate_downlink::commands::{Commands, EventStore, EventStoreError, Publisher, Retained};
 use tidegate_downlink::link::{ControlLinkMetrics, Link};
 use tidegate_downlink::trial::TrialRecord;
 use tidegate_downlink::trial::slots::Slots;
+use tidegate_edge::app::ConfigInput;
+use tidegate_edge::app::config_agent::device_access::{AccessCounts, DeviceAccess};
+use tidegate_edge::app::config_agent::gateway::{ProbeRequest, Reconfigurable};
+use tidegate_edge::app::startup::{AgentContext, StartupPlan};
 use tidegate_edge::inference::Inference;
-use tidegate_uplink::AddressAllowlist;
 use tidegate_fleet::report::{GatewayReport, LaneBacklog, LostEvents, ReportBody, RunningConfig};
 use tidegate_storage::journal;
+use tidegate_uplink::AddressAllowlist;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The `http.max_batch` value that makes a document fail its trial.

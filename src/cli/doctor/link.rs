@@ -9,9 +9,9 @@ use tokio::time::timeout;
 
 use super::finding::{Finding, Level};
 use super::gateway::RunState;
-use tidegate_uplink::diagnostics;
 use tidegate_pulsar::names::Stream;
 use tidegate_pulsar::wire::{Address, Connector, LinkError};
+use tidegate_uplink::diagnostics;
 
 const NAME: &str = "pulsar";
 

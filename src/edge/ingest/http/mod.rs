@@ -33,8 +33,6 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
-use tidegate_downlink::agent;
-use tidegate_downlink::commands::Commands;
 use crate::ingest::Router;
 use crate::ingest::bridge::BridgeStatuses;
 use crate::ingest::identity::Authenticator;
@@ -47,6 +45,8 @@ use tidegate_common::security::connection_limit::ConnectionLimit;
 use tidegate_common::security::server::ServerTls;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge;
+use tidegate_downlink::agent;
+use tidegate_downlink::commands::Commands;
 use tidegate_storage::outbox::Outbox;
 use tidegate_storage::state::StateStore;
 

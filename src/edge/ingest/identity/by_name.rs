@@ -11,8 +11,8 @@ use super::authenticator::{AuthSnapshot, Authenticator};
 use super::devices_file::Role;
 use super::may_publish;
 use super::metrics::WILL;
-use tidegate_downlink::commands::{Commands, TopicOwner};
 use tidegate_common::sys::tasks::Tasks;
+use tidegate_downlink::commands::{Commands, TopicOwner};
 use tidegate_mqtt::broker::{Authority, WithheldWill};
 use tidegate_mqtt::permissions::Permissions;
 

@@ -4,9 +4,7 @@ use proptest::prelude::*;
 
 use super::world::{DiskFault, Document, DocumentBehavior, World, document_of};
 use super::{nth, place_of};
-use crate::trial::{
-    ConfigFailureReason, ConfigSource, Input, Millis, Outcome, Status, TrialPolicy, TrialRecord,
-};
+use crate::trial::{ConfigFailureReason, ConfigSource, Input, Millis, Outcome, Status, TrialPolicy, TrialRecord};
 use tidegate_common::sys::proptest_runs::{cases, count, count_case};
 
 const HOUR: Millis = 3_600_000;

@@ -18,10 +18,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::device::no_store;
 use super::{ListenerPermit, ServerState, json, with_commit_timeout};
-use tidegate_downlink::commands::{Commands, DeviceWatcher, Transport};
 use crate::ingest::http::problem::HttpResponse;
 use crate::ingest::identity::Identity;
 use crate::ingest::rejection::Rejection;
+use tidegate_downlink::commands::{Commands, DeviceWatcher, Transport};
 
 /// Header in which a reconnecting client names the last command that it received.
 pub const LAST_EVENT_ID: &str = "last-event-id";
