@@ -141,7 +141,9 @@ impl<S: JournaledState> PersistentState<S> {
         let mut cursor = None;
         loop {
             {
-                let (records, next) = self.lock().live_records(cursor.as_ref(), COMPACTION_STEP_BYTES);
+                // Hold the lock until the records are appended, or they could follow a newer change and undo it.
+                let state = self.lock();
+                let (records, next) = state.live_records(cursor.as_ref(), COMPACTION_STEP_BYTES);
                 let bytes: Vec<_> = records.iter().map(S::encode).collect();
                 compaction.append(&bytes).map_err(text)?;
                 cursor = next;
@@ -167,5 +169,90 @@ impl<S: JournaledState> PersistentState<S> {
                 "timed out after {CLOSE_MAX:?} while writing the state of {what} to disk; continuing to shut down"
             );
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::mpsc;
+
+    use super::*;
+    use crate::journal::JournalMetricsFamily;
+    use crate::journal::timeline::TimelineState;
+    use tidegate_common::observe::metrics::Metrics;
+    use tidegate_common::sys::clock::Clock;
+
+    const RECORD_BYTES: usize = 1_000;
+    const TIME_RECORD: u8 = 0;
+
+    /// A single value. When a compaction encodes it, it sends on `compacting` and pauses.
+    #[derive(Clone)]
+    struct Register {
+        value: u8,
+        compacting: Option<mpsc::Sender<()>>,
+    }
+
+    impl JournaledState for Register {
+        type JournalRecord = Self;
+        type Cursor = ();
+
+        fn encode(record: &Self) -> Vec<u8> {
+            if let Some(compacting) = &record.compacting {
+                compacting.send(()).unwrap();
+                std::thread::sleep(Duration::from_millis(300));
+            }
+            vec![record.value; RECORD_BYTES]
+        }
+
+        fn time_record(_: TimeSample) -> Self {
+            Self { value: TIME_RECORD, compacting: None }
+        }
+
+        fn live_bytes(&self) -> u64 {
+            RECORD_BYTES as u64
+        }
+
+        fn live_records(&self, _: Option<&()>, _: usize) -> (Vec<Self>, Option<()>) {
+            (vec![self.clone()], None)
+        }
+    }
+
+    fn open(dir: &Path, each: impl FnMut(&[u8])) -> Journal {
+        let metrics = JournalMetricsFamily::new(&Metrics::default()).of("test");
+        Journal::open(dir, settings(false, 256 << 10), metrics, each).unwrap()
+    }
+
+    fn set(state: &PersistentState<Register>, value: u8) -> Position {
+        let outcome = state.change(|register, _| {
+            register.value = value;
+            ((), vec![Register { value, compacting: None }])
+        });
+        outcome.position.unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_change_during_a_compaction_survives_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let (compacting, has_begun) = mpsc::channel();
+        let register = Register { value: 1, compacting: Some(compacting) };
+        let timeline = RunningTimeline::resume(&TimelineState::default(), &Clock::system());
+        let state = std::sync::Arc::new(PersistentState::new(register, open(dir.path(), |_| {}), timeline));
+        while !state.journal().progress().borrow().compaction_due {
+            state.journal().written(set(&state, 1)).await.unwrap();
+        }
+        let writer = state.clone();
+        let changing = tokio::task::spawn_blocking(move || {
+            has_begun.recv_timeout(Duration::from_secs(60)).unwrap();
+            set(&writer, 2)
+        });
+        state.compact().await.unwrap();
+        state.journal().durable(changing.await.unwrap()).await.unwrap();
+        state.close("the register").await;
+
+        let mut values = Vec::new();
+        drop(open(dir.path(), |record| values.push(record[0])));
+        values.retain(|value| *value != TIME_RECORD);
+        assert_eq!(values, [1, 2]);
     }
 }
