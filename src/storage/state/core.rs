@@ -237,7 +237,7 @@ impl StateTable {
         self.bytes += bytes;
         let usage = self.apps.entry(key.app.clone()).or_default();
         *usage = Counts { keys: usage.keys + 1, bytes: usage.bytes + bytes };
-        if let Some(at) = expires {
+        if let Some(at) = value.expires {
             self.deadlines.insert((at, key.clone()));
         }
         self.values.insert(key, value);
