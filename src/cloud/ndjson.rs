@@ -107,7 +107,8 @@ impl<'a> Attributes<'a> {
             out.extend_from_slice(b",\"late\":true");
         }
         let content_type = self.content_type.filter(|kind| *kind != "application/json");
-        self.write_optional(out, content_type, payload, self.position().is_some());
+        // Parse the position only if there are extensions, which most events lack.
+        self.write_optional(out, content_type, payload, self.others > 0 && self.position().is_some());
         if let Some(comma) = out.get_mut(start) {
             *comma = b'{';
             out.push(b'}');
