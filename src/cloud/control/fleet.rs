@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::super::rollout::{self, NodeId, Verdict, VerdictModel};
 use super::reports::ReportRejection;
+use tidegate_common::sys::text::truncate;
 use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
 use tidegate_fleet::artifact::{Mode, Sha256Digest};
 use tidegate_fleet::assignment_number::AssignmentNumber;
@@ -477,10 +478,7 @@ fn sanitize_name(text: String) -> String {
 }
 
 fn sanitize_to(mut text: String, bytes_max: usize) -> String {
-    if text.len() > bytes_max {
-        let end = (0..=bytes_max).rev().find(|&i| text.is_char_boundary(i)).unwrap_or(0);
-        text.truncate(end);
-    }
+    text.truncate(truncate(&text, bytes_max).len());
     if text.chars().any(char::is_control) {
         // JSON would escape each control character as six bytes.
         text = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();

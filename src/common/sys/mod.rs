@@ -20,5 +20,6 @@ pub mod run;
 pub mod sd_notify;
 pub mod service;
 pub mod tasks;
+pub mod text;
 pub mod token_bucket;
 pub mod watchdog;

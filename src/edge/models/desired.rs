@@ -15,6 +15,7 @@ use std::collections::{BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use super::store::Version;
+use tidegate_common::sys::text;
 use tidegate_downlink::trial::STARTS_MAX;
 use tidegate_fleet::artifact::model::MODELS_MAX;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
@@ -355,8 +356,7 @@ fn success_outcome(mode: Mode) -> ModelOutcome {
 }
 
 fn truncate(text: &str) -> String {
-    let end = (0..=text.len().min(TEXT_BYTES_MAX)).rev().find(|end| text.is_char_boundary(*end));
-    text.get(..end.unwrap_or(0)).unwrap_or_default().to_owned()
+    text::truncate(text, TEXT_BYTES_MAX).to_owned()
 }
 
 #[cfg(test)]

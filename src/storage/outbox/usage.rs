@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use tidegate_common::sys::fair_share::FairShare;
 use tidegate_common::sys::per_sender::PerSender;
+use tidegate_common::sys::text;
 
 /// Number of events sampled per full segment to estimate the disk usage of each sender and device.
 const SAMPLES: u64 = 256;
@@ -35,8 +36,7 @@ const NAME_BYTES_MAX: usize = 64;
 
 /// Truncates a sender or device name to [`NAME_BYTES_MAX`] bytes, at a character boundary.
 pub fn truncate_name(name: &str) -> &str {
-    let end = (0..=NAME_BYTES_MAX).rev().find(|end| name.is_char_boundary(*end));
-    if name.len() <= NAME_BYTES_MAX { name } else { name.get(..end.unwrap_or(0)).unwrap_or_default() }
+    text::truncate(name, NAME_BYTES_MAX)
 }
 
 /// Pairs of a sender or device name and its bytes on disk.

@@ -17,6 +17,7 @@ use std::collections::VecDeque;
 use std::fmt;
 
 use tidegate_common::sys::fields::{FieldReader, FieldWriter};
+use tidegate_common::sys::text::truncate;
 use tidegate_fleet::assignment_number::AssignmentNumber;
 pub use tidegate_fleet::reason::ConfigFailureReason;
 pub use tidegate_fleet::report::Outcome;
@@ -145,11 +146,6 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.reason.code(), self.detail)
     }
-}
-
-/// Truncates `text` to at most `max` bytes at a character boundary.
-fn truncate(text: &str, max: usize) -> &str {
-    (0..=max.min(text.len())).rev().find_map(|at| text.get(..at)).unwrap_or_default()
 }
 
 /// All outcomes, in the order of their codes on disk.

@@ -17,8 +17,8 @@ use super::audit_sampler::{AuditSampler, Key};
 use tidegate_common::event::Timestamp;
 use tidegate_common::security::login_throttle;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::Tasks;
+use tidegate_common::sys::{files, text};
 
 /// Capacity of the write queue, in lines. If the disk stalls, further lines are dropped and counted.
 const QUEUE_MAX: usize = 1024;
@@ -142,11 +142,7 @@ impl AuditLog {
 
 /// Truncates `text` to [`TEXT_BYTES_MAX`] at a character boundary.
 fn truncate(text: &str) -> &str {
-    let mut end = text.len().min(TEXT_BYTES_MAX);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    &text[..end]
+    text::truncate(text, TEXT_BYTES_MAX)
 }
 
 fn abbreviate(name: &str) -> String {
