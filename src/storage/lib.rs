@@ -9,14 +9,3 @@ pub mod state;
 
 mod native;
 pub mod sync_barrier;
-
-use std::path::Path;
-use std::{fs, io};
-
-/// Removes a file. A missing file is not an error.
-fn remove_if_exists(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-        _ => Ok(()),
-    }
-}

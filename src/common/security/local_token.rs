@@ -3,7 +3,7 @@
 //! If no operators are configured, this token authorizes changes. The client's address is not used as a credential,
 //! because behind a local proxy every request comes from 127.0.0.1.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
@@ -88,10 +88,7 @@ fn read_or_create(path: &Path) -> io::Result<String> {
         return Ok(token);
     }
     // The new file must not inherit the permissions of the corrupted one.
-    match fs::remove_file(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => {}
-    }
+    files::remove_if_exists(path)?;
     let token = to_hex(&random::bytes::<TOKEN_BYTES>());
     files::replace_private(path, format!("{token}\n").as_bytes(), MODE)?;
     tracing::info!(file = %path.display(), "created the local token");
@@ -106,6 +103,7 @@ fn hash_of(token: &[u8]) -> [u8; 32] {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;

@@ -24,6 +24,14 @@ pub fn secret(path: &Path) -> Result<String, String> {
         .ok_or_else(|| "the file must hold the secret alone, in printable ASCII".to_owned())
 }
 
+/// Removes a file. A missing file is not an error.
+pub fn remove_if_exists(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+        _ => Ok(()),
+    }
+}
+
 /// Syncs the directory `dir`, which makes created, renamed and removed entries durable.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
@@ -93,10 +101,7 @@ pub fn replace_private(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".new");
     let temporary = path.with_file_name(name);
-    match fs::remove_file(&temporary) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => {}
-    }
+    remove_if_exists(&temporary)?;
     let (owner, mode) = match fs::metadata(path) {
         Ok(old) => {
             let mode = old.mode() & 0o777;

@@ -7,7 +7,6 @@ use super::Settings;
 use super::frame::{self, Header};
 use super::metrics::JournalMetrics;
 use super::segment::{self, Segment};
-use crate::remove_if_exists;
 use tidegate_common::sys::files;
 
 /// Maximum number of damaged segments kept for inspection. They do not count toward the journal's size limit.
@@ -194,7 +193,7 @@ impl Log {
                 let renamed = std::fs::rename(&path, dir.join(segment::damaged_name(kept.number)));
                 renamed.inspect(|()| aside.push(kept.number))
             } else {
-                remove_if_exists(&path)
+                files::remove_if_exists(&path)
             };
             if let Err(e) = &gone {
                 tracing::warn!(path = %path.display(), error = %e, "cannot remove a superseded journal segment; will retry later");
@@ -202,7 +201,8 @@ impl Log {
             gone.is_err_and(|e| e.kind() != io::ErrorKind::NotFound)
         });
         while aside.len() > DAMAGED_MAX {
-            let _ = remove_if_exists(&dir.join(segment::damaged_name(aside.remove(0)))); // kept only for inspection
+            // These files are kept only for inspection.
+            let _ = files::remove_if_exists(&dir.join(segment::damaged_name(aside.remove(0))));
         }
     }
 
@@ -231,7 +231,7 @@ impl Log {
     /// header could make the others look complete.
     fn remove_abandoned(&mut self) -> io::Result<()> {
         while let Some(number) = self.abandoned.last() {
-            remove_if_exists(&self.dir.join(segment::name(*number)))?;
+            files::remove_if_exists(&self.dir.join(segment::name(*number)))?;
             files::sync_dir(&self.dir)?;
             self.abandoned.pop();
         }

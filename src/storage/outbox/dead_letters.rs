@@ -24,7 +24,6 @@ use super::codec::{self, Codec};
 use super::keys::KeyId;
 use super::wear::PAGE_BYTES;
 use super::{DIR, Seq, StoredEvent, metadata};
-use crate::remove_if_exists;
 use tidegate_common::event::{EventRef, record};
 use tidegate_common::sys::files;
 
@@ -314,7 +313,7 @@ impl DeadLetters {
 
     fn drop_oldest(&self, letters: &mut Vec<DeadLetter>) -> io::Result<()> {
         let oldest = letters.remove(0);
-        remove_if_exists(&self.letters.path(&oldest))?;
+        files::remove_if_exists(&self.letters.path(&oldest))?;
         self.dropped.inc();
         tracing::error!(
             lane = oldest.lane,

@@ -10,7 +10,6 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use super::offline::{EventSelection, OfflineOutbox};
 use super::{AppendError, Codec, DIR, OpenError, Outbox};
-use crate::remove_if_exists;
 use tidegate_common::event::content::Content;
 use tidegate_common::event::{Event, record};
 use tidegate_common::observe::metrics::Metrics;
@@ -128,7 +127,7 @@ impl Import {
 
     /// Removes the legacy hash files after all events were imported.
     pub fn complete(&self) -> io::Result<()> {
-        self.legacy_paths.iter().try_for_each(|path| remove_if_exists(path))
+        self.legacy_paths.iter().try_for_each(|path| files::remove_if_exists(path))
     }
 
     pub async fn close(self) {
@@ -149,7 +148,7 @@ fn read_legacy(path: &Path, now_ms: i64) -> io::Result<HashSet<EventHash>> {
     let written = fs::metadata(path)?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = Duration::from_millis(u64::try_from(now_ms).unwrap_or_default());
     if now.saturating_sub(written) > LEGACY_AGE_MAX {
-        remove_if_exists(path)?;
+        files::remove_if_exists(path)?;
         return Ok(HashSet::new());
     }
     Ok(bytes.as_chunks::<HASH_BYTES>().0.iter().copied().collect())

@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::{ModelRequest, ask};
+use tidegate_common::sys::files;
 use tidegate_fleet::manifest::{ModelName, NAME_BYTES_MAX};
 use tidegate_models::store::DIR;
 
@@ -39,10 +40,7 @@ const MODE: u32 = 0o600;
 /// Binds the socket, replacing a stale one. This process must hold the model store in `data_dir`.
 pub(super) fn open(data_dir: &Path) -> io::Result<UnixListener> {
     let path = path(data_dir);
-    match fs::remove_file(&path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => {}
-    }
+    files::remove_if_exists(&path)?;
     let listener = UnixListener::bind(&path)?;
     fs::set_permissions(&path, Permissions::from_mode(MODE))?;
     Ok(listener)
