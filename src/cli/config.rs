@@ -9,14 +9,13 @@ mod rollback;
 mod sign;
 mod verify;
 
-use std::fs::File;
-use std::io::Read as _;
 use std::path::Path;
 
 use clap::Subcommand;
 use zeroize::Zeroizing;
 
 use super::CliError;
+use tidegate_common::sys::files;
 use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
 use tidegate_fleet::artifact::keys::SECRET_KEY_FILE_BYTES_MAX;
 use tidegate_fleet::artifact::{Envelope, PayloadKind, SecretKey};
@@ -77,12 +76,8 @@ pub fn run(command: &ConfigCommand) -> Result<(), CliError> {
 
 /// Reads a file of at most `bytes_max` bytes.
 pub(super) fn read(path: &Path, bytes_max: usize) -> Result<Zeroizing<Vec<u8>>, CliError> {
-    // Allocate the full capacity up front, so that no reallocation leaves a copy of a secret key in memory.
-    let mut bytes = Zeroizing::new(Vec::with_capacity(bytes_max.saturating_add(1)));
-    let limit = u64::try_from(bytes_max).unwrap_or(u64::MAX).saturating_add(1);
-    File::open(path)
-        .and_then(|file| file.take(limit).read_to_end(&mut bytes))
-        .map_err(|e| CliError::cannot_read(path, &e))?;
+    let mut bytes = Zeroizing::new(Vec::new());
+    files::read_secret_into(path, bytes_max, &mut bytes).map_err(|e| CliError::cannot_read(path, &e))?;
     if bytes.len() > bytes_max {
         return Err(CliError::usage(format!("{} is larger than the limit of {bytes_max} bytes", path.display())));
     }
@@ -141,7 +136,6 @@ pub(super) fn write_output(json: &str, out: Option<&Path>, note: &str) -> Result
         eprintln!("{note}");
         return Ok(format!("{json}\n"));
     };
-    tidegate_common::sys::files::replace(path, format!("{json}\n").as_bytes())
-        .map_err(|e| CliError::cannot_write(path, &e))?;
+    files::replace(path, format!("{json}\n").as_bytes()).map_err(|e| CliError::cannot_write(path, &e))?;
     Ok(format!("{}: {note}\n", path.display()))
 }

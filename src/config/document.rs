@@ -1,6 +1,6 @@
 //! Reads a configuration file, parses it into a TOML table with source positions, and reports syntax errors.
 
-use std::io::{self, Read};
+use std::io;
 use std::ops::Range;
 use std::path::Path;
 
@@ -8,6 +8,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::problem::{ConfigErrors, Problem, SourceLocation};
+use tidegate_common::sys::files;
 
 /// Maximum size of a configuration file. Real files have a few KiB; the limit protects against a wrong path.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -69,9 +70,7 @@ impl Document {
     /// Reads a file and checks that it is UTF-8, not empty and at most [`FILE_BYTES_MAX`] long.
     fn open(path: &Path) -> Result<Self, OpenError> {
         let wrong = |text: String| OpenError { text, is_transient: false };
-        let mut bytes = Vec::new();
-        std::fs::File::open(path)
-            .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
+        let bytes = files::read_prefix(path, FILE_BYTES_MAX + 1)
             .map_err(|e| OpenError { text: unreadable(&e), is_transient: true })?;
         if bytes.len() as u64 > FILE_BYTES_MAX {
             return Err(wrong(format!(

@@ -8,6 +8,7 @@ use std::path::Path;
 use super::reader::{ConfigReader, KeyPath};
 use super::secret::Secret;
 use super::table::Section;
+use tidegate_common::sys::files;
 
 /// Read limit for a CA file. The bundle of all public CAs is about 220 KiB.
 const CA_BYTES_MAX: u64 = 1 << 20;
@@ -76,9 +77,7 @@ fn check_token_file(key: KeyPath, path: &Path, without: &str, reader: &mut Confi
 }
 
 fn read_ca(path: &Path) -> Result<(), String> {
-    let mut pem = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(CA_BYTES_MAX).read_to_end(&mut pem))
+    let pem = files::read_prefix(path, CA_BYTES_MAX)
         .map_err(|e| format!("cannot be read: {e}; give the path of a PEM file with the CA certificate"))?;
     let marker = b"-----BEGIN CERTIFICATE-----";
     if pem.windows(marker.len()).any(|window| window == marker) {

@@ -2,14 +2,14 @@
 //!
 //! The uplink, the cloud and the admin client all apply the same rules.
 
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tokio::io::AsyncReadExt;
 
+use tidegate_common::sys::files;
 use tidegate_config::edge::Secret;
 use tidegate_config::{cloud, edge};
 
@@ -119,9 +119,7 @@ async fn read(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 fn read_blocking(path: &Path) -> io::Result<Vec<u8>> {
-    let mut content = Vec::new();
-    File::open(path)?.take(TOKEN_BYTES_MAX + 1).read_to_end(&mut content)?;
-    Ok(content)
+    files::read_prefix(path, TOKEN_BYTES_MAX + 1)
 }
 
 /// Validates a token: a single word of visible ASCII, so that it fits both an HTTP header and a protocol frame.

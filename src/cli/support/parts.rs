@@ -14,7 +14,7 @@ use super::{Bundle, BundleFile};
 use crate::doctor::{self, Target};
 use crate::{effective_config, local_process, outbox};
 use tidegate_common::security::local_token;
-use tidegate_common::sys::files::LockHolder;
+use tidegate_common::sys::files::{self, LockHolder};
 use tidegate_common::sys::tasks;
 use tidegate_config::cloud::Sink;
 use tidegate_config::edge::Secret;
@@ -147,8 +147,7 @@ fn secret(given: Option<&Secret>, file: Option<&Path>) -> Vec<String> {
 }
 
 fn read_secret(path: &Path) -> Option<String> {
-    let mut bytes = Vec::new();
-    File::open(path).ok()?.take(SECRET_BYTES_MAX).read_to_end(&mut bytes).ok()?;
+    let bytes = files::read_prefix(path, SECRET_BYTES_MAX).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -185,8 +184,7 @@ fn limits(pid: Option<u32>, data: &[PathBuf]) -> String {
         text += &file(format!("/proc/{process}/status"));
     }
     for dir in data {
-        let free = tidegate_common::sys::files::free_bytes(dir)
-            .map_or_else(|e| e.to_string(), |free| format!("{} MiB free", free >> 20));
+        let free = files::free_bytes(dir).map_or_else(|e| e.to_string(), |free| format!("{} MiB free", free >> 20));
         let _ = writeln!(text, "{}: {free}", dir.display());
     }
     text

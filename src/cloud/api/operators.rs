@@ -2,7 +2,6 @@
 //! such file.
 
 use std::collections::BTreeMap;
-use std::io::Read as _;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -10,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq as _;
 
 use tidegate_common::security::local_token::LocalToken;
+use tidegate_common::sys::files;
 use tidegate_common::sys::hex::parse_hex;
 use tidegate_config::CloudConfig;
 
@@ -252,10 +252,7 @@ struct KnownOperator {
 }
 
 fn read(path: &Path) -> Result<Vec<KnownOperator>, String> {
-    let mut text = String::new();
-    std::fs::File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text))
-        .map_err(|e| format!("cannot be read: {e}"))?;
+    let text = files::read_text_prefix(path, FILE_BYTES_MAX + 1).map_err(|e| format!("cannot be read: {e}"))?;
     if text.len() as u64 > FILE_BYTES_MAX {
         return Err(format!("exceeds the size limit of {FILE_BYTES_MAX} bytes"));
     }

@@ -40,7 +40,7 @@ pub mod views;
 pub mod wire;
 
 use std::collections::HashMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -59,8 +59,8 @@ use crate::lane_monitor::LaneMonitor;
 use crate::rollout::{Author, Event, EventKind};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
-use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
+use tidegate_common::sys::{files, random};
 use tidegate_config::CloudConfig;
 use tidegate_config::edge::Downlink;
 use tidegate_fleet::artifact::keys::SECRET_KEY_FILE_BYTES_MAX;
@@ -183,7 +183,7 @@ impl Control {
         metrics: &Metrics,
     ) -> Result<Self, SetupError> {
         let control = &config.control;
-        let key = control.controller_key.as_ref().map(secret_key).transpose()?;
+        let key = control.controller_key.as_deref().map(secret_key).transpose()?;
         let trust = TrustStore::new(&Downlink {
             root_keys: control.root_keys.clone(),
             artifact_keys: control.artifact_keys.clone(),
@@ -469,13 +469,10 @@ impl SharedState {
     }
 }
 
-fn secret_key(path: &PathBuf) -> Result<SecretKey, SetupError> {
-    use std::io::Read as _;
-    let failed = |why: String| SetupError::Key { path: path.clone(), why };
-    let mut pem = zeroize::Zeroizing::new(Vec::with_capacity(SECRET_KEY_FILE_BYTES_MAX + 1));
-    let limit = u64::try_from(SECRET_KEY_FILE_BYTES_MAX).unwrap_or(u64::MAX).saturating_add(1);
-    std::fs::File::open(path)
-        .and_then(|file| file.take(limit).read_to_end(&mut pem))
+fn secret_key(path: &Path) -> Result<SecretKey, SetupError> {
+    let failed = |why: String| SetupError::Key { path: path.to_owned(), why };
+    let mut pem = zeroize::Zeroizing::new(Vec::new());
+    files::read_secret_into(path, SECRET_KEY_FILE_BYTES_MAX, &mut pem)
         .map_err(|e| failed(format!("cannot be read: {e}")))?;
     SecretKey::from_pem(&pem).map_err(|e| failed(e.to_string()))
 }

@@ -14,6 +14,7 @@ use super::{AppendError, BY, Control, DOCUMENTS, LOG, REPORTS, TopicState};
 use crate::policy::{DocumentPolicy, POLICY_BYTES_MAX};
 use crate::rollout::{Audience, Author, BATCH_MAX, EventKind, EventRejection, NodeId, RolloutId, RolloutPlan, Stage};
 use tidegate_common::event::Timestamp;
+use tidegate_common::sys::files;
 use tidegate_config::overlay::{OverlaidConfig, PushedDocument, check_alone};
 use tidegate_fleet::artifact::acceptance::verify_document;
 use tidegate_fleet::artifact::{Envelope, ModelAssignment, Rejection, Sha256Digest};
@@ -557,11 +558,8 @@ pub(super) fn rejection_error(rejection: EventRejection) -> RequestError {
 
 /// Reads and parses the policy file. The error text starts with the file's path.
 pub(super) fn read_policy(path: &std::path::Path) -> Result<DocumentPolicy, String> {
-    use std::io::Read as _;
-    let (mut text, name) = (String::new(), path.display().to_string());
-    let limit = u64::try_from(POLICY_BYTES_MAX).unwrap_or(u64::MAX).saturating_add(1);
-    std::fs::File::open(path)
-        .and_then(|file| file.take(limit).read_to_string(&mut text))
+    let name = path.display().to_string();
+    let text = files::read_text_prefix(path, POLICY_BYTES_MAX as u64 + 1)
         .map_err(|e| format!("{name}: cannot be read: {e}"))?;
     DocumentPolicy::read(&name, &text).map_err(|e| e.to_string())
 }

@@ -3,8 +3,7 @@
 //! If no operators are configured, this token authorizes changes. The client's address is not used as a credential,
 //! because behind a local proxy every request comes from 127.0.0.1.
 
-use std::fs::File;
-use std::io::{self, Read as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use ring::digest::{SHA256, digest};
@@ -66,12 +65,10 @@ pub fn read(data_dir: &Path) -> io::Result<Option<String>> {
 
 /// Reads a token file. A file corrupted by a power cut is treated as missing.
 fn read_file(path: &Path) -> io::Result<Option<String>> {
-    let mut bytes = Vec::new();
-    match File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)) {
-        Ok(_) => {}
+    let bytes = match files::read_prefix(path, FILE_BYTES_MAX) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(e) => return Err(e),
-    }
+        bytes => bytes?,
+    };
     let token = String::from_utf8(bytes).unwrap_or_default().trim().to_owned();
     Ok((token.len() == 2 * TOKEN_BYTES && token.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(token))
 }

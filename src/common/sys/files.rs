@@ -1,4 +1,5 @@
-//! File system helpers: crash-safe directory creation, atomic file replacement, free space and directory locks.
+//! File system helpers: bounded reads, crash-safe directory creation, atomic file replacement, free space and
+//! directory locks.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read as _, Write};
@@ -9,11 +10,36 @@ use std::time::{Duration, Instant};
 /// Maximum size of a secret read from a file, because web servers limit headers to about 8 KiB.
 const SECRET_BYTES_MAX: u64 = 8 << 10;
 
+/// Reads a file up to `bytes_max` and ignores the rest, so that an endless file such as a device cannot exhaust memory.
+pub fn read_prefix(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(bytes_max).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Like [`read_prefix`], but fails if the bytes are not UTF-8.
+pub fn read_text_prefix(path: &Path, bytes_max: u64) -> io::Result<String> {
+    io::read_to_string(File::open(path)?.take(bytes_max))
+}
+
+/// Reads a whole file. Returns `None` if it is larger than `bytes_max`.
+pub fn read_at_most(path: &Path, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
+    let bytes = read_prefix(path, bytes_max.saturating_add(1))?;
+    Ok((bytes.len() as u64 <= bytes_max).then_some(bytes))
+}
+
+/// Reads a file into an empty `buffer` that the caller wipes. Reads up to one byte more than `bytes_max`, so that the
+/// caller can tell if the file is too large.
+pub fn read_secret_into(path: &Path, bytes_max: usize, buffer: &mut Vec<u8>) -> io::Result<()> {
+    let limit = bytes_max.saturating_add(1);
+    // Allocate the full capacity up front, so that no reallocation leaves a copy of a secret key in memory.
+    buffer.reserve_exact(limit);
+    File::open(path)?.take(limit as u64).read_to_end(buffer).map(drop)
+}
+
 /// Reads a secret from a file and checks that it is usable as an HTTP header value.
 pub fn secret(path: &Path) -> Result<String, String> {
-    let mut text = String::new();
-    let file = File::open(path).map_err(|e| e.to_string())?;
-    file.take(SECRET_BYTES_MAX + 1).read_to_string(&mut text).map_err(|e| e.to_string())?;
+    let text = read_text_prefix(path, SECRET_BYTES_MAX + 1).map_err(|e| e.to_string())?;
     if text.len() as u64 > SECRET_BYTES_MAX {
         return Err("the file has more than 8 KiB".to_owned());
     }
@@ -308,6 +334,20 @@ mod tests {
         let locks = "1: POSIX  ADVISORY  WRITE 7 08:01:42 0 EOF\n2: -> FLOCK  ADVISORY  WRITE 8 08:01:42 0 EOF\n\
                      3: FLOCK  ADVISORY  WRITE 708 08:01:42 0 EOF\n4: FLOCK  ADVISORY  WRITE 0 08:01:43 0 EOF\n";
         assert_eq!((pid_in(locks, 42), pid_in(locks, 43), pid_in(locks, 1)), (Some(708), None, None));
+    }
+
+    #[test]
+    fn reads_stop_at_their_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        fs::write(&path, "abcd").unwrap();
+        assert_eq!(read_prefix(&path, 2).unwrap(), b"ab");
+        assert_eq!(read_text_prefix(&path, 3).unwrap(), "abc");
+        assert_eq!(read_at_most(&path, 3).unwrap(), None);
+        assert_eq!(read_at_most(&path, 4).unwrap(), Some(b"abcd".to_vec()));
+        let mut secret = Vec::new();
+        read_secret_into(&path, 2, &mut secret).unwrap();
+        assert_eq!(secret, b"abc");
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Interface to the inference runtime, which computes one score for each row of numbers.
 
-use std::fs::File;
-use std::io::{self, Read};
 use std::path::Path;
+
+use tidegate_common::sys::files;
 
 /// Maximum size of a model file in bytes. Loading needs several times as much memory, and two versions are loaded
 /// during a switch.
@@ -37,16 +37,9 @@ pub const BUILT_IN: EngineFactory = |_, _| Err("this build of tidegate does not 
 
 /// Reads a model file. Fails if it is larger than [`FILE_BYTES_MAX`].
 pub fn read(path: &Path) -> Result<Vec<u8>, String> {
-    let read = || -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-        Ok(bytes)
-    };
-    let bytes = read().map_err(|e| format!("cannot read model file {}: {e}", path.display()))?;
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(format!("model file {} exceeds the limit of {FILE_BYTES_MAX} bytes", path.display()));
-    }
-    Ok(bytes)
+    files::read_at_most(path, FILE_BYTES_MAX)
+        .map_err(|e| format!("cannot read model file {}: {e}", path.display()))?
+        .ok_or_else(|| format!("model file {} exceeds the limit of {FILE_BYTES_MAX} bytes", path.display()))
 }
 
 /// Runs the engine and checks that it returns exactly one score per row. Scores may be NaN or infinite.

@@ -12,7 +12,7 @@
 //! two, `recovery` adds the missing entry at the next start, so that the event is not sent.
 
 use std::fs;
-use std::io::{self, Read as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -197,8 +197,7 @@ impl DeadLetterDir {
 
     /// Reads a dead letter's header and the first bytes of its stored event.
     fn read_header(&self, letter: &DeadLetter) -> io::Result<(DeadLetterInfo, Vec<u8>)> {
-        let mut head = Vec::new();
-        fs::File::open(self.path(letter))?.take(HEAD_BYTES_MAX as u64).read_to_end(&mut head)?;
+        let mut head = files::read_prefix(&self.path(letter), HEAD_BYTES_MAX as u64)?;
         let (info, end): (DeadLetterInfo, usize) = metadata::unframe_start(&head).ok_or_else(|| damaged(letter))?;
         Ok((info, head.split_off(end)))
     }

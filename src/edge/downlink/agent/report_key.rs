@@ -4,8 +4,7 @@
 //! The file is outside the `downlink` directory, so that deleting that directory to return to the local configuration
 //! keeps the gateway's identity.
 
-use std::fs::File;
-use std::io::{self, Read as _};
+use std::io;
 use std::path::Path;
 
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -56,10 +55,9 @@ pub fn report_key(data_dir: &Path) -> Option<SecretKey> {
 
 /// Reads the key file. Returns `None` if it does not exist.
 fn read(path: &Path) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
-    let mut pem = Zeroizing::new(Vec::with_capacity(SECRET_KEY_FILE_BYTES_MAX + 1));
-    let limit = u64::try_from(SECRET_KEY_FILE_BYTES_MAX).unwrap_or(u64::MAX).saturating_add(1);
-    match File::open(path).and_then(|file| file.take(limit).read_to_end(&mut pem)) {
-        Ok(_) => Ok(Some(pem)),
+    let mut pem = Zeroizing::new(Vec::new());
+    match files::read_secret_into(path, SECRET_KEY_FILE_BYTES_MAX, &mut pem) {
+        Ok(()) => Ok(Some(pem)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(e),
     }

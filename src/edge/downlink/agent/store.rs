@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::trial::slots::{Slots, read_at_most};
+use crate::trial::slots::Slots;
 use crate::trial::{self, AssignmentNumber, ConfigSource, Slot, SlotContents, TrialRecord};
 use tidegate_common::sys::files::{self, DirLock};
 use tidegate_config::overlay::PushedDocument;
@@ -233,7 +233,7 @@ impl ConfigStore {
 
     /// Reads a file of the store. Returns `None` if it is missing, unreadable or larger than `bytes_max`.
     fn read(&self, name: &str, bytes_max: usize) -> Option<Vec<u8>> {
-        match read_at_most(&self.dir.join(name), bytes_max) {
+        match files::read_at_most(&self.dir.join(name), bytes_max as u64) {
             Ok(Some(bytes)) => Some(bytes),
             Err(e) if e.kind() == io::ErrorKind::NotFound => None,
             _ => {

@@ -10,8 +10,7 @@
 //! Files are replaced with [`files::replace`]. A temporary file (`*.new`) left by a power cut is never read, and the
 //! next write overwrites it.
 
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use super::AssignmentNumber;
@@ -53,7 +52,7 @@ impl Slots {
     /// Reads the trial state and both configuration files. Damaged files are noted in the result; an error means that
     /// the disk itself is unreadable. The caller must then not choose a configuration.
     pub fn scan(&self) -> io::Result<SlotContents> {
-        let record = match read_at_most(&self.record_path(), RECORD_BYTES_MAX) {
+        let record = match files::read_at_most(&self.record_path(), RECORD_BYTES_MAX as u64) {
             Ok(Some(bytes)) => TrialRecord::decode(&bytes).map(Some),
             Ok(None) => Err(RecordError::Damaged),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -99,7 +98,7 @@ impl Slots {
 
     fn load(&self, slot: Slot) -> Result<(StoredDocument, Vec<u8>), SlotError> {
         let path = self.slot_path(slot);
-        let bytes = match read_at_most(&path, HEADER_BYTES_MAX + DOCUMENT_BYTES_MAX) {
+        let bytes = match files::read_at_most(&path, (HEADER_BYTES_MAX + DOCUMENT_BYTES_MAX) as u64) {
             Ok(Some(bytes)) => bytes,
             Ok(None) => return Err(SlotError::Damaged(path)),
             Err(source) => return Err(SlotError::Io { path, source }),
@@ -117,14 +116,6 @@ impl Slots {
             Slot::B => "slot-b",
         })
     }
-}
-
-/// Reads a file. Returns `None` if it is larger than `most` bytes.
-pub(crate) fn read_at_most(path: &Path, most: usize) -> io::Result<Option<Vec<u8>>> {
-    let mut bytes = Vec::new();
-    let limit = u64::try_from(most).unwrap_or(u64::MAX).saturating_add(1);
-    File::open(path)?.take(limit).read_to_end(&mut bytes)?;
-    Ok((bytes.len() <= most).then_some(bytes))
 }
 
 /// Builds the header line of a stored configuration file. The format is canonical, so the parser can verify a header by

@@ -3,7 +3,6 @@
 //! Parsing is strict: a single error rejects the whole file, and the message names the line.
 
 use std::collections::{BTreeMap, HashMap};
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -11,6 +10,7 @@ use toml::Spanned;
 
 use super::quota::Rates;
 use super::secrets;
+use tidegate_common::sys::files;
 use tidegate_config::renamed::{both_names_error, old_name_warning};
 use tidegate_config::units::{format_size, parse_size};
 use tidegate_mqtt::permissions::{Patterns, is_valid_name};
@@ -141,9 +141,7 @@ pub fn load(path: &Path) -> Result<(Vec<Device>, Vec<String>), DevicesError> {
 
 /// Reads the devices file at `path` as text, with blocking I/O.
 pub(super) fn read_text(path: &Path) -> Result<String, DevicesError> {
-    let mut bytes = Vec::new();
-    std::fs::File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
+    let bytes = files::read_prefix(path, FILE_BYTES_MAX + 1)
         .map_err(|e| DevicesError::Read { path: path.to_owned(), reason: e.to_string() })?;
     let wrong = |reason: String| DevicesError::Text { path: path.to_owned(), reason };
     if bytes.len() as u64 > FILE_BYTES_MAX {

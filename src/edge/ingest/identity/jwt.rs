@@ -3,7 +3,6 @@
 //! The key determines the algorithm, never the token (RFC 8725 §3.1): RSA → RS256, P-256 → ES256, Ed25519 → EdDSA. This
 //! rules out unsigned tokens and tokens that use the public key as an HMAC secret.
 
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
@@ -17,6 +16,7 @@ use x509_parser::prelude::FromDer as _;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
 use super::devices_file::{Role, is_filter};
+use tidegate_common::sys::files;
 use tidegate_config::edge::Identity;
 use tidegate_mqtt::permissions::is_valid_name;
 
@@ -106,13 +106,9 @@ impl Keys {
     /// Reads the public keys from the PEM file at `path`, with blocking I/O.
     pub fn load(path: &Path, config: &Identity) -> Result<Self, KeyError> {
         let failed = |reason: String| KeyError { path: path.to_owned(), reason };
-        let mut pem = Vec::new();
-        std::fs::File::open(path)
-            .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut pem))
-            .map_err(|e| failed(format!("cannot be read: {e}")))?;
-        if pem.len() as u64 > FILE_BYTES_MAX {
-            return Err(failed("is larger than 64 KiB; expected a PEM file with public keys".to_owned()));
-        }
+        let pem = files::read_at_most(path, FILE_BYTES_MAX)
+            .map_err(|e| failed(format!("cannot be read: {e}")))?
+            .ok_or_else(|| failed("is larger than 64 KiB; expected a PEM file with public keys".to_owned()))?;
         let keys = keys(&pem).map_err(failed)?;
         let (issuer, audience) = (config.jwt_issuer.clone(), config.jwt_audience.clone());
         Ok(Self { keys, pem, issuer, audience, claim: config.jwt_claim.clone() })
