@@ -20,7 +20,6 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use prometheus_client::metrics::counter::Counter;
-use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -45,6 +44,7 @@ use tidegate_common::listen::{BindError, BoundListener};
 use tidegate_common::observe::metrics::{self, Metrics};
 use tidegate_common::security::connection_limit::{ConnectionLimit, ConnectionPermit};
 use tidegate_common::security::server::ServerTls;
+use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::cloud::Http;
 
@@ -117,7 +117,7 @@ async fn handle_connection(
         None => serve_connection(stream, Peer { from, certificate: None }, shared, slot.clone()).await,
         Some(tls) => match tls.accept(stream, HEADER_TIMEOUT).await {
             Ok((stream, certificate)) => {
-                let certificate = certificate.and_then(|leaf| digest(&SHA256, &leaf).as_ref().try_into().ok());
+                let certificate = certificate.map(|leaf| sha256(&leaf));
                 // Boxed because the TLS future is larger, and plain connections should not pay for that.
                 Box::pin(serve_connection(stream, Peer { from, certificate }, shared, slot.clone())).await;
             }

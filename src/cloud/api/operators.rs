@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq as _;
 
 use tidegate_common::security::local_token::LocalToken;
+use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::files;
 use tidegate_common::sys::hex::parse_hex;
 use tidegate_config::CloudConfig;
@@ -202,13 +203,10 @@ pub fn authenticate(
     };
     // A token takes precedence over the connection's certificate.
     let (hash, unknown) = match (token, credentials.certificate) {
-        (Some(token), _) => {
-            let hash = ring::digest::digest(&ring::digest::SHA256, token.as_bytes());
-            (hash.as_ref().to_vec(), AuthError::UnknownToken)
-        }
+        (Some(token), _) => (sha256(token.as_bytes()), AuthError::UnknownToken),
         // A foreign page cannot know a token, but the browser presents its certificate for any page.
         (None, Some(_)) if origin.is_change && origin.is_cross_site() => return Err(AuthError::OtherSite),
-        (None, Some(certificate)) => (certificate.to_vec(), AuthError::UnknownCertificate),
+        (None, Some(certificate)) => (certificate, AuthError::UnknownCertificate),
         (None, None) => return Err(AuthError::NoToken),
     };
     let known = read(path).map_err(|why| AuthError::File(format!("{}: {why}", path.display())))?;

@@ -6,9 +6,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use ring::digest::{SHA256, digest};
 use subtle::ConstantTimeEq as _;
 
+use crate::sys::digest::sha256;
 use crate::sys::hex::to_hex;
 use crate::sys::{files, random};
 
@@ -37,12 +37,12 @@ impl LocalToken {
         let token = read_or_create(&path).inspect_err(|error| {
             tracing::error!(file = %path.display(), %error, "cannot read or create the local token; commands that need it are denied until the next restart");
         });
-        Self { hash: token.ok().map(|token| hash_of(token.as_bytes())), path }
+        Self { hash: token.ok().map(|token| sha256(token.as_bytes())), path }
     }
 
     /// Checks in constant time whether `presented` is the local token.
     pub fn matches(&self, presented: &[u8]) -> bool {
-        self.hash.is_some_and(|hash| hash.ct_eq(&hash_of(presented)).into())
+        self.hash.is_some_and(|hash| hash.ct_eq(&sha256(presented)).into())
     }
 
     /// Returns a hint on where to find the token, for the response to a denied request.
@@ -90,12 +90,6 @@ fn read_or_create(path: &Path) -> io::Result<String> {
     files::replace_private(path, format!("{token}\n").as_bytes(), MODE)?;
     tracing::info!(file = %path.display(), "created the local token");
     Ok(token)
-}
-
-fn hash_of(token: &[u8]) -> [u8; 32] {
-    let mut hash = [0; 32];
-    hash.copy_from_slice(digest(&SHA256, token).as_ref());
-    hash
 }
 
 #[cfg(test)]

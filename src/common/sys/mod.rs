@@ -4,6 +4,7 @@
 pub mod backoff;
 pub mod clock;
 pub mod crc32c;
+pub mod digest;
 pub mod fair_share;
 pub mod fields;
 pub mod file_watch;

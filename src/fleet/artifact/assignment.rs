@@ -9,6 +9,7 @@ use super::model::{self, ModelAssignment};
 use super::rejection::Rejection;
 use crate::assignment_number::{AssignmentNumber, is_zero};
 use tidegate_common::event::time::Timestamp;
+use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::hex::{parse_hex, to_hex};
 use tidegate_config::overlay::VERSION_MAX;
 
@@ -41,10 +42,7 @@ impl Sha256Digest {
     }
 
     pub fn of(bytes: &[u8]) -> Self {
-        let hash = ring::digest::digest(&ring::digest::SHA256, bytes);
-        let mut digest = [0; 32];
-        digest.iter_mut().zip(hash.as_ref()).for_each(|(to, from)| *to = *from);
-        Self(digest)
+        Self(sha256(bytes))
     }
 
     /// Parses a digest from 64 hexadecimal digits.

@@ -10,6 +10,7 @@ use rustls_pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize as _, Zeroizing};
 
+use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::hex;
 use tidegate_config::key_text::{self, KEY_ID_BYTES, PUBLIC_KEY_BYTES};
 
@@ -94,9 +95,9 @@ impl PublicKey {
     }
 
     fn of_raw(raw: [u8; PUBLIC_KEY_BYTES]) -> Self {
-        let hash = ring::digest::digest(&ring::digest::SHA256, &raw);
+        let hash = sha256(&raw);
         let mut id = [0; KEY_ID_BYTES];
-        id.iter_mut().zip(hash.as_ref()).for_each(|(to, from)| *to = *from);
+        id.iter_mut().zip(hash).for_each(|(to, from)| *to = from);
         Self { raw, id: KeyId(id) }
     }
 

@@ -7,10 +7,11 @@ use argon2::password_hash::{PasswordHasher, PasswordVerifier, phc::PasswordHash}
 use argon2::{Algorithm, Argon2, Params, Version};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
-use ring::{digest, hmac};
 use subtle::ConstantTimeEq as _;
 
+use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::hex::{parse_hex, to_hex};
 
 /// Prefix of every device token, so that people and secret scanners can recognize one.
@@ -56,9 +57,7 @@ pub fn new_password() -> Result<String, NoRandomness> {
 /// Returns the SHA-256 hash under which a token is stored. A fast hash suffices, because 256 random bits cannot be
 /// brute-forced.
 pub fn token_hash(token: &[u8]) -> [u8; 32] {
-    let mut out = [0; 32];
-    out.copy_from_slice(digest::digest(&digest::SHA256, token).as_ref());
-    out
+    sha256(token)
 }
 
 /// Formats a hash in hexadecimal, as used in the devices file.
