@@ -10,6 +10,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
+use tidegate_common::sys::hex::to_hex;
 use tidegate_edge::ingest::identity::secrets;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -198,7 +199,7 @@ pub fn text(path: &Path) -> &str {
 
 /// Returns a devices file entry whose token is the reversed name.
 pub fn device(name: &str, more: &str) -> String {
-    let hash = secrets::hex(&secrets::token_hash(token(name).as_bytes()));
+    let hash = to_hex(&secrets::token_hash(token(name).as_bytes()));
     format!("[[device]]\nname = \"{name}\"\ntoken_sha256 = [\"{hash}\"]\n{more}\n\n")
 }
 

@@ -5,8 +5,8 @@
 
 use std::collections::HashSet;
 
+use tidegate_common::sys::hex::to_hex;
 use tidegate_edge::ingest::identity::devices_file::{Device, parse};
-use tidegate_edge::ingest::identity::secrets;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EditError {
@@ -210,7 +210,7 @@ fn find(lines: &[&str], key: &str) -> Option<(usize, usize)> {
 
 /// Formats token hashes as a TOML array.
 pub fn hashes(tokens: &[[u8; 32]]) -> String {
-    let items: Vec<String> = tokens.iter().map(|hash| quoted(&secrets::hex(hash))).collect();
+    let items: Vec<String> = tokens.iter().map(|hash| quoted(&to_hex(hash))).collect();
     format!("[{}]", items.join(", "))
 }
 
@@ -263,7 +263,7 @@ name = \"gate\"
 
     #[test]
     fn a_removed_device_keeps_what_it_showed_and_can_be_added_again() {
-        let hash = secrets::hex(&[7; 32]);
+        let hash = to_hex(&[7; 32]);
         let file = format!(
             "[[device]]\nname = \"a\"\ncertificate = \"a.example\"\ntoken_sha256 = [\"{hash}\"]\nrole = \"operator\"\n"
         );

@@ -189,6 +189,7 @@ pub fn over_quota(exceeded: QuotaExceeded) -> Rejection {
 mod tests {
     use super::*;
     use crate::ingest::identity::secrets;
+    use tidegate_common::sys::hex::to_hex;
     use tidegate_config::edge::{self, IdentityMode};
 
     fn read(header: &str) -> (Option<String>, Option<Vec<u8>>, Option<String>) {
@@ -215,7 +216,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("devices.toml");
         let device = |name: &str, role: &str| {
-            let hash = secrets::hex(&secrets::token_hash(name.as_bytes()));
+            let hash = to_hex(&secrets::token_hash(name.as_bytes()));
             format!("[[device]]\nname = \"{name}\"\ntoken_sha256 = [\"{hash}\"]\nrole = \"{role}\"\n")
         };
         std::fs::write(&file, device("press-7", "device") + &device("boss", "operator")).unwrap();

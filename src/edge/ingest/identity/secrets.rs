@@ -12,7 +12,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use subtle::ConstantTimeEq as _;
 
 use tidegate_common::sys::digest::sha256;
-use tidegate_common::sys::hex::{parse_hex, to_hex};
+use tidegate_common::sys::hex::parse_hex;
 
 /// Prefix of every device token, so that people and secret scanners can recognize one.
 pub const TOKEN_PREFIX: &str = "tgd_";
@@ -58,11 +58,6 @@ pub fn new_password() -> Result<String, NoRandomness> {
 /// brute-forced.
 pub fn token_hash(token: &[u8]) -> [u8; 32] {
     sha256(token)
-}
-
-/// Formats a hash in hexadecimal, as used in the devices file.
-pub fn hex(hash: &[u8; 32]) -> String {
-    to_hex(hash)
 }
 
 /// Parses a hash from 64 hexadecimal digits in upper or lower case.
@@ -186,6 +181,7 @@ impl PasswordCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tidegate_common::sys::hex::to_hex;
 
     #[test]
     fn tokens_are_long_differ_and_hash_to_what_is_kept() {
@@ -193,13 +189,13 @@ mod tests {
         assert_ne!(a, b);
         assert!(a.starts_with(TOKEN_PREFIX) && a.len() == 4 + 43 && !a.contains('.'));
         let hash = token_hash(a.as_bytes());
-        assert_eq!(from_hex(&hex(&hash)), Some(hash));
-        assert_eq!(from_hex(&hex(&hash).to_uppercase()), Some(hash));
+        assert_eq!(from_hex(&to_hex(&hash)), Some(hash));
+        assert_eq!(from_hex(&to_hex(&hash).to_uppercase()), Some(hash));
         assert!(
             constant_time_eq(&hash, &token_hash(a.as_bytes())) && !constant_time_eq(&hash, &token_hash(b.as_bytes()))
         );
         // FIPS 180-4, the hash of "abc".
-        assert!(hex(&token_hash(b"abc")).starts_with("ba7816bf8f01cfea414140de5dae2223"));
+        assert!(to_hex(&token_hash(b"abc")).starts_with("ba7816bf8f01cfea414140de5dae2223"));
         for wrong in ["", "00", &"g".repeat(64), &"é".repeat(32), &"+1".repeat(32)] {
             assert_eq!(from_hex(wrong), None, "{wrong}");
         }
