@@ -47,7 +47,7 @@ pub struct SupportArgs {
 
 pub fn run(args: &SupportArgs) -> Result<(), CliError> {
     let clock = Clock::system();
-    let now_s = u64::try_from(clock.unix_ms() / 1000).unwrap_or(0);
+    let now_s = clock.unix_ms_or_zero() / 1000;
     let out = args.out.clone().unwrap_or_else(|| PathBuf::from(format!("{}.tar.gz", name(now_s))));
     let wrong = |e: io::Error| match e.kind() {
         io::ErrorKind::AlreadyExists => {

@@ -342,7 +342,7 @@ impl Control {
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.0.clock.unix_ms()).unwrap_or(0)
+        self.0.clock.unix_ms_or_zero()
     }
 
     fn caught_up(&self, which: usize) {

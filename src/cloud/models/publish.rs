@@ -111,7 +111,7 @@ impl Models {
             signer: signed.signer().to_string(),
             pack,
         };
-        let at_ms = u64::try_from(self.0.clock.unix_ms()).unwrap_or(0);
+        let at_ms = self.0.clock.unix_ms_or_zero();
         let version = match self.append(&Event { at_ms, by: by.to_owned(), what }).await {
             // If two processes append the same version, the first entry counts as success for both.
             Err(PublishError::Rejected(CatalogRejection::NotHigher { .. })) => match self.published(&signed)? {
@@ -174,7 +174,7 @@ impl Models {
         if next > 0 {
             tracing::info!(%name, version, place = next, of = layout.message_count(), "resuming an interrupted model publication");
         }
-        let base_ms = base_ms.unwrap_or_else(|| u64::try_from(self.0.clock.unix_ms()).unwrap_or(0));
+        let base_ms = base_ms.unwrap_or_else(|| self.0.clock.unix_ms_or_zero());
         let head = layout.head(signed);
         let (made, mut ready) = mpsc::channel(AHEAD);
         let (making, whole) = (layout.clone(), head);

@@ -168,7 +168,7 @@ impl UpdateSession {
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.models.0.clock.unix_ms()).unwrap_or(0)
+        self.models.0.clock.unix_ms_or_zero()
     }
 
     async fn handle_message(&mut self, message: &Payload, at: EntryId) {

@@ -135,7 +135,7 @@ impl Copier {
         *used = Instant::now();
         message.metadata.properties.retain(|property| property.key != names::REPLAY);
         message.metadata.properties.push(KeyValue { key: names::REPLAY.to_owned(), value: self.replay.clone() });
-        let now = u64::try_from(self.clock.unix_ms()).unwrap_or(0);
+        let now = self.clock.unix_ms_or_zero();
         producer.copy(now, &message.metadata, &message.data).await.map_err(ReplayError::Target)
     }
 

@@ -56,6 +56,11 @@ impl Clock {
         }
     }
 
+    /// Returns the milliseconds since the Unix epoch, or 0 for earlier times.
+    pub fn unix_ms_or_zero(&self) -> u64 {
+        u64::try_from(self.unix_ms()).unwrap_or(0)
+    }
+
     /// Returns the time in the machine's time zone (`TZ`, /etc/localtime), or `None` if the clock has not been set.
     pub fn local(&self) -> Option<LocalTime> {
         let now = self.unix_ms();
@@ -75,9 +80,7 @@ impl Clock {
                 let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
                 u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
             }
-            Source::Manual(time_ms) => {
-                u64::try_from(time_ms.load(Ordering::Relaxed)).unwrap_or(0).saturating_mul(1_000_000)
-            }
+            Source::Manual(_) => self.unix_ms_or_zero().saturating_mul(1_000_000),
         }
     }
 }

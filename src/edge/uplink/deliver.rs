@@ -497,11 +497,7 @@ impl<'a> DeliverySession<'a> {
 
 impl LaneTask {
     fn sender<'p>(&self, producer: &'p str, partition: usize) -> Sender<'p> {
-        Sender {
-            producer_id: partition as u64,
-            name: producer,
-            publish_time_ms: u64::try_from(self.clock.unix_ms()).unwrap_or(0),
-        }
+        Sender { producer_id: partition as u64, name: producer, publish_time_ms: self.clock.unix_ms_or_zero() }
     }
 }
 

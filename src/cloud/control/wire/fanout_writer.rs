@@ -155,7 +155,7 @@ impl FanoutWriter {
             let max = channel.message_max;
             return Err(SendError::Topic(format!("the message has {bytes} bytes, the broker's limit is {max}")).into());
         }
-        let now = u64::try_from(self.0.clock.unix_ms()).unwrap_or(0);
+        let now = self.0.clock.unix_ms_or_zero();
         let mut frames = BytesMut::new();
         append(&mut frames, (producer_id, &self.0.name, sequence), now, message);
         if !is_due() {

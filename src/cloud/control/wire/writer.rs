@@ -116,7 +116,7 @@ impl WriterTask {
                 OpenTopicWriter { connection, name, next: 0 }
             }
         };
-        let now = u64::try_from(self.clock.unix_ms()).unwrap_or(0);
+        let now = self.clock.unix_ms_or_zero();
         let sequence = open.next;
         open.next += 1;
         append(open.connection.output(), (PRODUCER, &open.name, sequence), now, message);

@@ -267,7 +267,7 @@ impl Task {
     fn publish(&mut self, wire: u64, producer: u64, seq: u64, bytes: &[u8]) {
         let Some(settings) = self.core.as_ref().map(LinkCore::settings) else { return };
         let name = settings.producer();
-        let publish_time_ms = u64::try_from(self.clock.unix_ms()).unwrap_or(0);
+        let publish_time_ms = self.clock.unix_ms_or_zero();
         let metadata = MessageMetadata {
             partition_key: Some(settings.node.clone()),
             ..Sender { producer_id: producer, name: &name, publish_time_ms }.metadata(seq)
