@@ -5,6 +5,8 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use tidegate_common::sys::duration::millis;
+
 pub(super) const KIB: u64 = 1 << 10;
 pub(super) const MIB: u64 = 1 << 20;
 pub(super) const GIB: u64 = 1 << 30;
@@ -156,7 +158,7 @@ pub fn format_size(bytes: u64) -> String {
 
 /// Formats `time`, truncated to milliseconds, in the largest unit that divides it evenly.
 pub fn format_duration(time: Duration) -> String {
-    let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let ms = millis(time);
     if ms == 0 {
         return "0s".to_owned();
     }

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::super::cloud_client::{CloudArgs, CloudClient};
 use super::super::rollout::{WaitArgs, describe, wait};
 use super::{CliError, secret_key, sign};
+use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::random;
 use tidegate_config::ConfigErrors;
 use tidegate_config::overlay::{Header, PushedDocument, VERSION_MAX, check_alone};
@@ -236,7 +237,7 @@ impl RolloutArgs {
         let soak_ms = match &self.soak {
             Some(text) => {
                 let soak = parse_duration(text).map_err(|e| CliError::usage(format!("--soak: {e}")))?;
-                u64::try_from(soak.as_millis()).unwrap_or(u64::MAX)
+                millis(soak)
             }
             None if many => plan.waves.first().map_or(0, |wave| wave.soak_ms),
             None => 0,

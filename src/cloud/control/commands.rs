@@ -13,6 +13,7 @@ use super::state::is_node;
 use super::wire::OutgoingMessage;
 use super::{COMMAND_LOCKS, Control};
 use tidegate_common::event::Timestamp;
+use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::random;
 use tidegate_config::units::parse_duration;
 use tidegate_fleet::artifact::{Command, PayloadKind, TrustStore};
@@ -84,7 +85,7 @@ impl Control {
             (None, None) => (Vec::new(), None),
         };
         let issued_ms = self.0.clock.unix_ms();
-        let wait_ms = i64::try_from(expires_in.as_millis()).unwrap_or(i64::MAX);
+        let wait_ms = signed_millis(expires_in);
         let command = Command {
             node: node.to_owned(),
             device: device.to_owned(),

@@ -16,6 +16,7 @@ use crate::rollout::{
     Assignment, Author, BATCH_MAX, EventKind, EventRejection, NodeId, NodeVerdict, RolloutId, TargetDigest, UnixMs,
     Verdict, VerdictModel,
 };
+use tidegate_common::sys::duration::millis;
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::report::MODELS_NOT_STORED;
 
@@ -142,7 +143,7 @@ impl CurrentLeader {
     /// Returns the current time for timing rollout waves, unaffected by clock changes: the wall clock when leadership
     /// began, plus the monotonic time since.
     fn now_ms(&self) -> UnixMs {
-        self.started_ms.saturating_add(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX))
+        self.started_ms.saturating_add(millis(self.started.elapsed()))
     }
 
     fn author(&self) -> Author {
@@ -266,12 +267,11 @@ impl Control {
             let recently_checked = watch.absent_checked_at.is_some_and(|at| at.elapsed() < ABSENT_TICK);
             if is_seen && !recently_checked {
                 watch.absent_checked_at = Some(Instant::now());
-                let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-                let watched_ms = now_ms.saturating_sub(ms(since.elapsed()));
+                let watched_ms = now_ms.saturating_sub(millis(since.elapsed()));
                 let known_ms = state.fleet.since_ms().map_or(watched_ms, |since_ms| since_ms.min(watched_ms));
                 let times = AbsenceThresholds {
                     now_ms,
-                    absent_after_ms: ms(patience),
+                    absent_after_ms: millis(patience),
                     present_ms: self.present_ms(),
                     known_ms,
                 };

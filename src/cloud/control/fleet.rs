@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::super::rollout::{self, NodeId, Verdict, VerdictModel};
 use super::reports::ReportRejection;
+use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::text::truncate;
 use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
 use tidegate_fleet::artifact::{Mode, Sha256Digest};
@@ -244,7 +245,7 @@ impl Fleet {
     pub fn forget_silent(&mut self, now_ms: u64, is_assigned: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let is_full = self.nodes.len() >= NODES_MAX || self.bytes >= BYTES_MAX;
         let patience = if is_full { SILENT_MAX_FULL } else { SILENT_MAX };
-        let patience_ms = u64::try_from(patience.as_millis()).unwrap_or(u64::MAX);
+        let patience_ms = millis(patience);
         let is_silent = |seen: &ReportedState| now_ms.saturating_sub(seen.last_seen_ms) > patience_ms;
         let gone = self.nodes.iter().filter(|(node, seen)| is_silent(seen) && !is_assigned(node));
         let gone: Vec<NodeId> = gone.map(|(node, _)| node.clone()).collect();

@@ -13,6 +13,7 @@ use super::number_conflicts::{ConflictGroup, NumberConflict};
 use super::state::{ControlState, artifact, target};
 use crate::rollout::{Assignment, Audience, NodeId, Progress, RolloutId, RolloutPlan, TargetDigest as Target, Verdict};
 use tidegate_common::event::Timestamp;
+use tidegate_common::sys::duration::millis;
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{ModelAssignment, Sha256Digest};
 use tidegate_fleet::assignment_number::AssignmentNumber;
@@ -410,7 +411,7 @@ pub struct StatusView {
 
 impl Control {
     pub(super) fn present_ms(&self) -> u64 {
-        u64::try_from(self.0.config.present_for.as_millis()).unwrap_or(u64::MAX)
+        millis(self.0.config.present_for)
     }
 
     /// Returns a page of the nodes that have reported or have an assignment, ordered by name.

@@ -9,6 +9,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, Datelike as _, Timelike as _};
 
+use crate::sys::duration::signed_millis;
+
 /// Unix time of 2026-01-01. This program is newer, so a clock that shows an earlier time has not been set.
 pub const EARLIEST_S: u64 = 1_767_225_600;
 
@@ -49,8 +51,8 @@ impl Clock {
     pub fn unix_ms(&self) -> i64 {
         match &self.0 {
             Source::System => match SystemTime::now().duration_since(UNIX_EPOCH) {
-                Ok(after) => i64::try_from(after.as_millis()).unwrap_or(i64::MAX),
-                Err(before) => -i64::try_from(before.duration().as_millis()).unwrap_or(i64::MAX),
+                Ok(after) => signed_millis(after),
+                Err(before) => -signed_millis(before.duration()),
             },
             Source::Manual(time_ms) => time_ms.load(Ordering::Relaxed),
         }

@@ -5,6 +5,7 @@ pub mod backoff;
 pub mod clock;
 pub mod crc32c;
 pub mod digest;
+pub mod duration;
 pub mod fair_share;
 pub mod fields;
 pub mod file_watch;

@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+use crate::sys::duration::millis;
+
 /// Threshold for detecting a hung or very slow disk: a thread in disk wait at two consecutive checks made at most this
 /// many context switches in between.
 ///
@@ -62,7 +64,7 @@ impl Drop for WorkGuard<'_> {
 }
 
 fn now_ms() -> u64 {
-    u64::try_from(ORIGIN.elapsed().as_millis()).unwrap_or(u64::MAX).saturating_add(1)
+    millis(ORIGIN.elapsed()).saturating_add(1)
 }
 
 /// Returns the name and age of the longest-running operation, if any.

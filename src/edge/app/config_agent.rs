@@ -29,6 +29,7 @@ use super::ConfigInput;
 use super::models::Models;
 use super::startup::{AgentContext, StartupPlan};
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::sd_notify;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::{ConfigErrors, EdgeConfig, LocalConfig};
@@ -272,7 +273,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     }
 
     fn now(&self) -> Millis {
-        Millis::try_from(self.origin.elapsed().as_millis()).unwrap_or(Millis::MAX)
+        millis(self.origin.elapsed())
     }
 
     /// Passes an input to the trial state machine and performs the resulting actions.
@@ -422,8 +423,8 @@ fn trial_of(machine: &trial::Machine, source: ConfigSource) -> Option<Assignment
 /// Returns the timeouts and checks for testing a pushed configuration, based on the local `[downlink]` section.
 pub fn policy(local: &EdgeConfig) -> TrialPolicy {
     let downlink = &local.downlink;
-    let timeout_ms = Millis::try_from(downlink.trial_timeout.as_millis()).unwrap_or(Millis::MAX);
-    let lost_after_ms = Millis::try_from(downlink.lost_after.as_millis()).unwrap_or(Millis::MAX);
+    let timeout_ms = millis(downlink.trial_timeout);
+    let lost_after_ms = millis(downlink.lost_after);
     // `health` is always on, because device access is always checked. The operator's health command runs after that
     // check.
     TrialPolicy { timeout_ms, health: true, lost_after_ms, ..TrialPolicy::default() }

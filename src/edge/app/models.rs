@@ -24,6 +24,7 @@ use self::steps::{StepContext, StepOutcome};
 use crate::app::run_blocking;
 use crate::inference::Inference;
 use tidegate_common::observe::metrics::Metrics;
+use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
@@ -250,7 +251,7 @@ impl ModelAgent {
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX)
+        millis(self.origin.elapsed())
     }
 
     /// Returns when the next postponed model operation, such as a download retry, should run.
@@ -398,7 +399,7 @@ impl ModelAgent {
     fn retry_later(&mut self, version: &Version, detail: String, wait: Duration) {
         tracing::warn!(name = %version.0, version = version.1, detail, "cannot process an assigned model yet; retrying in {wait:?}");
         self.context.progress.send_modify(|progress| progress.stall_reason = None);
-        let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
+        let wait_ms = millis(wait);
         self.scheduler.delay(version, self.now_ms().saturating_add(wait_ms), detail);
     }
 

@@ -6,6 +6,7 @@ use std::time::Instant;
 use super::timeline::{TimeSample, Timeline, TimelineState};
 use tidegate_common::event::Timestamp;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::duration::millis;
 
 /// A time or duration in milliseconds, on a monotonic clock that continues across restarts.
 pub type Millis = u64;
@@ -35,7 +36,7 @@ impl RunningTimeline {
     }
 
     pub fn now(&self) -> Millis {
-        self.line.at(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX))
+        self.line.at(millis(self.started.elapsed()))
     }
 
     /// Returns how long the process was down before this start, according to the wall clock.

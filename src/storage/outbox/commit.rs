@@ -19,6 +19,7 @@ use super::usage::Sampler;
 use super::{AppendError, AppendReceipt, Seq};
 use crate::gather::Gather;
 use tidegate_common::event::record;
+use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::watchdog::WatchedWork;
 
 /// Maximum number of queued appends per lane. HTTP allows 10,240 connections with one append each.
@@ -258,7 +259,7 @@ struct PlannedReply {
 impl Committer {
     fn commit(&mut self, group: Vec<AppendRequest>) {
         let start = Instant::now();
-        let now_ms = i64::try_from(self.started.elapsed().as_millis()).unwrap_or(i64::MAX);
+        let now_ms = signed_millis(self.started.elapsed());
         self.window.expire(now_ms);
         let first = self.lane.state().last + 1;
         let mut next = first;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::Seq;
 use tidegate_common::event::content::Content;
+use tidegate_common::sys::duration::signed_millis;
 
 /// Maximum number of events remembered per lane. At about 80 bytes each, that is about 10 MB.
 ///
@@ -130,7 +131,7 @@ pub struct DedupWindow {
 impl DedupWindow {
     /// Creates an empty window. A `span` of zero disables deduplication.
     pub fn new(span: Duration, entries_max: usize) -> Self {
-        let span_ms = i64::try_from(span.as_millis()).unwrap_or(i64::MAX);
+        let span_ms = signed_millis(span);
         Self { span_ms, entries_max, ..Self::default() }
     }
 

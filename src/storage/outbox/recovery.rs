@@ -25,6 +25,7 @@ use super::{OpenError, Seq};
 use tidegate_common::event::content::Content;
 use tidegate_common::event::record;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::files;
 
 /// Name prefix of an unreadable segment. One per lane is kept for inspection.
@@ -234,8 +235,8 @@ fn rebuild_window(
     fingerprints: &Fingerprints,
 ) -> (DedupWindow, Vec<Fingerprint>) {
     let mut window = DedupWindow::new(settings.window, ENTRIES_MAX);
-    let span_ms = i64::try_from(settings.window.as_millis()).unwrap_or(i64::MAX);
-    let recall_ms = span_ms.max(i64::try_from(ID_RECOVERY_MIN.as_millis()).unwrap_or(i64::MAX));
+    let span_ms = signed_millis(settings.window);
+    let recall_ms = span_ms.max(signed_millis(ID_RECOVERY_MIN));
     let last_ms = state.segments.back().map_or(now_ms, |segment| segment.summary.newest_ms);
     let mut seen: Vec<Vec<IdentifiedEvent>> = Vec::new();
     let (mut bytes, mut events) = (0, 0);

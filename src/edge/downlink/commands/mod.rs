@@ -34,6 +34,7 @@ use result::event;
 use tidegate_common::event::{Event, Timestamp};
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::random;
 use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::EdgeConfig;
@@ -488,8 +489,4 @@ impl Drop for ClaimGuard<'_> {
     fn drop(&mut self) {
         self.inner.lock().release(&self.subject, self.maybe_stored);
     }
-}
-
-fn millis(time: Duration) -> Millis {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

@@ -17,6 +17,7 @@ use super::reader::{PackReader, TopicMessage};
 use super::{Content, Fetch, FetchAction, FetchEvent, RESERVE_BYTES, ReadStart, budget, reserve};
 use crate::store::{Files, ModelStore, PartialVersion, StoreError, VerifiedVersion, Version};
 use tidegate_common::sys::backoff::Backoff;
+use tidegate_common::sys::duration::millis;
 use tidegate_common::sys::token_bucket::TokenBucket;
 use tidegate_downlink::link::Settings;
 use tidegate_fleet::artifact::{ModelAssignment, TrustStore};
@@ -246,7 +247,7 @@ impl OpenPack {
 
 impl FetchRun<'_> {
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.job.budget.origin.elapsed().as_millis()).unwrap_or(u64::MAX)
+        millis(self.job.budget.origin.elapsed())
     }
 
     /// Returns whether the time slice is used up and other versions are waiting.

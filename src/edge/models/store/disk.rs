@@ -8,6 +8,7 @@ use std::time::UNIX_EPOCH;
 
 use rustix::fs::{Advice, FallocateFlags};
 
+use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::files;
 
 /// File system operations used by the model store.
@@ -139,7 +140,7 @@ impl Disk for Files {
 
     fn modified_ms(&self, path: &Path) -> io::Result<i64> {
         let since = fs::metadata(path)?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
-        Ok(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
+        Ok(signed_millis(since))
     }
 }
 
