@@ -21,17 +21,13 @@ use rustls_pki_types::pem::PemObject as _;
 
 use super::CliError;
 use tidegate_common::security::certificates::Expiry;
-use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::clock::{Clock, MIN_PLAUSIBLE_MS};
 use tidegate_common::sys::{files, random};
 use tidegate_mqtt::permissions::is_valid_name;
 use tidegate_storage::outbox::add_key;
 
 /// Validity of the private CA, chosen to outlast the machines that trust it.
 const CA_DAYS: i64 = 20 * 365;
-
-/// Earliest plausible time (2024-01-01). An earlier clock was never set and would issue certificates that have already
-/// expired.
-const CLOCK_MIN_S: i64 = 1_704_067_200;
 
 /// Default validity of a certificate. Apple's TLS stack rejects certificates from a private CA that are valid for
 /// longer.
@@ -268,7 +264,8 @@ fn absolute(dir: &Path) -> String {
 
 fn now(clock: &Clock) -> Result<DateTime<Utc>, CliError> {
     let now = DateTime::from_timestamp_millis(clock.unix_ms()).unwrap_or_default();
-    if now.timestamp() < CLOCK_MIN_S {
+    // A clock that was never set would issue certificates that have already expired.
+    if now.timestamp() < MIN_PLAUSIBLE_MS / 1000 {
         return Err(CliError::temporary(format!(
             "the system clock reads {now}, so the certificate would be invalid; set the clock first"
         )));

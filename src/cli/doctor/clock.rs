@@ -7,12 +7,10 @@ use chrono::DateTime;
 
 use super::finding::Finding;
 use crate::http_agent;
-use tidegate_common::sys::clock::{Clock, EARLIEST_S};
+use tidegate_common::sys::clock::{Clock, EARLIEST_MS};
 use tidegate_common::sys::machine;
 
 const NAME: &str = "clock";
-
-const EARLIEST_MS: i64 = 1000 * EARLIEST_S as i64;
 
 /// Largest clock skew, in milliseconds, that is reported as OK.
 const SKEW_OK_MS: i64 = 5_000;

@@ -13,6 +13,11 @@ use crate::sys::duration::signed_millis;
 
 /// Unix time of 2026-01-01. This program is newer, so a clock that shows an earlier time has not been set.
 pub const EARLIEST_S: u64 = 1_767_225_600;
+pub const EARLIEST_MS: i64 = 1000 * EARLIEST_S as i64;
+
+/// 2024-01-01 in Unix milliseconds. Storage and the creation of certificates treat an earlier time as a clock that has
+/// not been set since boot.
+pub const MIN_PLAUSIBLE_MS: i64 = 1_704_067_200_000;
 
 /// The date and time of day in the gateway's time zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +72,7 @@ impl Clock {
     pub fn local(&self) -> Option<LocalTime> {
         let now = self.unix_ms();
         let time = DateTime::from_timestamp_millis(now)?.with_timezone(&chrono::Local);
-        (now >= 1000 * EARLIEST_S as i64).then(|| LocalTime {
+        (now >= EARLIEST_MS).then(|| LocalTime {
             day: time.num_days_from_ce(),
             month: 12 * time.year() + time.month0() as i32, // at most 11
             minute: (60 * time.hour() + time.minute()) as u16, // at most 1439

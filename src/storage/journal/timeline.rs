@@ -6,9 +6,7 @@
 //!
 //! If the wall clock has been correct since the first start, the timeline equals Unix time.
 
-/// 2024-01-01T00:00:00Z in Unix milliseconds. An earlier wall clock time means that the clock has not been set since
-/// boot.
-pub const MIN_PLAUSIBLE_MS: i64 = 1_704_067_200_000;
+use tidegate_common::sys::clock::MIN_PLAUSIBLE_MS;
 
 pub const SAMPLE_LEN: usize = 16;
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::Seq;
 use tidegate_common::event::content::Content;
+use tidegate_common::sys::clock::MIN_PLAUSIBLE_MS;
 use tidegate_common::sys::duration::signed_millis;
 
 /// Maximum number of events remembered per lane. At about 80 bytes each, that is about 10 MB.
@@ -190,13 +191,10 @@ impl DedupWindow {
     }
 }
 
-/// 2024-01-01 in Unix milliseconds. An earlier time means that the wall clock was not set.
-const CLOCK_SET_MS: i64 = 1_704_067_200_000;
-
 /// Returns the age of `then_ms`, or 0 if the wall clock was unset at either time. Remembering an event too long only
 /// repeats a reply, but forgetting it too early stores a duplicate.
 pub fn age_ms(then_ms: i64, now_ms: i64) -> i64 {
-    if then_ms < CLOCK_SET_MS || now_ms < CLOCK_SET_MS { 0 } else { now_ms.saturating_sub(then_ms).max(0) }
+    if then_ms < MIN_PLAUSIBLE_MS || now_ms < MIN_PLAUSIBLE_MS { 0 } else { now_ms.saturating_sub(then_ms).max(0) }
 }
 
 #[cfg(test)]
@@ -216,7 +214,7 @@ mod tests {
 
     #[test]
     fn an_unset_clock_makes_nothing_old() {
-        let now = CLOCK_SET_MS + 1_000_000;
+        let now = MIN_PLAUSIBLE_MS + 1_000_000;
         assert_eq!(age_ms(5_000, now), 0);
         assert_eq!(age_ms(now, 5_000), 0);
         assert_eq!(age_ms(now, now - 1), 0);

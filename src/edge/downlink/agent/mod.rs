@@ -16,22 +16,19 @@ pub mod status;
 pub mod store;
 
 use tidegate_common::event::time::Timestamp;
-use tidegate_common::sys::clock::Clock;
+use tidegate_common::sys::clock::{Clock, EARLIEST_MS};
 
 pub use inbox::Inbox;
 pub use startup::{StartupConfig, choose_startup_config, inbox as open_inbox};
 pub use status::Status;
 pub use store::ConfigStore;
 
-/// 2026-01-01T00:00:00Z. An earlier time predates this program, so the clock must be wrong, for example after a boot
-/// without an RTC battery.
-const CLOCK_WRONG_BEFORE_MS: i64 = 1_767_225_600_000;
-
-/// Returns the current time, or `None` if the clock is obviously wrong.
+/// Returns the current time, or `None` if the clock is obviously wrong, for example after a boot without an RTC
+/// battery.
 ///
 /// A clock that is merely behind accepts expired messages for longer. Superseded messages are still rejected by their
 /// number.
 pub fn trusted_now(clock: &Clock) -> Option<Timestamp> {
     let now_ms = clock.unix_ms();
-    (now_ms >= CLOCK_WRONG_BEFORE_MS).then(|| Timestamp::from_unix_ms(now_ms))
+    (now_ms >= EARLIEST_MS).then(|| Timestamp::from_unix_ms(now_ms))
 }
