@@ -15,6 +15,9 @@ use super::LinkError;
 use super::connection::refused;
 use super::permits;
 
+/// Entry ID that Pulsar reports for an empty topic: -1 as a signed Java `long`.
+pub const NO_ENTRY: u64 = u64::MAX;
+
 /// The position in a topic at which a reader starts.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Start {

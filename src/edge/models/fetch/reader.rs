@@ -13,7 +13,7 @@ use super::entry_locator::EntryId;
 use tidegate_common::sys::random;
 use tidegate_downlink::link::{MESSAGE_BYTES_MAX, Settings};
 use tidegate_pulsar::wire::entry::Limits;
-use tidegate_pulsar::wire::requests::{self, Start, unexpected};
+use tidegate_pulsar::wire::requests::{self, NO_ENTRY, Start, unexpected};
 use tidegate_pulsar::wire::{Cluster, Connection, Entry, Frame, LinkError};
 
 /// Timeout for a requested message, enough for one megabyte at 70 kbit/s.
@@ -21,9 +21,6 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Decoding limits for an entry. The cloud never batches pack messages.
 const LIMITS: Limits = Limits { bytes: MESSAGE_BYTES_MAX, messages: 1, metadata_bytes: MESSAGE_BYTES_MAX };
-
-/// Entry ID that Pulsar reports for an empty topic: -1 as a signed Java `long`.
-const NO_ENTRY: u64 = u64::MAX;
 
 pub struct TopicMessage {
     pub id: EntryId,

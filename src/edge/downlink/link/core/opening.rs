@@ -20,13 +20,10 @@ use tidegate_pulsar::wire::LinkError;
 use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
 use tidegate_pulsar::wire::keep_alive::KeepAlive;
 use tidegate_pulsar::wire::lookup::{BrokerAddress, Lookup};
-use tidegate_pulsar::wire::requests::{self, Start};
+use tidegate_pulsar::wire::requests::{self, NO_ENTRY, Start};
 
 /// Name of the durable subscription to a gateway's commands.
 const COMMANDS_SUBSCRIPTION: &str = "tidegate";
-
-/// Entry ID that Pulsar reports for an empty topic: -1 as a signed Java `long`.
-const NO_ENTRY: u64 = u64::MAX;
 
 /// Flow permits for the inbox reader. One is enough, because only the newest message matters.
 const INBOX_PERMITS: u32 = 1;
