@@ -298,14 +298,7 @@ fn check(
 
 fn will(sent: &SentWill) -> Box<Will> {
     let publish = &sent.message;
-    let message = AppMessage {
-        topic: publish.topic.clone(),
-        qos: publish.qos,
-        retain: publish.retain,
-        payload: publish.payload.clone(),
-        properties: publish.properties.clone(),
-        expires_at: None,
-        publisher: None,
-    };
+    let plain = AppMessage::new(publish.topic.clone(), publish.qos, publish.retain, publish.payload.clone());
+    let message = AppMessage { properties: publish.properties.clone(), ..plain };
     Will::new(Arc::new(message), sent.delay_s, None)
 }

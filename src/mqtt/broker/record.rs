@@ -34,6 +34,13 @@ pub struct AppMessage {
     pub publisher: Option<Arc<str>>,
 }
 
+impl AppMessage {
+    /// Creates a message without properties, expiry or publisher.
+    pub fn new(topic: Arc<str>, qos: QoS, retain: bool, payload: Bytes) -> Self {
+        Self { topic, qos, retain, payload, properties: None, expires_at: None, publisher: None }
+    }
+}
+
 /// Returns the device name from a topic of the form `devices/{device}/…`.
 pub fn device_of(topic: &str) -> Option<&str> {
     topic.strip_prefix("devices/")?.split('/').next().filter(|device| !device.is_empty())

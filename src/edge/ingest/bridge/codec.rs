@@ -247,7 +247,7 @@ fn incoming(topic: Arc<str>, payload: &[u8], qos: u8, packet_id: u16, dup: bool,
         _ => QoS::ExactlyOnce,
     };
     let payload = Bytes::copy_from_slice(payload);
-    let message = AppMessage { topic, qos, retain, payload, properties: None, expires_at: None, publisher: None };
+    let message = AppMessage::new(topic, qos, retain, payload);
     IncomingPublish { handle, dup, message }
 }
 

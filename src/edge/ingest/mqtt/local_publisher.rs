@@ -108,15 +108,8 @@ fn message(topic: &str, event: &Event) -> AppMessage {
     user.extend(event.dataschema.as_deref().map(|schema| attribute("dataschema", schema)));
     user.extend(event.extensions.iter().cloned());
     let properties = Properties { content_type: event.datacontenttype.clone(), user, ..Properties::default() };
-    AppMessage {
-        topic: fill(topic, event).into(),
-        qos: QoS::AtLeastOnce,
-        retain: false,
-        payload: Bytes::clone(&event.data),
-        properties: Some(Box::new(properties)),
-        expires_at: None,
-        publisher: None,
-    }
+    let message = AppMessage::new(fill(topic, event).into(), QoS::AtLeastOnce, false, Bytes::clone(&event.data));
+    AppMessage { properties: Some(Box::new(properties)), ..message }
 }
 
 /// Substitutes `{device}` and `{type}` in a topic template. Replaces `/`, `+` and `#` in the values with `_`, so that

@@ -42,14 +42,7 @@ impl SharedBroker {
         let expires_at = retained.expires_in_ms.map(|ms| self.0.session_store.now().saturating_add(ms));
         let properties =
             Properties { content_type: retained.content_type, user: retained.user, ..Properties::default() };
-        AppMessage {
-            topic: retained.topic.into(),
-            qos: QoS::AtLeastOnce,
-            retain: true,
-            payload: retained.payload,
-            properties: Some(Box::new(properties)),
-            expires_at,
-            publisher: None,
-        }
+        let message = AppMessage::new(retained.topic.into(), QoS::AtLeastOnce, true, retained.payload);
+        AppMessage { properties: Some(Box::new(properties)), expires_at, ..message }
     }
 }

@@ -275,15 +275,7 @@ impl SysPublisher {
             .collect();
         let counters = self.counters.sys_counters(self.broker.counts());
         for (topic, text) in self.topics.update(self.started.elapsed(), counters, &lanes) {
-            let message = AppMessage {
-                topic: topic.into(),
-                qos: QoS::AtMostOnce,
-                retain: true,
-                payload: Bytes::from(text),
-                properties: None,
-                expires_at: None,
-                publisher: None,
-            };
+            let message = AppMessage::new(topic.into(), QoS::AtMostOnce, true, Bytes::from(text));
             self.broker.with_broker(|broker, now| broker.publish_local(now, Source::Gateway, message, false));
         }
     }
