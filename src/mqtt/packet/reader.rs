@@ -145,7 +145,7 @@ pub(super) const LENGTH_TOO_LONG: ProtocolViolation =
 
 impl QoS {
     /// Decodes the two-bit wire value, returning `None` for the reserved value 3.
-    pub(crate) fn from_bits(bits: u8) -> Option<Self> {
+    pub fn from_bits(bits: u8) -> Option<Self> {
         match bits {
             0 => Some(Self::AtMostOnce),
             1 => Some(Self::AtLeastOnce),

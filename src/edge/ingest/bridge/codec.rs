@@ -241,11 +241,7 @@ fn write_v5(packet: &v5::Packet, out: &mut BytesMut) -> Result<(), CodecError> {
 /// Builds a message without properties. `packet_id` is ignored for QoS 0.
 fn incoming(topic: Arc<str>, payload: &[u8], qos: u8, packet_id: u16, dup: bool, retain: bool) -> IncomingPublish {
     let handle = (qos > 0).then_some(AckHandle { packet_id, exactly_once: qos == 2 });
-    let qos = match qos {
-        0 => QoS::AtMostOnce,
-        1 => QoS::AtLeastOnce,
-        _ => QoS::ExactlyOnce,
-    };
+    let qos = QoS::from_bits(qos).unwrap_or(QoS::ExactlyOnce);
     let payload = Bytes::copy_from_slice(payload);
     let message = AppMessage::new(topic, qos, retain, payload);
     IncomingPublish { handle, dup, message }
