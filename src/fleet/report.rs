@@ -56,7 +56,8 @@ pub struct GatewayReport {
 }
 
 /// Identifies a configuration that a node runs, by the number under which it was assigned and the digest of its text.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The default is the initial local configuration.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningConfig {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,

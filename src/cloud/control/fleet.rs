@@ -51,7 +51,7 @@ pub const NEXT_S_MAX: u64 = 3600;
 const GROUPS_MAX: usize = 64;
 
 /// The state that a node last reported.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct ReportedState {
     /// Time of the latest report, in Unix milliseconds on this machine's clock.
     pub last_seen_ms: u64,
@@ -302,29 +302,7 @@ impl ReportedState {
     }
 
     fn new(report: &GatewayReport, first_seen_ms: u64) -> Self {
-        Self {
-            last_seen_ms: 0,
-            first_seen_ms,
-            incarnation: String::new(),
-            software: String::new(),
-            groups: Vec::new(),
-            committed: report.committed,
-            trial: None,
-            accepted: None,
-            stopped: false,
-            present_ms: 0,
-            uptime_s: 0,
-            next_s: 0,
-            duplicate_identity_ms: 0,
-            lanes: Vec::new(),
-            decided: None,
-            lost: None,
-            lost_record: false,
-            rejected: None,
-            models: Vec::new(),
-            model_results: Vec::new(),
-            counted_bytes: 0,
-        }
+        Self { first_seen_ms, committed: report.committed, ..Self::default() }
     }
 
     /// Records a model result. Results can repeat and arrive in any order.
