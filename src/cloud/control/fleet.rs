@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use super::super::rollout::{self, NodeId, Verdict, VerdictModel};
 use super::reports::ReportRejection;
+use tidegate_common::sys::duration::millis;
+use tidegate_common::sys::text::truncate;
 use tidegate_fleet::artifact::model::{MODELS_MAX, ModelName};
 use tidegate_fleet::artifact::{Mode, Sha256Digest};
 use tidegate_fleet::assignment_number::AssignmentNumber;
@@ -49,7 +51,7 @@ pub const NEXT_S_MAX: u64 = 3600;
 const GROUPS_MAX: usize = 64;
 
 /// The state that a node last reported.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct ReportedState {
     /// Time of the latest report, in Unix milliseconds on this machine's clock.
     pub last_seen_ms: u64,
@@ -243,7 +245,7 @@ impl Fleet {
     pub fn forget_silent(&mut self, now_ms: u64, is_assigned: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let is_full = self.nodes.len() >= NODES_MAX || self.bytes >= BYTES_MAX;
         let patience = if is_full { SILENT_MAX_FULL } else { SILENT_MAX };
-        let patience_ms = u64::try_from(patience.as_millis()).unwrap_or(u64::MAX);
+        let patience_ms = millis(patience);
         let is_silent = |seen: &ReportedState| now_ms.saturating_sub(seen.last_seen_ms) > patience_ms;
         let gone = self.nodes.iter().filter(|(node, seen)| is_silent(seen) && !is_assigned(node));
         let gone: Vec<NodeId> = gone.map(|(node, _)| node.clone()).collect();
@@ -300,29 +302,7 @@ impl ReportedState {
     }
 
     fn new(report: &GatewayReport, first_seen_ms: u64) -> Self {
-        Self {
-            last_seen_ms: 0,
-            first_seen_ms,
-            incarnation: String::new(),
-            software: String::new(),
-            groups: Vec::new(),
-            committed: report.committed,
-            trial: None,
-            accepted: None,
-            stopped: false,
-            present_ms: 0,
-            uptime_s: 0,
-            next_s: 0,
-            duplicate_identity_ms: 0,
-            lanes: Vec::new(),
-            decided: None,
-            lost: None,
-            lost_record: false,
-            rejected: None,
-            models: Vec::new(),
-            model_results: Vec::new(),
-            counted_bytes: 0,
-        }
+        Self { first_seen_ms, committed: report.committed, ..Self::default() }
     }
 
     /// Records a model result. Results can repeat and arrive in any order.
@@ -477,10 +457,7 @@ fn sanitize_name(text: String) -> String {
 }
 
 fn sanitize_to(mut text: String, bytes_max: usize) -> String {
-    if text.len() > bytes_max {
-        let end = (0..=bytes_max).rev().find(|&i| text.is_char_boundary(i)).unwrap_or(0);
-        text.truncate(end);
-    }
+    text.truncate(truncate(&text, bytes_max).len());
     if text.chars().any(char::is_control) {
         // JSON would escape each control character as six bytes.
         text = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();

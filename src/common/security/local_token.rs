@@ -3,13 +3,12 @@
 //! If no operators are configured, this token authorizes changes. The client's address is not used as a credential,
 //! because behind a local proxy every request comes from 127.0.0.1.
 
-use std::fs::{self, File};
-use std::io::{self, Read as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
-use ring::digest::{SHA256, digest};
 use subtle::ConstantTimeEq as _;
 
+use crate::sys::digest::sha256;
 use crate::sys::hex::to_hex;
 use crate::sys::{files, random};
 
@@ -38,12 +37,12 @@ impl LocalToken {
         let token = read_or_create(&path).inspect_err(|error| {
             tracing::error!(file = %path.display(), %error, "cannot read or create the local token; commands that need it are denied until the next restart");
         });
-        Self { hash: token.ok().map(|token| hash_of(token.as_bytes())), path }
+        Self { hash: token.ok().map(|token| sha256(token.as_bytes())), path }
     }
 
     /// Checks in constant time whether `presented` is the local token.
     pub fn matches(&self, presented: &[u8]) -> bool {
-        self.hash.is_some_and(|hash| hash.ct_eq(&hash_of(presented)).into())
+        self.hash.is_some_and(|hash| hash.ct_eq(&sha256(presented)).into())
     }
 
     /// Returns a hint on where to find the token, for the response to a denied request.
@@ -66,12 +65,10 @@ pub fn read(data_dir: &Path) -> io::Result<Option<String>> {
 
 /// Reads a token file. A file corrupted by a power cut is treated as missing.
 fn read_file(path: &Path) -> io::Result<Option<String>> {
-    let mut bytes = Vec::new();
-    match File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)) {
-        Ok(_) => {}
+    let bytes = match files::read_prefix(path, FILE_BYTES_MAX) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(e) => return Err(e),
-    }
+        bytes => bytes?,
+    };
     let token = String::from_utf8(bytes).unwrap_or_default().trim().to_owned();
     Ok((token.len() == 2 * TOKEN_BYTES && token.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(token))
 }
@@ -88,24 +85,16 @@ fn read_or_create(path: &Path) -> io::Result<String> {
         return Ok(token);
     }
     // The new file must not inherit the permissions of the corrupted one.
-    match fs::remove_file(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => {}
-    }
+    files::remove_if_exists(path)?;
     let token = to_hex(&random::bytes::<TOKEN_BYTES>());
     files::replace_private(path, format!("{token}\n").as_bytes(), MODE)?;
     tracing::info!(file = %path.display(), "created the local token");
     Ok(token)
 }
 
-fn hash_of(token: &[u8]) -> [u8; 32] {
-    let mut hash = [0; 32];
-    hash.copy_from_slice(digest(&SHA256, token).as_ref());
-    hash
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;

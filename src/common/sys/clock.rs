@@ -9,8 +9,15 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, Datelike as _, Timelike as _};
 
+use crate::sys::duration::signed_millis;
+
 /// Unix time of 2026-01-01. This program is newer, so a clock that shows an earlier time has not been set.
 pub const EARLIEST_S: u64 = 1_767_225_600;
+pub const EARLIEST_MS: i64 = 1000 * EARLIEST_S as i64;
+
+/// 2024-01-01 in Unix milliseconds. Storage and the creation of certificates treat an earlier time as a clock that has
+/// not been set since boot.
+pub const MIN_PLAUSIBLE_MS: i64 = 1_704_067_200_000;
 
 /// The date and time of day in the gateway's time zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,18 +56,23 @@ impl Clock {
     pub fn unix_ms(&self) -> i64 {
         match &self.0 {
             Source::System => match SystemTime::now().duration_since(UNIX_EPOCH) {
-                Ok(after) => i64::try_from(after.as_millis()).unwrap_or(i64::MAX),
-                Err(before) => -i64::try_from(before.duration().as_millis()).unwrap_or(i64::MAX),
+                Ok(after) => signed_millis(after),
+                Err(before) => -signed_millis(before.duration()),
             },
             Source::Manual(time_ms) => time_ms.load(Ordering::Relaxed),
         }
+    }
+
+    /// Returns the milliseconds since the Unix epoch, or 0 for earlier times.
+    pub fn unix_ms_or_zero(&self) -> u64 {
+        u64::try_from(self.unix_ms()).unwrap_or(0)
     }
 
     /// Returns the time in the machine's time zone (`TZ`, /etc/localtime), or `None` if the clock has not been set.
     pub fn local(&self) -> Option<LocalTime> {
         let now = self.unix_ms();
         let time = DateTime::from_timestamp_millis(now)?.with_timezone(&chrono::Local);
-        (now >= 1000 * EARLIEST_S as i64).then(|| LocalTime {
+        (now >= EARLIEST_MS).then(|| LocalTime {
             day: time.num_days_from_ce(),
             month: 12 * time.year() + time.month0() as i32, // at most 11
             minute: (60 * time.hour() + time.minute()) as u16, // at most 1439
@@ -75,9 +87,7 @@ impl Clock {
                 let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
                 u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
             }
-            Source::Manual(time_ms) => {
-                u64::try_from(time_ms.load(Ordering::Relaxed)).unwrap_or(0).saturating_mul(1_000_000)
-            }
+            Source::Manual(_) => self.unix_ms_or_zero().saturating_mul(1_000_000),
         }
     }
 }

@@ -4,6 +4,8 @@
 pub mod backoff;
 pub mod clock;
 pub mod crc32c;
+pub mod digest;
+pub mod duration;
 pub mod fair_share;
 pub mod fields;
 pub mod file_watch;
@@ -20,5 +22,6 @@ pub mod run;
 pub mod sd_notify;
 pub mod service;
 pub mod tasks;
+pub mod text;
 pub mod token_bucket;
 pub mod watchdog;
