@@ -9,8 +9,8 @@ use super::CliError;
 use super::doctor::Target;
 use super::effective_config;
 use tidegate_common::security::local_token::{self, FILE};
-use tidegate_config::Mode;
 use tidegate_config::mode::LoadedConfig;
+use tidegate_config::{Mode, is_loopback_host};
 
 /// Advice added to the error when the CLI cannot read the API token that a process on this machine stores on disk.
 const REMEDY: &str = "run this command with sudo or as the service's user, pass the process's configuration with --config, or pass a \
@@ -102,9 +102,8 @@ pub fn token(url: &str, config: Option<&Path>, mode: Mode) -> Result<Option<Stri
 fn local_port(url: &str) -> Option<u16> {
     let url: Uri = url.parse().ok()?;
     let host = url.host()?.trim_matches(['[', ']']);
-    let is_local = host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     let default = if url.scheme_str() == Some("https") { 443 } else { 80 };
-    is_local.then(|| url.port_u16().unwrap_or(default))
+    is_loopback_host(host).then(|| url.port_u16().unwrap_or(default))
 }
 
 #[cfg(test)]

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 
 use super::edge::{Bridge, ClientCertificates, Commands, EdgeConfig, Http, Identity, Lane, Mapping, Mqtt, Tls};
 use super::reader::{ConfigReader, KeyPath};
-use super::rules::{check_unique_names, collide, is_loopback};
+use super::rules::{check_unique_names, collide};
+use super::urls::is_loopback;
 
 /// Runs all checks of the device-facing sections and records the problems in `reader`.
 pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {

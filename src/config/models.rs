@@ -9,6 +9,7 @@ use super::reader::{ConfigReader, KeyPath};
 use super::rules::check_unique_names;
 use super::table::{key, section};
 use super::units::{GIB, KIB, MIB};
+use super::urls::is_loopback;
 use super::value_types::{List, Optional, Size, Text, Time};
 
 /// Naming rule for models. It must match the rule for manifests (`ModelName`), which a test verifies.
@@ -94,14 +95,7 @@ pub(super) fn check(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
 
 /// Returns whether `url` is a plain HTTP URL with a loopback host.
 fn is_loopback_url(url: &str) -> bool {
-    let Some(rest) = url.strip_prefix("http://") else { return false };
-    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    let host = authority.rsplit_once(':').map_or(authority, |(host, port)| {
-        // An IPv6 address without a port ends with a bracket.
-        if port.ends_with(']') { authority } else { host }
-    });
-    let ip = host.trim_start_matches('[').trim_end_matches(']').parse::<std::net::IpAddr>();
-    host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
+    url.starts_with("http://") && is_loopback(url)
 }
 
 #[cfg(test)]
@@ -129,6 +123,7 @@ mod tests {
             "https://127.0.0.1/",
             "http://10.0.0.1/",
             "http://127.0.0.1@evil/",
+            "http://127.0.0.1:80@evil/",
             "http://evil:80/127.0.0.1",
             "http://",
             "",

@@ -8,6 +8,7 @@ use std::path::Path;
 use super::reader::{ConfigReader, KeyPath};
 use super::secret::Secret;
 use super::table::Section;
+use super::urls::is_loopback;
 
 /// Read limit for a CA file. The bundle of all public CAs is about 220 KiB.
 const CA_BYTES_MAX: u64 = 1 << 20;
@@ -85,12 +86,6 @@ fn read_ca(path: &Path) -> Result<(), String> {
         return Ok(());
     }
     Err("holds no certificate in PEM form; it must have a line -----BEGIN CERTIFICATE-----".to_owned())
-}
-
-/// Returns whether the host of `url` is a loopback address or `localhost`.
-pub(super) fn is_loopback(url: &str) -> bool {
-    let host = url.split_once("://").map_or(url, |(_, rest)| rest);
-    ["127.", "localhost:", "[::1]"].iter().any(|start| host.starts_with(start))
 }
 
 /// Reports duplicate `name` values among the tables of `S`. Skipped if the section has errors, because invalid names

@@ -3,6 +3,7 @@
 //! A URL that contains `user:password@` is rejected without being quoted in the error.
 
 use std::error::Error as _;
+use std::net::IpAddr;
 
 use tokio_postgres::config::{Config as PostgresConfig, Host};
 
@@ -207,8 +208,24 @@ impl ValueType for PostgresUrl {
 fn is_local(host: &Host) -> bool {
     match host {
         Host::Unix(_) => true,
-        Host::Tcp(name) => name == "localhost" || name.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback()),
+        Host::Tcp(name) => is_loopback_host(name),
     }
+}
+
+/// Returns whether the host of `url` is a loopback address or `localhost`. A URL with credentials never counts.
+pub(super) fn is_loopback(url: &str) -> bool {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    let host = match authority.rsplit_once(':') {
+        Some((host, port)) if port.bytes().all(|b| b.is_ascii_digit()) => host,
+        _ => authority,
+    };
+    is_loopback_host(host.trim_matches(['[', ']']))
+}
+
+/// Returns whether `host`, without port and brackets, is a loopback address or `localhost`. Names are not resolved.
+pub fn is_loopback_host(host: &str) -> bool {
+    host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
 /// Splits a URL into its scheme and the rest, rejecting embedded credentials. `credentials` is the hint that names the
@@ -377,6 +394,16 @@ mod tests {
             "https://id:key@s3/a",
         ] {
             assert!(BucketUrl.parse_text(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_name_that_only_begins_like_a_loopback_address_is_remote() {
+        for here in ["pulsar://127.0.0.1:6650", "mqtt://127.1.2.3", "http://LocalHost/a", "http://[::1]:80"] {
+            assert!(is_loopback(here), "{here}");
+        }
+        for away in ["pulsar://127.example:6650", "mqtt://127.0.0.1.example", "http://localhost:80@example/"] {
+            assert!(!is_loopback(away), "{away}");
         }
     }
 }

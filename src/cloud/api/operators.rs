@@ -156,8 +156,7 @@ impl RequestOrigin<'_> {
 
 /// Returns whether `host` (with optional port) is `localhost` or a loopback address, which DNS cannot redirect.
 fn is_this_machine(host: &str) -> bool {
-    let name = name_of(host);
-    name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+    tidegate_config::is_loopback_host(name_of(host))
 }
 
 /// Strips the port from `host`.
