@@ -118,6 +118,7 @@ fn files_of(config: &CloudConfig) -> Vec<ConfiguredFile> {
     let named = [
         ConfiguredFile::of("pulsar.token_file", pulsar.token_file.as_ref(), true),
         ConfiguredFile::of("pulsar.ca_file", pulsar.ca_file.as_ref(), false),
+        ConfiguredFile::of("tls.key_file", config.tls.key_file.as_ref(), true),
         ConfiguredFile::of("trace.token_file", config.trace.token_file.as_ref(), true),
         ConfiguredFile::of("trace.ca_file", config.trace.ca_file.as_ref(), false),
         ConfiguredFile::of("control.controller_key", control.controller_key.as_ref(), true),
@@ -186,4 +187,16 @@ impl Progress for PlanCollector {
     fn step_finished(&mut self, _: Duration) {}
 
     fn retrying(&mut self, _: &str, _: &AdminError) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_key_of_the_server_certificate_is_checked_as_a_secret() {
+        let mut config = CloudConfig::default();
+        config.tls.key_file = Some("server.key".into());
+        assert!(files_of(&config).iter().any(|file| file.key == "tls.key_file" && file.secret));
+    }
 }

@@ -140,6 +140,7 @@ fn files(config: &EdgeConfig) -> Vec<ConfiguredFile> {
     let (identity, tls, uplink) = (&config.identity, &config.tls, &config.uplink);
     let named = [
         ConfiguredFile::of("uplink.token_file", uplink.token_file.as_ref(), true),
+        ConfiguredFile::of("uplink.key_file", uplink.key_file.as_ref(), true),
         ConfiguredFile::of("outbox.key_file", config.outbox.key_file.as_ref(), true),
         ConfiguredFile::of("uplink.ca_file", uplink.ca_file.as_ref(), false),
         ConfiguredFile::of("tls.certificate_file", tls.certificate_file.as_ref(), false),
@@ -150,9 +151,13 @@ fn files(config: &EdgeConfig) -> Vec<ConfiguredFile> {
         ConfiguredFile::of("trace.token_file", config.trace.token_file.as_ref(), true),
         ConfiguredFile::of("trace.ca_file", config.trace.ca_file.as_ref(), false),
     ];
-    let bridges = config.bridges.iter();
-    let bridges = bridges.filter_map(|b| ConfiguredFile::of("bridge.password_file", b.password_file.as_ref(), true));
-    named.into_iter().flatten().chain(bridges).collect()
+    let bridges = config.bridges.iter().flat_map(|bridge| {
+        [
+            ConfiguredFile::of("bridge.password_file", bridge.password_file.as_ref(), true),
+            ConfiguredFile::of("bridge.key_file", bridge.key_file.as_ref(), true),
+        ]
+    });
+    named.into_iter().chain(bridges).flatten().collect()
 }
 
 #[cfg(test)]
@@ -162,6 +167,7 @@ mod tests {
 
     use super::*;
     use tidegate_common::sys::tasks;
+    use tidegate_config::edge::Bridge;
 
     #[test]
     fn a_disk_that_hangs_keeps_nothing_back_of_what_is_said_of_pulsar() {
@@ -178,5 +184,14 @@ mod tests {
         tasks::thread("doctor", look).unwrap();
         let found = told.recv_timeout(Duration::from_secs(12)).expect("it waits for the disk");
         assert!(format!("{found:?}").contains("Connection refused"), "{found:?}");
+    }
+
+    #[test]
+    fn the_keys_of_client_certificates_are_checked_as_secrets() {
+        let bridge = Bridge { key_file: Some("bridge.key".into()), ..Bridge::default() };
+        let mut config = EdgeConfig { bridges: vec![bridge], ..EdgeConfig::default() };
+        config.uplink.key_file = Some("gateway.key".into());
+        let checked: Vec<_> = files(&config).iter().map(|file| (file.key, file.secret)).collect();
+        assert_eq!(checked, [("uplink.key_file", true), ("bridge.key_file", true)]);
     }
 }
