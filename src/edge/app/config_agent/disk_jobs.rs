@@ -54,7 +54,7 @@ pub fn start(tasks: &Tasks, store: Option<Arc<ConfigStore>>, results: mpsc::Send
     tasks.spawn("pushed configuration writer", async move {
         while let Some(job) = queue.recv().await {
             let Some(store) = store.clone() else {
-                let _ = results.send(job.failed("the gateway was started with --ignore-pushed")).await;
+                let _ = results.send(job.failed("the store for pushed configuration is not open")).await;
                 continue;
             };
             let written = tokio::task::spawn_blocking(move || {
