@@ -13,7 +13,7 @@ use prometheus_client::metrics::counter::Counter;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use super::audit_sampler::{AuditSampler, Key};
+use super::audit_sampler::{AuditSampler, Key, SuppressedCount};
 use tidegate_common::event::Timestamp;
 use tidegate_common::security::login_throttle;
 use tidegate_common::sys::clock::Clock;
@@ -93,7 +93,7 @@ impl AuditLog {
     /// Starts the task that writes the log to `dir`, creating the directory if needed and keeping at most `bytes_max`
     /// bytes.
     ///
-    /// `lost` counts the lines dropped because the disk was too slow or failed.
+    /// `lost` counts the lines dropped because there were too many, or the disk was too slow or failed.
     pub fn start(tasks: &Tasks, dir: PathBuf, bytes_max: u64, clock: Clock, lost: Counter) -> Self {
         let (sender, receiver) = mpsc::channel(QUEUE_MAX);
         let audit = Self::new(Some(sender), clock, lost.clone());
@@ -110,7 +110,12 @@ impl AuditLog {
         let now = self.0.started.elapsed();
         let mut limiter = self.0.limiter.lock().unwrap_or_else(PoisonError::into_inner);
         let written = limiter.record(key, now);
+        // Only this bounds the sampler's memory: the writer does not flush while it waits for the disk.
+        let closed = limiter.close_windows(now);
+        let granted = limiter.grant_summaries(closed.len());
         drop(limiter);
+        self.0.lost.inc_by((closed.len() - granted) as u64);
+        self.send_summaries(lines, &closed[..granted]);
         if written {
             self.send(lines, entry, None);
         }
@@ -120,10 +125,14 @@ impl AuditLog {
     fn flush(&self, now: Duration) {
         let Some(lines) = &self.0.lines else { return };
         let suppressed = self.0.limiter.lock().unwrap_or_else(PoisonError::into_inner).close_windows(now);
-        for window in suppressed {
-            let Key { reason, source, device } = window.key;
-            let entry = Entry { reason, source, device: device.as_deref(), ..Entry::default() };
-            self.send(lines, &entry, Some(window.count));
+        self.send_summaries(lines, &suppressed);
+    }
+
+    fn send_summaries(&self, lines: &mpsc::Sender<Vec<u8>>, windows: &[SuppressedCount]) {
+        for SuppressedCount { key, count } in windows {
+            let entry =
+                Entry { reason: key.reason, source: key.source, device: key.device.as_deref(), ..Entry::default() };
+            self.send(lines, &entry, Some(*count));
         }
     }
 
@@ -250,6 +259,7 @@ impl LogFile {
 
 #[cfg(test)]
 mod tests {
+    use super::super::audit_sampler::{KEYS_MAX, LINES_MAX, WINDOW};
     use super::*;
 
     fn all(dir: &std::path::Path) -> Vec<serde_json::Value> {
@@ -271,7 +281,7 @@ mod tests {
         for _ in 0..100 {
             audit.record(&entry);
         }
-        audit.flush(audit.0.started.elapsed() + super::super::audit_sampler::WINDOW);
+        audit.flush(audit.0.started.elapsed() + WINDOW);
         tasks.stop(Duration::from_secs(5)).await;
         let lines = all(&dir.path().join("audit"));
         assert_eq!(lines.len(), 2, "{lines:?}");
@@ -304,5 +314,20 @@ mod tests {
         assert_eq!(truncate(&"ä".repeat(200)).len(), TEXT_BYTES_MAX);
         assert_eq!(truncate(&format!("x{}", "ä".repeat(200))).len(), TEXT_BYTES_MAX - 1);
         assert_eq!(abbreviate("short"), "short");
+    }
+
+    #[test]
+    fn memory_and_lines_stay_bounded_while_nothing_flushes() {
+        let (sender, mut receiver) = mpsc::channel(3 * KEYS_MAX);
+        let audit = AuditLog::new(Some(sender), Clock::system(), Counter::default());
+        for n in 0..3 * KEYS_MAX {
+            let device = format!("press-{n}");
+            audit.record(&Entry { reason: "publish", device: Some(&device), ..Entry::default() });
+        }
+        let now = audit.0.started.elapsed();
+        let open = audit.0.limiter.lock().unwrap().close_windows(now + WINDOW).len();
+        assert!(open <= KEYS_MAX, "{open}");
+        let written = std::iter::from_fn(|| receiver.try_recv().ok()).count();
+        assert!(written <= 2 * LINES_MAX, "{written}");
     }
 }

@@ -36,6 +36,8 @@ pub struct AuditSampler {
     order: VecDeque<(Duration, Key)>,
     lines_since: Duration,
     lines: usize,
+    /// Number of summary lines granted since `lines_since`.
+    summaries: usize,
 }
 
 /// The number of denials that were suppressed for one key in one window.
@@ -53,7 +55,7 @@ impl AuditSampler {
             return false;
         }
         if now.saturating_sub(self.lines_since) >= WINDOW {
-            (self.lines_since, self.lines) = (now, 0);
+            (self.lines_since, self.lines, self.summaries) = (now, 0, 0);
         }
         let written = self.lines < LINES_MAX;
         self.lines += usize::from(written);
@@ -77,6 +79,14 @@ impl AuditSampler {
             }
         }
         out
+    }
+
+    /// Returns how many of `wanted` summary lines may be written, at most [`LINES_MAX`] per window. Beyond
+    /// [`KEYS_MAX`], every new key closes a window, so an attack from many addresses would get a line per denial.
+    pub fn grant_summaries(&mut self, wanted: usize) -> usize {
+        let granted = wanted.min(LINES_MAX - self.summaries);
+        self.summaries += granted;
+        granted
     }
 }
 
