@@ -106,7 +106,13 @@ impl Node {
             }
             Step::Stored => found().slots.iter().flatten().any(|stored| stored.number >= number.into()),
             Step::OnTrial => record().settled >= number.into(),
-            Step::Applied => self.process.log().contains("starting the trial period for the configuration in"),
+            Step::Applied => {
+                // The log also holds the trials of earlier assignments.
+                let (log, field) = (self.process.log(), format!("number={number}"));
+                log.lines()
+                    .filter(|line| line.contains("starting the trial period for the configuration in"))
+                    .any(|line| line.split_whitespace().any(|word| word == field))
+            }
             Step::Decided => {
                 let record = record();
                 record.settled >= number.into() && !on_trial(&record)
