@@ -54,7 +54,7 @@ async fn panics_and_too_few_scores_are_failures_like_others() {
 
 #[tokio::test]
 async fn a_slow_model_holds_events_for_their_time_and_is_then_left_alone() {
-    let site = with(b"sleep 400", Config { latency_max: Duration::from_millis(30), ..anomaly() }).await;
+    let site = with(b"sleep 60000", Config { latency_max: Duration::from_millis(30), ..anomaly() }).await;
     let begun = Instant::now();
     for _ in 0..50 {
         assert_eq!(said(&site.score_one(1.0, 2.0).await), [None; 4]);
