@@ -68,12 +68,17 @@ async fn a_slow_model_holds_events_for_their_time_and_is_then_left_alone() {
 
 #[tokio::test]
 async fn a_slow_candidate_does_not_cost_the_active_score() {
-    let site = Site::new(vec![Config { latency_max: Duration::from_millis(200), ..anomaly() }]);
+    let site = Site::new(vec![anomaly()]);
     site.switch("current", 1, b"times 1");
-    site.switch("shadow", 2, b"sleep 2000");
+    site.switch("shadow", 2, b"sleep 60000");
     site.set().await;
-    for _ in 0..10 {
-        assert_eq!(said(&site.score_one(1.0, 2.0).await), [Some("anomaly@1"), Some("3"), None, None]);
+    // Three requests wait out `latency_max` together and open the candidate's circuit. The others follow one by one.
+    let mut events = futures_util::future::join_all((0..3).map(|_| site.score_one(1.0, 2.0))).await;
+    for _ in 0..7 {
+        events.push(site.score_one(1.0, 2.0).await);
+    }
+    for event in &events {
+        assert_eq!(said(event), [Some("anomaly@1"), Some("3"), None, None]);
     }
     assert_eq!(site.scored("active"), 10);
     assert_eq!(site.unscored("shadow", "late") + site.unscored("shadow", "resting"), 10);
