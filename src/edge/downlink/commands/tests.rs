@@ -264,8 +264,9 @@ async fn the_journal_stays_within_its_bounds_however_much_passes_through() {
             }
         }
     }
-    let on_disk: u64 =
-        std::fs::read_dir(site.dir.path().join(DIR)).unwrap().map(|e| e.unwrap().metadata().unwrap().len()).sum();
+    // A compaction may remove a file after it was listed.
+    let files = std::fs::read_dir(site.dir.path().join(DIR)).unwrap();
+    let on_disk: u64 = files.map(|e| e.unwrap().metadata().map_or(0, |file| file.len())).sum();
     assert!(on_disk <= (64 << 10) * persisted::DISK_FACTOR, "{on_disk} bytes of journal");
     assert!(tasks.stop(PATIENCE).await);
     site.again().await;
