@@ -202,8 +202,8 @@ async fn what_does_not_fit_is_written_anew_only_when_there_is_less_of_it() {
             hub.publish_nowait(Source::Gateway, retained(n, vec![n; 10_000]));
         }
         assert!(hub.journal().failure().is_some());
-        eventually("a rewriting was tried", || meter.errors.get() >= 3).await;
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        // The append and the rewrite each count twice: when they are refused, and when the writer has synced the rest.
+        eventually("a rewriting was tried", || meter.errors.get() >= 4).await;
         let (written, errors) = (meter.written_bytes.get(), meter.errors.get());
         tokio::time::sleep(Duration::from_secs(3)).await;
         assert_eq!((meter.written_bytes.get(), meter.errors.get()), (written, errors), "it writes for nothing");
