@@ -344,7 +344,7 @@ fn a_long_poll_ends_with_the_command_its_time_or_the_gateway() {
     let begun = Instant::now();
     assert_eq!(poll(&capped, "d", "wait=60s"), [""; 0]);
     let waited = begun.elapsed();
-    assert!((Duration::from_secs(1)..Duration::from_secs(10)).contains(&waited), "max_wait is 1 s: {waited:?}");
+    assert!((Duration::from_secs(1)..Duration::from_secs(5)).contains(&waited), "commands.max_wait is 1 s: {waited:?}");
     drop(capped);
     // Here no poll runs out of time, so only the command or the gateway's stop can end it.
     let mut edge = edge(dir.path(), "[commands]\nmax_wait = \"600s\"\n");
@@ -356,7 +356,7 @@ fn a_long_poll_ends_with_the_command_its_time_or_the_gateway() {
         let sent = Instant::now();
         let (found, at) = polling.join().unwrap();
         assert_eq!(found, ["a"]);
-        assert!(at.saturating_duration_since(sent) < Duration::from_secs(5));
+        assert!(at.saturating_duration_since(sent) < Duration::from_millis(500));
     });
     let accept = call(&edge, "GET", "/v1/devices/d/commands", &[("accept", "application/json")], "");
     assert_eq!(accept.json()["commands"][0]["id"], "a");
