@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use tidegate_config::edge::Durability;
 use tokio::io::AsyncWriteExt;
 
 use super::harness::{Gate, PATIENCE, request};
@@ -101,7 +102,10 @@ async fn thousands_of_idle_connections_are_fine() {
     if count < 10_000 {
         eprintln!("only {count} connections: the limit of open files is {files}");
     }
-    let gate = Gate::start(|c| c.http.header_timeout = Duration::from_secs(120));
+    let gate =
+        Gate::start(|c| (c.http.header_timeout, c.outbox.durability) = (Duration::from_secs(120), Durability::Os));
+    // The first event opens a segment. The one that is timed below does not wait for the disk.
+    assert_eq!(gate.post("/v1/events", JSON, "0").await.status, 202);
     let mut idle = Vec::with_capacity(count);
     for _ in 0..count {
         idle.push(gate.connect().await);
@@ -111,8 +115,7 @@ async fn thousands_of_idle_connections_are_fine() {
     }
     let begun = Instant::now();
     assert_eq!(gate.post("/v1/events", JSON, "1").await.status, 202);
-    // The answer waits for the disk, but not for an idle connection to time out.
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
     let last = idle.last_mut().unwrap();
     last.write(request("/v1/events", JSON, "2")).await;
     assert_eq!(last.reply().await.status, 202);
