@@ -54,7 +54,7 @@ async fn silence_beyond_the_keep_alive_ends_the_connection_with_its_will() {
     let mut silent = gate.connect(Options { keep_alive: 3, ..Options::new("a").will("will", "w") }).await;
     let pings = async {
         loop {
-            tokio::time::sleep(Duration::from_millis(500)).await;
+            tokio::time::sleep(Duration::from_millis(700)).await;
             lively.ping().await;
         }
     };
