@@ -405,16 +405,19 @@ mod tests {
         let queue = Queue::new(Duration::from_secs(20));
         (0..2).for_each(|_| push(&queue, GROUP_BYTES_MAX / 2).unwrap());
         assert_eq!(queue.take(None).map(|group| group.len()), Some(2), "a whole group does not wait");
-        let queue = Queue::new(Duration::from_millis(50));
-        let begun = Instant::now();
         std::thread::scope(|scope| {
             push(&queue, 1).unwrap();
             scope.spawn(|| {
-                std::thread::sleep(Duration::from_millis(10));
-                push(&queue, 1).unwrap();
+                for bytes in [1, GROUP_BYTES_MAX] {
+                    std::thread::sleep(Duration::from_millis(20));
+                    push(&queue, bytes).unwrap();
+                }
             });
-            assert_eq!(queue.take(None).map(|group| group.len()), Some(2));
+            assert_eq!(queue.take(None).map(|group| group.len()), Some(3), "only the last one fills the group");
         });
+        let (begun, queue) = (Instant::now(), Queue::new(Duration::from_millis(50)));
+        (0..2).for_each(|_| push(&queue, 1).unwrap());
+        assert_eq!(queue.take(None).map(|group| group.len()), Some(2));
         assert!(begun.elapsed() >= Duration::from_millis(50));
     }
 
