@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::*;
+use crate::journal::frame::{FRAME_LEN, HEADER_LEN};
 use crate::journal::segment::faults;
 
 #[tokio::test]
@@ -71,6 +72,19 @@ async fn what_nobody_waits_for_is_synced_within_seconds() {
     assert!((500..3000).contains(&took), "{took} ms");
 }
 
+/// Waits until the journal has more than `bytes` on disk, and its writer has done all requests and sleeps.
+async fn wait_asleep(journal: &Journal, bytes: usize) {
+    let (shared, start) = (&journal.0.shared, std::time::Instant::now());
+    let is_asleep = || {
+        let state = shared.lock();
+        state.requests.is_empty() && state.wake_at > 0
+    };
+    while shared.metrics.disk_bytes.get() <= i64::try_from(bytes).unwrap() || !is_asleep() {
+        assert!(start.elapsed() < Duration::from_secs(30), "the writer does not come to rest");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
 #[tokio::test]
 async fn an_idle_journal_sleeps_also_while_somebody_tidies_slowly() {
     let dir = tempfile::tempdir().unwrap();
@@ -78,7 +92,8 @@ async fn an_idle_journal_sleeps_also_while_somebody_tidies_slowly() {
     let looks = |journal: &Journal| journal.0.shared.lock().polls;
     let position = journal.append(&[b"record"]).unwrap();
     journal.durable(position).await.unwrap();
-    tokio::time::sleep(Duration::from_millis(1300)).await; // a note is written after a second
+    // A sync marker follows the record after a second.
+    wait_asleep(&journal, HEADER_LEN + FRAME_LEN + b"record".len()).await;
     let before = looks(&journal);
     tokio::time::sleep(Duration::from_millis(1500)).await;
     assert_eq!(looks(&journal), before);
@@ -89,7 +104,7 @@ async fn an_idle_journal_sleeps_also_while_somebody_tidies_slowly() {
     assert!(journal.compaction_due().await);
     let tidy = journal.compact(0).unwrap();
     let position = tidy.append(&[b"record"]).unwrap();
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    wait_asleep(&journal, 0).await;
     let before = looks(&journal);
     assert!(tokio::time::timeout(Duration::from_millis(1500), journal.written(position)).await.is_err());
     assert_eq!(looks(&journal), before);
