@@ -303,7 +303,7 @@ ok "removing a role without a service keeps the other role's binary and keys"
 # --- uninstall
 
 post
-exits 0 --role edge --uninstall --start && says '/etc/tidegate (--purge deletes them'
+exits 0 --role edge --uninstall --start && says 'kept /var/lib/tidegate and /etc/tidegate (--purge deletes them'
 for file in "$program" "$root/etc/systemd/system/tidegate-edge.service" "$MANAGER/tidegate-edge.enabled"; do
   [ ! -e "$file" ] || no "$file is left"
 done

@@ -49,7 +49,8 @@ fn post(edge: &Tidegate) {
 fn is_refused(edge: &Tidegate) -> bool {
     let status = edge.get("/v1/status").unwrap_or_default();
     let link = &status["lanes"][0]["link"];
-    link["state"] != "up" && link["last_error"].as_str().is_some_and(|e| e.contains("grant the missing permission"))
+    let remedy = "grant the missing permission to the token's role (docs/security.md)";
+    link["state"] != "up" && link["last_error"].as_str().is_some_and(|e| e.contains(remedy))
 }
 
 #[test]

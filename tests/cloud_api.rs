@@ -431,7 +431,8 @@ fn a_taken_port_is_named_with_the_way_out() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let http = Http { listen: taken.local_addr().unwrap(), ..Http::default() };
     let error = cloud::api::bind(&http).unwrap_err().to_string();
-    assert!(error.contains(&http.listen.to_string()) && error.contains("tidegate), or change http.listen"), "{error}");
+    let remedy = "stop the program that uses this address (possibly another tidegate), or change http.listen";
+    assert!(error.contains(&http.listen.to_string()) && error.contains(remedy), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -290,7 +290,10 @@ fn a_wrong_command_line_is_answered_with_the_right_one() {
             "[document] has no version; add version = 2 to it",
         ),
         (&["sign", "./none.toml", "--key", "./a.key"], "cannot read none.toml: No such file"),
-        (&["diff", "./d.toml"], "pass two documents, or one document and the gateway's local configuration"),
+        (
+            &["diff", "./d.toml"],
+            "pass two documents, or one document and the gateway's local configuration with --config",
+        ),
         (&["keyring", "--version", "1", "--revoke", "x", "--key", "./a.key"], "--revoke: \"x\" is not a key ID"),
         (
             &["keyring", "--version", "1", "--artifact-key", "x", "--key", "./a.key"],

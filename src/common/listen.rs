@@ -252,7 +252,8 @@ mod tests {
         let bind = |address| BoundListener::bind("HTTP", "http.listen", address);
         let first = bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
         let e = bind(first.local_addr()).unwrap_err().to_string();
-        assert!(e.contains(&first.local_addr().to_string()) && e.contains("tidegate), or change http.listen"), "{e}");
+        let remedy = "stop the program that uses this address (possibly another tidegate), or change http.listen";
+        assert!(e.contains(&first.local_addr().to_string()) && e.contains(remedy), "{e}");
         let e = bind(SocketAddr::from(([203, 0, 113, 1], 0))).unwrap_err().to_string();
         assert!(e.contains("belongs to this machine"), "{e}");
     }

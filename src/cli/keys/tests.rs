@@ -107,10 +107,8 @@ fn names_clocks_and_authorities_that_will_not_do_are_refused() {
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "nothing was made");
     server(&for_host(dir.path()), &clock()).unwrap();
     for name in ["ca", "server", "../a", "a/b", "", ".a", "a b", "+"] {
-        assert!(
-            device(&for_device(dir.path(), name), &clock()).unwrap_err().message.contains("is not valid"),
-            "{name}"
-        );
+        let e = device(&for_device(dir.path(), name), &clock()).unwrap_err().message;
+        assert!(e.contains("is not valid as both a device name and a file name"), "{name}: {e}");
     }
     let late = Clock::set_to(1_800_000_000_000 + CA_DAYS * 86_400_000).0;
     let e = server(&for_host(dir.path()), &late).unwrap_err().message;

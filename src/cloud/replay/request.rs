@@ -208,7 +208,7 @@ mod tests {
             (r#"{"topic":"a/b"}"#, "persistent://tenant"),
             (r#"{"lane":"alarms","from":"yesterday"}"#, "1042:17"),
             (r#"{"lane":"alarms","from":"2026-01-31T12:00:00Z","to":"2026-01-31T12:00:00Z"}"#, "range is empty"),
-            (r#"{"lane":"alarms","rate":0}"#, "use 1 to"),
+            (r#"{"lane":"alarms","rate":0}"#, "rate 0 is out of range; use 1 to"),
             (r#"{"lane":"alarms","target":"t/telemetry/telemetry"}"#, "t/replays"),
             (r#"{"lane":"alarms","target":"persistent://t/rollouts/config"}"#, "t/replays"),
             (r#"{"topic":"a/b/c","target":"a/b/c"}"#, "itself"),
