@@ -101,7 +101,7 @@ impl<'d> ConfigReader<'d> {
         Self { files, ..self }
     }
 
-    /// Starts with the errors and warnings that were found while merging a pushed document.
+    /// Sets the reader's initial errors and warnings, so that problems from an earlier step are reported with its own.
     pub(super) fn with_problems(self, problems: Vec<Problem>, warnings: Vec<Warning>) -> Self {
         Self { problems, warnings, ..self }
     }

@@ -8,7 +8,6 @@ use serde_json::json;
 use warp::http::{HeaderValue, StatusCode, header};
 use warp::reply::Response;
 
-/// Maximum length of a query string, in bytes.
 const QUERY_BYTES_MAX: usize = 4096;
 
 /// Maximum number of items in one page of a list response.

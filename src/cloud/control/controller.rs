@@ -172,7 +172,7 @@ struct ControllerMemory {
 /// it counts as failed.
 struct RejectionTracker {
     number: u64,
-    /// Time of a rejection that predates the assignment, if there was one.
+    /// Time at which the gateway rejected an earlier message, in Unix milliseconds. That rejection is ignored.
     old_ms: Option<u64>,
     /// Report time of the first rejection since the assignment, and when the controller noticed it.
     last: Option<(u64, Instant)>,

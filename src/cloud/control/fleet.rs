@@ -395,8 +395,8 @@ impl ReportedState {
         })
     }
 
-    /// Detects an assignment number that another rollout log also issued: returns whether the gateway has a
-    /// configuration other than `target` under `number`.
+    /// Returns whether the gateway reports a different configuration than the one that the cloud sent as assignment
+    /// `number`. That happens if the cloud has lost its rollout log and reuses numbers.
     pub fn has_other_document(&self, number: AssignmentNumber, target: Option<Sha256Digest>) -> bool {
         [Some(self.committed), self.trial]
             .into_iter()

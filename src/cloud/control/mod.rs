@@ -355,9 +355,8 @@ impl Control {
         let was_read = std::mem::replace(topic, now).is_read;
         if is_headless && !was_read {
             tracing::warn!(
-                "the rollout log lacks its first event because it was trimmed or created by an older Tidegate; \
-                 continuing with the remaining events (run `tidegate nodes` to find gateways that are ahead of the \
-                 log)"
+                "the oldest events of the rollout log are missing, possibly deleted by Pulsar's retention; gateways may \
+                 reject new configurations as outdated, so check them with `tidegate nodes`"
             );
         }
     }

@@ -85,8 +85,8 @@ impl Rollouts {
         Some(Assignment { number: node.number, target, at_ms: node.at_ms, rollout, document_rollout, models })
     }
 
-    /// Returns the last working configuration document of a node whose currently assigned document failed. If `number`
-    /// is given, the working document must have been part of that assignment.
+    /// Returns the digest of the configuration that a gateway kept because the newest one sent to it failed. If
+    /// `number` is given, only the configuration sent under that assignment number counts.
     ///
     /// Returns `None` for the local configuration, or if an active rollout is responsible for the node.
     pub fn kept_document(&self, node: &NodeId, number: Option<u64>) -> Option<TargetDigest> {

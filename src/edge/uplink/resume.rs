@@ -151,8 +151,8 @@ struct InFlightBatch {
     bytes: usize,
     /// Size of the Pulsar message in bytes, or 0 until it has been encoded.
     size: usize,
-    /// Whether this is a single event that the broker is likely to reject, because it rejected this event, or one no
-    /// larger, before.
+    /// Whether the broker will probably reject this single-event message as too large. It has already rejected the
+    /// same event, or another of at most this size.
     suspect: bool,
 }
 

@@ -95,7 +95,7 @@ pub enum WriteError {
     #[error("the state store would exceed {max} bytes; delete some keys, or raise state.max_bytes")]
     Full { max: u64 },
     #[error(
-        "this client would exceed its fair share of the state store (three times the remaining free capacity); delete \
+        "this client would exceed its fair share of the state store, which keeps space free for other clients; delete \
          some keys, let them expire, or raise {limit}"
     )]
     ShareUsed { limit: &'static str },

@@ -74,7 +74,6 @@ pub enum AddResult {
     Repeated(CommandState),
 }
 
-/// The reason why a command or device configuration was not accepted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandRejection {
     #[error("device {device:?} already has a different command with ID {id:?}; use another ID, or omit it")]

@@ -46,7 +46,7 @@ impl Connections {
         self.write(id, |out| frame::command(out, command));
     }
 
-    /// Lets `write` append to the output; does nothing if the connection is gone.
+    /// Calls `write` with the send buffer of connection `id`. Does nothing if that connection has been closed.
     pub fn write(&mut self, id: u64, write: impl FnOnce(&mut BytesMut)) {
         if let Some(wire) = self.0.iter_mut().find(|w| w.id == id) {
             write(wire.connection.output());

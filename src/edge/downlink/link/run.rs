@@ -60,7 +60,8 @@ struct Task {
     pending: Pending,
     /// The last failure that was reported as an event.
     reported: Option<String>,
-    /// Errors logged since their channel was last open, at most [`LOGGED_MAX`].
+    /// Errors that were already logged during the current outage, kept so that retries do not log them again. Holds at
+    /// most [`LOGGED_MAX`].
     logged: VecDeque<(Option<LinkChannel>, String)>,
     answers: BTreeMap<u64, oneshot::Sender<Result<(), ReportError>>>,
     last_report: u64,

@@ -86,7 +86,8 @@ impl Machine {
         self.phase = Phase::Watching { until: now.saturating_add(self.policy.control_ms) };
     }
 
-    /// Reverts or retries a new configuration that timed out, once the old one has shown that Pulsar is reachable.
+    /// Called when the old configuration reaches Pulsar after the new one failed to. Reverts the new one, or tries it
+    /// again if a network outage could explain its failure.
     pub(super) fn handle_link_proven(&mut self) {
         let Some(candidate) = &self.record.candidate else { return };
         if matches!(self.phase, Phase::Watching { .. }) && candidate.grounded {

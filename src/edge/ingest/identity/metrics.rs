@@ -48,7 +48,7 @@ tidegate_common::metrics! {
             "1 while a changed identity file is not in effect because it is invalid",
             family(["devices", "jwt-key"].map(|file| FileLabel { file }));
         pub passwords_hashed: Counter = "identity_passwords_hashed", "Passwords checked with Argon2";
-        pub audit_lost: Counter = "identity_audit_lost", "Audit log lines dropped because the disk was too slow or failed";
+        pub audit_lost: Counter = "identity_audit_lost", "Audit log lines dropped because there were too many, or the disk was too slow or failed";
         pub devices: Gauge = "identity_devices", "Devices in the devices file";
         pub revoked: Counter = "identity_revoked", "Devices changed or removed in the devices file since startup";
         pub addresses_failed: Gauge = "identity_addresses_failed", "Client addresses with recent failed logins";
