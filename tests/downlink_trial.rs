@@ -65,7 +65,7 @@ impl Site {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_good_document_is_kept_and_a_bad_one_undone_while_a_device_posts() {
-    let mut site = Site::start("trial-kept", "12s", "").await;
+    let mut site = Site::start("trial-kept", "6s", "").await;
     let device = site.node.device();
     let two = "[[lane]]\nname = \"alarms\"\ntypes = [\"*.alarm\"]\n[[lane]]\nname = \"telemetry\"\n[log]\nlevel = \"debug\"\n";
     let good = site.push(two).await;
@@ -199,8 +199,8 @@ async fn what_nobody_may_assign_is_refused_and_reported_once() {
 async fn the_health_command_decides_and_the_own_file_can_run_alone() {
     let dir = tempfile::tempdir().unwrap();
     let flag = dir.path().join("healthy");
-    let health = format!("health_command = [\"/usr/bin/test\", \"-e\", {flag:?}]\nhealth_timeout = \"8s\"\n");
-    let mut site = Site::start("trial-health", "12s", &health).await;
+    let health = format!("health_command = [\"/usr/bin/test\", \"-e\", {flag:?}]\nhealth_timeout = \"1s\"\n");
+    let mut site = Site::start("trial-health", "4s", &health).await;
     let sick = site.push("[uplink]\nbatch_events = 11\n").await;
     let (outcome, reason, detail) = site.outcome(sick).await;
     assert_eq!((outcome, reason.as_str()), (Outcome::Reverted, "unhealthy"), "{detail}");
@@ -286,11 +286,11 @@ async fn a_document_that_shuts_out_every_device_is_undone_where_there_are_any() 
     let dir = tempfile::tempdir().unwrap();
     let nobody = dir.path().join("nobody.toml");
     std::fs::write(&nobody, "").unwrap();
-    // The devices are judged after three quarters of the trial; the last quarter has to outlast a stall.
-    let mut site = Site::start("trial-shut", "16s", "").await;
+    let mut site = Site::start("trial-shut", "8s", "").await;
     let device = site.node.device();
     // Build up a baseline of accepted events.
     crate::support::eventually("events", SOON, || device.accepted(), |n| *n > 20).await;
+    tokio::time::sleep(Duration::from_secs(4)).await;
     let shut = format!("[identity]\nmode = \"required\"\ndevices_file = {nobody:?}\n");
     let number = site.push(&shut).await;
     let (outcome, reason, detail) = site.outcome(number).await;
@@ -302,8 +302,7 @@ async fn a_document_that_shuts_out_every_device_is_undone_where_there_are_any() 
     let good = site.push("[http]\nmax_batch = 7\n").await;
     assert_eq!(site.outcome(good).await.0, Outcome::Committed);
     let accepted = device.stop();
-    // The gateway remembers activity for up to five quarters of the trial timeout.
-    tokio::time::sleep(Duration::from_secs(22)).await;
+    tokio::time::sleep(Duration::from_secs(12)).await;
     let quiet = site.push(&shut).await;
     let (outcome, _, detail) = site.outcome(quiet).await;
     assert_eq!(outcome, Outcome::Committed, "{detail}");

@@ -86,9 +86,7 @@ impl Gateway {
         let mut client = Client::connect(self.mqtt, Options::new("reader")).await;
         client.subscribe("kept/#", 0).await;
         let mut count = 0;
-        // The short wait is only for messages beyond those that are expected.
-        let patience = |count: usize| if count < RETAINED as usize { READY } else { Duration::from_secs(2) };
-        while client.within(patience(count)).await.is_some() {
+        while client.within(Duration::from_secs(2)).await.is_some() {
             count += 1;
         }
         count

@@ -42,8 +42,7 @@ async fn events_go_to_the_second_cluster_while_the_first_is_away() {
     let mut config = config(&east.service_url(), "two");
     config.uplink.cluster = "east".to_owned();
     config.uplink.standby = vec![Standby { cluster: "west".to_owned(), url: west.service_url() }];
-    // A broker that has just started can take seconds for its first receipt, which must not cause a failover.
-    (config.uplink.fail_over_after, config.uplink.fail_back_after) = (Duration::from_secs(10), Duration::from_secs(3));
+    (config.uplink.fail_over_after, config.uplink.fail_back_after) = (Duration::from_secs(3), Duration::from_secs(3));
     // Resending is tested in tests/cluster_lost.rs; without it, almost nothing is sent twice.
     config.uplink.failover_resend = Duration::ZERO;
     let mut edge = Edge::start(config);
@@ -82,7 +81,7 @@ fn the_control_link_goes_where_the_events_go() {
     system::provision(binary, dir.path(), &east, 1);
     system::provision(binary, dir.path(), &west, 1);
     let config = format!(
-        "{}cluster = \"east\"\nstandby = [\"west {}\"]\nfail_over_after = \"10s\"\nfail_back_after = \"1h\"\n",
+        "{}cluster = \"east\"\nstandby = [\"west {}\"]\nfail_over_after = \"2s\"\nfail_back_after = \"1h\"\n",
         system::edge_toml(dir.path(), &east),
         west.service_url()
     );

@@ -1,6 +1,6 @@
 //! Tests TLS with a private CA, and tokens. Each missing setting is reported and can be fixed without a restart.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::support::broker::{Broker, Options};
 use crate::support::certificates::certificates;
@@ -45,22 +45,12 @@ async fn tls_and_tokens_are_named_when_wrong_and_work_once_right() {
     says(&edge, "check uplink.token, uplink.token_file or uplink.certificate_file").await;
     std::fs::write(&token_file, token("gateway", 3600)).unwrap();
     says(&edge, "grant the missing permission to the token's role (docs/security.md)").await;
-    let lasting = token("gateway", 3600);
     std::fs::write(&token_file, token("gateway", 5)).unwrap();
-    let mut written = Instant::now();
     broker.admin("POST", "namespaces/secure/telemetry/permissions/gateway", r#"["produce"]"#);
-    // On a busy machine a short token can expire before it has been used, so there is always a fresh one.
-    let renewing = || {
-        if written.elapsed() > Duration::from_secs(2) {
-            std::fs::write(&token_file, token("gateway", 5)).unwrap();
-            written = Instant::now();
-        }
-        (edge.confirmed(), edge.link())
-    };
-    eventually("all confirmed", WITHIN, renewing, |s| s.0 == 100).await;
+    eventually("all confirmed", WITHIN, || (edge.confirmed(), edge.link()), |s| s.0 == 100).await;
 
     // When the token expires, the broker challenges the client and gets the file's current content.
-    std::fs::write(&token_file, lasting).unwrap();
+    std::fs::write(&token_file, token("gateway", 3600)).unwrap();
     let connects = edge.counter("connects");
     tokio::time::sleep(Duration::from_secs(8)).await;
     edge.append(100, 5, 100).await;

@@ -124,8 +124,7 @@ async fn a_rollback_waits_for_nobody_and_late_joiners_get_what_stood_before() {
         let nodes = ["--node", away, "--node", there, "--wait", "--timeout", "8s"];
         let (code, out, err) = site.cli(0, &[&["config", "rollback"], &nodes[..]].concat());
         assert!(code == 75 && err.contains("the rollout continues"), "{code} {out}{err}");
-        let runs = || site.fleet.all()[there].committed.version;
-        eventually("the one that is online", PATIENCE, runs, |runs| *runs == Some(version)).await;
+        assert_eq!(site.fleet.all()[there].committed.version, Some(version));
         site.fleet.online(&[away], true);
         eventually(
             "both",

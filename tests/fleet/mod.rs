@@ -1,7 +1,7 @@
 //! Pushes configuration to a fleet of simulated gateways with the real downlink code, a real broker and a real cloud.
 //!
 //! Prints the time and resource usage of each stage (see docs/rollouts.md), but asserts no timings. `TIDEGATE_FLEET` sets
-//! the number of gateways (50), and `TIDEGATE_FLEET_CONFIRM` the trial timeout in seconds (20). 2,000 gateways need an
+//! the number of gateways (50), and `TIDEGATE_FLEET_CONFIRM` the trial timeout in seconds (10). 2,000 gateways need an
 //! optimized build: `CARGO_PROFILE_DEV_OPT_LEVEL=2 cargo test --test end_to_end fleet -- --nocapture`
 
 mod site;
@@ -21,7 +21,7 @@ fn share(percent: usize, of: usize) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_push_reaches_the_whole_fleet_and_a_bad_one_stops_in_its_first_wave() {
     let fleet = usize::try_from(setting("TIDEGATE_FLEET", 50)).unwrap();
-    let confirm = setting("TIDEGATE_FLEET_CONFIRM", 20);
+    let confirm = setting("TIDEGATE_FLEET_CONFIRM", 10);
     let mut site = Site::start(fleet, confirm);
 
     let stage = site.begin("start");

@@ -31,11 +31,6 @@ const TENANT: &str = "hostile";
 /// Gateways that start at the same time.
 const STARTING_MAX: usize = 2;
 
-/// The gateways' `downlink.trial_timeout`. Unreachable configurations wait this long, so it is far below the default of
-/// 85 s. On an overloaded machine, a good configuration has needed more than 5 s. It stays below the 10 s after which a
-/// probe is repeated, so that a lost probe fails the test.
-const TRIAL_TIMEOUT_MS: u64 = 9_000;
-
 #[test]
 fn the_library_is_large_and_each_entry_has_its_own_name() {
     let all = library::all();
@@ -58,7 +53,7 @@ async fn no_hostile_configuration_strands_a_gateway_or_loses_an_event() {
         places,
         central,
         tenant: TENANT.to_owned(),
-        confirm: Duration::from_millis(setting("TIDEGATE_TEST_HOSTILE_CONFIRM_MS", TRIAL_TIMEOUT_MS)),
+        confirm: Duration::from_millis(setting("TIDEGATE_TEST_HOSTILE_CONFIRM_MS", 5000)),
         starting: Semaphore::new(STARTING_MAX),
         figures: Mutex::new(Figures::default()),
     });

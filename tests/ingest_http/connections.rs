@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use tidegate_config::edge::Durability;
 use tokio::io::AsyncWriteExt;
 
 use super::harness::{Gate, PATIENCE, request};
@@ -26,12 +25,12 @@ async fn a_slow_head_and_an_idle_connection_are_closed() {
 
 #[tokio::test]
 async fn who_sends_as_often_as_the_time_out_says_keeps_its_connection() {
-    let gate = Gate::start(|c| c.http.header_timeout = Duration::from_secs(12));
+    let gate = Gate::start(|c| c.http.header_timeout = Duration::from_secs(4));
     let mut device = gate.connect().await;
     device.write(request("/v1/events", JSON, "1")).await;
     assert_eq!(device.reply().await.status, 202);
-    // Idle slightly longer, like a device that pauses between requests. The gateway allows a quarter more: 3 s.
-    tokio::time::sleep(Duration::from_millis(12_200)).await;
+    // Idle slightly longer, like a device that pauses between requests.
+    tokio::time::sleep(Duration::from_millis(4200)).await;
     device.write(request("/v1/events", JSON, "2")).await;
     assert_eq!(device.reply().await.json()["last"], 2);
 }
@@ -102,10 +101,7 @@ async fn thousands_of_idle_connections_are_fine() {
     if count < 10_000 {
         eprintln!("only {count} connections: the limit of open files is {files}");
     }
-    let gate =
-        Gate::start(|c| (c.http.header_timeout, c.outbox.durability) = (Duration::from_secs(120), Durability::Os));
-    // The first event opens a segment. The one that is timed below does not wait for the disk.
-    assert_eq!(gate.post("/v1/events", JSON, "0").await.status, 202);
+    let gate = Gate::start(|c| c.http.header_timeout = Duration::from_secs(120));
     let mut idle = Vec::with_capacity(count);
     for _ in 0..count {
         idle.push(gate.connect().await);

@@ -110,7 +110,7 @@ fn a_good_version_goes_to_all_and_one_that_is_not_well_is_taken_back_where_it_wa
     let health = |node: &str| script.replace("$NODE", node);
     std::fs::write(&sick, "nobody\n").unwrap();
     let model = format!(
-        "[[model]]\nname = \"press\"\nhealth = [\"/bin/sh\", \"-c\", {:?}]\nhealth_timeout = \"5s\"\n",
+        "[[model]]\nname = \"press\"\nhealth = [\"/bin/sh\", \"-c\", {:?}]\nhealth_timeout = \"2s\"\n",
         health("$(basename $(dirname $(dirname $(dirname $(dirname $(dirname $TIDEGATE_MODEL_PATH))))))")
     );
     let mut plant = Plant::start("models-rollouts", 3, &model);

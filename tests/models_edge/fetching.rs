@@ -44,31 +44,29 @@ async fn a_fetch_keeps_to_its_rate_and_finds_a_pack_in_two_ledgers() {
     // Sample the broker's sent bytes until the fetch ends.
     let two = site.version("anomaly", 2, noise(501, 7 * MIB / 2), &[]);
     site.publish(&two).await;
-    let begun = Instant::now();
-    let number = site.assign(vec![two.assigned(Mode::Active)]).await;
+    let (number, begun) = (site.assign(vec![two.assigned(Mode::Active)]).await, Instant::now());
     let path = format!("{}/stats", two.topic(&name).replace("://", "/"));
-    // The broker reads its counter at some time between the question and the answer, so a sample has both times.
-    let (mut sent, mut ended) = (vec![(Duration::ZERO, Duration::ZERO, 0)], false);
+    let (mut sent, mut ended) = (vec![(Duration::ZERO, 0)], false);
     while !ended {
         tokio::time::sleep(Duration::from_millis(100)).await;
         ended = site.central.model(&name, number, 2).last().is_some_and(|last| *last == active());
-        let (broker, path, asked) = (site.broker.clone(), path.clone(), begun.elapsed());
+        let (broker, path) = (site.broker.clone(), path.clone());
         let stats = tokio::task::spawn_blocking(move || broker.admin("GET", &path, "")).await.unwrap();
         let stats: serde_json::Value = serde_json::from_str(&stats).unwrap();
         // Pulsar 4.0.7 sometimes reports a lower count than before.
-        let bytes = stats["bytesOutCounter"].as_u64().unwrap().max(sent.last().unwrap().2);
-        sent.push((asked, begun.elapsed(), bytes));
+        let bytes = stats["bytesOutCounter"].as_u64().unwrap().max(sent.last().unwrap().1);
+        sent.push((begun.elapsed(), bytes));
         assert!(begun.elapsed() < Duration::from_secs(60), "{}", site.node.alive());
     }
     // The burst is one second's worth, and the broker may count requested messages slightly later.
     let slack = RATE + PIECE_BYTES_MAX as u64 + (PIECE_BYTES_MAX as u64 / 4);
-    for (n, (from, _, before)) in sent.iter().enumerate() {
-        for (_, to, after) in &sent[n..] {
+    for (n, (from, before)) in sent.iter().enumerate() {
+        for (to, after) in &sent[n..] {
             let most = slack + (RATE as f64 * (*to - *from).as_secs_f64()) as u64;
             assert!(after - before <= most, "{} bytes in {:?}, at most {most}", after - before, *to - *from);
         }
     }
-    let (took, bytes) = (begun.elapsed().as_secs_f64(), sent.last().unwrap().2);
+    let (took, bytes) = (begun.elapsed().as_secs_f64(), sent.last().unwrap().1);
     println!("{bytes} bytes in {took:.1} s at {RATE} bytes/s");
     assert!(took >= 5.0, "{took} s");
 }

@@ -12,11 +12,11 @@ async fn a_version_whose_hook_crashes_is_killed_or_hangs_is_taken_back_with_its_
     let cases = [
         ("exits", "echo no such tensor >&2; exit 3", "/bin/sh failed with exit status: 3: no such tensor"),
         ("dies", "kill -SEGV $$", "/bin/sh failed with signal: 11 (SIGSEGV)"),
-        ("hangs", "sleep 300", "/bin/sh did not exit within 5s (model.health_timeout)"),
+        ("hangs", "sleep 300", "/bin/sh did not exit within 1s (model.health_timeout)"),
     ];
     let hooks = cases.map(|(name, does, _)| {
         let script = format!("case $TIDEGATE_MODEL_VERSION in *[02468]) {does};; esac");
-        format!("[[model]]\nname = {name:?}\nhook = [\"/bin/sh\", \"-c\", {script:?}]\nhealth_timeout = \"5s\"\n")
+        format!("[[model]]\nname = {name:?}\nhook = [\"/bin/sh\", \"-c\", {script:?}]\nhealth_timeout = \"1s\"\n")
     });
     let mut site = Site::start("models-hooks", &hooks.concat()).await;
     let (mut well, mut ill) = (Vec::new(), Vec::new());

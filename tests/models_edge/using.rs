@@ -20,7 +20,7 @@ async fn a_model_is_fetched_told_of_and_used_and_one_that_is_not_well_is_undone(
     let hook = format!("echo $TIDEGATE_MODEL_NAME $TIDEGATE_MODEL_VERSION >> {}", heard.display());
     let model = format!(
         "[[model]]\nname = \"anomaly\"\nhook = [\"/bin/sh\", \"-c\", {hook:?}]\n\
-         health = [\"/bin/sh\", \"-c\", \"! grep -q BROKEN $TIDEGATE_MODEL_PATH\"]\nhealth_timeout = \"5s\"\n"
+         health = [\"/bin/sh\", \"-c\", \"! grep -q BROKEN $TIDEGATE_MODEL_PATH\"]\nhealth_timeout = \"3s\"\n"
     );
     let mut site = Site::start("models-used", &model).await;
     let heard = || fs::read_to_string(&heard).unwrap_or_default();
@@ -126,7 +126,7 @@ impl Follower {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_version_that_is_taken_back_leaves_a_way_back_and_followers_on_mqtt_know() {
     let model = "[[model]]\nname = \"anomaly\"\ntopic = \"plant/models/anomaly\"\n\
-                 health = [\"/bin/sh\", \"-c\", \"! grep -q BROKEN $TIDEGATE_MODEL_PATH\"]\nhealth_timeout = \"5s\"\n";
+                 health = [\"/bin/sh\", \"-c\", \"! grep -q BROKEN $TIDEGATE_MODEL_PATH\"]\nhealth_timeout = \"1s\"\n";
     let mut site = Site::start("models-followed", model).await;
     let path = |site: &Site, version: u64| site.node.models().join(format!("anomaly/{version}/model"));
     let said = |site: &Site, version: u64, previous: Option<u64>| json!({ "name": "anomaly", "version": version, "path": path(site, version), "previous": previous });

@@ -143,9 +143,11 @@ async fn look(gate: &Gate, panics: &AtomicU64, seed: u64, first: u64, end: u64) 
     let queued = || (gate.hub.counts().queued, gate.hub.counts().queued_bytes);
     eventually(&format!("nothing waits: {replay}"), END_MAX, queued, |q| *q == (0, 0)).await;
     assert!(counts.retained <= 200 && counts.retained_bytes <= 256 << 10, "{counts:?}: {replay}");
-    let open_of = |kind: &str| gate.metric(&format!("tidegate_mqtt_connections_open{{kind=\"{kind}\"}}"));
-    let open = || open_of("tcp") + open_of("ws");
-    eventually(&format!("no other connection is counted: {replay}"), END_MAX, open, |n| *n <= 1.0).await;
+    let open: f64 = ["tcp", "ws"]
+        .map(|kind| gate.metric(&format!("tidegate_mqtt_connections_open{{kind=\"{kind}\"}}")))
+        .iter()
+        .sum();
+    assert!(open <= 1.0, "{open} connections are counted: {replay}");
 }
 
 /// Counts panics in this process from now on, except those of concurrent tests.

@@ -70,11 +70,8 @@ async fn whoever_does_not_connect_in_time_is_ended() {
                         3 => drip(tcp(tls).await, b"\x16\x03\x01\x02\x00\x01\x00\x01\xFC\x03\x03".to_vec()).await,
                         4 => {
                             let name = ServerName::try_from("localhost").unwrap();
-                            // On a busy machine the time can be over during the handshake, but not sooner.
-                            match connector.connect(name, tcp(tls).await).await {
-                                Ok(stream) => drip(stream, half).await,
-                                Err(e) => assert!(begun.elapsed() >= CONNECT_TIMEOUT, "{e}"),
-                            }
+                            let stream = connector.connect(name, tcp(tls).await).await.unwrap();
+                            drip(stream, half).await;
                         }
                         5 => drip(tcp(ws).await, UPGRADE.to_vec()).await,
                         6 => {

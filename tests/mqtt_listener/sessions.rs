@@ -48,10 +48,9 @@ async fn silence_beyond_the_keep_alive_ends_the_connection_with_its_will() {
     let gate = Gate::start(|_| {});
     let mut witness = gate.connect(Options::new("witness")).await;
     witness.subscribe("will", 0).await;
-    // This one comes first, so without its pings it would also end first.
-    let mut lively = gate.connect(Options { keep_alive: 3, ..Options::new("b") }).await;
     let begun = Instant::now();
-    let mut silent = gate.connect(Options { keep_alive: 3, ..Options::new("a").will("will", "w") }).await;
+    let mut silent = gate.connect(Options { keep_alive: 1, ..Options::new("a").will("will", "w") }).await;
+    let mut lively = gate.connect(Options { keep_alive: 1, ..Options::new("b") }).await;
     let pings = async {
         loop {
             tokio::time::sleep(Duration::from_millis(700)).await;
@@ -63,7 +62,7 @@ async fn silence_beyond_the_keep_alive_ends_the_connection_with_its_will() {
         () = pings => {}
     }
     let took = begun.elapsed();
-    assert!(took >= Duration::from_millis(4400) && took < Duration::from_secs(8), "{took:?}");
+    assert!(took >= Duration::from_millis(1400) && took < Duration::from_secs(5), "{took:?}");
     assert!(silent.ends().await);
     assert_eq!(witness.next().await.payload(), b"w");
     lively.ping().await;

@@ -196,8 +196,7 @@ async fn brokers_that_send_in_circles_are_given_up() {
     assert!(matches!(error, LaneError::Link(LinkError::Redirects { .. })), "{error}");
 }
 
-/// Counts a lane's attempts when attempt n fails with `error(n)`. Stops after about `most` attempts or after `within`,
-/// but waits for the first attempt.
+/// Counts a lane's attempts when attempt n fails with `error(n)`. Stops after about `most` attempts or after `within`.
 async fn attempts(error: fn(usize) -> ServerError, most: usize, within: Duration) -> usize {
     let (a, url) = Fake::bind("a").await;
     let lookups = Arc::new(AtomicUsize::new(0));
@@ -215,19 +214,15 @@ async fn attempts(error: fn(usize) -> ServerError, most: usize, within: Duration
     let uplink = Uplink::new(Links::default(), Clock::system(), &Metrics::default());
     let reader = outbox.reader("telemetry").unwrap();
     let lane = uplink.lane(&config, &reader, outbox.incarnation());
-    let reaches = async |count: usize| {
-        while attempts() < count {
+    let enough = async {
+        while attempts() < most {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-    };
-    let enough = async {
-        let _ = tokio::time::timeout(within, reaches(most)).await;
-        let _ = tokio::time::timeout(Duration::from_secs(60), reaches(1)).await;
     };
     tokio::select! {
         _ = lane::run(lane, reader, CancellationToken::new()) => unreachable!("nobody stops it"),
         () = a.run(Log::default(), refused) => unreachable!("it runs for ever"),
-        () = enough => attempts(),
+        _ = tokio::time::timeout(within, enough) => attempts(),
     }
 }
 

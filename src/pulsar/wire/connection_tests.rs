@@ -124,7 +124,6 @@ async fn what_does_not_answer_or_is_no_pulsar_is_named() {
     let address = Address { host: "127.0.0.1".into(), port, tls: false };
     let error = connector.connect(&address, None).await.err().unwrap();
     assert!(error.to_string().contains("connecting took longer than 300 ms"), "{error}");
-    let connector = Connector { connect_timeout: Duration::from_secs(30), ..connector };
     let answer = async {
         for _ in 0..2 {
             // The attempt above still waits in the queue.

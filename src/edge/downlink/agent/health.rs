@@ -127,22 +127,9 @@ mod tests {
     async fn a_program_that_takes_too_long_is_killed_with_what_it_started() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("pid");
-        let script = format!("sleep 300 & echo waits; echo $! > {}; wait", file.display());
-        let time_runs_out = async {
-            let begun = std::time::Instant::now();
-            while !std::fs::read_to_string(&file).is_ok_and(|pid| pid.ends_with('\n')) {
-                assert!(begun.elapsed() < LONG, "the program does not start");
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-            // The output is in the pipe by now. One more turn of the runtime reads it.
-            tokio::time::sleep(Duration::from_millis(10)).await;
-            tokio::time::pause();
-            tokio::time::advance(LONG).await;
-            tokio::time::resume();
-        };
-        let (ended, ()) = tokio::join!(shell(&script, LONG), time_runs_out);
-        let failed = ended.unwrap_err();
-        assert!(failed.contains("did not exit within 60s") && failed.ends_with(": waits"), "{failed}");
+        let script = format!("sleep 300 & echo $! > {}; echo waits; wait", file.display());
+        let failed = shell(&script, Duration::from_secs(2)).await.unwrap_err();
+        assert!(failed.contains("did not exit within 2s") && failed.ends_with(": waits"), "{failed}");
         let pid = std::fs::read_to_string(file).unwrap();
         let stat = std::path::PathBuf::from(format!("/proc/{}/stat", pid.trim()));
         // A killed process is either gone or a zombie that its new parent has not reaped yet.

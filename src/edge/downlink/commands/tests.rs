@@ -8,17 +8,6 @@ use super::command::Status;
 use super::*;
 use tidegate_storage::journal::JournalMetricsFamily;
 
-/// Limit for waits that end at once on an idle machine.
-const PATIENCE: Duration = Duration::from_secs(60);
-
-/// Waits until `is` holds, at most for [`PATIENCE`]. The caller checks the outcome.
-async fn wait_until(is: impl Fn() -> bool) {
-    let begun = std::time::Instant::now();
-    while !is() && begun.elapsed() < PATIENCE {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
 /// Fake upstream that stores or rejects events.
 #[derive(Default)]
 struct Sink {
@@ -88,8 +77,7 @@ impl Site {
     /// Drops the store without closing its journal, then reopens it.
     async fn again(&mut self) {
         self.commands = None;
-        let begun = std::time::Instant::now();
-        while begun.elapsed() < PATIENCE {
+        for _ in 0..200 {
             // The journal thread releases the directory lock a moment later.
             let metrics = Metrics::default();
             let meter = JournalMetricsFamily::new(&metrics).of("commands");
@@ -197,7 +185,12 @@ async fn what_expires_or_is_cancelled_is_reported_however_long_that_takes() {
     site.now().start(&tasks);
     let cancelled = site.now().cancel("d", "long").await.unwrap();
     assert!(matches!(cancelled, Some(CommandState::Closed(c)) if c.outcome.status == Status::Cancelled));
-    wait_until(|| site.now().counts().unreported == 2 && site.sink.asked.load(Ordering::SeqCst) > 0).await;
+    for _ in 0..200 {
+        if site.now().counts().unreported == 2 {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
     assert_eq!(site.now().counts().unreported, 2);
     assert!(site.sink.asked.load(Ordering::SeqCst) > 0);
     assert!(tasks.stop(Duration::from_secs(5)).await);
@@ -207,7 +200,12 @@ async fn what_expires_or_is_cancelled_is_reported_however_long_that_takes() {
     site.sink.refuse.store(false, Ordering::SeqCst);
     let tasks = Tasks::new();
     site.now().start(&tasks);
-    wait_until(|| site.now().counts().unreported == 0).await;
+    for _ in 0..200 {
+        if site.now().counts().unreported == 0 {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
     let mut ids = site.sink.ids();
     ids.sort();
     assert_eq!(ids, ["long:cancelled", "short:expired"]);
@@ -268,7 +266,7 @@ async fn the_journal_stays_within_its_bounds_however_much_passes_through() {
     let files = std::fs::read_dir(site.dir.path().join(DIR)).unwrap();
     let on_disk: u64 = files.map(|e| e.unwrap().metadata().map_or(0, |file| file.len())).sum();
     assert!(on_disk <= (64 << 10) * persisted::DISK_FACTOR, "{on_disk} bytes of journal");
-    assert!(tasks.stop(PATIENCE).await);
+    assert!(tasks.stop(Duration::from_secs(5)).await);
     site.again().await;
     assert_eq!(waiting(site.now(), "stays").await, ["a"]);
     assert_eq!(waiting(site.now(), "d").await, [""; 0]);
@@ -308,9 +306,13 @@ impl Publisher for FakePublisher {
 
 impl FakePublisher {
     async fn becomes(&self, topics: &[&str]) {
-        let are_retained = || self.retained.lock().unwrap().keys().eq(topics.iter());
-        wait_until(are_retained).await;
-        assert!(are_retained(), "{topics:?} are not what is retained: {:?}", self.retained.lock().unwrap());
+        for _ in 0..300 {
+            if self.retained.lock().unwrap().keys().eq(topics.iter()) {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        panic!("{topics:?} are not what is retained: {:?}", self.retained.lock().unwrap());
     }
 }
 

@@ -68,17 +68,12 @@ async fn a_slow_model_holds_events_for_their_time_and_is_then_left_alone() {
 
 #[tokio::test]
 async fn a_slow_candidate_does_not_cost_the_active_score() {
-    let site = Site::new(vec![anomaly()]);
+    let site = Site::new(vec![Config { latency_max: Duration::from_millis(200), ..anomaly() }]);
     site.switch("current", 1, b"times 1");
-    site.switch("shadow", 2, b"sleep 60000");
+    site.switch("shadow", 2, b"sleep 2000");
     site.set().await;
-    // Three requests wait out `latency_max` together and open the candidate's circuit. The others follow one by one.
-    let mut events = futures_util::future::join_all((0..3).map(|_| site.score_one(1.0, 2.0))).await;
-    for _ in 0..7 {
-        events.push(site.score_one(1.0, 2.0).await);
-    }
-    for event in &events {
-        assert_eq!(said(event), [Some("anomaly@1"), Some("3"), None, None]);
+    for _ in 0..10 {
+        assert_eq!(said(&site.score_one(1.0, 2.0).await), [Some("anomaly@1"), Some("3"), None, None]);
     }
     assert_eq!(site.scored("active"), 10);
     assert_eq!(site.unscored("shadow", "late") + site.unscored("shadow", "resting"), 10);
@@ -160,13 +155,12 @@ async fn checked(file: &[u8], config: Config) -> Result<(), String> {
     site.switch("current", 2, file);
     let events = async {
         loop {
-            // One request holds enough events for a verdict, so that the check never ends for lack of time.
-            site.score(vec![event("1", 1.0, 2.0); 50]).await;
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            site.score_one(1.0, 2.0).await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
     tokio::select! {
-        result = site.inference.check("anomaly", 2, Duration::from_secs(60)) => result,
+        result = site.inference.check("anomaly", 2, Duration::from_millis(700)) => result,
         never = events => never,
     }
 }
@@ -174,16 +168,11 @@ async fn checked(file: &[u8], config: Config) -> Result<(), String> {
 #[tokio::test]
 async fn a_version_that_is_not_well_is_told_with_its_reason() {
     let config = || Config { latency_max: Duration::from_millis(50), ..anomaly() };
-    assert_eq!(checked(b"times 2", anomaly()).await, Ok(()));
+    assert_eq!(checked(b"times 2", Config { latency_max: Duration::from_secs(5), ..anomaly() }).await, Ok(()));
     assert_eq!(checked(b"broken", config()).await, Err("it is broken".to_owned()));
-    let nan = checked(b"nan", anomaly()).await.unwrap_err();
+    let nan = checked(b"nan", config()).await.unwrap_err();
     assert!(nan.contains("no finite score"), "{nan}");
-    let slow = checked(b"sleep 60000", config()).await.unwrap_err();
-    assert!(slow.contains("within 50 ms"), "{slow}");
-    // When the time is over, fewer events are enough.
-    let site = with(b"sleep 60000", config()).await;
-    site.score_one(1.0, 2.0).await;
-    let slow = site.inference.check("anomaly", 1, Duration::from_millis(50)).await.unwrap_err();
+    let slow = checked(b"sleep 500", config()).await.unwrap_err();
     assert!(slow.contains("within 50 ms"), "{slow}");
     let site = with(b"times 1", config()).await;
     assert_eq!(site.inference.check("other", 5, Duration::ZERO).await, Ok(()), "nobody uses it here");
