@@ -12,6 +12,8 @@ import sys
 SLOWEST = 10
 # End-to-end tests wait for servers more than they work. With more of them at once gateways miss the times that they are given.
 END_TO_END_PER_CPU = 2
+# Twelve gateways must each confirm a configuration within 5 s, which they miss if other tests take the processors.
+ALONE = "hostile_configs::no_hostile_configuration_strands_a_gateway_or_loses_an_event"
 # Of a failed test's message; all of it is in its output.
 MESSAGE_LINES = 12
 DONE = re.compile(r"^test (\S+)(?: - should panic)? \.\.\. (?:ok|FAILED) <([0-9.]+)s>$")
@@ -35,12 +37,12 @@ def messages(lines):
             yield f"    {line.rstrip()[:300]}"
 
 
-def run(name, executable, directory):
+def run(name, executable, directory, *filters):
     """Prints the program's output as it comes. Returns its exit code, the seconds of each test, and the failures."""
     threads = os.cpu_count() * (END_TO_END_PER_CPU if name == "end_to_end" else 1)
     # The standard test harness reports times only where unstable options are allowed; this variable allows them.
     environment = os.environ | {"CARGO_MANIFEST_DIR": directory, "RUSTC_BOOTSTRAP": "1"}
-    command = [executable, "-Zunstable-options", "--report-time", f"--test-threads={threads}"]
+    command = [executable, "-Zunstable-options", "--report-time", f"--test-threads={threads}", *filters]
     seconds, failures = {}, None
     with subprocess.Popen(
         command, cwd=directory, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace", text=True
@@ -66,10 +68,13 @@ def main():
             programs[message["target"]["name"]] = (message["executable"], os.path.dirname(message["manifest_path"]))
     if not programs:
         sys.exit("tests.py: cargo has built no tests; its messages are above")
+    results = {ALONE: run("end_to_end", *programs["end_to_end"], "--exact", ALONE)}
+    if not results[ALONE][1]:
+        sys.exit(f"tests.py: {ALONE} did not finish; if it was renamed, update ALONE in deploy/tests.py")
     # The end-to-end tests beside the others, which come one program after the other: each uses all processors.
     with concurrent.futures.ThreadPoolExecutor(2) as pool:
         order = sorted(programs, key=lambda name: name != "end_to_end")
-        results = dict(zip(order, pool.map(lambda name: run(name, *programs[name]), order)))
+        results.update(zip(order, pool.map(lambda name: run(name, *programs[name], "--skip", ALONE), order)))
     seconds = {test: time for _, times, _ in results.values() for test, time in times.items()}
     print(f"The {SLOWEST} slowest of {len(seconds)} tests:")
     for test in sorted(seconds, key=seconds.get, reverse=True)[:SLOWEST]:
