@@ -36,7 +36,7 @@ pub struct AuditSampler {
     order: VecDeque<(Duration, Key)>,
     lines_since: Duration,
     lines: usize,
-    /// Number of summary lines granted since `lines_since`.
+    /// Number of log lines about suppressed denials that were allowed in the current window.
     summaries: usize,
 }
 
@@ -50,12 +50,12 @@ pub struct SuppressedCount {
 impl AuditSampler {
     /// Records a denial, and returns `true` if it should be written to the log.
     pub fn record(&mut self, key: Key, now: Duration) -> bool {
+        if now.saturating_sub(self.lines_since) >= WINDOW {
+            (self.lines_since, self.lines, self.summaries) = (now, 0, 0);
+        }
         if let Some(suppressed) = self.windows.get_mut(&key) {
             *suppressed += 1;
             return false;
-        }
-        if now.saturating_sub(self.lines_since) >= WINDOW {
-            (self.lines_since, self.lines, self.summaries) = (now, 0, 0);
         }
         let written = self.lines < LINES_MAX;
         self.lines += usize::from(written);
@@ -130,5 +130,15 @@ mod tests {
             let windows = u64::try_from(now.as_millis() / WINDOW.as_millis()).unwrap() + 1;
             prop_assert!(written <= windows * LINES_MAX as u64);
         }
+    }
+
+    #[test]
+    fn a_known_key_gets_its_summary_in_the_window_after_a_flood() {
+        let mut sampler = AuditSampler::default();
+        let key = || Key { reason: "publish", source: None, device: None };
+        sampler.record(key(), Duration::ZERO);
+        assert_eq!(sampler.grant_summaries(LINES_MAX + 1), LINES_MAX);
+        sampler.record(key(), WINDOW);
+        assert_eq!(sampler.grant_summaries(1), 1);
     }
 }
