@@ -1,4 +1,4 @@
-//! Small helpers for the text that commands print. [pure]
+//! Formats counts and JSON fields for command output. [pure]
 
 use serde_json::Value;
 

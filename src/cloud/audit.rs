@@ -28,8 +28,8 @@ const STREAMS_OF_NODE_MAX: usize = 1_000;
 /// A producer can leave a gap after every event, and 100,000 such events take only a few kilobytes on the wire.
 const INTERVALS_MAX: usize = 2 << 20;
 
-/// Limit on the ranges of received sequence numbers that are tracked for one gateway when memory is short, that is,
-/// once all gateways together have reached [`INTERVALS_MAX`]. Two or three are typical.
+/// Maximum number of sequence number ranges tracked per stream when memory is short. It applies once the lane has
+/// [`INTERVALS_MAX`] ranges in total. A stream typically needs two or three.
 const INTERVALS_FAIR: usize = 16;
 
 /// Maximum length of a stream name (`node.incarnation.lane`), in bytes. It allows for two parts of 64 characters and

@@ -115,7 +115,7 @@ impl<'a> Attributes<'a> {
         }
     }
 
-    /// Appends the fields that are left out when the event does not have them.
+    /// Appends the optional fields that the event has.
     fn write_optional(&self, out: &mut Vec<u8>, content_type: Option<&str>, payload: &Payload, is_ours: bool) {
         for (name, value) in [("datacontenttype", content_type), ("dataschema", self.dataschema)] {
             if value.is_some() {

@@ -34,7 +34,7 @@ pub(super) struct ServerUrl {
     schemes: [(&'static str, u16); 2],
     /// Hint that names the keys to use instead of credentials in the URL.
     credentials: &'static str,
-    /// The schemes of an address that is easily confused with this one, and what to call that address.
+    /// Schemes that users often write here by mistake, and the name of that kind of URL for the error message.
     confused_with: Option<([&'static str; 2], &'static str)>,
 }
 

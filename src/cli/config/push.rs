@@ -143,7 +143,7 @@ pub(crate) struct RolloutRequest<'o> {
 }
 
 impl RolloutRequest<'_> {
-    /// Starts the rollout and describes it, with `--wait` after it has finished.
+    /// Starts the rollout and returns its status as text. With `--wait`, first waits for the rollout to finish.
     pub(crate) fn run(&self, cloud: &CloudClient, path: &str, what: &[(&str, Value)]) -> Result<String, CliError> {
         let rollout = self.send(cloud, path, what)?;
         if !self.how.wait.wait {

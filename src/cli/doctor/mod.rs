@@ -130,7 +130,7 @@ impl Target {
         };
         match mode::load(path, self.mode, &self.env)? {
             Some(loaded) => Ok(loaded),
-            // The sections fit either mode, so the file sets almost nothing and the choice hardly matters.
+            // A file that is valid in both modes sets almost nothing, so either mode will do.
             None => mode::load_as(Some(path), Mode::Edge, &self.env),
         }
     }

@@ -235,7 +235,8 @@ impl VerifiedPayload {
         self.signer
     }
 
-    /// Parses the payload as a `what` in JSON of at most `bytes_max` bytes, and checks it with `validate`.
+    /// Parses the JSON payload and checks it with `validate`. The payload must be of kind `what` and at most
+    /// `bytes_max` bytes long.
     pub(super) fn parse<T: DeserializeOwned>(
         &self,
         what: PayloadKind,

@@ -78,7 +78,7 @@ pub fn plan(desired: &DesiredSetup, observed: &[Observed]) -> Result<ProvisionPl
 struct Planner<'a> {
     desired: &'a DesiredSetup,
     observed: &'a [Observed],
-    /// The cluster that steps, notes and warnings are now added for.
+    /// Index of the cluster that is being planned.
     cluster_index: usize,
     plan: ProvisionPlan,
     last: Vec<Step>,

@@ -115,7 +115,8 @@ impl BlockIndex {
         (range.1 - range.0 + 1).saturating_sub(absent + present)
     }
 
-    /// Reads all events at or after `from`, in order, about [`CHUNK_BYTES`] at a time. Stop at the first error.
+    /// Reads all events at or after `from`, in order, about [`CHUNK_BYTES`] at a time. The caller must stop at
+    /// the first error.
     pub fn batches(&self, from: Seq, codec: &Codec) -> impl Iterator<Item = io::Result<Vec<StoredEvent>>> {
         let mut next = from;
         std::iter::from_fn(move || {

@@ -17,7 +17,8 @@ pub const READ_BACK_MAX: Duration = Duration::from_secs(20);
 /// Message property with a random ID, by which the writer recognizes its message when reading it back.
 const ID: &str = "tg_id";
 
-/// A writer whose callers wait for the result `T` that the topic's reader gets from applying their message.
+/// A topic writer that waits until this process has read each message back and applied it. `T` is the result of
+/// applying it.
 pub struct ReadBackWriter<T> {
     writer: Writer,
     /// Callers waiting for their message to be read back, by message ID.
@@ -59,7 +60,7 @@ impl<T> ReadBackWriter<T> {
     }
 }
 
-/// A registration for being notified when a message is read back. Unregisters on drop.
+/// Removes a waiting caller from the writer's table when dropped.
 struct Waiter<'w, T> {
     of: &'w ReadBackWriter<T>,
     id: String,

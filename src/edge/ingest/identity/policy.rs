@@ -16,7 +16,7 @@ pub struct IdentityPolicy {
     /// Whether clients without credentials are accepted.
     pub open: bool,
     pub defaults: Defaults,
-    /// Revoked when the policy is replaced, and with it the identities authenticated under it.
+    /// Revoked when the policy is replaced, which also revokes every identity that it authenticated.
     pub revocation: Revocation,
 }
 

@@ -12,7 +12,8 @@ pub struct Revocation {
 }
 
 impl Revocation {
-    /// Returns a revocation whose token is also cancelled with this one. Its [`Self::is_revoked`] does not follow.
+    /// Creates a child whose token is canceled when this one is revoked. The child's [`Self::is_revoked`] stays `false`
+    /// in that case, so callers must check the parent too.
     pub fn child(&self) -> Self {
         Self { token: self.token.child_token(), is_revoked: AtomicBool::new(false) }
     }
