@@ -222,7 +222,10 @@ fn a_gateway_does_not_take_what_is_not_in_order() {
         "out: bad-signature: the signature by {anna_id} does not match the configuration document"
     )));
     desk.write("out", &json[..100]);
-    assert!(verify().contains("out is not a valid signed file: the envelope is invalid: the JSON input is truncated"));
+    assert!(
+        verify()
+            .contains("out is not a valid signed file: the signature envelope is invalid: the JSON input is truncated")
+    );
     desk.write("out", PRESS);
     assert!(verify().contains("out is not signed; sign it with `tidegate config sign`"));
 

@@ -69,8 +69,6 @@ pub fn run(command: &AccessCommand) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Wording that `tidegate access` prints for a role's permissions: those that changed, those that did not, and none at
-/// all.
 type Phrases = [&'static str; 3];
 const WOULD: Phrases = ["does not yet have permission to", "already has permission to", ""];
 const GRANTED: Phrases = ["now has permission to", "already had permission to", ""];

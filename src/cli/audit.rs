@@ -18,7 +18,7 @@ flight counts as missing if later events have already arrived.
 
 Exit codes: 0 nothing is missing; 1 events are missing; 64 unknown lane or sink; 75 the cloud is unreachable.";
 
-/// Maximum number of missing ranges listed per stream.
+/// Maximum number of gaps in a gateway's sequence numbers that `tidegate audit` prints per event stream.
 const GAPS_MAX: usize = 4;
 
 #[derive(Args, Clone, Debug)]

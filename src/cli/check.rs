@@ -17,7 +17,8 @@ use tidegate_config::{CloudConfig, ConfigErrors, EdgeConfig, Env, Mode, Warning}
 use tidegate_edge::ingest::identity::{Keys, devices_file};
 use tidegate_edge::ingest::mqtt::memory_bytes_max;
 
-/// Validates `file`, or the defaults without one, with the environment variables of this process and of the service.
+/// Runs `tidegate check`, which validates a configuration file, or the defaults if `file` is `None`. The environment
+/// variables of this process and of the service apply.
 ///
 /// `given` is the mode from `--edge` or `--cloud`, for files whose sections do not identify it.
 pub fn run(file: Option<&Path>, given: Option<Mode>) -> ExitCode {
@@ -127,7 +128,8 @@ fn with_files(report: Report, name: &str, config: &EdgeConfig) -> Report {
 
 /// Errors and warnings about the files that `[identity]` refers to.
 pub struct FileProblems {
-    /// Invalid files. Clients that depend on them are denied, and a running gateway keeps the previous version.
+    /// One message per invalid devices, key or certificate file. Clients that depend on such a file are denied, and a
+    /// running gateway keeps the file's previous version.
     pub errors: Vec<String>,
     /// Files that are valid but probably not what the operator intended.
     pub warnings: Vec<String>,

@@ -101,7 +101,8 @@ pub fn unreachable_error(cloud: &str, reason: &str) -> CliError {
 pub struct CloudClient {
     agent: Agent,
     url: String,
-    /// The bearer token, or the reason why the local token is unavailable.
+    /// The bearer token for requests, or an error message if the token that a cloud process on this machine keeps on
+    /// disk cannot be read.
     token: Result<Option<String>, String>,
     author: Option<String>,
 }
@@ -109,7 +110,8 @@ pub struct CloudClient {
 /// The cloud's URL and the credentials to use for it, resolved from the options and the configuration.
 pub struct CloudEndpoint {
     pub url: String,
-    /// The bearer token, or the reason why the local token is unavailable.
+    /// The bearer token for requests, or an error message if the token that a cloud process on this machine keeps on
+    /// disk cannot be read.
     pub token: Result<Option<String>, String>,
     pub tls: TlsConfig,
 }
@@ -237,8 +239,8 @@ impl CloudClient {
         Err(self.status_error(status, &problem))
     }
 
-    /// Uploads the body that `open` returns along with its length. Retries after temporary failures, so the request
-    /// must be idempotent.
+    /// Streams an upload to `path`, and retries after temporary failures, so the request must be idempotent. Each
+    /// attempt calls `open` to get the body and its length.
     pub fn upload<R: Read + 'static>(
         &self,
         path: &str,
@@ -353,7 +355,8 @@ pub fn encode(text: &str) -> String {
     utf8_percent_encode(text, KEEP).to_string()
 }
 
-/// Returns a short label for a document: "version 12", the start of its SHA-256, or "local" for no document.
+/// Returns a short label for a configuration document: "version 12", the start of its SHA-256, or "local" for the
+/// gateway's own configuration.
 pub fn document_label(document: &Value) -> String {
     match (document["version"].as_u64(), document["sha256"].as_str()) {
         (Some(version), _) => format!("version {version}"),

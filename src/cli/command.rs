@@ -276,7 +276,8 @@ pub fn gateway_status(url: String, config: Option<PathBuf>, token_file: Option<P
 struct GatewayClient {
     agent: Agent,
     url: String,
-    /// The bearer token, or the reason why the local token is unavailable.
+    /// The bearer token for requests, or an error message if the token that a gateway on this machine keeps on disk
+    /// cannot be read.
     token: Result<Option<String>, String>,
 }
 

@@ -33,25 +33,25 @@ To push a configuration document to gateways:
 #[derive(Subcommand, Clone, Debug)]
 #[command(after_long_help = AFTER)]
 pub enum ConfigCommand {
-    /// Validate a document and list all errors with line numbers
+    /// Validate a configuration document and list all errors
     #[command(after_long_help = check::AFTER)]
     Check(check::Args),
-    /// Compare two documents, or show what a document changes on a gateway
+    /// Compare configuration documents, or preview a document's changes
     #[command(after_long_help = diff::AFTER)]
     Diff(diff::Args),
-    /// Validate a document and sign it with an artifact key
+    /// Validate and sign a configuration document
     #[command(after_long_help = sign::AFTER)]
     Sign(sign::Args),
-    /// Create and sign a keyring, which adds and revokes keys on gateways remotely
+    /// Create a signed list of trusted keys
     #[command(after_long_help = keyring::AFTER)]
     Keyring(keyring::Args),
     /// Verify a signed file as a gateway would
     #[command(after_long_help = verify::AFTER)]
     Verify(verify::Args),
-    /// Validate, sign and upload a document, then roll it out to gateways in waves
+    /// Sign a configuration document and roll it out
     #[command(after_long_help = push::AFTER)]
     Push(Box<push::Args>),
-    /// Return gateways to their previous document or to a given version
+    /// Return gateways to an earlier configuration
     #[command(after_long_help = rollback::AFTER)]
     Rollback(Box<rollback::Args>),
     /// Show who changed which configuration, and when
@@ -74,7 +74,6 @@ pub fn run(command: &ConfigCommand) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Reads a file of at most `bytes_max` bytes.
 pub(super) fn read(path: &Path, bytes_max: usize) -> Result<Zeroizing<Vec<u8>>, CliError> {
     let mut bytes = Zeroizing::new(Vec::new());
     files::read_secret_into(path, bytes_max, &mut bytes).map_err(|e| CliError::cannot_read(path, &e))?;

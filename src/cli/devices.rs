@@ -321,7 +321,7 @@ fn print_note(text: &str) {
 #[derive(Debug)]
 struct DevicesFile {
     path: PathBuf,
-    /// `true` if the file was given without a configuration, so the gateway may not be set up to use it yet.
+    /// `true` if the devices file was selected with `--file` alone, so the gateway may not be configured to use it yet.
     unnamed: bool,
 }
 

@@ -26,7 +26,8 @@ struct LocalProcess {
 }
 
 impl LocalProcess {
-    /// Reads the configuration `file`, or else the installed one. The caller adds the remedy to the error.
+    /// Reads the process's address and token directory from the configuration `file`, or else from the installed one.
+    /// Errors contain no remedy; the caller adds it.
     fn from_config(file: Option<&Path>, mode: Mode) -> Result<Self, String> {
         let (loaded, _) = Target::resolve(file, Some(mode)).load().map_err(|errors| match errors.problems() {
             [first, ..] => first.to_string(),
@@ -79,7 +80,8 @@ fn default_url(mode: Mode) -> &'static str {
     }
 }
 
-/// Returns the local token for `url`, or `None` if the URL is remote or the process does not use a local token.
+/// Reads the API token that the process at `url` keeps on disk for CLI use. Returns `None` if the URL is remote or the
+/// process has no such token.
 ///
 /// The error explains why the token is unavailable. Callers show it only if the process requires a token.
 pub fn token(url: &str, config: Option<&Path>, mode: Mode) -> Result<Option<String>, String> {

@@ -164,7 +164,8 @@ impl ModeArgs {
 pub struct EdgeArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// Use only the local configuration for this run: ignore pushed documents and accept no new ones
+    /// Use only the local configuration for this run, and ignore any configuration pushed from the cloud, now or
+    /// earlier
     #[arg(long)]
     ignore_pushed: bool,
 }
@@ -274,7 +275,7 @@ fn without_empty_variables(command: clap::Command) -> clap::Command {
     command.mut_subcommands(without_empty_variables)
 }
 
-/// End of the warning that is printed when the service's environment file cannot be read.
+/// Hint that is added to the warning about an unreadable service environment file, such as `edge.env`.
 const SERVICE_ENV_HINT: &str = "run this command with sudo to include the service's environment variables";
 
 /// Returns this process's environment variables, supplemented by those of the service that runs with `config`.

@@ -33,7 +33,7 @@ pub enum ModelCommand {
     /// Sign a model version and upload it to the cloud, so that gateways can fetch it
     #[command(after_long_help = publish::AFTER)]
     Publish(publish::Args),
-    /// Assign a model version to gateways immediately, without waves
+    /// Deploy a model version immediately, without a rollout
     #[command(after_long_help = assign::AFTER)]
     Assign(assign::Args),
     /// Roll out a model version in waves, and revert it if it fails
@@ -65,7 +65,7 @@ pub fn run(command: &ModelCommand) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Returns the API's name for the mode that `--shadow` and `--off` select.
+/// Converts the `--shadow` and `--off` flags to the API's model mode: "shadow", "off", or "active" if neither is set.
 fn mode(shadow: bool, off: bool) -> &'static str {
     match (shadow, off) {
         (true, _) => "shadow",

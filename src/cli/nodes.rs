@@ -25,7 +25,8 @@ pub struct NodesArgs {
     /// Show only the gateways in this group (node.groups)
     #[arg(long)]
     group: Option<String>,
-    /// Forget the gateway's report signing key and trust the next one, for example after a disk replacement
+    /// Forget the public key that verifies the gateway's status reports and trust the next key it uses, for example
+    /// after a disk replacement
     #[arg(long, requires = "node")]
     reset_key: bool,
     /// Print one JSON object per line

@@ -11,7 +11,7 @@ use tidegate_pulsar::admin_error::{AdminError, ErrorClass};
 use tidegate_pulsar::provision::desired::ClusterEndpoint;
 use tidegate_pulsar::provision::{Progress, ProvisionError, ProvisionPlan, Step, provision};
 
-/// Maximum `--wait`. A larger value is probably in the wrong unit.
+/// Largest accepted value of `--wait` (one day). A larger value was probably given in the wrong unit.
 const WAIT_SECONDS_MAX: u64 = 86_400;
 
 pub const AFTER: &str = "\

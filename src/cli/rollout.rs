@@ -13,7 +13,7 @@ use super::cloud_client::{CloudArgs, document_label, encode, table};
 use super::text::text;
 use tidegate_common::event::Timestamp;
 
-/// Maximum number of failed gateways, and of pending gateways, that are listed by name.
+/// Maximum number of gateways that a rollout's description names in each of its two lists, failed and pending.
 const FAILURES_SHOWN: usize = 10;
 
 const AFTER: &str = "\
@@ -69,14 +69,15 @@ pub enum RolloutCommand {
     Promote(ActionArgs),
     /// Close a rollout, so that gateways that join later do not receive it
     Close(ActionArgs),
-    /// Raise assignment numbers above those that gateways have accepted, after the rollout log was lost
+    /// Fix gateways that reject new rollouts as outdated
     #[command(after_long_help = AFTER_RAISE)]
     RaiseNumbers(RaiseArgs),
 }
 
 #[derive(Args, Clone, Debug)]
 pub struct RaiseArgs {
-    /// Continue numbering above this number [default: the highest that any gateway reports]
+    /// Give future configuration and model updates serial numbers above this one [default: the highest that any gateway
+    /// reports]
     #[arg(long, value_name = "NUMBER")]
     to: Option<u64>,
     #[command(flatten)]

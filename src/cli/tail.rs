@@ -177,7 +177,8 @@ impl StreamFollower {
         }
     }
 
-    /// Ends the command, because the request is invalid or was denied, so a retry would fail too.
+    /// Builds the fatal error for a stream request that the cloud rejected as invalid or unauthorized. Reconnecting
+    /// would not help.
     fn rejected(&self, reason: &str) -> Disconnect {
         Disconnect::Fatal(CliError::usage(format!("cannot stream events from {}: {reason}", self.cloud)))
     }

@@ -19,8 +19,8 @@ use tidegate_common::sys::fields::FieldReader;
 /// streams are not audited, and only [`DedupCache`] detects their duplicates.
 pub const STREAMS_MAX: usize = 100_000;
 
-/// Maximum number of audited streams per gateway. Each new outbox starts a new stream, and a gateway that loses its
-/// disk at every start must not use up the slots of the others.
+/// Maximum number of event streams audited per gateway. Each new outbox starts a new stream, so a gateway that loses
+/// its disk at every start could otherwise crowd out the other gateways.
 const STREAMS_OF_NODE_MAX: usize = 1_000;
 
 /// Maximum number of sequence number ranges (about 60 bytes each) tracked for all streams of a lane, to bound memory.
@@ -36,8 +36,8 @@ const INTERVALS_FAIR: usize = 16;
 /// one of 32, with a margin.
 pub const STREAM_BYTES_MAX: usize = 256;
 
-/// Maximum number of partitions per lane whose order is checked. Pulsar sets no limit by default (0), and users
-/// typically have tens.
+/// Maximum number of Pulsar partitions per lane in which event order is checked. Pulsar does not limit partitions by
+/// default (0), and topics typically have a few dozen at most.
 const PARTITIONS_MAX: usize = 1024;
 
 /// Version of the audit's serialization format. Version 1, which lacks the gateways' reports of lost events, can still
@@ -66,7 +66,7 @@ pub struct EventArrival {
     pub is_redelivery: bool,
 }
 
-/// Audit counters of one stream.
+/// Counts of the delivered, lost, missing and duplicate events in one gateway's event stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
     /// Lowest sequence number received, ignoring old ranges that were discarded to save memory.
@@ -75,7 +75,7 @@ pub struct Summary {
     pub last: u64,
     /// Number of distinct sequence numbers received.
     pub delivered: u64,
-    /// Number of sequence numbers that the gateway is known to have assigned: delivered, lost or missing.
+    /// Number of events that the gateway is known to have accepted: the sum of delivered, lost and missing events.
     pub acknowledged: u64,
     /// Number of events that did not arrive and that the gateway reported as lost.
     pub lost: u64,
@@ -83,15 +83,16 @@ pub struct Summary {
     pub lost_reasons: Vec<(Box<str>, u64)>,
     /// Number of events that did not arrive and that no loss report explains.
     pub missing: u64,
-    /// The lowest ranges of missing sequence numbers, at most [`RANGES_MAX`].
+    /// The first [`RANGES_MAX`] ranges of sequence numbers whose events never arrived and were not reported as lost.
     pub missing_ranges: Vec<(u64, u64)>,
     /// Number of messages in the topic that duplicated an earlier one.
     pub duplicates_removed: u64,
     /// Number of new events that arrived after a higher sequence number of the same stream and partition.
     pub order_violations: u64,
-    /// Number of events stored without a duplicate check. See [`Intervals::floor`].
+    /// Number of events that were stored without a duplicate check, because their sequence numbers were too old to be
+    /// remembered (see [`Intervals::floor`]).
     pub unchecked: u64,
-    /// Time at which the broker accepted the first event, in Unix milliseconds. `last_ms` is that of the last event.
+    /// Time at which the broker accepted the stream's first event, in Unix milliseconds.
     pub first_ms: i64,
     pub last_ms: i64,
 }
@@ -111,7 +112,7 @@ pub struct LaneAudit {
     intervals: usize,
     /// Indices of the streams that changed since the last [`LaneAudit::take_changed`].
     changed: Vec<usize>,
-    /// Duplicate detection for streams beyond the audit's limits. Not part of snapshots.
+    /// Fallback duplicate detection for event streams that the audit has no room to track. It is not persisted.
     dedup_cache: DedupCache,
 }
 
@@ -133,8 +134,8 @@ struct StreamAudit {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the audit snapshot is corrupt or has an unsupported version (this Tidegate supports up to version \
-     {SNAPSHOT_VERSION})"
+    "the saved state of the delivery audit is corrupt or has an unsupported version (this Tidegate supports up to \
+     version {SNAPSHOT_VERSION})"
 )]
 pub struct SnapshotError;
 
@@ -157,7 +158,8 @@ impl LaneAudit {
         verdict
     }
 
-    /// Records a gateway's cumulative loss report for `stream`, and returns whether it adds new losses.
+    /// Records which events of `stream` its gateway has reported as lost so far. Returns `true` if the report adds new
+    /// losses.
     ///
     /// The total never decreases, because an older report can arrive after a newer one when reports are read again.
     pub fn report(&mut self, stream: &str, losses: Vec<Loss>, at_ms: i64) -> bool {
@@ -213,7 +215,7 @@ impl LaneAudit {
         })
     }
 
-    /// Combines serialized streams into one snapshot and appends it to `out`.
+    /// Builds an audit snapshot from the separately serialized states of its event streams, and appends it to `out`.
     pub fn join(parts: &[Vec<u8>], out: &mut Vec<u8>) {
         out.push(SNAPSHOT_VERSION);
         encode_varint(parts.len() as u64, out);

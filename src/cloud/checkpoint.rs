@@ -26,7 +26,7 @@ impl Checkpoint {
         self.audit.snapshot(out);
     }
 
-    /// Serializes the checkpoint without its streams, for sinks that store each stream separately.
+    /// Serializes the checkpoint without the per-stream audit state, for sinks that store that state separately.
     pub fn save_head(&self, out: &mut Vec<u8>) {
         out.push(SNAPSHOT_VERSION);
         out.extend_from_slice(&self.without_stream.to_le_bytes());

@@ -18,15 +18,16 @@ use super::lane_writer::Position;
 /// gap.
 #[derive(Clone, Copy, Debug)]
 pub struct ContiguityTracker {
-    /// The next expected entry, or `None` if unknown. All earlier entries have been accepted.
+    /// The Pulsar entry that should arrive next, or `None` if unknown. All earlier entries were received without a gap.
     next: Option<EntryId>,
-    /// The entry that was expected next when messages were last handed to the lane writer. A new consumer resumes from
-    /// here.
+    /// The first Pulsar entry that has not been passed on for storage. A new consumer resumes from here after a
+    /// reconnect.
     sent: Option<EntryId>,
 }
 
 impl ContiguityTracker {
-    /// Creates a tracker for a partition that is stored up to `through`. That entry may contain further messages.
+    /// Creates a tracker for a partition whose messages are stored up to `through`. It expects the same Pulsar entry
+    /// next, because a batch may be only partly stored.
     pub fn new(through: Option<Position>) -> Self {
         let next = through.map(|through| through.entry);
         Self { next, sent: next }
@@ -37,8 +38,8 @@ impl ContiguityTracker {
         self.next = self.sent;
     }
 
-    /// Returns `false` if the broker may have skipped entries before the message at `at`. Otherwise advances the
-    /// expected position once the message's entry is complete.
+    /// Returns `false` if the broker may have skipped Pulsar entries before the message at `at`. Otherwise, if the
+    /// message is the last of its entry, starts expecting the following entry.
     pub fn accepts(&mut self, at: Position, ends_entry: bool) -> bool {
         let Some(next) = self.next.filter(|next| at.entry <= *next) else { return false };
         if ends_entry && at.entry == next {
@@ -47,7 +48,8 @@ impl ContiguityTracker {
         true
     }
 
-    /// Records that all accepted entries have been sent to the lane writer.
+    /// Records that all Pulsar entries received so far have been passed on for storage, so a new consumer can resume
+    /// after them.
     pub fn mark_sent(&mut self) {
         self.sent = self.next;
     }
@@ -65,7 +67,7 @@ impl ContiguityTracker {
         })
     }
 
-    /// Advances to `entry`. The caller guarantees that all earlier entries are stored.
+    /// Makes `entry` the next expected Pulsar entry. The caller guarantees that all earlier entries are stored.
     pub fn resume_at(&mut self, entry: EntryId) {
         self.next = self.next.max(Some(entry));
     }

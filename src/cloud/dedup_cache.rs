@@ -11,8 +11,8 @@ use super::intervals::{Intervals, Outcome};
 /// most about 30 MB.
 const STREAMS_MAX: usize = 10_000;
 
-/// Number of distinct events after which a stream moves to the protected segment of the LRU cache. A gateway reaches
-/// this in minutes, while evicting all protected streams takes a million events.
+/// Number of distinct events after which a stream moves to the protected segment of the LRU cache. Real gateways get
+/// there in minutes. An attacker would need a million events to evict all protected streams.
 const PROTECTED_FROM: u64 = 100;
 
 /// Maximum number of sequence number ranges remembered per stream for duplicate detection. Two or three are typical.

@@ -17,14 +17,15 @@ use tidegate_pulsar::credentials::Credentials;
 pub enum GapError {
     #[error(transparent)]
     Topic(#[from] TopicError),
-    #[error("topic {topic} ends before entry {}:{}, although the consumer received that entry from it", to.ledger, to.entry)]
+    #[error("cannot read topic {topic} up to entry {}:{}: the broker reports that the topic ends earlier, although it \
+         has already delivered that entry", to.ledger, to.entry)]
     TopicTooShort { topic: String, to: EntryId },
 }
 
-/// Returns the newest entry of `topic`, or `None` if the topic is empty. If the broker cannot name that entry, returns
-/// any entry that shows whether the topic extends to `next`.
+/// Returns the ID of the newest Pulsar entry in `topic`, or `None` if the topic is empty.
 ///
-/// Uses a separate connection, because on the consumer's connection the response would queue behind entries.
+/// If the broker does not report that ID, returns any entry that shows whether the topic extends to `next`. Uses a
+/// separate connection, because on the consumer's connection the response would queue behind entries.
 pub async fn newest(pulsar: &cloud::Pulsar, topic: &str, next: EntryId) -> Result<Option<EntryId>, GapError> {
     let cluster = Cluster::of(pulsar)?;
     let mut place = wire::newest(&cluster, topic).await?;
@@ -47,7 +48,7 @@ pub struct GapReader {
 }
 
 impl GapReader {
-    /// Opens a reader for the entries before `to` that are not stored yet.
+    /// Opens a reader for the Pulsar entries before `to` that the broker skipped and that are not stored yet.
     ///
     /// Entries before `next` are stored here, and acknowledged entries were stored by another process. If the
     /// acknowledged position is unavailable, the latter are read too, because duplicates are better than loss.

@@ -130,7 +130,7 @@ impl Intervals {
         last - first + 1 - there
     }
 
-    /// Counts the numbers that were never inserted in the low range that was discarded to save memory.
+    /// Returns how many numbers were missing from the lowest intervals, which have since been discarded to save memory.
     pub fn absent_below_floor(&self) -> u64 {
         let above: u64 = self.iter().map(|(start, end)| end - start + 1).sum();
         self.floor.saturating_sub(self.count.saturating_sub(above))

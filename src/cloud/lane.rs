@@ -24,8 +24,8 @@ use tidegate_common::sys::{random, tasks};
 use tidegate_config::cloud::Sink;
 use tidegate_pulsar::wire::LinkError;
 
-/// Capacity of the channel from the consumers to the lane writer, in chunks. Keeps the writer busy with about 10 MB of
-/// memory.
+/// Capacity of the channel from the Pulsar consumers to the task that writes to the sink, in chunks of messages. A full
+/// channel holds about 10 MB, enough to keep the writer busy.
 pub const CHUNKS: usize = 8;
 
 /// Interval between queries of the topic's partition count, which can grow.
@@ -35,14 +35,15 @@ const PARTITION_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// the lock.
 const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Time without any connected partition after which a process releases the lane, because another process may be able to
-/// reach Pulsar.
+/// Time without a Pulsar connection after which this process stops storing a lane, so that a standby process that can
+/// reach Pulsar may take over.
 const DISCONNECTED_MAX: Duration = Duration::from_secs(30);
 
-/// Pause after releasing a lane, so that another process can take it. Longer than [`TAKEOVER_POLL_INTERVAL`].
+/// Time to wait after releasing a lane's lock, so that a standby process can acquire it. Must be longer than
+/// [`TAKEOVER_POLL_INTERVAL`].
 const RELEASE_PAUSE: Duration = Duration::from_secs(3);
 
-/// Run time after which a lane writer counts as stable, and its next failure resets the backoff.
+/// Time that the task writing to a sink must run without failure for its restart backoff to be reset.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 pub struct LaneSetup {
@@ -62,7 +63,7 @@ enum LaneError {
     Opening(SinkError),
     #[error(transparent)]
     Storing(SinkError),
-    #[error("the lane writer stopped unexpectedly; see the log for the cause")]
+    #[error("the thread that writes events to the sink stopped unexpectedly; see the log for the cause")]
     Panicked,
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),
@@ -70,13 +71,13 @@ enum LaneError {
 
 /// The reason why the lane's writer and Pulsar consumers stopped without an error.
 enum LaneExit {
-    /// The process is stopping, or another process stores the lane.
+    /// The process is shutting down, or another process is already writing this lane's events to the sink.
     Finished,
-    /// This process released the lane because it cannot reach Pulsar.
+    /// This process cannot reach Pulsar, so it released its lock to let a standby process take over.
     Released,
 }
 
-/// Runs the lane until the process ends.
+/// Consumes a lane's Pulsar topic and writes its events to the sink until shutdown, restarting after failures.
 pub async fn run(setup: LaneSetup) -> Result<(), std::convert::Infallible> {
     let (mut backoff, mut overtaken) = (Backoff::default(), None::<Instant>);
     let stopping = setup.consume.stopping.clone();
@@ -112,7 +113,7 @@ pub async fn run(setup: LaneSetup) -> Result<(), std::convert::Infallible> {
     Ok(())
 }
 
-/// Returns the component name under which failures to open the sink appear in the status.
+/// Returns the label for a failure to open the sink in the status output, such as "files, opening".
 fn opening(sink: &Sink) -> String {
     format!("{}, opening", sink.name())
 }
@@ -178,7 +179,8 @@ fn finished(result: Result<Result<(), LaneError>, oneshot::error::RecvError>) ->
     result.unwrap_or(Err(LaneError::Panicked))
 }
 
-/// Returns a closure that opens the lane writer. The closure yields `None` if another process stores the lane.
+/// Returns a closure that opens the sink and creates the lane's writer. The closure returns `None` if another process
+/// is already writing this lane to the sink.
 fn open_writer(
     setup: &LaneSetup,
     runtime: &Handle,

@@ -17,7 +17,7 @@ pub struct LaneMonitor {
     name: Arc<str>,
     sink: Arc<str>,
     clock: Clock,
-    /// Notified when a gateway reports losses.
+    /// Wakes the task that writes to the sink when a gateway reports that it has lost events.
     losses_reported: Arc<Notify>,
     inner: Arc<Mutex<Inner>>,
 }
@@ -31,12 +31,13 @@ struct Inner {
     last_problem: Option<Problem>,
     /// Whether the checkpoint has been loaded from the sink.
     is_read: bool,
-    /// Whether another process stores the lane.
+    /// Whether this process is on standby because another process is writing the lane's events to the sink.
     is_standby: bool,
     streams: BTreeMap<Box<str>, Summary>,
-    /// Loss reports from gateways that the lane writer has not yet added to its checkpoint.
+    /// Gateways' reports of lost events, by stream name, that are waiting to be added to the sink's checkpoint.
     reported: BTreeMap<Box<str>, Vec<Loss>>,
-    /// Loss reports that are in the lane writer's checkpoint but not committed yet.
+    /// Gateways' reports of lost events that were added to the checkpoint but are not committed yet. They are kept in
+    /// case the commit fails.
     uncommitted: BTreeMap<Box<str>, Vec<Loss>>,
     without_stream: u64,
     missing: u64,
@@ -58,7 +59,8 @@ pub struct LaneStatus {
     pub sink: String,
     /// Whether the lane has no blocking problem, and is either fully connected or on standby.
     pub ready: bool,
-    /// Whether another process stores the lane. This process takes over when the other one exits.
+    /// Whether another cloud process is writing the lane's events to the sink. This process takes over when the other
+    /// one exits.
     pub standby: bool,
     /// Number of partitions of the lane's topic, or `None` until it is known.
     pub partitions: Option<u32>,
@@ -132,7 +134,7 @@ impl LaneMonitor {
                 lane = &*self.name,
                 sink = &*self.sink,
                 part,
-                "the lane has recovered from an earlier error"
+                "writing this lane's events to the sink has recovered from an earlier error"
             );
         }
     }
@@ -151,7 +153,7 @@ impl LaneMonitor {
         self.losses_reported.notified().await;
     }
 
-    /// Moves the queued loss reports into `audit`, and returns whether any of them added new losses.
+    /// Adds the gateways' queued reports of lost events to `audit`. Returns `true` if any report contained new losses.
     pub fn apply_loss_reports(&self, audit: &mut LaneAudit) -> bool {
         let (mut reported, now) = (std::mem::take(&mut self.lock().reported), self.clock.unix_ms());
         reported.retain(|stream, losses| audit.report(stream, losses.clone(), now));
@@ -160,14 +162,14 @@ impl LaneMonitor {
         has_new_losses
     }
 
-    /// Discards the gateways' reports of lost events that were kept for a retry. Call this once the checkpoint that
+    /// Drops the reports of lost events that were kept in case the commit failed. Call this once the checkpoint that
     /// includes them is committed.
     pub fn committed(&self) {
         self.lock().uncommitted.clear();
     }
 
-    /// Requeues the loss reports that were applied but not committed, when a lane writer restarts from the last commit.
-    /// Gateways repeat their reports only once an hour.
+    /// Requeues uncommitted reports of lost events when the writer restarts after a failure. Otherwise they would be
+    /// missing for up to an hour, until the gateways repeat them.
     pub fn requeue_uncommitted(&self) {
         let mut inner = self.lock();
         for (stream, losses) in std::mem::take(&mut inner.uncommitted) {
@@ -178,7 +180,8 @@ impl LaneMonitor {
         }
     }
 
-    /// Updates the summaries of committed streams, and returns the lane's total number of missing events.
+    /// Updates the audit counters that the API serves after a commit, and returns the lane's total number of missing
+    /// events.
     pub fn update_streams<'a>(&self, changed: impl Iterator<Item = (&'a str, Summary)>, without_stream: u64) -> u64 {
         let mut inner = self.lock();
         inner.is_read = true;
@@ -211,10 +214,11 @@ impl LaneMonitor {
             (false, true) => tracing::info!(
                 lane,
                 sink,
-                "another process is writing this lane to the sink; this \
-                 process is on standby"
+                "another process is writing this lane's events to the sink; this process is on standby"
             ),
-            (true, false) => tracing::info!(lane, sink, "this process has taken over writing this lane to the sink"),
+            (true, false) => {
+                tracing::info!(lane, sink, "this process has taken over writing this lane's events to the sink")
+            }
             _ => {}
         }
     }
@@ -233,7 +237,8 @@ impl LaneMonitor {
         Some(problem.map_or_else(|| "the sink is still being opened".to_owned(), |(_, problem)| problem.text.clone()))
     }
 
-    /// Returns the streams whose names pass `filter`, and the number of events without a stream.
+    /// Returns the audit counters of each event stream whose name passes `filter`, and the number of events that
+    /// carried no stream name.
     pub fn audit(&self, filter: impl Fn(&str) -> bool) -> (Vec<(Box<str>, Summary)>, u64) {
         let inner = self.lock();
         let streams = inner.streams.iter().filter(|(name, _)| filter(name));

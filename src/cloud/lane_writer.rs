@@ -30,8 +30,8 @@ use tidegate_common::sys::watchdog::WatchedWork;
 /// after a crash.
 const COMMIT_BYTES: u64 = 16 << 20;
 
-/// Maximum number of bytes that the writer buffers for the next commit while one is in progress. Small batches would
-/// leave the database waiting for its disk.
+/// Maximum number of bytes buffered for the next commit while the current one is in progress. It is large because each
+/// commit costs the database a disk sync.
 const BUSY_BYTES: u64 = 2 << 20;
 
 /// Interval at which an idle writer checks that its sink is reachable and that it still owns the lane.
@@ -83,7 +83,7 @@ pub struct LaneWriter {
     dirty_since: Option<Instant>,
     /// The commit in progress, if any.
     pending_commit: Option<PendingCommit>,
-    /// Spans of the traced events since the last commit, with their sequence numbers.
+    /// Tracing spans of the sampled events since the last commit, with each event's sequence number.
     spans: Vec<(Option<u64>, Span)>,
     monitor: LaneMonitor,
     metrics: LaneMetrics,
@@ -92,8 +92,8 @@ pub struct LaneWriter {
 
 #[derive(Debug, Default)]
 struct Partition {
-    /// The last Pulsar entry whose messages were all processed since the previous commit. The next commit acknowledges
-    /// it. `entries` counts such entries.
+    /// The newest fully processed Pulsar entry since the previous commit, which is acknowledged after the next commit.
+    /// `entries` counts the entries processed in that time.
     complete: Option<EntryId>,
     entries: u64,
     acks: Option<Acks>,
@@ -191,7 +191,8 @@ impl LaneWriter {
         }
     }
 
-    /// Waits for the next input. Chunks that arrive during a commit go into the following one.
+    /// Waits for the writer's next input, such as a chunk of messages. Messages that arrive during a commit become part
+    /// of the next commit.
     fn next(&mut self, chunks: &mut mpsc::Receiver<MessageChunk>, runtime: &Handle) -> Result<WriterInput, SinkError> {
         match chunks.try_recv() {
             Ok(chunk) => return Ok(WriterInput::Chunk(chunk)),
@@ -366,7 +367,8 @@ impl LaneWriter {
         Ok(())
     }
 
-    /// Publishes a durable commit: releases the acknowledgments and updates the status and metrics.
+    /// Finishes a commit that is now durable: lets the consumers acknowledge its messages to Pulsar, and updates the
+    /// status and metrics.
     fn publish_commit(&self, begun: PendingCommit, committed: CommitStats) {
         self.monitor.committed();
         let streams = begun.streams.iter().map(|(name, summary)| (&**name, summary.clone()));

@@ -9,7 +9,7 @@ use super::intervals::Intervals;
 /// Maximum number of loss ranges kept per stream. Gateways report fewer than this.
 pub const LOSSES_MAX: usize = 64;
 
-/// Maximum length of a loss reason, in bytes.
+/// Maximum length, in bytes, of the reason code that a gateway gives for lost events.
 pub const REASON_BYTES_MAX: usize = 32;
 
 /// A range of sequence numbers in which a gateway has lost events.
@@ -20,7 +20,7 @@ pub struct Loss {
     pub last: u64,
     /// Number of lost events, which can be less than the length of the range.
     pub events: u64,
-    /// The gateway's reason code.
+    /// Short code with which the gateway explains why the events were lost.
     pub reason: Box<str>,
 }
 
@@ -34,7 +34,7 @@ struct Region {
 /// The result of reconciling a stream's reported losses with its received events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reconciliation {
-    /// Number of sequence numbers that the gateway is known to have assigned.
+    /// Number of events that the gateway is known to have accepted, whether or not they arrived.
     pub acknowledged: u64,
     /// Number of events that did not arrive and were reported as lost.
     pub lost: u64,
@@ -42,11 +42,13 @@ pub struct Reconciliation {
     pub reasons: Vec<(Box<str>, u64)>,
     /// Number of events that did not arrive and that no loss report explains.
     pub missing: u64,
-    /// The lowest ranges of missing sequence numbers.
+    /// The first few gaps in the received sequence numbers, as inclusive `(first, last)` pairs. Gaps that the gateway
+    /// reported as lost are left out.
     pub missing_ranges: Vec<(u64, u64)>,
 }
 
-/// Returns up to [`LOSSES_MAX`] valid losses, sorted by first sequence number.
+/// Sorts a gateway's reported ranges of lost events by sequence number. Drops malformed ranges and any beyond
+/// [`LOSSES_MAX`].
 pub fn sorted(losses: impl IntoIterator<Item = Loss>) -> Vec<Loss> {
     let is_sound = |loss: &Loss| {
         0 < loss.first && loss.first <= loss.last && loss.last < u64::MAX && loss.reason.len() <= REASON_BYTES_MAX
@@ -56,7 +58,8 @@ pub fn sorted(losses: impl IntoIterator<Item = Loss>) -> Vec<Loss> {
     losses
 }
 
-/// Reconciles the sorted `losses` with the sequence numbers in `seen`. Lists at most `ranges_max` gaps.
+/// Compares the received sequence numbers (`seen`) with the gateway's reported `losses`, which must be sorted, to find
+/// events that are missing without explanation. Lists at most `ranges_max` gaps.
 pub fn reconcile(seen: &Intervals, losses: &[Loss], ranges_max: usize) -> Reconciliation {
     let regions = regions(losses);
     // Events lost after the last received one were also acknowledged to their senders.
@@ -113,8 +116,8 @@ fn without((first, last): (u64, u64), ranges: &[(u64, u64)]) -> Vec<(u64, u64)> 
     parts
 }
 
-/// Distributes `lost` among the reported reasons. The reports can add up to more, because some reported events arrived
-/// anyway.
+/// Breaks down the total of `lost` events by the reasons that the gateway reported. The reported counts are capped at
+/// that total, because some events reported as lost arrive anyway.
 fn reasons(losses: &[Loss], lost: u64) -> Vec<(Box<str>, u64)> {
     let mut reasons: Vec<(Box<str>, u64)> = Vec::new();
     for loss in losses {

@@ -12,7 +12,7 @@ use prometheus_client::metrics::histogram::Histogram;
 
 use super::lane_monitor::LaneMonitor;
 
-/// Bucket bounds of the commit histogram in seconds, from an SSD sync to a stalled disk.
+/// Histogram bucket bounds for the duration of a commit, in seconds. They range from a fast SSD sync to a stalled disk.
 const COMMIT_SECONDS: [f64; 10] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 10.0];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -33,14 +33,15 @@ tidegate_common::metrics! {
         pub received: Counter = "cloud_received", "Messages received from Pulsar, including duplicates";
         pub stored: Counter = "cloud_stored", "Events committed to the sink";
         pub duplicates: Counter = "cloud_duplicates", "Messages removed as duplicates of an earlier message";
-        /// Pulsar redelivers unacknowledged messages after a reconnect or a restart.
+        /// Counts messages that were already stored when Pulsar redelivered them, which happens after a reconnect or a
+        /// restart.
         pub redelivered: Counter = "cloud_redelivered", "Messages removed because Pulsar redelivered them";
         /// Counts events that could not be deduplicated, because they come from a producer other than Tidegate or
         /// exceed a size limit of the audit.
         pub unchecked: Counter = "cloud_unchecked",
             "Events stored without a reliable duplicate check";
         pub undecodable: Counter = "cloud_undecodable", "Messages skipped because they could not be decoded";
-        /// A Pulsar entry is one message or one batch of messages.
+        /// Counts the Pulsar entries acknowledged after a commit. An entry is one message or one batch of messages.
         pub acknowledged: Counter = "cloud_acknowledged_entries", "Entries acknowledged to Pulsar";
         pub commit_seconds: Histogram = "cloud_commit_seconds", "Duration of a commit to the sink", Histogram::new(COMMIT_SECONDS);
         pub files: Counter = "cloud_files", "Files completed";
@@ -54,7 +55,7 @@ tidegate_common::metrics! {
     }
 }
 
-/// Exports which lanes this process stores, computed at scrape time.
+/// Prometheus collector that reports, for each lane, whether this process is writing its events or is on standby.
 #[derive(Debug)]
 pub struct StoringCollector(pub Arc<[LaneMonitor]>);
 

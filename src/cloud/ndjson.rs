@@ -99,8 +99,8 @@ impl<'a> Attributes<'a> {
         content(self.content_type, &payload.data)
     }
 
-    /// Appends the attributes that have no table column as a JSON object. Appends nothing if they all have default
-    /// values.
+    /// Appends a JSON object with the event attributes that have no database column of their own. Appends nothing if
+    /// they all have default values.
     pub fn write_extra(&self, out: &mut Vec<u8>, payload: &Payload) {
         let start = out.len();
         if self.late {
@@ -115,7 +115,6 @@ impl<'a> Attributes<'a> {
         }
     }
 
-    /// Appends the optional fields that the event has.
     fn write_optional(&self, out: &mut Vec<u8>, content_type: Option<&str>, payload: &Payload, is_ours: bool) {
         for (name, value) in [("datacontenttype", content_type), ("dataschema", self.dataschema)] {
             if value.is_some() {
@@ -168,8 +167,8 @@ fn broker_time(payload: &Payload) -> Timestamp {
     Timestamp::from_unix_ms(i64::try_from(ms).unwrap_or(i64::MAX))
 }
 
-/// Writes extension attributes and foreign properties as two nested objects, so that an extension named `node` or `seq`
-/// cannot shadow our fields.
+/// Writes CloudEvents extensions and other Pulsar message properties as two nested JSON objects, so that one named
+/// `node` or `seq` cannot collide with a top-level field.
 ///
 /// `is_ours` marks an event from a gateway, which already carries its trace context as an extension.
 fn write_extensions(out: &mut Vec<u8>, payload: &Payload, is_ours: bool) {

@@ -35,15 +35,17 @@ use tidegate_common::sys::backoff::Backoff;
 use tidegate_common::sys::random;
 use tidegate_config::cloud;
 
-/// Number of messages that the broker may prefetch per partition. This is two gateway batches, so one can arrive while
-/// the other is unpacked.
+/// Number of messages that the consumer prefetches per partition (Pulsar flow permits). It covers two gateway batches,
+/// so one can arrive while the other is unpacked.
 const PERMITS: u32 = 2000;
 
-/// Approximate maximum size of a chunk for the lane writer, in messages and in bytes. An entry is never split.
+/// Approximate maximum number of messages that a consumer passes to the sink's writer in one chunk. [`CHUNK_BYTES`]
+/// limits the size. A Pulsar entry is never split.
 const CHUNK_MESSAGES: usize = 500;
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Idle time after which a consumer requests redelivery, in case the broker skipped the last entries.
+/// Idle time after which a consumer asks Pulsar for redelivery, in case the broker skipped the newest messages without
+/// delivering them.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time limit for the broker to confirm that a consumer is closed.
@@ -55,8 +57,8 @@ const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Whether a lane is consumed for storage or only for the live stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// Consumes events for storage, from the subscription's position. The value is the Pulsar consumer priority level,
-    /// and the process with the lowest gets the lane.
+    /// Consumes events to store them, starting at the subscription's position. Holds the Pulsar consumer priority
+    /// level; the process with the lowest becomes the active consumer.
     Store(i32),
     /// Feeds the live stream with new events, using a non-durable subscription.
     LiveStream,
@@ -92,8 +94,8 @@ enum ConsumeError {
     Gap(#[from] GapError),
     #[error("the subscription to {topic} was interrupted: {reason}")]
     Broken { topic: String, reason: String },
-    /// The lane writer reports its own failure, so consumers exit without logging it.
-    #[error("the lane writer has failed")]
+    /// The task that writes to the sink has failed. It logs the cause itself, so consumers exit silently.
+    #[error("the thread that writes events to the sink has failed")]
     WriterFailed,
 }
 
@@ -140,9 +142,9 @@ struct PartitionConsumer {
     /// shutdown so that it closes when the writer is done.
     acks: Option<Acks>,
     stored: watch::Receiver<Option<EntryId>>,
-    /// `None` if skipped entries do not matter, as for the live stream.
+    /// Detects Pulsar entries that the broker skipped. `None` for the live stream, where gaps do not matter.
     contiguity: Option<ContiguityTracker>,
-    /// Whether the next chunk must tell the lane writer that the topic was replaced.
+    /// Whether the Pulsar topic was recreated and the writer has not been told yet that its stored position is invalid.
     topic_replaced: bool,
     /// Throttles the log lines about unreadable entries, whose number is unbounded.
     unreadable: LogThrottle,
@@ -294,7 +296,8 @@ impl PartitionConsumer {
         }
     }
 
-    /// Reads the skipped entries before `ahead` and sends them to the lane writer, followed by `ahead` itself.
+    /// Fetches the Pulsar entries that the broker skipped before delivering `ahead`, and passes them on for storage,
+    /// followed by `ahead`.
     async fn close_gap(&mut self, ahead: RawEntry, consumer: &mut Consumer) -> Result<(), ConsumeError> {
         let Some(mut tracker) = self.contiguity else { return Ok(()) };
         let (to, payload) = ahead;
@@ -326,8 +329,8 @@ impl PartitionConsumer {
         self.send(gathered, consumer).await
     }
 
-    /// Collects `first` and further entries that are ready. Stops at the first entry that is not contiguous, and
-    /// returns that entry separately.
+    /// Builds a chunk from `first` and any further Pulsar entries that have already arrived. Stops at a possible gap,
+    /// and returns the entry after the gap separately.
     fn gather(&mut self, first: RawEntry, consumer: &mut Consumer) -> (ChunkBuilder, Option<RawEntry>) {
         let (mut gathered, mut next) = (ChunkBuilder::default(), Some(first));
         while let Some((entry, payload)) = next {
@@ -378,7 +381,10 @@ impl PartitionConsumer {
             }
         });
         if acknowledged.await.is_err() {
-            tracing::warn!(topic = self.topic, "the final commit timed out; Pulsar will redeliver its events");
+            tracing::warn!(
+                topic = self.topic,
+                "timed out writing the last events to the sink during shutdown; Pulsar will redeliver them"
+            );
         }
         if timeout(CLOSE_TIMEOUT, consumer.close()).await.is_err() {
             tracing::info!(topic = self.topic, "timed out waiting for the broker to close the consumer");

@@ -55,8 +55,8 @@ async fn run_cloud(config: CloudConfig, listener: BoundListener) -> Result<(), A
     exit_result(&[&tasks], in_time)
 }
 
-/// Returns the span collector settings. A cloud process has no name, so host and API `port` identify it, as they do in
-/// Prometheus.
+/// Returns the settings for exporting traces. A cloud process has no configured name, so its host and API `port`
+/// identify it, as in Prometheus.
 fn collector(config: &CloudConfig, port: u16) -> Collector {
     let Trace { otlp, token_file, ca_file } = config.trace.clone();
     let instance = format!("{}:{port}", machine::name().unwrap_or_default());

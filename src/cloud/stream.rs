@@ -37,8 +37,8 @@ pub mod socket;
 /// Maximum size of a streamed event, in bytes. Larger events are sent without their data.
 pub const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// Number of times a subscriber may fall out of the ring buffer, without catching up in between, before it is
-/// disconnected.
+/// Number of times in a row that a slow subscriber may miss events, because the ring buffer overwrote them, before it
+/// is disconnected.
 const LAGS_MAX: u32 = 16;
 
 /// Maximum number of events sent to a subscriber in one write.
@@ -60,8 +60,8 @@ const WOKEN_MAX: usize = 32;
 /// Maximum number of SSE subscribers. Each needs over ten times the memory of a WebSocket subscriber.
 const SSE_SUBSCRIBERS_MAX: usize = 10_000;
 
-/// Minimum time for which events stay buffered after the last subscriber leaves, so that it can resume. The maximum is
-/// twice this.
+/// Minimum time that events stay buffered after the last subscriber disconnects, so that it can reconnect and resume.
+/// The buffer is cleared within twice this time.
 const IDLE_RETENTION: Duration = Duration::from_secs(60);
 
 /// File descriptors reserved for uses other than subscribers: files, Pulsar connections and API requests.
@@ -98,7 +98,7 @@ struct Inner {
     groups: Box<[Notify]>,
     joined: AtomicUsize,
     permits: Arc<Semaphore>,
-    /// Additional limit that applies to SSE subscribers.
+    /// Limits the number of Server-Sent Events subscribers, which need much more memory than WebSocket subscribers.
     sse_permits: Arc<Semaphore>,
     listeners_max: usize,
     metrics: StreamMetrics,
@@ -221,8 +221,8 @@ impl LiveStream {
         }
     }
 
-    /// Clears the ring buffer if there has been no subscriber since the previous call. Takes and returns the running
-    /// count of subscriptions.
+    /// Clears the ring buffer if there has been no subscriber since the previous call. Returns the total number of
+    /// subscriptions so far, to pass as `joined` next time.
     fn clear_if_idle(&self, joined: usize) -> usize {
         let mut ring = self.ring_mut();
         let now = self.0.joined.load(Ordering::Relaxed);

@@ -3,8 +3,10 @@
 use tidegate_pulsar::wire::entry::Limits;
 use tidegate_pulsar::wire::{EntryError, Payload};
 
-/// Limits on one unpacked entry. Brokers accept entries of 5 MB, possibly compressed. `messages` is the largest value
-/// of `uplink.batch_events`; each message takes half a kilobyte besides its data.
+/// Limits on the size of a Pulsar batch after decompression, to bound memory. Brokers accept entries of 5 MB, which may
+/// be compressed.
+///
+/// `messages` is the largest value of `uplink.batch_events`; each message takes half a kilobyte besides its data.
 const LIMITS: Limits = Limits { bytes: 64 << 20, messages: 100_000, metadata_bytes: 16 << 20 };
 
 /// Unpacks an entry. Encrypted messages and chunks of larger messages are returned unchanged, because only a matching consumer

@@ -80,7 +80,8 @@ impl BoundListener {
         self.local
     }
 
-    /// Accepts connections until `stopping` is canceled, and passes each one to `connection` together with its permit.
+    /// Accepts connections until `stopping` is canceled. Passes each one to the `connection` callback, with a permit
+    /// that counts it toward `limit`.
     pub async fn accept(
         self,
         limit: Arc<ConnectionLimit>,
@@ -190,8 +191,8 @@ pub fn connections_max(key: &str, wanted: usize, others: usize) -> usize {
     possible
 }
 
-/// Returns one listener's proportional share of `limit` file descriptors, given that it needs `wanted` of `all`
-/// connections.
+/// Returns how many connections one listener may accept. If the file descriptor `limit` is too low for `all`
+/// connections, `wanted` is scaled down proportionally.
 fn share(limit: u64, wanted: usize, all: u64) -> usize {
     if limit >= all + FILES_RESERVED {
         return wanted;

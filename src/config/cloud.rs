@@ -55,8 +55,8 @@ section! {
         tenant: String = "tidegate".into(), key(PULSAR_NAME);
         /// Names of the Pulsar clusters that the tenant may use. Its topics exist in all of them.
         clusters: Vec<String> = vec!["standalone".into()], key(List(PULSAR_NAME, 16));
-        /// Name of the Pulsar subscription that all cloud processes share. A sink not named "files" appends `-` and its
-        /// name.
+        /// Base name of the Pulsar subscriptions. Each sink subscribes as `<subscription>-<sink name>`, except that the
+        /// default sink "files" uses the base name alone. All cloud processes share these subscriptions.
         subscription: String = "tidegate-cloud".into(), key(PULSAR_NAME);
         /// Authentication token for Pulsar. Prefer `token_file`, which keeps the secret out of this file.
         token: Option<Secret> = None, key(Optional(SecretText)).example("\"…\"");
@@ -93,8 +93,8 @@ section! {
         listen: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 8900)), key(Address);
         /// Maximum number of concurrent subscribers to the live event stream. A low open file limit reduces it.
         max_listeners: usize = 100_000, key(Count(1, 1_000_000));
-        /// Whether read-only requests are allowed without credentials. If `false`, they need a viewer's token from
-        /// `control.operators_file`, just as changes need an operator's.
+        /// Whether read-only API requests are allowed without credentials. If `false`, they need a token from
+        /// `control.operators_file` with at least the viewer role.
         anonymous_view: bool = true, key(Flag);
         /// Maximum number of API requests per second from one client address. 0 means no limit.
         max_requests: u32 = 1000, key(Count(0, 1_000_000));
@@ -223,8 +223,8 @@ section! {
 const FILES: &str = "files";
 
 section! {
-    /// `[control]`: pushing configuration to gateways. A process without `controller_key` shows the state of the fleet
-    /// and accepts operator requests, but leaves sending assignments to the processes that have the key.
+    /// `[control]`: settings for pushing configuration to gateways. Only a process that has `controller_key` sends
+    /// configuration. The others still show the state of the fleet and accept operator requests.
     "control" => Control {
         /// File with the private key that signs assignments, which tell each gateway what to run. Create it with
         /// `tidegate keys signing FILE --role controller`, and add the public key to `downlink.controller_keys` on the
@@ -233,7 +233,8 @@ section! {
         /// Public keys that may sign configuration documents. Documents signed with any other key are rejected. Use the
         /// same keys as in `downlink.artifact_keys` on the gateways.
         artifact_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// Public keys that may sign keyrings. Use the same keys as in `downlink.root_keys` on the gateways.
+        /// Public keys that may sign a keyring, the list of trusted and revoked signing keys. Use the same keys as in
+        /// `downlink.root_keys` on the gateways.
         root_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
         /// IDs of signing keys that are no longer trusted.
         revoked: Vec<String> = Vec::new(), key(List(RevokedId, 256)).example("[\"0123456789abcdef\"]");
@@ -246,8 +247,8 @@ section! {
         /// user can read. The `tidegate` CLI on this machine uses it automatically, and the operator's name is recorded
         /// as unverified.
         operators_file: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/operators.toml\"");
-        /// How long a gateway counts as online after its last report. If twice the report interval that the gateway
-        /// announced is longer, that applies.
+        /// How long a gateway counts as online after its last status report. This is extended to twice the gateway's
+        /// announced report interval if that is longer.
         present_for: Duration = Duration::from_secs(180), key(Time(Duration::from_secs(1), DAY));
         /// How long a rollout waits for an offline gateway before continuing without it, measured from the gateway's
         /// last report. This applies to a gateway that was already offline when its wave started, and it rejoins the
@@ -266,8 +267,8 @@ section! {
         dir: PathBuf = "./tidegate-models".into(), key(FilePath);
         /// Maximum size of a model file. Larger models are rejected.
         max_bytes: u64 = GIB, key(Size(1, GIB));
-        /// URL prefixes from which a model update may be downloaded, each ending with a slash. If the list is empty,
-        /// every update must contain the model itself.
+        /// Allowed URL prefixes for downloading model files, each ending with a slash. If the list is empty, downloads
+        /// are disabled and every update must contain the model file.
         sources: Vec<String> = Vec::new(),
             key(List(SourceUrl, 64)).example("[\"https://models.example/anomaly/\", \"file:///srv/models/\"]");
         /// PEM file with the CA certificates used to verify the servers in `sources`. If not set, the public CAs are

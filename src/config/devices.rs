@@ -47,8 +47,8 @@ section! {
         topic_alias_max: u16 = 16, key(Count(0, 65_535));
         /// Maximum time for which a session is kept after its client disconnects.
         session_expiry_max: Duration = Duration::from_secs(7 * 86_400), key(Time(Duration::ZERO, DAY * 3650));
-        /// Maximum number of sessions, connected or not. At the limit, the identity with the most sessions loses the
-        /// one that has been offline longest.
+        /// Maximum number of MQTT sessions, connected or not. At the limit, the broker picks the device with the most
+        /// sessions and removes its longest-disconnected session.
         max_sessions: usize = 20_480, key(Count(1, 1_000_000));
         /// Maximum number of messages queued for one session.
         max_queued: usize = 1000, key(Count(1, 65_535));
@@ -87,12 +87,13 @@ pub const CONNECTION_BYTES: u64 = 8 * KIB;
 /// filters and a small will message.
 pub const SESSION_BYTES: u64 = KIB;
 
-/// Upper bound for `mqtt.max_state_bytes`, which keeps a session within the journal's 32 MiB record limit. One session
-/// can use three quarters of the budget, a third of that as filter text.
+/// Upper bound for `mqtt.max_state_bytes`, chosen so that one MQTT session always fits into a 32 MiB record on disk. A
+/// session can use three quarters of the limit, and a third of that can be topic filter text.
 const STATE_BYTES_MAX: u64 = 64 * MIB;
 
-/// Ratio of the MQTT journal's disk space to its live data. Live data must fit into a third of the space, with a
-/// quarter of that left for changes during compaction.
+/// Disk space that the MQTT session log needs per byte of live data.
+///
+/// Live data must fit into a third of the space, and a quarter of that third stays free for changes during compaction.
 const DISK_FACTOR: u64 = 4;
 
 impl Mqtt {

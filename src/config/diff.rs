@@ -9,7 +9,7 @@ use super::overlay::{Header, OverlaidConfig};
 use super::renamed::RENAMED;
 use super::table::Section;
 
-/// Placeholder shown for a key that a document does not set.
+/// Placeholder shown in a diff for a key that a pushed configuration does not set.
 const NOT_NAMED: &str = "(not in the document)";
 
 /// Placeholder shown for an unset key or a missing table.
@@ -224,7 +224,7 @@ fn inline_table(entries: &[Entry], of: &Entry) -> Option<String> {
     Some(format!("{{ {} }}", set.join(", ")))
 }
 
-/// Describes a document's version for display, such as "version 12".
+/// Formats the version of a pushed configuration for display, such as "version 12".
 pub fn version(header: &Header) -> String {
     header.version.map_or_else(|| "without a version".to_owned(), |version| format!("version {version}"))
 }

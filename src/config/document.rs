@@ -101,12 +101,12 @@ impl Document {
         }
     }
 
-    /// Returns the location for a problem that concerns the base file as a whole.
+    /// Returns the error location for a problem that concerns the whole configuration file rather than one line.
     pub(super) fn file_location(&self) -> SourceLocation {
         self.base.name.clone().map_or(SourceLocation::Default, SourceLocation::File)
     }
 
-    /// Parses the base file, returning its syntax errors on failure.
+    /// Parses the configuration file as TOML, without any overlay pushed from the cloud.
     pub(super) fn parse(&self) -> Result<DeTable<'_>, Vec<Problem>> {
         self.base.parse()
     }
@@ -117,8 +117,8 @@ impl Document {
         pushed.parse().map(|table| Some(shift_table(table, self.pushed_start())))
     }
 
-    /// Returns the byte offset at which the pushed text starts: one past the end of the local file, so that an error at
-    /// the end of that file is attributed to it.
+    /// Returns the offset added to error spans in the pushed configuration, to tell them from spans in the local file.
+    /// It is one past the end of that file, so that an error at its very end is still attributed to it.
     fn pushed_start(&self) -> usize {
         self.base.text.len() + 1
     }

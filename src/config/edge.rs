@@ -198,7 +198,7 @@ pub enum OnFull {
     Refuse,
     /// Evict the oldest events.
     DropOldest,
-    /// Evict every second old event of each device.
+    /// Downsample old events by deleting every other event of each device.
     Thin,
 }
 
@@ -294,10 +294,11 @@ section! {
         /// Maximum amount of data per lane that is sent but not yet confirmed. A larger event is sent once nothing else
         /// is in flight.
         window: u64 = 4 * MIB, key(Size(64 * KIB, GIB));
-        /// Minimum percentage of the bandwidth for the backlog. New events are sent first and may use the rest.
+        /// Percentage of the bandwidth guaranteed to the backlog of older events, for example after an outage. New
+        /// events are sent first and may use the rest.
         backlog_share: u32 = 30, key(Count(5, 90));
-        /// Bandwidth limit for all lanes together, counting both directions and TLS overhead. This limit and the next
-        /// three can be changed without interrupting delivery.
+        /// Bandwidth limit for all lanes together, counting both directions and TLS overhead. This key, `max_per_day`,
+        /// `max_per_month` and `quiet_hours` can be changed without interrupting delivery.
         max_rate: Option<u64> = None, key(Optional(RATE)).example("\"1Mbit/s\"");
         /// Maximum data volume per day. Lanes with `priority = 1` count toward the limit but keep sending when it is
         /// reached.
@@ -330,24 +331,25 @@ section! {
     /// tested before it is kept. Without keys, all pushed configuration is rejected. `tidegate config verify` checks a
     /// signed file against these keys.
     "downlink" => Downlink {
-        /// Public keys that may sign keyrings. A keyring adds or revokes the other keys remotely.
+        /// Public keys that may sign a keyring, the list with which an operator remotely adds or revokes the other
+        /// signing keys.
         root_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
         /// Public keys that may sign configuration documents. Keep their private keys on an operator's machine, not in
         /// the cloud.
         artifact_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// Public keys that may sign assignments, which tell a gateway which document to run. The cloud holds their
-        /// private keys (`control.controller_key`).
+        /// Public keys that may sign assignments, the messages that tell a gateway which configuration to run. The
+        /// cloud holds the private keys (`control.controller_key`).
         controller_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
         /// IDs of signing keys that are never trusted, even if a keyring lists them.
         revoked: Vec<String> = Vec::new(), key(List(RevokedId, 256)).example("[\"0123456789abcdef\"]");
-        /// Time limit for the trial of a pushed configuration. The configuration is reverted unless the gateway
-        /// connects to Pulsar and gets an event confirmed within this time.
+        /// Time limit for testing a configuration pushed from the cloud. It is reverted unless the gateway connects to
+        /// Pulsar and gets an event confirmed within this time.
         trial_timeout: Duration = Duration::from_secs(85),
             key(Time(Duration::from_secs(1), Duration::from_secs(3600)));
-        /// How long the control link may be down under a pushed configuration before the gateway tries older Pulsar
-        /// settings: those of the previous document, then those of this file, each for `trial_timeout`. If that fails,
-        /// the wait doubles, up to one day. The control link keeps the settings with which it finds the gateway's
-        /// assignment.
+        /// How long the cloud may be unreachable under a pushed configuration before the gateway tries older Pulsar
+        /// settings. It tries those of the previous configuration, then those of this file, each for `trial_timeout`.
+        /// If that fails, the wait doubles, up to one day. The connection for control messages keeps the settings with
+        /// which it finds the gateway's assignment.
         lost_after: Duration = Duration::from_secs(3600), key(Time(Duration::from_secs(5), Duration::from_secs(86_400)));
         /// Program and arguments of a health check that must exit with code 0 before a pushed configuration is kept.
         /// The program needs an absolute path and runs without a shell. It is retried every 5 s while it fails.

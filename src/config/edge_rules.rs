@@ -80,7 +80,7 @@ fn lanes(lanes: &[Lane], reader: &mut ConfigReader<'_>) {
     }
 }
 
-/// Returns the first of `lanes` that matches every event type that `pattern` matches.
+/// Returns the name of the first lane that already matches all event types covered by `pattern`.
 fn covering_lane<'l>(lanes: &'l [Lane], pattern: &str) -> Option<&'l str> {
     let lane = lanes.iter().find(|lane| patterns(lane).iter().any(|wider| covers(wider, pattern)))?;
     Some(&lane.name)
@@ -127,7 +127,8 @@ fn limits(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     }
 }
 
-/// Warns about outbox settings that weaken delivery of MQTT messages.
+/// Warns if MQTT messages could be too large to be stored as events, or could be stored twice because deduplication is
+/// off.
 fn mqtt(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     let (mqtt, outbox) = (&config.mqtt, &config.outbox);
     if mqtt.max_packet > outbox.max_event {

@@ -99,7 +99,8 @@ impl Env {
         Some(value.to_str().ok_or("is not UTF-8; set it to plain text"))
     }
 
-    /// Returns the names of the variables that may be intended as configuration overrides.
+    /// Returns the names of the `TIDEGATE_…` variables, except those known not to be configuration keys, such as test
+    /// settings.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
         self.variables.keys().map(String::as_str).filter(|name| {
             !NOT_CONFIGURATION.contains(name) && !IGNORED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))

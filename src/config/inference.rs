@@ -13,7 +13,8 @@ use super::table::{key, section};
 use super::value_types::{Count, List, Optional, Text, Time, ValueError, ValueType, echo, quoted, wrong_type};
 use tidegate_common::event::ATTRIBUTE_BYTES_MAX;
 
-/// Maximum number of scoring models per gateway. Each needs one thread, and a second one while it has a shadow version.
+/// Maximum number of ML models that score events on one gateway. Each needs one thread, plus another while a second
+/// version is evaluated in shadow mode.
 pub const INFERENCES_MAX: usize = 8;
 
 /// Maximum number of input fields per model, which bounds the row that is copied for each event.
@@ -52,7 +53,8 @@ section! {
             key(Time(Duration::from_millis(1), Duration::from_secs(10)));
         /// Maximum number of events scored in one run of the model.
         batch_max: usize = 64, key(Count(1, 4096));
-        /// Percentage of the events that a shadow version also scores. The events are selected by their source and ID.
+        /// Percentage of events that are also scored by the shadow version, a model version that runs only for
+        /// comparison with the active one. Events are selected by their source and ID.
         shadow_share: u8 = 100, key(Count(0_u8, 100));
     }
 }

@@ -41,7 +41,8 @@ impl LocalConfig {
         &self.warnings
     }
 
-    /// Overlays `document` and validates the result, including the files that it names.
+    /// Merges a configuration pushed from the cloud into the local one and validates the result, including the files
+    /// that it refers to.
     pub fn with(&self, document: PushedDocument<'_>) -> Result<OverlaidConfig, ConfigErrors> {
         overlay::read(self.document.clone(), document, &self.env, FileChecks::Local)
     }

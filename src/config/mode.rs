@@ -58,8 +58,8 @@ fn detect(path: &Path, document: &Document) -> Result<Option<Mode>, ConfigErrors
     Ok(by_sections(&root).or_else(|| by_name(&name)))
 }
 
-/// Detects the mode from sections and lane keys that only one mode has. Misspelled sections count too, so that their
-/// errors can be reported.
+/// Detects whether a file configures a gateway or the cloud, from the sections and keys that only one of them has.
+/// Misspelled sections count too, so that their errors can be reported.
 fn by_sections(root: &DeTable<'_>) -> Option<Mode> {
     let only = |sections: &[&'static str], others: &[&str]| -> Vec<&'static str> {
         sections.iter().copied().filter(|section| !others.contains(section)).collect()
@@ -88,7 +88,8 @@ fn by_sections(root: &DeTable<'_>) -> Option<Mode> {
     }
 }
 
-/// Detects the mode from the file name, for files that only have shared sections such as `[http]`.
+/// Guesses from the file name whether a file configures a gateway or the cloud. Used if it only has sections common to
+/// both, such as `[http]`.
 fn by_name(name: &str) -> Option<Mode> {
     match (name.contains("edge"), name.contains("cloud")) {
         (true, false) => Some(Mode::Edge),

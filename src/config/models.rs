@@ -12,7 +12,7 @@ use super::units::{GIB, KIB, MIB};
 use super::urls::is_loopback;
 use super::value_types::{List, Optional, Size, Text, Time};
 
-/// Naming rule for models. It must match the rule for manifests (`ModelName`), which a test verifies.
+/// Naming rule for ML models in the configuration. A test checks that it accepts the same names as `ModelName`.
 pub(super) const MODEL_NAME: NameRule = NameRule {
     max_len: 64,
     allowed: |c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-',
@@ -58,7 +58,8 @@ section! {
         /// same environment as `hook` and is retried every second. If it still fails after `health_timeout`, the
         /// previous version is restored.
         health: Vec<String> = Vec::new(), key(List(Text(4096), 64)).example("[\"/usr/local/bin/vision-check\"]");
-        /// Total time allowed for `hook`, `http`, `topic` and `health` after a version change.
+        /// Total time allowed for notifying local programs of a new model version (`hook`, `http`, `topic`) and for its
+        /// health check to pass.
         health_timeout: Duration = Duration::from_secs(30),
             key(Time(Duration::from_millis(100), Duration::from_secs(600)));
     }

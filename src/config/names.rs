@@ -13,12 +13,12 @@ pub(super) struct NameRule {
     pub(super) allowed: fn(char) -> bool,
     /// Describes the rule in error messages.
     pub(super) rule: &'static str,
-    /// Returns the reason if a name is reserved.
+    /// Checks whether a name is reserved, and returns the explanation for the error message if it is.
     pub(super) reserved: fn(&str) -> Option<&'static str>,
 }
 
-/// Naming rule for gateways. Dots are forbidden because they are the separator in composite names
-/// (`node.incarnation.lane`).
+/// Naming rule for gateways. Dots are not allowed, because they separate the gateway name from the other parts of
+/// composite names.
 pub(super) const NODE_ID: NameRule = NameRule {
     max_len: NODE_ID_MAX,
     allowed: |c| c.is_ascii_alphanumeric() || c == '-' || c == '_',

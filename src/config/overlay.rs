@@ -21,11 +21,12 @@ use super::table::{Section, key, section, variable};
 use super::value_types::{Count, Instant, Optional};
 use tidegate_common::event::time::Timestamp;
 
-/// Maximum size of a configuration pushed from the cloud. It must fit into one 1 MiB Pulsar message after base64
-/// encoding, with its signature and assignment.
+/// Maximum size of a configuration pushed from the cloud. After base64 encoding, it must fit into one 1 MiB Pulsar
+/// message along with its signature and metadata.
 pub const DOCUMENT_BYTES_MAX: usize = 512 * 1024;
 
-/// Maximum document version: the largest integer that every JSON parser represents exactly (RFC 8259 §6).
+/// Maximum version number of a pushed configuration: the largest integer that every JSON parser represents exactly (RFC
+/// 8259 §6).
 pub const VERSION_MAX: u64 = (1 << 53) - 1;
 
 section! {
@@ -33,7 +34,7 @@ section! {
     "document" => Header {
         /// Version of the document, which increases with every change.
         version: Option<u64> = None, key(Optional(Count(1, VERSION_MAX))).example("12");
-        /// Time after which gateways reject the document.
+        /// Time after which gateways refuse to accept this configuration.
         expires: Option<Timestamp> = None, key(Optional(Instant)).example("2027-01-31T12:00:00Z");
     }
 }
@@ -80,7 +81,8 @@ const RULES: [(&str, Rule); 18] = [
     ("log", Rule::Only(&["level"])),
 ];
 
-/// Pairs of mutually exclusive keys. A document that sets one of them removes the other from the local configuration.
+/// Pairs of mutually exclusive keys, such as `token` and `token_file`. If a pushed configuration sets one, the local
+/// value of the other is dropped.
 const ALTERNATIVES: [(&str, [&str; 2]); 1] = [("uplink", ["token", "token_file"])];
 
 /// The result of overlaying a pushed document on the local configuration.
@@ -89,8 +91,8 @@ pub struct OverlaidConfig {
     pub config: EdgeConfig,
     /// The document's version and expiry time.
     pub header: Header,
-    /// The keys that the document sets, as `section.key` with current key names, or only `section` for arrays of
-    /// tables such as `[[lane]]`.
+    /// The keys that the pushed configuration overrides, as `section.key`. Arrays of tables such as `[[lane]]` are
+    /// listed by section only. Renamed keys have their current name.
     pub sets: BTreeSet<String>,
     /// Problems that do not prevent the configuration from being used.
     pub warnings: Vec<Warning>,
@@ -125,13 +127,13 @@ impl Header {
 pub enum FileChecks {
     /// The configuration is for this machine, so the files that it names must exist.
     Local,
-    /// The configuration is for another machine. Named files are not checked, and keys that a document omits are
-    /// unknown.
+    /// The configuration is for another machine, so the files that it refers to are not checked. The values in that
+    /// machine's local configuration are unknown.
     Remote,
 }
 
-/// Validates a pushed document against the defaults, without any gateway's local file. Only warnings about the document
-/// itself are returned.
+/// Validates a configuration before it is pushed, by overlaying it on the defaults instead of a gateway's local file.
+/// Only warnings about the pushed configuration itself are returned.
 pub fn check_alone(document: PushedDocument<'_>) -> Result<OverlaidConfig, ConfigErrors> {
     let nothing = Document::new("", String::new());
     let mut overlaid = read(nothing, document, &Env::empty(), FileChecks::Remote)?;

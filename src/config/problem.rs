@@ -5,7 +5,8 @@ use std::fmt;
 /// Maximum number of errors displayed. More than that usually means that the wrong file was given.
 const SHOWN_MAX: usize = 50;
 
-/// The origin of a configuration value. Problems are reported in the sort order of this type.
+/// Where a configuration value came from, such as a line in a file or an environment variable. Errors are sorted by
+/// this location.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SourceLocation {
     /// A position in a file. Line and column start at 1, and columns count characters.
@@ -81,7 +82,8 @@ impl ConfigErrors {
         Self { problems, is_transient: false }
     }
 
-    /// Creates transient errors, for a configuration whose only problems are files that are currently unusable.
+    /// Creates errors that a retry may resolve, because they only concern referenced files that are missing or
+    /// unreadable right now.
     pub(super) fn transient(problems: Vec<Problem>) -> Self {
         Self { is_transient: true, ..Self::new(problems) }
     }

@@ -54,7 +54,8 @@ impl fmt::Display for KeyPath {
     }
 }
 
-/// The sections and variables of the other mode (edge or cloud), used to recognize settings that are in the wrong file.
+/// Section and variable names that belong in the other configuration file, used to report a `cloud.toml` setting in
+/// `edge.toml` and vice versa.
 #[derive(Debug)]
 pub(super) struct OtherMode {
     /// The other mode's file name, `cloud.toml` or `edge.toml`.
@@ -71,7 +72,7 @@ pub(super) struct ConfigReader<'d> {
     env: &'d Env,
     files: FileChecks,
     problems: Vec<Problem>,
-    /// Number of entries in `problems` that are about files that are currently unusable.
+    /// Number of `problems` caused by a referenced file that cannot be used right now, such as a missing CA file.
     unusable_files: usize,
     warnings: Vec<Warning>,
     locations: BTreeMap<KeyPath, SourceLocation>,
@@ -101,7 +102,8 @@ impl<'d> ConfigReader<'d> {
         Self { files, ..self }
     }
 
-    /// Sets the reader's initial errors and warnings, so that problems from an earlier step are reported with its own.
+    /// Starts the reader with the errors and warnings from an earlier validation step, so that all problems are
+    /// reported together.
     pub(super) fn with_problems(self, problems: Vec<Problem>, warnings: Vec<Warning>) -> Self {
         Self { problems, warnings, ..self }
     }
@@ -110,8 +112,8 @@ impl<'d> ConfigReader<'d> {
         self.problems.len()
     }
 
-    /// Downgrades errors to warnings if the gateway's local file, which is not available here, could resolve them.
-    /// Applies to the errors from index `first` on that `is_resolvable` selects.
+    /// Downgrades errors to warnings when a pushed configuration is checked without the gateway's local file, which
+    /// might resolve them. Only affects errors from index `first` on for which `is_resolvable` is true.
     pub(super) fn downgrade_to_warnings(&mut self, first: usize, is_resolvable: impl Fn(&Self, &Problem) -> bool) {
         let (softer, problems) =
             self.problems.split_off(first).into_iter().partition(|problem| is_resolvable(self, problem));
@@ -204,7 +206,8 @@ impl<'d> ConfigReader<'d> {
         self.problem_at(location, path.to_string(), text.into());
     }
 
-    /// Records a transient error: the file that `path` names is currently unusable.
+    /// Records that the file named by the configuration key `path` cannot be used. The error counts as transient,
+    /// because the file may appear later.
     pub(super) fn unusable(&mut self, path: KeyPath, text: impl Into<String>) {
         self.error(path, text);
         self.unusable_files += 1;
@@ -225,8 +228,8 @@ impl<'d> ConfigReader<'d> {
         find(self.root, S::NAME).is_some()
     }
 
-    /// Returns whether `path` already has an error. Its value is then only the default, so cross-key checks should skip
-    /// it.
+    /// Returns whether the key `path` already has an error. An invalid key falls back to its default, so checks that
+    /// compare several keys should skip it.
     pub(super) fn has_error(&self, path: KeyPath) -> bool {
         let name = path.to_string();
         self.problems.iter().any(|problem| problem.key == name)

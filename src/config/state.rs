@@ -10,8 +10,8 @@ section! {
     "state" => State {
         /// Names of the state stores that programs may use. An empty list allows any name.
         stores: Vec<String> = Vec::new(), key(List(Text(256), 64)).example("[\"statestore\"]");
-        /// Maximum number of keys of all programs together. One credential may use up to three quarters of this limit
-        /// and of `max_bytes`.
+        /// Maximum number of keys in the state store, across all programs. Programs that share a credential may use up
+        /// to three quarters of this limit and of `max_bytes`.
         max_keys: usize = 100_000, key(Count(1, 10_000_000));
         /// Maximum size of one stored value.
         max_value: u64 = MIB, key(Size(KIB, 16 * MIB));

@@ -6,7 +6,7 @@
 use super::reader::TableReader;
 use super::value_types::ValueType;
 
-/// The value type and options of one key, built with [`key`].
+/// Declares how one configuration key is parsed and documented. Built with [`key`].
 pub(super) struct Spec<K: ValueType> {
     pub(super) kind: K,
     pub(super) required: bool,
@@ -36,7 +36,7 @@ impl<K: ValueType> Spec<K> {
     }
 }
 
-/// The description of one key for the generated file.
+/// Documentation of one configuration key, used to generate the sample `edge.toml` and `cloud.toml`.
 #[derive(Debug)]
 pub(super) struct Key {
     pub(super) name: &'static str,

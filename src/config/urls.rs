@@ -20,7 +20,7 @@ const SERVICE_TLS_PORT: u16 = 6651;
 const ADMIN_PORT: u16 = 8080;
 const ADMIN_TLS_PORT: u16 = 8443;
 
-/// Hint for a URL with embedded credentials, telling the operator to use `token_file` instead.
+/// Part of the error message for a URL that contains credentials. It suggests using `token_file` instead.
 const TOKEN: &str = "the token as token_file";
 
 /// MQTT's default ports (IANA).
@@ -32,9 +32,10 @@ pub(super) struct ServerUrl {
     expected: &'static str,
     /// The schemes without and with TLS, each with its default port.
     schemes: [(&'static str, u16); 2],
-    /// Hint that names the keys to use instead of credentials in the URL.
+    /// Part of the error message for a URL that contains credentials. It names the configuration keys to use instead.
     credentials: &'static str,
-    /// Schemes that users often write here by mistake, and the name of that kind of URL for the error message.
+    /// URL schemes that are a common mistake for this key, such as `http://` instead of `pulsar://`, and how the error
+    /// message describes them.
     confused_with: Option<([&'static str; 2], &'static str)>,
 }
 
@@ -228,8 +229,8 @@ pub fn is_loopback_host(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-/// Splits a URL into its scheme and the rest, rejecting embedded credentials. `credentials` is the hint that names the
-/// keys to use instead.
+/// Splits a URL into its scheme and the rest. Rejects a URL with a user name or password, and includes the hint
+/// `credentials` in that error.
 fn scheme<'t>(text: &'t str, usual: &str, credentials: &str) -> Result<(&'t str, &'t str), String> {
     if text.contains('@') {
         return Err(format!("contains credentials; write {usual}://host:port and give {credentials}"));

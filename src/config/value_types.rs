@@ -18,7 +18,8 @@ use tidegate_common::event::time::Timestamp;
 /// Maximum number of characters of an invalid value that an error message quotes.
 const ECHO_MAX: usize = 60;
 
-/// An invalid value: the message with its remedy, and the span if only part of the value is wrong.
+/// Error for an invalid configuration value. It has its own span if only part of the value, such as one list item, is
+/// wrong.
 #[derive(Debug)]
 pub(super) struct ValueError {
     pub(super) span: Option<Range<usize>>,
@@ -51,7 +52,8 @@ pub(super) trait ValueType {
     /// Formats the value in TOML syntax, or returns `None` if it is unset.
     fn render(&self, value: &Self::Value) -> Option<String>;
 
-    /// Returns a form of the value for equality checks. It includes secrets and must never be displayed.
+    /// Returns the value as an unredacted string, used to detect changes. It may contain secrets and must never be
+    /// displayed.
     fn comparison_key(&self, value: &Self::Value) -> Option<String> {
         self.render(value)
     }

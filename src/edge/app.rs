@@ -59,10 +59,10 @@ pub struct ConfigInput {
     pub ignore_pushed: bool,
 }
 
-/// Runs the edge until it receives a stop signal, and returns once all data is on disk and all files are closed.
+/// Runs the gateway until it receives a stop signal, and returns once all data is on disk and all files are closed.
 ///
-/// The trial record determines which configuration runs. SIGHUP reloads the local configuration and applies every
-/// change that needs no restart.
+/// The state saved on disk determines whether the local or a pushed configuration runs. SIGHUP reloads the local
+/// configuration and applies every change that needs no restart.
 pub fn edge(source: ConfigInput, logs: Logs) -> Result<(), AppError> {
     // Bind the ports before any slow work, so that a wrong address fails immediately. A port in use may be free a
     // moment later, when the previous process has exited. A pushed document cannot change the addresses, so a failure
@@ -174,8 +174,10 @@ fn mqtt_context<'c>(
     }
 }
 
-/// Builds the context for the agent that applies pushed configuration. Its connection to the cloud runs in the uplink's
-/// task group, so it outlives ingest and can send the final `Leaving` report.
+/// Collects the dependencies of the task that applies configuration pushed from the cloud.
+///
+/// Its connection to the cloud runs in the uplink's task group, so it outlives ingest and can send the final `Leaving`
+/// report.
 fn agent_context(
     edge: RunningEdge,
     status: Status,

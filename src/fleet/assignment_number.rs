@@ -4,17 +4,21 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A sequence number that orders the configuration assignments sent to a node, so that it can reject old ones. Compared
-/// by keyring epoch, then by counter.
+/// A sequence number on each configuration that the cloud sends to a gateway, so that the gateway can reject old or
+/// replayed ones.
 ///
-/// Only a root key can raise the epoch. Doing so recovers from a stolen controller key that has used up the counter.
+/// Numbers are compared by keyring epoch, then by counter. Only a root key can raise the epoch. Doing so recovers from
+/// a stolen controller key that has used up the counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AssignmentNumber {
-    /// The generation of the counter, which a root key can raise to restart the numbering. Omitted when 0, so that the
-    /// previous release can read the number.
+    /// How far the numbering has been reset: an operator raises this with the root signing key to restart the counter,
+    /// for example after a key theft.
+    ///
+    /// Omitted when 0, so that the previous release can read the number.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
-    /// Increases with every assignment to the node. 0 means no assignment yet.
+    /// A counter that increases each time the cloud assigns the gateway a configuration or models. 0 means that nothing
+    /// has been assigned yet.
     #[serde(rename = "number")]
     pub n: u64,
 }
@@ -24,26 +28,25 @@ impl AssignmentNumber {
         Self { epoch, n }
     }
 
-    /// Returns the number one below `self`. A node that records it as the last accepted number can accept `self` again.
+    /// Returns the preceding sequence number. A gateway that resets its replay protection to that number can accept
+    /// `self` again.
+    ///
     /// For the first assignment of an epoch, the counter becomes 0.
     pub const fn previous(self) -> Self {
         Self { n: self.n.saturating_sub(1), ..self }
     }
 
-    /// Returns `true` if nothing was ever assigned.
     pub const fn is_none(self) -> bool {
         self.epoch == 0 && self.n == 0
     }
 }
 
-/// Converts a plain counter into an assignment number with the initial epoch, 0.
 impl From<u64> for AssignmentNumber {
     fn from(n: u64) -> Self {
         Self::new(0, n)
     }
 }
 
-/// Formats the number as "7" or "7 of epoch 2".
 impl fmt::Display for AssignmentNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.epoch {

@@ -27,7 +27,8 @@ impl ChunkSizes {
 /// Maximum model size in bytes, limited by a gateway's disk and by an in-memory index of a few megabytes.
 pub const MODEL_BYTES_MAX: u64 = 1 << 30;
 
-/// Maximum number of chunks in a model: all of minimum length, plus a shorter last chunk.
+/// Upper bound on the number of chunks in a model file, reached when the largest allowed file is split into chunks of
+/// minimum length.
 pub const CHUNKS_MAX: usize = (MODEL_BYTES_MAX / ChunkSizes::STANDARD.min as u64) as usize + 1;
 
 /// A byte range of a model file, identified by the hash of its content.

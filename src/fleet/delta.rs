@@ -9,15 +9,17 @@ use super::index::{self, ChunkIndex, Entry, PACKS_MAX, PackRef};
 use super::manifest::SignedManifest;
 use super::pack::{self, PIECE_BYTES_MAX, PIECE_CHUNKS_MAX};
 
-/// The layout of a pack, the series of Pulsar messages that publishes one model version: first the header, then the
-/// file chunks, grouped into pieces.
+/// Describes how one model version is split into Pulsar messages: first a header with the manifest and chunk index,
+/// then the file's chunks.
+///
+/// The whole series of messages is called a pack, and each data message a piece.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PackLayout {
     /// The list of all chunks of the model file, including those already published with earlier versions.
     pub index: ChunkIndex,
     /// The file chunks to send, grouped by the message that carries them. Their data is read from the model file.
     pub pieces: Vec<Vec<FileChunk>>,
-    /// Number of messages at the start that carry the manifest and the chunk index.
+    /// Number of header messages, which carry the model's manifest and chunk index and are published before its data.
     pub heads: u32,
 }
 
@@ -86,8 +88,10 @@ impl PackLayout {
         Ok(Self { index, pieces, heads })
     }
 
-    /// Reconstructs the layout from the index alone, to resume an interrupted publication. Returns `None` if the index
-    /// does not place the chunks of its own pack the way [`PackLayout::of`] does.
+    /// Works out from the chunk index which chunks go into which message, so that an interrupted model upload to Pulsar
+    /// can resume.
+    ///
+    /// Returns `None` if the index does not place the chunks of its own pack the way [`PackLayout::of`] does.
     pub fn from_index(index: &ChunkIndex) -> Option<Self> {
         let own_pack = *index.packs.iter().find(|pack| pack.version == index.version)?;
         let mut pieces: Vec<Vec<FileChunk>> = vec![Vec::new(); own_pack.pieces as usize]; // at most CHUNKS_MAX
@@ -116,8 +120,10 @@ impl PackLayout {
     }
 }
 
-/// Maps each chunk that an earlier model version published to its location, so that it need not be sent again. Only the
-/// newest `PACKS_MAX - 1` packs count, since an index also references its own pack.
+/// Finds the file chunks that earlier model versions already published, and their locations, so that they need not be
+/// sent again.
+///
+/// Only the newest `PACKS_MAX - 1` packs count, since an index also references its own pack.
 fn reusable_chunks<'i>(stored: impl Iterator<Item = &'i ChunkIndex>, version: u64) -> HashMap<Hash, (PackRef, u32)> {
     let mut found: HashMap<Hash, (PackRef, u32)> = HashMap::new();
     let mut versions = BTreeSet::new();
@@ -134,7 +140,7 @@ fn reusable_chunks<'i>(stored: impl Iterator<Item = &'i ChunkIndex>, version: u6
     found
 }
 
-/// Groups file chunks into pieces (the payload of one message each), filling one piece at a time.
+/// Groups the chunks of a model file into messages, filling one message before starting the next.
 #[derive(Default)]
 struct PieceBuilder {
     done: Vec<Vec<FileChunk>>,
@@ -143,7 +149,7 @@ struct PieceBuilder {
 }
 
 impl PieceBuilder {
-    /// Adds the chunk unless it is a duplicate, and returns the number of the piece that contains it.
+    /// Adds the chunk unless it is a duplicate, and returns the index of the message that will carry it.
     fn add(&mut self, chunk: &FileChunk, bytes_max: usize) -> Result<u32, DeltaError> {
         if let Some(piece) = self.piece_by_hash.get(&chunk.hash) {
             return Ok(*piece);

@@ -27,14 +27,15 @@ pub struct Gates {
     /// Maximum share of scored events with a score above the alarm threshold.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alarms_share_max_ppm: Option<Ppm>,
-    /// Maximum share of events on which the active and shadow versions disagree about an alarm, out of those that both
-    /// scored.
+    /// Maximum share of events on which the model version under test (the shadow) and the active version disagree about
+    /// raising an alarm. Only events that both scored count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disagreed_share_max_ppm: Option<Ppm>,
     /// Maximum mean time that an event waits for its score, in microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held_mean_max_us: Option<u64>,
-    /// Maximum growth of the outbox backlog since the version was put to use, in bytes.
+    /// Maximum number of bytes by which the gateway's backlog of undelivered events may grow after it starts using the
+    /// new model version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backlog_growth_max_bytes: Option<u64>,
 }
@@ -47,9 +48,10 @@ pub struct Measurements {
     pub failed: u64,
     /// Number of scored events above the alarm threshold.
     pub alarms: u64,
-    /// Number of events scored by both the active and the shadow version.
+    /// Number of events scored by both the active model version and the version being tested alongside it (the shadow).
     pub compared: u64,
-    /// Number of compared events for which only one version exceeded the threshold.
+    /// Number of events on which the active and the shadow model version disagreed: only one of them scored the event
+    /// above the alarm threshold.
     pub disagreed: u64,
     /// Total time that events waited for their scores, in microseconds.
     pub held_us: u64,
@@ -59,7 +61,7 @@ pub struct Measurements {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GateResult {
-    /// The version has not scored enough events yet.
+    /// The model version has not scored enough events yet to be checked against the quality limits.
     Pending,
     Passed,
     /// A limit was exceeded. Contains a human-readable explanation.
@@ -75,8 +77,8 @@ impl Gates {
         [self.errors_share_max_ppm, self.alarms_share_max_ppm, self.disagreed_share_max_ppm].into_iter().flatten()
     }
 
-    /// Checks that these quality limits can be used with a rollout in this model `mode` (`None` for a configuration
-    /// rollout).
+    /// Checks that these quality limits suit the kind of rollout. For example, a configuration rollout (`mode` is
+    /// `None`) cannot have any.
     pub fn check(&self, mode: Option<Mode>) -> Result<(), &'static str> {
         match mode {
             _ if self.is_empty() => Ok(()),

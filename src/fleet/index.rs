@@ -19,8 +19,9 @@ use super::pack::HEADS_MAX;
 use tidegate_common::sys::fields::FieldReader;
 use tidegate_config::overlay::VERSION_MAX;
 
-/// Maximum number of model versions, including itself, whose published chunks one version can use. Chunks from older
-/// versions are published again.
+/// Maximum number of model versions that a gateway may have to download chunks from to assemble one model file.
+///
+/// The file's own version counts as one. Chunks from older versions are published again.
 pub const PACKS_MAX: usize = 256;
 
 const MAGIC: &[u8; 5] = b"TGMI\x01";
@@ -33,7 +34,7 @@ pub const ENTRY_BYTES: usize = HASH_BYTES + 4 + 2 + 4;
 /// Maximum encoded size of an index, in bytes (2.8 MB).
 pub const INDEX_BYTES_MAX: usize = FIXED_BYTES + NAME_BYTES_MAX + PACKS_MAX * PACK_BYTES + CHUNKS_MAX * ENTRY_BYTES;
 
-/// A reference to a pack (the messages published for one model version) that holds chunks of the indexed file.
+/// Describes the Pulsar messages published for one model version, so that a gateway can download file chunks from them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PackRef {
     /// The model version for which these messages were published.
@@ -50,9 +51,10 @@ pub struct Entry {
     pub hash: Hash,
     /// Length in bytes, at least 1.
     pub length: u32,
-    /// Position in [`ChunkIndex::packs`] of the pack that contains the chunk.
+    /// Identifies the model version with which this chunk was published, as an index into [`ChunkIndex::packs`].
     pub pack: u16,
-    /// Zero-based number of the data message that contains the chunk, within its pack.
+    /// Zero-based index of the message that contains the chunk, among the data messages published for that model
+    /// version.
     pub piece: u32,
 }
 
@@ -117,7 +119,6 @@ impl ChunkIndex {
         self.size
     }
 
-    /// Returns the packs (each the messages published for one model version) that hold this file's chunks.
     pub fn packs(&self) -> &[PackRef] {
         &self.packs
     }
@@ -136,13 +137,12 @@ impl ChunkIndex {
         })
     }
 
-    /// Returns the pack (the messages published for one model version) that holds the chunk. Never `None` for an entry
-    /// of this index.
+    /// Looks up the model version with which a chunk was published. Never `None` for an entry of this index.
     pub fn pack_of(&self, entry: &Entry) -> Option<&PackRef> {
         self.packs.get(usize::from(entry.pack))
     }
 
-    /// Maps each distinct chunk hash to the numbers of the entries that have it.
+    /// Maps each chunk hash to its positions in the chunk list. A chunk that repeats in the file has several.
     pub fn by_hash(&self) -> HashMap<Hash, Vec<u32>> {
         let mut found: HashMap<Hash, Vec<u32>> = HashMap::with_capacity(self.entries.len());
         for (number, entry) in (0..).zip(&self.entries) {
@@ -235,7 +235,8 @@ impl ChunkIndex {
     }
 }
 
-/// Reads the fields after the name. Allocates no more memory than the remaining bytes can fill.
+/// Decodes the rest of a chunk index after the model name. Allocation is bounded by the input length, so a corrupt
+/// count cannot exhaust memory.
 fn read(name: ModelName, from: &mut FieldReader<'_>) -> Option<ChunkIndex> {
     let holds = |from: &FieldReader<'_>, count: usize, bytes| count.checked_mul(bytes).filter(|n| *n <= from.0.len());
     let (version, size, blake3) = (from.u64()?, from.u64()?, Hash::from_bytes(from.array()?));

@@ -19,7 +19,8 @@ use crate::artifact::trust::{ECHO_MAX, Failure};
 use crate::artifact::{Envelope, KeyId, Role, SecretKey, Sha256Digest, TrustStore, json};
 use tidegate_config::overlay::VERSION_MAX;
 
-/// The DSSE payload type of a manifest. It is signed too, so a signature for another type is not valid for a model.
+/// The DSSE payload type of a model manifest. The signature covers the type, so a signature on another kind of payload
+/// cannot be reused for a model.
 pub const MEDIA_TYPE: &str = "application/vnd.tidegate.model.v1+json";
 
 /// Maximum size of a manifest's JSON in bytes, enough for the largest allowed metadata after escaping.
@@ -71,7 +72,7 @@ pub struct Manifest {
 pub enum ManifestError {
     #[error("cannot read the model manifest: {0}; sign it again")]
     Envelope(#[from] EnvelopeError),
-    #[error("the model manifest is signed as {found:?}; sign it as {MEDIA_TYPE:?}")]
+    #[error("the model manifest is signed with the wrong payload type {found:?}; sign it as {MEDIA_TYPE:?}")]
     WrongType { found: String },
     #[error("the model manifest is not signed; sign it with a key from {}", Role::Artifact.key())]
     Unsigned,
@@ -104,7 +105,8 @@ impl ManifestError {
 }
 
 impl Manifest {
-    /// Validates all fields against their limits. The error text continues the phrase "the model manifest".
+    /// Validates all fields against their limits. The error is a sentence fragment, such as "has the version 0, …", to
+    /// be appended to "the model manifest".
     pub fn check(&self) -> Result<(), String> {
         let version = |what: &str, version: u64| match (1..=VERSION_MAX).contains(&version) {
             true => Ok(()),
@@ -160,7 +162,8 @@ pub struct SignedManifest {
 }
 
 impl SignedManifest {
-    /// Parses an envelope and verifies that an unrevoked artifact key signed it.
+    /// Parses a DSSE envelope and verifies that it was signed by a key that is trusted to sign models and has not been
+    /// revoked.
     ///
     /// A signature's key ID is only a hint that selects the keys to try (DSSE protocol.md, KEYID). Without an ID, all
     /// keys are tried.
@@ -192,7 +195,8 @@ impl SignedManifest {
         self.signer
     }
 
-    /// Returns the digest of the signed payload, which assignments use to refer to the manifest.
+    /// Returns the SHA-256 digest of the signed manifest, by which the cloud identifies the exact model that a gateway
+    /// should run.
     pub fn digest(&self) -> Sha256Digest {
         Sha256Digest::of(self.envelope.unverified_payload())
     }
@@ -221,7 +225,8 @@ fn signer(envelope: &Envelope, trust: &TrustStore) -> Result<KeyId, ManifestErro
     Err(failure)
 }
 
-/// Ranks a verification error. A higher rank means closer to a valid signature.
+/// Orders verification errors, so that the most informative one is reported if several signatures fail. A higher rank
+/// means closer to a valid signature.
 fn rank(failure: &ManifestError) -> u8 {
     match failure {
         ManifestError::BadSignature { .. } => 3,

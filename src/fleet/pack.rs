@@ -29,8 +29,10 @@ pub const HEADS_MAX: u32 = HEAD_BYTES_MAX.div_ceil(PART_BYTES_MAX) as u32;
 /// Maximum uncompressed bytes of model data per message. This bounds how much is downloaded again after a disconnect.
 pub const PIECE_BYTES_MAX: usize = 256 << 10;
 
-/// Maximum number of file chunks per message. Sixteen chunks of minimum size fill a message, but a file's last chunk
-/// can be shorter.
+/// Maximum number of file chunks in one message. The byte limit is normally reached first, since sixteen chunks of the
+/// minimum size fill a message.
+///
+/// Only a file's last chunk can be shorter.
 pub const PIECE_CHUNKS_MAX: usize = 4096;
 
 /// Maximum size in bytes of any message of a model download.
@@ -45,7 +47,9 @@ pub const LEVEL: i32 = 9;
 /// that.
 const REPEATING_LEVEL: i32 = 16;
 
-/// Model data is compressed at the higher zstd level if the default level shrinks it below this percentage of its size.
+/// Threshold for detecting repetitive model data: if zstd shrinks it below this percentage of its size, it is
+/// compressed again at a higher level.
+///
 /// Full-precision weights stay at 88 % or more, and a higher level gains nothing for them.
 const REPEATING_PERCENT: usize = 80;
 
@@ -56,12 +60,12 @@ const PIECE: u8 = 2;
 
 #[derive(Debug, thiserror::Error)]
 pub enum PackError {
-    #[error("the data is not a model pack message, or its format is not supported by this version of tidegate")]
+    #[error("the message does not contain model data, or its format is not supported by this version of tidegate")]
     UnknownFormat,
-    #[error("the model pack has {found} {what}, but the limit is {max}; publish the version again")]
+    #[error("the published model data has {found} {what}, but the limit is {max}; publish the version again")]
     TooMany { what: &'static str, found: usize, max: usize },
     /// The message is truncated or inconsistent.
-    #[error("a message of the model pack is damaged: {0}; publish the version again")]
+    #[error("a Pulsar message with model data is damaged: {0}; publish the version again")]
     Damaged(&'static str),
     #[error(transparent)]
     Index(#[from] IndexError),
@@ -130,8 +134,8 @@ fn compress(raw: &[u8]) -> io::Result<Vec<u8>> {
     Ok(if thorough.len() < quick.len() { thorough } else { quick })
 }
 
-/// Decodes a pack message from untrusted bytes. Decompresses at most [`PIECE_BYTES_MAX`] bytes, whatever sizes it
-/// declares.
+/// Decodes one message of a model download from untrusted bytes. Decompresses at most [`PIECE_BYTES_MAX`] bytes,
+/// whatever sizes the message declares.
 pub fn decode(bytes: &[u8]) -> Result<PackMessage<'_>, PackError> {
     check_limit("bytes in one message", bytes.len(), MESSAGE_BYTES_MAX)?;
     let mut fields = FieldReader(bytes);
@@ -189,7 +193,7 @@ pub struct PackHeader {
     pub index: ChunkIndex,
 }
 
-/// Returns the number of messages needed for a pack header with the given manifest and index sizes in bytes.
+/// Returns the number of messages needed to carry a model's manifest and chunk index, given their sizes in bytes.
 pub(super) fn header_message_count(manifest: usize, index: usize) -> u32 {
     // At most HEADS_MAX, because both sizes are bounded.
     u32::try_from((8 + manifest + index).div_ceil(PART_BYTES_MAX)).unwrap_or(u32::MAX)
@@ -205,7 +209,8 @@ pub fn encode_head(manifest: &[u8], index: &ChunkIndex, message_count: u32) -> V
     (0..).zip(whole.chunks(PART_BYTES_MAX)).map(part).collect()
 }
 
-/// Reassembles a pack header from its parts, in order. Buffers at most [`HEAD_BYTES_MAX`] bytes.
+/// Reassembles a model's manifest and chunk index from the first messages of its download, which must arrive in order.
+/// Buffers at most [`HEAD_BYTES_MAX`] bytes.
 #[derive(Debug, Default)]
 pub struct PackHeaderReader {
     bytes: Vec<u8>,
@@ -217,7 +222,8 @@ impl PackHeaderReader {
         self.next
     }
 
-    /// Adds the next part, and returns the pack header once it is complete. The reader must not be used after an error.
+    /// Adds the next message's payload, and returns the model's manifest and chunk index once they are complete. The
+    /// reader must not be used after an error.
     pub fn push(&mut self, position: u32, part: &[u8]) -> Result<Option<PackHeader>, PackError> {
         if position != self.next {
             return Err(PackError::Damaged("a part of the pack header is missing"));

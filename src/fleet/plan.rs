@@ -12,7 +12,8 @@ pub const ALL_PPM: Ppm = 1_000_000;
 
 pub const WAVES_MAX: usize = 16;
 
-/// Maximum soak time of a wave in milliseconds (30 days).
+/// Longest time that a rollout stage may be required to stay healthy before the next one starts, in milliseconds (30
+/// days).
 pub const SOAK_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
 /// One stage of a rollout, which extends it to a larger share of the nodes.
@@ -47,23 +48,25 @@ pub struct RolloutPlan {
     pub failures_max: u32,
     /// Maximum share of failed nodes among those that received the rollout.
     pub failures_share_max_ppm: Ppm,
-    /// Minimum share of nodes that must succeed, among those that received the rollout, not counting long-offline
-    /// (absent) nodes. At least one must succeed.
+    /// Minimum share of the updated gateways that must report success. Gateways that have been offline for a long time
+    /// are not counted. At least one must succeed.
     pub successes_share_min_ppm: Ppm,
     /// The action to take when either failure limit is exceeded.
     pub on_failure: OnFailure,
-    /// Whether a rollout wave waits for a result from every node, except long-offline (absent) ones, even if enough
-    /// have succeeded.
+    /// Whether each rollout stage waits for all gateways to report a result, even if enough have succeeded. Gateways
+    /// that have long been offline are not awaited.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wait_for_all: bool,
-    /// Limits that a node's measurements must meet to count as a success. Applies only to models that score events.
+    /// Quality limits, such as error rate and latency, that a new model must meet on a gateway. Applies only to models
+    /// that score events.
     #[serde(default, skip_serializing_if = "Gates::is_empty")]
     pub gates: Gates,
 }
 
 impl Default for RolloutPlan {
-    /// Returns waves of 1, 10, 50 and 100 % with a ten-minute soak each. At most 5 % and 100 nodes may fail, and 90 %
-    /// must succeed.
+    /// Returns a plan that rolls out to 1, 10, 50 and 100 % of the gateways, observing each stage for ten minutes.
+    ///
+    /// At most 5 % of the gateways, and no more than 100, may fail. At least 90 % must succeed.
     fn default() -> Self {
         let wave = |share_ppm| Wave { share_ppm, soak_ms: 600_000, approval: false };
         Self {
@@ -82,13 +85,13 @@ impl Default for RolloutPlan {
 pub enum PlanError {
     #[error("a rollout must have 1 to {WAVES_MAX} waves, not {0}")]
     Waves(usize),
-    #[error("rollout wave {0} must be larger than the one before it")]
+    #[error("rollout wave {0} must be larger than the one before it (each wave is a cumulative share of the gateways)")]
     Order(usize),
-    #[error("the last wave must cover all nodes (share_ppm = {ALL_PPM})")]
+    #[error("a rollout's last wave must cover all nodes (share_ppm = {ALL_PPM})")]
     Last,
-    #[error("a share of nodes must be at most {ALL_PPM} ppm, not {0}")]
+    #[error("a fraction in the rollout plan must be at most {ALL_PPM} parts per million (100%), not {0}")]
     Share(Ppm),
-    #[error("a wave's soak time must be at most {SOAK_MS_MAX} ms, not {0}")]
+    #[error("the soak time (observation period) of a rollout wave must be at most {SOAK_MS_MAX} ms, not {0}")]
     Soak(u64),
 }
 

@@ -21,11 +21,13 @@ use super::assignment_number::{AssignmentNumber, is_zero};
 /// The DSSE payload type under which a node signs its reports.
 pub const MEDIA_TYPE: &str = "application/vnd.tidegate.report.v1+json";
 
-/// Maximum size of a report in bytes, enough for names, a reason and a few numbers per lane.
+/// Maximum size of a gateway's status report, in bytes. Reports hold only names, short texts and counters, so this is
+/// ample.
 pub const REPORT_BYTES_MAX: usize = 64 * 1024;
 
-/// Reason code reported while a gateway cannot store the models assigned to it on disk. It is first reported for the
-/// assignment, and after a while for each of its models.
+/// The reason code that a gateway reports when it cannot write the models assigned to it to disk.
+///
+/// It is first reported for the assignment, and after a while for each of its models.
 pub const MODELS_NOT_STORED: &str = "models-not-stored";
 
 /// A node's report to the cloud. Unknown fields from newer releases are ignored.
@@ -33,7 +35,7 @@ pub const MODELS_NOT_STORED: &str = "models-not-stored";
 pub struct GatewayReport {
     /// The `node.id` of the sender.
     pub node: String,
-    /// Random ID of the node's outbox. A change means that the disk was lost or replaced.
+    /// Random ID of the gateway's on-disk event queue. A new ID tells the cloud that the disk was lost or replaced.
     pub incarnation: String,
     /// Time of the report in Unix milliseconds, or `None` while the node's clock is not trusted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -48,20 +50,22 @@ pub struct GatewayReport {
     /// A new configuration that is running provisionally, until it is committed or reverted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<RunningConfig>,
-    /// The last accepted assignment, whatever its outcome. The node accepts only newer ones. `None` if the node's
-    /// release is too old to report it.
+    /// Sequence number of the last configuration that the gateway accepted from the cloud, even if it was later
+    /// reverted. Only higher numbers are accepted.
+    ///
+    /// `None` if the gateway's release is too old to report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accepted: Option<AssignmentNumber>,
     pub what: ReportBody,
 }
 
-/// Identifies a configuration that a node runs, by the number under which it was assigned and the digest of its text.
-/// The default is the initial local configuration.
+/// Identifies a configuration that a gateway runs, by sequence number and digest. The default value stands for the
+/// gateway's initial local configuration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningConfig {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
-    /// The assignment's counter, or 0 for the initial local configuration.
+    /// The sequence number that the cloud gave this configuration, or 0 for the gateway's initial local configuration.
     pub number: u64,
     /// Digest of the pushed document, or `None` if only the local configuration applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -152,7 +156,8 @@ pub enum ReportBody {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         detail: String,
     },
-    /// The outcome of an assigned model version. The previous release ignores this kind of report.
+    /// Reports what happened to a model version sent to the gateway, such as activation or rejection. The previous
+    /// release ignores this kind of report.
     Model {
         /// Increases with each new report of this kind. A resent report keeps its number.
         seq: u64,
@@ -168,15 +173,20 @@ pub enum ReportBody {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         detail: String,
     },
-    /// All losses of acknowledged events since the outbox was created. The previous release ignores this kind of
-    /// report.
+    /// Lists the events that the gateway acknowledged to devices but lost before delivery to Pulsar.
+    ///
+    /// Covers the whole time since the outbox was created. The previous release ignores this kind of report.
     Lost { losses: Vec<LostEvents> },
-    /// Another gateway is trying to deliver under the same identity. Sent with every heartbeat while that lasts. The
-    /// previous release ignores this kind of report.
+    /// Reports that a second gateway, such as one with a cloned disk, is trying to send to Pulsar under this gateway's
+    /// identity.
+    ///
+    /// Sent with every heartbeat while that lasts. The previous release ignores this kind of report.
     #[serde(rename = "twin")]
     DuplicateIdentity,
-    /// A configuration message from the cloud was rejected, for example as unsigned, meant for another node, outdated
-    /// or expired. Its assignment number cannot be trusted, so none is reported.
+    /// The gateway rejected a configuration message from the cloud, for example because it was unsigned, outdated,
+    /// expired or meant for another gateway.
+    ///
+    /// Its assignment number cannot be trusted, so none is reported.
     Refused { reason: String, detail: String },
 }
 
@@ -189,7 +199,7 @@ pub struct LaneBacklog {
     pub bytes: u64,
 }
 
-/// A range of a lane in which events were lost.
+/// A range of sequence numbers in one event queue (lane), within which the gateway lost events before delivering them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostEvents {
     pub lane: String,
@@ -214,7 +224,7 @@ pub struct ModelStatus {
     /// The version that a rollback would activate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<u64>,
-    /// The shadow version, which runs alongside the active one without effect.
+    /// The model version being tested alongside the active one. Its scores are only compared and trigger no alarms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shadow: Option<u64>,
     /// The version being downloaded, with its progress.

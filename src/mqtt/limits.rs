@@ -4,16 +4,22 @@ use crate::broker::{Limits, MemoryLimit};
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{CONNECTION_BYTES, SESSION_BYTES};
 
-/// Scales the limit on overlapping subscriptions: one message may match this many of an identity's subscriptions per
-/// connection that it is allowed. A typical client needs one to ten.
+/// Overlapping subscriptions (ones that match the same message) allowed per connection. Multiplied by
+/// `identity.max_connections` to get a credential's limit.
+///
+/// A typical client needs one to ten.
 const MATCHES_PER_CONNECTION: usize = 100;
 
-/// Lowest limit on how many of an identity's subscriptions one message may match. Many machines may share one
-/// credential with only a few connected at a time, and delivering to this many queues is still fast.
+/// Clients that share a credential may always have this many subscriptions that match the same message, however low
+/// their connection limit is.
+///
+/// Many machines may share one credential with only a few connected at a time, and delivering to this many queues is
+/// still fast.
 const MATCHES_MIN: usize = 1600;
 
-/// Hard cap on the bytes queued in all sessions. A message is stored once but counted in every queue, so the total can
-/// exceed the address space. The cap prevents overflow on 32-bit targets.
+/// Hard cap on the bytes queued in all sessions, which prevents integer overflow on 32-bit targets.
+///
+/// A message is stored once but counted in every queue, so the total can exceed the address space.
 const TOTAL_BYTES_MAX: u64 = (usize::MAX / 2) as u64;
 
 pub fn limits(config: &EdgeConfig) -> Limits {

@@ -37,13 +37,14 @@ pub struct Permissions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subjects {
     All,
-    /// The identity's own name, plus subjects that match one of the patterns. `*` matches any run of characters.
+    /// The client may use its own name as the CloudEvents subject, and any subject that matches one of these patterns.
+    /// `*` matches any run of characters.
     Own(Patterns),
 }
 
 impl Permissions {
-    /// Returns the permissions of open mode: everything except publishing to `$` topics and receiving `deny_subscribe`
-    /// topics.
+    /// Returns the permissions used when authentication is off: everything except publishing to `$` topics and
+    /// receiving `deny_subscribe` topics.
     pub fn open(deny_subscribe: Patterns) -> Self {
         let all = |filters: &[&str]| filters.iter().map(|&f| f.to_owned()).collect();
         // Reading the broker's statistics is harmless, and `may_publish` always denies `$` topics.

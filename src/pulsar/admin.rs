@@ -28,7 +28,8 @@ const REDIRECTS_MAX: usize = 5;
 /// Maximum token length in bytes. Pulsar's web server accepts headers of up to 8 KiB.
 const TOKEN_BYTES_MAX: usize = 7 << 10;
 
-/// A modifying admin request as plain data. The planner creates these, and [`Admin::change`] sends them.
+/// A Pulsar admin API request that creates or updates a resource. Provisioning builds a list of these and then sends
+/// each with [`Admin::change`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
     pub verb: Verb,
@@ -48,7 +49,8 @@ pub enum Verb {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Changed {
     Done,
-    /// The resource already exists (HTTP 409). The next check finds out whether it has the desired settings.
+    /// The resource already exists (HTTP 409). Its settings may still differ from the requested ones, so the caller
+    /// must read them back.
     AlreadyExists,
 }
 
@@ -139,7 +141,7 @@ impl Admin {
                 None => return Ok(response),
             }
         }
-        Err(AdminError::Redirect { url, reason: format!("more than {REDIRECTS_MAX} redirects") })
+        Err(AdminError::Redirect { url, reason: format!("more than {REDIRECTS_MAX} times") })
     }
 
     fn send_once(&self, method: &Method, url: &str, body: &[u8]) -> Result<AdminResponse, AdminError> {

@@ -57,8 +57,8 @@ pub enum AdminError {
 }
 
 impl AdminError {
-    /// Returns `true` for HTTP 412 "Clusters do not exist", which a newly started broker returns for a tenant (seen
-    /// with 4.0.7).
+    /// Returns `true` for HTTP 412 "Clusters do not exist", with which a broker that has just started can reject a
+    /// tenant request (seen with Pulsar 4.0.7).
     ///
     /// The error clears within seconds unless the cluster name is wrong, so it is worth retrying while the caller is
     /// willing to wait.

@@ -68,7 +68,7 @@ fn redirects_end_and_never_leave_https() {
     let (url, server) =
         serve(vec![answer("307 Temporary Redirect", "Location: HERE/again\r\n", ""); REDIRECTS_MAX + 1]);
     let error = Admin::new(&url, &Credentials::None, None).unwrap().get::<Value>("x").unwrap_err();
-    assert!(error.to_string().contains("more than 5 redirects"), "{error}");
+    assert!(error.to_string().contains("redirected more than 5 times"), "{error}");
     assert_eq!(server.join().unwrap().len(), REDIRECTS_MAX + 1);
 
     assert!(follow("https://a/x", "http://b/x").unwrap_err().to_string().contains("send the token unencrypted"));

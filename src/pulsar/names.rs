@@ -1,30 +1,33 @@
 //! The names that Tidegate uses in Pulsar: namespaces, topics, producers and message properties. [pure]
 
-/// The namespace that holds the lanes' event topics.
+/// The Pulsar namespace for the topics to which gateways send device events.
 pub const TELEMETRY: &str = "telemetry";
 
-/// The namespace for inboxes and device commands, written by the cloud and read by gateways.
+/// The Pulsar namespace for configuration updates and device commands, written by the cloud and read by gateways.
 pub const CONTROL: &str = "control";
 
 /// The namespace for gateway reports, written by gateways and read by the cloud. It is separate because reports are
 /// retained for days, and the other control data forever.
 pub const REPORTS: &str = "reports";
 
-/// The namespace for the rollout log and documents, accessible only to the cloud. It is separate because it must never
-/// be trimmed, and write access would give control of the whole fleet.
+/// The Pulsar namespace for the history of configuration rollouts and the signed configurations. Only the cloud may
+/// access it.
+///
+/// It is separate because it must never be trimmed, and write access would give control of the whole fleet.
 pub const ROLLOUTS: &str = "rollouts";
 
 /// The namespace for ML model files, which gateways download, and for updates from training pipelines. It is retained
 /// forever, because it holds the only copy of each model version.
 pub const MODELS: &str = "models";
 
-/// Message property with the event's stream, as `node.incarnation.lane`.
+/// Message property that names the gateway, on-disk queue and lane that an event came from, in the form
+/// `node.incarnation.lane`.
 pub const STREAM: &str = "tg_stream";
 /// Message property with the event's sequence number within its stream, in decimal.
 pub const SEQ: &str = "tg_seq";
 /// Message property that is `"1"` if the event was delivered from a backlog.
 pub const LATE: &str = "tg_late";
-/// Message property that identifies the replay that copied the event to this topic.
+/// Message property on events that an operator republished with a replay. Its value identifies that replay.
 pub const REPLAY: &str = "tg_replay";
 /// Message property with the CloudEvents `id`. The `ce_` names follow the CloudEvents Kafka binding.
 pub const ID: &str = "ce_id";
@@ -41,7 +44,7 @@ pub const CONTENT_TYPE: &str = "content-type";
 /// Prefix of the message properties that carry all other CloudEvents attributes.
 pub const CE_PREFIX: &str = "ce_";
 
-/// Returns the topic that receives a lane's events.
+/// Returns the name of the Pulsar topic for a lane, which is a named, ordered queue of events on each gateway.
 pub fn lane_topic(tenant: &str, lane: &str) -> String {
     format!("persistent://{tenant}/{TELEMETRY}/{lane}")
 }
@@ -51,7 +54,8 @@ pub fn dead_topic(tenant: &str, lane: &str) -> String {
     format!("persistent://{tenant}/{TELEMETRY}/{lane}-dead")
 }
 
-/// Returns the topic that holds a node's full desired state. Only its newest message counts.
+/// Returns the topic on which the cloud tells one gateway which configuration and models to run. Each message
+/// supersedes all earlier ones.
 pub fn inbox_topic(tenant: &str, node: &str) -> String {
     format!("persistent://{tenant}/{CONTROL}/inbox-{node}")
 }
@@ -78,7 +82,7 @@ pub fn keys_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/keys")
 }
 
-/// Returns the topic that stores signed documents and keyrings.
+/// Returns the topic that stores signed gateway configurations and signed lists of trusted keys.
 pub fn documents_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/documents")
 }
@@ -89,7 +93,7 @@ pub fn leader_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/lead")
 }
 
-/// Returns the topic with the operator log, which records who requested each change and its result.
+/// Returns the topic with the audit log of operator actions, which records who requested each change and its result.
 pub fn operator_log_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/orders")
 }

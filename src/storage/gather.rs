@@ -7,7 +7,7 @@ use std::time::Duration;
 /// Maximum time that a commit waits for more appends.
 const WAIT_MAX: Duration = Duration::from_micros(500);
 
-/// The conditions that end a commit's wait for more appends.
+/// How long a group commit waits to collect more appends: until enough are queued or a timeout expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gather {
     /// Number of queued appends that ends the wait early.

@@ -20,7 +20,6 @@ pub extern "C" fn sync_file_range(
     sync_barrier::sync(fd)
 }
 
-/// Calls `fdatasync` and passes on its return value and `errno`.
 pub(super) fn sync(fd: libc::c_int) -> libc::c_int {
     // SAFETY: fdatasync accepts any number and returns EBADF for an fd that is not open.
     unsafe { libc::fdatasync(fd) }
@@ -80,10 +79,12 @@ pub mod faults {
         rustix::fs::fstat(file).is_ok_and(|s| rustix::fs::FileType::from_raw_mode(s.st_mode).is_file())
     }
 
-    /// The syncs that are skipped to simulate a bug: `events` for the files with events, `notes` for all other files.
+    /// Test setting that selects which files are not synced, to simulate a bug: `events` for sled's data files, `notes`
+    /// for all other files.
     static SKIPPED_SYNCS: OnceLock<String> = OnceLock::new();
 
-    /// Skips all future syncs of the files selected by `what` (`events` or `notes`).
+    /// Simulates a missing-sync bug by skipping all future syncs of sled's data files (`"events"`) or of all other
+    /// files (`"notes"`).
     pub fn skip_syncs(what: &str) {
         SKIPPED_SYNCS.set(what.to_owned()).unwrap();
     }

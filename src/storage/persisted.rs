@@ -13,8 +13,8 @@ use crate::journal::running_timeline::{Millis, RunningTimeline};
 use crate::journal::timeline::TimeSample;
 use crate::journal::{AppendError, Journal, JournalError, Position, Settings};
 
-/// Ratio of the journal's disk limit to the maximum state size. A full copy of the state must fit comfortably into a
-/// third of that limit.
+/// The journal may use this many times the state's maximum size on disk. A full copy of the state must fit comfortably
+/// into a third of that space.
 pub const DISK_FACTOR: u64 = 6;
 
 /// Minimum and maximum size of a journal segment, in bytes.
@@ -30,19 +30,19 @@ const CLOSE_MAX: Duration = Duration::from_secs(10);
 pub trait JournaledState {
     /// The journal record that describes one change of the state.
     type JournalRecord;
-    /// The position at which a compaction continues reading the live records.
+    /// A resume point, so that compaction can copy the state to the journal in several steps.
     type Cursor;
 
     fn encode(record: &Self::JournalRecord) -> Vec<u8>;
 
-    /// Creates the record that persists the timeline across restarts.
+    /// Wraps a clock reading in a journal record, so that expiry timers can continue after a restart.
     fn time_record(reading: TimeSample) -> Self::JournalRecord;
 
     /// Returns the approximate size of all live records, in bytes.
     fn live_bytes(&self) -> u64;
 
-    /// Returns about `bytes_max` bytes of live records after `from`, and the cursor for the next call (`None` at the
-    /// end).
+    /// Returns the next chunk of the state as journal records (about `bytes_max` bytes, after `from`), and the cursor
+    /// for the next call (`None` at the end).
     fn live_records(
         &self,
         from: Option<&Self::Cursor>,
@@ -64,7 +64,8 @@ pub struct PersistentState<S> {
 pub struct ChangeOutcome<T, R> {
     pub result: T,
     pub records: Vec<R>,
-    /// The journal position to wait for. Once it is durable, so are the change and all state that the change has read.
+    /// The journal position that must be synced before the caller replies. That makes both the change and any state
+    /// that it read durable.
     pub position: Result<Position, AppendError>,
 }
 
@@ -76,7 +77,6 @@ pub fn settings(durable: bool, bytes_max: u64) -> Settings {
 }
 
 impl<S: JournaledState> PersistentState<S> {
-    /// Combines a journal with the state and timeline that were restored from it.
     pub fn new(state: S, journal: Journal, timeline: RunningTimeline) -> Self {
         Self { state: Mutex::new(state), journal, timeline, changed: Notify::new() }
     }
@@ -114,7 +114,8 @@ impl<S: JournaledState> PersistentState<S> {
         ChangeOutcome { result, records, position }
     }
 
-    /// Reads the state with `work`, and returns the result once that state is durable.
+    /// Runs `work` on the state, then waits until all earlier changes are on disk, so that the result never reflects
+    /// data that a crash could undo.
     pub async fn read_durable<T, E>(&self, work: impl FnOnce(&S, Millis) -> T) -> Result<T, E>
     where
         E: From<AppendError> + From<JournalError>,

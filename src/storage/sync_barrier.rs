@@ -20,8 +20,8 @@ static NANOS: AtomicU64 = AtomicU64::new(0);
 static STRICT: AtomicUsize = AtomicUsize::new(0);
 static LAX: AtomicUsize = AtomicUsize::new(0);
 
-/// Implements our `sync_file_range`: calls `fdatasync` unless all users have opted out. Returns 0, or -1 with `errno`
-/// set.
+/// Handles sled's `sync_file_range` calls by running `fdatasync`, unless syncing is turned off for the whole process.
+/// Returns 0, or -1 with `errno` set.
 pub(super) fn sync(fd: libc::c_int) -> libc::c_int {
     CALLS.fetch_add(1, Ordering::Relaxed);
     if STRICT.load(Ordering::Acquire) == 0 && LAX.load(Ordering::Acquire) > 0 {
@@ -59,7 +59,8 @@ pub fn counts() -> Counts {
     }
 }
 
-/// Declares, until it is dropped, whether its owner needs sled's flushes to reach the disk.
+/// A guard that turns the `fdatasync` in sled's flushes on (strict) or off (lax) for the process while it is alive.
+/// Strict guards take precedence.
 #[derive(Debug)]
 pub struct SyncModeGuard(&'static AtomicUsize);
 

@@ -55,7 +55,8 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     Ok(summary(&name, &overlaid))
 }
 
-/// Validates the document `text` on top of the gateway's `local_file`, or alone if there is none.
+/// Validates a configuration document. If the gateway's own configuration file is given as `local_file`, validates the
+/// two merged.
 pub(super) fn validate(
     name: &str,
     text: &str,

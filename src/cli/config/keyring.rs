@@ -49,14 +49,15 @@ pub struct Args {
     /// Version of the keyring; must be higher than the previous version
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX))]
     version: u64,
-    /// Epoch of assignments, no lower than in the previous keyring; increase it if a controller key was compromised or
-    /// the cloud lost its assignment counter
+    /// Counter that, when increased, invalidates all updates that the cloud signed earlier; increase it if a controller
+    /// key was compromised or the cloud lost its rollout log, and never decrease it
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=NUMBER_MAX))]
     epoch: u64,
-    /// Public key that may sign documents; can be repeated
+    /// Public key that may sign configuration documents; can be repeated
     #[arg(long, value_name = "PUBLIC KEY")]
     artifact_key: Vec<String>,
-    /// Public key that may sign assignments; can be repeated
+    /// Public key that may sign the cloud's instructions on which configuration and models a gateway runs; can be
+    /// repeated
     #[arg(long, value_name = "PUBLIC KEY")]
     controller_key: Vec<String>,
     /// ID of a key to revoke; can be repeated
@@ -68,7 +69,7 @@ pub struct Args {
     /// Output file [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Upload the keyring to the cloud, which sends it to every gateway that has an assignment
+    /// Upload the keyring to the cloud, which sends it to every gateway that was ever assigned a configuration or model
     #[arg(long)]
     push: bool,
     #[command(flatten)]

@@ -153,7 +153,8 @@ impl RolloutRequest<'_> {
         wait(cloud, &[self.id.to_owned()], &self.to.node, self.how.wait.timeout)
     }
 
-    /// Posts the request and returns the rollout's initial state. `what` holds the fields that say what to deliver.
+    /// Creates the rollout through the cloud's API and returns its initial state. `what` holds the JSON fields that
+    /// identify the configuration or model to roll out.
     pub(super) fn send(&self, cloud: &CloudClient, path: &str, what: &[(&str, Value)]) -> Result<Value, CliError> {
         let id = self.id;
         let mut request = json!({

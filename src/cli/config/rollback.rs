@@ -121,7 +121,7 @@ fn document(cloud: &CloudClient, to: &str) -> Result<Value, CliError> {
 /// A rollback plan: the SHA-256 of each configuration document to restore, with the gateways to restore it on.
 type Targets = Vec<(Value, TargetArgs)>;
 
-/// Groups the selected gateways by their previous document.
+/// Groups the selected gateways by the configuration document that each ran before its current one.
 ///
 /// Also returns the IDs of the rollouts to close: those that delivered the current documents to a group or to all
 /// gateways.

@@ -45,7 +45,8 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     finish(envelope, &key, args)
 }
 
-/// Validates the document in `file` and returns an envelope that is ready for a first or an additional signature.
+/// Validates the configuration document in `file` and wraps it for signing. A file that is already signed keeps its
+/// signatures.
 pub(super) fn envelope(file: &Path, version: Option<u64>, expires: Option<&str>) -> Result<Envelope, CliError> {
     let name = file.display().to_string();
     match DocumentFile::read(file)? {

@@ -23,7 +23,6 @@ pub enum EditError {
          rotate {0}`"
     )]
     AlreadyExists(String),
-    /// The new device or value is invalid.
     #[error("{0}")]
     InvalidValue(String),
     /// The entry's formatting cannot be edited line by line.
@@ -86,8 +85,8 @@ impl<'a> DevicesText<'a> {
         self.all().any(|(device, is_removed)| is_removed && device.name == name)
     }
 
-    /// Returns the text with a new device, which replaces a removed device of the same name. `entries` holds its other
-    /// keys, with TOML values.
+    /// Returns the text of the devices file with a device added, replacing any removed device of the same name.
+    /// `entries` holds the device's other TOML keys and values.
     pub fn add(&self, name: &str, entries: &[(&str, String)]) -> Result<String, EditError> {
         let mut new = match self.device(name) {
             Ok(_) if self.is_removed(name) => self.replace(name, "")?,
@@ -112,8 +111,8 @@ impl<'a> DevicesText<'a> {
         Ok(new)
     }
 
-    /// Returns the devices file with `key` of one device set to the TOML `value`, or deleted for `None`. `meant` is the
-    /// device that the edited entry must parse to.
+    /// Returns the text of the devices file with one device's `key` set to the TOML `value`, or deleted if `value` is
+    /// `None`. Fails unless the edited entry parses to `meant`.
     pub fn set(&self, name: &str, key: &str, value: Option<&str>, meant: &Device) -> Result<String, EditError> {
         let lines: Vec<&str> = self.text.split_inclusive('\n').collect();
         let unusual = || EditError::UnsupportedFormat(name.to_owned());

@@ -12,7 +12,7 @@ use tidegate_pulsar::credentials::{self, Credentials};
 
 const DAY_S: i64 = 86_400;
 
-/// Number of days before a token's expiry from which the doctor warns.
+/// `tidegate doctor` warns if the Pulsar token expires within this many days.
 const TOKEN_DAYS: i64 = 14;
 
 /// Checks the files of `[tls]` and `[identity]`, which device connections depend on.

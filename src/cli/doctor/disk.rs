@@ -32,11 +32,11 @@ pub struct DiskTarget {
     pub key: &'static str,
     /// The outbox's size limit in bytes, and the configuration key that sets it.
     pub budget: Option<(u64, &'static str)>,
-    /// Whether to also test that the outbox's way of flushing writes to disk works on this file system.
+    /// Whether to also test that the file system supports the disk sync method that the outbox relies on for
+    /// durability.
     pub barrier: bool,
 }
 
-/// Checks the disk that holds `target.dir`.
 pub fn check(target: &DiskTarget) -> Vec<Finding> {
     let Some(existing_dir) = nearest(&target.dir) else {
         let what = format!("no parent directory of {} exists", target.dir.display());
@@ -150,7 +150,7 @@ struct SyncLatency {
 /// Name prefix of the temporary measurement directory. The process ID follows it.
 pub const BENCH_DIR_PREFIX: &str = "doctor-";
 
-/// Temporary directory next to the data, removed on drop.
+/// Temporary directory for measuring write latency on the data directory's disk. It is removed on drop.
 struct BenchDir(PathBuf);
 
 impl BenchDir {

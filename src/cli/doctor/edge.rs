@@ -24,7 +24,8 @@ use tidegate_storage::outbox;
 /// Default port of Pulsar's web server, whose `Date` header serves as the time reference.
 const WEB_PORT: u16 = 8080;
 
-/// Timeout for reading a stopped gateway's outbox. The rest of the check's time is left for the network.
+/// Timeout for reading a stopped gateway's outbox, kept short so that the diagnostic check still has time to contact
+/// Pulsar.
 const OUTBOX_MAX: Duration = Duration::from_secs(3);
 
 /// Creates the diagnostic checks for a gateway. Results that are already known go into `findings`, and blocking checks
@@ -108,7 +109,8 @@ fn uplink(config: &EdgeConfig, run_state: RunState, clock: &Clock) -> Check {
     })
 }
 
-/// Returns the lanes' topics, with the outbox's state if the gateway is stopped.
+/// Returns the Pulsar topic of each lane to check. If the gateway is stopped, also includes each lane's delivery
+/// progress from disk.
 fn lanes(config: &EdgeConfig, run_state: RunState) -> Vec<LaneTarget> {
     let data_dir = &config.node.data_dir;
     let outbox = if run_state == RunState::Stopped { outbox::inspect(data_dir).ok() } else { None };

@@ -45,8 +45,8 @@ impl Finding {
         Self { level: Level::Error, ..Self::warning(check, what, why, remedy) }
     }
 
-    /// Creates an error finding from an error message, whose remedy follows `; `. Uses `otherwise` if the message has
-    /// no remedy.
+    /// Creates an error finding by splitting a message of the form "problem; remedy". Uses `otherwise` as the remedy if
+    /// the message has none.
     pub fn from_error(check: &'static str, error: &impl ToString, why: &str, otherwise: &str) -> Self {
         let text = error.to_string();
         match text.split_once("; ") {

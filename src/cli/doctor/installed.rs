@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use tidegate_config::Mode;
 
-/// The services, with the name that the installer and the package use in their paths.
+/// The name of each mode's service as it appears in installed paths, such as `edge.toml`.
 const SERVICES: [(Mode, &str); 2] = [(Mode::Edge, "edge"), (Mode::Cloud, "cloud")];
 
 /// Finds the installed edge or cloud configuration file below `root`. Returns both if it is unclear which one is in

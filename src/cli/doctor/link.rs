@@ -21,7 +21,6 @@ const STEP_MAX: Duration = Duration::from_secs(4);
 
 const WHY: &str = "events wait on disk until the connection works; nothing is lost while there is space";
 
-/// A lane whose topic is to be checked.
 #[derive(Clone, Debug)]
 pub struct LaneTarget {
     pub topic: String,
@@ -46,7 +45,7 @@ pub struct PulsarEndpoint {
     pub connector: Connector,
     /// The cluster's name, which is part of producer names.
     pub cluster: String,
-    /// The configuration section that holds these settings. It replaces `uplink` in error messages.
+    /// Name of the configuration section that these settings come from, so that error messages name the right keys.
     pub section: &'static str,
 }
 
@@ -127,8 +126,8 @@ impl PulsarEndpoint {
         }]
     }
 
-    /// Converts a Pulsar connection error to a finding. The message names `uplink` configuration keys, so these are
-    /// changed to this endpoint's section.
+    /// Converts a Pulsar connection error to a diagnostic finding, replacing `uplink` in its message with this
+    /// endpoint's configuration section.
     fn error_finding(&self, check: &'static str, error: &impl ToString, why: &str) -> Finding {
         let text = match self.section {
             "uplink" => error.to_string(),

@@ -9,7 +9,8 @@ use tidegate_edge::ingest::mqtt::memory_bytes_max;
 /// Available memory, in bytes, below which the kernel's OOM killer becomes a risk.
 const AVAILABLE_MIN: u64 = 48 << 20;
 
-/// Compares the configured limits with the machine's. `pid` is the running gateway, whose open file limit applies.
+/// Checks that the machine has enough memory and file descriptors for the configuration. If the gateway is running,
+/// `pid` selects its open file limit.
 pub fn check(config: &EdgeConfig, pid: Option<u32>) -> Vec<Finding> {
     let mut findings = Vec::new();
     let connections = (config.http.max_connections + config.mqtt.max_connections) as u64;

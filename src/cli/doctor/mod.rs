@@ -135,7 +135,8 @@ impl Target {
         }
     }
 
-    /// Returns a hint about the other installed configuration, if there is one.
+    /// Returns a note for the user if both an edge and a cloud configuration are installed and only one of them was
+    /// checked.
     pub fn note(&self) -> Option<String> {
         let other = self.other.as_ref()?.display();
         Some(format!("{other} is also installed; select it with --config {other}"))

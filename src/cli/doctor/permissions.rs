@@ -10,7 +10,8 @@ use super::finding::Finding;
 
 const NAME: &str = "permissions";
 
-/// Maximum number of data files whose owner is checked. A wrong owner normally shows among the first ones.
+/// Maximum number of files in the data directory whose ownership is checked. Ownership problems normally appear within
+/// the first few files.
 const FILES_MAX: usize = 20_000;
 
 pub struct ConfiguredFile {
@@ -21,7 +22,7 @@ pub struct ConfiguredFile {
 }
 
 impl ConfiguredFile {
-    /// Returns `None` if the key is not set.
+    /// Describes the file that the configuration key `key` refers to, or returns `None` if the key is not set.
     pub fn of(key: &'static str, path: Option<&PathBuf>, secret: bool) -> Option<Self> {
         path.map(|path| Self { key, path: path.clone(), secret })
     }

@@ -32,7 +32,7 @@ file is never overwritten.";
 enum Role {
     /// Signs configuration documents and model manifests
     Artifact,
-    /// Signs the assignments that the cloud sends to gateways
+    /// Signs the cloud's instructions on which configuration and models a gateway runs
     Controller,
     /// Signs keyrings, which add and revoke the other keys
     Root,

@@ -32,7 +32,7 @@ pub struct Args {
     /// Published version to assign
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX), required_unless_present = "off")]
     version: Option<u64>,
-    /// Run the version as a shadow, next to the active version and without effect
+    /// Run the version in shadow mode: it scores events alongside the active version, but only for comparison
     #[arg(long, conflicts_with = "off")]
     shadow: bool,
     /// Turn the model off on the selected gateways

@@ -29,7 +29,7 @@ This lets you keep the key on a different machine than the one that publishes. T
 
 const READ_BUFFER_BYTES: usize = 1 << 20;
 
-/// Hashing time above which the duration is printed.
+/// If hashing a model file takes longer than this many milliseconds, the elapsed time is printed.
 const SLOW_READ_MS: u128 = 2_000;
 
 #[derive(clap::Args, Clone, Debug)]

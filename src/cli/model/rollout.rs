@@ -43,7 +43,7 @@ pub struct Args {
     /// Published version to roll out
     #[arg(value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX))]
     version: Option<u64>,
-    /// Run the version as a shadow, next to the active version and without effect
+    /// Run the version in shadow mode: it scores events alongside the active version, but only for comparison
     #[arg(long, conflicts_with = "off")]
     shadow: bool,
     /// Turn the model off on the selected gateways
@@ -67,7 +67,8 @@ pub struct Args {
 #[derive(clap::Args, Clone, Debug)]
 #[command(next_help_heading = "Gates")]
 pub struct GateArgs {
-    /// Events that a gateway must score before it can succeed [default: 100 if any of the next four gates is set]
+    /// Number of events that the model must score on a gateway before the gateway counts as successful [default: 100 if
+    /// any of the next four options is set]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     gate_events: Option<u64>,
     /// Maximum share of events for which scoring fails or times out, such as 1%
@@ -76,7 +77,8 @@ pub struct GateArgs {
     /// Maximum share of events that score above inference.alarm_above, such as 5%
     #[arg(long, value_name = "SHARE")]
     gate_alarms: Option<String>,
-    /// With --shadow: maximum share of events for which only one of the two versions raises an alarm, such as 2%
+    /// With --shadow: maximum share of events on which the shadow and active versions disagree about raising an alarm,
+    /// such as 2%
     #[arg(long, value_name = "SHARE")]
     gate_disagreement: Option<String>,
     /// Maximum average time that an event waits for its score, such as 5ms

@@ -62,7 +62,7 @@ pub struct ListArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct ShowArgs {
-    /// Lane and sequence number, as shown by `list`
+    /// Dead letter to show, identified by its lane and sequence number as printed by `list`
     #[arg(value_name = "LANE/SEQ")]
     letter: String,
     /// Print only the event's data, exactly as the device sent it
@@ -74,7 +74,7 @@ pub struct ShowArgs {
 
 #[derive(Args, Clone, Debug)]
 pub struct SelectionArgs {
-    /// Lane and sequence number, as shown by `list`
+    /// Dead letters to select, each identified by its lane and sequence number as printed by `list`
     #[arg(value_name = "LANE/SEQ", required_unless_present = "all", conflicts_with = "all")]
     letters: Vec<String>,
     /// Select all dead letters

@@ -21,10 +21,11 @@ const EXIT_INTERRUPTED: u8 = 130;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long the cloud may be unreachable during the wait, long enough for another process to take over.
+/// Maximum time that `--wait` tolerates an unreachable cloud API. It is long enough for a standby cloud process to take
+/// over.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
 
-/// Maximum number of gateways that are listed by name.
+/// Maximum number of unfinished gateways that the progress output lists by name.
 const NODES_LISTED_MAX: usize = 10;
 
 /// Time to wait before printing that a gateway has not finished its update. A gateway that rejects the update is

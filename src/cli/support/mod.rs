@@ -73,7 +73,7 @@ pub fn run(args: &SupportArgs) -> Result<(), CliError> {
 
 pub struct BundleFile {
     pub name: &'static str,
-    /// Short description for the table of contents.
+    /// Short description of the file, shown in the support bundle's table of contents.
     pub description: &'static str,
     /// File content, which is free of secrets only after it has passed through [`Redactor`].
     pub text: String,

@@ -190,7 +190,8 @@ fn limits(pid: Option<u32>, data: &[PathBuf]) -> String {
     text
 }
 
-/// Directory depth down to which sizes are listed, enough for a lane's segments and a model's versions.
+/// Depth of the directory size listing in a support bundle. Three levels reach the outbox segments and the model
+/// versions.
 const LEVELS: usize = 3;
 /// Maximum number of directories in the size listing.
 const SIZES_MAX: usize = 2000;

@@ -8,8 +8,8 @@ use regex_lite::Regex;
 /// Placeholder that replaces a secret.
 const REMOVED: &str = "(removed)";
 
-/// Minimum length of a configured secret for it to be redacted wherever it occurs. Shorter ones could be ordinary
-/// words, so only [`PATTERNS`] can redact them.
+/// Minimum length of a configured secret that is redacted by exact match. Shorter secrets could be ordinary words, so
+/// only [`PATTERNS`] can redact them.
 const KNOWN_MIN: usize = 6;
 
 /// Regular expressions that match likely secrets, each with its replacement.
@@ -32,7 +32,8 @@ const PATTERNS: [(&str, &str); 7] = [
     ),
 ];
 
-/// Removes the secrets of one configuration, and anything that looks like a secret, from text.
+/// Removes secrets from text: the tokens and passwords in the configuration, and anything else that looks like a
+/// secret.
 pub struct Redactor {
     known: Vec<String>,
     patterns: Vec<(Regex, &'static str)>,
@@ -51,7 +52,6 @@ impl Redactor {
         Self { known, patterns: looks.collect() }
     }
 
-    /// Returns `text` with all secrets replaced.
     pub fn redact(&self, text: &str) -> String {
         let known = self.known.iter().fold(text.to_owned(), |text, secret| text.replace(secret.as_str(), REMOVED));
         self.patterns.iter().fold(known, |text, (look, left)| look.replace_all(&text, *left).into_owned())

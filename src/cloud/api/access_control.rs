@@ -28,7 +28,7 @@ const GUESS_WAIT_MAX: Duration = Duration::from_secs(60);
 /// and active addresses rarely collide.
 const BUCKETS: u64 = 4096;
 
-/// Header in which a client states its name. The name is recorded as unverified.
+/// HTTP header in which a client gives its user's name for the operator log. The name is recorded as unverified.
 const AUTHOR: &str = "x-tidegate-author";
 
 /// Error text for a request that may be a DNS rebinding attack.

@@ -38,7 +38,8 @@ pub struct Body {
 }
 
 impl Body {
-    /// Grows the reservation to `bytes` in total, or fails with 503.
+    /// Reserves memory for a body of `bytes` in total from the budget that all requests share. Fails with 503 if the
+    /// budget is exhausted.
     fn reserve(&mut self, bytes: usize, bodies: &BodyBudget) -> Result<(), Problem> {
         let has = self.reservation.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
         let more = u32::try_from(bytes.div_ceil(BYTES_PER_PERMIT).saturating_sub(has)).unwrap_or(u32::MAX);
@@ -60,7 +61,6 @@ impl Body {
 }
 
 impl BodyBudget {
-    /// Reads a body of at most `bytes_max` bytes into memory, within [`BODY_TIMEOUT`].
     pub async fn read<B: Buf>(
         &self,
         body: impl Stream<Item = Result<B, warp::Error>>,

@@ -20,7 +20,7 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_config::CloudConfig;
 use tidegate_pulsar::names;
 
-/// Maximum number of operator log entries kept in memory. The topic has all of them.
+/// Maximum number of operator log entries cached in memory. The complete log is stored in a Pulsar topic.
 const LINES_MAX: usize = 10_000;
 
 /// Maximum length of a text field in an entry, in characters.
@@ -45,7 +45,8 @@ struct OperatorLogEntry {
 #[derive(Debug, Serialize)]
 pub struct View {
     items: Vec<OperatorLogEntry>,
-    /// Whether older entries exist only in the topic.
+    /// Whether the log has older entries that are no longer cached in memory and can be read only from its Pulsar
+    /// topic.
     truncated: bool,
     /// Deprecated name of `truncated`, until version 0.3.
     cut: bool,
@@ -69,7 +70,8 @@ struct EntryCache {
 }
 
 impl OperatorLog {
-    /// Starts the tasks that write and read the topic. They run until `tasks` stops.
+    /// Starts the background tasks that write the operator log to its Pulsar topic and read it back. They run until
+    /// `tasks` stops.
     pub fn start(tasks: &Tasks, config: &CloudConfig, clock: &Clock) -> Result<Self, TopicError> {
         let (cluster, topic) = (Cluster::of(&config.pulsar)?, names::operator_log_topic(&config.pulsar.tenant));
         let stop = tasks.stopping();
@@ -126,12 +128,12 @@ impl OperatorLog {
         match tokio::time::timeout(WRITE_MAX, self.0.writer.write(message)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::error!(%error, "cannot write to the operator log in Pulsar; the preceding change is recorded only in this process \
-                 log")
+                tracing::error!(%error, "cannot record an operator's request in the operator log in Pulsar; it is recorded only in this \
+                     process's log")
             }
             Err(_) => tracing::error!(
-                "timed out writing to the operator log in Pulsar; the preceding change might be recorded only in this \
-                 process log"
+                "timed out recording an operator's request in the operator log in Pulsar; it might be recorded only \
+                 in this process's log"
             ),
         }
     }

@@ -27,7 +27,7 @@ const TOKEN_BYTES_MAX: usize = 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Needs no credentials.
+    /// The role of unauthenticated clients, required by routes that are open to everyone.
     #[serde(skip_deserializing)]
     Guest,
     /// May read the state of the cloud and the fleet.
@@ -58,7 +58,7 @@ pub struct Operator {
     pub role: Role,
 }
 
-/// The source of valid operator credentials.
+/// Where API credentials are looked up: in the configured operators file, or else in a token file on this machine.
 pub enum Operators {
     /// The path from `control.operators_file`.
     File(PathBuf),
@@ -90,11 +90,11 @@ pub struct PresentedCredentials<'r> {
     pub claimed: Option<&'r str>,
 }
 
-/// The reason why authentication failed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
     #[error(
-        "this request needs a token; send the header authorization: Bearer … with a token from control.operators_file"
+        "this request needs a token; send the header \"authorization: Bearer …\" with a token from \
+         control.operators_file"
     )]
     NoToken,
     #[error("the token matches no operator in control.operators_file; ask your administrator for access")]
@@ -107,14 +107,15 @@ pub enum AuthError {
         "a client certificate cannot authorize a cross-site request that makes changes; use the console or a token"
     )]
     OtherSite,
-    /// There is no operators file, and the request lacks the local token.
+    /// `control.operators_file` is not set, and the request lacks the fallback token that this process keeps on disk.
     #[error("control.operators_file is not set, so this request requires the local token: {0}")]
     NotLocal(String),
     #[error("cannot use control.operators_file: {0}; no operator can log in until the file is fixed")]
     File(String),
 }
 
-/// Request headers that reveal whether a browser or a local proxy is acting for someone else.
+/// The request headers used to tell a direct local client from a browser or a proxy, which may be relaying a remote
+/// request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RequestOrigin<'r> {
     /// Whether the request changes state.
@@ -181,8 +182,8 @@ pub fn may_be_rebound(host: &str) -> bool {
         && name.parse::<IpAddr>().is_err()
 }
 
-/// Returns the operator who owns the presented token or certificate. With the local token, the claimed name is used and
-/// marked as unverified.
+/// Returns the operator who owns the presented token or certificate. The fallback token on disk has no owner, so the
+/// name that the client claims is used and marked as unverified.
 pub fn authenticate(
     operators: &Operators,
     origin: RequestOrigin<'_>,

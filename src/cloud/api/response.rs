@@ -16,7 +16,8 @@ pub const PAGE_MAX: usize = 1_000;
 /// Page size when the request has no `limit` parameter.
 const PAGE: usize = 100;
 
-/// Placeholder in a route's parameter list that allows every parameter starting with `$`.
+/// Wildcard in a route's list of allowed query parameters. It permits filters on event data, such as
+/// `$.motor.state=on`.
 pub const PATHS: &str = "$…";
 
 /// An error response, rendered as a problem document (RFC 9457).
@@ -102,7 +103,7 @@ pub fn json(status: StatusCode, value: &impl Serialize) -> Response {
     }
 }
 
-/// Builds the JSON response to a change, with a summary for the operator log.
+/// Builds a JSON response and attaches `about`, a summary of the change that the request made, for the operator log.
 pub fn json_with_summary(status: StatusCode, value: &impl Serialize, about: impl Into<String>) -> Response {
     let mut response = json(status, value);
     response.extensions_mut().insert(RequestSummary(about.into()));

@@ -12,7 +12,8 @@ use tidegate_fleet::artifact::envelope::ENVELOPE_BYTES_MAX;
 /// Maximum body size of a request that lists nodes, in bytes. It fits 100,000 names of 64 characters, with a margin.
 const NODE_LIST_BYTES_MAX: usize = 8 << 20;
 
-/// Maximum body size of an action request, in bytes. Such a body holds only a reason and a few groups.
+/// Maximum body size, in bytes, of a request such as pausing or aborting a rollout. The body holds only a reason and a
+/// few group names.
 const ACTION_BYTES_MAX: usize = 64 << 10;
 
 /// Route that returns the operator who owns the presented credentials.
@@ -39,7 +40,7 @@ pub struct Route {
     pub method: &'static str,
     /// Path template, with placeholders in braces.
     pub path: &'static str,
-    /// Allowed values of `{action}`.
+    /// Allowed values of the `{action}` placeholder in the path, such as `pause` or `abort`.
     pub actions: &'static [&'static str],
     pub role: Role,
     pub body: BodyKind,

@@ -18,8 +18,8 @@ use crate::stream::{Filter, StreamPosition, SubscriberLimitError, Subscription, 
 use tidegate_common::security::connection_limit;
 use tidegate_common::sys::tasks::Tasks;
 
-/// Shared handle to an HTTP connection's state. It lets a live stream subscriber stop counting toward the connection
-/// limit, and a WebSocket take over the socket.
+/// Shared state of one HTTP connection, used to exempt a live stream subscriber from the connection limit and to hand
+/// the socket over to a WebSocket.
 #[derive(Clone)]
 pub struct ConnectionSlot(Arc<Mutex<SlotState>>);
 
@@ -124,8 +124,8 @@ fn filter(query: &Query) -> Result<Filter, Problem> {
     Ok(filter)
 }
 
-/// Returns the position to resume from. The header wins, because a reconnecting browser sets it but repeats the
-/// original query.
+/// Returns the resume position from the `Last-Event-ID` header or the `after` parameter. The header takes precedence,
+/// because a reconnecting browser repeats its original query.
 fn resume_position(query: &Query, headers: &HeaderMap) -> Result<Option<StreamPosition>, Problem> {
     let header = headers.get("last-event-id").and_then(|id| id.to_str().ok());
     let Some(id) = header.or(query.get("after")).filter(|id| !id.is_empty()) else { return Ok(None) };

@@ -24,32 +24,32 @@ use tidegate_fleet::report::MODELS_NOT_STORED;
 /// so their reports are batched into one log event.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Interval between checks for gateways that have gone silent, and for gateways that report an assignment missing from
-/// the rollout log.
+/// Interval between checks for gateways that have stopped reporting, or that report an update that this cloud has no
+/// record of sending.
 const ABSENT_TICK: Duration = Duration::from_secs(5);
 
 /// Delay before the rollout controller tries to act as leader again after an error.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Delay before an assignment is resent to a node that is online but has not received it.
+/// Delay before the desired configuration and models are resent to a gateway that is online but has not received them.
 const RESEND_DELAY: Duration = Duration::from_secs(60);
 
-/// Initial delay before resending an assignment to a gateway that handled it once but then lost its disk and inbox. The
-/// delay doubles each time, because the gateway may keep rejecting the assignment.
+/// Initial delay before resending the desired state to a gateway that received it once but has since lost it, both on
+/// disk and in its Pulsar inbox topic. The delay doubles each time, because the gateway may keep rejecting the message.
 const LOST_RESEND_DELAY: Duration = Duration::from_secs(120);
 
 const LOST_RESEND_DELAY_MAX: Duration = Duration::from_secs(3600);
 
-/// Time after which a node that rejected its assignment counts as failed, or `control.absent_after` if that is shorter.
-/// A timeout is needed because a gateway reports each rejected message only once.
+/// Time after which a gateway that rejected a rollout's update counts as failed, or `control.absent_after` if that is
+/// shorter. A timeout is needed because a gateway reports each rejected message only once.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Minimum time between a gateway's first and second rejection for the second to be attributed to the resent
-/// assignment. The gateway then counts as failed.
+/// Minimum time between two rejections by a gateway for the second to count as a rejection of the resent update, which
+/// marks the gateway as failed.
 const SECOND_REJECTION_AFTER: Duration = Duration::from_secs(30);
 
-/// Time to wait after reading of gateway reports was interrupted, before any gateway is marked absent. Reports from the
-/// interruption carry their senders' timestamps, and every online gateway reports again within this time.
+/// Grace period after an interruption in reading gateway reports, during which no gateway is marked absent. Every
+/// online gateway reports again within this time. Reports sent during the interruption carry their senders' timestamps.
 const REPORT_GAP_GRACE: Duration = Duration::from_secs(2 * NEXT_S_MAX);
 
 /// An error that ends this process's term as leader.
@@ -92,7 +92,7 @@ impl SharedState {
     }
 }
 
-/// Claims leadership in the log, then makes rollout decisions until an error ends the term.
+/// Records this process as leader in the rollout log, then drives the rollouts until an error ends its leadership.
 async fn run_term(control: &Control, lease: &LeaderLease) -> Result<(), TermError> {
     while !control.lock().topics[LOG].is_read {
         tokio::time::sleep(TICK).await;
@@ -155,7 +155,7 @@ impl CurrentLeader {
 /// loop.
 #[derive(Default)]
 struct ControllerMemory {
-    /// Time since which the reports topic has been read without lag.
+    /// When the reader of gateway reports last caught up with its Pulsar topic, or `None` while it is behind.
     reports_since: Option<Instant>,
     absent_checked_at: Option<Instant>,
     conflicts_checked_at: Option<Instant>,
@@ -163,18 +163,19 @@ struct ControllerMemory {
     logged_conflicts: Vec<NumberConflict>,
     rejections: BTreeMap<NodeId, RejectionTracker>,
     gates: GateMonitor,
-    /// Attempts already made to add a gateway to a rollout that has started, so that none is repeated. The number is
-    /// the time the gateway was first seen.
+    /// Past attempts to add a gateway to a running rollout, so that each is made only once. The `u64` is the time at
+    /// which the gateway was first seen.
     tried: BTreeSet<(NodeId, RolloutId, u64)>,
 }
 
-/// Tracks how long and how often a gateway has rejected control messages since its current assignment, to decide when
-/// it counts as failed.
+/// Tracks a gateway's rejections of the update that it was last sent, to decide when the rollout should count the
+/// gateway as failed.
 struct RejectionTracker {
     number: u64,
-    /// Time at which the gateway rejected an earlier message, in Unix milliseconds. That rejection is ignored.
+    /// Time of a rejection that predates the gateway's current update and is therefore ignored, in Unix milliseconds.
     old_ms: Option<u64>,
-    /// Report time of the first rejection since the assignment, and when the controller noticed it.
+    /// When the gateway first rejected its current update: the report's time in Unix milliseconds, and the instant at
+    /// which the controller saw it.
     last: Option<(u64, Instant)>,
 }
 
@@ -198,13 +199,13 @@ impl RejectionTracker {
 struct ResendState {
     number: u64,
     at: Instant,
-    /// Current backoff delay for resending the assignment to a gateway that received it once but lost it.
+    /// Current backoff delay for resending the desired state to a gateway that received it once but then lost it.
     lost_delay: Duration,
 }
 
 impl ControllerMemory {
-    /// Returns whether it is time to resend an assignment to an online gateway that does not have it. `is_due` means
-    /// that the gateway has not reported a result yet.
+    /// Returns whether it is time to resend the desired state to an online gateway that lacks it. `is_due` is `true` if
+    /// the gateway has not reported a result for it yet.
     fn should_resend(&mut self, node: &NodeId, number: u64, is_due: bool) -> bool {
         let new = || ResendState { number, at: Instant::now(), lost_delay: LOST_RESEND_DELAY };
         let again = self.resends.entry(node.clone()).or_insert_with(new);
@@ -221,8 +222,8 @@ impl ControllerMemory {
         is_time
     }
 
-    /// Returns a failure result for the rollout if an online gateway has rejected its assignment again, or has not
-    /// accepted it within `timeout` of rejecting it.
+    /// Returns a failure for the rollout if an online gateway has rejected its update twice, or has still not accepted
+    /// it `timeout` after the first rejection.
     fn rejection_verdict(
         &mut self,
         node: &NodeId,
@@ -325,7 +326,7 @@ impl MissingAssignments {
     }
 }
 
-/// Returns the last working configuration to send again to a gateway that lost it with its disk.
+/// Returns the last working configuration of a gateway that has lost it from disk, so that it can be sent again.
 ///
 /// The gateway's later assignment failed, so its inbox cannot restore the document. The gateway must report the loss.
 /// Running the local configuration is not enough, because it may have abandoned a document that cut off its link. A
@@ -337,8 +338,8 @@ fn lost_document(state: &ControlState, node: &NodeId, seen: &ReportedState) -> O
     document.or_else(|| state.rollouts.kept_document(node, None).filter(|_| seen.has_lost_everything(epoch)))
 }
 
-/// Returns whether a gateway's result for a model should be recorded. A gateway that cannot store models reports all as
-/// failed, but only the one being rolled out counts.
+/// Returns whether to record a gateway's result for a model. A gateway that cannot store models reports every model as
+/// failed, and only the one being rolled out is recorded.
 fn is_counted(state: &ControlState, said: &NodeVerdict) -> bool {
     let brought = || state.rollouts.model_of(&said.node).zip(said.model.as_ref());
     !said.reason.starts_with(MODELS_NOT_STORED) || brought().is_some_and(|(model, said)| said.concerns(model))
@@ -394,8 +395,8 @@ fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, timeo
     reported.chain(lacking.into_events()).collect()
 }
 
-/// Warns, once per conflict, when gateways report assignment numbers that the rollout log never issued, for example
-/// after the log was lost.
+/// Logs a one-time warning when gateways report updates with serial numbers that this cloud never issued, for example
+/// because its rollout log was lost.
 fn log_number_conflicts(state: &ControlState, logged: &mut Vec<NumberConflict>, now_ms: UnixMs) {
     let groups = state.number_conflicts(now_ms);
     for group in groups.iter().filter(|group| !logged.contains(&group.how)) {
@@ -408,14 +409,14 @@ struct AbsenceThresholds {
     now_ms: UnixMs,
     /// Time without a report after which a node may be marked absent, in milliseconds.
     absent_after_ms: u64,
-    /// A node last seen within this time counts as online.
+    /// Maximum age of a gateway's last report for the gateway to count as online, in milliseconds.
     present_ms: u64,
     /// Start of the period for which all gateway reports have been read. Older reports may have expired in Pulsar.
     known_ms: UnixMs,
 }
 
-/// Returns `Absent` events for nodes that were offline when they got their assignment and have not reported within
-/// `control.absent_after`.
+/// Returns `Absent` events, which let a rollout continue without gateways that were already offline when their update
+/// was sent and have not reported within `control.absent_after`.
 ///
 /// A node that went silent after its assignment may have been broken by it. The rollout waits for such a node until an
 /// operator promotes the wave.

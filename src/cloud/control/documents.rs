@@ -7,14 +7,15 @@ use tidegate_common::event::Timestamp;
 use tidegate_config::overlay::{Header, PushedDocument, check_alone};
 use tidegate_fleet::artifact::{Envelope, KeyId, PayloadKind, Rejection, Sha256Digest, TrustStore};
 
-/// Maximum number of document envelopes cached in memory. Older ones are fetched from the topic on demand.
+/// Maximum number of signed configuration documents cached in memory. Older ones are fetched from Pulsar on demand.
 pub const CACHED_MAX: usize = 100;
 
-/// Maximum total size of the cached envelopes, in bytes. The newest is always cached, whatever its size.
+/// Maximum total size of the signed configuration documents cached in memory, in bytes. The newest is always cached,
+/// whatever its size.
 pub const CACHED_BYTES_MAX: usize = 64 << 20;
 
-/// Maximum number of indexed documents, enough for one change per hour for a year at about 300 bytes each. Beyond it,
-/// the oldest tenth of the unused documents is dropped.
+/// Maximum number of configuration documents in the index (about 300 bytes each), enough for one change per hour for a
+/// year. Beyond it, the oldest unused documents are dropped.
 pub const KNOWN_MAX: usize = 10_000;
 
 /// Position of an entry in its Pulsar topic. An entry holds one message or one batch and is acknowledged as a whole.
@@ -37,7 +38,7 @@ pub struct DocumentInfo {
     pub bytes: usize,
     /// The key whose signature was verified when the document was read.
     pub signer: KeyId,
-    /// IDs of all keys that the envelope lists as signers, including `signer`. The others are unverified.
+    /// IDs of all keys that the document claims to be signed with. Only the signature of `signer` has been verified.
     pub keys: Vec<KeyId>,
     /// Name of the operator who uploaded the document.
     pub by: String,
@@ -48,12 +49,11 @@ pub struct DocumentInfo {
     pub position: EntryId,
 }
 
-/// The location of a document's envelope.
+/// Where the full content of a signed configuration document can be found: in memory or in Pulsar.
 #[derive(Clone, Debug)]
 pub enum EnvelopeLocation {
-    /// The envelope is in memory.
     Cached(Arc<Envelope>),
-    /// The envelope must be fetched from this position in the topic.
+    /// The document is not cached and must be read from this position in the Pulsar topic.
     InTopic(EntryId),
 }
 
@@ -69,7 +69,7 @@ pub struct Documents {
     cached_bytes: usize,
 }
 
-/// The effect of one message of the documents topic.
+/// The change made to the index by reading one uploaded configuration document or list of trusted keys from Pulsar.
 #[derive(Debug, PartialEq, Eq)]
 pub enum DocumentUpdate {
     Document(Sha256Digest),
@@ -148,7 +148,7 @@ impl Documents {
         });
     }
 
-    /// Caches an envelope as the newest, evicting old ones to stay within the limits.
+    /// Adds a signed document to the in-memory cache, evicting the oldest ones to stay within the size limits.
     pub fn cache(&mut self, sha256: Sha256Digest, envelope: Envelope) {
         let size = |envelope: &Envelope| envelope.unverified_payload().len();
         if let Some(i) = self.cached.iter().position(|(held, _)| *held == sha256)

@@ -15,15 +15,15 @@ use tidegate_fleet::report::{
     GatewayReport, LaneBacklog, ModelOutcome, ModelStatus, Outcome, ReportBody, RunningConfig,
 };
 
-/// Maximum number of tracked nodes, about 1 KB each. Equal to the number that rollouts can address.
+/// Maximum number of gateways whose reported state is kept, at about 1 KB each. Rollouts have the same limit.
 pub const NODES_MAX: usize = rollout::NODES_MAX;
 
 /// Memory limit for all reported state, as estimated by [`ReportedState::bytes`]. It fits 100,000 typical nodes several
 /// times over.
 pub const BYTES_MAX: usize = 256 << 20;
 
-/// Time without a report after which a node that has no assignment is forgotten. Pulsar does not retain its reports any
-/// longer either.
+/// Time without a report after which a gateway is forgotten, unless a configuration or model is assigned to it.
+/// Pulsar's retention of reports is no longer than this.
 pub const SILENT_MAX: Duration = Duration::from_secs(3 * 86_400);
 
 /// Replaces [`SILENT_MAX`] while the table of gateways is full, so that gateways that have stopped reporting are
@@ -36,15 +36,15 @@ const NAME_MAX: usize = 64;
 /// Maximum stored length of a text in a report, in bytes.
 const TEXT_MAX: usize = rollout::REASON_BYTES_MAX;
 
-/// Time for which a gateway's warning that another gateway uses its name stays in effect. It is measured against the
-/// latest heartbeat and spans several report intervals.
+/// How long a gateway stays flagged after reporting that another gateway uses its name, in milliseconds. This spans
+/// several heartbeats and is measured against the latest one.
 const DUPLICATE_IDENTITY_TTL_MS: u64 = 150_000;
 
 /// Maximum number of lanes stored per node.
 const LANES_MAX: usize = 32;
 
-/// Upper limit on the report interval that a node announces, in seconds. A longer interval does not delay marking it
-/// offline.
+/// Cap on the report interval that a gateway announces, in seconds, so that a gateway cannot indefinitely postpone
+/// being marked offline.
 pub const NEXT_S_MAX: u64 = 3600;
 
 /// Maximum number of groups stored per node. Matches the configuration's limit.
@@ -58,7 +58,7 @@ pub struct ReportedState {
     /// Time of the first report since this record was created, in Unix milliseconds. Distinguishes a new gateway from a
     /// removed one of the same name.
     pub first_seen_ms: u64,
-    /// Random ID of the node's outbox.
+    /// Random ID of the gateway's outbox, which changes when the outbox is recreated, for example on a new disk.
     pub incarnation: String,
     /// Tidegate version that the node runs.
     pub software: String,
@@ -67,7 +67,8 @@ pub struct ReportedState {
     pub committed: RunningConfig,
     /// A newly pushed configuration that the gateway is testing and has not yet committed or reverted.
     pub trial: Option<RunningConfig>,
-    /// The last accepted assignment and when it was first reported. `None` for older gateways, which do not report it.
+    /// Serial number of the last update that the gateway accepted from the cloud, and when it first reported this.
+    /// `None` for older gateways, which do not report it.
     pub accepted: Option<(AssignmentNumber, u64)>,
     /// Whether the node shut down cleanly.
     pub stopped: bool,
@@ -81,9 +82,10 @@ pub struct ReportedState {
     /// never did.
     pub duplicate_identity_ms: u64,
     pub lanes: Vec<LaneBacklog>,
-    /// Result of the node's current or previous assignment.
+    /// The outcome that the gateway last reported for a configuration update. It can refer to the previous update while
+    /// a new one is pending.
     pub decided: Option<AssignmentResult>,
-    /// Number of the last assignment whose configuration the gateway had applied but later reported as missing from its
+    /// Serial number of the last configuration update that the gateway applied but later reported as missing from its
     /// disk.
     pub lost: Option<AssignmentNumber>,
     /// Whether the gateway lost its on-disk record of pushed configurations, or its whole disk, and has not run a
@@ -93,17 +95,17 @@ pub struct ReportedState {
     pub rejected: Option<RejectedMessage>,
     /// Status of the gateway's models, as of its latest heartbeat.
     pub models: Vec<ModelStatus>,
-    /// Latest result for each model version in the node's newest assignment, at most [`MODELS_MAX`].
+    /// The latest outcome that the gateway reported for each model version assigned to it, at most [`MODELS_MAX`].
     pub model_results: Vec<ReportedModel>,
-    /// Size of this record as last added to the fleet's memory total, in bytes.
+    /// The number of bytes that this record currently contributes to the fleet's estimated memory use.
     counted_bytes: usize,
 }
 
-/// The result of an assignment, as reported by a node.
+/// A gateway's report on whether it applied the configuration that the cloud assigned to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssignmentResult {
-    /// Generation of assignment numbers that this assignment belongs to. Operators raise it in the keyring to
-    /// invalidate all earlier assignments.
+    /// Counter from the list of trusted keys (the keyring) under which the update was issued. Operators increase it to
+    /// invalidate all earlier updates.
     pub epoch: u64,
     pub number: u64,
     pub outcome: Outcome,
@@ -113,12 +115,13 @@ pub struct AssignmentResult {
     pub received_ms: u64,
 }
 
-/// The result of a model assignment, as reported by a node.
+/// A gateway's report on whether it could deploy a model version that the cloud assigned to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReportedModel {
     pub name: ModelName,
     pub version: u64,
-    /// The assignment number and the report's sequence number, which together order the results.
+    /// Sort key that identifies the newer of two results: the serial number of the cloud's update, then the sequence
+    /// number of the gateway's report.
     pub at: (AssignmentNumber, u64),
     pub outcome: ModelOutcome,
     /// Reason code, followed by details.
@@ -136,12 +139,14 @@ pub struct RejectedMessage {
     pub received_ms: u64,
 }
 
-/// Values from the rollout log that are used to validate a gateway's report.
+/// What the cloud has recorded about the updates it sent, used to reject a gateway report that refers to an update that
+/// does not exist.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogContext {
-    /// Number of the node's current assignment, if it has one.
+    /// Serial number of the latest update that the cloud issued for the gateway, if any.
     pub assigned: Option<u64>,
-    /// Number of rollout log events read so far, which is an upper bound for valid assignment numbers.
+    /// Number of rollout log events read so far. Updates to gateways are numbered by their position in that log, so no
+    /// valid number is higher.
     pub index: u64,
 }
 
@@ -158,8 +163,8 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Updates a gateway's state from its report. Fails if the report names an assignment that the rollout log has not
-    /// reached, or if the table of gateways is full.
+    /// Updates a gateway's state from its report. Fails if the report refers to an update that this cloud has not
+    /// issued yet, or if the table of gateways is full.
     pub fn apply(&mut self, report: GatewayReport, received_ms: u64, log: LogContext) -> Result<(), ReportRejection> {
         self.since_ms.get_or_insert(received_ms);
         let node = NodeId::from(report.node.as_str());
@@ -241,7 +246,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Removes and returns the nodes that have no assignment and have been silent for too long.
+    /// Removes and returns the gateways that have not reported for a long time, except those with an assigned
+    /// configuration or model.
     pub fn forget_silent(&mut self, now_ms: u64, is_assigned: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let is_full = self.nodes.len() >= NODES_MAX || self.bytes >= BYTES_MAX;
         let patience = if is_full { SILENT_MAX_FULL } else { SILENT_MAX };
@@ -305,7 +311,7 @@ impl ReportedState {
         Self { first_seen_ms, committed: report.committed, ..Self::default() }
     }
 
-    /// Records a model result. Results can repeat and arrive in any order.
+    /// Records the outcome that the gateway reported for a model version. Reports can repeat and arrive in any order.
     ///
     /// For each model only the newest assignment counts, because it covers all versions. For each version only the
     /// newest report counts.
@@ -356,8 +362,8 @@ impl ReportedState {
         !self.stopped && now_ms.saturating_sub(self.last_seen_ms) <= patience
     }
 
-    /// Returns whether each configuration assigned to the gateway succeeded or failed. Running the assigned one counts
-    /// as success, even if the result report was missed.
+    /// Returns a success or failure result for each configuration update that the gateway has reported on. Running the
+    /// new configuration counts as success, even if the result report was missed.
     ///
     /// Only the keyring's `epoch` counts. Numbers of other epochs come from another log or a stolen key.
     pub fn verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeVerdict> + use<> {
@@ -377,8 +383,9 @@ impl ReportedState {
         decided.into_iter().chain(runs)
     }
 
-    /// Returns a success or failure result for each model version assigned to the gateway. Ignores assignments that
-    /// were not issued in the given keyring `epoch`.
+    /// Returns a success or failure result for each model version assigned to the gateway.
+    ///
+    /// Ignores assignments that were not issued in the given keyring `epoch`.
     pub fn model_verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeVerdict> {
         let of_epoch = self.model_results.iter().filter(move |result| result.at.0.epoch == epoch);
         of_epoch.filter_map(move |result| {
@@ -395,8 +402,8 @@ impl ReportedState {
         })
     }
 
-    /// Returns whether the gateway reports a different configuration than the one that the cloud sent as assignment
-    /// `number`. That happens if the cloud has lost its rollout log and reuses numbers.
+    /// Returns whether the gateway and the cloud disagree on which configuration update `number` contained. This
+    /// happens if the cloud lost its rollout log and reuses numbers.
     pub fn has_other_document(&self, number: AssignmentNumber, target: Option<Sha256Digest>) -> bool {
         [Some(self.committed), self.trial]
             .into_iter()
@@ -404,8 +411,10 @@ impl ReportedState {
             .any(|has| has.assignment_number() == number && has.sha256 != target)
     }
 
-    /// Returns whether the gateway lost its stored configuration state and then failed to apply its assignment, which
-    /// must be from the given keyring `epoch`.
+    /// Returns whether the gateway lost its stored configuration and then also failed to apply the latest one from the
+    /// cloud.
+    ///
+    /// Ignores assignments that were not issued in the given keyring `epoch`.
     pub fn has_lost_everything(&self, epoch: u64) -> bool {
         let has_failed = |decided: &AssignmentResult| {
             decided.epoch == epoch && matches!(decided.outcome, Outcome::Reverted | Outcome::Refused)
@@ -413,7 +422,7 @@ impl ReportedState {
         self.lost_record && self.trial.is_none() && self.decided.as_ref().is_some_and(has_failed)
     }
 
-    /// Returns the highest assignment number that the node is known to have.
+    /// Returns the serial number of the newest configuration update that the gateway is known to have received.
     pub fn number(&self) -> AssignmentNumber {
         let decided = self.decided.as_ref().map_or(AssignmentNumber::default(), AssignmentResult::at);
         self.committed

@@ -16,7 +16,8 @@ pub struct GateMonitor(BTreeMap<NodeId, BacklogBaseline>);
 #[derive(Clone, Copy, Debug)]
 struct BacklogBaseline {
     number: u64,
-    /// Time of the gateway's last heartbeat before monitoring started. The baseline is taken from a later heartbeat.
+    /// Time of the gateway's last heartbeat before backlog monitoring started, in Unix milliseconds. The initial
+    /// backlog is taken from the next heartbeat.
     before_ms: u64,
     /// Outbox backlog in the gateway's first heartbeat after monitoring started, in bytes. `None` until that heartbeat
     /// arrives.
@@ -24,8 +25,8 @@ struct BacklogBaseline {
 }
 
 impl GateMonitor {
-    /// Checks a gateway's reported model success against the rollout's health thresholds. Returns `None` while they are
-    /// undecided, and a failure if one is violated.
+    /// Holds back a gateway's successful model result until the rollout's health thresholds are met. Returns `None`
+    /// while data is insufficient, and a failure if a threshold is violated.
     pub fn apply_gates(&mut self, rollouts: &Rollouts, seen: &ReportedState, said: NodeVerdict) -> Option<NodeVerdict> {
         let Some((model, gates)) = rollouts.gates_of(&said.node) else {
             self.0.remove(&said.node);
@@ -71,8 +72,8 @@ impl GateMonitor {
     }
 }
 
-/// Returns the scoring statistics that a gateway reported for the assigned model version, from its active or shadow run
-/// as assigned.
+/// Returns the inference statistics, such as errors and latency, that a gateway reported for the assigned model version
+/// in the assigned mode (active or shadow).
 pub fn measurements(seen: &ReportedState, model: &ModelAssignment) -> Measurements {
     let of = seen.models.iter().find(|present| present.name == model.name);
     let Some(ModelScores { active, shadow, compared, disagreed }) = of.and_then(|present| present.scores) else {

@@ -11,7 +11,7 @@ use tidegate_fleet::artifact::ModelAssignment;
 /// Maximum number of history entries in memory. The rollout log has all of them.
 pub const LINES_MAX: usize = 10_000;
 
-/// Maximum number of assignments remembered per node.
+/// Maximum number of past configuration changes remembered per gateway, for finding a version to roll back to.
 pub const CHANGES_MAX: usize = 8;
 
 /// Maximum number of gateway names stored per history entry. Filtering the history by gateway does not match names
@@ -28,14 +28,14 @@ pub struct HistoryEntry {
     /// The event kind, as one word.
     pub what: &'static str,
     pub rollout: Option<RolloutId>,
-    /// Hash of the document that the event concerns.
+    /// SHA-256 of the configuration document that the event refers to, if any.
     pub target: Option<TargetDigest>,
     /// Zero-based index of the wave.
     pub wave: Option<usize>,
     pub reason: String,
     /// Total number of gateways listed in the event, which can exceed the length of `named`.
     pub nodes: usize,
-    /// The first [`NAMED_MAX`] of the event's nodes.
+    /// Names of the gateways that the event affects, truncated to [`NAMED_MAX`].
     pub named: Vec<NodeId>,
     /// The reason why the event had no effect, if it was rejected.
     pub rejection: Option<String>,
@@ -48,12 +48,12 @@ pub struct Change {
     pub at_ms: UnixMs,
     /// Hash of the assigned document, or `None` for the local configuration.
     pub target: Option<TargetDigest>,
-    /// The rollout that made or reverted the assignment.
+    /// The rollout that sent this configuration to the gateway, either as its update or to revert that update.
     pub rollout: Option<RolloutId>,
     /// Whether the assignment succeeded or failed on the gateway, with the reason and the time at which it was logged.
     pub outcome: Option<(Verdict, String, UnixMs)>,
-    /// Whether the assignment's rollout was aborted, which rules it out as a rollback target even if it succeeded on
-    /// this node.
+    /// Whether the rollout that delivered this configuration was aborted. If so, a rollback never returns to it, even
+    /// if it worked on this gateway.
     pub reverted: bool,
 }
 
@@ -123,8 +123,8 @@ impl History {
         given.for_each(|change| change.reverted = true);
     }
 
-    /// Returns the entries, newest first. With `node`, returns only those that name it or belong to one of its
-    /// rollouts.
+    /// Returns the history entries, newest first. If `node` is given, returns only the entries about that gateway or
+    /// about its rollouts.
     pub fn lines(&self, node: Option<&NodeId>) -> impl Iterator<Item = &HistoryEntry> {
         let rollouts: Vec<&RolloutId> = match node.and_then(|node| self.nodes.get(node)) {
             Some(changes) => changes.known.iter().filter_map(|change| change.rollout.as_ref()).collect(),
@@ -137,7 +137,7 @@ impl History {
         })
     }
 
-    /// Returns whether older entries exist only in the rollout log.
+    /// Returns whether older history entries were dropped from memory and remain only in Pulsar.
     pub fn is_truncated(&self) -> bool {
         self.lines.len() >= LINES_MAX
     }
@@ -163,8 +163,8 @@ impl History {
 }
 
 impl Changes {
-    /// Appends an assignment to the gateway's history. When full, first evicts an entry that repeats a configuration,
-    /// so that older configurations stay available for rollback.
+    /// Appends a change to the gateway's history. If the history is full, evicts a repeated configuration first, so
+    /// that older ones stay available for rollback.
     ///
     /// Model assignments cause such repeats.
     fn push(&mut self, change: Change) {

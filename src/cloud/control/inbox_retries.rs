@@ -13,16 +13,16 @@ pub const WAIT_MIN: Duration = Duration::from_secs(3);
 /// once the cause is fixed.
 pub const WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// Maximum retry delay while the broker is unreachable. All inboxes recover together, and retrying a whole fleet more
-/// often would keep a CPU core busy.
+/// Maximum delay between retries of a write to a gateway's topic while the broker is unreachable. Retrying for a whole
+/// fleet more often would keep a CPU core busy. All topics recover together.
 pub const WAIT_MAX_LINK: Duration = Duration::from_secs(30);
 
-/// Maximum number of gateways with a pending retry, equal to the number of gateways that rollouts can address.
+/// Maximum number of gateways with a pending retry. Rollouts have the same limit on gateways.
 pub const NODES_MAX: usize = rollout::NODES_MAX;
 
 #[derive(Clone, Copy, Debug)]
 struct RetryState {
-    /// The delay after the next failure.
+    /// Backoff delay to apply if the next write also fails.
     next: Duration,
     /// Time of the next attempt, or `None` while an attempt is in flight.
     due: Option<Instant>,
@@ -32,12 +32,13 @@ struct RetryState {
 #[derive(Debug, Default)]
 pub struct InboxRetryQueue {
     nodes: BTreeMap<NodeId, RetryState>,
-    /// The waiting inboxes, ordered by retry time.
+    /// Gateways whose failed write is waiting to be retried, ordered by retry time.
     queue: BTreeSet<(Instant, NodeId)>,
 }
 
 impl InboxRetryQueue {
-    /// Schedules a retry for `node`. `alone` means that the error is specific to this inbox, not to its broker.
+    /// Schedules a retry of a failed write to the Pulsar topic of `node`. `alone` is `true` if the error affects only
+    /// this topic, not the whole broker.
     pub fn failed(&mut self, node: NodeId, alone: bool, now: Instant) {
         if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(&node) {
             return;
@@ -52,14 +53,13 @@ impl InboxRetryQueue {
         self.queue.insert((due, node));
     }
 
-    /// Removes `node` after its inbox was written successfully.
+    /// Clears the retry and backoff state of `node` after a successful write to its Pulsar topic.
     pub fn done(&mut self, node: &NodeId) {
         if let Some(due) = self.nodes.remove(node).and_then(|wait| wait.due) {
             self.queue.remove(&(due, node.clone()));
         }
     }
 
-    /// Returns whether a retry is scheduled for `node`.
     pub fn is_scheduled(&self, node: &NodeId) -> bool {
         self.nodes.get(node).is_some_and(|wait| wait.due.is_some())
     }

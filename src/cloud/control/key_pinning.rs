@@ -24,7 +24,7 @@ pub async fn run(control: Control, stop: CancellationToken) {
         let pinned = stop.run_until_cancelled(control.pin()).await;
         let wait = match pinned {
             Some(Err(reason)) => {
-                tracing::warn!(%reason, "cannot store the pinned keys of gateways; retrying");
+                tracing::warn!(%reason, "cannot store the pinned public keys that verify gateway reports; retrying");
                 PAUSE
             }
             _ => TICK,

@@ -12,21 +12,23 @@ use super::reports::ReportRejection;
 use crate::rollout::{self, NodeId};
 use tidegate_fleet::artifact::{KeyId, PublicKey};
 
-/// Maximum number of pinned keys, about 150 bytes each. Equal to the number of nodes that rollouts can address.
+/// Maximum number of gateway public keys that are pinned, at about 150 bytes each. Rollouts have the same limit on
+/// gateways.
 pub const NODES_MAX: usize = rollout::NODES_MAX;
 
 /// Maximum number of gateway keys in one message of the keys topic. Each takes about 130 bytes.
 pub const BATCH_MAX: usize = 1_000;
 
-/// A message in the keys topic.
+/// A change to the gateways' pinned public keys, stored as a message in a Pulsar topic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Event {
-    /// Pins a key for each of these nodes, unless the node already has one.
+    /// Records the public key that each listed gateway must use from now on. A gateway that already has a pinned key
+    /// keeps it.
     Pinned {
         /// Time of the event, in Unix milliseconds.
         at_ms: u64,
-        /// At most [`BATCH_MAX`] nodes with their keys.
+        /// The gateways and the public key to pin for each, at most [`BATCH_MAX`] per message.
         nodes: Vec<(NodeId, PublicKey)>,
     },
     /// Removes the pinned keys of these nodes, so that each node can register a new key.
@@ -35,7 +37,7 @@ pub enum Event {
         at_ms: u64,
         /// Name of the operator who removed the pinned keys.
         by: String,
-        /// At most [`BATCH_MAX`] nodes.
+        /// The gateways whose pinned keys are removed, at most [`BATCH_MAX`] per message.
         nodes: Vec<NodeId>,
     },
 }
@@ -44,11 +46,12 @@ pub enum Event {
 /// or with an impostor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyConflict {
-    /// The key of the latest conflicting report.
+    /// The unexpected public key that most recently signed a status report in this gateway's name.
     pub key: PublicKey,
-    /// Number of conflicting reports since the key was pinned.
+    /// Number of status reports in this gateway's name that were rejected because they were signed with a different
+    /// key.
     pub reports: u64,
-    /// Time of the latest conflicting report, in Unix milliseconds.
+    /// When the latest status report with the wrong signing key arrived, in Unix milliseconds.
     pub last_seen_ms: u64,
 }
 
@@ -62,8 +65,8 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Applies the next message of the topic. Returns the nodes whose provisionally accepted key differs from the
-    /// pinned one.
+    /// Pins or removes gateway keys as the event says. Returns the gateways for which this process had provisionally
+    /// trusted a different key than the one now pinned.
     pub fn apply(&mut self, event: Event) -> BTreeSet<NodeId> {
         let mut wrong = BTreeSet::new();
         match event {
@@ -87,8 +90,8 @@ impl Keys {
         wrong
     }
 
-    /// Checks that `key` is the key of `node`, and adopts it if the node has none. The caller must verify the
-    /// signature.
+    /// Checks that `key` is the public key known for `node`, or trusts it on first use if none is known. The caller
+    /// must verify the signature.
     pub fn check(&mut self, node: &NodeId, key: &PublicKey, last_seen_ms: u64) -> Result<(), ReportRejection> {
         match self.of(node) {
             Some(known) if known == key => Ok(()),
@@ -127,7 +130,7 @@ impl Keys {
         self.first.iter().take(BATCH_MAX).map(|(node, key)| (node.clone(), key.clone())).collect()
     }
 
-    /// Forgets the provisional key of a node that has gone silent. A pinned key stays.
+    /// Forgets the key of a gateway that has stopped reporting, unless the key has already been pinned in Pulsar.
     pub fn forget(&mut self, node: &NodeId) {
         self.first.remove(node);
     }

@@ -50,7 +50,8 @@ impl ControlMetrics {
         self.gateways.get_or_create(&PresenceLabel { state: "away" }).set(away);
     }
 
-    /// Counts one attempt, successful or not, to write an assignment to a gateway's inbox topic.
+    /// Counts one attempt, successful or not, to publish a gateway's desired configuration and models to its Pulsar
+    /// topic.
     pub fn assigned(&self, is_sent: bool) {
         self.assignments.get_or_create(&OutcomeLabel { result: if is_sent { "sent" } else { "failed" } }).inc();
     }

@@ -112,7 +112,7 @@ struct Inner {
     log: ReadBackWriter<ApplyResult>,
     documents: ReadBackWriter<Result<(), String>>,
     keys: Writer,
-    /// Writes assignments to inboxes, and device commands to command topics.
+    /// Publishes to each gateway's own Pulsar topics: one for its desired state and one for device commands.
     inboxes: FanoutWriter,
     /// Locks that allow one command at a time per gateway. Several gateways share each lock.
     command_locks: [tokio::sync::Mutex<()>; COMMAND_LOCKS],
@@ -129,11 +129,11 @@ struct SharedState {
     rejection_logged_at: HashMap<&'static str, Instant>,
 }
 
-/// This process's current term as leader.
+/// State that this process holds while it is the elected leader, the one cloud process that drives rollouts.
 struct LeaderTerm {
-    /// Leadership as granted by the broker.
+    /// Handle that shows whether this process still holds the leadership that the Pulsar broker granted it.
     lease: LeaderLease,
-    /// The term number claimed in the rollout log.
+    /// Number of this period of leadership, recorded in the rollout log. It increases with each new leader.
     epoch: u64,
     name: String,
 }
@@ -145,7 +145,8 @@ struct TopicProgress {
     is_read: bool,
     /// Whether the reader is caught up and has not been disconnected since.
     is_current: bool,
-    /// When the reader first caught up. While `is_current` holds, every message since then has been read.
+    /// When the reader first reached the end of the topic. As long as `is_current` is `true`, no message since then has
+    /// been missed.
     since: Option<Instant>,
     problem: Option<String>,
 }
@@ -157,7 +158,7 @@ enum TopicState {
     Problem(String),
 }
 
-/// Indices into [`SharedState::topics`].
+/// Index of the rollout log in [`SharedState::topics`]. The following constants index the other control topics.
 const LOG: usize = 0;
 const DOCUMENTS: usize = 1;
 const REPORTS: usize = 2;
@@ -276,8 +277,8 @@ impl Control {
                 if forgotten > 0 {
                     tracing::info!(
                         forgotten,
-                        "removed gateways from the fleet list because they have no assignment and have been offline \
-                         for a long time"
+                        "removed gateways from the fleet list because nothing is assigned to them and they have been \
+                         offline for a long time"
                     );
                 }
                 metrics.rollouts(&shared.state);
@@ -291,11 +292,13 @@ impl Control {
         }
     }
 
-    /// Joins the leader election, unless this process has no controller key to sign assignments with.
+    /// Joins the leader election, unless this process lacks the private key that a leader needs to sign updates for
+    /// gateways.
     fn spawn_leader_tasks(&self, tasks: &Tasks) {
         if self.0.key.is_none() {
             tracing::info!(
-                "control.controller_key is not set; this process shows rollouts but cannot send assignments"
+                "control.controller_key is not set; this process shows rollouts but cannot send configurations or \
+                 models to gateways"
             );
             return;
         }
@@ -331,8 +334,10 @@ impl Control {
         }
     }
 
-    /// Returns the trusted signing keys, including changes from the newest keyring. Fails until the documents topic has
-    /// been read. The error text is a sentence without its subject, which the caller adds.
+    /// Returns the keys trusted to sign configurations and models. Fails until the latest key changes have been read
+    /// from Pulsar.
+    ///
+    /// The error text is a sentence without its subject, which the caller adds.
     pub(crate) fn trust(&self) -> Result<TrustStore, String> {
         match self.topic_state(DOCUMENTS) {
             TopicState::Read => Ok(self.with(|state| state.documents.trust().clone())),
@@ -412,7 +417,7 @@ impl Control {
         let mut shared = self.lock();
         shared.topics[KEYS].problem = None;
         if let Err(reason) = shared.state.apply_key_event(entry.payload.as_deref()) {
-            tracing::warn!(%reason, "skipping an unreadable message in the keys topic");
+            tracing::warn!(%reason, "skipping an unreadable message in the topic that stores the gateways' public keys");
         }
     }
 

@@ -18,7 +18,7 @@ const WARNING_NAMES_MAX: usize = 5;
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AssignRequest {
-    /// A version from the catalog. Optional if `mode` is `off`.
+    /// The published model version to deploy. May be omitted when the request turns the model off.
     #[serde(default)]
     pub version: Option<u64>,
     #[serde(default = "active")]
@@ -39,7 +39,7 @@ pub struct AssignRequest {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ModelRolloutRequest {
-    /// A version from the catalog. Optional if `mode` is `off`.
+    /// The published model version to roll out. May be omitted when the request turns the model off.
     #[serde(default)]
     pub version: Option<u64>,
     #[serde(default = "active")]
@@ -84,8 +84,8 @@ pub struct AssignResult {
 }
 
 impl Control {
-    /// Assigns a model version to nodes without a rollout, skipping those in an active rollout. A node that already has
-    /// this version assigned gets it again only if the version failed on that node.
+    /// Deploys a model version to gateways immediately instead of in waves. Skips gateways that are in an active
+    /// rollout. A gateway that already has this version assigned gets it again only if the version failed there.
     pub(crate) async fn assign_model(
         &self,
         model: ModelAssignment,
@@ -185,8 +185,8 @@ fn is_assigned(state: &ControlState, node: &NodeId, model: &ModelAssignment) -> 
     }
 }
 
-/// Returns whether the node rejected or reverted this version. After a manual rollback on site, the node reports only
-/// which version it now uses.
+/// Returns whether the gateway rejected or reverted this model version. A manual rollback on the gateway is inferred
+/// from the version that it now reports using.
 fn has_failed(state: &ControlState, node: &NodeId, model: &ModelAssignment) -> bool {
     let Some(seen) = state.fleet.get(node) else { return false };
     let uses_other = || seen.models.iter().any(|uses| uses.name == model.name && uses.version != Some(model.version));

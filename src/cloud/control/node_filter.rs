@@ -6,7 +6,7 @@ use super::views::current_rejection;
 use crate::rollout::NodeId;
 use tidegate_fleet::report::{ModelOutcome, Outcome};
 
-/// Conditions that a node must all meet to be listed.
+/// Filter for the list of gateways. A gateway is listed only if it meets every condition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeFilter {
     pub group: Option<String>,
@@ -23,8 +23,8 @@ pub enum NodeStateFilter {
     Offline,
     /// The node is trying out a new configuration that it has not committed yet.
     Trial,
-    /// The node failed or rejected its last assignment, or its signing key, identity or assignment number conflicts
-    /// with the cloud's records.
+    /// The gateway needs attention: its last update failed or was rejected, or its signing key, name or update serial
+    /// number conflicts with the cloud's records.
     Failing,
 }
 

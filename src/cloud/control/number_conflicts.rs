@@ -11,40 +11,40 @@ use super::state::{ControlState, artifact};
 use crate::rollout::{NodeId, RAISED_MAX};
 use tidegate_fleet::assignment_number::AssignmentNumber;
 
-/// Time to wait before flagging a gateway that reports an assignment number unknown to this cloud. Reports and log
-/// events use separate topics and connections, so a report can be read before its event.
+/// Time to wait before flagging a gateway that reports an update unknown to this cloud. Reports and rollout log events
+/// use separate topics and connections, so a report can be read before its event.
 const CONFLICT_GRACE_MS: u64 = 3_000;
 
-/// The reason why a gateway rejects this cloud's assignments as outdated: it has already accepted a higher assignment
-/// number.
+/// Why a gateway rejects this cloud's updates as outdated. Updates carry increasing serial numbers, and the gateway has
+/// already accepted a higher one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NumberConflict {
-    /// The gateway accepted a higher assignment number than the rollout log has issued. `tidegate rollout
-    /// raise-numbers` fixes this.
+    /// The gateway accepted an update with a higher serial number than this cloud has issued, as after losing the
+    /// rollout log. `tidegate rollout raise-numbers` fixes this.
     Log,
-    /// The gateway accepted an assignment number too large for any rollout log to reach. Recovery requires a new
-    /// keyring with a higher epoch, which takes precedence over the number.
+    /// The gateway accepted an update with an implausibly large serial number, which suggests a stolen key or a forged
+    /// report. Recovery requires a new keyring with a higher epoch, which takes precedence over the number.
     AnyLog,
-    /// The gateway accepted an assignment issued under a newer keyring (list of trusted keys) than this cloud has.
+    /// The gateway accepted an update that was signed under a newer list of trusted keys (keyring) than this cloud has.
     Keyring,
 }
 
-/// Summary of the gateways whose assignment numbers are ahead of this cloud for the same reason.
+/// Summary of the gateways that reject this cloud's updates as outdated for the same reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ConflictGroup {
     pub how: NumberConflict,
     /// Number of affected gateways.
     pub nodes: usize,
-    /// The highest assignment number that any of them accepted.
+    /// The highest serial number of an update that any of the affected gateways has accepted.
     pub highest: AssignmentNumber,
-    /// The gateway that accepted `highest`.
+    /// The gateway that reported the highest serial number in this group.
     pub node: NodeId,
 }
 
 impl ControlState {
-    /// Checks whether the gateway has accepted an assignment number that this cloud never issued. If so, returns the
-    /// kind of conflict and that number.
+    /// Checks whether the gateway has accepted an update with a serial number that this cloud never issued. If so,
+    /// returns the kind of conflict and that number.
     pub fn number_conflict(&self, node: &NodeId, now_ms: u64) -> Option<(NumberConflict, AssignmentNumber)> {
         let seen = self.fleet.get(node)?;
         // Older gateways report only what they run or decided on, which is a lower bound for what they accepted.
@@ -67,13 +67,14 @@ impl ControlState {
         (taken.n > index || refuses()).then_some((how, taken))
     }
 
-    /// Returns all gateways whose assignment numbers are ahead of this cloud, summarized by cause.
+    /// Returns the gateways that reject this cloud's updates because they have already accepted a higher serial number,
+    /// grouped by cause.
     pub fn number_conflicts(&self, now_ms: u64) -> Vec<ConflictGroup> {
         self.groups(self.fleet.after(None).map(|(node, _)| node), now_ms)
     }
 
-    /// Returns messages for the operator about those `nodes` whose assignment numbers are ahead of this cloud, one
-    /// message per cause.
+    /// Returns messages that tell the operator why some of `nodes` reject this cloud's updates as outdated, one message
+    /// per cause.
     pub fn explain_all<'n>(&self, nodes: impl Iterator<Item = &'n NodeId>, now_ms: u64) -> Vec<String> {
         self.groups(nodes, now_ms).iter().map(|group| self.explain(group)).collect()
     }

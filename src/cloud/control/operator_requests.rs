@@ -22,7 +22,7 @@ use tidegate_fleet::artifact::{Envelope, ModelAssignment, Rejection, Sha256Diges
 /// Maximum number of nodes named in one request, equal to the maximum size of a rollout.
 pub const NAMED_MAX: usize = crate::rollout::MEMBERS_MAX;
 
-/// Maximum number of gateway names listed in a message about gateways in other rollouts.
+/// Maximum number of gateway names listed in the message that some selected gateways are already in another rollout.
 const BUSY_SHOWN: usize = 5;
 
 /// Poll interval while waiting for a change that another process has just stored. It normally arrives within
@@ -87,7 +87,8 @@ pub struct RolloutRequest {
     pub id: String,
     /// SHA-256 of the document, or null to return gateways to their local configuration.
     pub document: Option<Sha256Digest>,
-    /// The model to roll out instead of a document. Set only by the routes under `/v1/models`, which know the catalog.
+    /// The model version to roll out instead of a configuration document. Only the `/v1/models` routes set it, because
+    /// they can check it against the model catalog.
     #[serde(skip)]
     pub model: Option<ModelAssignment>,
     #[serde(default)]
@@ -139,7 +140,7 @@ impl RolloutRequest {
 
 /// The currently known nodes that a rollout request selects.
 struct ResolvedNodes {
-    /// Nodes that are in no active rollout, or already in this one.
+    /// The selected gateways that can take part, because no other active rollout includes them.
     nodes: Vec<NodeId>,
     warnings: Vec<String>,
 }
@@ -152,8 +153,8 @@ pub struct RolloutActionRequest {
     /// Zero-based wave to approve or promote. Defaults to the next wave for approval, and to the current one for
     /// promotion.
     pub wave: Option<usize>,
-    /// The groups whose new nodes should no longer be added to the rollout. Empty means all nodes. Used only when
-    /// closing a rollout.
+    /// When closing a rollout, the gateway groups whose future members should no longer receive it. An empty list
+    /// closes it for all gateways.
     pub groups: Vec<String>,
 }
 
@@ -161,8 +162,8 @@ pub struct RolloutActionRequest {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RenumberRequest {
-    /// New assignment numbers will be above this value. Defaults to the highest number that a gateway reports as
-    /// accepted.
+    /// Future updates to gateways get serial numbers above this value. Defaults to the highest number that any gateway
+    /// reports having accepted.
     pub to: Option<u64>,
 }
 
@@ -227,8 +228,8 @@ impl Control {
         Ok(uploaded)
     }
 
-    /// Stores a signed keyring, unless it removes this cloud's controller key. Returns warnings about documents and
-    /// models that gateways would then reject.
+    /// Stores a signed list of trusted keys, unless it removes this cloud's own signing key. Returns warnings about
+    /// configurations and models that gateways would then reject.
     pub async fn upload_keyring(&self, bytes: &[u8], by: &str) -> Result<KeyringResult, RequestError> {
         self.require_read(DOCUMENTS, "the documents topic")?;
         let envelope = Envelope::decode(bytes).map_err(|e| {
@@ -363,8 +364,8 @@ impl Control {
         }
     }
 
-    /// Resolves the nodes that a request selects. A request to start fails here, before anything is logged, if it has
-    /// no nodes or too many rollouts are active.
+    /// Expands a rollout request into the list of gateways that it selects. If the rollout is to start now, fails
+    /// before anything is stored when the list is empty or too many rollouts are active.
     fn resolve_nodes(&self, request: &RolloutRequest) -> Result<ResolvedNodes, RequestError> {
         let (id, audience) = (request.id(), request.audience());
         self.with(|state| {
@@ -481,8 +482,8 @@ impl Control {
         self.append_as_operator(by, EventKind::Departed { nodes }).await?.map_err(rejection_error)
     }
 
-    /// Makes future assignment numbers exceed `to` (by default the highest that gateways report), so that gateways stop
-    /// rejecting them as outdated. Returns the new log index.
+    /// Makes future updates use serial numbers above `to` (by default the highest that gateways report), so that
+    /// gateways stop rejecting them as outdated. Returns the new index of the rollout log.
     pub async fn raise(&self, to: Option<u64>, by: &str) -> Result<u64, RequestError> {
         self.require_read(LOG, "the rollout log")?;
         let to = match to {
@@ -512,8 +513,8 @@ impl Control {
         Ok(self.append_at(self.now_ms(), Author::Operator { name: by.to_owned() }, what).await?.result)
     }
 
-    /// Waits briefly for a condition to hold, because another process may have just stored the same operator's previous
-    /// request.
+    /// Waits briefly for `condition` to hold. An operator's previous request may have gone to another cloud process and
+    /// not have reached this one yet.
     async fn wait_for(&self, condition: impl Fn(&super::state::ControlState) -> bool) -> bool {
         for _ in 0..WAIT_POLLS_MAX {
             if self.with(&condition) {
@@ -541,7 +542,8 @@ impl Control {
     }
 }
 
-/// Rewords a gateway's rejection for the cloud, whose keys are in `[control]` instead of `[downlink]`.
+/// Converts a signature verification error to an API error, changing the configuration keys in its text from the
+/// gateway's `[downlink]` to the cloud's `[control]`.
 fn refused(refusal: Rejection) -> RequestError {
     let words =
         refusal.to_string().replace("downlink.", "control.").replace("this gateway does not", "this cloud does not");

@@ -20,13 +20,13 @@ pub enum ReportRejection {
     )]
     KeyConflict { key: KeyId },
     #[error(
-        "the report refers to assignment {number}, but the rollout log has only {index} events: the report is \
-         forged, the log was recreated, or the gateway belongs to another cloud"
+        "the report refers to configuration assignment {number}, but the rollout log has only {index} events and \
+         cannot have issued it: the report is forged, the log was recreated, or the gateway belongs to another cloud"
     )]
     Ahead {
-        /// The assignment number in the report.
+        /// The sequence number of the configuration assignment that the gateway's report refers to.
         number: u64,
-        /// The highest assignment number that the rollout log can have issued so far.
+        /// The length of the rollout log. Assignments are numbered by log position, so no valid number is higher.
         index: u64,
     },
     #[error("the fleet has reached the maximum number of gateways; remove decommissioned ones (DELETE /v1/nodes/…)")]

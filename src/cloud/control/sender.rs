@@ -20,17 +20,18 @@ use tidegate_fleet::artifact::message::MESSAGE_BYTES_MAX;
 use tidegate_fleet::artifact::{Assignment, DocumentRef, Envelope, InboxMessage, SecretKey, Sha256Digest};
 use tidegate_pulsar::names;
 
-/// Interval between checks for assignments to send.
+/// How often to check whether any gateway has a new configuration assignment that must be sent to it.
 const TICK: Duration = Duration::from_millis(50);
 
-/// Maximum number of concurrent inbox writes. This overlaps round trips, and the broker can create this many topics in
-/// a few seconds.
+/// Maximum number of concurrent writes to per-gateway topics. Concurrency hides network latency, and the broker can
+/// create this many topics in a few seconds.
 const WINDOW: usize = 256;
 
-/// Maximum number of concurrent writes that are retries. Each can take 30 seconds to fail again.
+/// Maximum number of concurrent retries of failed writes. They are limited separately because each can take 30 seconds
+/// to fail again.
 const RETRIES_MAX: usize = 128;
 
-/// Memory budget for inbox messages in flight, in KiB.
+/// Memory budget for the messages that are being sent to gateways, in KiB.
 const MEMORY_BUDGET_KIB: usize = 32 << 10;
 
 /// Time for which a failed document fetch is cached, so that all writes that need the document fail fast.
@@ -57,7 +58,8 @@ pub async fn run(control: Control, stop: CancellationToken) {
 
 struct Sender {
     work: InboxWriter,
-    /// Nodes with a write in flight. Each has at most one, because the last message in an inbox wins.
+    /// Gateways whose topic is being written. Only one write per gateway runs at a time, because the gateway acts on
+    /// the last message in its topic.
     in_flight: BTreeSet<NodeId>,
     retries: InboxRetryQueue,
     last_logged: Option<(String, Instant)>,
@@ -70,7 +72,7 @@ impl Sender {
         Self { work, in_flight: BTreeSet::new(), retries: InboxRetryQueue::default(), last_logged: None }
     }
 
-    /// Returns the next node whose inbox should be written. New assignments come before retries.
+    /// Returns the next gateway to send its configuration assignment to. First attempts take priority over retries.
     fn next(&mut self) -> Option<NodeId> {
         let mut shared = self.work.control.lock();
         if !shared.is_leader {
@@ -127,14 +129,14 @@ impl Sender {
                 node,
                 others,
                 reason = why,
-                "cannot write to a gateway's inbox; retrying (other gateways are not affected)"
+                "cannot write to a gateway's inbox topic; retrying (other gateways are not affected)"
             );
             self.last_logged = Some((why, Instant::now()));
         }
     }
 }
 
-/// Shared resources for writing inboxes, cloned for each write.
+/// Writes configuration assignments to the per-gateway Pulsar topics. Cloned for each write.
 #[derive(Clone)]
 struct InboxWriter {
     control: Control,
@@ -175,7 +177,7 @@ impl InboxWriter {
         self.control.message(node, document)
     }
 
-    /// Returns a document's envelope. Concurrent callers share one fetch.
+    /// Returns the signed configuration document with this hash. Concurrent callers share one fetch.
     async fn document(&self, sha256: Sha256Digest) -> Result<Arc<Envelope>, String> {
         if let Some(EnvelopeLocation::Cached(envelope)) = self.control.with(|state| state.documents.find(sha256)) {
             return Ok(envelope);
@@ -194,10 +196,10 @@ impl InboxWriter {
 }
 
 impl SharedState {
-    /// Returns whether both the broker and the rollout log confirm this process as leader.
+    /// Returns whether both the broker and the rollout log confirm that this process is still the leader.
     ///
-    /// A process that was paused for long fails this check. Otherwise it could overwrite an inbox with an outdated
-    /// assignment.
+    /// A process that was suspended for a long time fails this check. Otherwise it could overwrite a gateway's
+    /// assignment with an outdated one.
     fn may_send(&self) -> bool {
         let lead = self.state.rollouts.leader();
         self.is_leader && self.term.as_ref().is_some_and(|r| r.lease.is_certain() && (r.epoch, &*r.name) == lead)
@@ -205,8 +207,9 @@ impl SharedState {
 }
 
 impl Control {
-    /// Builds the node's inbox message and returns it with its assignment number. Returns `None` if the node has no
-    /// assignment, or no longer needs `document`.
+    /// Builds the message that tells a gateway what to run, and returns it with the assignment's sequence number.
+    ///
+    /// Returns `None` if the node has no assignment, or no longer needs `document`.
     fn message(
         &self,
         node: &NodeId,
@@ -241,7 +244,7 @@ impl Control {
         Ok(Some((assigned.number, message)))
     }
 
-    /// Returns a document's envelope from the cache, or fetches it from the topic.
+    /// Returns the signed configuration document with this hash from the cache, or fetches it from Pulsar.
     pub(super) async fn envelope(&self, sha256: Sha256Digest) -> Result<Arc<Envelope>, String> {
         let position = match self.with(|state| state.documents.find(sha256)) {
             Some(EnvelopeLocation::Cached(envelope)) => return Ok(envelope),
@@ -262,10 +265,11 @@ impl Control {
     }
 }
 
-/// Signs an assignment. The result depends only on the log and the newest keyring, so a resend is identical and the
-/// node recognizes it.
+/// Signs the instruction that tells a gateway what to run. The output is deterministic, so the gateway can recognize a
+/// resent message as a duplicate.
 ///
-/// A keyring with a higher epoch makes the same assignment newer than any that the node has accepted.
+/// It depends only on the log and the newest keyring. A keyring with a higher epoch makes the same assignment newer
+/// than any that the node has accepted.
 fn sign(
     node: &NodeId,
     assigned: &rollout::Assignment,

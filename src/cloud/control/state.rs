@@ -26,14 +26,15 @@ pub struct ControlState {
     pub documents: Documents,
     pub fleet: Fleet,
     pub keys: Keys,
-    /// Events that gateways reported as lost, by stream, waiting to be passed to the per-lane delivery monitors.
+    /// Ranges of events that gateways reported as lost, queued here until the task that checks each stream for gaps
+    /// picks them up.
     pub lost: BTreeMap<Stream, Vec<Loss>>,
-    /// Nodes whose current assignment still has to be written to their inbox topic. Used only by the leader.
+    /// Gateways that have not yet been sent their current configuration assignment. Used only by the leader.
     pub to_send: BTreeSet<NodeId>,
     /// When the leader last aborted a rollout that had reached gateways, in Unix milliseconds. Zero if it never did.
     pub aborted_ms: UnixMs,
-    /// Index of an event from a newer Tidegate, if one was read. The state may then be wrong, so this process must not
-    /// be the leader.
+    /// Log position of an event written by a newer Tidegate version, if any. This process cannot interpret such an
+    /// event, so it must not act as the leader.
     pub unknown_event: Option<u64>,
 }
 
@@ -51,8 +52,8 @@ impl ControlState {
         Self { documents: Documents::new(trust), ..Self::default() }
     }
 
-    /// Applies the next message of the rollout log. Even an unreadable message takes an index, so that all processes
-    /// count the same.
+    /// Applies the next message of the rollout log. Unreadable messages are counted too, so that all processes agree on
+    /// event numbers.
     pub fn apply_event(&mut self, payload: Option<&[u8]>) -> ApplyResult {
         let read = payload.map(|bytes| (bytes, serde_json::from_slice::<Event>(bytes)));
         let Some((_, Ok(event))) = read else {
@@ -87,7 +88,7 @@ impl ControlState {
         ApplyResult { index: self.rollouts.index(), result: result.map(|_| ()) }
     }
 
-    /// Applies the next message of the documents topic.
+    /// Stores an uploaded configuration document or keyring, and schedules a message to the gateways that it affects.
     ///
     /// A new keyring is queued for every assigned node. A document with new signatures is queued for its nodes, which
     /// may have rejected the old ones.
@@ -105,16 +106,17 @@ impl ControlState {
         Ok(stored)
     }
 
-    /// Applies the next message of the keys topic. Discards a node's reported state if it was signed with a key other
-    /// than the one now pinned.
+    /// Applies a change to the gateways' registered public keys. Discards any state that a gateway reported under a key
+    /// other than its registered one.
     pub fn apply_key_event(&mut self, payload: Option<&[u8]>) -> Result<(), serde_json::Error> {
         let wrong = self.keys.apply(serde_json::from_slice(payload.unwrap_or_default())?);
         wrong.iter().for_each(|node| self.fleet.forget(node));
         Ok(())
     }
 
-    /// Verifies and applies a report that was published with message key `key`. The log and the keys topic must be read
-    /// first, because the report is checked against them.
+    /// Verifies a gateway's status report and records it. `key` is the Pulsar message key.
+    ///
+    /// The rollout log and the keys topic must be read first, because the report is checked against them.
     pub fn apply_report(
         &mut self,
         key: Option<&str>,
@@ -141,7 +143,7 @@ impl ControlState {
         Ok(())
     }
 
-    /// Returns the events that the leader should append now.
+    /// Returns the rollout state changes that the leader should now write to the log, such as starting the next wave.
     ///
     /// `reports_current` means that all reports have been read. Until then no wave ends, because nodes may have
     /// reported failures while there was no leader.
@@ -156,7 +158,8 @@ impl ControlState {
         self.documents.get(artifact(target?)).map(|known| known.version)
     }
 
-    /// Forgets nodes that have no assignment and have been silent for long, and returns their number.
+    /// Removes gateways that have no assigned configuration and have not reported for a long time. Returns how many
+    /// were removed.
     pub fn forget_silent(&mut self, now_ms: u64) -> usize {
         let rollouts = &self.rollouts;
         let is_needed = |node: &NodeId| rollouts.assignment(node).is_some() || rollouts.rollout_of(node).is_some();
@@ -165,7 +168,8 @@ impl ControlState {
         gone.len()
     }
 
-    /// Drops unused documents if there are too many. The rollout log must be read first.
+    /// Evicts the oldest unused configuration documents once the limit is exceeded. Call this only after reading the
+    /// rollout log, which shows which are in use.
     pub fn trim_documents(&mut self) {
         if self.documents.is_over_limit() {
             let in_use = self.in_use();
@@ -187,7 +191,7 @@ impl ControlState {
     }
 }
 
-/// Removes the losses from a report and groups them by stream.
+/// Takes the list of lost events out of a gateway's report and groups it by stream.
 fn take_losses(report: &mut GatewayReport) -> BTreeMap<Stream, Vec<Loss>> {
     let mut streams: BTreeMap<Stream, Vec<Loss>> = BTreeMap::new();
     let losses = match &mut report.what {

@@ -16,7 +16,7 @@ fn is_trusted_signer(trust: &TrustStore, id: KeyId) -> bool {
     !trust.is_revoked(id) && trust.keys(Role::Artifact).any(|key| key.id() == id)
 }
 
-/// Returns whether `newer` removes this cloud's controller key `key_id`, so that gateways would reject their inbox
+/// Returns whether the key set `newer` drops this cloud's own signing key, which would make gateways reject all of its
 /// messages.
 ///
 /// A higher epoch is harmless, because all assignments are then sent again, signed with the next key.
@@ -26,7 +26,8 @@ pub fn would_revoke_own_key(key_id: KeyId, before: &TrustStore, newer: &TrustSto
     newer.epoch() == before.epoch() && (newer.is_revoked(key_id) || named(newer) < named(before))
 }
 
-/// Returns why gateways would reject this document if they do not have it yet, and the remedy.
+/// Returns an error message if gateways would reject this configuration document on delivery, because its signer is
+/// untrusted or it has expired.
 fn rejection_reason(known: &DocumentInfo, trust: &TrustStore, now: Timestamp) -> Option<String> {
     let DocumentInfo { sha256, version, signer, expires, .. } = known;
     if !known.keys.iter().any(|id| is_trusted_signer(trust, *id)) {

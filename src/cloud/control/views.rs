@@ -59,7 +59,7 @@ pub struct NodeView {
     incarnation: Option<String>,
     uptime_s: Option<u64>,
     lanes: Vec<LaneBacklog>,
-    /// The committed configuration that the node runs.
+    /// The configuration that the node has adopted permanently, as opposed to one that it is still testing.
     committed: Option<RunningView>,
     trial: Option<RunningView>,
     /// The node's desired state.
@@ -69,18 +69,20 @@ pub struct NodeView {
     /// The last document that the node ran successfully before the current one.
     previous: Option<NamedDocument>,
     decided: Option<AssignmentResultView>,
-    /// The last inbox message that the node rejected since its current assignment.
+    /// The most recent message from the cloud that the gateway rejected, if that happened after it was last assigned a
+    /// configuration.
     refused: Option<RejectionView>,
-    /// ID of the node's report key.
+    /// ID of the key with which the gateway signs its status reports.
     key: Option<String>,
-    /// Whether another gateway with the same identity is trying to deliver and being rejected.
+    /// Whether a second gateway is trying to deliver events under the same identity, for example from a cloned disk.
     duplicate_identity: bool,
-    /// Set if reports under this name were rejected because they use a different key.
+    /// Set if status reports with this gateway's name were rejected because they were not signed with its registered
+    /// key.
     key_conflict: Option<KeyConflictView>,
-    /// Number of the last assignment that the node accepted, if it reports that.
+    /// Sequence number of the last configuration assignment that the gateway accepted, if the gateway reports it.
     accepted: Option<AssignmentNumber>,
-    /// Set if the node accepted an assignment number that this cloud never issued, which makes it reject new
-    /// assignments as outdated.
+    /// Set if the gateway has seen a higher sequence number than this cloud ever issued, so that it rejects new
+    /// configuration assignments as outdated.
     ahead: Option<NumberConflict>,
     /// The node's assigned models, installed models and reported results.
     #[serde(skip_serializing_if = "ModelsView::is_empty")]
@@ -156,9 +158,9 @@ struct AssignmentView {
     document: NamedDocument,
     at: String,
     rollout: Option<String>,
-    /// The rollout that assigned this document, or that reverted to it.
+    /// The rollout that installed this configuration document, either as an update or by rolling back to it.
     document_rollout: Option<String>,
-    /// Whether the node has yet to report a result.
+    /// Whether the gateway has not yet reported success or failure for this configuration.
     outstanding: bool,
 }
 
@@ -239,7 +241,8 @@ impl NodeView {
     }
 }
 
-/// Returns the node's last rejection if it is newer than the current assignment.
+/// Returns the last message that the gateway rejected, unless the gateway has been assigned a new configuration since
+/// then.
 pub(super) fn current_rejection<'s>(state: &'s ControlState, node: &NodeId) -> Option<&'s RejectedMessage> {
     let since = state.rollouts.assignment(node).map_or(0, |assigned| assigned.at_ms);
     state.fleet.get(node)?.rejected.as_ref().filter(|refused| refused.received_ms >= since)
@@ -251,7 +254,7 @@ pub struct Page<T> {
     items: Vec<T>,
     /// The value to pass as `after` for the next page, or null on the last page.
     next: Option<String>,
-    /// In a list of documents: the highest version across all pages.
+    /// The highest document version across all pages. Only set when listing configuration documents.
     #[serde(skip_serializing_if = "Option::is_none")]
     version_max: Option<u64>,
 }
@@ -291,7 +294,7 @@ pub struct RolloutView {
     document: NamedDocument,
     reason: String,
     audience: Audience,
-    /// The groups for which the rollout no longer enrolls gateways that appear later.
+    /// Gateway groups whose new members are no longer added to this rollout automatically.
     retired: Audience,
     rollback: bool,
     plan: RolloutPlan,
@@ -299,25 +302,26 @@ pub struct RolloutView {
     number: u64,
     #[serde(flatten)]
     progress: Progress,
-    /// The first [`WAITING_SHOWN`] assigned nodes that have not reported a result.
+    /// The first [`WAITING_SHOWN`] gateways that were sent the update but have not reported success or failure.
     waiting: Vec<WaitingView>,
-    /// Total number of assigned nodes that have not reported a result.
+    /// Total number of gateways that were sent the update but have not reported success or failure.
     waiting_for: usize,
-    /// Reasons, with remedies, why the listed nodes cannot accept the assignment, or why gateways reject a restored
-    /// document.
+    /// Messages for the operator that explain why gateways cannot accept this update or its rollback, and how to fix
+    /// that.
     problems: Vec<String>,
 }
 
-/// A node that has been assigned but has not reported a result.
+/// A gateway that was sent a rollout's update but has not reported success or failure.
 #[derive(Debug, Serialize)]
 struct WaitingView {
     node: String,
     present: bool,
-    /// Reason for the node's last rejection of an inbox message since the assignment.
+    /// The reason why the gateway rejected a message from the cloud, if it has done so since the update was sent.
     refused: Option<String>,
-    /// The node's latest result for the rollout's model.
+    /// The latest outcome that the gateway reported for the model being rolled out.
     model: Option<ModelOutcome>,
-    /// Number of events that the model version has scored on the node. Only set if the rollout has gates.
+    /// Number of events that the new model has scored on this gateway. Only set if the rollout has quality checks for
+    /// the model.
     #[serde(skip_serializing_if = "Option::is_none")]
     scored: Option<u64>,
 }
@@ -385,7 +389,7 @@ impl ChangeView {
 pub struct StatusView {
     has_controller_key: bool,
     is_leader: bool,
-    /// Name of the process that last claimed leadership. `epoch` is its term.
+    /// Name of the cloud process that most recently became the leader.
     leader: Option<String>,
     /// Copies of renamed fields under their version 0.1 names, kept for older clients until version 0.3.
     #[serde(flatten)]
@@ -396,14 +400,16 @@ pub struct StatusView {
     present: usize,
     documents: usize,
     keyring: u64,
-    /// Number of log events read. No assignment number is higher.
+    /// Number of events read from the rollout log, which is also the upper bound for the sequence numbers sent to
+    /// gateways.
     log: u64,
     /// Random ID of the rollout log, or null if its first event is missing.
     log_id: Option<String>,
     keyring_epoch: u64,
-    /// Gateways that accepted assignment numbers that this cloud never issued.
+    /// Gateways that have seen a higher sequence number than this cloud ever issued, and therefore reject new
+    /// configurations as outdated.
     ahead: Vec<ConflictGroup>,
-    /// Number of inboxes waiting to be written.
+    /// Number of gateways that have not yet been sent their current configuration assignment.
     to_send: usize,
     problems: Vec<String>,
     reading: bool,

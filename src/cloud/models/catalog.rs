@@ -43,7 +43,7 @@ pub enum CatalogEventKind {
     },
 }
 
-/// Message counts and size of a pack, the sequence of Pulsar messages that carries one model version's file.
+/// Describes how a model file is stored in Pulsar: the number of messages that it is split into, and their total size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pack {
@@ -53,9 +53,9 @@ pub struct Pack {
     pub pieces: u32,
     /// Total size of this version's messages in bytes. A gateway with no earlier version reads all of them.
     pub bytes: u64,
-    /// Number of chunks in the model file.
+    /// Number of chunks in the model file. Chunks are the unit of deduplication between model versions.
     pub chunks: u32,
-    /// Hash of the model file's encoded chunk index, which is stored in the header messages.
+    /// Hash of the list of the model file's chunks. The list itself is stored in the header messages.
     pub index: Hash,
 }
 
@@ -63,7 +63,7 @@ pub struct Pack {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version {
     pub manifest: Manifest,
-    /// SHA-256 of the manifest, by which assignments refer to this version.
+    /// SHA-256 of the model's manifest. It identifies this version when the model is assigned to gateways.
     pub digest: Sha256Digest,
     /// ID of the key whose signature was verified at publication.
     pub signer: String,
@@ -77,7 +77,7 @@ pub struct Version {
 /// The reason why a catalog message had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CatalogRejection {
-    #[error("the catalog entry is corrupt or was written by a newer version of Tidegate")]
+    #[error("the model catalog entry is corrupt or was written by a newer version of Tidegate")]
     Unreadable,
     #[error(
         "version {version} of model {name} is not higher than the published version {highest}; sign it again with a \
@@ -146,7 +146,8 @@ impl Catalog {
         models.filter_map(|(_, model)| Some((model.versions.back()?, model.versions.len())))
     }
 
-    /// Returns the versions whose chunks a new version can reuse: the newest `max` below it, plus its parent.
+    /// Returns the earlier versions that a new model version can be delta-encoded against: the `max` most recent ones,
+    /// plus the parent named in its manifest.
     pub fn delta_bases(&self, manifest: &Manifest, max: usize) -> Vec<Version> {
         let Some(model) = self.models.get(&manifest.name) else { return Vec::new() };
         let below = || model.versions.iter().rev().filter(|known| known.manifest.version < manifest.version);

@@ -11,8 +11,10 @@ use tidegate_fleet::manifest::{ManifestError, ModelName};
 
 #[derive(Debug, thiserror::Error)]
 pub enum PublishError {
-    /// The manifest or its signature is invalid. Configuration keys in the text are rewritten from `[downlink]` to
-    /// `[control]`.
+    /// The model's manifest or its signature is invalid.
+    ///
+    /// The error text names keys of the gateway's `[downlink]` section, so they are replaced with those of the cloud's
+    /// `[control]` section.
     #[error("{}", .0.to_string().replace("downlink.", "control."))]
     Manifest(#[from] ManifestError),
     #[error(
@@ -28,8 +30,8 @@ pub enum PublishError {
     Rejected(#[from] CatalogRejection),
     /// The version was uploaded again with a new signature, but a published version keeps its original one.
     #[error(
-        "version {version} of model {name} was published with the revoked key {signer}, so gateways reject it, and \
-         published versions cannot be changed; sign the same file with a higher version (no data is transferred \
+        "version {version} of model {name} was published with the revoked key {signer}, so gateways reject it; \
+         published versions cannot be changed, so sign the same file with a higher version (no data is transferred \
          twice)"
     )]
     SignedBefore {

@@ -20,7 +20,10 @@ const FIELDS_MAX: usize = 100_000;
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
     /// The file has another format or is truncated.
-    #[error("the file is not an ONNX model: {0}; publish the model file itself, or declare its format as opaque")]
+    #[error(
+        "the file is not an ONNX model: {0}; publish a valid ONNX file, or declare its format as \"opaque\" to skip \
+         this check"
+    )]
     NotOnnx(&'static str),
     #[error(transparent)]
     Io(#[from] io::Error),

@@ -21,7 +21,7 @@ use crate::control::operator_requests::RequestError;
 use tidegate_fleet::artifact::{KeyId, Mode, ModelAssignment};
 use tidegate_fleet::manifest::ModelName;
 
-/// Maximum number of gateway names listed in the response to an assignment.
+/// Maximum number of gateway names listed in the API response after a model is assigned to gateways.
 const NODES_SHOWN: usize = 100;
 
 impl Models {

@@ -144,12 +144,13 @@ impl Models {
         shared.problem = None;
         let taken = shared.catalog.apply(entry.payload.as_deref().unwrap_or_default()).cloned();
         if let Err(reason) = &taken {
-            tracing::warn!(%reason, "skipping an entry of the model catalog");
+            tracing::warn!(%reason, "skipping an invalid entry in the model catalog");
         }
         self.0.catalog.notify(entry, taken);
     }
 
-    /// Fails until the catalog topic has been read to its end, because a partial catalog would be wrong.
+    /// Returns an error until the whole model catalog has been loaded from Pulsar, because answers based on a partial
+    /// catalog could be wrong.
     fn require_read(&self) -> Result<(), PublishError> {
         let shared = self.lock();
         match &shared.problem {

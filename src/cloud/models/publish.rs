@@ -23,11 +23,12 @@ use tidegate_fleet::manifest::{Manifest, SignedManifest};
 use tidegate_fleet::pack::{self, Body, PIECE_BYTES_MAX, PackHeaderReader};
 use tidegate_pulsar::names;
 
-/// Maximum number of earlier model versions, besides the parent, whose chunks a new version can reuse. Each costs a
-/// read of its header from Pulsar, and a gateway keeps only the last one or two.
+/// Maximum number of earlier versions, besides its parent, that a new model version is delta-encoded against.
+///
+/// Each costs a read of its header from Pulsar, and a gateway keeps only the last one or two.
 const DELTA_BASES_MAX: usize = 8;
 
-/// Number of messages compressed ahead of sending, which takes at most 2 MiB.
+/// Maximum number of compressed messages queued for sending. Together they take at most 2 MiB.
 const AHEAD: usize = 8;
 
 /// Number of messages to prefetch when reading back what an interrupted publication already wrote.
@@ -147,8 +148,8 @@ impl Models {
                 Some(index) if Hash::of(&index.encode()) == version.pack.index => indexes.push(index),
                 // The only consequence is that more chunks are transferred.
                 _ => {
-                    tracing::error!(%name, version = number, topic, "the stored header of an earlier model version \
-                         does not match the catalog; its chunks will not be reused")
+                    tracing::error!(%name, version = number, topic, "the stored header of an earlier model version does not match the catalog; data shared with \
+                         that version will be transferred again")
                 }
             }
         }

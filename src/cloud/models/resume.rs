@@ -28,7 +28,7 @@ pub struct PackResumer<'p> {
 /// The messages that an interrupted model publication already stored, and the point at which to resume writing.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct PartialPack {
-    /// Position of the first missing message.
+    /// Index of the first message that still has to be written.
     pub next: u32,
     /// Total size of the stored messages, in bytes.
     pub bytes: u64,
@@ -36,7 +36,7 @@ pub struct PartialPack {
     pub base_ms: Option<u64>,
     /// How the model file is split into messages, or `None` if the header that describes this is not completely stored.
     pub layout: Option<PackLayout>,
-    /// The stored messages of an incomplete header.
+    /// The header messages written so far, if the upload was interrupted partway through the header.
     pub parts: Vec<Vec<u8>>,
 }
 

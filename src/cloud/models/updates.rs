@@ -36,20 +36,22 @@ use tidegate_pulsar::names;
 
 /// Message property that names the model update to which a message belongs. One update spans several messages.
 pub const UPDATE: &str = "tg_update";
-/// Message property with the zero-based index of the part.
+/// Message property with the zero-based index of this message within a multi-message model upload.
 pub const PART: &str = "tg_part";
-/// Message property with the total number of parts.
+/// Message property with the total number of messages in a model upload.
 pub const PARTS: &str = "tg_parts";
-/// Message property of part 0 with the URL of the model file.
+/// Message property with a URL to download the model file from. It is set on the first message, instead of sending the
+/// file through Pulsar.
 pub const URL: &str = "tg_url";
 
 /// Number of messages that the broker may prefetch, each up to 5 MiB.
 const PERMITS: u32 = 8;
 
-/// Interval between checks for updates that have timed out.
+/// Interval between checks for multi-message model uploads that have stalled.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Number of attempts to fetch an update's URL. They take about a minute in total, during which other updates wait.
+/// Number of attempts to download a model file from its URL. They take about a minute in total, during which other
+/// model updates wait.
 const FETCH_TRIES: u32 = 10;
 
 /// Minimum interval between log lines with the same failure reason.
@@ -112,8 +114,8 @@ pub async fn run(models: Models, subscription: String, results: Writer, stop: Ca
     }
 }
 
-/// State of one subscription. Partial updates are dropped with it, because the broker redelivers their unacknowledged
-/// messages.
+/// State of one subscription to the model updates topic. Partly received models are discarded with it, because the
+/// broker redelivers unacknowledged messages.
 struct UpdateSession {
     models: Models,
     results: Writer,
@@ -154,7 +156,6 @@ impl UpdateSession {
         }
     }
 
-    /// Handles every message of one entry.
     async fn handle_entry(&mut self, at: EntryId, payload: Result<Payload, EntryError>) {
         match payload.and_then(unpack::messages) {
             Ok(messages) => {
@@ -337,8 +338,8 @@ impl UpdateSession {
         self.report_result(update, result).await;
     }
 
-    /// Writes an update's result before the update is acknowledged. If the write never succeeds, the update is
-    /// redelivered and reported again.
+    /// Publishes the outcome of a model update to the results topic. This precedes the acknowledgment, so if it never
+    /// succeeds, the broker redelivers the update.
     async fn report_result(&self, update: &str, result: serde_json::Value) {
         let key = if update.is_empty() { "unknown" } else { update };
         let payload = result.to_string().into_bytes().into();

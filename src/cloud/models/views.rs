@@ -20,7 +20,7 @@ struct VersionView {
     format: Format,
     size: u64,
     blake3: Hash,
-    /// SHA-256 of the manifest, by which assignments refer to this version.
+    /// SHA-256 of the model's manifest. It identifies this version when the model is assigned to gateways.
     sha256: Sha256Digest,
     #[serde(skip_serializing_if = "Option::is_none")]
     parent: Option<u64>,

@@ -28,8 +28,8 @@ const SKEW_MS: i64 = 300_000;
 /// gateway whose clock is ahead.
 const LATE_MAX: u32 = 5000;
 
-/// Number of events after which the target is flushed and the resume position advances. [`FLUSH_INTERVAL`] does the
-/// same by time.
+/// Number of events after which a replay flushes its output and saves its resume position. It also does so every
+/// [`FLUSH_INTERVAL`].
 const FLUSH_EVENTS: u64 = 1000;
 const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -45,7 +45,7 @@ pub enum ReplayError {
          written)"
     )]
     Target(TopicError),
-    #[error("the client closed the download")]
+    #[error("the client closed the connection before the replay finished")]
     ClientClosed,
     #[error("{0}")]
     InvalidRequest(String),

@@ -67,8 +67,8 @@ impl Sink {
         }
     }
 
-    /// Returns whether `failure` is worth a retry. If the target topic has never been opened, its name is probably
-    /// wrong.
+    /// Returns whether a failed write should be retried. It is not retried if the destination topic was never opened,
+    /// because the topic name is then probably wrong.
     pub fn is_retryable(&self, failure: &TopicError) -> bool {
         matches!(self, Self::Topic(copier) if copier.has_opened) && !failure.is_forbidden()
     }

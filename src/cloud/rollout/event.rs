@@ -102,7 +102,7 @@ pub struct Event {
 pub enum Author {
     /// A cloud process that is or was the leader.
     Controller {
-        /// The term that the process claimed.
+        /// The leadership term of that process. Each new leader has a higher one.
         epoch: u64,
         /// Process name, unique for every start. Breaks the tie if two processes claim the same leadership term.
         name: String,
@@ -111,14 +111,14 @@ pub enum Author {
     Operator { name: String },
 }
 
-/// A node's result for an assignment.
+/// Whether a gateway succeeded or failed in applying the configuration or model assigned to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
-    /// The node runs the assignment.
+    /// The gateway is running the configuration or model assigned to it.
     Success,
-    /// The node rejected or reverted the assignment. Takes precedence over a success for the same assignment, whichever
-    /// is reported first.
+    /// The gateway rejected the update or rolled it back. This overrides a success reported for the same update,
+    /// regardless of which report arrives first.
     Failure,
 }
 
@@ -128,20 +128,20 @@ pub enum Verdict {
 pub struct VerdictModel {
     pub name: ModelName,
     pub version: u64,
-    /// The mode in which the version runs, or `None` if it is not in use in any mode.
+    /// How the gateway runs this model version (such as active or shadow), or `None` if it is not in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mode: Option<Mode>,
 }
 
 impl VerdictModel {
-    /// Returns whether this refers to the given model assignment.
+    /// Returns whether the reported model has the same name, version and (if reported) mode as `assigned`.
     pub fn concerns(&self, assigned: &ModelAssignment) -> bool {
         let is_mode = self.mode.is_none_or(|mode| mode == assigned.mode);
         self.name == assigned.name && self.version == assigned.version && is_mode
     }
 }
 
-/// A node's report that one assignment succeeded or failed.
+/// A gateway's report that it succeeded or failed in applying an assigned configuration or model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeVerdict {
@@ -156,7 +156,8 @@ pub struct NodeVerdict {
     pub reason: String,
 }
 
-/// The nodes that a rollout targets besides those named explicitly. Matching nodes that appear later are enrolled too.
+/// Selects the gateways for a rollout by group, or all of them, in addition to those listed by name. Matching gateways
+/// that appear later are added too.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Audience {
@@ -187,10 +188,14 @@ impl Audience {
 pub enum EventKind {
     /// Starts the log and gives it an ID. Valid only as the first event.
     Begun { id: String },
-    /// The cloud process that wrote this event claims leadership, for the term given in the event's author field.
+    /// A cloud process announces that it has become the leader. The event's author field identifies the process and its
+    /// leadership term.
     Claimed,
-    /// Creates a draft rollout of `model` if set, otherwise of the configuration document `target` (`None` is the local
-    /// configuration). `audience` selects the nodes to add automatically when they appear later.
+    /// Creates a rollout without starting it. The rollout delivers `model` if that is set, and otherwise the
+    /// configuration document `target`.
+    ///
+    /// A `target` of `None` is the local configuration. `audience` selects the nodes to add automatically when they
+    /// appear later.
     Created {
         rollout: RolloutId,
         target: Option<TargetDigest>,
@@ -201,7 +206,8 @@ pub enum EventKind {
         reason: String,
         #[serde(default, skip_serializing_if = "Audience::is_empty")]
         audience: Audience,
-        /// Whether this restores what the nodes ran before. Rollbacks have their own limit of active rollouts.
+        /// Whether the rollout restores what the gateways ran before. Rollbacks count toward a separate concurrency
+        /// limit.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         rollback: bool,
     },
@@ -209,37 +215,41 @@ pub enum EventKind {
     Enrolled { rollout: RolloutId, nodes: Vec<NodeId> },
     /// Starts the rollout's first wave.
     Started { rollout: RolloutId },
-    /// Starts the given wave.
+    /// Moves the rollout on to the given wave, which sends the update to the next batch of gateways.
     Advanced { rollout: RolloutId, wave: usize },
     /// An operator approves the start of the given wave.
     Approved { rollout: RolloutId, wave: usize },
     /// An operator marks the running wave as passed, without waiting for enough successes or for its observation period
     /// to end.
     Passed { rollout: RolloutId, wave: usize },
-    /// Stops assigning the rollout to further nodes.
+    /// Pauses the rollout, so that no further gateways receive the update.
     Paused { rollout: RolloutId, reason: String },
     /// Resumes a paused rollout. Earlier failures no longer count toward its failure limits.
     Resumed { rollout: RolloutId },
-    /// Starts a wave's observation period (soak) once enough nodes have succeeded. Written only if no other event from
-    /// the leader records that time.
+    /// Starts the observation period that follows once enough gateways in a wave have succeeded.
+    ///
+    /// Written only if no other event from the leader records that time.
     Soaking { rollout: RolloutId },
     /// Ends the rollout, and reverts the nodes that it has updated to what they ran before.
     Aborted { rollout: RolloutId, reason: String },
-    /// Stops adding newly appearing nodes to the rollout: those selected by `audience`, or all of them if it is empty.
+    /// Stops adding new gateways to the rollout automatically. Applies to the groups in `audience`, or to all gateways
+    /// if `audience` is empty.
     Retired {
         rollout: RolloutId,
         #[serde(default, skip_serializing_if = "Audience::is_empty")]
         audience: Audience,
     },
-    /// Ends the rollout, and leaves its assignments in place.
+    /// Ends the rollout successfully. The gateways keep the configuration or model that it delivered.
     Completed { rollout: RolloutId },
     /// Records the successes and failures that nodes reported for their assignments.
     Reported { reports: Vec<NodeVerdict> },
-    /// Marks nodes that were offline when they got the rollout's assignment and have not reported for a long time.
+    /// Marks gateways as unreachable, so that the rollout stops waiting for them. They were offline when the update was
+    /// sent and have not reported for a long time.
     Absent { rollout: RolloutId, nodes: Vec<NodeId> },
     /// Removes decommissioned nodes.
     Departed { nodes: Vec<NodeId> },
-    /// Assigns a document outside of any rollout. Nodes in an active rollout are skipped.
+    /// Assigns a configuration document to gateways directly, without a rollout. Gateways that are part of an active
+    /// rollout are skipped.
     Assigned { nodes: Vec<NodeId>, target: Option<TargetDigest> },
     /// Assigns a model version outside of any rollout, keeping the nodes' other models. Skips nodes that are in an
     /// active rollout or at their model limit.
@@ -249,35 +259,36 @@ pub enum EventKind {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         reason: String,
     },
-    /// Raises all future assignment numbers above `index`, and renumbers outstanding assignments.
+    /// Advances the sequence number for configuration assignments past `index`, so that gateways that remember higher
+    /// numbers accept new assignments again.
     ///
-    /// Needed if the log was lost, trimmed or recreated while nodes remember their numbers. Only an operator may do
-    /// this, because reports can be forged.
+    /// Also renumbers outstanding assignments. Needed if the log was lost, trimmed or recreated while nodes remember
+    /// their numbers. Only an operator may do this, because reports can be forged.
     Raised { index: u64 },
 }
 
 /// The reason why an event fails validation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidEventError {
-    #[error("the event names {0} nodes, but the limit is {BATCH_MAX}; split it into several events")]
+    #[error("the rollout log event lists {0} gateways, but the limit is {BATCH_MAX}; split it into several events")]
     Batch(usize),
-    #[error("an ID must be 1 to {ID_BYTES_MAX} bytes long")]
+    #[error("a node, group or rollout ID must be 1 to {ID_BYTES_MAX} bytes long")]
     Id,
-    #[error("the reason is longer than the limit of {REASON_BYTES_MAX} bytes")]
+    #[error("the reason given for the rollout action exceeds the limit of {REASON_BYTES_MAX} bytes")]
     Reason,
-    #[error("the rollout names {0} groups, but the limit is {GROUPS_MAX}")]
+    #[error("the rollout targets {0} gateway groups, but the limit is {GROUPS_MAX}")]
     Groups(usize),
     #[error(
-        "cannot raise assignment numbers to {0} because the limit is {RAISED_MAX}; sign a keyring with a higher epoch \
-         to invalidate the old numbers instead"
+        "cannot advance the sequence number for pushed configurations to {0} because the limit is {RAISED_MAX}; to \
+         make gateways accept lower numbers again, sign a new keyring with a higher epoch"
     )]
     Raised(u64),
     #[error("{0}")]
     Model(String),
-    /// The plan has gates that cannot be measured for this rollout.
+    /// The rollout plan has quality checks that cannot be evaluated for this kind of rollout.
     #[error("{0}")]
     Gates(&'static str),
-    #[error("a rollout delivers either a document or a model, not both")]
+    #[error("a rollout delivers either a configuration document or a model, not both")]
     Both,
     #[error(transparent)]
     Plan(#[from] PlanError),

@@ -5,9 +5,9 @@ use super::event::{InvalidEventError, RolloutId};
 /// The reason why an event had no effect. The event stays in the log, and every reader rejects it the same way.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EventRejection {
-    #[error("controller {name} with term {epoch} is not the leader; the leader is {lead_name} with term {lead}")]
+    #[error("controller {name} (election term {epoch}) is not the leader; the leader is {lead_name} (term {lead})")]
     Fenced {
-        /// The term of the event's author.
+        /// The leadership term of the process that wrote the rejected event.
         epoch: u64,
         name: String,
         /// The current leader's term.
@@ -15,7 +15,10 @@ pub enum EventRejection {
         lead_name: String,
     },
     /// An operator wrote an event that only the leader is allowed to write, or the reverse.
-    #[error("the author is not allowed to append this kind of event")]
+    #[error(
+        "this kind of rollout event is not allowed from its author: some kinds are reserved for operators, others \
+         for the leading controller"
+    )]
     Author,
     #[error(transparent)]
     Malformed(#[from] InvalidEventError),
@@ -24,17 +27,19 @@ pub enum EventRejection {
     Unknown(RolloutId),
     #[error("rollout {0} already exists with different content; choose another ID")]
     Exists(RolloutId),
-    /// The event has already been applied, or the rollout's stage does not allow it.
+    /// The event has already been applied, or is not valid in the rollout's current stage (draft, running, completed or
+    /// aborted).
     #[error("the current state of rollout {0} does not allow this action")]
     Stage(RolloutId),
     /// The rollout cannot advance yet: too few nodes succeeded, too many failed, approval is missing, or the wave's
     /// observation period is not over.
-    #[error("rollout {0} is not ready to advance")]
+    #[error(
+        "rollout {0} is not ready to advance: its current wave of gateways has not yet met the conditions to continue"
+    )]
     NotYet(RolloutId),
-    #[error("rollout {0} has no nodes; enroll some first")]
+    #[error("rollout {0} has no nodes; add at least one gateway to it first")]
     Empty(RolloutId),
-    /// A start event that is not the first event of the log.
-    #[error("duplicate start marker: only the first event of the rollout log can be one")]
+    #[error("cannot initialize the rollout log because it already contains events")]
     AlreadyStarted,
     #[error("the limit of {0} running rollouts is reached; abort one or wait (\"tidegate rollout list\" shows them)")]
     TooMany(usize),

@@ -14,11 +14,11 @@ use tidegate_fleet::artifact::ModelAssignment;
 /// The state of all rollouts and assignments, derived only from the rollout log.
 #[derive(Clone, Debug, Default)]
 pub struct Rollouts {
-    /// Number of events read, which is also the assignment number used by the latest event.
+    /// Number of log events read so far. It also serves as the sequence number of any configuration assignment that the
+    /// latest event made.
     pub(super) index: u64,
-    /// ID of the log, or `None` if its first event was not a start event.
+    /// The ID recorded in the first event of the rollout log, or `None` if that event is missing.
     pub(super) log: Option<String>,
-    /// Timestamp of the latest event.
     at_ms: UnixMs,
     pub(super) epoch: u64,
     pub(super) leader: String,
@@ -26,13 +26,15 @@ pub struct Rollouts {
     leader_ms: UnixMs,
     pub(super) rollouts: BTreeMap<RolloutId, Rollout>,
     pub(super) nodes: BTreeMap<NodeId, Node>,
-    /// Nodes that have not reported a result for their current assignment.
+    /// Gateways that have not yet reported success or failure for the configuration currently assigned to them.
     pub(super) outstanding: BTreeSet<NodeId>,
 }
 
 impl Rollouts {
-    /// Applies the next event of the log. Returns the nodes whose assignment must be sent, because it changed or
-    /// because they reported on an older one.
+    /// Applies the next event of the rollout log and returns the gateways that must be sent their assigned
+    /// configuration.
+    ///
+    /// These are the nodes whose assignment changed, and those that reported on an older one.
     pub fn apply(&mut self, event: &Event) -> Result<Vec<NodeId>, EventRejection> {
         (self.index, self.at_ms) = (self.index.saturating_add(1), event.at_ms);
         event.what.check()?;
@@ -142,8 +144,10 @@ impl Rollouts {
         Ok(Vec::new())
     }
 
-    /// Advances the log index past `above` and gives unconfirmed assignments the new index as their number, so that
-    /// gateways do not reject them as outdated. Assignments with a reported result keep their numbers.
+    /// Moves the sequence counter past `above` and renumbers unconfirmed configuration assignments, so that gateways do
+    /// not reject them as outdated.
+    ///
+    /// Assignments with a reported result keep their numbers.
     fn raise(&mut self, above: u64) -> Vec<NodeId> {
         self.index = self.index.max(above.saturating_add(1));
         let mut changed = Vec::new();

@@ -11,20 +11,22 @@ use tidegate_fleet::artifact::{Mode, ModelAssignment};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Node {
-    /// Number of the current assignment, or 0 if the node has never had one.
+    /// Sequence number of the gateway's current assignment (the configuration and models that it should run), or 0 if
+    /// it has never had one.
     pub number: u64,
     pub at_ms: UnixMs,
-    /// The rollout that made or reverted the current assignment.
+    /// The rollout that last changed what this gateway should run, either as an update or as a rollback.
     pub origin: Option<RolloutId>,
-    /// The rollout that assigned or reverted the current document.
+    /// The rollout that last changed this gateway's configuration document, either as an update or as a rollback.
     pub document_origin: Option<RolloutId>,
     /// The active rollout that the node is a member of.
     pub rollout: Option<RolloutId>,
-    /// The node's current configuration document and its fallback. The node must confirm the document again with every
-    /// new assignment.
+    /// The gateway's current configuration document and the one to roll back to.
+    ///
+    /// The node must confirm the document again with every new assignment.
     pub document: TargetHistory<Option<TargetDigest>>,
-    /// Number of the last assignment that explicitly set the document. Assignments that only changed a model do not
-    /// count.
+    /// Sequence number of the last update that set this gateway's configuration document. Updates that only changed a
+    /// model do not count.
     document_assigned: LastAssigned<u64>,
     /// The node's models, with at most [`MODELS_MAX`] versions in total. Every assignment lists all of them.
     models: BTreeMap<ModelName, Model>,
@@ -33,16 +35,18 @@ pub(super) struct Node {
 #[derive(Clone, Debug, Default)]
 struct Model {
     history: TargetHistory<ModelSlots>,
-    /// Numbers of the assignments that last changed the model's primary and shadow version. Used to list the models in
-    /// the order in which they were assigned.
+    /// Sequence numbers of the updates that last changed this model's primary and shadow versions. Used to list a
+    /// gateway's models in the order they were assigned.
     changed_at: [u64; 2],
-    /// Numbers of the assignments that last set the model's primary and shadow version, ignoring assignments that were
-    /// reverted.
+    /// Sequence numbers of the updates that last set this model's primary and shadow versions, not counting updates
+    /// that were rolled back.
     assigned_at: LastAssigned<[u64; 2]>,
 }
 
-/// The number of the latest assignment of a document or model, with one level of undo. Used to check whether a node has
-/// something newer than a rollout, ignoring reverted assignments.
+/// Remembers the latest and the previous sequence number at which a configuration or model was assigned, so that a
+/// rollback can restore the previous number.
+///
+/// Used to check whether a node has something newer than a rollout, ignoring reverted assignments.
 #[derive(Clone, Copy, Debug, Default)]
 struct LastAssigned<T> {
     last: T,
@@ -59,10 +63,11 @@ impl<T: Copy> LastAssigned<T> {
     }
 }
 
-/// The assigned versions of one model: an optional primary version and an optional shadow version.
+/// The versions of one model that are assigned to a gateway: the primary version, and optionally a shadow version that
+/// is evaluated alongside it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ModelSlots {
-    /// The version in mode `active` or `off`.
+    /// The model version that the gateway uses in production, or an entry that tells the gateway to turn the model off.
     primary: Option<Arc<ModelAssignment>>,
     shadow: Option<Arc<ModelAssignment>>,
     /// Whether the node's success and failure reports apply to the shadow version of the model instead of the primary
@@ -70,7 +75,7 @@ pub(super) struct ModelSlots {
     tracks_shadow: bool,
 }
 
-/// A change to a node's assignment: a document, or the versions of one model.
+/// A change to what a gateway should run: either its configuration document, or the versions of one model.
 #[derive(Clone, Debug)]
 pub(super) enum NodeTarget {
     Document(Option<TargetDigest>),
@@ -89,8 +94,8 @@ impl ModelSlots {
         }
     }
 
-    /// Prepares these model versions to replace `now` in a rollback. Adds an explicit `off` entry where needed, because
-    /// a node keeps running any model that its assignment omits.
+    /// Adjusts these model versions for a rollback from `now`. Adds an entry that turns the model off if needed,
+    /// because gateways keep running models that are merely omitted.
     fn in_place_of(self, now: &Self) -> Self {
         let is_used = now.primary.as_ref().is_some_and(|used| used.mode == Mode::Active);
         if self.primary.is_some() || (self.shadow.is_some() && !is_used) {
@@ -101,8 +106,10 @@ impl ModelSlots {
         Self { primary: Some(Arc::new(off)), tracks_shadow: false, ..self }
     }
 
-    /// Drops the shadow version if it would exceed `capacity`, the number of model versions that the node still has
-    /// room for. Other models may have been assigned in the meantime.
+    /// Drops the shadow version if keeping it would exceed the gateway's model limit. `capacity` is the number of model
+    /// versions that still fit.
+    ///
+    /// Other models may have been assigned in the meantime.
     fn within(mut self, capacity: usize) -> Self {
         if self.all().count() > capacity {
             (self.shadow, self.tracks_shadow) = (None, false);
@@ -124,8 +131,8 @@ impl ModelSlots {
 }
 
 impl Node {
-    /// Gives the node a new assignment with the document or model in `given`. The rest of the previous assignment
-    /// carries over, except that failed parts are rolled back instead of retried.
+    /// Assigns the configuration document or model in `given` to the gateway. Everything else that it runs stays the
+    /// same, except that failed updates are rolled back.
     ///
     /// `since` is the log index that `given` dates from: its rollout's creation, or now. `None` means that this reverts
     /// to an earlier document or model.
@@ -170,7 +177,8 @@ impl Node {
         }
     }
 
-    /// Gives the node's unconfirmed assignment a higher number, so that the gateway does not reject it as outdated.
+    /// Gives a configuration assignment that is still unconfirmed a higher sequence number, so that the gateway does
+    /// not reject it as outdated.
     pub fn renumber(&mut self, number: u64, at_ms: UnixMs) {
         (self.number, self.at_ms) = (number, at_ms);
         self.document.since = number;
@@ -210,8 +218,10 @@ impl Node {
         Some(NodeTarget::Model(name.clone(), history.fallback().in_place_of(&history.target).within(capacity)))
     }
 
-    /// Returns the number of the last assignment that set this model (or the document, if `model` is `None`), or 0 if
-    /// there was none. Shadow and primary versions are tracked separately.
+    /// Returns the sequence number of the last update that set `model` on this gateway, or that set its configuration
+    /// if `model` is `None`. Returns 0 if there was none.
+    ///
+    /// Shadow and primary versions are tracked separately.
     pub fn last_assigned(&self, model: Option<&ModelAssignment>) -> u64 {
         match model {
             None => self.document_assigned.last,

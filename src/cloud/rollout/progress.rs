@@ -9,11 +9,11 @@ use tidegate_fleet::artifact::ModelAssignment;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Stage {
-    /// Nodes can be enrolled, but none has been assigned the target.
+    /// The rollout has not started. Gateways can be added to it, but none has received the update.
     Draft,
     /// The rollout advances through its waves, unless it is paused.
     Running,
-    /// All waves have passed, and the assignments stay in effect.
+    /// All waves have succeeded, and the gateways keep the update.
     Completed,
     /// The rollout was stopped, and the nodes that it had updated are reverted.
     Aborted { reason: String },
@@ -26,7 +26,7 @@ impl Stage {
     }
 }
 
-/// The counters of a rollout. They freeze when it ends.
+/// Progress counters of a rollout. They stop changing once the rollout has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Progress {
     pub stage: Stage,
@@ -41,7 +41,7 @@ pub struct Progress {
     pub wave: usize,
     /// Total number of waves.
     pub waves: usize,
-    /// Number of enrolled nodes.
+    /// Number of gateways included in the rollout, whether or not they have received the update yet.
     pub members: usize,
     /// Number of nodes skipped because they are in another rollout or a limit was reached.
     pub held: usize,
@@ -53,13 +53,13 @@ pub struct Progress {
     pub failed: usize,
     /// Number of nodes that were assigned the update but have been offline for a long time.
     pub absent: usize,
-    /// Number of successes that the current wave needs.
+    /// Number of gateways that must report success before the rollout can move past the current wave.
     pub needed: usize,
-    /// When the current wave's observation period ends, on the leader's clock. Zero means now, and `None` means that
-    /// the period has not started.
+    /// When the wait after the current wave ends, on the leader's clock. Zero means that no wait remains, and `None`
+    /// that the wait has not started.
     pub soaks_until_ms: Option<u64>,
     /// Whether the next wave is waiting for an operator's approval.
     pub waits_for_approval: bool,
-    /// The first failed nodes and their reasons.
+    /// The first few gateways that failed to apply the update, each with the reason that it reported.
     pub failures: Vec<(NodeId, String)>,
 }

@@ -11,18 +11,19 @@ use super::{Gates, RolloutPlan, UnixMs};
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 
-/// A node's desired state. It depends only on the log, so every process signs the same content.
+/// The configuration and models that a gateway should run. Derived only from the rollout log, so every cloud process
+/// computes and signs the same content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
-    /// Increases with every assignment to this node.
+    /// Sequence number that increases with every change, so that the gateway can detect outdated messages.
     pub number: u64,
-    /// Hash of the document, or `None` for the local configuration.
+    /// Hash of the configuration document to run, or `None` if the gateway should use its own local configuration.
     pub target: Option<TargetDigest>,
-    /// Timestamp of the event that made the assignment.
+    /// Time at which this configuration was assigned to the gateway, taken from the rollout log.
     pub at_ms: UnixMs,
-    /// The rollout that made or reverted the assignment.
+    /// The rollout that last changed what this gateway should run, either as an update or as a rollback.
     pub rollout: Option<RolloutId>,
-    /// The rollout that assigned this document, or that reverted to it.
+    /// The rollout that last changed this gateway's configuration document, either as an update or as a rollback.
     pub document_rollout: Option<RolloutId>,
     pub models: Vec<ModelAssignment>,
 }
@@ -40,9 +41,9 @@ pub struct RolloutSpec<'r> {
     pub plan: &'r RolloutPlan,
     /// The operator's description of the change.
     pub reason: &'r str,
-    /// The nodes that are enrolled automatically when they appear.
+    /// Selects the gateways that are added to the rollout automatically when they first appear.
     pub audience: &'r Audience,
-    /// The groups for which the rollout no longer enrolls nodes that appear later.
+    /// Gateway groups whose new members are no longer added to this rollout automatically.
     pub retired: &'r Audience,
     /// Whether the rollout restores what the nodes ran before.
     pub rollback: bool,
@@ -66,8 +67,8 @@ impl<'r> TargetSlot<'r> {
         }
     }
 
-    /// Maps a model's shadow version to its primary version, because assigning a newer primary version removes the
-    /// shadow. Returns `None` otherwise.
+    /// For a model's shadow version, returns the same model's primary version, whose update also removes the shadow.
+    /// Returns `None` in all other cases.
     fn primary(self) -> Option<Self> {
         match self {
             Self::Shadow(name) => Some(Self::Primary(name)),
@@ -77,7 +78,6 @@ impl<'r> TargetSlot<'r> {
 }
 
 impl Rollouts {
-    /// Returns a node's current assignment, if it has one.
     pub fn assignment(&self, node: &NodeId) -> Option<Assignment> {
         let node = self.nodes.get(node).filter(|n| n.number != 0)?;
         let (target, models) = (node.document.target, node.models());
@@ -95,7 +95,7 @@ impl Rollouts {
         document.last_good(number).copied().flatten().filter(|kept| has_failed && document.target != Some(*kept))
     }
 
-    /// Returns whether the node has yet to report a result for its assignment.
+    /// Returns whether the gateway has not yet reported success or failure for the configuration assigned to it.
     pub fn is_outstanding(&self, node: &NodeId) -> bool {
         self.outstanding.contains(node)
     }
@@ -116,8 +116,8 @@ impl Rollouts {
         Some(RolloutSpec { index, target, model, plan, reason, audience, retired, rollback })
     }
 
-    /// Returns the next rollout that a newly appeared node in `groups` should join, or `None` if the node is already in
-    /// an active one.
+    /// Returns the next rollout that a new gateway in `groups` should be added to, or `None` if the gateway is already
+    /// part of an active rollout.
     ///
     /// Only the newest running or completed rollout per `TargetSlot` counts, and a newer primary version cancels a
     /// shadow version. The node must not have that rollout's document or model yet, nor anything newer in its place.
@@ -157,7 +157,7 @@ impl Rollouts {
         self.outstanding.iter()
     }
 
-    /// Returns all nodes that have an assignment.
+    /// Returns all gateways to which the cloud has assigned a configuration or a model.
     pub fn assigned(&self) -> impl Iterator<Item = &NodeId> {
         self.assigned_after(None)
     }
@@ -169,18 +169,21 @@ impl Rollouts {
         nodes.filter(|(_, node)| node.number != 0).map(|(name, _)| name)
     }
 
-    /// Returns the log's ID, or `None` if the log is empty or lacks its start event.
+    /// Returns the ID recorded in the first event of the rollout log, or `None` if the log is empty or that event is
+    /// missing.
     pub fn log(&self) -> Option<&str> {
         self.log.as_deref()
     }
 
-    /// Returns the log index: the number of events read, including rejected ones, plus any raises. No assignment has a
-    /// higher number.
+    /// Returns the current position in the rollout log, which is the upper bound for the sequence numbers sent to
+    /// gateways.
+    ///
+    /// It counts all events read, including rejected ones, plus any numbers that an operator has skipped.
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// Returns the current leader's term and name. A new claim needs a higher term.
+    /// Returns the current leader's term and name. A process needs a higher term to take over.
     pub fn leader(&self) -> (u64, &str) {
         (self.epoch, &self.leader)
     }
@@ -204,7 +207,7 @@ impl Rollouts {
         self.nodes.get(node)?.rollout.as_ref()
     }
 
-    /// Returns the model version of the node's active rollout.
+    /// Returns the model version being rolled out to this gateway, if it is part of an active model rollout.
     pub fn model_of(&self, node: &NodeId) -> Option<&ModelAssignment> {
         self.rollouts.get(self.rollout_of(node)?)?.target.model()
     }

@@ -2,20 +2,22 @@
 
 use super::event::{NodeVerdict, Verdict};
 
-/// The document or model currently assigned to a node, and the earlier one to roll back to. Each is valid from the
-/// assignment that set it until the next one that changes it.
+/// The configuration document or model currently assigned to a gateway, together with earlier ones that it can be
+/// rolled back to.
+///
+/// Each is valid from the assignment that set it until the next one that changes it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TargetHistory<T> {
     pub target: T,
-    /// Number of the assignment that set the target, or 0 if there was none.
+    /// Sequence number of the update that set the current configuration or model, or 0 if there was none.
     pub since: u64,
     /// The success or failure that the node reported for the current document or model, if any.
     pub verdict: Option<Verdict>,
-    /// The last earlier document or model that ran successfully, with the numbers of the first and last assignment that
-    /// included it.
+    /// The last known good configuration or model, preceded by the first and last sequence number at which it was
+    /// assigned.
     good: (u64, u64, T),
-    /// An earlier document or model whose result is unknown because the node was offline, with the numbers of the first
-    /// and last assignment that included it.
+    /// An earlier configuration or model for which the gateway never reported a result, preceded by the first and last
+    /// sequence number at which it was assigned.
     unknown: Option<(u64, u64, T)>,
 }
 
@@ -26,15 +28,17 @@ impl<T: Clone + Default> TargetHistory<T> {
         self.unknown.as_ref().unwrap_or(&self.good).2.clone()
     }
 
-    /// Returns the last earlier document or model that ran successfully. If `number` is given, returns it only if it
-    /// was part of that assignment.
+    /// Returns the last known good configuration or model. If `number` is given, returns it only if it was assigned at
+    /// that sequence number.
     pub fn last_good(&self, number: Option<u64>) -> Option<&T> {
         let (from, to, target) = &self.good;
         number.is_none_or(|number| (*from..=*to).contains(&number)).then_some(target)
     }
 
-    /// Makes `target` current from assignment number `since` on, and keeps the previous one for rollback unless it
-    /// failed. `until` is the last assignment that included the previous one.
+    /// Replaces the current configuration or model with `target`, and keeps the old one for rollback unless it failed.
+    ///
+    /// `until` is the number of the last assignment that included the old one, and `since` that of the first to include
+    /// `target`.
     pub fn switch_to(&mut self, until: u64, since: u64, target: T) {
         let before = std::mem::replace(&mut self.target, target);
         match self.verdict.take() {
@@ -45,7 +49,8 @@ impl<T: Clone + Default> TargetHistory<T> {
         self.since = since;
     }
 
-    /// Returns whether `report` would change this history. `now` is the node's current assignment number.
+    /// Returns whether `report` contains a success or failure that is not recorded yet. `now` is the sequence number of
+    /// the gateway's latest update.
     pub fn is_changed_by(&self, now: u64, report: &NodeVerdict, concerns: impl Fn(&T) -> bool) -> bool {
         match &self.unknown {
             Some((from, to, target)) if (*from..=*to).contains(&report.number) && concerns(target) => true,

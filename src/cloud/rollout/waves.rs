@@ -10,13 +10,14 @@ use super::{ALL_PPM, FAILURES_KEPT, GROUPS_MAX, RolloutPlan, UnixMs, Wave};
 use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::plan::share_of;
 
-/// A node's sort key in a rollout: a hash, with the name as tiebreaker.
+/// Determines the order in which a rollout updates gateways: by a hash of the rollout ID and gateway name, then by
+/// name.
 pub(super) type QueuePosition = (u64, NodeId);
 
 /// The document or model version that a rollout delivers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RolloutTarget {
-    /// A document, or `None` for the local configuration.
+    /// A configuration document, or `None` to return gateways to their own local configuration.
     Document(Option<TargetDigest>),
     Model(Arc<ModelAssignment>),
 }
@@ -45,7 +46,7 @@ impl RolloutTarget {
         }
     }
 
-    /// Returns whether `report` is about this target.
+    /// Returns whether `report` is about the configuration or model version that this rollout delivers.
     fn matches(&self, report: &NodeVerdict) -> bool {
         match (self, &report.model) {
             (Self::Document(_), None) => true,
@@ -57,20 +58,23 @@ impl RolloutTarget {
 
 #[derive(Clone, Debug)]
 struct Member {
-    /// Number of the assignment that this rollout gave the node, or 0 if the node is still waiting for its wave.
+    /// Sequence number of the update that this rollout sent to the gateway, or 0 if the gateway's wave has not started
+    /// yet.
     number: u64,
     verdict: Option<Verdict>,
     absent: bool,
 }
 
-/// Measures how long a wave has continuously had enough successes. Each leader adds time from its own clock, so clocks
-/// are never compared.
+/// Timer for the observation period that a rollout wave must pass before the next one starts. Runs only while enough
+/// gateways report success.
+///
+/// Each leader adds time from its own clock, so clocks are never compared.
 #[derive(Clone, Copy, Debug, Default)]
 struct Soak {
     enough: bool,
     /// Time for which the wave was already observed under previous leaders, in milliseconds.
     before_ms: UnixMs,
-    /// When the current leader started measuring, on its clock.
+    /// When the current leader started or took over this timer, according to its own clock.
     since_ms: Option<UnixMs>,
 }
 
@@ -83,11 +87,11 @@ pub(super) struct Rollout {
     pub plan: RolloutPlan,
     pub reason: String,
     pub audience: Audience,
-    /// The groups for which the rollout no longer enrolls nodes that appear later.
+    /// Gateway groups whose new members are no longer added to this rollout automatically.
     pub retired: Audience,
     pub rollback: bool,
-    /// Time from which an unstarted rollout's expiry is measured: its creation time by the creator's or the leader's
-    /// clock, whichever is later.
+    /// Creation time, used to expire rollouts that are never started. It is the later of the times on the creator's
+    /// clock and the leader's clock.
     pub created_ms: UnixMs,
     pub stage: Stage,
     pub paused: Option<String>,
@@ -151,8 +155,7 @@ impl Rollout {
         self.member_count
     }
 
-    /// Returns whether `report` would change the rollout's success or failure count, or comes from a node marked as
-    /// long offline.
+    /// Returns whether `report` would change the rollout's counts of succeeded, failed or unreachable gateways.
     pub fn would_count(&self, report: &NodeVerdict) -> bool {
         self.members.get(&self.position(&report.node)).is_some_and(|member| {
             self.target.matches(report)
@@ -162,7 +165,7 @@ impl Rollout {
         })
     }
 
-    /// Adds a node to the queue of members.
+    /// Adds a gateway to the rollout and queues it for the update. Does nothing if the gateway is already included.
     pub fn enroll(&mut self, node: &NodeId) {
         let position = self.position(node);
         let member = Member { number: 0, verdict: None, absent: false };
@@ -172,8 +175,8 @@ impl Rollout {
         }
     }
 
-    /// Takes as many waiting nodes as the current wave allows, records that they get assignment `number`, and returns
-    /// them.
+    /// Removes from the queue as many gateways as the current wave may update, and returns them. `number` is recorded
+    /// as the sequence number of their update.
     pub fn expose(&mut self, number: u64) -> Vec<NodeId> {
         let mut nodes = Vec::new();
         if self.stage != Stage::Running || self.paused.is_some() {
@@ -191,8 +194,8 @@ impl Rollout {
         nodes
     }
 
-    /// Records that a node's assignment was reissued as `number` instead of `before`, so that the rollout still counts
-    /// the node's result.
+    /// Changes the sequence number recorded for a gateway's update from `before` to `number`, so that the gateway's
+    /// report still matches after a resend.
     pub fn renumber(&mut self, node: &NodeId, before: u64, number: u64) {
         let position = self.position(node);
         if let Some(member) = self.members.get_mut(&position).filter(|member| member.number == before) {
@@ -262,8 +265,8 @@ impl Rollout {
             && !self.retired.includes(groups)
     }
 
-    /// Stops adding newly appearing nodes selected by `from` to the rollout, or any nodes if `from` is empty. Returns
-    /// `false` if nothing changed.
+    /// Stops adding new gateways to the rollout automatically, for the groups in `from` or for all if `from` is empty.
+    /// Returns `false` if nothing changed.
     pub fn retire(&mut self, from: &Audience) -> bool {
         if matches!(self.stage, Stage::Aborted { .. }) || self.audience.is_empty() || self.retired.all {
             return false;
@@ -302,8 +305,10 @@ impl Rollout {
         (self.stage, self.wave, self.soak) = (Stage::Running, wave, Soak::default());
     }
 
-    /// Rechecks whether enough nodes have succeeded for the wave's observation period to run, and resets its timer if
-    /// not. Must be called after every counter change. The timer starts at the leader's next event.
+    /// Resets the wave's observation timer if too few gateways have succeeded. Must be called whenever the rollout's
+    /// counters change.
+    ///
+    /// Once enough have succeeded, the timer starts at the leader's next event.
     pub fn update_soak(&mut self) {
         let enough = self.stage == Stage::Running && self.succeeded >= self.needed();
         if !enough {
@@ -328,8 +333,10 @@ impl Rollout {
         }
     }
 
-    /// Returns whether the wave's soak time should start now, because enough nodes have succeeded. The leader starts it
-    /// by appending a timestamped event.
+    /// Returns whether enough gateways have succeeded for the wave's observation period to begin, but its timer has not
+    /// started yet.
+    ///
+    /// The leader starts it by appending a timestamped event.
     pub fn needs_soak_start(&self) -> bool {
         self.soak.enough && self.soak.since_ms.is_none() && self.stage == Stage::Running
     }

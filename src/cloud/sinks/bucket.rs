@@ -30,8 +30,8 @@ use tidegate_common::sys::hex::to_hex;
 use tidegate_common::sys::random;
 use tidegate_config::cloud::FilesSink;
 
-/// Component name under which upload problems appear in a lane's status. They do not affect readiness, because events
-/// are stored without the bucket.
+/// Label under which S3 upload errors appear in the status output. They do not affect readiness, because events are
+/// still stored on the local disk.
 pub const PART: &str = "bucket";
 
 /// Interval between scans for completed files.
@@ -62,7 +62,7 @@ pub enum BucketError {
     NoKey,
     #[error("cannot read [[sink]] secret_key_file {}: {reason}", path.display())]
     Secret { path: PathBuf, reason: String },
-    #[error("{0}; check ca_file of the [[sink]]")]
+    #[error("{0}; check ca_file in the [[sink]] section")]
     Trust(#[from] TlsError),
     #[error("cannot upload to {bucket} ({name}): {why}; the file is kept and the upload will be retried")]
     Upload { bucket: String, name: String, why: String },
@@ -71,7 +71,8 @@ pub enum BucketError {
 /// Background task that uploads the completed files of one sink.
 pub struct Uploader {
     pub config: FilesSink,
-    /// Lanes of the sink. Files are uploaded only for lanes whose lock this process holds.
+    /// The lanes (named event streams) that the sink stores. This process uploads a lane's files only while it holds
+    /// the lock on that lane's directory.
     pub lanes: Vec<(LaneMonitor, LaneMetrics, LaneLock)>,
 }
 

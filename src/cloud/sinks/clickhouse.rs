@@ -65,11 +65,11 @@ pub enum ClickHouseError {
     Failed { url: String, action: &'static str, why: String },
     #[error("cannot read [[sink]] password_file {}: {reason}", path.display())]
     Password { path: PathBuf, reason: String },
-    #[error("{0}; check ca_file of the [[sink]]")]
+    #[error("{0}; check ca_file in the [[sink]] section")]
     Trust(#[from] TlsError),
     #[error(
-        "ClickHouse at {url}: another process has written this lane to table {table}; resuming from that process's \
-         checkpoint"
+        "ClickHouse at {url}: another process has written this lane's events to table {table}; resuming from that \
+         process's checkpoint"
     )]
     Overtaken { url: String, table: String },
     #[error(
@@ -142,16 +142,16 @@ struct Table {
     server: Server,
     subscription: String,
     lane: String,
-    /// Number of the last commit that this process made or resumed from.
+    /// Sequence number of the last checkpoint that this process wrote, or loaded when it opened the sink.
     number: u64,
-    /// Commit number of the last checkpoint that was reported to the caller.
+    /// Sequence number of the newest checkpoint that the caller has seen, used to detect writes by other processes.
     reported: u64,
     lines: Vec<u8>,
     /// End offset of each line in `lines`.
     ends: Vec<usize>,
 }
 
-/// Opens `lane` at its last commit. Creates missing tables.
+/// Connects to ClickHouse, creates any missing tables, and loads the checkpoint from which to resume storing `lane`.
 pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str) -> Result<OpenOutcome, SinkError> {
     let server = Server::new(config)?;
     for table in TABLES {
@@ -193,8 +193,8 @@ fn lane_condition(subscription: &str, lane: &str) -> String {
 }
 
 impl Table {
-    /// Fails if the newest checkpoint is not this process's own. Another process may have stored the lane while this
-    /// one received nothing from Pulsar.
+    /// Fails if another process has written a newer checkpoint. That can happen if Pulsar delivered the events to the
+    /// other process while this one was idle.
     fn ensure_own_checkpoint(&self) -> Result<(), ClickHouseError> {
         let ClickHouseSink { url, table, .. } = &self.server.config;
         match self.newest()? == Some(self.number) {
@@ -244,8 +244,8 @@ impl Table {
     }
 
     fn reject(&self, line: &[u8], reason: &str) -> Result<(), ClickHouseError> {
-        /// Fields needed for a rejected row. Other fields are skipped, because device JSON may hold values that fit no
-        /// Rust number or string.
+        /// The fields that identify a rejected row. Other fields are not parsed, because device JSON may hold values
+        /// that no Rust number or string can represent.
         #[derive(Deserialize)]
         struct Key<'l> {
             lane: &'l str,

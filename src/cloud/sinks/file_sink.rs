@@ -52,7 +52,7 @@ impl LaneLock {
     }
 }
 
-/// Opens the lane's directory at its last commit.
+/// Opens the output directory of `lane` and loads the checkpoint from which to resume writing.
 pub fn open(config: &FilesSink, lane_lock: &LaneLock, lane: &str, clock: &Clock) -> Result<OpenOutcome, SinkError> {
     let dir = &config.dir.join(lane);
     let path = dir.join(state::FILE);

@@ -46,7 +46,7 @@ pub enum FilesError {
 pub struct FileCommit {
     /// Compressed bytes made durable by this commit.
     pub bytes: u64,
-    /// Whether this commit completed the file.
+    /// Whether this commit also closed the output file, so that the next write starts a new one.
     pub rotated: bool,
 }
 
@@ -71,7 +71,7 @@ struct OpenFile {
 }
 
 impl LaneFiles {
-    /// Opens the lane's directory under `config.dir` and rolls it back to its last commit.
+    /// Opens the lane's directory under `config.dir` and discards any data written after the last commit.
     ///
     /// Also returns the snapshot of that commit, or `None` if nothing has been committed.
     pub fn open(config: &FilesSink, lane: &str, clock: &Clock) -> Result<(Self, Option<Vec<u8>>), FilesError> {
@@ -106,11 +106,11 @@ impl LaneFiles {
                 // Without the state file, the acknowledged length is unknown. Keep the file, because Pulsar will not
                 // redeliver that part.
                 let aside = self.dir.join(format!("{complete}{DAMAGED}"));
-                tracing::warn!(file = %aside.display(), "found a partial file without a state file; setting it aside \
-                     as damaged (its events might be stored twice)");
+                tracing::warn!(file = %aside.display(), "found an unfinished output file, but the sink's state file is missing; setting the output file \
+                     aside as damaged (its events might be stored twice)");
                 fs::rename(entry.path(), &aside).map_err(failed("cannot rename", &entry.path()))?;
             } else {
-                tracing::info!(file = %entry.path().display(), "removing a file that was never committed");
+                tracing::info!(file = %entry.path().display(), "removing an unfinished output file whose events were never committed");
                 fs::remove_file(entry.path()).map_err(failed("cannot remove", &entry.path()))?;
             }
         }
@@ -142,7 +142,8 @@ impl LaneFiles {
         let length = file.metadata().map_err(failed("cannot read the size of", &path))?.len();
         if length < current.committed {
             tracing::error!(file = %path.display(), length, committed = current.committed,
-                "a sink file is shorter than its committed length; keeping the remainder as a damaged file");
+                "a sink file is shorter than its committed length, so events are missing from it; setting it aside \
+                 as damaged");
             let aside = self.dir.join(format!("{}{DAMAGED}", current.name));
             fs::rename(&path, &aside).map_err(failed("cannot rename", &path))?;
             self.state.current = None;
@@ -176,7 +177,8 @@ impl LaneFiles {
         Ok(())
     }
 
-    /// Makes everything written durable together with `snapshot`. Completes the file if it is large or old enough.
+    /// Syncs the written data to disk and saves the serialized checkpoint `snapshot` with it. Rotates the output file
+    /// if it has reached its size or age limit.
     pub fn commit(&mut self, snapshot: &[u8]) -> Result<FileCommit, FilesError> {
         self.end_frame()?;
         let mut done = FileCommit::default();
@@ -194,7 +196,7 @@ impl LaneFiles {
         Ok(done)
     }
 
-    /// Returns the time after which a commit completes the open file because of its age.
+    /// Returns when the open output file reaches its age limit. The first commit after that time rotates it.
     pub fn rotate_at(&self) -> Option<Instant> {
         self.open.as_ref().map(|o| o.rotate_at)
     }
@@ -266,7 +268,8 @@ pub fn completed(dir: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Reads the state file in `dir`, if there is one, and the snapshot of its last commit, if there was one.
+/// Reads the state file in `dir` and the serialized checkpoint stored in it. Either is `None` if it has not been
+/// written yet.
 pub(super) fn read_state(dir: &Path) -> Result<(Option<FileSinkState>, Option<Vec<u8>>), FilesError> {
     let path = dir.join(state::FILE);
     match state::read(dir) {

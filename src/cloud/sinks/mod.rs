@@ -45,7 +45,7 @@ pub struct Event<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommitStats {
     pub bytes: u64,
-    /// Number of files that this commit completed.
+    /// Number of output files that this commit closed because they reached their size or age limit.
     pub files: u64,
     /// Number of events that the sink already contained.
     pub duplicates: u64,
@@ -84,9 +84,10 @@ impl SinkError {
 }
 
 pub enum OpenOutcome {
-    /// This process owns the lane and resumes from the given checkpoint.
+    /// This process is the only writer for these events, and resumes from the given checkpoint.
     Owned(Box<dyn LaneSink>, Checkpoint),
-    /// Another process owns the lane, and this is its latest checkpoint. Retry later, in case that process exits.
+    /// Another process is already writing these events, and has reached the given checkpoint. Retry later, in case that
+    /// process exits.
     OwnedByOther(Checkpoint),
 }
 
@@ -140,7 +141,8 @@ pub trait LaneSink {
     }
 }
 
-/// Opens `lane` in `sink` at its last commit and loads the checkpoint for `subscription`.
+/// Opens a writer that stores the events of `lane` in `sink`, and loads the checkpoint from which `subscription`
+/// resumes.
 ///
 /// Only the file sink uses `lane_lock`. Waiting for a server ends when `stopping` is canceled.
 pub fn open(

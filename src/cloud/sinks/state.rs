@@ -49,7 +49,8 @@ pub enum StateError {
     Damaged(&'static str),
 }
 
-/// Reads the state and the snapshot from `dir`. Returns `Ok(None)` if there is no state file.
+/// Reads the state file in `dir` and returns its header and the serialized checkpoint. Returns `Ok(None)` if there is
+/// no state file.
 pub fn read(dir: &Path) -> Result<Option<(FileSinkState, Vec<u8>)>, StateError> {
     let mut bytes = match std::fs::read(dir.join(FILE)) {
         Ok(bytes) => bytes,

@@ -176,7 +176,7 @@ impl<'de> Visitor<'de> for StepVisitor<'_> {
     }
 }
 
-/// Deserializes an object key into whether it equals the given name, without allocating.
+/// Deserializes a JSON object key and returns whether it equals the given name, without allocating.
 struct KeyEquals<'s>(&'s str);
 
 impl<'de> DeserializeSeed<'de> for KeyEquals<'_> {

@@ -16,16 +16,17 @@ pub const CAPACITY_BYTES: usize = 64 << 20;
 /// Memory overhead of a buffered event besides its JSON, in bytes.
 const EVENT_BYTES: usize = 512;
 
-/// Number of copies of each event that are budgeted: its JSON, plus the lazily built SSE and WebSocket frames.
+/// Number of copies of each event to count toward the memory limit: its JSON, plus the SSE and WebSocket frames built
+/// on demand.
 const COPIES: usize = 3;
 
-/// A subscriber's position in the live event stream, given as the ID of the last event that it has passed.
+/// A subscriber's position in the live event stream: the ID of the last event that was sent to it or filtered out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StreamPosition {
-    /// Random ID that scopes the event numbers. Changes when the process starts, and after a period without
+    /// Random ID that changes whenever event numbering restarts: when the process starts, and after a period without
     /// subscribers.
     pub run: u32,
-    /// The event's number within the run, starting at 1.
+    /// Sequence number of the event. It starts at 1 again whenever `run` changes.
     pub number: u64,
 }
 
@@ -58,7 +59,7 @@ pub enum Transport {
 }
 
 impl Transport {
-    /// Encodes an event with its position as ID.
+    /// Encodes an event as an SSE or WebSocket message, using its stream position as the message ID.
     fn event(self, place: StreamPosition, line: &[u8]) -> Bytes {
         let place = place.to_string();
         match self {
@@ -77,7 +78,8 @@ impl Transport {
         }
     }
 
-    /// Encodes a keep-alive. With SSE, browsers remember its ID but do not pass it to scripts.
+    /// Encodes a keep-alive message that carries the current stream position. With SSE, browsers remember the position
+    /// for reconnects but fire no event.
     pub fn keep_alive(self, name: &str, position: StreamPosition) -> Bytes {
         match self {
             Self::Sse => format!(": {name}\nid: {position}\n\n").into(),
@@ -155,7 +157,8 @@ impl EventRing {
         position.run == self.run && position.number < self.next
     }
 
-    /// Returns how many events after number `after` were already evicted, and up to `max` of the following events.
+    /// Returns the number of events after sequence number `after` that are no longer buffered, and up to `max` of the
+    /// later events that still are.
     pub fn after(&self, after: u64, max: usize) -> (u64, Vec<Arc<EncodedEvent>>) {
         let first = self.next - self.events.len() as u64;
         let skipped = first.saturating_sub(after + 1);

@@ -21,7 +21,8 @@ pub const SHADOW_MODEL: &str = "tgshadowmodel";
 /// Extension attribute that holds the shadow model's score.
 pub const SHADOW_SCORE: &str = "tgshadowscore";
 
-/// Extension attribute that holds the expiry time of an event published with a TTL. It is recomputed for every attempt.
+/// Extension attribute that holds the expiry time of an event published with a TTL. Its value differs each time the
+/// client retries the publish.
 pub const EXPIRATION: &str = "expiration";
 
 /// Attributes ignored by duplicate detection. The trace context is among them because a client may start a new span for
@@ -31,10 +32,11 @@ const VARIABLE: [&str; 7] = [TRACEPARENT, TRACESTATE, EXPIRATION, MODEL, SCORE, 
 /// The identity (key, source and ID) and content of an event, as compared by duplicate detection.
 #[derive(Clone, Debug)]
 pub struct Content<'a> {
-    /// Key, source, ID, type, content type and schema. An empty string means absent, since attributes cannot be empty.
+    /// The event's key, source, ID, type, content type and schema. An empty string marks an absent attribute, since
+    /// valid attributes are never empty.
     texts: [&'a str; 6],
     time: Option<Timestamp>,
-    /// Sorted by name, because some SDKs serialize extensions in a different order each time.
+    /// Extension attributes, sorted by name because some SDKs serialize them in a different order each time.
     extensions: Vec<(&'a str, &'a str)>,
     data: &'a [u8],
 }
@@ -54,8 +56,8 @@ impl<'a> Content<'a> {
         Self::new(texts, (!event.time_is_ours).then_some(event.time), extensions, &event.data)
     }
 
-    /// Returns the content of a stored event both with and without `time`, because the record does not say whether the
-    /// sender set it.
+    /// Returns two forms of a stored event for duplicate detection, with and without `time`, because the record does
+    /// not show whether the sender set that attribute.
     pub fn of_stored(event: &EventRef<'a>) -> [Self; 2] {
         let (content_type, schema) = (event.datacontenttype.unwrap_or_default(), event.dataschema.unwrap_or_default());
         let texts = [event.key(), event.source, event.id, event.ty, content_type, schema];

@@ -42,8 +42,8 @@ impl Logs {
     }
 }
 
-/// Tidegate's crate names. In `log.level`, operators write `tidegate::outbox` for a target such as
-/// `tidegate_storage::outbox`, without knowing which crate has the module.
+/// Tidegate's crate names, used to expand a `log.level` target such as `tidegate::outbox` to
+/// `tidegate_storage::outbox`, so that operators need not know the crate.
 const CRATES: [&str; 12] =
     ["cli", "cloud", "common", "config", "downlink", "edge", "fleet", "models", "mqtt", "pulsar", "storage", "uplink"];
 

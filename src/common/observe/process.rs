@@ -11,7 +11,7 @@ use crate::sys::watchdog;
 /// Prometheus collector for the wall clock, the start time and the age of the oldest running operation.
 #[derive(Debug)]
 pub struct ProcessCollector {
-    /// The wall clock that also timestamps events.
+    /// The clock whose time is exported. It is the same clock that timestamps events.
     pub clock: Clock,
     /// Process start time according to `clock`, in ms since the Unix epoch.
     pub started_ms: i64,

@@ -28,8 +28,8 @@ pub fn read(file: &Path) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
     CertificateDer::pem_file_iter(file)?.collect()
 }
 
-/// Returns the 1-based position of the first certificate whose issuer is not the subject of the next one. Signatures
-/// are not verified.
+/// Finds where a certificate chain is broken: returns the 1-based position of the first certificate not issued by the
+/// next one. Compares names only, not signatures.
 pub fn broken_at(chain: &[CertificateDer<'_>]) -> Option<usize> {
     let parsed: Vec<_> = chain.iter().map_while(|der| x509_parser::parse_x509_certificate(der).ok()).collect();
     let broken = parsed.windows(2).position(|pair| pair[0].1.issuer() != pair[1].1.subject());

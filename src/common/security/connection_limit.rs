@@ -9,8 +9,8 @@ use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 use super::login_throttle;
 use crate::sys::fair_share::FairShare;
 
-/// Limits one client address to three times as many connections as are still free, which is about 75% of an otherwise
-/// idle listener.
+/// Limits one client address to about 75% of a listener's connections: it may hold at most three times as many as are
+/// still free.
 const SHARE: FairShare = FairShare(3);
 
 /// Limits the number of concurrent connections to one listener, in total and per client address.
@@ -42,7 +42,8 @@ impl ConnectionLimit {
         self.free.clone().try_acquire_owned().ok()
     }
 
-    /// Assigns an acquired slot to a connection from `peer`. Returns `None` if that address has used up its fair share.
+    /// Counts a new connection against the limit for its client address. Returns `None` if `peer` already has too many
+    /// connections.
     pub fn assign(self: &Arc<Self>, permit: OwnedSemaphorePermit, peer: IpAddr) -> Option<ConnectionPermit> {
         let source = (!peer.to_canonical().is_loopback()).then(|| login_throttle::source(peer));
         if let Some(source) = source {

@@ -22,7 +22,8 @@ const TOKEN_BYTES: usize = 32;
 /// Read limit for the token file, large enough for a token and a line ending.
 const FILE_BYTES_MAX: u64 = 128;
 
-/// Verifies the local token. Only its hash is kept in memory.
+/// Verifies the bearer token that the CLI on this machine reads from the data directory. Only its hash is kept in
+/// memory.
 #[derive(Debug, Default)]
 pub struct LocalToken {
     path: PathBuf,
@@ -35,12 +36,13 @@ impl LocalToken {
     pub fn load(data_dir: &Path) -> Self {
         let path = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned()).join(FILE);
         let token = read_or_create(&path).inspect_err(|error| {
-            tracing::error!(file = %path.display(), %error, "cannot read or create the local token; commands that need it are denied until the next restart");
+            tracing::error!(file = %path.display(), %error, "cannot read or create the local token file; CLI commands that authenticate with it are denied until \
+                 the next restart");
         });
         Self { hash: token.ok().map(|token| sha256(token.as_bytes())), path }
     }
 
-    /// Checks in constant time whether `presented` is the local token.
+    /// Checks in constant time whether `presented` matches the token in the data directory.
     pub fn matches(&self, presented: &[u8]) -> bool {
         self.hash.is_some_and(|hash| hash.ct_eq(&sha256(presented)).into())
     }
@@ -88,7 +90,7 @@ fn read_or_create(path: &Path) -> io::Result<String> {
     files::remove_if_exists(path)?;
     let token = to_hex(&random::bytes::<TOKEN_BYTES>());
     files::replace_private(path, format!("{token}\n").as_bytes(), MODE)?;
-    tracing::info!(file = %path.display(), "created the local token");
+    tracing::info!(file = %path.display(), "created the local token file, which authenticates CLI commands on this machine");
     Ok(token)
 }
 

@@ -27,7 +27,7 @@ pub fn source(address: IpAddr) -> IpAddr {
 #[derive(Clone, Copy, Debug)]
 struct FailureRecord {
     failures: u32,
-    /// The identity that the failed logins claimed, or `None` if they claimed different ones.
+    /// The account that the failed logins were for, or `None` if they were for several accounts.
     identity: Option<u64>,
     until: Duration,
     /// Time of the last failure, plus a counter that makes the value unique as a sort key.

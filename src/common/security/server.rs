@@ -65,12 +65,7 @@ pub enum ServerTlsError {
     NotConfigured,
     /// The file named by the configuration key `key` is unreadable or invalid.
     #[error("cannot use {key} {}: {reason}", path.display())]
-    File {
-        key: &'static str,
-        path: PathBuf,
-        /// The cause, followed by the remedy if there is one.
-        reason: String,
-    },
+    File { key: &'static str, path: PathBuf, reason: String },
     #[error(
         "tls.key_file {} does not match the certificate {}; copy both again, or create a new pair with \"tidegate \
          keys server\"",
@@ -264,7 +259,7 @@ struct Watcher {
     shared: Arc<TlsState>,
     files: FileWatcher,
     gauges: TlsMetrics,
-    /// The highest certificate expiry warning level logged so far, so that each warning is logged only once.
+    /// Urgency of the most severe certificate expiry warning logged so far, used to avoid repeating a warning.
     logged_urgency: usize,
 }
 

@@ -11,20 +11,21 @@ use chrono::{DateTime, Datelike as _, Timelike as _};
 
 use crate::sys::duration::signed_millis;
 
-/// Unix time of 2026-01-01. This program is newer, so a clock that shows an earlier time has not been set.
+/// 2026-01-01 in Unix seconds. This program was written after that date, so an earlier time means that the system clock
+/// has not been set.
 pub const EARLIEST_S: u64 = 1_767_225_600;
 pub const EARLIEST_MS: i64 = 1000 * EARLIEST_S as i64;
 
-/// 2024-01-01 in Unix milliseconds. Storage and the creation of certificates treat an earlier time as a clock that has
-/// not been set since boot.
+/// 2024-01-01 in Unix milliseconds. The storage and certificate generation code assume that the system clock has not
+/// been set if it shows an earlier time.
 pub const MIN_PLAUSIBLE_MS: i64 = 1_704_067_200_000;
 
 /// The date and time of day in the gateway's time zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalTime {
-    /// Running day number, only meaningful for comparing two days.
+    /// Number of days since the start of year 1, used to detect that the day has changed.
     pub day: i32,
-    /// Running month number, only meaningful for comparing two months.
+    /// Number of months since year 0, used to detect that the month has changed.
     pub month: i32,
     /// Minutes since local midnight.
     pub minute: u16,

@@ -2,8 +2,8 @@
 //!
 //! No holder can take everything, and the number of holders does not have to be known.
 
-/// Keeps one client from exhausting a shared resource: it can hold at most this multiple of what is still free.
-/// `FairShare(3)` allows three quarters of the total.
+/// Keeps one client from exhausting a shared resource. With `FairShare(3)`, a client can hold three times the amount
+/// that is still free, or at most 75% of the total.
 #[derive(Clone, Copy, Debug)]
 pub struct FairShare(pub u64);
 

@@ -22,14 +22,14 @@ pub fn read_text_prefix(path: &Path, bytes_max: u64) -> io::Result<String> {
     io::read_to_string(File::open(path)?.take(bytes_max))
 }
 
-/// Reads a whole file. Returns `None` if it is larger than `bytes_max`.
+/// Reads a whole file into memory. An oversized file yields `None` instead of being truncated.
 pub fn read_at_most(path: &Path, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
     let bytes = read_prefix(path, bytes_max.saturating_add(1))?;
     Ok((bytes.len() as u64 <= bytes_max).then_some(bytes))
 }
 
-/// Reads a file into an empty `buffer` that the caller wipes. Reads up to one byte more than `bytes_max`, so that the
-/// caller can tell if the file is too large.
+/// Reads a secret into an empty `buffer`, which the caller must zeroize. Reads up to `bytes_max + 1` bytes, so that the
+/// caller can detect an oversized file.
 pub fn read_secret_into(path: &Path, bytes_max: usize, buffer: &mut Vec<u8>) -> io::Result<()> {
     let limit = bytes_max.saturating_add(1);
     // Allocate the full capacity up front, so that no reallocation leaves a copy of a secret key in memory.

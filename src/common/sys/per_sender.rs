@@ -3,7 +3,8 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-/// Weak map from sender name to the state that all of that sender's requests share.
+/// Per-client state that concurrent requests share, keyed by client name. The map holds weak references, so the state
+/// is freed with its last user.
 #[derive(Debug)]
 pub struct PerSender<T>(Mutex<HashMap<Box<str>, Weak<T>>>);
 
@@ -36,7 +37,6 @@ impl<T> PerSender<T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get(sender).and_then(Weak::upgrade)
     }
 
-    /// Folds over the entries that are in use, in arbitrary order.
     pub fn fold<A>(&self, start: A, with: impl Fn(A, &str, &T) -> A) -> A {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let used = all.iter().filter_map(|(sender, state)| Some((sender, state.upgrade()?)));

@@ -14,7 +14,7 @@ const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Exit code after a second stop signal: 128 + SIGINT, following the shell convention.
 const EXIT_ABRUPT: i32 = 130;
 
-/// The reason a process exited without being asked to stop.
+/// A fatal error that prevents the process from starting or makes it exit.
 #[derive(Debug, thiserror::Error)]
 pub enum AppError {
     /// The process cannot start with this configuration.
@@ -86,8 +86,8 @@ impl StopSignals {
         }
     }
 
-    /// Waits for a stop signal or for a task in `groups` to fail. `service` keeps reporting to the service manager
-    /// until then.
+    /// Waits for a stop signal or for a task in `groups` to fail. Until then, `service` keeps sending status updates
+    /// and watchdog keepalives to systemd.
     pub async fn requested(mut self, groups: &[&Tasks], service: Service) {
         let failed = futures_util::future::select_all(groups.iter().map(|g| Box::pin(g.stopping().cancelled())));
         tokio::select! {

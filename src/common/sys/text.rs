@@ -1,6 +1,6 @@
 //! Shortens text to a limit in bytes. [pure]
 
-/// Truncates `text` to at most `bytes_max` bytes at a character boundary.
+/// Truncates `text` without splitting a UTF-8 character, so the result may be shorter than `bytes_max`.
 pub fn truncate(text: &str, bytes_max: usize) -> &str {
     // `str::floor_char_boundary` needs Rust 1.91.
     (0..=bytes_max.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()

@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-/// Fixed-point units per token. With time in nanoseconds, refills are exact in integer arithmetic.
+/// Fixed-point scale: tokens are counted in billionths, so that the refill for any number of nanoseconds is an exact
+/// integer.
 const PARTS: i128 = 1_000_000_000;
 
 /// A token bucket rate limiter. Times are durations since an arbitrary fixed instant.
@@ -16,7 +17,7 @@ pub struct TokenBucket {
     /// Capacity in tokens, including reserved tokens.
     burst: u64,
     reserved: u64,
-    /// Available tokens in units of 1/[`PARTS`]. Negative after an oversized request.
+    /// Available tokens, in billionths of a token. Negative if a request took more tokens than were available.
     level: i128,
     refilled_at: Duration,
 }

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use crate::sys::duration::millis;
 
-/// Threshold for detecting a hung or very slow disk: a thread in disk wait at two consecutive checks made at most this
-/// many context switches in between.
+/// A disk counts as hung or very slow if a thread that is blocked on it makes at most this many context switches
+/// between two checks.
 ///
 /// With checks 5 s apart, each wait then took 50 ms or more. A healthy SD card causes thousands of switches.
 const SLOW_WAITS_MAX: u64 = 100;
@@ -134,8 +134,8 @@ impl StallDetector {
     }
 }
 
-/// Returns the threads that `/proc` shows in disk wait. All threads count, because sled writes on other threads than
-/// those that wait for it.
+/// Returns the threads that `/proc` shows as blocked on disk I/O. All threads are checked, because sled does its writes
+/// on background threads.
 fn waits_for_disk() -> DiskWaiters {
     let threads = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
     let wait = |thread: fs::DirEntry| {

@@ -48,8 +48,8 @@ const RESULTS_MAX: usize = 32;
 /// Time limit for notifying the cloud that the gateway is shutting down.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
 
-/// Number of configuration version numbers cached for the status page: two for the stored configurations, one for an
-/// incoming one, and one spare.
+/// Size of the cache of configuration versions shown on the status page. It covers the two configurations on disk, an
+/// incoming one, and one spare entry.
 const VERSIONS_MAX: usize = 4;
 
 /// Callback that reloads the local configuration from its file.
@@ -58,24 +58,26 @@ pub type ReloadFn = Box<dyn Fn() -> Result<LocalConfig, ConfigErrors> + Send + S
 /// Applies pushed configuration to the running gateway, then commits or reverts it.
 pub struct ConfigAgent<G: Reconfigurable> {
     edge: G,
-    /// Task group for the agent's background tasks. The control link may outlive it.
+    /// Task group for background jobs. The Pulsar connection for control messages runs in a different group and may
+    /// outlive them.
     tasks: Tasks,
     local: LocalConfig,
     reload: ReloadFn,
     machine: trial::Machine,
-    /// If `None`, pushed messages are not processed.
+    /// On-disk store for configuration pushed from the cloud. If it is `None`, pushed configuration is ignored.
     store: Option<Arc<ConfigStore>>,
-    /// Whether the gateway was started with `--ignore-pushed`. If so, the store is never opened.
+    /// Whether the gateway was started with `--ignore-pushed`, and therefore never loads configuration pushed from the
+    /// cloud.
     ignore_pushed: bool,
-    /// Time of the next attempt to open the store, and the delay that precedes it.
+    /// When to retry opening the on-disk configuration store after a failure, and the current backoff delay.
     reopen: Option<(Instant, Duration)>,
     inbox: Inbox,
-    /// Publishes keyring changes to the command receiver and the model agent.
+    /// Shares the trusted signing keys with the tasks that verify device commands and models.
     trust: watch::Sender<Arc<TrustStore>>,
     models: models::ModelReports,
     link: Link,
     settings: Option<link::Settings>,
-    /// Broker addresses that are known to lead to the right cluster, because the cloud's assignment of the running
+    /// Broker addresses that are safe to send events to, because the cloud's signed message for the running
     /// configuration was read from them.
     verified_addresses: Vec<Address>,
     /// Set while the gateway has lost contact with the cloud and is trying the Pulsar settings of an earlier
@@ -86,15 +88,17 @@ pub struct ConfigAgent<G: Reconfigurable> {
     clock: Clock,
     origin: Instant,
     running: RunningConfig<G>,
-    /// Samples of the accepted-event count, covering the last `downlink.trial_timeout`.
+    /// Periodic samples of the number of accepted events, used to tell whether devices were active during the last
+    /// `downlink.trial_timeout`.
     recent_activity: device_access::ActivitySamples,
     connection: Connection,
     /// The latest configuration received from the cloud, kept in memory until it is written to disk.
     offered: Option<(trial::DocumentDigest, Bytes)>,
     versions: VecDeque<(trial::DocumentDigest, u64)>,
-    /// An inbox message that could not be stored, with the time of the next attempt.
+    /// A control message from the cloud that could not be written to disk, and when to retry it.
     pending_message: Option<(Instant, control_messages::PendingInboxMessage)>,
-    /// Sequence number of the next commit or revert report to log, so that each is logged only once.
+    /// Sequence number of the next configuration result (kept or reverted) to log, so that each result is logged only
+    /// once.
     next_decision: u64,
     last_rejection: Option<status::RejectionStatus>,
     inputs: mpsc::Sender<Input>,
@@ -111,7 +115,8 @@ struct RunningConfig<G: Reconfigurable> {
     trial: Option<AssignmentNumber>,
     /// Pulsar receipt counts when testing began. Only later receipts prove that this configuration can deliver events.
     marks: Option<G::ReceiptMarks>,
-    /// Device counters at the start of the trial. `None` if the device access check is skipped.
+    /// Counts of accepted events and rejected requests before this configuration was tested, used to detect that it
+    /// locks devices out. `None` if that check is skipped.
     access_baseline: Option<device_access::AccessCounts>,
     /// Cancels probes and health checks when this configuration is replaced.
     cancel: CancellationToken,
@@ -119,21 +124,23 @@ struct RunningConfig<G: Reconfigurable> {
     cancel_probe: CancellationToken,
 }
 
-/// Last known state of the control link.
+/// Last known state of the Pulsar connection that carries control messages to and from the cloud.
 #[derive(Default)]
 struct Connection {
-    /// Counter that identifies the current connection settings. The connection to the cloud tags its events with it.
+    /// Version counter of the connection settings. Connection events carry it, so that events from an outdated
+    /// connection can be recognized.
     generation: u64,
     /// The value of `generation` when the Pulsar settings last changed. Messages read before that change are ignored.
     since: u64,
     up: bool,
-    /// Highest number of a validly signed configuration assignment received over this connection.
+    /// Highest sequence number among the validly signed configuration messages that the cloud has sent over this
+    /// connection.
     seen: AssignmentNumber,
-    /// Whether the trial state machine has been notified that the link is up.
+    /// Whether the state machine that tests new configurations has been notified that this connection is up.
     notified: bool,
 }
 
-/// Channels that [`ConfigAgent::run`] receives from, and the actions and inputs left over from startup.
+/// The channels that [`ConfigAgent::run`] listens on, and the work queued for it during startup.
 pub struct AgentInputs {
     heard: mpsc::Receiver<LinkEvent>,
     results: mpsc::Receiver<Input>,
@@ -143,8 +150,8 @@ pub struct AgentInputs {
 }
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// `models` delivers the handle of the model agent once it has started, or `None` if the gateway only verifies the
-    /// models already on disk.
+    /// Creates the agent that applies pushed configuration. `models` yields a handle to the task that installs models,
+    /// or `None` if the gateway only verifies those on disk.
     pub fn new(
         plan: StartupPlan,
         input: ConfigInput,
@@ -276,7 +283,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         millis(self.origin.elapsed())
     }
 
-    /// Passes an input to the trial state machine and performs the resulting actions.
+    /// Passes an input to the state machine that tests new configurations, and performs the resulting actions.
     async fn handle(&mut self, input: Input) {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
@@ -342,7 +349,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 }
                 failure => {
                     let why = failure.as_ref().map_or(String::new(), ToString::to_string);
-                    tracing::warn!(number, outcome, why, "the pushed configuration was not committed");
+                    tracing::warn!(number, outcome, why, "the configuration pushed from the cloud was not committed");
                 }
             }
         }
@@ -381,7 +388,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     }
 
     fn report_rejection(&mut self, reason: &'static str, detail: String) {
-        tracing::warn!(reason, detail, "rejected a pushed message");
+        tracing::warn!(reason, detail, "rejected a control message from the cloud");
         self.metrics.count_rejection(reason);
         self.last_rejection = Some(status::RejectionStatus { reason: reason.to_owned(), detail: detail.clone() });
         let report = self.report(ReportBody::Refused { reason: reason.to_owned(), detail });
@@ -414,7 +421,8 @@ async fn cluster_changed(cluster: &mut Option<watch::Receiver<usize>>) {
     std::future::pending().await
 }
 
-/// Returns the assignment number of the configuration being tested, if that configuration comes from `source`.
+/// Returns the sequence number that the cloud gave the configuration being tested, or `None` if `source` is not being
+/// tested.
 fn trial_of(machine: &trial::Machine, source: ConfigSource) -> Option<AssignmentNumber> {
     let candidate = machine.record().candidate.as_ref().map(|candidate| candidate.config);
     candidate.filter(|config| config.source == source).map(|config| config.number)

@@ -40,7 +40,8 @@ use tidegate_models::fetch::run::{DownloadProgress, FetchError, SharedFetchBudge
 use tidegate_models::scheduler::ModelScheduler;
 use tidegate_models::store::{DIR, Files, ModelStore, StartupFinding, StoreError, Version};
 
-/// File that records the model assignments. It is in the models directory, under a name that no model can have.
+/// File that records which model versions the cloud has assigned to this gateway. It is in the models directory, so its
+/// name must not be a valid model name.
 const RECORD: &str = "assigned.json";
 
 /// Capacity of the request queue. Callers either wait for their response or can safely repeat the request.
@@ -59,7 +60,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Download rate in bytes per second that stands for "unlimited". It exceeds the speed of any link.
 const NO_LIMIT: u64 = 1 << 40;
 
-/// The model agent's state, as published to the config agent and the status page.
+/// Current state of the gateway's ML models, for the status page and for reports to the cloud.
 #[derive(Clone, Debug, Default)]
 pub struct ModelSnapshot {
     /// Reports that the cloud has not acknowledged yet.
@@ -76,7 +77,7 @@ enum ModelRequest {
     Rollback(ModelName, oneshot::Sender<Result<u64, String>>),
 }
 
-/// Handle to the model agent. Cheap to clone.
+/// Handle to the background task that downloads and activates ML models. Cheap to clone.
 #[derive(Clone)]
 pub struct Models {
     requests: mpsc::Sender<ModelRequest>,
@@ -146,7 +147,7 @@ impl Models {
         Ok(Self { requests, link: Arc::new(link), snapshot, inference: scoring })
     }
 
-    /// Passes an assignment's models to the agent, and returns once the assignment is on disk.
+    /// Sets the model versions that the cloud wants this gateway to run, and returns once that list is on disk.
     pub async fn assign(&self, number: AssignmentNumber, models: Vec<ModelAssignment>) -> Result<(), String> {
         ask(&self.requests, |answer| ModelRequest::Assign(number, models, answer)).await
     }
@@ -240,7 +241,8 @@ impl ModelAgent {
         }
     }
 
-    /// Returns the models to verify at startup. Versions being reverted are left unverified, so they never run.
+    /// Returns the models whose files must be verified at startup. Versions being rolled back are omitted, because only
+    /// verified versions can run.
     fn models_to_verify(&self) -> Vec<ModelStatus> {
         let mut present = self.present.clone();
         for model in &mut present {
@@ -309,8 +311,8 @@ impl ModelAgent {
         }
     }
 
-    /// Rolls a model back to its previous version at the request of a local operator. The cloud's latest assignment
-    /// then counts as finished.
+    /// Rolls a model back to its previous version at the request of a local operator. The version that the cloud last
+    /// assigned is not activated again.
     async fn roll_back(&mut self, name: ModelName) -> Result<u64, String> {
         if let Some(target) = self.desired.on_trial(&name) {
             let version = target.assigned.version;
@@ -359,7 +361,7 @@ impl ModelAgent {
                 return self.retry_later(&this, detail, RETRY_DELAY);
             }
             StepOutcome::Failed(FetchError::Yielded { detail }) => {
-                tracing::info!(name = %this.0, version = this.1, detail, "postponed a model download because other models are waiting");
+                tracing::info!(name = %this.0, version = this.1, detail, "postponed a model download so that other waiting models can be downloaded first");
                 return;
             }
         }
@@ -374,8 +376,8 @@ impl ModelAgent {
         self.end_shadows().await;
     }
 
-    /// Stops shadow evaluation for models that no longer need it: the assigned version is active, and the cloud has
-    /// assigned no shadow version.
+    /// Stops shadow versions (run only for comparison) that are no longer needed, because the cloud has assigned only
+    /// an active version and it is installed.
     async fn end_shadows(&mut self) {
         let assigned = |name: &ModelName| {
             self.desired.versions().iter().filter(move |w| w.assigned.name == *name).collect::<Vec<_>>()
@@ -391,7 +393,7 @@ impl ModelAgent {
         }
         let ends = move |store: &mut ModelStore<Files>| ended.iter().try_for_each(|name| store.set_shadow(name, None));
         if let Err(reason) = self.context.store.with(ends).await {
-            tracing::error!(?reason, "cannot stop a shadow model version that is no longer assigned");
+            tracing::error!(?reason, "cannot stop a model version that runs in shadow mode and is no longer assigned");
         }
         self.scan().await;
     }
@@ -418,7 +420,10 @@ impl ModelAgent {
             });
             match change.await {
                 Ok(change) => self.spawn_hooks(change),
-                Err(reason) => tracing::error!(?reason, "cannot run the hooks that report a damaged model"),
+                Err(reason) => tracing::error!(
+                    ?reason,
+                    "cannot run the hooks that notify local programs after a model was found damaged"
+                ),
             }
         }
         // If the write fails, the damage is detected again at the next start.
@@ -431,7 +436,8 @@ impl ModelAgent {
         self.tasks.spawn_contained("model hook", async move { context.notify(&change).await });
     }
 
-    /// Writes the desired state to disk. If the write fails, the state is reset to `before`.
+    /// Writes the list of assigned model versions to disk. If the write fails, the in-memory list is restored to
+    /// `before`.
     async fn persist(&mut self, before: DesiredModels) -> Result<(), String> {
         if self.desired == before {
             return Ok(());
@@ -445,7 +451,9 @@ impl ModelAgent {
                     self.metrics.count_outcome(report);
                     let (name, version, outcome) = (&report.name, report.version, report.outcome.text());
                     match report.reason.is_empty() {
-                        true => tracing::info!(%name, version, outcome, "finished a model assignment"),
+                        true => {
+                            tracing::info!(%name, version, outcome, "finished applying a model version assigned by the cloud")
+                        }
                         false => {
                             tracing::warn!(%name, version, outcome, reason = report.reason, detail = report.detail, "an assigned model version was not activated")
                         }
@@ -500,7 +508,6 @@ impl ModelAgent {
         self.snapshot.send_replace(ModelSnapshot { reports, present, waits_for: progress.stall_reason.or(waits_for) });
     }
 
-    /// Returns whether `version` still has to be fetched.
     fn needs_fetch(&self, version: &Version) -> bool {
         self.desired.versions().iter().any(|target| target.step == Step::Fetch && target.version() == *version)
     }
@@ -517,7 +524,8 @@ async fn ask<T>(
     answered.await.unwrap_or_else(|_| Err("the gateway is stopping".to_owned()))
 }
 
-/// Returns whether the model is already in the assigned state (active, shadow or off).
+/// Returns whether the model version already runs as the cloud requested: active, in shadow mode for comparison, or
+/// switched off.
 fn is_used(present: &[ModelStatus], assigned: &ModelAssignment) -> bool {
     let of = present.iter().find(|model| model.name == assigned.name);
     match assigned.mode {

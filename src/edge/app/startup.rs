@@ -25,7 +25,7 @@ use tidegate_downlink::trial::{ConfigSource, Machine, SlotContents, TrialPolicy}
 use tidegate_fleet::artifact::Sha256Digest;
 use tidegate_uplink::{AddressAllowlist, Uplink};
 
-/// The parts of the running gateway that the config agent uses.
+/// The parts of the running gateway that are needed to apply configuration pushed from the cloud.
 pub struct AgentContext<G> {
     pub edge: G,
     pub tasks: Tasks,
@@ -40,10 +40,11 @@ pub struct AgentContext<G> {
     pub publisher: Arc<dyn Publisher>,
 }
 
-/// The configuration that the edge starts with, and the store for pushed documents.
+/// The configuration that the gateway starts with, and the on-disk store for configuration pushed from the cloud.
 pub struct StartupPlan {
     pub startup: StartupConfig,
-    /// `None` with `--ignore-pushed`, or if the store could not be opened or read.
+    /// On-disk store for configuration pushed from the cloud. `None` with `--ignore-pushed`, or if it could not be
+    /// opened or read.
     pub store: Option<Arc<ConfigStore>>,
     /// Whether to ignore configuration pushed from the cloud and use only the local file (`--ignore-pushed`).
     pub ignore_pushed: bool,
@@ -56,14 +57,15 @@ const STORE_UNUSABLE: &str = "running with the local configuration and ignoring 
      every minute)";
 
 impl StartupPlan {
-    /// Reads the stored trial state and chooses the startup configuration.
+    /// Chooses between the local configuration and one pushed from the cloud, based on the state saved before the
+    /// restart.
     pub fn load(source: &ConfigInput) -> Result<Self, AppError> {
         let own = &source.local;
         let (policy, origin) = (config_agent::policy(own.config()), Instant::now());
         if source.ignore_pushed {
             tracing::warn!(
-                "started with --ignore-pushed; running with the local configuration, and ignoring stored and newly \
-                 pushed documents until the next start without this option"
+                "started with --ignore-pushed; running with the local configuration and ignoring all configuration \
+                 from the cloud until the next start without this option"
             );
             return Ok(Self::without_store(source, policy, origin));
         }
@@ -89,7 +91,7 @@ impl StartupPlan {
         }
     }
 
-    /// Returns a plan that uses only the local configuration and has no store for pushed documents.
+    /// Starts from the local configuration alone, without access to any configuration pushed from the cloud.
     fn without_store(source: &ConfigInput, policy: TrialPolicy, origin: Instant) -> Self {
         let nothing = SlotContents { record: Ok(None), slots: [None, None] };
         let (machine, _) = Machine::start(policy, &nothing, 0);
@@ -109,7 +111,8 @@ impl StartupPlan {
         verified_addresses::allowlist(local.config(), &self.startup.config, &found.unwrap_or_default())
     }
 
-    /// Starts the model agent and the config agent in the ingest task group.
+    /// Starts the background tasks that install models and apply configuration pushed from the cloud. They run in the
+    /// ingest task group.
     pub fn start_agents<G: Reconfigurable>(
         self,
         source: ConfigInput,
@@ -156,7 +159,10 @@ impl StartupPlan {
                      in its trial period");
             }
             (ConfigSource::Slot { .. }, _) => {
-                tracing::info!(number, "started with a pushed document applied on top of the local configuration")
+                tracing::info!(
+                    number,
+                    "started with a configuration from the cloud applied on top of the local configuration"
+                )
             }
             (ConfigSource::Local, _) if record.committed.source != ConfigSource::Local => {
                 tracing::error!(

@@ -11,7 +11,7 @@ use tidegate_common::sys::hex::to_hex;
 /// Attributes that only the gateway may set on events that it scores.
 const RESERVED: [&str; 4] = [MODEL, SCORE, SHADOW_MODEL, SHADOW_SCORE];
 
-/// Length of an alarm ID in bytes. Collisions are as unlikely as with a UUID.
+/// Length of an alarm event's ID in bytes. With 128 bits, collisions are as unlikely as with UUIDs.
 const ID_BYTES: usize = 16;
 
 /// A score together with the model version that produced it.

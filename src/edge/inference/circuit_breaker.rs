@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-/// Number of consecutive late results that open the circuit.
+/// Number of consecutive inference timeouts after which the circuit breaker opens.
 const LATE_MAX: u32 = 3;
 
-/// Initial time for which the circuit stays open. It doubles up to [`COOLDOWN_MAX`], and one probe request follows each
-/// period.
+/// Initial time for which the circuit breaker stays open before it allows a probe request. It doubles after each failed
+/// probe, up to [`COOLDOWN_MAX`].
 const COOLDOWN_MIN: Duration = Duration::from_secs(1);
 const COOLDOWN_MAX: Duration = Duration::from_secs(30);
 

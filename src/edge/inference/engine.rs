@@ -14,7 +14,7 @@ pub trait Engine {
     fn run(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, String>;
 }
 
-/// Input width and output selection of a model, as configured.
+/// The number of input features of an ONNX model, and the output tensor and column that hold its score.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ModelShape {
     pub columns: usize,
@@ -35,7 +35,6 @@ pub const BUILT_IN: EngineFactory = super::onnx::open;
 #[cfg(not(feature = "inference"))]
 pub const BUILT_IN: EngineFactory = |_, _| Err("this build of tidegate does not support inference".to_owned());
 
-/// Reads a model file. Fails if it is larger than [`FILE_BYTES_MAX`].
 pub fn read(path: &Path) -> Result<Vec<u8>, String> {
     files::read_at_most(path, FILE_BYTES_MAX)
         .map_err(|e| format!("cannot read model file {}: {e}", path.display()))?

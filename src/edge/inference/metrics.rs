@@ -32,7 +32,7 @@ tidegate_common::metrics! {
     /// Metrics of a model's active or shadow version. They are exported once the model is configured.
     pub struct RoleMetrics of RoleLabels in RoleMetricsFamily {
         pub scored: Counter = "inference_scored_events", "Events scored by the model";
-        /// Histogram with buckets from 50 µs to 1.6 s.
+        /// Inference latency in seconds, with exponential buckets from 50 µs to 1.6 s.
         pub seconds: Histogram = "inference_latency_seconds", "Time that events waited for their scores",
             Histogram::new(exponential_buckets(50e-6, 2.0, 16));
         pub version: Gauge = "inference_model_version", "Loaded model version, or 0 if there is none";

@@ -79,7 +79,7 @@ struct InferenceInner {
 
 impl Inference {
     /// Creates an instance without models; [`Inference::configure`] adds them. The node ID, model directory and event
-    /// size limit are fixed from `config`.
+    /// size limit are read from `config` only once.
     pub fn new(config: &EdgeConfig, metrics: &Metrics) -> Self {
         Self::with(engine::BUILT_IN, config, metrics)
     }
@@ -120,7 +120,9 @@ impl Inference {
             }
         };
         if tokio::time::timeout(LOAD_WAIT_MAX, settled).await.is_err() {
-            tracing::warn!("models are still being verified; events are stored without scores until then");
+            tracing::warn!(
+                "models are still being verified; events are stored without inference results in the meantime"
+            );
         }
     }
 
@@ -161,7 +163,7 @@ impl Inference {
         let scorers: Vec<_> = edge.inferences.iter().map(scorer).collect();
         let loaded = tokio::time::timeout(LOAD_WAIT_MAX, join_all(scorers.iter().map(|scorer| scorer.poll()))).await;
         if loaded.is_err() {
-            tracing::warn!("models are still loading; events are stored without scores until then");
+            tracing::warn!("models are still loading; events are stored without inference results in the meantime");
         }
         let is_gone = |scorer: &&Arc<Scorer>| scorers.iter().all(|new| new.config.model != scorer.config.model);
         before.iter().filter(is_gone).for_each(|scorer| scorer.metrics.clear_versions());
@@ -181,7 +183,8 @@ impl Inference {
         Ok(())
     }
 
-    /// Runs a new shadow version on incoming events for at most `observe_for`, without evaluating the results.
+    /// Loads a model version in shadow mode and lets it score incoming events for at most `observe_for`. Unlike
+    /// [`Inference::check`], this ignores failures.
     pub async fn try_shadow(&self, model: &str, version: u64, observe_for: Duration) {
         for scorer in self.scorers().iter().filter(|scorer| scorer.config.model == model) {
             let _ = scorer.check_shadow(version, observe_for).await;

@@ -49,7 +49,7 @@ struct ScorerBatch {
     started: Instant,
     active: Option<VersionRequest>,
     shadow: Option<VersionRequest>,
-    /// Indexes of this scorer's events in the submitted batch.
+    /// Positions of the events that this model scores, within the full list of submitted events.
     indexes: Vec<usize>,
 }
 
@@ -65,7 +65,7 @@ struct VersionOutcome {
     version: u64,
     /// Time that the events waited for this version, in microseconds.
     latency_us: u64,
-    /// Event indexes with their outcomes, sorted by index.
+    /// The score or error for each event, paired with the event's index and sorted by it.
     outcomes: Vec<(usize, Outcome)>,
 }
 
@@ -92,7 +92,11 @@ impl VersionRequest {
                 metrics.seconds.observe(started.elapsed().as_secs_f64());
                 if circuit_opened {
                     let (model, version) = (&scorer.config.model, self.version);
-                    tracing::warn!(model, version, "the model exceeds latency_max; skipping it temporarily");
+                    tracing::warn!(
+                        model,
+                        version,
+                        "model inference takes longer than latency_max; skipping the model temporarily"
+                    );
                 }
                 outcomes
             }

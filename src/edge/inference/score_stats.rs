@@ -34,7 +34,8 @@ impl ScoreStats {
         }
     }
 
-    /// Returns the totals for the given versions. A version that has not scored yet has all zeros.
+    /// Returns the scoring statistics for the given active and shadow model versions. They are all zero for a version
+    /// that has not scored any events.
     pub fn of(&self, active: Option<u64>, shadow: Option<u64>) -> ModelScores {
         let run = |run: Option<VersionScores>, version: Option<u64>| {
             let new = VersionScores { version: version?, ..VersionScores::default() };
@@ -51,7 +52,8 @@ impl ScoreStats {
     }
 }
 
-/// Adds one result to `run`. Returns whether the score exceeds the threshold, or `None` if there is no score.
+/// Adds one scoring result to the statistics in `run`. Returns whether the score exceeds the alarm threshold `above`,
+/// or `None` if there is no score.
 fn record(run: &mut Option<VersionScores>, result: Option<ScoreRecord>, above: Option<f32>) -> Option<bool> {
     let ScoreRecord { version, outcome, latency_us } = result?;
     let new = VersionScores { version, ..VersionScores::default() };

@@ -20,8 +20,8 @@ use tidegate_fleet::report::ModelScores;
 /// Delay before retrying a version that failed to load. The cause may be transient, such as a busy disk.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
-/// Number of events on which a new version is evaluated. It is rejected if more than half fail, or more than half are
-/// late.
+/// Number of live events used to validate a new model version. The version is rejected if more than half of them fail,
+/// or more than half time out.
 const CHECKED_EVENTS: u64 = 50;
 
 /// Polling interval while a new version is being evaluated.
@@ -100,8 +100,10 @@ impl Scorer {
         self.active.worker()
     }
 
-    /// Returns the shadow worker if `event` is in the `shadow_share` sample. Sampling is deterministic, based on the
-    /// event's source and ID.
+    /// Returns the worker for the shadow model version if `event` is among the `shadow_share` percent of events that it
+    /// should score.
+    ///
+    /// Sampling is deterministic, based on the event's source and ID.
     pub fn shadow_for(&self, event: &Event) -> Option<Arc<Worker>> {
         let worker = self.shadow.worker()?;
         let mut hash = crc32fast::Hasher::new();

@@ -22,8 +22,8 @@ use tidegate_common::sys::tasks::{panic_message, thread};
 /// events is limited separately.
 const QUEUE_MAX: usize = 1024;
 
-/// Maximum number of threads per configured model: the active and shadow versions, their replacements, and a few stuck
-/// ones.
+/// Maximum number of threads per model. It allows for the active and shadow versions, a replacement for each while
+/// loading, and two threads that have hung.
 const WORKERS_MAX: usize = 6;
 
 /// Timeout for loading a model and running its warm-up.
@@ -221,7 +221,7 @@ fn serve(mut engine: Box<dyn Engine>, jobs: &Receiver<ScoreJob>, settings: &Work
     }
 }
 
-/// Location in a job where the outcome of one row is stored.
+/// Identifies the job and the event within it that one row of a batched model input belongs to.
 struct RowSlot<'j> {
     job: &'j ScoreJob,
     index: usize,

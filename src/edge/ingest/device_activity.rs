@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Number of hash tables. Each has its own lock, to reduce contention.
+/// Number of shards in the device table. Each has its own lock, to reduce contention.
 const SHARDS: usize = 16;
 
 /// Maximum number of devices whose activity is tracked. It keeps the list browsable and uses about 0.5 MB with short

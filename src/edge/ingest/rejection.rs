@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use tidegate_storage::outbox::AppendError;
 
-/// The reason for a rejection. Its slug is stable, and is used as the problem document's `type` and as a metric label.
+/// The reason why a request was rejected. Each has a stable identifier that appears in the HTTP error response's `type`
+/// field and as a metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RejectionKind {
     /// The request line, the query string or a header is invalid.
@@ -27,7 +28,7 @@ pub enum RejectionKind {
     TooManyLogins,
     /// An event's subject differs from the device in the URL path.
     SubjectMismatch,
-    /// The events of one request belong to different lanes.
+    /// The request's events would be routed to different lanes (outbox queues), so they cannot be stored atomically.
     MixedLanes,
     NotFound,
     MethodNotAllowed,
@@ -48,7 +49,7 @@ pub enum RejectionKind {
     PreconditionFailed,
     CommandTooLarge,
     TooManyCommands,
-    /// The size limit for the commands of all devices is reached.
+    /// The gateway's storage for device commands is full.
     CommandsFull,
     /// The ETag in the request does not match the key's current value.
     EtagMismatch,
@@ -77,7 +78,8 @@ pub enum RejectionKind {
 #[derive(Clone, Copy, Debug)]
 pub struct RejectionInfo {
     pub status: u16,
-    /// Last segment of the problem document's `type`. Never changes once published.
+    /// Stable identifier such as `commands-full`, used as the last segment of the error response's `type`. It must
+    /// never change after a release.
     pub slug: &'static str,
     pub title: &'static str,
     /// Default value of the `Retry-After` header, in seconds.

@@ -15,7 +15,7 @@ pub enum RouterError {
     Unknown(String),
 }
 
-/// Handle to the current routing table. Cheap to clone, and all clones see updates.
+/// Selects the lane (outbox queue) for each incoming event. Cheap to clone, and all clones see routing updates.
 #[derive(Clone)]
 pub struct Router {
     table: Arc<RwLock<Arc<Table>>>,
@@ -45,7 +45,8 @@ impl Router {
     }
 }
 
-/// The lanes in configuration order, each with its outbox writer. Never empty.
+/// Routing table that maps event type patterns to outbox writers, in configuration order. It always has at least one
+/// entry.
 #[derive(Clone)]
 pub struct Table {
     matching: Vec<(Vec<String>, OutboxWriter)>,
@@ -64,8 +65,8 @@ impl Table {
         self.matching.iter().map(|(_, writer)| writer).chain([&self.fallback]).find(|writer| writer.lane() == name)
     }
 
-    /// Returns the outbox writer of the lane called `named` if there is one, otherwise that of the lane for the event
-    /// type `ty`.
+    /// Returns the outbox writer for an event. Uses the lane given in `named` if it exists, and otherwise routes by the
+    /// event type `ty`.
     pub fn choose(&self, named: Option<&str>, ty: &str) -> &OutboxWriter {
         named.and_then(|name| self.lane_named(name)).unwrap_or_else(|| self.lane_for(ty))
     }

@@ -23,26 +23,26 @@ use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::manifest::ModelName;
 use tidegate_fleet::report::{ModelOutcome, ReportBody};
 
-/// Maximum size of the encoded state in bytes: two lists of [`VERSIONS_MAX`] entries, plus the reports with their
-/// reason and detail texts.
+/// Maximum size in bytes of a serialized [`DesiredModels`]. Fits two lists of [`VERSIONS_MAX`] model versions plus all
+/// pending status reports.
 pub const RECORD_BYTES_MAX: usize = 512 * 1024;
 
 /// Maximum number of model versions that the gateway tracks, including those of models that the cloud no longer assigns
 /// but that stay installed.
 pub const VERSIONS_MAX: usize = 4 * MODELS_MAX;
 
-/// Maximum number of unacknowledged reports, beyond which the oldest is dropped. Each model version produces two
-/// reports.
+/// Maximum number of model status reports kept until the cloud acknowledges them. Beyond this, the oldest is dropped.
+/// Each model version produces two reports.
 pub const REPORTS_MAX: usize = 4 * MODELS_MAX;
 
 /// Maximum length of a stored reason or detail in bytes, with space for errors that include paths and addresses.
 const TEXT_BYTES_MAX: usize = 1024;
 
-/// Progress of an assigned model version.
+/// Deployment stage of a model version that the cloud has assigned to this gateway.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Step {
-    /// The version must be fetched and put into its assigned mode.
+    /// The model version still has to be downloaded and switched to the requested mode (active, shadow or off).
     Fetch,
     /// The version is on disk and is provisionally active until it passes its checks.
     Trial,
@@ -53,21 +53,21 @@ pub enum Step {
         /// Human-readable explanation.
         detail: String,
     },
-    /// The version is in its assigned mode.
+    /// Deployment succeeded: the model version is in the requested mode (active, shadow or off).
     Done,
     /// The version was rejected or reverted.
     Over,
 }
 
-/// An assigned model version and its progress.
+/// A model version that the cloud has told this gateway to deploy, and the stage that its deployment has reached.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredVersion {
     pub assigned: ModelAssignment,
-    /// Sequence number of the cloud's assignment that requested this model version.
+    /// Sequence number of the message in which the cloud requested this model version.
     pub number: AssignmentNumber,
     pub step: Step,
-    /// Number of times the process has started during this step, used to detect crash loops. Absent in records written
-    /// by older releases.
+    /// Number of process restarts during the current deployment step, used to detect crash loops. Absent in records
+    /// written by older releases.
     #[serde(default)]
     pub starts: u8,
 }
@@ -78,7 +78,8 @@ impl DesiredVersion {
         (self.assigned.name.clone(), self.assigned.version)
     }
 
-    /// Returns whether the process restarted so often during this step that the step itself probably crashes it.
+    /// Returns `true` if the process has restarted so often during the current deployment step that this model version
+    /// is probably crashing it.
     pub fn is_stuck(&self) -> bool {
         self.starts > STARTS_MAX
     }
@@ -88,12 +89,12 @@ impl DesiredVersion {
     }
 }
 
-/// A model report that the cloud has not acknowledged yet.
+/// A status report about a model deployment that the cloud has not acknowledged yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingReport {
     /// Sequence number of the report, which increases with every report.
     pub seq: u64,
-    /// Number of the assignment that the report refers to.
+    /// Sequence number of the cloud's deployment request that this report answers.
     pub number: AssignmentNumber,
     pub name: ModelName,
     pub version: u64,
@@ -132,7 +133,8 @@ struct QueuedAssignment {
 /// Durable state of all models assigned to this gateway, with the reports not yet acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredModels {
-    /// Sequence number of the latest model assignment applied, used to ignore older or repeated ones.
+    /// Sequence number of the last deployment request applied, used to ignore outdated or duplicate requests from the
+    /// cloud.
     at: AssignmentNumber,
     next: Option<QueuedAssignment>,
     last_report: u64,
@@ -141,11 +143,11 @@ pub struct DesiredModels {
 }
 
 impl DesiredModels {
-    /// Updates the desired model versions from the cloud's assignment number `at`. Ignores an assignment that is not
-    /// newer than the last one.
+    /// Applies a list of model versions that the cloud wants deployed. Ignores the list unless its sequence number `at`
+    /// is higher than that of the previous list.
     ///
-    /// Models that it does not list stay unchanged. `used` returns whether a model is already in its assigned version
-    /// and mode.
+    /// Models that are not listed stay unchanged. `used` returns whether a model is already in its assigned version and
+    /// mode.
     pub fn assign(
         &mut self,
         at: AssignmentNumber,
@@ -209,7 +211,6 @@ impl DesiredModels {
         }
     }
 
-    /// Returns whether this version is being reverted.
     pub fn is_reverting(&self, name: &ModelName, version: u64) -> bool {
         let is = |wanted: &DesiredVersion| (&wanted.assigned.name, wanted.assigned.version) == (name, version);
         self.wanted.iter().any(|wanted| is(wanted) && matches!(wanted.step, Step::Reverting { .. }))
@@ -254,7 +255,7 @@ impl DesiredModels {
         }
     }
 
-    /// Records that a version has reached its assigned mode.
+    /// Marks a model version as successfully deployed, and queues a status report for the cloud.
     pub fn done(&mut self, desired: &DesiredVersion) {
         if self.set(desired, Step::Done) {
             self.report(desired, success_outcome(desired.assigned.mode), "", "");
@@ -267,7 +268,7 @@ impl DesiredModels {
         self.set(desired, step);
     }
 
-    /// Records that the previous version is active again.
+    /// Records that a failed model version has been rolled back, and queues a status report for the cloud.
     pub fn reverted(&mut self, desired: &DesiredVersion) {
         if let Step::Reverting { reason, detail } = &desired.step
             && self.set(desired, Step::Over)

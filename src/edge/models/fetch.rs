@@ -24,8 +24,10 @@ use super::plan::{FetchPlan, MissingParts};
 use tidegate_common::sys::token_bucket::TokenBucket;
 use tidegate_fleet::pack::{MESSAGE_BYTES_MAX, PIECE_BYTES_MAX};
 
-/// Maximum number of requested messages in flight; [`prefetch`] chooses the actual number. One megabyte in flight fills
-/// a link of 8 Mbit/s with a one-second round trip.
+/// Maximum number of Pulsar messages requested at a time during a model download. [`prefetch`] chooses the actual
+/// number.
+///
+/// One megabyte in flight fills a link of 8 Mbit/s with a one-second round trip.
 pub const AHEAD_MAX: u32 = 4;
 
 /// Number of corrupt or missing messages after which downloading from a model's topic is abandoned.
@@ -89,8 +91,8 @@ pub enum FetchAction {
     Wait { until_ms: Option<u64> },
     /// All missing pieces have been fetched.
     Done,
-    /// Abandon the download because the topic of model version `pack` lacks valid data. Pieces already fetched from
-    /// other topics are kept.
+    /// Abandon the download, because the Pulsar topic of model version `pack` has missing or corrupt messages. Data
+    /// already downloaded from other topics is kept.
     Abandon { pack: u64 },
 }
 
@@ -118,7 +120,7 @@ pub enum Content {
     /// index).
     Part {
         position: u32,
-        /// Whether all chunks expected at this position are now on disk.
+        /// Whether all chunks of the model file that this message should contain are now on disk.
         filled: bool,
     },
 }
@@ -128,7 +130,7 @@ struct ReaderState {
     epoch: u64,
     pack: u64,
     from: ReadStart,
-    /// Position at which the reader was meant to start.
+    /// Index of the message in the topic at which the reader was asked to start.
     target: u32,
     /// Expected position of the next message.
     next: u32,
@@ -171,7 +173,8 @@ pub struct Fetch<'b> {
     epochs: u64,
     /// Number of corrupt or missing messages in each model version's topic.
     bad: BTreeMap<u64, u32>,
-    /// Model version whose topic must be read from the beginning, because a seek landed after the needed message.
+    /// Model version whose Pulsar topic must be read from the beginning, because an earlier seek skipped past a needed
+    /// message.
     from_earliest: Option<u64>,
 }
 
@@ -230,15 +233,16 @@ impl<'b> Fetch<'b> {
         FetchAction::Read { epoch, pack, from }
     }
 
-    /// Drops the reader and charges its outstanding permits to the budget, because the broker may already have sent
-    /// those messages.
+    /// Drops the Pulsar reader. Messages that were requested but not received still count against the bandwidth limit,
+    /// because the broker may already have sent them.
     fn drop_reader(&mut self) {
         let reserved = self.reader.take().map_or(0, |reader| u64::from(reader.ahead) * RESERVE_BYTES);
         self.budget.finish_reservation(reserved, reserved);
     }
 
-    /// Handles an event. No timestamp is needed, because the budget was reserved earlier and is refilled by the next
-    /// poll.
+    /// Updates the download state after a message has arrived, the topic has ended or the connection was lost.
+    ///
+    /// No timestamp is needed, because the bandwidth was reserved earlier and is refilled by the next poll.
     pub fn handle(&mut self, event: FetchEvent) {
         match event {
             FetchEvent::Lost => self.drop_reader(),

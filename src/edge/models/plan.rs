@@ -7,23 +7,25 @@ use tidegate_fleet::index::{ChunkIndex, Entry};
 /// The Pulsar messages that a gateway must download to complete a model version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FetchPlan {
-    /// Messages to download, keyed by the model version whose topic (pack) holds them.
+    /// Messages to download, grouped by Pulsar topic. Each model version has its own topic, so the key is a version
+    /// number.
     pub packs: BTreeMap<u64, MissingParts>,
     /// Uncompressed size of the missing chunks in bytes, counting each distinct chunk once.
     pub bytes: u64,
 }
 
-/// The messages that still have to be downloaded from one model version's topic (pack).
+/// The messages that still have to be downloaded from the Pulsar topic of one model version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MissingParts {
-    /// Total number of messages in the pack, including its header.
+    /// Total number of messages in the topic, including the header messages.
     pub message_count: u32,
     /// Zero-based positions of the messages to read. Header messages are never included.
     pub positions: BTreeSet<u32>,
 }
 
 impl FetchPlan {
-    /// Builds the plan for `index`. `has` returns whether the chunk with a given entry number is already on disk.
+    /// Determines which messages must be downloaded to complete a model file. `has(n)` returns whether chunk `n` of
+    /// `index` is already on disk.
     pub fn of(index: &ChunkIndex, has: impl Fn(u32) -> bool) -> Self {
         let mut plan = Self::default();
         let mut seen = BTreeSet::new();
@@ -49,7 +51,8 @@ impl FetchPlan {
         self.packs.values().map(|missing| missing.positions.len()).sum()
     }
 
-    /// Returns whether the message at `position` in this pack contains a missing chunk.
+    /// Returns whether the message at `position` in the topic of model version `pack` contains a chunk that is not on
+    /// disk yet.
     pub fn needs(&self, pack: u64, position: u32) -> bool {
         self.packs.get(&pack).is_some_and(|missing| missing.positions.contains(&position))
     }

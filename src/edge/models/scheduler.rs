@@ -10,7 +10,7 @@ use super::desired::{DesiredModels, DesiredVersion, Step};
 use super::store::Version;
 use tidegate_fleet::artifact::Mode;
 
-/// Round-robin order and retry state of the assigned model versions.
+/// Chooses which model version to download or activate next, in round-robin order, and tracks retry delays.
 #[derive(Clone, Debug, Default)]
 pub struct ModelScheduler {
     versions: BTreeMap<Version, VersionSchedule>,
@@ -22,14 +22,16 @@ struct VersionSchedule {
     /// Number of consecutive download attempts that failed because the model data in Pulsar was missing or damaged.
     failed: u32,
     not_before_ms: u64,
-    /// Logical time at which work on this version last started, or 0 if it never has. Determines the round-robin order.
+    /// Counter value that records when this model version last had its turn, or 0 if it has had none. The lowest value
+    /// goes next.
     last_start: u64,
     /// Human-readable reason for the current retry delay.
     delay_reason: Option<String>,
 }
 
 impl ModelScheduler {
-    /// Returns the version to work on at `now_ms`. Versions that need a download are skipped unless `has_link` is set.
+    /// Returns the next model version to download or activate. Versions that need a download are skipped if there is no
+    /// connection to Pulsar (`has_link`).
     pub fn next<'d>(&self, desired: &'d DesiredModels, now_ms: u64, has_link: bool) -> Option<&'d DesiredVersion> {
         let needs_link = |wanted: &DesiredVersion| wanted.step == Step::Fetch && wanted.assigned.mode != Mode::Off;
         let may = |wanted: &&DesiredVersion| self.not_before_ms(wanted) <= now_ms && (has_link || !needs_link(wanted));
@@ -48,8 +50,8 @@ impl ModelScheduler {
         times.filter(|at_ms| *at_ms > now_ms).min()
     }
 
-    /// Returns whether a version other than `version` is ready, in which case the running download should yield
-    /// periodically.
+    /// Returns whether another model version is waiting to be downloaded, in which case the current download should
+    /// pause periodically to give it a turn.
     pub fn has_other_ready(&self, desired: &DesiredModels, version: &Version, now_ms: u64) -> bool {
         let is_other = |wanted: &&DesiredVersion| wanted.version() != *version && wanted.step == Step::Fetch;
         desired.versions().iter().filter(is_other).any(|wanted| self.not_before_ms(wanted) <= now_ms)
@@ -76,7 +78,7 @@ impl ModelScheduler {
         (schedule.not_before_ms, schedule.delay_reason) = (not_before_ms, Some(why));
     }
 
-    /// Clears the retry state of `version` after one of its steps has finished.
+    /// Resets the failure count and retry delay of a model version after a deployment step has finished.
     pub fn finish(&mut self, version: &Version) {
         self.versions.remove(version);
     }
@@ -86,7 +88,8 @@ impl ModelScheduler {
         self.versions.values_mut().for_each(|turn| turn.not_before_ms = 0);
     }
 
-    /// Returns the reason for the delay of the first assigned version that is waiting for a retry.
+    /// Returns why a model deployment is waiting to be retried. If several are waiting, returns the reason for the
+    /// first.
     pub fn delay_reason(&self, desired: &DesiredModels, now_ms: u64) -> Option<&str> {
         let waiting = desired.versions().iter().filter(|wanted| self.not_before_ms(wanted) > now_ms);
         let first = waiting.filter_map(|wanted| self.schedule(wanted)).next();

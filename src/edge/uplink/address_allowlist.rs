@@ -11,8 +11,8 @@ pub enum AddressAllowlist {
     /// All addresses are allowed, because they come from the trusted local configuration.
     #[default]
     All,
-    /// Only these addresses are allowed. They are known to be the right cluster, because the gateway found its own
-    /// configuration assignment there.
+    /// Only these addresses are allowed. They are known to belong to the right Pulsar cluster, because the gateway
+    /// found its own configuration there.
     Only(Vec<Address>),
 }
 

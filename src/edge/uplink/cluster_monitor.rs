@@ -32,8 +32,8 @@ pub struct ClusterMonitor {
     pub current: watch::Sender<usize>,
     pub allowed: watch::Receiver<AddressAllowlist>,
     pub connector: Connector,
-    /// Topic of one lane, on which a producer is opened to test whether a cluster is reachable. The producer is named
-    /// using `stream`.
+    /// Pulsar topic on which a test producer is opened to check whether a cluster is reachable. The producer's name is
+    /// derived from `stream`.
     pub topic: String,
     pub stream: Stream,
     pub outbox: Outbox,

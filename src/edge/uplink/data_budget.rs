@@ -49,7 +49,7 @@ impl DataLimits {
 /// Reason why delivery is paused, regardless of the state of the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PauseReason {
-    /// The current time is within these quiet hours.
+    /// Sending is not allowed at this time of day, because of the configured quiet hours.
     QuietHours(Hours),
     /// The daily limit of this many bytes is used up.
     DailyLimit(u64),
@@ -90,7 +90,8 @@ pub struct DataUsage {
     /// restarts every night is not paused forever.
     #[serde(default)]
     undated: [Duration; 2],
-    /// Last time at which the elapsed time was added to the `undated` counters.
+    /// Last time at which the daily and monthly reset timers were advanced. They are used only while the date is
+    /// unknown.
     #[serde(skip)]
     counted: Option<Instant>,
 }
@@ -103,7 +104,8 @@ pub struct DataBudget {
 }
 
 impl DataBudget {
-    /// Advances the day and month by elapsed time while the date is unknown, so that a used-up limit still resets.
+    /// Resets the daily and monthly data usage based on elapsed time. Used while the system clock is not set, so that
+    /// an exhausted limit does not block sending forever.
     ///
     /// Returns `true` once per hour, when the usage should be saved.
     pub fn advance_undated(&mut self, now: Instant) -> bool {

@@ -34,15 +34,15 @@ use tidegate_pulsar::wire::keep_alive::KeepAlive;
 use tidegate_pulsar::wire::{LinkError, connection, requests};
 use tidegate_storage::outbox::{DeadLetterError, StoredEvent};
 
-/// Delay between accepting and sending an event beyond which it is marked as late. Events accepted before the link came
-/// up are always late.
+/// An event is marked as late if it waited in the outbox for longer than this. Events stored before the connection to
+/// Pulsar was established are always late.
 pub const LATE_AFTER: Duration = Duration::from_secs(10);
 
 /// Interval for sending pings, checking timeouts and updating the status.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Bytes to encode before yielding to the connections. This takes about 0.3 ms, which is efficient and still overlaps
-/// encoding with sending.
+/// Bytes of events to encode before yielding, so that the sockets can be written. Encoding this much takes about 0.3
+/// ms, which keeps encoding and sending overlapped.
 const FILL_BYTES: usize = 256 << 10;
 
 /// Bytes reserved for the frame header and metadata of a Pulsar message.
@@ -57,7 +57,8 @@ struct BrokerConnection {
     /// Offset in the outgoing byte stream at which the last ping ends, used to detect when the ping has been written to
     /// the socket.
     ping_end: u64,
-    /// Whether receipts are slow. Data is then followed by a ping, to tell a slow link from a slow broker.
+    /// Whether Pulsar's send receipts are arriving slowly. If so, a ping is sent after the data to find out whether the
+    /// network or the broker is the cause.
     is_slow: bool,
     /// Latency and size in bytes of the last confirmed batch, if any.
     last_receipt: Option<(Duration, u64)>,
@@ -95,7 +96,7 @@ struct Partition {
     progress: Instant,
     /// Open trace spans of in-flight events, with their sequence numbers.
     spans: VecDeque<(Seq, Span)>,
-    /// Copy of the in-flight event that may have to be dead-lettered.
+    /// Copy of an in-flight event that the broker is likely to reject, kept so that it can be saved as a dead letter.
     suspect: Option<StoredEvent>,
 }
 
@@ -132,17 +133,17 @@ pub struct DeliverySession<'a> {
     connections: Vec<BrokerConnection>,
     partitions: Vec<Partition>,
     drivers: FuturesUnordered<BoxFuture<'static, LinkError>>,
-    /// Dead letter writes in progress.
     dead_letter_writes: FuturesUnordered<BoxFuture<'static, Result<Seq, DeadLetterError>>>,
     broker_messages: mpsc::Receiver<(usize, BrokerMessage)>,
     queue: Queue,
     effects: Vec<Effect>,
     entry: BytesMut,
     confirmed: &'a watch::Sender<Seq>,
-    /// Last sequence number that was in the outbox when the link came up.
+    /// Sequence number of the newest event in the outbox when the connection was established. Events up to this one are
+    /// treated as backlog.
     backlog_end: Seq,
     message_max: usize,
-    /// Time of the last sign that another gateway requested this producer name.
+    /// Last time at which another gateway appeared to be connecting with the same Pulsar producer name.
     duplicate_identity_at: Option<Instant>,
     /// This lane's current share of the uplink, as assigned by the scheduler that divides it among lanes.
     grant: SendGrant,
@@ -161,8 +162,8 @@ pub struct DeliverySession<'a> {
 }
 
 impl<'a> DeliverySession<'a> {
-    /// Starts a delivery session on the producers opened by [`open::open`]. Their `last_sequence_id`s must already have
-    /// been passed to `core`.
+    /// Starts a delivery session on already opened Pulsar producers. The caller must first pass each producer's
+    /// `last_sequence_id` to `core`.
     pub fn new(
         lane: &'a LaneTask,
         core: &'a mut Resume,
@@ -401,8 +402,8 @@ impl<'a> DeliverySession<'a> {
         Ok(())
     }
 
-    /// Sends one event as a batch of one. It is compressed like any batch, because the topic might otherwise reject as
-    /// too large an event that it accepted before.
+    /// Sends an event in a batch of its own. It is still compressed, because otherwise it could exceed the topic's size
+    /// limit even though it was accepted before.
     fn send_single(&mut self, partition: usize, seq: Seq) {
         let sender = self.lane.sender(&self.producer, partition);
         let out = &mut self.connections[self.partitions[partition].wire].out;
@@ -414,7 +415,8 @@ impl<'a> DeliverySession<'a> {
         self.record_sent(partition, 1, self.entry.len(), bytes);
     }
 
-    /// Records a sent message of `bytes` wire bytes that holds `events` events of `entries` uncompressed bytes.
+    /// Updates the counters after sending a Pulsar message with `events` events. `entries` is their uncompressed size
+    /// and `bytes` is the size on the wire.
     fn record_sent(&mut self, partition: usize, events: usize, entries: usize, bytes: usize) {
         self.compression_ratio = bytes as f64 / entries.max(1) as f64;
         let bytes = bytes as u64;

@@ -21,12 +21,12 @@ pub enum LaneError {
     NoReceipt { broker: String, limit: Duration },
     #[error("topic {topic} has {partitions} partitions, but the limit is {limit}; provision it with fewer partitions")]
     Partitions { topic: String, partitions: usize, limit: usize },
-    /// The broker's responses contradict the lane's state.
+    /// The broker's receipts or sequence numbers do not match what the gateway has sent.
     #[error("{0}")]
     StateMismatch(#[from] StateMismatch),
     #[error("{0}")]
     Read(#[from] ReadError),
-    /// An undeliverable event could not be written to the dead letters.
+    /// An undeliverable event could not be saved as a dead letter.
     #[error("{0}")]
     DeadLetter(#[from] DeadLetterError),
     /// The broker's size limit is too small even for ordinary events, so the lane is blocked.

@@ -29,7 +29,7 @@ use tidegate_storage::outbox::{DeadLetterWriter, OutboxReader, ReadError, Stored
 /// Bytes to read from the outbox per request, enough for a few batches.
 const READ_BYTES: usize = 256 << 10;
 
-/// Minimum interval between updates of the outbox cursor.
+/// Minimum interval between updates of the outbox position up to which Pulsar has confirmed events.
 const CONFIRM_EVERY: Duration = Duration::from_millis(20);
 
 /// Interval at which a paused lane checks whether it may resume.
@@ -41,11 +41,11 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// Maximum retry delay while a cluster refuses the topic, unless `uplink.retry_max` is longer.
 const REFUSED_DELAY_MAX: Duration = Duration::from_secs(10);
 
-/// Number of consecutive refusals that are retried without extra backoff. A topic that moves between brokers is refused
-/// for a second or two.
+/// Number of consecutive times that Pulsar may refuse a producer before the retry delay grows. Refusals are normal for
+/// a second or two while a topic moves between brokers.
 const REFUSALS_SHORT: u32 = 3;
 
-/// Status message for a lane whose addresses are all blocked by the allowlist.
+/// Status message shown when delivery is blocked because no configured Pulsar address is on the allowlist.
 const NO_ALLOWED_ADDRESS: &str = "events are kept on disk because none of this cluster's addresses in the pushed \
      configuration has been verified to hold this gateway's assignment";
 
@@ -60,7 +60,7 @@ pub struct LaneTask {
     pub allowed: watch::Receiver<AddressAllowlist>,
     pub topic: String,
     pub stream: Stream,
-    /// The outbox stream ID, formatted once in advance.
+    /// The ID of this lane's event stream (gateway, outbox ID and lane), preformatted as text.
     pub stream_text: String,
     pub connector: Connector,
     pub limits: Limits,
@@ -69,10 +69,11 @@ pub struct LaneTask {
     pub receipt_timeout: Duration,
     /// After a failover, events that the previous cluster confirmed within this time are sent again.
     pub failover_resend: Duration,
-    /// Whether events went to a different cluster before this task started.
+    /// Whether the uplink switched Pulsar clusters before this task started, in which case recent events are sent
+    /// again.
     pub cluster_changed: bool,
     pub retry_max: Duration,
-    /// This lane's handle on the scheduler of the shared link.
+    /// Handle to the scheduler that divides the uplink's bandwidth among lanes.
     pub schedule: ScheduleHandle,
     /// Writer for events that can never be delivered.
     pub dead_letters: DeadLetterWriter,
@@ -83,7 +84,8 @@ pub struct LaneTask {
     pub metrics: LaneMetrics,
 }
 
-/// Returns the operator message for a duplicate identity, where another gateway requests this lane's producer name.
+/// Returns the warning, with recovery steps, that is shown when another gateway tries to use the same Pulsar producer
+/// name.
 fn duplicate_identity_advice() -> String {
     format!(
         "duplicate identity: another gateway, possibly with a copied disk, tries to deliver as this one and is \
@@ -181,7 +183,7 @@ async fn deliver_to(lane: &LaneTask, cluster: &Cluster, reader: &mut OutboxReade
     }
 }
 
-/// Returns the upper bound of the retry delay after `refusals` consecutive refusals.
+/// Returns the maximum retry delay after Pulsar has refused to open the topic `refusals` times in a row.
 fn max_retry_delay(refusals: u32, retry_max: Duration) -> Duration {
     let doublings = refusals.saturating_sub(REFUSALS_SHORT).min(16);
     retry_max.saturating_mul(1 << doublings).min(REFUSED_DELAY_MAX).max(retry_max)
@@ -284,8 +286,8 @@ async fn feed(
 }
 
 impl LaneTask {
-    /// Returns the allowed address to use for this `attempt`, waiting until there is one. Returns `None` if the
-    /// allowlist's sender is dropped.
+    /// Returns the Pulsar address for this connection attempt, waiting until the allowlist permits one. Returns `None`
+    /// if the allowlist channel is closed.
     async fn url<'c>(
         &self,
         cluster: &'c Cluster,

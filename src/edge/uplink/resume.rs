@@ -65,8 +65,8 @@ pub enum Input<'a> {
         /// Whether the batch was rejected for its size, so that smaller ones may succeed.
         for_size: bool,
     },
-    /// An event is durably stored as a dead letter: either the lane's next event, or one named by
-    /// [`Effect::DeadLetter`].
+    /// The event has been saved to disk as a dead letter and will not be delivered. It is either the next unsent event
+    /// or one requested by [`Effect::DeadLetter`].
     DeadLettered { seq: Seq },
     /// An idle producer was closed and reopened to test whether the broker deduplicates.
     Probed {
@@ -85,15 +85,15 @@ pub enum Effect {
     SendSingle {
         partition: usize,
         seq: Seq,
-        /// Whether the event may have to be dead-lettered. If so, keep a copy while its partition has anything in
-        /// flight.
+        /// Whether the broker is likely to reject the event. If so, the caller must keep a copy for dead-lettering
+        /// until the partition has nothing in flight.
         suspect: bool,
     },
     /// Append the current event to the open batch of `partition`.
     Append { partition: usize },
     /// Send the open batch of `partition`.
     SendBatch { partition: usize, batch: OpenBatch },
-    /// Move this event to the dead letters, because it can never be delivered under its sequence number.
+    /// Save this event as a dead letter, because the broker will never accept it with its current sequence number.
     ///
     /// The event counts as in flight until the caller passes [`Input::DeadLettered`].
     DeadLetter { partition: usize, seq: Seq },
@@ -107,8 +107,8 @@ pub enum Effect {
     DedupEnabled,
 }
 
-/// Operator instructions for giving a copied outbox a new identity. The export is needed because events accepted since
-/// the copy exist nowhere else.
+/// Recovery steps for a gateway whose disk was cloned from another. The backlog must be exported first, because events
+/// accepted after cloning exist nowhere else.
 pub const NEW_IDENTITY: &str = "stop the service, save the backlog with `tidegate outbox export`, move <data_dir>/outbox away, run `tidegate \
      outbox import` and start the service (events that were already waiting when the disk was copied arrive twice)";
 
@@ -123,7 +123,10 @@ pub enum StateMismatch {
         expected: Seq,
     },
     /// The broker dropped a batch of new events as a duplicate, so it is unknown which of them are stored.
-    #[error("the broker dropped a batch ({lowest} to {highest}, partition {partition}) as a duplicate")]
+    #[error(
+        "the broker dropped a batch of new events (sequence {lowest} to {highest}, partition {partition}) as a \
+         duplicate"
+    )]
     BatchDropped { partition: usize, lowest: Seq, highest: Seq },
     /// The broker has sequence numbers that this outbox never assigned, and would drop new events as duplicates.
     #[error(
@@ -139,8 +142,8 @@ pub enum StateMismatch {
     },
 }
 
-/// Maximum number of rejected batches to remember. Further ones are merged into the newest entry, because a needless
-/// dead letter is better than a lost event.
+/// Maximum number of rejected batches to track. Beyond this, their sequence ranges are merged, which may dead-letter an
+/// event needlessly but never loses one.
 const REJECTED_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -151,8 +154,8 @@ struct InFlightBatch {
     bytes: usize,
     /// Size of the Pulsar message in bytes, or 0 until it has been encoded.
     size: usize,
-    /// Whether the broker will probably reject this single-event message as too large. It has already rejected the
-    /// same event, or another of at most this size.
+    /// Whether the broker will probably reject this message as too large, because it has already rejected this event or
+    /// another that is no larger.
     suspect: bool,
 }
 
@@ -185,7 +188,8 @@ struct Partition {
     last: Seq,
     open: OpenBatch,
     in_flight: VecDeque<InFlightBatch>,
-    /// Whether the newest in-flight batch might be rejected, in which case nothing is sent behind it.
+    /// Whether the broker might reject the most recently sent batch. If so, no further batch is sent to this partition
+    /// until the broker responds.
     may_be_rejected: bool,
 }
 
@@ -242,7 +246,8 @@ pub struct Resume {
 }
 
 impl Resume {
-    /// Creates the state for a lane that is confirmed up to and including `confirmed`.
+    /// Creates the delivery state of a lane. `confirmed` is the sequence number up to which Pulsar has already
+    /// confirmed all events.
     pub fn new(confirmed: Seq, limits: Limits) -> Self {
         Self {
             limits,

@@ -33,7 +33,7 @@ const BATCHES: usize = 4;
 /// Time for which a ping's round trip remains a valid measurement of the link.
 const PONG_VALID_FOR: Duration = Duration::from_secs(1);
 
-/// A lane's configured share of the link.
+/// The settings that determine how much of the uplink's bandwidth a lane gets: priority, weight and rate limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LaneShare {
     /// Priority of the lane. Lower numbers go first, starting at 1.
@@ -49,7 +49,7 @@ pub struct LaneShare {
 pub struct LaneLoad {
     /// Bytes of events that are batched or sent, and not yet confirmed.
     pub in_flight: usize,
-    /// Whether the lane's next events are part of a backlog.
+    /// Whether the lane is sending delayed events from its backlog instead of live events.
     pub late: bool,
     /// Total bytes that the lane has put on the wire, including those about to be written.
     pub spent: u64,
@@ -63,7 +63,7 @@ pub struct SendGrant {
     /// Maximum bytes per batch. A batch that filled the whole window would leave the link idle until its receipt
     /// arrived.
     pub batch: usize,
-    /// Wire bytes that the lane may send now.
+    /// Number of bytes that the lane may send now, measured after compression.
     pub bytes: usize,
     /// Uncompressed event bytes that the lane may encode now. Data limits assume no compression, because overshooting a
     /// daily limit cannot be corrected later.
@@ -74,10 +74,9 @@ pub struct SendGrant {
 struct ScheduledLane {
     share: LaneShare,
     load: LaneLoad,
-    /// Leaky bucket level that enforces `uplink.max_rate`: the bytes sent by this lane that have not yet drained at
-    /// that rate.
+    /// Bytes that this lane has sent recently, tracked as a leaky bucket to enforce the gateway-wide `uplink.max_rate`.
     on_link: f64,
-    /// Leaky bucket level for the lane's own `max_rate`.
+    /// Bytes that this lane has sent recently, tracked as a leaky bucket to enforce the lane's own `max_rate`.
     on_lane: f64,
     /// Arrival time and round-trip time of the last pong.
     pong: Option<(Instant, Duration)>,
@@ -93,7 +92,7 @@ impl ScheduledLane {
 
 #[derive(Debug)]
 pub struct Schedule {
-    /// Minimum fraction of the link that is reserved for backlogs.
+    /// Fraction of the bandwidth reserved for sending backlogs, so that live events cannot starve them.
     backlog_share: f64,
     /// Rate limit of the whole link, in bytes per second.
     rate: Option<u64>,
@@ -171,7 +170,8 @@ impl Schedule {
         }
     }
 
-    /// Returns the share of `window` for lane `me`, given the amount that each lane currently uses (`taken`).
+    /// Returns the part of the capacity `window` that lane `me` may use, based on priorities and weights. `taken`
+    /// returns a lane's current usage.
     fn share_of(&self, me: usize, window: f64, taken: impl Fn(&ScheduledLane) -> f64) -> f64 {
         let mine = &self.lanes[me];
         let others = || self.lanes.iter().enumerate().filter(|(i, l)| *i != me && taken(l) >= 1.0).map(|(_, l)| l);
@@ -216,7 +216,7 @@ impl Schedule {
         self.lanes[lane].pong = Some((now, took));
     }
 
-    /// Adjusts the window after Pulsar confirmed `bytes` with a latency of `took`.
+    /// Adjusts the limit on bytes in flight after Pulsar has confirmed a batch of size `bytes` with latency `took`.
     ///
     /// Returns `true` if the receipt was slow, in which case a ping would show whether the link or the broker is the
     /// cause.
@@ -257,8 +257,9 @@ fn burst(rate: u64) -> f64 {
     (rate as f64 * QUEUE_MAX.as_secs_f64()).max(WINDOW_MIN as f64)
 }
 
-/// Returns how many more bytes a lane may send, given its share (`part`) and current use (`taken`), or 0 if they are
-/// too few for a batch. An idle lane may always send one event, so that a small share cannot starve it.
+/// Returns the unused bytes of a lane's allowance (`part` minus `taken`), or 0 if too few remain for a batch.
+///
+/// An idle lane may always send one event, so that a small share cannot starve it.
 fn available(part: f64, taken: f64) -> usize {
     match part - taken {
         _ if taken < 1.0 => 1.max(part as usize),

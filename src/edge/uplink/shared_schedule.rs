@@ -26,8 +26,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for which changed data usage stays unsaved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The data usage counters are saved early once they grow by 1/`SAVE_DIVISOR` of the smallest data limit, which bounds
-/// how much goes uncounted after a crash.
+/// Data usage is saved early whenever it grows by 1/200 of the smallest data limit. This bounds the amount of traffic
+/// that a crash leaves uncounted.
 const SAVE_DIVISOR: u64 = 200;
 
 /// Link scheduler and data budgets, shared by all lanes. Cheap to clone.
@@ -44,7 +44,7 @@ struct ScheduleState {
     /// Per-lane state, indexed like the lanes in `schedule`.
     lanes: Vec<LaneBudget>,
     file: Option<PathBuf>,
-    /// Saved usage of lanes that have not been opened yet.
+    /// Data usage loaded from disk for lanes that have not started yet, by lane name.
     saved: BTreeMap<String, DataUsage>,
     unsaved: u64,
 }
@@ -55,7 +55,7 @@ struct LaneBudget {
     /// Whether the lane has priority 1, which exempts it from the uplink's data limits and quiet hours.
     is_exempt: bool,
     traffic: ByteCounter,
-    /// Bytes of `traffic` that have already been charged to the budgets.
+    /// Bytes of this lane's traffic that have already been counted toward the daily and monthly data limits.
     counted: u64,
 }
 
@@ -65,7 +65,7 @@ struct Usage {
     lanes: BTreeMap<String, DataUsage>,
 }
 
-/// One lane's handle on the [`SharedSchedule`]. Cheap to clone.
+/// A lane's handle for requesting uplink bandwidth from the scheduler and reporting its traffic. Cheap to clone.
 #[derive(Clone)]
 pub struct ScheduleHandle {
     shared: SharedSchedule,
@@ -122,7 +122,8 @@ impl SharedSchedule {
                 if let Ok(Err(reason)) = tokio::task::spawn_blocking(write).await {
                     tracing::warn!(
                         reason,
-                        "cannot save the data usage; usage since the last save will be lost on restart"
+                        "cannot save the uplink's data usage counters; usage since the last save will be lost on \
+                         restart"
                     );
                 }
             }
@@ -147,7 +148,7 @@ impl ScheduleState {
         let file = data_dir.join(FILE);
         let read = std::fs::read(&file).ok().map(|text| serde_json::from_slice::<Usage>(&text));
         let usage = read.transpose().unwrap_or_else(|e| {
-            tracing::warn!(file = %file.display(), reason = %e, "cannot read the saved data usage; counting from 0");
+            tracing::warn!(file = %file.display(), reason = %e, "cannot read the uplink's saved data usage counters; counting from 0");
             None
         });
         let Usage { link, lanes } = usage.unwrap_or_default();
@@ -165,7 +166,8 @@ impl ScheduleState {
         self.schedule.add(lane_share(&edge::Lane::default()))
     }
 
-    /// Charges the lane's new traffic to the budgets, and returns the bytes that it may still send.
+    /// Counts the lane's recent traffic toward the daily and monthly data limits, and returns how many more bytes the
+    /// lane may send.
     fn remaining(&mut self, lane: usize, clock: &Clock) -> Result<u64, PauseReason> {
         let lane = &mut self.lanes[lane];
         let carried = lane.traffic.bytes();
@@ -228,7 +230,8 @@ impl ScheduleHandle {
         self.shared.state().remaining(self.lane, &self.shared.clock).map(drop)
     }
 
-    /// Reports a receipt to the scheduler and returns whether it was slow. See [`Schedule::receipt`].
+    /// Reports the latency of a Pulsar send receipt to the bandwidth scheduler. Returns `true` if the latency was high.
+    /// See [`Schedule::receipt`].
     pub fn receipt(&self, bytes: usize, took: Duration, now: Instant) -> bool {
         self.shared.state().schedule.receipt(self.lane, bytes, took, now)
     }

@@ -28,9 +28,9 @@ const ZSTD_LEVEL: i32 = 1;
 pub struct OutgoingEvent<'a> {
     /// Sequence number of the event in its lane.
     pub seq: u64,
-    /// Whether the event is delivered from a backlog.
+    /// Whether the event was delayed in the outbox, for example by an outage, instead of being sent live.
     pub late: bool,
-    /// Stream name, in the form `node.incarnation.lane`.
+    /// ID of the sequence to which `seq` belongs: the gateway's name, outbox ID and lane, joined with dots.
     pub stream: &'a str,
     pub event: EventRef<'a>,
     /// W3C `traceparent` of the uplink span, if the gateway is tracing this event.

@@ -15,17 +15,20 @@ use crate::assignment_number::{AssignmentNumber, is_zero};
 use tidegate_common::event::time::Timestamp;
 use tidegate_config::overlay::Header;
 
-/// The most recently accepted assignment. Must be persisted before the gateway acts on a [`DesiredState`].
+/// Replay protection: identifies the last configuration accepted from the cloud, so that older ones can be rejected.
+///
+/// Must be persisted before the gateway acts on a [`DesiredState`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LastAccepted {
-    /// The keyring epoch (generation of the assignment counter) of the last accepted assignment. Missing in files
-    /// written by the previous release.
+    /// The high-order part of the last accepted sequence number, which an operator raises to restart `number`. Missing
+    /// in files written by the previous release.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
-    /// Counter of the last assignment, or 0 if there was none.
+    /// Sequence number of the last configuration accepted from the cloud, or 0 if there was none.
     pub number: u64,
-    /// Digest of the last assignment's signed payload.
+    /// Digest of the last signed instruction accepted from the cloud, used to tell a harmless redelivery from a
+    /// different one that reuses its number.
     pub assignment: Option<Sha256Digest>,
 }
 
@@ -34,7 +37,8 @@ impl LastAccepted {
         Self { epoch: at.epoch, number: at.n, assignment }
     }
 
-    /// Returns the number of the last assignment. Only higher numbers are accepted.
+    /// Returns the sequence number of the last configuration accepted from the cloud. A new configuration must have a
+    /// higher number.
     pub fn assignment_number(&self) -> AssignmentNumber {
         AssignmentNumber::new(self.epoch, self.number)
     }
@@ -51,12 +55,15 @@ pub struct VerifyContext<'s> {
     pub now: Option<Timestamp>,
 }
 
-/// The result of verifying a configuration message from the cloud. The keyring is verified independently, so it takes
-/// effect even if it revokes the key that signed the accompanying assignment.
+/// The result of verifying a message from the cloud, with separate outcomes for its list of trusted keys (keyring) and
+/// its configuration.
+///
+/// The keyring is verified independently, so it takes effect even if it revokes the key that signed the accompanying
+/// assignment.
 #[derive(Clone, Debug)]
 pub struct InboxVerdict {
-    /// A newer keyring and the resulting trust store, or `None` if there is none. The envelope must be persisted
-    /// unchanged.
+    /// The updated list of trusted keys and the trust store built from it, or `None` if the message has no newer list.
+    /// The envelope must be persisted unchanged.
     pub keyring: Option<Result<(Envelope, TrustStore), Rejection>>,
     pub state: Result<DesiredState, Rejection>,
 }
@@ -89,7 +96,8 @@ impl fmt::Debug for Document {
     }
 }
 
-/// Decodes and verifies an inbox message.
+/// Decodes a configuration message from the cloud, and verifies that it is properly signed, meant for this gateway, and
+/// neither expired nor replayed.
 ///
 /// The caller must persist [`DesiredState::accepted`] before acting on the result. If the process stops before that,
 /// the same message is accepted again.
@@ -107,8 +115,10 @@ pub fn verify_inbox_message(bytes: &[u8], context: &VerifyContext<'_>) -> InboxV
     InboxVerdict { keyring, state }
 }
 
-/// Verifies a keyring, returning `None` if it is unchanged or older. That is not an error: the cloud may not have the
-/// newest keyring yet.
+/// Verifies a signed list of trusted keys from the cloud. Returns `None` if the gateway already has the same or a newer
+/// list.
+///
+/// That is not an error: the cloud may not have the newest keyring yet.
 fn newer_keyring(envelope: Envelope, trust: &TrustStore) -> Option<Result<(Envelope, TrustStore), Rejection>> {
     match trust.with_keyring(envelope.clone()) {
         Ok(newer) if newer == *trust => None,
@@ -149,8 +159,10 @@ fn verify_state(
     Ok(DesiredState { assignment, document, accepted })
 }
 
-/// Checks that the assignment's epoch (the generation of its counter) equals that of the gateway's keyring. Earlier
-/// epochs are closed, and a controller key alone cannot start a later one.
+/// Rejects a configuration that was numbered before the last reset of the sequence numbers, or after a reset that this
+/// gateway does not know about.
+///
+/// Each reset raises the epoch in the keyring, which takes a root key. A controller key alone cannot start a new epoch.
 fn check_epoch(number: AssignmentNumber, epoch: u64) -> Result<(), Rejection> {
     match number.epoch.cmp(&epoch) {
         Ordering::Equal => Ok(()),
@@ -159,8 +171,9 @@ fn check_epoch(number: AssignmentNumber, epoch: u64) -> Result<(), Rejection> {
     }
 }
 
-/// Rejects old or replayed assignments: `number` must be higher than the last accepted one. The comparison includes the
-/// epoch, because the keyring file and its revocations may have been lost.
+/// Rejects an old or replayed configuration: its sequence number must be higher than the last accepted one.
+///
+/// The comparison includes the epoch, because the keyring file and its revocations may have been lost.
 fn check_newer(number: AssignmentNumber, digest: Sha256Digest, accepted: LastAccepted) -> Result<(), Rejection> {
     match number.cmp(&accepted.assignment_number()) {
         Ordering::Greater => Ok(()),

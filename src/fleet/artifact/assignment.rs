@@ -13,8 +13,9 @@ use tidegate_common::sys::digest::sha256;
 use tidegate_common::sys::hex::{parse_hex, to_hex};
 use tidegate_config::overlay::VERSION_MAX;
 
-/// Maximum size of an assignment's JSON in bytes, enough for its names, its two free-text fields and
-/// [`model::MODELS_MAX`] model entries of 200 bytes each.
+/// Maximum size in bytes of the JSON that tells a gateway which configuration and models to run.
+///
+/// This is enough for the names, the two free-text fields and [`model::MODELS_MAX`] model entries of 200 bytes each.
 pub const ASSIGNMENT_BYTES_MAX: usize = 8192;
 
 /// Maximum length of a node name (`node.id`), in bytes.
@@ -23,8 +24,10 @@ pub const NODE_BYTES_MAX: usize = 64;
 /// Maximum length of the free-text fields `reason` and `by`, in bytes.
 pub const TEXT_BYTES_MAX: usize = 512;
 
-/// Maximum assignment number: the largest integer that every JSON parser represents exactly (RFC 8259 §6). At one
-/// assignment per second it lasts 285 million years.
+/// Maximum sequence number of a configuration sent to a gateway: the largest integer that every JSON parser represents
+/// exactly (RFC 8259 §6).
+///
+/// At one assignment per second it lasts 285 million years.
 pub const NUMBER_MAX: u64 = (1 << 53) - 1;
 
 /// The SHA-256 digest of a payload, serialized as hexadecimal text.
@@ -93,11 +96,12 @@ pub struct DocumentRef {
 #[serde(deny_unknown_fields)]
 pub struct Assignment {
     pub node: String,
-    /// The generation of the `number` counter. A node accepts the assignment only if this equals the epoch in its
-    /// keyring (its signed list of trusted keys).
+    /// A value that an operator raises to restart the `number` counter. The gateway requires it to equal the epoch in
+    /// its signed list of trusted keys.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
-    /// Starts at 1 and increases with every assignment to the node.
+    /// Sequence number that lets the gateway reject replays. Starts at 1 and increases with every configuration or
+    /// model change sent to the gateway.
     pub number: u64,
     pub issued_at: Timestamp,
     /// The time from which the node rejects the assignment.
@@ -124,7 +128,8 @@ impl Assignment {
         Envelope::new(PayloadKind::Assignment, serde_json::to_vec(self).unwrap_or_default())
     }
 
-    /// Parses and validates an assignment from a payload signed by a controller key.
+    /// Parses and validates the instruction that tells a gateway what to run, from a payload whose signature has
+    /// already been verified.
     pub fn of(verified: &VerifiedPayload) -> Result<Self, Rejection> {
         verified.parse(PayloadKind::Assignment, ASSIGNMENT_BYTES_MAX, Self::validate)
     }

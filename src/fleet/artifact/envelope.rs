@@ -28,8 +28,9 @@ const KEY_ID_TEXT_MAX: usize = 128;
 /// Maximum length of a payload type, in bytes.
 const PAYLOAD_TYPE_MAX: usize = 128;
 
-/// Builds a base64 engine that accepts any padding, since signers differ. Verifiers must also accept both alphabets
-/// (protocol.md, "To verify").
+/// Builds a base64 engine that accepts padded and unpadded input, since signing tools differ.
+///
+/// Verifiers must also accept both alphabets (DSSE protocol.md, "To verify").
 const fn base64(alphabet: &alphabet::Alphabet) -> GeneralPurpose {
     GeneralPurpose::new(alphabet, GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent))
 }
@@ -76,11 +77,11 @@ impl fmt::Display for PayloadKind {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EnvelopeError {
-    #[error("the envelope is invalid: {0}")]
+    #[error("the signature envelope is invalid: {0}")]
     Json(#[from] JsonError),
-    #[error("the envelope's {0} is not valid base64")]
+    #[error("the signature envelope's {0} is not valid base64")]
     Base64(&'static str),
-    #[error("the envelope has {found} {what}, but the limit is {max}")]
+    #[error("the signature envelope has {found} {what}, but the limit is {max}")]
     TooMany { what: &'static str, found: usize, max: usize },
     #[error("the envelope has a signature of {0} bytes, but an Ed25519 signature is {SIGNATURE_BYTES} bytes long")]
     SignatureLength(usize),

@@ -2,7 +2,8 @@
 
 use serde::Deserialize;
 
-/// Parses JSON of at most `bytes_max` bytes.
+/// Parses untrusted JSON after checking its size. Errors give the line and column but never quote the input, which may
+/// contain credentials.
 pub fn read<'de, T: Deserialize<'de>>(bytes: &'de [u8], bytes_max: usize) -> Result<T, JsonError> {
     if bytes.len() > bytes_max {
         return Err(JsonError::TooLarge { bytes: bytes.len(), bytes_max });

@@ -34,16 +34,20 @@ pub const REVOKED_MAX: usize = 1024;
 pub struct Keyring {
     /// Starts at 1 and increases with every keyring.
     pub version: u64,
-    /// The generation of assignment numbers, which never decreases. Raising it invalidates all earlier assignments.
+    /// A counter that an operator raises to invalidate all configuration assignments signed so far, for example after a
+    /// key is stolen. It never decreases.
+    ///
     /// Omitted while it is 0, because gateways from before epochs were introduced reject the field.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
     pub issued_at: Timestamp,
-    /// Keys that may sign documents, in addition to those in the gateway's local configuration.
+    /// Public keys that may sign configuration documents and models, in addition to those in the gateway's local
+    /// configuration.
     #[serde(default)]
     #[serde(rename = "artefact_keys")] // the signed format keeps this spelling
     pub artifact_keys: Vec<PublicKey>,
-    /// Keys that may sign assignments, in addition to those in the gateway's local configuration.
+    /// Public keys that may sign the cloud's instructions to a gateway (what to run, device commands), in addition to
+    /// those in its local configuration.
     #[serde(default)]
     pub controller_keys: Vec<PublicKey>,
     /// IDs of keys that are no longer trusted, even if the local configuration lists them.

@@ -9,8 +9,8 @@ use super::envelope::{Envelope, PayloadKind};
 use super::json;
 use super::rejection::Rejection;
 
-/// Maximum size of an inbox message in bytes. It is well below Pulsar's 5 MiB limit, and a small gateway can hold
-/// several in memory.
+/// Maximum size in bytes of a configuration message from the cloud. It is well below Pulsar's 5 MiB limit, and a small
+/// gateway can hold several in memory.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// A message from the cloud with the full desired state of one node. Each message supersedes all earlier ones.
@@ -25,8 +25,8 @@ pub struct InboxMessage {
     pub document: Option<Envelope>,
 }
 
-/// The JSON form of an inbox message. Fields of newer releases (commands, models) are ignored, since their content is
-/// signed separately.
+/// The JSON form of a configuration message from the cloud. Unknown fields from newer releases are safe to ignore,
+/// because each part is signed separately.
 #[derive(Serialize, Deserialize)]
 struct WireMessage<'m> {
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]

@@ -10,16 +10,18 @@ use tidegate_common::event::time::Timestamp;
 /// The reason why a signed message or one of its envelopes was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    #[error("the inbox message is {bytes} bytes, but the limit is {bytes_max}; make the document smaller")]
+    #[error("the configuration message is {bytes} bytes, but the limit is {bytes_max}; make the document smaller")]
     TooLarge { bytes: usize, bytes_max: usize },
-    #[error("the inbox message is invalid: {why}; push it with \"tidegate config push\" from a compatible version")]
+    #[error(
+        "the configuration message is invalid: {why}; push it with \"tidegate config push\" from a compatible version"
+    )]
     InvalidMessage { why: String },
     #[error(
         "the {what} cannot be read: {why}; create it again with a tidegate version that is compatible with this \
          gateway"
     )]
     Malformed { what: PayloadKind, why: String },
-    #[error("the {wanted}'s envelope has the payload type {found:?}; sign it as {:?}", wanted.media_type())]
+    #[error("the {wanted} is signed with the wrong payload type {found:?}; sign it as {:?}", wanted.media_type())]
     WrongType { wanted: PayloadKind, found: String },
     #[error("the {what} is not signed; sign it with a key that this gateway trusts ({})", Role::of(*what).key())]
     Unsigned { what: PayloadKind },
@@ -44,38 +46,42 @@ pub enum Rejection {
          name"
     )]
     ForeignNode { what: PayloadKind, for_node: String, this_node: String },
-    #[error("assignment {number} was already accepted; no action is needed")]
+    #[error("configuration assignment {number} was already accepted; no action is needed")]
     Replayed { number: AssignmentNumber },
     #[error(
-        "assignment {number} is older than the accepted assignment {accepted}; create a new one with a higher number"
+        "configuration assignment {number} is older than the accepted assignment {accepted}; create a new one with a \
+         higher number"
     )]
     Older { number: AssignmentNumber, accepted: AssignmentNumber },
     #[error(
-        "assignment {number} differs from the accepted assignment with the same number; create a new one with a \
-         higher number"
+        "configuration assignment {number} differs from the accepted assignment with the same number; create a new \
+         one with a higher number"
     )]
     NumberReused { number: AssignmentNumber },
     #[error(
-        "assignment {number} belongs to epoch {}, but the current keyring has epoch {epoch}; upload the newest \
-         keyring to the cloud (POST /v1/keyrings)",
+        "configuration assignment {number} was issued under an outdated keyring (epoch {}, but the gateway has epoch \
+         {epoch}); upload the newest keyring to the cloud (POST /v1/keyrings)",
         number.epoch
     )]
     EpochClosed { number: AssignmentNumber, epoch: u64 },
     #[error(
-        "assignment {number} belongs to a later epoch than the current keyring (epoch {epoch}); upload the newest \
-         keyring to the cloud (POST /v1/keyrings), so that it is sent with the assignment"
+        "configuration assignment {number} requires a newer keyring than the gateway has (epoch {epoch}); upload the \
+         newest keyring to the cloud (POST /v1/keyrings), so that it is sent with the assignment"
     )]
     EpochUnknown { number: AssignmentNumber, epoch: u64 },
     #[error("the {what} expired at {expires_at} (the time is now {now}); create and sign it again")]
     Expired { what: PayloadKind, expires_at: Timestamp, now: Timestamp },
-    #[error("the assigned document version {version} is missing from the inbox message; push it again")]
+    #[error("the message assigns configuration version {version} but does not include that document; push it again")]
     DocumentMissing { version: u64 },
-    #[error("the document's SHA-256 is {found}, but the assignment expects {assigned}; push it again")]
+    #[error("the configuration document's SHA-256 is {found}, but the assignment expects {assigned}; push it again")]
     DigestMismatch { assigned: Sha256Digest, found: Sha256Digest },
-    #[error("the document has version {found}, but the assignment expects {assigned}; assign it with its own version")]
+    #[error(
+        "the configuration document has version {found}, but the assignment expects {assigned}; assign it again with \
+         the correct version"
+    )]
     VersionMismatch { assigned: u64, found: u64 },
     /// The document is not valid TOML, or its `[document]` table is invalid.
-    #[error("the document cannot be read:\n{why}")]
+    #[error("the configuration document cannot be read:\n{why}")]
     Document { why: String },
     #[error("keyring {version} is older than the accepted keyring {accepted}; sign a new one with a higher version")]
     KeyringOlder { version: u64, accepted: u64 },
@@ -84,10 +90,11 @@ pub enum Rejection {
          version"
     )]
     KeyringReused { version: u64 },
-    /// The keyring lowers the epoch, which would make old assignments valid again.
+    /// The new list of trusted keys has a lower epoch (reset counter) than the current one, which would make
+    /// invalidated configurations acceptable again.
     #[error(
-        "keyring {version} has epoch {epoch}, but epoch {accepted} was already accepted; sign a new one with that \
-         epoch or a higher one"
+        "keyring {version} would lower the epoch from {accepted} to {epoch}, which would make superseded \
+         configurations valid again; sign a new keyring with epoch {accepted} or higher"
     )]
     KeyringEpoch { version: u64, epoch: u64, accepted: u64 },
 }
@@ -134,8 +141,8 @@ impl Rejection {
         }
     }
 
-    /// Returns `false` for a replayed assignment, which is expected because the inbox is read again after every
-    /// restart.
+    /// Returns whether the cloud should be told about this rejection. A redelivered configuration is not reported,
+    /// since it is read again after every restart.
     pub fn should_report(&self) -> bool {
         !matches!(self, Self::Replayed { .. })
     }

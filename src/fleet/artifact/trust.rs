@@ -114,8 +114,8 @@ impl TrustStore {
         self.keyring.as_ref().map_or(0, |keyring| keyring.version)
     }
 
-    /// Returns the generation of assignment numbers that the current keyring allows. Assignments from any other
-    /// generation are rejected.
+    /// Returns the epoch, a counter that an operator raises to invalidate all previously signed configuration
+    /// assignments. Only those with this epoch are accepted.
     pub fn epoch(&self) -> u64 {
         self.keyring.as_ref().map_or(0, |keyring| keyring.epoch)
     }
@@ -169,8 +169,8 @@ impl TrustStore {
         })
     }
 
-    /// Tries the keys of `role` that the signature's key ID selects. Returns the key that made the signature, or else
-    /// the failures in key order.
+    /// Verifies a signature against each trusted key of `role` that matches its key ID. Returns the signer's ID, or one
+    /// failure per key tried, in key order.
     pub(crate) fn try_keys(&self, signed: &[u8], signature: &Signature, role: Role) -> Result<KeyId, Vec<Failure>> {
         let hint = signature.key_id.as_deref().map(|text| KeyId::parse(text).ok());
         let mut failures = Vec::new();
@@ -206,8 +206,8 @@ impl TrustStore {
     }
 }
 
-/// The reason why a signature failed verification. If several signatures fail, the one that came closest to passing, by
-/// this type's order, is reported.
+/// The reason why a signature failed verification. Variants are ordered so that the most informative one can be
+/// reported if several signatures fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Failure {
     Unknown,

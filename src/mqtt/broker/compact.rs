@@ -10,10 +10,10 @@ use super::session::{ClientSession, Slot};
 /// Approximate size of a record in bytes, excluding strings and payloads.
 const RECORD_BYTES: usize = 64;
 
-/// Maximum size of an unreleased QoS 2 message's entry in a session record, in bytes.
+/// Maximum number of bytes that one incoming QoS 2 message awaiting PUBREL adds to a session's journal record.
 const INCOMING_BYTES: usize = 24;
 
-/// The progress of a compaction. The default value is the start.
+/// The position at which journal compaction resumes with its next batch. The default value starts from the beginning.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CompactionCursor(Position);
 
@@ -44,10 +44,11 @@ impl Broker {
         sessions.map(|(_, session)| state_bytes(session) + queue(session)).sum::<usize>() + self.retained.bytes()
     }
 
-    /// Returns the next batch of about `max_bytes` of records, and the cursor to continue from (`None` when finished).
+    /// Compacts the journal incrementally: returns about `max_bytes` of records that restate the broker's current
+    /// state, and a cursor for the next call.
     ///
-    /// Other records may be written between batches. Once all batches are on disk, records from before the first batch
-    /// may be dropped, oldest first.
+    /// The cursor is `None` when compaction is finished. Other records may be written between batches. Once all batches
+    /// are on disk, records from before the first batch may be dropped, oldest first.
     pub fn compact(&self, cursor: CompactionCursor, max_bytes: usize) -> (Vec<BrokerRecord>, Option<CompactionCursor>) {
         let (mut records, mut bytes, mut position) = (Vec::new(), 0, cursor.0);
         while bytes < max_bytes {

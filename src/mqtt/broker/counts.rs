@@ -18,10 +18,11 @@ pub struct Counts {
     /// Number of messages queued in all sessions, including those in flight.
     pub queued: usize,
     pub queued_bytes: usize,
-    /// Queued bytes that count against `max_total_bytes`: everything for offline clients, and the excess over the
-    /// guaranteed share for online ones.
+    /// Bytes of queued messages that count toward `max_total_bytes`. Each connected client has a small allowance that
+    /// is exempt. Offline clients have none.
     pub queue_budget_bytes: usize,
-    /// Bytes of session state other than messages, beyond each session's guaranteed share.
+    /// Memory used by subscriptions, wills and other session state apart from messages, in bytes. Each session's
+    /// guaranteed allowance is not counted.
     pub session_state_bytes: usize,
     // Counters since startup.
     /// Number of PUBLISH packets received from clients. `received_bytes` counts their payloads.
@@ -44,8 +45,8 @@ pub struct DropCounts {
     pub slow: u64,
     /// QoS 1 and 2 messages dropped because the session's queue was full.
     pub full: u64,
-    /// QoS 1 and 2 messages evicted from the largest queues by the global limit, or lost with an evicted offline
-    /// session.
+    /// QoS 1 and 2 messages dropped because all queues together exceeded their memory limit, or because an offline
+    /// session was evicted.
     pub total: u64,
     /// Messages that expired before delivery.
     pub expired: u64,
@@ -68,7 +69,7 @@ pub struct Client {
 }
 
 impl Broker {
-    /// Returns the status of up to `most` clients.
+    /// Returns the status of up to `max` clients that have a session, whether connected or offline.
     pub fn clients(&self, max: usize) -> Vec<Client> {
         let client = |session: &ClientSession| Client {
             name: if session.owner.is_empty() { session.client_id.clone() } else { session.owner.clone() },

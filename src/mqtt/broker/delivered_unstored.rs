@@ -15,7 +15,8 @@ const ENTRIES_MAX: usize = 20_000;
 /// connection.
 #[derive(Debug, Default)]
 pub(super) struct DeliveredUnstored {
-    /// The digest and insertion number of each message.
+    /// The content hash of each message, used to recognize a retransmission, and an insertion counter, used to forget
+    /// the oldest entries first.
     entries: HashMap<(ClientName, PacketId), (u64, u64)>,
     order: VecDeque<(u64, (ClientName, PacketId))>,
     insertions: u64,

@@ -10,8 +10,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use crate::topic::Filter;
 use tidegate_common::event::topic::TOPIC_LEVELS_MAX;
 
-/// Number of topic filter levels that count as one match toward the limit on routing cost, rounded up. Each level can
-/// be a tree node that routing must visit.
+/// Deep topic filters cost more to route, so a filter counts as one subscription per this many levels (rounded up)
+/// toward the subscription overlap limit.
+///
+/// Each level can be a tree node that routing must visit.
 const LEVELS_PER_MATCH: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +24,8 @@ struct Form {
     group: u64,
     /// Number of levels before the `#`, if the filter has one.
     before_hash: Option<u8>,
-    /// The routing cost of filters with this wildcard layout, counted toward `Limits::max_matches`.
+    /// How many subscriptions such a filter counts as toward `Limits::max_matches`. Deeper filters count as more,
+    /// because they take longer to route.
     matches: u8,
 }
 
@@ -51,7 +54,8 @@ impl Form {
         Self { plus, group: filter.group().map_or(0, hash), before_hash, matches: cost(levels) }
     }
 
-    /// Builds the one topic filter with this wildcard layout that matches `topic`, if there is one.
+    /// Builds a filter for `topic` with `+` and `#` at the stored positions, such as `a/+/c` for `a/b/c`. Returns
+    /// `None` if no such filter matches the topic.
     fn filter(&self, topic: &[&str]) -> Option<String> {
         let named = self.before_hash.map_or(topic.len(), usize::from);
         let is_plus = |level: usize| self.plus.checked_shr(level as u32).is_some_and(|bits| bits & 1 == 1);
@@ -104,8 +108,10 @@ impl Forms {
         }
     }
 
-    /// Builds every non-shared filter that matches `topic` and has a wildcard layout that the session uses, whether or
-    /// not the session subscribes to it.
+    /// Returns the filters through which the session could receive `topic`, built by placing `+` and `#` where its
+    /// subscriptions have them.
+    ///
+    /// The session need not subscribe to the results. Shared subscriptions are left out.
     pub fn filters(&self, topic: &str) -> Vec<String> {
         let levels: Vec<&str> = topic.split('/').collect();
         self.each.iter().filter_map(|(form, _)| form.filter(&levels)).collect()

@@ -10,9 +10,10 @@ use crate::packet::{PacketId, QoS};
 /// The processing state of an incoming PUBLISH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// A QoS 2 message interrupted by a disconnect or crash before it was stored. A retransmission keeps its event ID.
+    /// A disconnect or crash interrupted the storing of this QoS 2 message. Its retransmission reuses the same event
+    /// ID, so it cannot be stored twice.
     Intended,
-    /// The caller is storing the message.
+    /// The message is being written to the on-disk queue, and cannot be acknowledged until that finishes.
     Storing,
     /// The message is stored, and waits until earlier messages are acknowledged.
     Stored,
@@ -33,12 +34,14 @@ pub(super) struct IncomingPublish {
     /// The numeric part of the event ID that deduplicates a QoS 2 message in the outbox, or `None` if no ID is
     /// assigned.
     pub event_number: Option<u64>,
-    /// The event ID dates from an earlier connection, so the outbox may already have the message.
+    /// Whether the client already sent this QoS 2 message on an earlier connection, in which case it may already be
+    /// stored.
     pub is_retry: bool,
     /// Whether the message is already in the outbox but still unacknowledged, so that a retransmission is not stored
     /// again.
     pub in_outbox: bool,
-    /// A QoS 2 message that is delivered to subscribers once it is stored. `None` if it is acknowledged but dropped.
+    /// The QoS 2 message, held back from subscribers until it is stored. `None` if the message is to be acknowledged
+    /// but discarded.
     pub message: Option<Arc<AppMessage>>,
 }
 
@@ -182,7 +185,7 @@ impl Inbound {
         self.of_qos_2().filter(|i| i.stage != Stage::Received).filter_map(intent)
     }
 
-    /// Returns the packet ID and event number of each QoS 2 message that is being stored.
+    /// Returns the packet ID and deduplication ID of each incoming QoS 2 message that is still being written to disk.
     pub fn storing(&self) -> impl Iterator<Item = (PacketId, u64)> {
         self.of_qos_2().filter(|i| i.stage == Stage::Storing).filter_map(|i| Some((i.packet_id, i.event_number?)))
     }
@@ -194,7 +197,8 @@ impl Inbound {
         known.is_some_and(|incoming| !std::mem::replace(&mut incoming.in_outbox, true))
     }
 
-    /// Returns the packet ID and event number of each stored QoS 2 message that awaits its acknowledgment.
+    /// Returns the packet ID and deduplication ID of each incoming QoS 2 message that is on disk but whose PUBREC has
+    /// not been sent yet.
     pub fn stored(&self) -> impl Iterator<Item = (PacketId, u64)> {
         self.of_qos_2().filter(|i| i.stage == Stage::Stored).filter_map(|i| Some((i.packet_id, i.event_number?)))
     }

@@ -110,11 +110,12 @@ pub trait TopicPermissions: Send + Sync + std::fmt::Debug {
 pub trait Authority: Send + Sync + std::fmt::Debug {
     /// Returns `true` if `owner` may publish to `topic`. An empty owner is anonymous.
     fn may_publish(&self, owner: &str, topic: &str) -> bool;
-    /// Returns `true` if a message that `owner` was allowed to publish on `topic` may still be delivered.
+    /// Returns `true` if a stored message that `owner` published on `topic` may still be delivered, since permissions
+    /// may have changed in the meantime.
     fn is_still_valid(&self, owner: &str, topic: &str) -> bool;
     /// Returns `true` if `owner` would be denied a connection now.
     fn is_blocked(&self, owner: &str) -> bool;
-    /// Returns `true` if devices trust messages on `topic` as coming from an operator.
+    /// Returns `true` if `topic` carries commands or configuration for devices, which only operators may publish.
     fn is_operator_topic(&self, topic: &str) -> bool;
 }
 
@@ -135,8 +136,8 @@ pub struct Limits {
     pub keep_alive_max_s: u16,
     pub session_expiry_max_s: u32,
     pub max_sessions: usize,
-    /// Maximum number of an identity's subscriptions that one message may match. For anonymous clients it applies per
-    /// session.
+    /// Maximum number of subscriptions under one credential that may match the same message, which bounds fan-out. For
+    /// anonymous clients it applies per session.
     pub max_matches: usize,
     pub max_queued: usize,
     pub max_queued_bytes: usize,
@@ -162,7 +163,8 @@ pub enum Source {
     Bridge,
 }
 
-/// The effects that the caller must perform after a broker call.
+/// The I/O that the caller must perform after a call into the broker, such as writing journal records, sending packets
+/// and closing connections.
 ///
 /// In order: append `records` to the journal, send `replies` once the records are durable (immediately if there are
 /// none), then `wake`, `kick` and `close`.
@@ -182,7 +184,8 @@ pub struct BrokerEffects {
     pub wake: Vec<ConnectionId>,
     /// Other connections to close, each with the reason code for an MQTT 5.0 DISCONNECT.
     pub kick: Vec<(ConnectionId, ReasonCode)>,
-    /// Published wills, which are forwarded like any other message if a mapping matches.
+    /// Will messages published during this call. The caller forwards them to Pulsar like any other message whose topic
+    /// is configured for forwarding.
     pub published: Vec<LastWill>,
     /// Actions that this connection was denied, for the audit log.
     pub denied: Vec<DeniedOperation>,
@@ -190,7 +193,8 @@ pub struct BrokerEffects {
     pub withheld: Vec<WithheldWill>,
     /// Conditions to log for the operator.
     pub notices: Vec<Notice>,
-    /// Size in bytes of the next outgoing message, if it did not fit into the caller's allowance.
+    /// Size in bytes of the next outgoing message, if it was too large for the limit passed to
+    /// [`Broker::next_packets`].
     pub needed_bytes: Option<usize>,
     /// Output for this connection is held back until the queues shrink. The caller must poll again after a delay.
     pub poll_later: bool,
@@ -206,7 +210,8 @@ pub struct BrokerEffects {
 /// A condition that the caller should log for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// The queue budget is exhausted, and messages were evicted from this client's queue because it was the largest.
+    /// All queues together reached their memory limit, so messages were dropped from this client's queue, which was the
+    /// largest.
     Evicted {
         client_id: Arc<str>,
         /// Number of messages evicted since the last notice for this client.
@@ -219,8 +224,8 @@ pub enum Notice {
         name: String,
         client_id: Arc<str>,
     },
-    /// The session that was offline the longest was evicted, because there were too many sessions or its identity had
-    /// too many overlapping subscriptions.
+    /// The longest-offline session was deleted, because the session limit or the limit on overlapping subscriptions was
+    /// reached.
     SessionEnded {
         client_id: Arc<str>,
         /// Name of the session's identity, empty if anonymous.
@@ -228,9 +233,9 @@ pub enum Notice {
         /// Number of sessions evicted since the last such notice.
         sessions: u64,
     },
-    /// The queue budget shared by all sessions is nearly exhausted.
+    /// The memory limit shared by the message queues of all sessions is nearly reached.
     NearlyFull {
-        /// Bytes currently counted against the budget.
+        /// Bytes of queued messages that currently count toward the limit.
         bytes: usize,
         /// The limit, `mqtt.max_total_bytes`.
         bytes_max: usize,
@@ -271,19 +276,23 @@ pub enum DeniedOperation {
 /// The result of handling a PUBLISH, which tells the caller whether to store the message.
 #[derive(Debug)]
 pub enum PublishOutcome {
-    /// A new message, which the caller must store in the outbox if a mapping matches.
+    /// A new message, which the caller must store in the outbox if its topic is configured for forwarding to Pulsar.
     ///
     /// For QoS 1 and 2, the caller then waits for the journal records and calls [`Broker::stored`], even if the message
     /// stays local. Local subscribers already have QoS 0 and 1 messages. They get QoS 2 messages in `stored`.
     New {
         /// The message, with its topic alias resolved.
         message: Arc<AppMessage>,
-        /// The event ID of a QoS 2 message in a persistent session, which stays the same if it is retransmitted after a
-        /// crash. The intent record must be written (not synced) before the outbox append.
+        /// The ID that prevents a QoS 2 message from being stored twice if it is retransmitted after a crash. Set only
+        /// for persistent sessions.
+        ///
+        /// The intent record must be written (not synced) before the outbox append.
         name: Option<EventId>,
     },
-    /// Nothing to store: the message was rejected, or is a QoS 2 duplicate. The reply is in the effects, or follows
-    /// after earlier ones.
+    /// The caller has nothing to store, because the message was rejected or is a QoS 2 duplicate. The broker generates
+    /// the acknowledgment itself.
+    ///
+    /// The reply is in the effects, or follows after earlier ones.
     Answered,
     /// A retransmission of a QoS 2 message that is still being stored. One reply covers both packets.
     Pending,
@@ -314,7 +323,7 @@ impl StoreFailure {
     }
 }
 
-/// A permanently unique event ID, which makes storing a QoS 2 message idempotent.
+/// An ID that is never reused, given to an incoming QoS 2 message so that a retransmission is not stored twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct EventId {
     pub session: record::SessionId,
@@ -344,31 +353,31 @@ pub struct Broker {
     by_id: HashMap<SessionId, Slot>,
     subscriptions: Subscriptions<Slot, SubscriptionOptions>,
     retained: Retained<RetainedMessage>,
-    /// Retained message usage of each named identity.
+    /// The number and size of the retained messages published under each credential, used to enforce per-credential
+    /// limits.
     retained_by: HashMap<Arc<str>, RetainedUsage>,
     timers: BTreeSet<(Millis, Timer)>,
     ended: RecentlyEndedSessions,
     delivered_unstored: DeliveredUnstored,
-    /// The session that the most recent CONNECT started, if it started one.
     last_started: Option<Slot>,
     next_session: SessionId,
     next_event_number: u64,
     next_message: MessageId,
     next_turn: u64,
-    /// Usage totals of all sessions' queues.
     queue_budget: QueueBudget,
     /// When each kind of limit was last logged as reached, for rate-limiting those log messages.
     limits_logged_at: [Option<Millis>; LimitKind::COUNT],
     counts: Counts,
     owners: SessionOwners,
-    /// Number of sessions evicted since the last notice, which was logged at `evictions_logged_at`.
+    /// Number of sessions evicted since evictions were last logged, to be included in the next rate-limited log
+    /// message.
     unlogged_evictions: u64,
     evictions_logged_at: Option<Millis>,
     /// Set by [`Broker::stop`] when the gateway shuts down.
     stopping: bool,
     /// Scratch buffer for routing, reused to avoid an allocation per message.
     targets: Vec<Target>,
-    /// The shared empty topic for a PUBLISH that uses an alias.
+    /// A preallocated empty string, reused as the topic name of outgoing PUBLISH packets that carry only a topic alias.
     no_topic: Arc<str>,
 }
 
@@ -376,7 +385,8 @@ pub struct Broker {
 #[derive(Debug)]
 struct ClosingConnection {
     session: SessionId,
-    /// The packet ID and event number of each message.
+    /// The packet ID and deduplication ID of each QoS 2 message that was still being written to disk when the
+    /// connection closed.
     storing: Vec<(PacketId, u64)>,
 }
 
@@ -389,8 +399,8 @@ enum Timer {
 }
 
 impl Broker {
-    /// Creates an empty broker. `first` must be random: it seeds session IDs and event numbers, so that they differ
-    /// from those of earlier runs.
+    /// Creates an empty broker. `first` must be random: session IDs and QoS 2 deduplication IDs are derived from it and
+    /// must differ from those of earlier runs.
     pub fn new(limits: Limits, first: SessionId, authority: Arc<dyn Authority>) -> Self {
         Self {
             limits,
@@ -423,7 +433,8 @@ impl Broker {
         }
     }
 
-    /// Applies new limits, except those announced in CONNACK and those that size the journal.
+    /// Applies new limits at run time. Limits that were announced to clients in CONNACK, or that determine the
+    /// journal's size, stay unchanged.
     ///
     /// A client that respects the announced limits must not be disconnected for it (MQTT 5.0 §3.2.2.3). Existing state
     /// above a lowered limit is not evicted.
@@ -490,7 +501,8 @@ impl Broker {
     }
 }
 
-/// Adds the session's connection to the wake list, unless it is already awake or closing.
+/// Schedules a notification that the session's connection has packets to send, unless one is already pending or the
+/// connection is closing.
 fn wake(session: &mut ClientSession, effects: &mut BrokerEffects) {
     if let Some(connection) = session.connection.as_mut().filter(|c| !c.awake && !c.closing) {
         connection.awake = true;

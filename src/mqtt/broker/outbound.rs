@@ -25,10 +25,11 @@ enum QueueKind {
 }
 
 impl Broker {
-    /// Returns roughly `max_bytes` of packets for a client. Call it after every wake-up, including one that this call
-    /// causes, until it returns no packets.
+    /// Returns the next packets to send to a client, about `max_bytes` in total. Call it whenever the connection is
+    /// woken, until it returns no packets.
     ///
-    /// Stops at a message larger than `largest`, and reports its size in [`BrokerEffects::needed_bytes`].
+    /// That includes a wake-up caused by this call. Stops at a message larger than `largest`, and reports its size in
+    /// [`BrokerEffects::needed_bytes`].
     pub fn next_packets(
         &mut self,
         now: Millis,
@@ -181,7 +182,8 @@ impl Broker {
         })
     }
 
-    /// Returns `true` if the message is on an operator topic and its publisher is no longer an operator.
+    /// Returns `true` if the message is a command or configuration for a device, and its publisher has since lost
+    /// permission to send it.
     pub(super) fn is_withdrawn(&self, message: &AppMessage) -> bool {
         message.publisher.as_ref().is_some_and(|publisher| {
             self.authority.is_operator_topic(&message.topic)
@@ -196,8 +198,8 @@ impl Broker {
     }
 }
 
-/// Chooses the queue with the older message, or the QoS 0 queue if the window is full. Also returns an upper bound on
-/// the packet size.
+/// Chooses whether to send a QoS 0 or a QoS 1/2 message next: the older one, or QoS 0 if too many are in flight. Also
+/// returns an upper bound on the packet size.
 fn next(session: &ClientSession) -> Option<(QueueKind, usize)> {
     let connection = session.connection.as_ref()?;
     let open = session.outgoing.in_flight.len() < connection.window;

@@ -18,7 +18,7 @@ pub(super) struct OutgoingDelivery {
     pub message: Arc<AppMessage>,
     pub qos: QoS,
     pub retain: bool,
-    /// Assigned when the message is queued for QoS 2, and when it is first sent for QoS 1.
+    /// The MQTT packet ID. A QoS 2 message gets it when it is queued, and a QoS 1 message when it is first sent.
     pub packet_id: Option<PacketId>,
     /// Whether the message may have been sent before. Always set for QoS 1 messages restored from disk.
     pub sent: bool,
@@ -121,7 +121,7 @@ pub(super) struct OutgoingQueue {
     pub in_flight: VecDeque<OutgoingDelivery>,
     pub queue: VecDeque<OutgoingDelivery>,
     pub bytes: usize,
-    /// Lower bound for the earliest expiry time in `queue`.
+    /// No queued message expires before this time, so the search for expired messages can be skipped until then.
     first_expiry: Option<Millis>,
     /// Packet IDs in use by `in_flight` and `queue`.
     ids: HashSet<PacketId>,

@@ -405,8 +405,8 @@ impl Broker {
         self.decline(now, slot, id, message.qos, stage, effects);
     }
 
-    /// Registers a QoS 2 message and returns its event ID, reusing an existing one. Only persistent sessions get event
-    /// IDs.
+    /// Assigns an incoming QoS 2 message the ID that prevents it from being stored twice. A retransmission keeps its
+    /// ID. Only persistent sessions get such IDs.
     fn record_intent(
         &mut self,
         slot: Slot,
@@ -563,7 +563,8 @@ impl Broker {
         }
     }
 
-    /// Remembers the unacknowledged QoS 1 messages, so that local subscribers do not get their retransmissions.
+    /// Remembers which QoS 1 messages were delivered to local subscribers but not acknowledged, so that a
+    /// retransmission is not delivered a second time.
     pub(super) fn remember_delivered(&mut self, slot: Slot) {
         let Some(session) = self.sessions.get(slot) else { return };
         let name = session.name();

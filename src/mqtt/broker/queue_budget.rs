@@ -14,10 +14,11 @@ use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice};
 /// Maximum number of queues searched for an evictable message, largest first. Messages in flight cannot be evicted.
 const VICTIMS_MAX: usize = 8;
 
-/// Usage percentages at which the "nearly full" notice is logged and at which it is rearmed.
+/// Queue memory usage, in percent, at which a warning is logged, and the level to which usage must fall before it is
+/// logged again.
 const NEARLY_FULL: (usize, usize) = (80, 70);
 
-/// One session's contribution to the totals of [`QueueBudget`].
+/// The memory that one session uses for queued messages and other state, as counted toward the broker-wide limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SessionUsage {
     messages: usize,
@@ -49,15 +50,18 @@ impl SessionUsage {
     }
 }
 
-/// Usage totals of all sessions, with their queues ranked for eviction.
+/// Tracks the memory used by all sessions, and sorts their queues by size so that messages can be dropped from the
+/// largest first.
 #[derive(Debug, Default)]
 pub(super) struct QueueBudget {
     pub messages: usize,
     pub bytes: usize,
     pub charge: usize,
-    /// Bytes of session state other than messages, beyond the guaranteed shares.
+    /// Memory used by subscriptions, wills and other session state apart from messages, in bytes. Each session's
+    /// guaranteed allowance is not counted.
     pub state_bytes: usize,
-    /// QoS 1 and 2 queues that count against the budget. The largest queue of an offline client sorts last.
+    /// The QoS 1 and 2 queues that messages can be evicted from, as (is offline, bytes, session). The best candidate,
+    /// the largest offline queue, sorts last.
     queues: BTreeSet<(bool, usize, Slot)>,
     /// QoS 0 queues that count against the budget, ordered by size.
     unreliable: BTreeSet<(usize, Slot)>,
@@ -112,8 +116,8 @@ impl Broker {
         self.queue_budget.change(slot, old, new);
     }
 
-    /// Evicts messages until one of `bytes` fits the budget, and returns whether it does. QoS 1 and 2 messages are
-    /// evicted only if `reliable` is set.
+    /// Drops queued messages until a new message of size `bytes` fits the memory limit, and returns whether it fits.
+    /// Drops only QoS 0 unless `reliable` is set.
     pub(super) fn evict_to_fit(
         &mut self,
         now: Millis,
@@ -140,8 +144,8 @@ impl Broker {
         while self.queue_budget.charge > self.limits.max_total_bytes && self.evict(now, 0, true, effects) {}
     }
 
-    /// Evicts the oldest message of the largest queue. Prefers QoS 0 queues, then offline clients, then clients charged
-    /// more than `charge`.
+    /// Drops the oldest message of the largest queue to free memory. Tries QoS 0 queues first, then offline clients,
+    /// then clients using more than `charge` bytes.
     fn evict(&mut self, now: Millis, charge: usize, reliable: bool, effects: &mut BrokerEffects) -> bool {
         if let Some(&(_, slot)) = self.queue_budget.unreliable.last() {
             return self.drop_unreliable(slot);
@@ -171,7 +175,7 @@ impl Broker {
         true
     }
 
-    /// Emits a notice when usage crosses the "nearly full" threshold.
+    /// Requests a log warning when the message queues come close to their shared memory limit.
     pub(super) fn warn_if_nearly_full(&mut self, effects: &mut BrokerEffects) {
         let (bytes, bytes_max) = (self.queue_budget.charge, self.limits.max_total_bytes);
         let percent = |percent: usize| bytes_max / 100 * percent;

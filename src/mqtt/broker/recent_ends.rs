@@ -5,7 +5,10 @@ use std::sync::Arc;
 
 use super::record::Millis;
 
-/// Time after which a record is assumed to be on disk. If the disk stalls for longer, no client gets replies anyway.
+/// How long an ended session is remembered, in milliseconds. By then the journal record of its end is assumed to be on
+/// disk.
+///
+/// If the disk stalls for longer, no client gets replies anyway.
 const RECENT_MS: Millis = 600_000;
 
 /// Maximum number of remembered clients, about one megabyte. The oldest are forgotten first.

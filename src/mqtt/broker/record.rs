@@ -12,7 +12,7 @@ pub type SessionId = u64;
 /// The ID of a queued or retained message. IDs increase over time.
 pub type MessageId = u64;
 
-/// A point on the broker's timeline in milliseconds, which never goes backward, even across restarts.
+/// A timestamp in milliseconds on the broker's own clock, which never goes backward, even across restarts.
 ///
 /// The caller starts at the later of the wall clock and the last recorded time, and advances with the monotonic clock.
 /// A gateway that boots in 1970 therefore expires nothing early.
@@ -59,7 +59,8 @@ pub fn digest(topic: &str, payload: &[u8]) -> u64 {
     digest.max(1)
 }
 
-/// One change to the broker's persistent state. A record lost in a power failure was never acknowledged to a client.
+/// A journal entry for one change to the broker's persistent state. Replies wait for the disk, so a power failure loses
+/// only unacknowledged changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BrokerRecord {
     /// A full snapshot of a session that replaces its earlier records. Written for new sessions and during compaction.
@@ -85,7 +86,7 @@ pub enum BrokerRecord {
         session: SessionId,
         filter: String,
     },
-    /// A QoS 2 message is about to be stored in the outbox under the given event number.
+    /// An incoming QoS 2 message has been given a deduplication ID and is about to be stored in the outbox.
     ///
     /// A retransmission after a crash gets the same event ID, so the outbox deduplicates it. This record must be on
     /// disk before the outbox append, or a power failure would give the message a new ID.
@@ -96,13 +97,14 @@ pub enum BrokerRecord {
         /// Hash of the message, from [`digest`].
         digest: u64,
     },
-    /// A QoS 2 message reached the outbox after its connection closed. A retransmission is only delivered locally and
-    /// acknowledged.
+    /// An incoming QoS 2 message was stored after its connection closed. If the client retransmits it, it is delivered
+    /// and acknowledged but not stored again.
     Stored {
         session: SessionId,
         packet_id: PacketId,
     },
-    /// A QoS 2 message is stored and delivered. A retransmission is only acknowledged.
+    /// An incoming QoS 2 message was stored and delivered, and now awaits PUBREL. A retransmission is acknowledged but
+    /// not delivered again.
     Received {
         session: SessionId,
         packet_id: PacketId,
@@ -120,11 +122,14 @@ pub enum BrokerRecord {
         id: MessageId,
         message: Arc<AppMessage>,
         to: Vec<QueuedDelivery>,
-        /// The sender's session and packet ID for QoS 2, which makes this a `Received` record too. With two records, a
-        /// power failure could lose or duplicate the message.
+        /// For QoS 2, the publisher's session and packet ID, so that receiving and queuing the message are recorded
+        /// atomically.
+        ///
+        /// This makes the record a `Received` record too. With two records, a power failure could lose or duplicate the
+        /// message.
         received: Option<(SessionId, PacketId)>,
-        /// The session and message ID from which a shared subscription's message was reassigned. Part of this record,
-        /// so that the move is atomic.
+        /// If the message was moved from another member of a shared subscription, that member's session and the old
+        /// message ID. Recorded here to make the move atomic.
         moved: Option<(SessionId, MessageId)>,
     },
     /// Outgoing QoS 2 messages up to `through` are about to be sent for the first time.
@@ -156,7 +161,7 @@ pub enum BrokerRecord {
         will: Option<(Arc<AppMessage>, u32)>,
         due_at: Option<Millis>,
     },
-    /// The current time on the broker's timeline, written periodically.
+    /// A timestamp, written periodically so that the broker's clock does not go backward after a restart.
     Time(Millis),
 }
 
@@ -178,7 +183,8 @@ pub struct QueuedDelivery {
     pub sent: bool,
     /// The full filter of the shared subscription that matched, if any.
     pub share: Option<Arc<str>>,
-    /// A separate message ID, if this is an additional copy for the same session. See [`BrokerRecord::Queued`].
+    /// A separate message ID for a second copy of the message, which a session gets if it also matches through a shared
+    /// subscription. See [`BrokerRecord::Queued`].
     pub id: Option<MessageId>,
 }
 
@@ -210,8 +216,9 @@ pub struct SessionState {
     pub received: Vec<(PacketId, u64)>,
     /// Outgoing messages, ordered by message ID.
     pub queue: Vec<(MessageId, Arc<AppMessage>, QueuedDelivery)>,
-    /// Whether the queue was too long for one record. If so, replay keeps the later entries it already has, and the
-    /// rest follows in `Queued` records.
+    /// Whether the session's queue was too long for this record and continues in subsequent `Queued` records.
+    ///
+    /// If so, replay keeps the later entries that it already has.
     pub queue_continues: bool,
     pub will: Option<(Arc<AppMessage>, u32, Option<Millis>)>,
 }

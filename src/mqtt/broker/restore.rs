@@ -97,8 +97,10 @@ impl Broker {
         self.with_session(session, |broker, slot| broker.update_queue(slot, |outgoing| drop(outgoing.remove(id))));
     }
 
-    /// Finishes the replay, treating connections of the previous run as closed now. For `downtime_ms`, see
-    /// [`PLAUSIBLE_DOWNTIME_MAX_MS`].
+    /// Completes recovery from the journal. Clients that were connected when the process stopped are treated as having
+    /// disconnected just now.
+    ///
+    /// For `downtime_ms`, see [`PLAUSIBLE_DOWNTIME_MAX_MS`].
     pub fn finish_restore(&mut self, now: Millis, downtime_ms: Millis) -> BrokerEffects {
         let mut effects = BrokerEffects::default();
         if downtime_ms > PLAUSIBLE_DOWNTIME_MAX_MS {

@@ -7,12 +7,14 @@ use super::session::Slot;
 use super::{Broker, BrokerEffects, KEPT_TOPIC_BYTES_MAX, Timer, outgoing};
 use tidegate_common::sys::fair_share::FairShare;
 
-/// Limits the share of the retained message count and bytes that one identity may use. Beyond it, the identity can only
-/// replace its messages.
+/// Keeps one credential from using more than three quarters of the available retained message capacity, by count or by
+/// bytes.
+///
+/// Beyond its share, an identity can only replace its messages.
 const SHARE: FairShare = FairShare(3);
 
-/// An identity above its fair share must leave 1/`RESERVE` of the byte limit free when it replaces a message with a
-/// larger one.
+/// One eighth of the retained message memory is kept for other clients: a client over its quota cannot use it to
+/// replace a message with a larger one.
 const RESERVE: usize = 8;
 
 /// Memory overhead of a retained message's index entry in bytes, excluding the message and its topic.
@@ -29,7 +31,8 @@ pub(super) struct RetainedMessage {
     pub message: Arc<AppMessage>,
     /// Whether the message is also on disk. The gateway's own status messages are not.
     pub durable: bool,
-    /// A message ID taken when the message was retained, which orders it relative to queued messages.
+    /// The value of the broker's message counter when this message was retained, used to tell whether it predates a
+    /// subscription.
     pub since: MessageId,
     /// The identity charged for the message, or `None` for the gateway and anonymous clients.
     pub owner: Option<Arc<str>>,

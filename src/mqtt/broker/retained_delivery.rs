@@ -19,14 +19,16 @@ use crate::topic::Filter;
 use crate::topic::filter::matches;
 use crate::topic::retained::Cursor;
 
-/// Maximum number of topics searched for one client per call, which takes less than a millisecond.
+/// Maximum number of retained topics checked against a client's new subscriptions in one call. This keeps each call
+/// under a millisecond.
 pub(super) const STEPS_MAX: usize = 1_000;
 
 const ID_BYTES: usize = size_of::<u32>();
 
-/// Maximum number of a new subscription's retained messages, per session, that are sent out of turn so that they arrive
-/// before a live message on the same topic. Tracking them takes 2 KB. Further ones are delivered when the search
-/// reaches them.
+/// Maximum number of retained messages per session that are sent early, so that they arrive before a newer live message
+/// on the same topic.
+///
+/// Tracking them takes 2 KB. Further ones are delivered when the search reaches them.
 const AHEAD_MAX: usize = 250;
 
 /// The progress of delivering retained messages to one new subscription.
@@ -34,21 +36,23 @@ const AHEAD_MAX: usize = 250;
 struct RetainedDelivery {
     options: SubscriptionOptions,
     cursor: Cursor,
-    /// Messages retained from this ID on are skipped, because the subscription received them live.
+    /// The broker's message counter at the time of subscribing. Messages retained later are skipped, because the client
+    /// has received them as live messages.
     before: MessageId,
-    /// Retained messages that were already sent out of turn and must be skipped by the topic scan, identified by
-    /// [`RetainedMessage::since`].
+    /// Retained messages that were sent early to precede a newer message on their topic, and must not be sent again.
+    /// Identified by [`RetainedMessage::since`].
     ahead: Vec<MessageId>,
 }
 
-/// A session's unfinished retained deliveries, indexed by filter.
+/// Tracks which of a session's new subscriptions are still waiting for retained messages, indexed by topic filter.
 ///
 /// A client may subscribe to thousands of filters at a time, and every live message must check whether an older
 /// retained one has to go first.
 #[derive(Debug, Default)]
 pub(super) struct RetainedDeliveries {
     by_filter: BTreeMap<Box<str>, RetainedDelivery>,
-    /// Number of retained messages sent out of turn to precede a live message, summed over all filters.
+    /// Number of retained messages that were sent early to precede a newer message on their topic, across all of the
+    /// session's subscriptions.
     ahead: usize,
 }
 
@@ -70,7 +74,7 @@ impl RetainedDeliveries {
         self.by_filter.insert(filter.into(), delivery);
     }
 
-    /// Returns the delivery that is currently being served.
+    /// Returns the filter and progress of the subscription whose retained messages are currently being sent.
     fn first(&self) -> Option<(&str, &RetainedDelivery)> {
         self.by_filter.first_key_value().map(|(filter, delivery)| (&**filter, delivery))
     }
@@ -81,7 +85,8 @@ impl RetainedDeliveries {
         }
     }
 
-    /// Returns the delivery for `filter` if it has yet to send the message retained on `topic`.
+    /// Returns the progress of the new subscription `filter`, if that subscription has not yet been sent the retained
+    /// message on `topic`.
     fn pending_for(&self, filter: &str, topic: &str, since: MessageId) -> Option<&RetainedDelivery> {
         let is_pending = |delivery: &&RetainedDelivery| {
             since < delivery.before
@@ -212,8 +217,8 @@ impl Broker {
         DeliveryStep::Queued
     }
 
-    /// Queues a pending retained message on the topic of `live` first, so that the older value cannot follow the newer
-    /// one [MQTT-4.6.0-6].
+    /// Before the new message `live` is queued, queues any unsent retained message on its topic, so that the older
+    /// value cannot arrive last [MQTT-4.6.0-6].
     ///
     /// If there is no room for both, the retained message is delivered when the search reaches it.
     pub(super) fn deliver_retained_ahead(
@@ -246,8 +251,8 @@ impl Broker {
         }
     }
 
-    /// Returns the subscription's options if it still needs the retained `message`, and the session has room for both
-    /// that and `live`.
+    /// Returns a subscription's options if it has not received the retained `message` yet, and the queue has room for
+    /// both that and the newer message `live`.
     fn options_if_pending(
         &self,
         slot: Slot,

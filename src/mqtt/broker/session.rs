@@ -102,9 +102,9 @@ pub(super) struct ClientSession {
     pub shared_turn: u64,
     /// This session's memory usage as last added to the broker's totals. See [`Broker::update_usage`](super::Broker).
     pub usage: SessionUsage,
-    /// Number of messages evicted from this session's queue since the last notice.
+    /// Number of messages dropped from this session's queue to free memory since such drops were last logged.
     pub evicted: u64,
-    /// Time of the last notice about evicted messages.
+    /// When messages dropped from this session's queue were last logged, used to rate-limit that log message.
     pub eviction_logged_at: Option<Millis>,
 }
 
@@ -131,7 +131,8 @@ pub(super) struct Connection {
     pub has_alias_capacity: bool,
     /// QoS 0 messages waiting to be written to the socket.
     pub unreliable: Queue,
-    /// Whether the connection was woken and has not drained its output yet.
+    /// Whether the connection's task has already been notified of packets to send and has not fetched them all yet.
+    /// Avoids redundant notifications.
     pub awake: bool,
     /// Whether the caller was asked to close the connection. No further packets are accepted or sent.
     pub closing: bool,

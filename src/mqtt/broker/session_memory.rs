@@ -12,8 +12,9 @@ use super::session::{ClientSession, Slot, Will};
 use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice};
 use tidegate_common::sys::fair_share::FairShare;
 
-/// Fixed size of a session on disk, excluding its names. In memory it takes about 500 bytes more, bounded by
-/// `max_sessions`.
+/// Size of a session's journal record in bytes, excluding variable-length fields such as the client ID.
+///
+/// In memory a session takes about 500 bytes more, which is bounded by `max_sessions`.
 const RECORD_BYTES: usize = 64;
 
 /// Fixed memory overhead of a subscription in bytes: its entries in the session, the subscription tree and the retained
@@ -29,7 +30,8 @@ const FILTER_COPIES: usize = 3;
 /// Memory overhead of a topic alias in bytes, excluding its topic.
 const ALIAS_BYTES: usize = 32;
 
-/// Share of the common memory that the sessions of one identity may use. Anonymous clients count as one identity.
+/// Keeps the sessions of one credential from using more than three quarters of the available session memory. All
+/// anonymous clients count as one credential.
 const IDENTITY_SHARE: FairShare = FairShare(3);
 
 /// Maximum number of characters of a topic or filter in a log line.
@@ -84,7 +86,8 @@ pub struct MemoryLimit {
 }
 
 impl MemoryLimit {
-    /// Returns the part of a session's usage that counts against the common pool.
+    /// Returns the bytes by which a session exceeds its guaranteed allowance. Only this excess is taken from the memory
+    /// pool that all sessions share.
     pub(super) fn charge(self, state_bytes: usize) -> usize {
         state_bytes.saturating_sub(self.guaranteed)
     }
@@ -136,8 +139,8 @@ impl Broker {
         )
     }
 
-    /// Returns `true` if there is enough memory to start or resume a session with this will. Resuming with an equal or
-    /// smaller will always succeeds.
+    /// Returns `true` if there is enough memory to start or resume a session, including its will message. Resuming
+    /// never fails unless the will message has grown.
     pub(super) fn may_start_session(
         &self,
         known: Option<Slot>,

@@ -22,7 +22,8 @@ struct Sessions {
     all: usize,
     /// Upper bound on how many of the identity's subscriptions one message can match.
     matches: usize,
-    /// Bytes of session state beyond the sessions' guaranteed shares.
+    /// Bytes that this credential's sessions take from the shared memory pool, that is, in excess of each session's
+    /// guaranteed allowance.
     state_bytes: usize,
     /// Offline sessions, ordered by the time they went offline.
     offline: BTreeSet<(Millis, Slot)>,
@@ -71,7 +72,8 @@ impl SessionOwners {
         }
     }
 
-    /// Returns the bytes of session state that `owner` uses beyond the guaranteed shares.
+    /// Returns how many bytes the sessions of `owner` take from the shared memory pool, in excess of each session's
+    /// guaranteed allowance.
     pub fn state_bytes(&self, owner: &str) -> usize {
         self.by_owner.get(owner).map_or(0, |sessions| sessions.state_bytes)
     }
@@ -80,8 +82,10 @@ impl SessionOwners {
         self.by_owner.get(owner).map_or(0, |sessions| sessions.matches)
     }
 
-    /// Chooses the session to evict for `newcomer`: the longest-offline one of the identity with the most sessions. If
-    /// the new session makes `newcomer` tie for the most, one of its own is chosen.
+    /// Chooses a session to delete when the session limit is reached: the longest-offline session of the credential
+    /// that has the most sessions.
+    ///
+    /// If the new session makes `newcomer` tie for the most, one of its own is chosen.
     pub fn eviction_candidate(&self, newcomer: &str) -> Option<Slot> {
         let (max, owner) = self.ranked.last()?;
         let own = self.by_owner.get(newcomer).filter(|own| !own.offline.is_empty() && own.all + 1 >= *max);
@@ -120,10 +124,11 @@ impl Broker {
         }
     }
 
-    /// Returns `true` if `filter` fits the identity's match limit, evicting its longest-offline subscribers if
-    /// necessary.
+    /// Returns `true` if subscribing to `filter` stays within the credential's limit on overlapping subscriptions,
+    /// evicting its offline sessions if needed.
     ///
-    /// Without eviction, a client that uses a new ID for every connection would eventually be unable to subscribe.
+    /// The longest-offline subscribers go first. Without eviction, a client that uses a new ID for every connection
+    /// would eventually be unable to subscribe.
     pub(super) fn may_match(
         &mut self,
         now: Millis,

@@ -39,7 +39,8 @@ pub(super) fn member_rank(session: &ClientSession, has_capacity_left: bool, chos
     (!has_capacity_left, class, chosen_already, load, session.shared_turn)
 }
 
-/// The members of a group that can take over messages. They are tried round-robin, offline ones last.
+/// The members of a shared subscription that can take over a departed member's messages. They are tried round-robin,
+/// offline ones last.
 struct GroupMembers {
     filter: Arc<str>,
     online: VecDeque<(Slot, SubscriptionOptions)>,
@@ -135,7 +136,8 @@ impl Broker {
         }
     }
 
-    /// Returns the members that can take over `delivery`, cached per group in `known`.
+    /// Returns the members of the shared subscription to which an undelivered message can be reassigned. The result is
+    /// cached per group in `known`.
     fn group_members<'a>(
         &self,
         now: Millis,
@@ -168,8 +170,10 @@ impl Broker {
         known.get_mut(share)
     }
 
-    /// Queues a message for the next member with room, and fails if there is none. Full members are removed from the
-    /// rotation.
+    /// Moves an undelivered message to the next member of its shared subscription that has queue space, and fails if
+    /// there is none.
+    ///
+    /// Full members are removed from the rotation.
     fn reassign(
         &mut self,
         now: Millis,

@@ -17,8 +17,8 @@ use crate::topic::Filter;
 /// accepts no other code.
 const HIDDEN: ReasonCode = ReasonCode::UNSPECIFIED;
 
-/// Where a filter's entries are in the lists built for one SUBSCRIBE, so that a repeated filter overwrites them instead
-/// of adding more.
+/// The indexes of a filter's retained message delivery and journal record, so that a filter repeated in one SUBSCRIBE
+/// overwrites them instead of adding more.
 #[derive(Default)]
 struct FilterPositions {
     delivery: Option<usize>,

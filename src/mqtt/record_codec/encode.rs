@@ -4,7 +4,7 @@ use super::{VERSION, VERSION_DEFAULT, VERSION_TWICE, kind};
 use crate::broker::record::{AppMessage, BrokerRecord, Intent, QueuedDelivery, SessionState};
 use crate::packet::{FilterOptions, PacketId, Properties};
 
-/// Encodes a record in the oldest format version, from 3 on, that can represent it.
+/// Serializes a journal record. Uses the oldest format version that can represent it, but at least version 3.
 pub fn encode(record: &BrokerRecord) -> Vec<u8> {
     let mut w = RecordWriter(vec![version_of(record), kind_of(record)]);
     match record {

@@ -5,7 +5,8 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use super::Filter;
 
-/// The level separator in keys, which replaces the slash.
+/// Replaces `/` in the keys of the retained message map. NUL sorts first, which keeps a topic and its subtopics
+/// adjacent.
 const LEVEL: &str = "\0";
 
 /// A suffix that makes a key sort right after a topic and all of its subtopics.
@@ -143,7 +144,7 @@ enum Step {
     Match,
     /// The topic has fewer levels than the filter, so its subtopics may match.
     Shorter,
-    /// The topic does not match, and neither can any topic that sorts before `bound`.
+    /// The topic does not match the filter, and the search can skip ahead to the next key that might match (`bound`).
     Seek,
 }
 

@@ -54,7 +54,8 @@ struct Children<K, V> {
 #[derive(Debug)]
 enum NamedChildren<K, V> {
     Few(Vec<(Box<str>, Node<K, V>)>),
-    /// Uses the standard keyed hasher, because clients choose the names and could provoke collisions.
+    /// A hash map for nodes with many children. It uses the standard keyed hasher, because clients choose the topic
+    /// names and could provoke collisions.
     #[allow(clippy::box_collection)] // an inline map would double the size of the common list variant
     Many(Box<HashMap<Box<str>, Node<K, V>>>),
 }

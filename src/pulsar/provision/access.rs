@@ -35,7 +35,8 @@ pub struct RolePermissions {
     pub cluster: String,
     /// Permissions that were granted or revoked, or would be in a dry run.
     pub changed: Vec<Permission>,
-    /// Permissions that the role already had. After [`revoke`], those that it keeps through a namespace-level grant.
+    /// Permissions that needed no granting because the role already had them. After [`revoke`], permissions that the
+    /// role keeps through a namespace-level grant.
     pub unchanged: Vec<Permission>,
 }
 

@@ -27,7 +27,7 @@ const REACH_PAUSE: Duration = Duration::from_millis(500);
 pub trait Progress {
     /// Called with the plan before anything is changed.
     fn planned(&mut self, clusters: &[ClusterEndpoint], plan: &ProvisionPlan);
-    /// Called when step `n` of `of` starts, counting from 1.
+    /// Called when a provisioning step starts. `n` is its one-based position, and `of` is the total number of steps.
     fn step_started(&mut self, n: usize, of: usize, cluster: &str, step: &Step);
     fn step_finished(&mut self, took: Duration);
     /// Called when a cluster could not be reached and will be retried.
@@ -198,8 +198,8 @@ impl Clusters<'_> {
     }
 }
 
-/// Sends one step, retrying transient errors. "Already exists" counts as success, since the next round checks the
-/// settings.
+/// Sends one provisioning request to Pulsar, retrying transient errors. "Already exists" counts as success, because the
+/// settings are read back afterward.
 fn change(admin: &Admin, step: &Step) -> Result<(), AdminError> {
     let mut pause = TRY_PAUSE;
     for _ in 1..TRIES_MAX {

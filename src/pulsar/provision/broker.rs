@@ -3,11 +3,14 @@
 
 use serde_json::{Map, Value};
 
-/// Warning threshold for the broker's producer inactivity timeout (Pulsar's default). If a gateway is offline for
-/// longer than the timeout, its resent events are stored twice.
+/// Provisioning warns if Pulsar's deduplication forgets an inactive producer after this many minutes (the default) or
+/// fewer.
+///
+/// If a gateway is offline for longer than the timeout, its resent events are stored twice.
 const INACTIVITY_MINUTES_LOW: i64 = 360;
-/// Warning threshold for the number of producers that deduplication tracks per topic (Pulsar's default). With more
-/// gateways than the limit, the broker forgets active ones.
+/// Provisioning warns if Pulsar's deduplication tracks this many producers per topic (the default) or fewer.
+///
+/// With more gateways than the limit, the broker forgets active ones.
 const PRODUCERS_LOW: i64 = 10_000;
 
 /// The broker settings that affect delivery guarantees. `None` means that the broker did not report the setting.

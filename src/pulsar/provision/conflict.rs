@@ -15,12 +15,13 @@ pub enum Conflict {
         admin: String,
         /// The cluster name in the configuration.
         name: String,
-        /// The name that the cluster reports, or else the cluster names that it knows.
+        /// The actual name of the cluster at the admin URL or, if that cannot be determined, the names of all clusters
+        /// registered there.
         found: String,
     },
     #[error(
-        "cluster {at} does not know the cluster {name:?}; add a [[cluster]] for each cluster, with its service and \
-         admin URLs"
+        "cluster {name:?} is not registered in cluster {at}; add a [[cluster]] for each cluster, with its service \
+         and admin URLs"
     )]
     UnknownCluster { at: String, name: String },
     #[error(

@@ -21,8 +21,10 @@ const CONTROL_MB: i64 = 1024;
 /// Pulsar moves topics between brokers in bundles, starts with 4, and splits a bundle at 1,000 topics. Each gateway has
 /// two topics.
 const CONTROL_BUNDLES: u32 = 64;
-/// Retention of gateway status reports, in minutes. Three days are enough, because only a gateway's latest report
-/// matters and it repeats any outcome that the controller missed.
+/// How long Pulsar retains gateway status reports, in minutes. Three days are enough, because only a gateway's latest
+/// report matters.
+///
+/// A gateway repeats any outcome that the controller missed.
 const REPORTS_MINUTES: i64 = 3 * 1440;
 /// Retention of gateway reports in MiB. A cloud process reads all of them at startup.
 ///
@@ -55,8 +57,11 @@ pub struct Namespace {
     pub retention: Retention,
     /// Initial number of bundles, or `None` for the broker's default.
     pub bundles: Option<u32>,
-    /// Whether topics are created automatically on first use. Off for lanes: such a topic would lack the right
-    /// partitions and the cloud's subscription, and Pulsar would delete events that it had confirmed.
+    /// Whether Pulsar may create topics in this namespace automatically on first use. Off for event topics, which need
+    /// partitions and subscriptions first.
+    ///
+    /// An automatically created topic would lack the right partitions and the cloud's subscription, and Pulsar would
+    /// delete events that it had confirmed.
     pub auto_topics: bool,
 }
 
@@ -77,7 +82,8 @@ pub struct Topic {
     /// Number of partitions, or `None` for a non-partitioned topic.
     pub partitions: Option<u32>,
     pub lane: String,
-    /// The cloud's subscriptions: one per sink, or `pulsar.subscription` on a dead letter topic.
+    /// Names of the Pulsar subscriptions to create in advance. An event topic has one per sink, and a dead letter topic
+    /// has only `pulsar.subscription`.
     pub subscriptions: Vec<String>,
 }
 
@@ -93,7 +99,10 @@ pub enum DesiredError {
     NoCluster,
     #[error("the configuration has no [[lane]]; add at least one")]
     NoLane,
-    #[error("two lanes need the topic {topic:?} (a lane's dead letters go to \"<lane>-dead\"); rename one of them")]
+    #[error(
+        "two lanes would use the same topic {topic:?} (a lane's dead letters go to \"<lane>-dead\"); rename one of \
+         them"
+    )]
     Topic { topic: String },
     #[error("lane {lane:?} has partitions = 0; set it to at least 1")]
     Partitions { lane: String },
@@ -130,8 +139,10 @@ impl DesiredSetup {
     }
 }
 
-/// Returns the `[[cluster]]` entries. Without any, returns the cluster at `[pulsar] admin`, named after the first entry
-/// of `clusters`.
+/// Returns the Pulsar clusters to provision: the `[[cluster]]` entries of the configuration, or else the single cluster
+/// at the `pulsar.admin` URL.
+///
+/// That single cluster is named after the first entry of `pulsar.clusters`.
 fn clusters(config: &CloudConfig) -> Result<(Vec<ClusterEndpoint>, Vec<String>), DesiredError> {
     let pulsar = &config.pulsar;
     if config.clusters.is_empty() {
@@ -182,7 +193,7 @@ impl Retention {
         if minutes == 0 || megabytes == 0 { Self { minutes: 0, megabytes: 0 } } else { Self { minutes, megabytes } }
     }
 
-    /// Returns the larger of the two policies' values for each limit.
+    /// Combines two retention policies by taking the longer time and the larger size.
     pub fn or_stronger(self, other: Self) -> Self {
         let longer = |a: i64, b: i64| if a < 0 || b < 0 { -1 } else { a.max(b) };
         Self { minutes: longer(self.minutes, other.minutes), megabytes: longer(self.megabytes, other.megabytes) }

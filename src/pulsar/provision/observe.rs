@@ -11,19 +11,21 @@ use crate::admin::{Admin, encode};
 use crate::admin_error::AdminError;
 use crate::names;
 
-/// Maximum number of partitions to inspect per lane. Each takes a request, so an absurd count is rejected.
+/// Maximum number of partitions that an inspected topic may have. Each partition takes its own admin request, so a
+/// higher count is treated as an error.
 const PARTITIONS_MAX: u32 = 4096;
 
 /// The current state of one cluster, limited to the resources in [`DesiredSetup`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Observed {
-    /// The clusters registered at this one, with all their settings, so that an update can preserve those Tidegate does
-    /// not manage.
+    /// Pulsar's cluster registry, as a map from cluster name to raw JSON settings. All fields are kept, so that an
+    /// update does not erase any.
     pub known: BTreeMap<String, Map<String, Value>>,
     pub tenant: Option<Tenant>,
-    /// The policies of the desired namespaces that already exist.
+    /// The current policies of each required namespace, by name. Namespaces that do not exist yet are missing from the
+    /// map.
     pub namespaces: BTreeMap<String, Policies>,
-    /// The desired topics that already exist.
+    /// The current state of each required topic, by name. Topics that do not exist yet are missing from the map.
     pub topics: BTreeMap<String, Topic>,
     /// The broker's settings, or `None` if the token may not read them.
     pub broker: Option<BrokerSettings>,

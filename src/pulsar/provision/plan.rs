@@ -22,7 +22,8 @@ use crate::names;
 pub struct ProvisionPlan {
     /// The steps in the order in which they must be applied.
     pub steps: Vec<Step>,
-    /// Changes that Pulsar makes asynchronously after a step and that are still pending.
+    /// Geo-replicators that Pulsar has not created yet. It creates them asynchronously, so provisioning waits until
+    /// this list is empty.
     pub waiting: Vec<ClusterNote>,
     /// Differences from the configuration that are deliberately left unchanged.
     pub notes: Vec<ClusterNote>,
@@ -112,7 +113,8 @@ impl<'a> Planner<'a> {
         self.plan.warnings.push(ClusterNote { cluster: self.cluster().name.clone(), text });
     }
 
-    /// Plans the registration of all other clusters at this one. The cluster's own entry is never changed.
+    /// Adds the steps that register every other Pulsar cluster with this cluster for geo-replication. The cluster's own
+    /// entry is never changed.
     fn clusters(&mut self, observed: &Observed) {
         let cluster = self.cluster();
         for other in self.desired.clusters.iter().filter(|c| c.name != cluster.name) {
@@ -378,8 +380,10 @@ fn auto_topics_json(allowed: bool) -> Value {
     }
 }
 
-/// Builds a policy that keeps inactive topics, preserving the operator's other fields. The 60 s are Pulsar's default
-/// and have no effect here.
+/// Builds the namespace policy that stops Pulsar from deleting inactive topics, preserving any other fields that the
+/// operator set.
+///
+/// The 60 s are Pulsar's default and have no effect here.
 fn inactive_json(existing: Option<&serde_json::Map<String, Value>>) -> Value {
     let mut policies = existing.cloned().unwrap_or_default();
     policies.entry("inactiveTopicDeleteMode").or_insert_with(|| json!("delete_when_no_subscriptions"));

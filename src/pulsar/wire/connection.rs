@@ -29,7 +29,7 @@ use crate::credentials::Credentials;
 use tidegate_common::security::tls;
 use tidegate_config::edge;
 
-/// The Pulsar protocol version that we announce. 19 is the newest in the crate's PulsarApi.proto.
+/// The Pulsar protocol version announced in the handshake. 19 is the newest in the `pulsar` crate's PulsarApi.proto.
 const PROTOCOL_VERSION: i32 = 19;
 
 /// Maximum message size in bytes if the broker does not announce a limit (Pulsar's default).
@@ -60,7 +60,8 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// our memory.
 const OUTPUT_BYTES_MAX: usize = 2 << 20;
 
-/// Read size while the size of the next frame is unknown. It limits the buffer of an idle connection.
+/// Default number of bytes to read from the socket while the next frame's size is unknown. Kept small so that idle
+/// connections use little memory.
 const READ_BYTES: usize = 2 << 10;
 
 /// Maximum capacity of an empty buffer, in bytes. A larger buffer is freed.
@@ -138,7 +139,7 @@ pub struct Connector {
 
 #[derive(Debug)]
 pub enum Event {
-    /// Bytes arrived; a frame may still be incomplete.
+    /// Bytes were read from the socket, though not necessarily a complete frame.
     Received,
     Frame(Frame),
     Lost(LinkError),
@@ -154,7 +155,7 @@ pub struct Connection {
     /// Whether the stream may still buffer written bytes, as TLS does.
     is_unflushed: bool,
     frames: Frames,
-    /// Read size while the size of the next frame is unknown.
+    /// Number of bytes to read from the socket at a time while the next frame's size is unknown.
     read_bytes: usize,
     /// The broker's `host:port`, for logs and error messages.
     pub broker: String,
@@ -344,7 +345,8 @@ impl Connection {
         self.last_request
     }
 
-    /// Accepts entries of up to `bytes_max` bytes. Call it before opening a consumer.
+    /// Allows incoming frames to carry Pulsar messages or batches of up to `bytes_max` bytes. Must be called before
+    /// opening a consumer.
     pub fn accept_entries(&mut self, bytes_max: usize) {
         self.frames = Frames::with_entries(bytes_max);
     }
@@ -541,8 +543,10 @@ pub fn refused(broker: &str, what: impl Into<String>, code: i32, message: String
     LinkError::Refused { broker: broker.to_owned(), what: what.into(), code, message }
 }
 
-/// Returns whether a send error with `code` proves that the message was not stored, regardless of later messages. Other
-/// codes mean that the write may still complete, or that the broker rejects everything until the producer is reopened.
+/// Returns `true` if this Pulsar send error code proves that the message was not stored and affects no later messages.
+///
+/// Other codes mean that the write may still complete, or that the broker rejects everything until the producer is
+/// reopened.
 pub fn is_final(code: i32) -> bool {
     use ServerError as E;
     matches!(

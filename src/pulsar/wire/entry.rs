@@ -22,13 +22,14 @@ pub struct Limits {
     pub bytes: usize,
     /// Maximum number of messages in a batch.
     pub messages: i32,
-    /// Maximum metadata size of all messages in a batch, in bytes. A property of two bytes takes about forty in memory.
+    /// Maximum total size of the metadata of a batch's messages, in bytes. Limited separately, because a two-byte
+    /// property takes about 40 bytes once decoded.
     pub metadata_bytes: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EntryError {
-    #[error("the entry is {bytes} bytes, but the limit is {max}")]
+    #[error("the Pulsar entry is {bytes} bytes, but the limit is {max}")]
     TooLarge {
         /// The entry's size, or its declared size after decompression.
         bytes: usize,
@@ -38,7 +39,7 @@ pub enum EntryError {
     #[error("{0}")]
     Damaged(String),
     /// The entry was corrupted in transit, or its producer sent a wrong checksum.
-    #[error("the entry's checksum is wrong")]
+    #[error("the Pulsar entry's checksum is wrong")]
     Checksum,
     /// The entry uses a feature that Tidegate does not support.
     #[error("{0}")]

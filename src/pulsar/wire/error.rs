@@ -76,16 +76,16 @@ pub enum LinkError {
         topic: String,
     },
     #[error(
-        "the inbox on {broker} holds no assignment for this gateway; correct uplink.pulsar if this is the wrong \
-         cluster, or repeat the assignment if the cluster lost it"
+        "the gateway's inbox topic on {broker} holds no assignment, so this may be the wrong cluster; correct \
+         uplink.pulsar, or assign the configuration again if the cluster lost it"
     )]
     NoAssignment { broker: String },
     #[error("lookup of {topic} was redirected more than {limit} times; check the brokers' advertised addresses")]
     Redirects { topic: String, limit: usize },
 }
 
-/// Returns whether a broker's error message reports a reached limit. Brokers use the same error codes for that as for a
-/// name that is already in use (Pulsar 4.0.7, `AbstractTopic`).
+/// Returns whether a broker's error message says that a limit was reached. The error code cannot tell, because brokers
+/// also use it for a name that is already in use (Pulsar 4.0.7, `AbstractTopic`).
 pub fn is_limit(words: &str) -> bool {
     words.contains("reached max")
 }
@@ -160,8 +160,8 @@ impl LinkError {
         }
     }
 
-    /// Converts DNS, connect and timeout errors into [`Self::OwnerUnreachable`]. Use it if the address came from a
-    /// lookup instead of the configuration.
+    /// Converts DNS, connect and timeout errors into [`Self::OwnerUnreachable`], for a broker whose address came from a
+    /// topic lookup rather than the configuration.
     pub fn for_owner(self) -> Self {
         match self {
             Self::Dns { host, reason } => Self::OwnerUnreachable { broker: host, reason },

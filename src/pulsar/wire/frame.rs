@@ -17,8 +17,8 @@ use tidegate_common::sys::crc32c::CRC32C;
 /// Maximum frame size in bytes on a connection without consumers. The longest commands carry an error message.
 const COMMAND_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum size in bytes of the command, and of the metadata, in an entry's frame. The command takes about 50 bytes;
-/// the metadata holds names and properties.
+/// Size limit in bytes that applies separately to the command and the metadata of a MESSAGE frame. The command takes
+/// about 50 bytes; the metadata holds names and properties.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// Frames above this size in bytes indicate that the peer is not Pulsar. No realistic `maxMessageSize` is this high.
@@ -31,7 +31,7 @@ const MAGIC_CRC32C: u16 = 0x0e01;
 const BATCH_SIZE: u32 = 11;
 
 #[derive(Debug, thiserror::Error)]
-#[error("the received data is not Pulsar's protocol: {0}")]
+#[error("the received data does not follow the Pulsar protocol: {0}")]
 pub struct WireError(pub String);
 
 /// The producer's identity and publish time for an outgoing message.
@@ -65,7 +65,8 @@ pub enum Frame {
 pub struct Entry {
     /// The broker's MESSAGE command, which carries the consumer ID and the message ID.
     pub command: CommandMessage,
-    /// Number of permits that the broker counts for this entry ([`permits`](super::permits)); `None` if it cannot be read.
+    /// Number of flow-control permits that this entry consumes (see [`permits`](super::permits)), or `None` if that
+    /// cannot be determined.
     pub permits: Option<i32>,
     /// The entry's content, or the error that made it unreadable.
     pub payload: Result<Payload, EntryError>,
@@ -90,7 +91,8 @@ impl Frames {
         self.entry_bytes_max.map_or(COMMAND_BYTES_MAX, |bytes| bytes.saturating_add(2 * HEAD_BYTES_MAX))
     }
 
-    /// Returns the number of bytes that the first frame in `input` still needs; 0 if its size is unknown or it is skipped.
+    /// Returns how many more bytes must arrive to complete the first frame in `input`. Returns 0 if the frame's size is
+    /// not known yet or the frame is being skipped.
     pub fn missing(&self, input: &BytesMut) -> usize {
         let size = u32_at(input, 0).filter(|size| self.skip == 0 && *size <= self.bytes_max());
         size.map_or(0, |size| (size + 4).saturating_sub(input.len()))
@@ -126,7 +128,7 @@ impl Frames {
         }))
     }
 
-    /// Skips a frame that is too large. Only its head is read, because it names the consumer.
+    /// Skips an oversized frame, decoding only its leading bytes to find out which consumer it was sent to.
     fn skip_oversized(&mut self, input: &mut BytesMut, size: usize) -> Result<Option<Frame>, WireError> {
         let Some(command_size) = u32_at(input, 4) else { return Ok(None) };
         if command_size > HEAD_BYTES_MAX {
@@ -202,7 +204,7 @@ fn batch_size(mut metadata: &[u8]) -> i32 {
     size
 }
 
-/// Appends an entry's frame, encoded as a broker would send it to the consumer in `to`.
+/// Test helper that appends a MESSAGE frame to `out`, encoded as a broker would send it to a consumer.
 #[cfg(any(test, feature = "testing"))]
 pub fn entry(out: &mut BytesMut, to: CommandMessage, metadata: &[u8], data: &[u8]) {
     let start = out.len();

@@ -14,7 +14,7 @@ pub struct KeepAlive {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Check {
     Alive,
-    /// The caller must send a ping, which is already recorded as sent.
+    /// The connection is idle, so the caller must send a ping. The ping is already recorded as sent.
     Ping,
     /// The caller must close the connection. Contains the time since bytes were last received.
     Dead(Duration),

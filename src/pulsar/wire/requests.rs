@@ -166,7 +166,7 @@ pub fn flow(consumer_id: u64, permits: u32) -> BaseCommand {
     }
 }
 
-/// Builds the FLOW commands that restore the permits of an entry that the broker counted as `count` messages.
+/// Builds the FLOW commands that give the broker back the `count` permits that a received entry consumed.
 pub fn restore_permits(consumer_id: u64, count: i32) -> impl Iterator<Item = BaseCommand> {
     permits::requests(count).map(move |permits| flow(consumer_id, permits))
 }

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 #[derive(Clone, Debug, Default)]
 pub struct ByteCounter(Arc<AtomicU64>);
 
-/// Always equal, so that traffic does not affect the comparison of connection settings.
+/// All counters compare equal, so that two connection settings do not differ just because their byte counts do.
 impl PartialEq for ByteCounter {
     fn eq(&self, _: &Self) -> bool {
         true

@@ -36,12 +36,13 @@ pub struct Header {
     pub previous_len: u32,
     /// Segments numbered below this value have been replaced by a compaction and are ignored during recovery.
     pub void_below: u64,
-    /// If this segment is part of a full rewrite after a disk failure, the number of the rewrite's first segment;
-    /// otherwise 0. Such a segment is valid only after a later segment's `void_below` has reached this number.
+    /// Number of the first segment of the rebuild that this segment belongs to, if the journal is being rebuilt after a
+    /// disk failure; otherwise 0. Such a segment is valid only after a later segment's `void_below` has reached this
+    /// number.
     pub rewrite: u64,
-    /// Number of bytes after the header that were copied from the end of the previous segment (beyond `previous_len`),
-    /// because they might not have been synced. This segment is valid only if the copy is complete; until then the
-    /// originals are used.
+    /// Number of possibly unsynced bytes that were copied from the end of the previous segment to the start of this
+    /// one. They come from beyond `previous_len` and follow the header. This segment is valid only if the copy is
+    /// complete; until then the originals are used.
     pub carried: u32,
 }
 
@@ -113,8 +114,8 @@ pub fn sync_marker() -> Vec<u8> {
     frame
 }
 
-/// Completes each frame header with the segment's durable length (`settled`) and a checksum, which also covers `salt`
-/// and the frame's file offset.
+/// Fills in each frame header just before writing: the number of bytes already synced in the file (`settled`) and a
+/// checksum. The checksum also covers `salt` and the frame's file offset.
 pub fn seal(frames: &mut [u8], salt: u64, offset: u32, settled: u32) {
     let (mut rest, mut offset) = (frames, offset);
     while rest.len() >= FRAME_LEN {
@@ -127,7 +128,7 @@ pub fn seal(frames: &mut [u8], salt: u64, offset: u32, settled: u32) {
     }
 }
 
-/// Returns the total size and the number of the leading frames that fit into the given number of bytes.
+/// Returns how many whole frames from the start of `frames` fit into `capacity` bytes, as `(bytes, count)`.
 pub fn fitting(frames: &[u8], capacity: usize) -> (usize, u64) {
     let (mut at, mut count) = (0, 0);
     while let Some(len) = frames.get(at..at + FRAME_LEN).map(|f| FRAME_LEN + u32_at(f, 0) as usize)
@@ -149,7 +150,7 @@ pub fn first_len(frames: &[u8]) -> usize {
 pub enum SegmentEnd {
     /// The records end at this offset, and all bytes before it were durable.
     At(usize),
-    /// The records end with the file, and the whole file was durable.
+    /// The records extend to the end of the file, and the whole file had been synced.
     File,
     /// The segment is the last one, so it may end in a torn write.
     Torn,
@@ -162,7 +163,8 @@ pub struct SegmentContents {
     pub records: Vec<Range<usize>>,
     /// Byte ranges that were once durable but are now corrupt.
     pub damage: Vec<Range<usize>>,
-    /// The offset up to which the segment is known to have been durable. Except in the last segment, this is its end.
+    /// Number of bytes at the start of the segment that are known to have been synced. Only the newest segment can have
+    /// unsynced bytes.
     pub durable_len: usize,
 }
 
@@ -193,7 +195,8 @@ pub fn scan(bytes: &[u8], header: &Header, end: SegmentEnd) -> SegmentContents {
     found
 }
 
-/// Returns whether the segment's creation completed, judging by its bytes. If not, nothing in it was ever durable.
+/// Returns whether a segment file's initial contents were written in full. If a crash interrupted its creation, it
+/// holds no synced data.
 pub fn is_complete(bytes: &[u8], header: &Header) -> bool {
     let end = HEADER_LEN + header.carried as usize;
     let carried = bytes.get(..end).map(|b| walk(b, header.salt));

@@ -36,14 +36,14 @@ pub struct Log {
     pub(super) metrics: JournalMetrics,
     /// All segments except the open one, oldest first.
     pub(super) sealed: Vec<SealedSegment>,
-    /// Numbers of invalid segments that must be deleted before a rewrite starts.
+    /// Numbers of the segment files left behind by failed writes. They must be deleted before the journal is rebuilt.
     pub(super) abandoned: Vec<u64>,
     /// Numbers of the damaged segments that are kept for inspection.
     pub(super) quarantined: Vec<u64>,
     pub(super) open: Option<Segment>,
     pub(super) tail: LogEnd,
-    /// Frames found after the tail at startup that are not known to be durable, because a sync may have failed. They
-    /// are written again into the first new segment.
+    /// Records found at the end of the log at startup that may not be on disk, because a sync may have failed. They are
+    /// written again into the first new segment.
     pub(super) carry: Vec<u8>,
     /// Segments found at startup that become obsolete once the first new segment is written.
     pub(super) garbage: Vec<SealedSegment>,
@@ -206,7 +206,8 @@ impl Log {
         }
     }
 
-    /// Closes the log after a disk error or a rejected append. The segments of an unfinished rewrite are abandoned.
+    /// Closes the log after a disk error or a rejected append. If the log was being rebuilt, the partly written
+    /// segments are marked for deletion.
     pub fn fail(&mut self) {
         self.retire();
         self.carry = Vec::new(); // the rewrite includes these records

@@ -23,9 +23,10 @@ pub struct RecoveredLog {
     /// Numbers of the damaged segments that earlier runs kept for inspection.
     pub quarantined: Vec<u64>,
     pub next: u64,
-    /// Segments below this number are superseded, according to the newest header.
+    /// Segments numbered below this value were replaced by a compaction and are ignored. Taken from the newest segment
+    /// header.
     pub void_below: u64,
-    /// The end of the log, which the next segment links to.
+    /// The last segment's number and valid length, which the next segment records in its header.
     pub tail: LogEnd,
     /// Frames at the end of the log that might not have been synced, and therefore must be written again.
     pub carry: Vec<u8>,
@@ -84,8 +85,8 @@ fn read_header(path: &Path, number: u64) -> Result<Result<Header, String>, OpenE
     }
 }
 
-/// Returns whether the old log that a rewrite was to replace still exists. `from` is the rewrite's first segment. If
-/// the old log is gone, the rewrite completed and the segment that records this is damaged.
+/// Returns whether the segments that precede a journal rebuild, which started at segment `from`, still exist. If they
+/// are gone, the rebuild completed and the segment that records this is damaged.
 fn has_segments_before(headers: &Headers, from: u64) -> bool {
     let nothing = headers.get(&from).is_some_and(|h| h.as_ref().is_ok_and(|h| h.previous == 0));
     nothing || headers.range(..from).next().is_some()

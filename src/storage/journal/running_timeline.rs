@@ -15,7 +15,8 @@ pub type Millis = u64;
 /// clock can be behind by up to this much.
 const SAMPLE_INTERVAL_MS: Millis = 10_000;
 
-/// Offsets from the wall clock below this many milliseconds are ignored, so that displayed times do not jitter.
+/// Differences between the monotonic clock and the wall clock below this many milliseconds are ignored, so that
+/// displayed times do not jitter.
 const OFFSET_TOLERANCE_MS: i64 = 60_000;
 
 /// A monotonic clock that continues across restarts, used for expiry times.
@@ -29,7 +30,7 @@ pub struct RunningTimeline {
 }
 
 impl RunningTimeline {
-    /// Resumes the timeline from the state restored from the journal.
+    /// Starts the clock from the readings saved in the journal, so that it continues from the previous run.
     pub fn resume(restored: &TimelineState, clock: &Clock) -> Self {
         let line = Timeline::start(restored, clock.unix_ms());
         Self { line, started: Instant::now(), clock: clock.clone(), written: AtomicU64::new(0) }
@@ -44,12 +45,14 @@ impl RunningTimeline {
         self.line.downtime_ms()
     }
 
-    /// Returns a time sample if one is due to be written along with other records.
+    /// Returns a clock reading for the caller to save in the journal, at most once every 10 seconds. Saved readings let
+    /// the clock continue after a restart.
     pub fn sample_if_due(&self) -> Option<TimeSample> {
         self.sample_after(SAMPLE_INTERVAL_MS)
     }
 
-    /// Returns a time sample if none was taken in the last `ms` milliseconds. The caller must write it to the journal.
+    /// Returns a clock reading, which the caller must save in the journal, or `None` if the previous one is less than
+    /// `ms` milliseconds old.
     pub fn sample_after(&self, ms: Millis) -> Option<TimeSample> {
         let line_ms = self.now();
         (line_ms.saturating_sub(self.written.load(Ordering::Relaxed)) >= ms).then(|| {
@@ -62,7 +65,7 @@ impl RunningTimeline {
         self.written.load(Ordering::Relaxed)
     }
 
-    /// Converts a point on the timeline to a timestamp for display, using the current wall clock.
+    /// Converts a time on this monotonic clock to a wall-clock timestamp for display.
     pub fn to_timestamp(&self, at: Millis) -> Timestamp {
         let number = |ms: Millis| i64::try_from(ms).unwrap_or(i64::MAX);
         let ahead = self.clock.unix_ms().saturating_sub(number(self.now()));

@@ -20,7 +20,7 @@ pub struct Segment {
     pub(super) len: u32,
     /// Offset of the end of the last record. A sync marker may follow it.
     records_end: u32,
-    /// Length of the file's prefix that counts as durable, in bytes.
+    /// Number of bytes at the start of the file that are treated as safely on disk.
     pub(super) durable_len: u32,
     /// The synced file length most recently recorded in a frame header, which recovery uses to tell corruption from a
     /// torn write.
@@ -28,8 +28,8 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// Creates the segment file with its header and the `carried` frames, and syncs it if `sync` is set. After an error
-    /// the file may still exist.
+    /// Creates a segment file with its header and any frames copied from the previous segment (`carried`), and syncs it
+    /// if `sync` is set. After an error the file may still exist.
     pub fn create(dir: &Path, header: Header, carried: &mut [u8], sync: bool) -> io::Result<Self> {
         let path = dir.join(name(header.number));
         let bytes = u32::try_from(carried.len()).map_err(io::Error::other)?;
@@ -58,7 +58,6 @@ impl Segment {
         })
     }
 
-    /// Returns how many more bytes fit before the segment reaches `max`.
     pub fn remaining(&self, max: u64) -> usize {
         usize::try_from(max.saturating_sub(u64::from(self.len))).unwrap_or(usize::MAX)
     }

@@ -17,7 +17,7 @@ pub const QUEUE_BYTES_MAX: usize = 8 << 20;
 /// Maximum size in bytes up to which consecutive appends are merged into one write.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 
-/// Interval at which a caller that waits for capacity checks again without being notified.
+/// How often a caller that is blocked on a full journal checks for free space, even without a notification.
 const CAPACITY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of partly filled segments above which a compaction is due. Every startup creates one and has to read them
@@ -26,7 +26,7 @@ const SEGMENTS_MAX: usize = 64;
 
 #[derive(Debug)]
 pub enum WriterRequest {
-    /// Framed records to write, whose header checksums are not filled in yet, and their count.
+    /// A buffer of encoded records to write, and the number of records in it. Their checksums are filled in later.
     Records(Vec<u8>, u64),
     /// Starts a compaction in a new segment.
     Begin,
@@ -42,13 +42,14 @@ pub enum Phase {
     /// Normal operation: the journal has accepted every change to the in-memory state.
     #[default]
     Healthy,
-    /// An append was rejected. Earlier appends are still written, then the journal fails.
+    /// The journal rejected an append, so it no longer matches the in-memory state. Earlier appends are still written,
+    /// then the journal enters `Failing`.
     Incomplete(Arc<str>),
     /// The journal is missing changes after a failure. Holds the error and the time of the next write attempt.
     Failing(Arc<str>, Instant),
     /// The disk works again after a failure, and the caller can now write its full state to a new segment.
     Ready(Arc<str>),
-    /// The caller is rewriting all live records.
+    /// The journal is being rebuilt from the in-memory state after a failure.
     Rewriting,
 }
 
@@ -68,7 +69,7 @@ pub struct JournalState {
     /// ID of the running compaction. IDs are never reused.
     compaction: Option<u64>,
     compactions_started: u64,
-    /// Written and queued bytes that the running or next compaction supersedes.
+    /// Size in bytes of the part of the log that compaction will replace, including writes that are still queued.
     old_log_bytes: u64,
     /// Bytes written or queued since the running compaction started.
     new_log_bytes: u64,
@@ -78,8 +79,7 @@ pub struct JournalState {
     live_bytes: u64,
     /// The caller's estimate of the total bytes that the running compaction will write.
     expected_bytes: u64,
-    /// Size limit in bytes. It applies separately to the log before a compaction and to the log written since its
-    /// start.
+    /// Maximum size of the log in bytes. During a compaction, the old and the new log may each be this large.
     pub disk_limit: u64,
     pub segments: usize,
     pub damaged: bool,
@@ -101,9 +101,11 @@ pub struct SharedJournal {
     pub changed: Condvar,
     /// Notified when the journal has capacity again.
     pub capacity: Notify,
-    /// Notifies subscribers when `durable`, `failing`, `ended` or `compaction_due` changes.
+    /// Publishes the writer's progress to tasks that wait for a sync. Also fires when the journal fails, closes or
+    /// needs compaction.
     pub durable: watch::Sender<Progress>,
-    /// Notifies subscribers when `written`, `failing` or `ended` changes.
+    /// Publishes the writer's progress to tasks that wait only for a write, not a sync. Also fires when the journal
+    /// fails or closes.
     pub written: watch::Sender<Progress>,
 }
 
@@ -204,7 +206,8 @@ impl SharedJournal {
         Ok(position)
     }
 
-    /// Cancels compaction `number`. Canceling a rewrite makes the journal fail again.
+    /// Cancels the compaction with ID `number`. If it was rebuilding the journal after a disk failure, the journal
+    /// returns to the failed state.
     pub fn abandon(&self, number: u64) {
         let mut state = self.lock();
         if state.compaction != Some(number) {

@@ -14,7 +14,7 @@ pub const SAMPLE_LEN: usize = 16;
 /// restart can compute the downtime from the wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeSample {
-    /// Position on the timeline, in milliseconds.
+    /// Reading of the monotonic clock that continues across restarts, in milliseconds.
     pub line_ms: u64,
     /// Wall clock time in Unix milliseconds.
     pub wall_ms: i64,
@@ -28,14 +28,13 @@ impl TimeSample {
         out
     }
 
-    /// Decodes a sample. Returns `None` if `bytes` has the wrong length.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (line, wall) = bytes.split_first_chunk()?;
         Some(Self { line_ms: u64::from_le_bytes(*line), wall_ms: i64::from_le_bytes(wall.try_into().ok()?) })
     }
 }
 
-/// The timeline state recovered from disk at startup.
+/// The clock readings recovered from the journal at startup, which determine where the monotonic clock resumes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TimelineState {
     last: Option<TimeSample>,
@@ -43,7 +42,8 @@ pub struct TimelineState {
 }
 
 impl TimelineState {
-    /// Adds a stored sample. Call it in the order of the records.
+    /// Records a clock reading that was found in the journal. Readings must be passed in the order in which they were
+    /// written.
     pub fn add_sample(&mut self, sample: TimeSample) {
         self.at_least(sample.line_ms);
         self.last = Some(sample);
@@ -63,7 +63,8 @@ pub struct Timeline {
 }
 
 impl Timeline {
-    /// Resumes the restored timeline, or starts a new one. `wall_ms` is the current Unix time.
+    /// Starts the clock at its last saved value plus the downtime, or at the current Unix time `wall_ms` if nothing was
+    /// saved.
     pub fn start(restored: &TimelineState, wall_ms: i64) -> Self {
         let wall = u64::try_from(wall_ms).unwrap_or(0);
         let off =
@@ -83,7 +84,7 @@ impl Timeline {
         self.downtime_ms
     }
 
-    /// Returns the time on the timeline `elapsed_ms` after the start, as measured by the monotonic clock.
+    /// Returns the clock's value `elapsed_ms` milliseconds after this process started it.
     pub fn at(&self, elapsed_ms: u64) -> u64 {
         self.start_ms.saturating_add(elapsed_ms)
     }

@@ -32,7 +32,8 @@ pub const HEADER_LEN: usize = 60;
 /// Maximum payload of one block, in bytes.
 pub const PAYLOAD_BYTES_MAX: usize = VALUE_BYTES_MAX - HEADER_LEN;
 
-/// Maximum size of an event record in bytes, limited by the 16-bit part count.
+/// Maximum size of an encoded event in bytes. A large event is split across blocks, and the number of blocks must fit
+/// into 16 bits.
 pub const RECORD_BYTES_MAX: usize = PAYLOAD_BYTES_MAX * u16::MAX as usize;
 
 /// The magic bytes that start every block. The last byte is the format version.
@@ -42,8 +43,8 @@ const KIND_EVENTS: u8 = 0;
 const KIND_PART: u8 = 1;
 const KIND_SCATTERED: u8 = 2;
 
-/// Offset of the header fields that identify a block and its position. Encryption authenticates the header from here
-/// on.
+/// Byte offset in the block header from which the fields are authenticated as associated data when encrypting. These
+/// fields identify the block and its position.
 const IDENTITY_OFFSET: usize = 12;
 
 /// Maximum uncompressed size of a compressed block, as a multiple of the normal block size. If the compressed result
@@ -57,7 +58,8 @@ const SCATTERED_PREFIX_LEN: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockHeader {
-    /// Sequence number of the block's first event, or of the event that it is a part of.
+    /// Sequence number of the block's first event. If a large event is split across blocks, each of them carries that
+    /// event's number.
     pub first: Seq,
     /// Sequence number of the block's last event.
     pub last: Seq,
@@ -65,9 +67,10 @@ pub struct BlockHeader {
     pub events: u64,
     /// Whether the block's sequence numbers can be non-consecutive, because eviction removed events between them.
     pub scattered: bool,
-    /// Part index and part count of a split event; `(0, 1)` for a block of whole events.
+    /// For a large event that is split across blocks, this block's index and the total number of blocks; otherwise `(0,
+    /// 1)`.
     pub part: (u16, u16),
-    /// First and last sequence number of the block's commit.
+    /// First and last sequence number of the group commit that wrote this block.
     pub group: (Seq, Seq),
     /// Time of the commit, in Unix milliseconds.
     pub accepted_ms: i64,
@@ -93,13 +96,13 @@ impl BlockHeader {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BlockError {
-    #[error("the block is truncated")]
+    #[error("the outbox block is truncated")]
     Short,
-    #[error("the data does not start with a block's magic bytes")]
+    #[error("the data does not start with the magic bytes of an outbox block")]
     Magic,
     #[error("the block's checksum is wrong: the bytes were changed after they were written")]
     Checksum,
-    #[error("the block belongs to another outbox or lane")]
+    #[error("the block of stored events belongs to another outbox or lane")]
     Foreign,
     /// The checksum matches, but the header's values are invalid.
     #[error("the block's header fields are inconsistent")]
@@ -152,8 +155,8 @@ pub fn pack<'a>(group: &Group, sealer: Sealer<'_>, records: impl Iterator<Item =
     packer.out
 }
 
-/// Packs events with non-consecutive sequence numbers into blocks. `sealer` must not be a plain [`Sealer`], because
-/// format version 1 has no such blocks.
+/// Packs events whose sequence numbers have gaps into storage blocks. This needs block format 2, so `sealer` must not
+/// be a plain [`Sealer`].
 pub fn scatter(tag: u64, sealer: Sealer<'_>, events: &[StoredEvent]) -> Vec<EncodedBlock> {
     let mut packer = Packer::new(&Group { tag, first: 0, len: 0, accepted_ms: 0 }, sealer, true);
     events.iter().for_each(|event| packer.push(event.seq, event.accepted_ms, &event.record));
@@ -165,13 +168,13 @@ struct Packer<'a> {
     group: Group,
     sealer: Sealer<'a>,
     scattered: bool,
-    /// Maximum payload of the open block, in bytes.
+    /// Maximum payload size of the block being filled, in bytes.
     capacity: usize,
     out: Vec<EncodedBlock>,
     /// The block being filled: space for its header, followed by the payload so far.
     open: Vec<u8>,
     count: u32,
-    /// First and last sequence number of the open block.
+    /// First and last sequence number of the block being filled.
     span: (Seq, Seq),
     accepted_ms: i64,
 }
@@ -400,7 +403,7 @@ impl FieldReader<'_> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlockSearch {
-    /// A valid block of this stream starts at the given offset.
+    /// A valid block was found; holds its offset and parsed header.
     Block(usize, BlockHeader),
     /// A block may start at the given offset, but more bytes are needed to tell.
     More(usize),

@@ -101,7 +101,7 @@ impl BlockIndex {
         self.locations = complete(locations.filter(genuine));
     }
 
-    /// Returns the sequence ranges within `range` that no block covers.
+    /// Returns the sub-ranges of `range` whose events are missing from the segment file.
     pub fn missing(&self, range: RangeInclusive<Seq>) -> Vec<SeqRange> {
         let (first, last) = range.into_inner();
         let present = self.headers().filter(|h| h.last >= first && h.first <= last);
@@ -144,8 +144,8 @@ impl BlockIndex {
         Ok(out)
     }
 
-    /// Returns the exclusive end index of the blocks from `at` on that are consecutive in the file and fit into one
-    /// read.
+    /// Finds the run of blocks, starting at index `at`, that can be fetched with a single file read, and returns its
+    /// exclusive end index.
     fn run(&self, at: usize, max_bytes: usize) -> usize {
         let start = self.locations[at].offset;
         let limit = (max_bytes + block::VALUE_BYTES_MAX).min(CHUNK_BYTES) as u64;

@@ -15,12 +15,12 @@ use super::Seq;
 use super::lane_scan::is_damage;
 
 const FILE: &str = "mark";
-/// Size of each of the file's two slots: one page. Only one slot is written between two syncs, so a power cut can tear
-/// at most one.
+/// Bytes reserved for each of the two checkpoint copies in the file: one page. Only one copy is written between syncs,
+/// so a power cut can tear at most one.
 const SLOT_BYTES: usize = 4096;
 const SLOT_LEN: usize = 4 + 8 + 8 + 8 + 1 + 36;
 
-/// A lane's acknowledged and confirmed positions, as stored on disk.
+/// A lane's saved progress: the last event acknowledged to its sender and the last event confirmed by Pulsar.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checkpoint {
     /// Sequence number of the last acknowledged event.
@@ -37,11 +37,13 @@ pub struct Checkpoint {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadedCheckpoint {
     pub checkpoint: Checkpoint,
-    /// Whether the positions are exact rather than a lower bound.
+    /// Whether the checkpoint is known to be up to date. Otherwise, as after a power cut, its sequence numbers are only
+    /// lower bounds.
     pub exact: bool,
 }
 
-/// A lane's checkpoint file, with two slots that are written alternately.
+/// The file that stores a lane's progress. It holds two copies that are written alternately, so that a torn write
+/// cannot destroy both.
 #[derive(Debug)]
 pub struct CheckpointFile {
     file: Arc<File>,
@@ -75,7 +77,7 @@ impl CheckpointFile {
         Ok(newest.and_then(|n| slots[usize::from(n)].as_ref()).map(|r| r.load(&boot_id())))
     }
 
-    /// Writes the checkpoint to the current slot without syncing.
+    /// Overwrites the active one of the file's two checkpoint copies, without syncing.
     pub fn write(&mut self, checkpoint: &Checkpoint) -> io::Result<()> {
         self.generation += 1;
         let mut bytes = Vec::with_capacity(SLOT_BYTES);
@@ -93,8 +95,8 @@ impl CheckpointFile {
         self.file.write_all_at(&bytes, u64::from(self.slot) * SLOT_BYTES as u64)
     }
 
-    /// Switches to the other slot and returns the file, so that the caller can sync it without holding the checkpoint's
-    /// lock.
+    /// Directs later writes to the other checkpoint copy, and returns the file so that the caller can sync it without
+    /// holding the checkpoint's lock.
     pub fn switch_slot(&mut self) -> Arc<File> {
         self.slot = 1 - self.slot;
         self.file.clone()
@@ -125,7 +127,7 @@ impl Slot {
     }
 }
 
-/// Reads both slots and returns them with the index of the newer one.
+/// Reads both checkpoint copies from the file, and returns them with the index of the newer one.
 fn read_slots(file: &File) -> io::Result<([Option<Slot>; 2], Option<u8>)> {
     let mut slots = [None, None];
     for (slot, offset) in slots.iter_mut().zip([0, SLOT_BYTES as u64]) {

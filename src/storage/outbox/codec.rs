@@ -21,9 +21,9 @@ use super::keys::{Key, KeyId, Keys};
 use tidegate_common::sys::random;
 use tidegate_config::edge;
 
-/// Bit in `form` that marks a compressed payload.
+/// Flag bit that marks a stored payload as compressed.
 const COMPRESSED: u8 = 1;
-/// Bit in `form` that marks an encrypted payload.
+/// Flag bit that marks a stored payload as encrypted.
 const ENCRYPTED: u8 = 2;
 
 /// Bytes that encryption adds to a payload: key ID, salt, block number and tag.
@@ -34,8 +34,8 @@ const TAG_BYTES: usize = 16;
 /// The fastest regular zstd level. Higher levels save only a few percent more, and a gateway has little CPU to spare.
 const LEVEL: i32 = 1;
 
-/// Compresses and encrypts events for the disk, and reverses both. Each lane has its own codec, because a codec handles
-/// one payload at a time.
+/// Compresses and encrypts events for storage, and decodes them when read. Each lane has its own codec, because a codec
+/// handles one payload at a time.
 #[derive(Default)]
 pub struct Codec {
     keys: Option<Arc<Keys>>,
@@ -64,7 +64,7 @@ pub enum UnsealError {
          file"
     )]
     Key(KeyId),
-    /// The payload was modified, or was written for another location.
+    /// The payload failed its integrity check: it was modified, or copied from another place in the outbox.
     #[error("the stored data is corrupt or was modified")]
     Changed,
 }
@@ -195,7 +195,7 @@ impl Sealer<'_> {
         (small.len() < payload.len()).then_some(small)
     }
 
-    /// Returns the `form` flags to store with a payload.
+    /// Returns the flag byte that records whether a stored payload is compressed and whether it is encrypted.
     pub fn form(&self, compressed: bool) -> u8 {
         u8::from(compressed) * COMPRESSED + u8::from(self.key.is_some()) * ENCRYPTED
     }

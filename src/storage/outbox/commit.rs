@@ -31,10 +31,10 @@ const QUEUE_BYTES_MAX: usize = 32 << 20;
 /// Size in bytes at which a commit takes no more appends. Limits the latency of its first append.
 const GROUP_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum time that the committer sleeps without appends before it runs its periodic work.
+/// Maximum time that an idle commit thread waits for appends before it runs its periodic checks.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
-/// A batch of encoded events that waits for the committer.
+/// A batch of encoded events that is queued for the thread that writes a lane to disk.
 #[derive(Debug)]
 pub struct AppendRequest {
     /// The encoded event records, concatenated.
@@ -45,13 +45,14 @@ pub struct AppendRequest {
     pub fingerprints: Vec<Option<Fingerprint>>,
     /// The sender of the events, or `None` for the gateway itself.
     pub sender: Option<Arc<str>>,
-    /// Position in the sender's pipeline, if it sends appends without waiting for each reply.
+    /// Set if the sender submits several appends without waiting for replies, so that one rejection also rejects the
+    /// later appends.
     pub position: Option<PipelinePosition>,
     pub reply: oneshot::Sender<Result<AppendReceipt, AppendError>>,
 }
 
-/// An append's position among the pipelined appends of one sender. Once one is rejected, all later ones are too.
-/// Otherwise they would be stored before the sender's retry.
+/// Links the appends that a sender submits without waiting for replies. Once one is rejected, all later ones are too,
+/// so that a retry cannot reorder events.
 #[derive(Clone, Debug)]
 pub struct PipelinePosition {
     number: u64,
@@ -312,8 +313,8 @@ impl Committer {
         }
     }
 
-    /// Charges the disk space of the `new` events, stored from sequence number `first` on, to their senders and
-    /// devices.
+    /// Adds the size of newly stored events to the disk usage statistics of their senders and devices. `first` is the
+    /// sequence number of the first event in `new`.
     fn charge(&mut self, first: Seq, planned: &[PlannedReply], new: &[(usize, usize)]) {
         for (seq, (append, i)) in (first..).zip(new) {
             let append = &planned[*append].append;

@@ -5,7 +5,8 @@ use super::Seq;
 /// An inclusive range of sequence numbers whose events no longer exist.
 pub type SeqRange = (Seq, Seq);
 
-/// Returns the parts of `range` that are in none of the `covered` ranges. Those must be sorted and overlap it.
+/// Subtracts the `covered` ranges from `range` and returns the remaining pieces. The `covered` ranges must be sorted,
+/// and each must overlap `range`.
 pub fn uncovered(range: SeqRange, covered: impl Iterator<Item = SeqRange>) -> Vec<SeqRange> {
     let (mut next, mut holes) = (range.0, Vec::new());
     for (first, last) in covered {
@@ -20,7 +21,8 @@ pub fn uncovered(range: SeqRange, covered: impl Iterator<Item = SeqRange>) -> Ve
     holes
 }
 
-/// The confirmed position of a lane. It never moves backward or past the last sequence number on disk.
+/// Tracks how far Pulsar has confirmed a lane's events, and which later events are lost. The position never moves
+/// backward or past the last event on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
     confirmed: Seq,
@@ -68,7 +70,8 @@ impl Cursor {
         self.unknown(gap).is_empty()
     }
 
-    /// Returns whether `seq` lies beyond the confirmed position and is marked as lost.
+    /// Returns whether event `seq` is marked as lost, so that readers must skip it. Only events that Pulsar has not
+    /// confirmed yet are tracked.
     pub fn is_gone(&self, seq: Seq) -> bool {
         let at = self.gaps.partition_point(|gap| gap.1 < seq);
         self.gaps.get(at).is_some_and(|gap| gap.0 <= seq)

@@ -42,8 +42,8 @@ impl Outbox {
         Ok(())
     }
 
-    /// Appends one dead letter to its lane. Returns transient failures as errors; a permanent failure only clears the
-    /// retry mark.
+    /// Puts one dead letter back into its lane for delivery. A transient failure is returned as an error; a permanent
+    /// failure only cancels the retry request.
     async fn resend(&self, letter: &DeadLetter) -> Result<(), String> {
         let letters = self.0.context.dead_letters.letters().clone();
         let (take, marked) = (letters.clone(), letter.clone());

@@ -43,11 +43,17 @@ impl DeadLetterWriter {
 impl OutboxLane {
     fn dead_letter(&self, stored: &StoredEvent, reason: &str) -> io::Result<()> {
         self.settings.dead_letters.put(&self.name, stored, reason, self.clock.unix_ms())?;
-        tracing::error!(lane = self.name, seq = stored.seq, reason, "moved an undeliverable event to the dead letters");
+        tracing::error!(
+            lane = self.name,
+            seq = stored.seq,
+            reason,
+            "moved an undeliverable event to the dead letter store"
+        );
         self.record_dead_letter(stored.seq)
     }
 
-    /// Adds dead letters that are missing from the loss log, because the process stopped between the two writes.
+    /// Finishes moves to the dead letter directory that a crash interrupted, by recording each such event as removed
+    /// from its lane.
     pub fn reconcile_dead_letters(&self) -> io::Result<()> {
         let last = self.state().last;
         let sequences = self.settings.dead_letters.sequences(&self.name).into_iter().filter(|seq| *seq <= last);

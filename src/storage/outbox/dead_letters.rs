@@ -58,7 +58,8 @@ impl RetryMark {
     }
 }
 
-/// A dead letter as described by its file name and size.
+/// A directory listing entry for an undeliverable event. All fields come from the file's name and size, so the file
+/// need not be opened.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeadLetter {
     /// Counter that orders dead letters from oldest to newest.
@@ -208,8 +209,8 @@ impl DeadLetterDir {
         files::sync_dir(&self.dir)
     }
 
-    /// Sets a dead letter's retry mark. The gateway picks up [`RetryMark::Requested`] within [`super::SCAN_INTERVAL`],
-    /// or at its next start.
+    /// Sets whether a dead letter is to be retried. The gateway picks up [`RetryMark::Requested`] within
+    /// [`super::SCAN_INTERVAL`], or at its next start.
     pub fn mark(&self, letter: &DeadLetter, mark: RetryMark) -> io::Result<DeadLetter> {
         let marked = DeadLetter { mark, ..letter.clone() };
         fs::rename(self.path(letter), self.path(&marked))?;

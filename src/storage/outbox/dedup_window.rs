@@ -22,7 +22,8 @@ pub const ENTRIES_MAX: usize = 131_072;
 /// full.
 const SHARES: usize = 4;
 
-/// A hash of a sender's name. The default value stands for no particular sender.
+/// A hash of a sender's name, used to count deduplication entries per sender. The default value means that the sender
+/// is unspecified.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Sender(u32);
 
@@ -60,8 +61,8 @@ impl Fingerprint {
 pub struct Fingerprints([RandomState; 2]);
 
 impl Fingerprints {
-    /// Returns an event's fingerprint for the window. It includes the event's key, because otherwise a sender could
-    /// suppress another device's next events by using their source and ID.
+    /// Hashes an event for duplicate detection. The hash includes the event's key, so that a sender cannot suppress
+    /// another device's events by reusing their source and ID.
     pub fn of_event(&self, content: &Content<'_>) -> Fingerprint {
         let [mut whole, mut name] = self.0.each_ref().map(BuildHasher::build_hasher);
         content.feed(|part| whole.write(part));
@@ -101,12 +102,12 @@ pub struct RecoveredIds {
 }
 
 impl RecoveredIds {
-    /// Creates the set from the fingerprints of event IDs, which must have been computed by `fingerprints`.
     pub fn new(fingerprints: Fingerprints, names: impl IntoIterator<Item = Fingerprint>) -> Self {
         Self { fingerprints, ids: names.into_iter().collect() }
     }
 
-    /// Returns whether the event is known to be stored. `false` means unknown, not absent.
+    /// Returns `true` if an event with this source and ID was stored shortly before the restart. `false` does not prove
+    /// that it was never stored.
     pub fn has(&self, source: &str, id: &str) -> bool {
         self.ids.contains(&self.fingerprints.of(source, id))
     }
@@ -121,11 +122,10 @@ pub struct DedupWindow {
     seen: HashMap<Fingerprint, Seq>,
     /// Each entry's time and fingerprint, keyed by insertion index.
     order: BTreeMap<u64, (i64, Fingerprint)>,
-    /// The next insertion index for `order`.
     count: u64,
     /// The insertion indexes of each sender's entries, oldest first.
     by_sender: HashMap<Sender, VecDeque<u64>>,
-    /// The few senders that exceed their share of the window.
+    /// Senders that hold more than a quarter of the deduplication entries. Their entries are evicted first.
     over_share: Vec<Sender>,
 }
 
@@ -168,7 +168,8 @@ impl DedupWindow {
         }
     }
 
-    /// Evicts the oldest entry of the largest sender over its share, or else the oldest entry overall.
+    /// Frees one deduplication entry: the oldest of the sender that is furthest over its quota, or the oldest overall
+    /// if no sender is.
     fn evict_one(&mut self) {
         let largest = self.over_share.iter().max_by_key(|sender| self.by_sender.get(*sender).map_or(0, VecDeque::len));
         let oldest = || self.order.first_key_value().map(|(_, (_, event))| event.sender);
@@ -191,8 +192,8 @@ impl DedupWindow {
     }
 }
 
-/// Returns the age of `then_ms`, or 0 if the wall clock was unset at either time. Remembering an event too long only
-/// repeats a reply, but forgetting it too early stores a duplicate.
+/// Returns the milliseconds from `then_ms` to `now_ms`, or 0 if the wall clock was unset at either time. This errs
+/// toward remembering events for deduplication: too long only repeats a reply, but too short stores a duplicate.
 pub fn age_ms(then_ms: i64, now_ms: i64) -> i64 {
     if then_ms < MIN_PLAUSIBLE_MS || now_ms < MIN_PLAUSIBLE_MS { 0 } else { now_ms.saturating_sub(then_ms).max(0) }
 }

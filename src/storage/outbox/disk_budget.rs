@@ -12,8 +12,7 @@ use tidegate_common::sys::files;
 /// leaves a sixteenth of its budget instead.
 const FREE_BYTES_MIN: u64 = 16 << 20;
 
-/// Fully delivered segments are kept for deduplication only while disk usage is at most the budget divided by this
-/// value.
+/// Delivered segments are kept for deduplication only while at most half of the disk budget is in use.
 const RETENTION_DIVISOR: u64 = 2;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,7 +25,7 @@ pub struct OutOfSpace {
     pub lane_limit: bool,
     /// Whether the file system is out of space.
     pub file_system: bool,
-    /// Whether only the sender's share is exhausted, so that other senders can still append.
+    /// Whether only this sender's disk quota is exhausted, so that other senders can still append.
     pub share: bool,
 }
 
@@ -115,13 +114,13 @@ impl DiskBudget {
         self.try_reserve(bytes, self.headroom.load(Ordering::Relaxed))
     }
 
-    /// Reserves `bytes`, using the headroom if necessary.
+    /// Reserves `bytes` of disk space, and may also use the part of the budget that is set aside for eviction.
     pub fn reserve_from_headroom(&self, bytes: u64) -> Result<(), OutOfSpace> {
         self.try_reserve(bytes, 0)
     }
 
-    /// Reserves `bytes` if that leaves `rest` bytes of headroom, both in the budget and above the file system's minimum
-    /// free space.
+    /// Reserves `bytes` of disk space, provided that `rest` bytes remain available afterward, both in the budget and
+    /// above the file system's minimum free space.
     fn try_reserve(&self, bytes: u64, rest: u64) -> Result<(), OutOfSpace> {
         let (max, keep) = (self.max().saturating_sub(rest), self.free_min().saturating_add(rest));
         let taken = self.free_space().reserve(bytes, keep, Instant::now(), || self.free());

@@ -27,29 +27,30 @@ use super::{Seq, StoredEvent, maintenance, segment};
 use tidegate_common::event::record;
 use tidegate_common::sys::files;
 
-/// Maximum number of eviction steps for one append. A 16 MiB append displaces about sixteen small segments, each of
-/// which may be thinned before it is deleted.
+/// Maximum number of segment deletions or rewrites to make space for one append. A 16 MiB append displaces about
+/// sixteen small segments, each of which may be downsampled before it is deleted.
 const STEPS_MAX: usize = 256;
 
-/// Number of quick retries after evictions that did not increase free disk space, since another program might have
-/// taken the space. After that, a file system snapshot probably holds the data, and each pause doubles.
+/// Number of times to retry quickly when deleting events frees no disk space, since another program may have taken it.
+/// After that, a file system snapshot probably holds the data, and each pause doubles.
 const QUICK_RETRIES_MAX: u32 = 2;
 const QUICK_RETRY_PAUSE: Duration = Duration::from_secs(2);
 const PAUSE_MIN: Duration = Duration::from_secs(60);
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
 
-/// An eviction counts as effective if it frees at least 1/16 of the evicted bytes. The file system may have compressed
-/// them.
+/// Deleting events counts as effective if free disk space grows by at least 1/16 of their size. The margin allows for
+/// file systems that compress data.
 const FREED_DIVISOR: u64 = 16;
 
 /// Directory name prefix for a downsampled copy of a segment, until it replaces the original.
 const THINNED: &str = "thinned-";
 
-/// Evicts old events across all lanes, on behalf of one commit at a time.
+/// Frees disk space for new events by deleting old ones from any lane. Serves one commit at a time.
 #[derive(Debug, Default)]
 pub struct Evictor {
     lanes: Weak<RwLock<Vec<Arc<OutboxLane>>>>,
-    /// Backoff state. Its lock also serializes evictions.
+    /// Tracks evictions that freed no disk space, in order to back off. The lock also ensures that only one eviction
+    /// runs at a time.
     futile: Mutex<FutileEvictions>,
 }
 
@@ -95,15 +96,16 @@ impl Evictor {
         lanes.unwrap_or_default()
     }
 
-    /// Returns the bytes that `sender` uses in all lanes. Returns `None` if no fair share applies, because a lane with
-    /// `policy` yields to every other lane.
+    /// Returns the disk space that `sender` uses across all lanes, for enforcing its quota. Returns `None` if no quota
+    /// applies, because every other lane can evict the events of a lane with `policy`.
     pub fn used_by(&self, sender: &str, policy: &EvictionPolicy) -> Option<u64> {
         let lanes = self.lanes();
         let is_shared = lanes.iter().any(|lane| !policy.yields_to(&lane.policy()));
         is_shared.then(|| lanes.iter().map(|lane| lane.usage.used_by(sender)).sum())
     }
 
-    /// Reserves `bytes` for a commit of `lane` that has already `reserved` some, evicting old events if necessary.
+    /// Reserves `bytes` of disk space for a commit to `lane`, evicting old events if necessary. `reserved` is the
+    /// amount that the commit already holds.
     pub fn reserve(
         &self,
         lane: &OutboxLane,
@@ -241,7 +243,8 @@ impl OutboxLane {
         self.state().segments.iter().find(|s| s.first == first).map_or(0, |s| s.summary.halvings)
     }
 
-    /// Records as lost the events in `range` that segment `first` should contain but its `index` lacks.
+    /// Records data loss for the events in `range` that are missing from a segment's file. `first` identifies the
+    /// segment, and `index` lists its readable blocks.
     pub fn report_damage(&self, first: Seq, index: &BlockIndex, range: RangeInclusive<Seq>) -> io::Result<()> {
         if let Some(thinned) = self.thinned(first) {
             return self.report_thinned_damage(&thinned, index);
@@ -277,7 +280,7 @@ impl OutboxLane {
         Ok(())
     }
 
-    /// Returns the unconfirmed range of a segment and the number of events in it.
+    /// Returns the range of a segment's events that Pulsar has not confirmed yet, and how many events it contains.
     fn unconfirmed_in(&self, segment: &SegmentInfo) -> (SeqRange, u64) {
         let (gap, unknown) = {
             let state = self.state();
@@ -292,7 +295,7 @@ impl OutboxLane {
         (gap, counted.unwrap_or_else(|_| all.saturating_sub(segment.summary.absent_after(segment.first, gap.0 - 1))))
     }
 
-    /// Counts the events of a segment that lie within `gaps`.
+    /// Counts the events of a segment whose sequence numbers fall into any of the given ranges.
     fn count_in(&self, segment: &SegmentInfo, gaps: &[SeqRange]) -> io::Result<u64> {
         let mut index = BlockIndex::build(&self.segment_dir(segment.first), self.settings.tag)?;
         index.restrict(segment.first..=segment.summary.last);
@@ -344,7 +347,8 @@ impl OutboxLane {
         }
     }
 
-    /// Excludes a segment from further thinning, so that it is eventually deleted as a whole.
+    /// Marks a segment so that eviction no longer tries to shrink it by dropping some of its events, and deletes it
+    /// whole instead.
     fn stop_thinning(&self, first: Seq) {
         if let Some(segment) = self.state().segments.iter_mut().find(|s| s.first == first) {
             segment.summary.halvings = THIN_COUNT_MAX;
@@ -352,8 +356,8 @@ impl OutboxLane {
         }
     }
 
-    /// Writes the events that survive `step` to a new segment directory. Returns `None` if the copy exceeds `disk_max`
-    /// or removes no event.
+    /// Writes a smaller copy of a segment, without the events that the eviction `step` drops. Returns `None` if the
+    /// copy exceeds `disk_max` or drops no event.
     fn write_thinned(
         &self,
         segment: &SegmentInfo,
@@ -434,7 +438,7 @@ impl OutboxLane {
         blocks.collect()
     }
 
-    /// Records the removed events in the loss log, then replaces the old segment with its thinned copy.
+    /// Replaces a segment with a smaller copy that omits some events, after durably recording those events as lost.
     fn replace(&self, segment: &SegmentInfo, copy_dir: &Path, thinned: ThinnedSegment) -> io::Result<ThinnedSegment> {
         let gap = (segment.first, segment.summary.last);
         let loss = Loss { events: thinned.lost, ..Loss::all(gap, LossReason::Thinned, self.clock.unix_ms()) };
@@ -468,7 +472,7 @@ fn thinned_name(loss: &Loss) -> String {
     format!("{THINNED}{}-{}-{}", segment::dir_name(loss.first), loss.events, loss.at_ms)
 }
 
-/// Replaces the original segment with its thinned copy, and syncs the lane's directory.
+/// Deletes a segment, renames its downsampled copy into its place, and syncs the lane's directory.
 fn swap_in(lane_dir: &Path, named: &Path, loss: &Loss) -> io::Result<()> {
     let target = lane_dir.join(segment::dir_name(loss.first));
     if !segment::remove(&target) {

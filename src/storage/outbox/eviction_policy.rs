@@ -17,8 +17,8 @@ use std::hash::{BuildHasher, RandomState};
 use super::Seq;
 use tidegate_config::edge::{Lane, OnFull};
 
-/// Maximum number of times that eviction halves a segment's events. After that, one in sixteen remains, and the
-/// segment's overhead is as large as its events.
+/// Maximum number of times that a segment is shrunk by dropping every second event. After that, one event in sixteen
+/// remains, and the segment's fixed overhead is as large as its data.
 pub const THIN_COUNT_MAX: u8 = 4;
 
 /// The settings of a lane that control eviction.
@@ -32,7 +32,7 @@ pub struct EvictionPolicy {
 }
 
 impl Default for EvictionPolicy {
-    /// Returns the policy of a lane that is no longer configured. Such a lane never evicts.
+    /// Returns the policy for a lane that was removed from the configuration. Its events are never evicted.
     fn default() -> Self {
         Self { on_full: OnFull::Refuse, ..Self::from(&Lane::default()) }
     }
@@ -61,16 +61,18 @@ pub struct EvictionCandidate {
     pub first: Seq,
     pub disk: u64,
     pub thin_count: u8,
-    /// Bytes in this segment from the devices that use the most disk space in the lane.
+    /// Bytes of this segment that belong to the devices with the highest disk usage in the lane.
     pub largest: u64,
 }
 
-/// An eviction action on the segment with the given first sequence number.
+/// One way to free disk space by dropping events from a segment. Each variant holds the segment's first sequence
+/// number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EvictionStep {
     /// Removes every second event of each device.
     Thin(Seq),
-    /// Removes every second event, but only of the devices that use the most disk space.
+    /// Removes every second event from the devices that use the most disk space, and keeps the events of all other
+    /// devices.
     ThinLargest(Seq),
     Drop(Seq),
     /// Removes all events of the devices that use the most disk space.
@@ -94,8 +96,8 @@ impl EvictionStep {
     }
 }
 
-/// Returns the index of the lane to evict from. Among lanes with candidates, it picks the lowest priority, then the
-/// most evictable bytes.
+/// Picks the lane to delete events from when the disk is full, and returns its index. The lowest priority goes first,
+/// then the lane with the most evictable bytes.
 pub fn choose_lane(lanes: &[(EvictionPolicy, Vec<EvictionCandidate>)]) -> Option<usize> {
     let weight = |(policy, candidates): &(EvictionPolicy, Vec<EvictionCandidate>)| {
         (policy.priority, candidates.iter().map(|o| o.disk).sum::<u64>())
@@ -104,7 +106,8 @@ pub fn choose_lane(lanes: &[(EvictionPolicy, Vec<EvictionCandidate>)]) -> Option
     willing.max_by_key(|(_, lane)| weight(lane)).map(|(at, _)| at)
 }
 
-/// Chooses the next eviction step for a lane. The candidates must be sorted oldest first.
+/// Chooses which of a lane's segments to delete or downsample next to free disk space. `candidates` must be sorted
+/// oldest first.
 pub fn choose_step(on_full: OnFull, candidates: &[EvictionCandidate]) -> Option<EvictionStep> {
     // Rewriting a segment is not worthwhile if the largest devices fill less than half of it.
     let of_largest: Vec<EvictionCandidate> =
@@ -135,7 +138,7 @@ pub fn choose_step(on_full: OnFull, candidates: &[EvictionCandidate]) -> Option<
     }
 }
 
-/// Selects every second event of each device, starting with the first.
+/// Downsamples a stream of events to save disk space, by keeping the first, third, fifth and so on from each device.
 #[derive(Debug, Default)]
 pub struct Thinner {
     hasher: RandomState,

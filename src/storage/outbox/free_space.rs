@@ -6,7 +6,8 @@
 
 use std::time::{Duration, Instant};
 
-/// How long a free space result stays valid. About a hundred queries per second cost almost nothing.
+/// How long the file system's free space is cached. At this rate, about a hundred queries per second, the cost is
+/// negligible.
 const CACHE_TTL: Duration = Duration::from_millis(10);
 
 /// Safety margin for disk space used up while the cached free space is stale. It allows other programs to write 25 GB/s

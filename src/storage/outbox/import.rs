@@ -20,8 +20,8 @@ use tidegate_config::EdgeConfig;
 /// Name of the file that lists the hashes of all imported events.
 const FILE: &str = "imported_events";
 
-/// Hash files of earlier releases, used only to resume an import that they left unfinished. Their hashes cover only
-/// key, source and ID, or source and ID, so different events can collide.
+/// Files in which earlier releases listed the hashes of imported events. They are read only to resume an unfinished
+/// import. Their hashes cover only key, source and ID, or source and ID, so different events can collide.
 const LEGACY_FILES: [&str; 2] = ["imported_names", "imported"];
 
 /// Maximum age of a legacy hash file. An older interrupted import is not resumed.
@@ -32,7 +32,8 @@ const HASH_BYTES: usize = 16;
 /// Maximum number of hashes kept (16 MiB). The oldest are dropped first.
 const HASHES_MAX: usize = 1 << 20;
 
-/// A 128-bit hash of the same event content that the deduplication window compares.
+/// A 128-bit hash of an event's content, used to skip events that were already imported. It covers the same fields as
+/// normal deduplication.
 type EventHash = [u8; HASH_BYTES];
 
 fn event_hash(content: &Content<'_>) -> EventHash {
@@ -43,7 +44,7 @@ fn event_hash(content: &Content<'_>) -> EventHash {
     finalize_hash(&hasher)
 }
 
-/// Returns the event's hash in the format of each of the [`LEGACY_FILES`].
+/// Hashes an event in the two ways that earlier releases did, to look it up in the [`LEGACY_FILES`].
 fn legacy_hashes(event: &Event) -> [EventHash; 2] {
     let (key, source) = (event.key(), event.source.as_str());
     [&[key, source][..], &[source]].map(|parts| {
@@ -66,8 +67,8 @@ fn finalize_hash(hasher: &blake3::Hasher) -> EventHash {
 /// An import of events into the outbox of a stopped gateway.
 pub struct Import {
     pub outbox: Outbox,
-    /// Number of events skipped as duplicates based only on an older release's import record, which compares at most
-    /// subject, source and ID.
+    /// Number of events skipped only because an older release listed them as imported. That check is less exact: it
+    /// compares at most subject, source and ID.
     pub legacy_matches: u64,
     seen: HashSet<EventHash>,
     legacy_seen: HashSet<EventHash>,

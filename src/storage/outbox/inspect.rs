@@ -20,7 +20,7 @@ use tidegate_common::sys::files::{DirLock, LockHolder};
 /// A summary of an outbox on disk.
 #[derive(Clone, Debug)]
 pub struct Inspection {
-    /// The outbox's incarnation ID, or `None` if there is no outbox yet.
+    /// The random ID that the outbox was given when it was created, or `None` if there is no outbox yet.
     pub incarnation: Option<String>,
     pub lanes: Vec<InspectedLane>,
     /// Disk write statistics of the gateway's last run.
@@ -32,7 +32,7 @@ pub struct InspectedLane {
     pub status: LaneStatus,
     /// Number of segments (sled databases) on disk.
     pub segments: usize,
-    /// Number of lost events beyond the confirmed position.
+    /// Number of lost events in the part of the lane that Pulsar has not confirmed yet.
     pub lost: u64,
 }
 
@@ -70,8 +70,8 @@ pub fn inspect(data_dir: &Path) -> Result<Inspection, OpenError> {
     Ok(Inspection { incarnation: Some(identity.incarnation), lanes, wear: Wear::of_last_run(data_dir) })
 }
 
-/// Locks `data_dir`. Returns `None` if the directory is unused but not writable for this user, such as a read-only
-/// copy.
+/// Locks `data_dir` against other processes. Returns `None` if no process is using it but this user cannot write to it,
+/// as with a read-only copy.
 fn claim(data_dir: &Path) -> Result<Option<DirLock>, OpenError> {
     let lock = DirLock::claim(data_dir);
     let is_taken = match &lock {
@@ -188,7 +188,7 @@ fn check_keys(dir: &Path, tag: u64, known: &[KeyId]) -> Result<Vec<PathBuf>, Ope
     Ok(delivered)
 }
 
-/// Checks that no dead letter is encrypted with a key in `gone`.
+/// Fails if any dead letter is encrypted with one of the removed keys in `gone`.
 fn check_letters(letters: &DeadLetterDir, gone: &[KeyId]) -> Result<(), OpenError> {
     let all = letters.list().map_err(|e| OpenError(format!("cannot read {}: {e}", letters.dir().display())))?;
     for letter in &all {

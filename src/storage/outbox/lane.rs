@@ -36,7 +36,7 @@ use tidegate_config::edge::OnFull;
 /// Maximum payload bytes of the newest events cached in memory, so that a reader that keeps up never reads from disk.
 pub const TAIL_BYTES_MAX: usize = 1 << 20;
 
-/// Extra lines allowed in the loss log file: it is compacted once it reaches twice its number of entries plus this
+/// The file that lists lost events is compacted when its line count reaches twice its number of entries plus this
 /// value. With 64 entries it has at most 192 lines of about 120 bytes, which [`super::metadata::LANE_BYTES`] accounts
 /// for.
 const LOSS_LOG_SLACK_LINES: usize = 64;
@@ -56,8 +56,8 @@ pub struct Settings {
     pub codec: Arc<Codec>,
     /// Whether commits sync to disk before they are acknowledged.
     pub durable: bool,
-    /// Whether a self-test has shown that sled's flush really calls `fdatasync`. If not, the test runs with the first
-    /// segment.
+    /// Whether a self-test has shown that sled's flush really calls `fdatasync`. If not, the test runs when the first
+    /// segment is created.
     pub barrier_verified: Arc<AtomicBool>,
     /// Maximum size of an event record, in bytes.
     pub record_bytes_max: u64,
@@ -74,7 +74,7 @@ pub struct Settings {
     pub evictor: Arc<Evictor>,
 }
 
-/// One lane of the outbox, shared by its committer, its reader and the maintenance thread.
+/// One durable event queue of the outbox, shared by its commit thread, its reader and the maintenance thread.
 #[derive(Debug)]
 pub struct OutboxLane {
     pub name: String,
@@ -91,7 +91,7 @@ pub struct OutboxLane {
     pub log_throttle: LogThrottle,
     /// Wakes waiting readers after every commit.
     pub changed: Notify,
-    /// The empty segment that was prepared to become the next active one.
+    /// An empty segment, created in advance, that takes over when the current one is full.
     pub spare: Mutex<Option<PreparedSegment>>,
     /// Upper limit of the sequence numbers that can be assigned. It is saved to disk in advance, so that none is reused
     /// after a power cut.
@@ -131,7 +131,7 @@ pub struct LaneState {
     pub redelivery: RedeliveryWindow,
     /// Fully delivered segments whose deletion failed.
     pub stuck: BTreeSet<Seq>,
-    /// The segment that is being evicted or thinned. Readers wait until that is done.
+    /// The segment that is being deleted or rewritten to free disk space, if any. Readers wait until that is done.
     pub evicting: Option<Seq>,
     tail: VecDeque<CachedBlock>,
     tail_bytes: usize,
@@ -143,7 +143,7 @@ pub struct SegmentInfo {
     /// The segment's first sequence number, which is also its directory name.
     pub first: Seq,
     pub summary: SegmentSummary,
-    /// Bytes that the segment is charged in the disk budget.
+    /// Disk space that the segment uses, in bytes, as counted against the outbox's size limit.
     pub disk: u64,
     /// Whether the segment's summary file has been written, which lets startup skip scanning the segment.
     pub sealed: bool,
@@ -229,8 +229,8 @@ impl OutboxLane {
         }
     }
 
-    /// Closes the databases of full segments. Blocks removals meanwhile, because a deleted file uses space while it is
-    /// still open.
+    /// Closes the sled databases of full segments. No segment is deleted in the meantime, because a deleted file still
+    /// uses disk space while it is open.
     pub fn drop_retired(&self) {
         let _alone = self.removal_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let segments = std::mem::take(&mut *self.retired.lock().unwrap_or_else(PoisonError::into_inner));
@@ -290,7 +290,8 @@ impl OutboxLane {
         Ok(())
     }
 
-    /// Records the events in `gap` as lost to damage, unless they are already confirmed or lost. Readers skip them.
+    /// Records that the events in `gap` were lost to disk corruption, so that readers skip them. Ignores events that
+    /// are already delivered or recorded as lost.
     pub fn lose(&self, gap: SeqRange, why: &str) {
         let news = self.state().cursor.unknown(gap);
         for gap in news {
@@ -309,7 +310,7 @@ impl OutboxLane {
         }
     }
 
-    /// Durably records `loss` in the loss log, then makes readers skip its events. Changes nothing on error.
+    /// Durably records a range of events as lost, then makes readers skip them. Changes nothing on error.
     pub fn discard(&self, loss: Loss) -> io::Result<()> {
         self.record_loss(loss, || Ok(()))?;
         self.state().cursor.lose(loss.gap());
@@ -317,7 +318,8 @@ impl OutboxLane {
         Ok(())
     }
 
-    /// Durably records `loss` in the loss log, then runs `then` before any other loss can be recorded.
+    /// Durably records a range of events as lost, then runs the callback while still holding the lock, so that no other
+    /// loss is recorded in between.
     pub fn record_loss(&self, loss: Loss, then: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let mut lines = self.loss_log_lines.lock().unwrap_or_else(PoisonError::into_inner);
         let mut loss_log = {
@@ -348,8 +350,8 @@ impl OutboxLane {
         *self.policy.lock().unwrap_or_else(PoisonError::into_inner) = policy;
     }
 
-    /// Reserves `bytes` for a commit that has already `reserved` some. Fails if the lane's limit, the disk budget or
-    /// the sender's share is exhausted.
+    /// Reserves `bytes` of disk space for a commit, on top of the `reserved` bytes that it holds. Fails if the lane's
+    /// limit, the disk budget or the sender's quota is exhausted.
     pub fn reserve(&self, bytes: u64, reserved: u64, sender: Option<&str>) -> Result<(), OutOfSpace> {
         let policy = self.policy();
         if let Some(max) = policy.bytes_max {
@@ -381,7 +383,7 @@ impl OutboxLane {
         check_fair_share(sender, held + bytes, left).inspect_err(|_| self.budget.release(bytes))
     }
 
-    /// Charges `bytes` to the sender and the device of the event `seq`.
+    /// Adds `bytes` to the disk usage statistics of the sender and the device that produced event `seq`.
     pub fn charge(&self, seq: Seq, sender: Option<&str>, device: &str, bytes: u64) {
         let state = self.state();
         let at = state.segments.partition_point(|segment| segment.summary.last < seq);

@@ -31,9 +31,9 @@ pub struct LaneScan {
     pub last: Seq,
     /// Sequence number up to which Pulsar has confirmed all events.
     pub confirmed: Seq,
-    /// Missing sequence ranges that are not in the loss log yet, each with its reason.
+    /// Ranges of events that the scan found missing and that are not yet recorded as lost, each with a reason.
     pub lost: Vec<(SeqRange, &'static str)>,
-    /// The lane's loss log, and the damaged lines of its file, which are ignored.
+    /// The lane's record of lost events, and any corrupt lines of that file, which are ignored.
     pub loss_log: (LossLog, Vec<String>),
     /// Upper limit of the sequence numbers that the previous run could have assigned, as saved on disk.
     pub reserved: Seq,
@@ -44,7 +44,8 @@ pub struct LaneScan {
 }
 
 impl LaneScan {
-    /// Returns a cursor at the confirmed position, with the gaps from the loss log.
+    /// Returns the lane's delivery progress as found on disk: the last event that Pulsar confirmed, and the lost ranges
+    /// to skip.
     pub fn cursor(&self) -> Cursor {
         let mut cursor = Cursor::at(self.confirmed);
         self.loss_log.0.gaps().for_each(|gap| cursor.lose(gap));
@@ -176,7 +177,8 @@ fn newest_end(index: &BlockIndex, first: Seq, acknowledged: Seq) -> Seq {
     if is_complete { group_last } else { floor }
 }
 
-/// Returns the sequence ranges that are unconfirmed, but in neither a segment nor the loss log.
+/// Finds events that have disappeared from disk: those that are not delivered, not in any segment and not already
+/// recorded as lost.
 fn find_lost(scan: &LaneScan, acknowledged: Seq, dir: &Path, tag: u64) -> Vec<(SeqRange, &'static str)> {
     let mut lost = Vec::new();
     let mut next = scan.confirmed + 1;

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::Seq;
 use super::cursor::SeqRange;
 
-/// Maximum number of loss log entries for events before the confirmed position. After that position, there is at most
-/// one entry per damaged block.
+/// Maximum number of lost ranges kept for the already delivered part of a lane. The undelivered part has at most one
+/// entry per damaged block.
 pub const ENTRIES_MAX: usize = 64;
 
 /// The reason why acknowledged events will never be delivered.
@@ -60,12 +60,13 @@ pub struct Loss {
     pub first: Seq,
     /// Last sequence number of the range (inclusive).
     pub last: Seq,
-    /// Number of events lost for this reason. It is less than the range if some were delivered or lost earlier. Logs of
-    /// earlier releases have 0, which means the whole range.
+    /// Number of events lost for this reason, which excludes any in the range that were delivered or lost earlier.
+    /// Earlier releases wrote 0, which means the whole range.
     #[serde(default)]
     pub events: u64,
     pub reason: LossReason,
-    /// When the loss was detected or decided, in Unix milliseconds. Merged entries keep the latest time.
+    /// When the events were found missing or were deliberately dropped, in Unix milliseconds. Merged entries keep the
+    /// latest time.
     pub at_ms: i64,
 }
 
@@ -118,8 +119,8 @@ impl LossLog {
         self.losses.insert(at, loss);
     }
 
-    /// Merges the closest entries with the same reason until the number of entries that end at or before `behind` is
-    /// within the given limit.
+    /// Shrinks the log by merging nearby entries that have the same reason, until at most `max` entries end at or
+    /// before sequence number `behind`.
     pub fn merge_closest(&mut self, behind: Seq, max: usize) {
         while self.losses.iter().filter(|loss| loss.last <= behind).count() > max
             && let Some((at, next)) = self.nearest(behind)
@@ -131,7 +132,8 @@ impl LossLog {
         }
     }
 
-    /// Returns the indexes of the two closest entries with the same reason, among those up to `behind`.
+    /// Returns the indexes of the best pair of entries to merge: the closest two with the same reason, up to sequence
+    /// number `behind`.
     fn nearest(&self, behind: Seq) -> Option<(usize, usize)> {
         let mut before: [Option<(usize, Seq)>; LossReason::ALL.len()] = Default::default();
         let mut nearest: Option<(u64, usize, usize)> = None;

@@ -17,15 +17,15 @@ use tidegate_common::sys::watchdog::WatchedWork;
 /// Interval between maintenance passes, short enough that a fast lane's next segment is ready in time.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Maximum delay until a confirmed position is on disk. After a power cut, events confirmed within it are sent again,
-/// and the broker drops them as duplicates.
+/// Interval at which delivery progress is synced to disk. After a power cut, events confirmed since the last sync are
+/// sent again, and the broker drops them as duplicates.
 const SYNC_EVERY: Duration = Duration::from_secs(1);
 
 /// Delay before retrying to prepare a segment, so that a full disk is not kept busy.
 const PREPARE_RETRY: Duration = Duration::from_secs(1);
 
-/// Maximum bytes of drained segments kept per lane, for deduplication after a restart and for redelivery after a
-/// failover.
+/// Maximum bytes of fully delivered segments kept per lane, for deduplication after a restart and for redelivery after
+/// a failover.
 pub const KEEP_BYTES_MAX: u64 = 64 << 20;
 
 /// Wakes or stops the outbox's maintenance thread.
@@ -219,7 +219,7 @@ fn remove_drained(lane: &OutboxLane, under_pressure: bool) {
         } else {
             // Log only the first failure for each segment.
             if lane.state().stuck.insert(segment.first) {
-                tracing::warn!(dir = %dir.display(), "cannot remove a drained outbox segment; retrying");
+                tracing::warn!(dir = %dir.display(), "cannot remove a fully delivered outbox segment; retrying");
             }
             stuck.push(segment);
         }
@@ -230,7 +230,8 @@ fn remove_drained(lane: &OutboxLane, under_pressure: bool) {
     stuck.into_iter().rev().for_each(|segment| state.segments.push_front(segment));
 }
 
-/// Removes the oldest segment from the lane's state and returns it, if it is drained and no longer needed.
+/// Removes the oldest segment from the lane's state and returns it, if all its events are delivered and it no longer
+/// needs to be kept.
 fn pop_drained(lane: &OutboxLane, state: &mut LaneState, under_pressure: bool) -> Option<SegmentInfo> {
     let confirmed = state.cursor.synced();
     let growing = usize::from(state.active);

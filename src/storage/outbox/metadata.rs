@@ -17,8 +17,9 @@ use tidegate_common::sys::{files, random};
 
 const IDENTITY: [&str; 2] = ["identity", "identity.copy"];
 
-/// Prefix of the identity file's first line since format 2. A release that knows only format 1 sees a damaged file and
-/// refuses to start. Without this line it would treat the blocks as damaged and drop them.
+/// Prefix of the line that states the outbox's format version, since format 2. It makes older releases refuse to start
+/// instead of dropping data that they cannot read. They see a damaged identity file; without this line they would treat
+/// the blocks as damaged.
 const FORMAT_LINE: &str = "tidegate outbox, format ";
 
 /// The newest outbox format that this release can read.
@@ -31,25 +32,28 @@ const RESERVE: &str = "reserve";
 const SUMMARY: [&str; 2] = ["seal", "seal.copy"];
 const LOSS_LOG: &str = "ledger";
 
-/// Disk space budgeted for the outbox's metadata. It is one page each for its directory, the dead letter directory, two
-/// identity files, the wear file, and a temporary copy while a file is replaced.
+/// Disk space budgeted for the outbox's own metadata: six pages. That is one each for its directory, the dead letter
+/// directory, two identity files, the write statistics file, and a temporary copy while a file is replaced.
 pub const OUTBOX_BYTES: u64 = 6 * PAGE_BYTES;
 
-/// Disk space budgeted for a lane's metadata. In pages: its directory (1), the checkpoint (2), `reserve` (1), the loss
-/// log (6, see [`super::lane`]), and a temporary copy while one of the last two is replaced (2).
+/// Disk space budgeted for each lane's directory and bookkeeping files.
+///
+/// In pages: its directory (1), the checkpoint (2), `reserve` (1), the loss log (6, see [`super::lane`]), and a
+/// temporary copy while one of the last two is replaced (2).
 pub const LANE_BYTES: u64 = 12 * PAGE_BYTES;
 
-/// Start of the last field in a loss log line, the checksum of the text before it. Earlier releases ignore the field
-/// and do not write it.
+/// Text that introduces the checksum field at the end of each JSON line in the file of lost events. The checksum covers
+/// the text before it. Earlier releases ignore the field and do not write it.
 const CRC: &str = ",\"crc\":";
 
-/// The identity of an outbox. It is deliberately lost with the disk, so that a new disk does not inherit old sequence
-/// numbers.
+/// The random ID and format information of an outbox. They are stored only on its disk, so that a replacement disk does
+/// not inherit old sequence numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// Random ID of this outbox, new for every replaced disk.
     pub incarnation: String,
-    /// Secret random number from which each lane's block tag is derived. It never leaves the disk.
+    /// Secret random seed for the marker in each stored block, which lets a file scan tell real blocks from other data.
+    /// It never leaves the disk.
     tag: String,
     /// IDs of the keys that stored events may be encrypted with.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -169,8 +173,8 @@ pub fn write_reserve(lane_dir: &Path, through: Seq) -> io::Result<()> {
     files::replace(&lane_dir.join(RESERVE), &frame(&through))
 }
 
-/// A summary of a segment's contents, written when it is full so that startup does not have to scan it. Synced only for
-/// thinned segments.
+/// A summary of a full segment, saved so that startup does not have to scan it. It is synced to disk only if the
+/// segment was downsampled.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SegmentSummary {
     /// Sequence number of the segment's last event.
@@ -204,7 +208,7 @@ impl SegmentSummary {
         self.share_after(first, confirmed, self.payload)
     }
 
-    /// Estimates how many events after `confirmed` were removed by thinning.
+    /// Estimates how many of the segment's events after sequence number `confirmed` were dropped to free disk space.
     pub fn absent_after(&self, first: Seq, confirmed: Seq) -> u64 {
         self.share_after(first, confirmed, self.absent)
     }

@@ -67,7 +67,7 @@ impl OutboxMetrics {
         self.of(Label { lane: name.to_owned() })
     }
 
-    /// Updates the fsync counter from the sync barrier's statistics.
+    /// Updates the fsync metric from the process-wide count of syncs that sled requested.
     pub fn count_fsyncs(&self) {
         self.fsyncs.inc_by(sync_barrier::counts().calls.saturating_sub(self.fsyncs.get()));
     }

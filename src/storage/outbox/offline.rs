@@ -51,9 +51,9 @@ pub struct VerifyReport {
     pub events: u64,
     /// Total size of the intact events, in bytes.
     pub bytes: u64,
-    /// Damage that the next startup will record in the loss log.
+    /// Newly found ranges of corrupt events, which the gateway will record as lost at its next startup.
     pub damaged: Vec<Damage>,
-    /// Number of events that the loss log already records.
+    /// Number of events that were already recorded as lost before this check.
     pub lost: u64,
 }
 
@@ -64,7 +64,7 @@ struct DamageMap {
 }
 
 impl DamageMap {
-    /// Starts with the damage that the lane scan found without reading the events.
+    /// Creates the map from the missing ranges that the initial directory scan found, before any event is decoded.
     fn of(found: &LaneScan) -> Self {
         let mut damaged = Self { known: found.cursor(), ranges: Vec::new() };
         found.lost.iter().for_each(|(gap, why)| damaged.add(*gap, why));
@@ -78,7 +78,8 @@ impl DamageMap {
         }
     }
 
-    /// Adds the events that the segment's summary lists but its `index` lacks.
+    /// Records as damaged the events that a segment should contain, according to its summary, but that were not found
+    /// in its file.
     fn compare(&mut self, first: Seq, summary: &SegmentSummary, index: &BlockIndex) {
         if summary.absent == 0 {
             let missing = index.missing(first..=summary.last);
@@ -124,8 +125,8 @@ impl OfflineOutbox {
         lane_names(&self.dir)
     }
 
-    /// Passes each event of `lane` from sequence number `from` on to the callback, until it breaks. Skips damaged
-    /// events, and returns the undelivered ones among them.
+    /// Calls `seen` for each event of `lane`, starting at `from`, until it returns `Break`. Skips corrupt events, and
+    /// returns the ranges of those that were not delivered yet.
     pub fn read(
         &self,
         lane: &str,

@@ -97,7 +97,8 @@ impl OutboxReader {
         }
     }
 
-    /// Buffers `events`, except the discarded ones. If none remain, returns the sequence number to continue from.
+    /// Adds `events` to the read-ahead buffer, skipping those recorded as lost. If all are skipped, returns the
+    /// sequence number to continue from.
     fn buffer(&mut self, events: Vec<StoredEvent>) -> Option<Seq> {
         let next = events.last().map(|last| last.seq + 1);
         self.ahead = events.into();
@@ -131,7 +132,8 @@ impl OutboxReader {
         events
     }
 
-    /// Releases the events that were read but not confirmed. They are read again, and may be evicted meanwhile.
+    /// Marks the events that were read but not confirmed as no longer in flight. They will be read again, unless they
+    /// are evicted first.
     pub fn release(&mut self) {
         self.ahead.clear();
         self.lane.state().reading = 0;
@@ -156,12 +158,14 @@ impl OutboxReader {
         state.redelivery.arrived(through);
     }
 
-    /// Retains the events confirmed within `keep` before the latest confirmation, as far as disk space allows.
+    /// Keeps delivered events on disk for `keep`, space permitting, so that they can be resent after a failover. The
+    /// period is measured back from the latest confirmation.
     pub fn retain_confirmed(&self, keep: Duration) {
         self.lane.state().redelivery.set_retention(keep);
     }
 
-    /// Rewinds the lane, so that the retained confirmed events are read again before the unconfirmed ones.
+    /// Moves the read position back, so that recently delivered events that are still on disk are sent again before the
+    /// undelivered ones.
     pub fn rewind(&self) {
         let mut state = self.lane.state();
         let confirmed = state.cursor.confirmed();
@@ -185,8 +189,8 @@ impl OutboxReader {
         self.lane.state().last
     }
 
-    /// Reads events from a segment. Also returns the sequence number up to which any event that is not in the index is
-    /// lost.
+    /// Reads events from a segment on disk. Also returns the last sequence number that was searched, so that the caller
+    /// can skip missing events up to it.
     async fn read_segment(
         &mut self,
         segment: Seq,
@@ -232,8 +236,8 @@ impl OutboxReader {
     }
 }
 
-/// Indexes a segment and reports the events that are missing from `from` on. Optionally also decodes every block to
-/// verify it.
+/// Builds a segment's block index, and records any events missing at or after `from` as lost. If `verify_blocks` is
+/// set, also decodes every block to check it.
 fn index_segment(
     lane: &OutboxLane,
     segment: Seq,

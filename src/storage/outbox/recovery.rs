@@ -31,8 +31,8 @@ use tidegate_common::sys::files;
 /// Name prefix of an unreadable segment. One per lane is kept for inspection.
 const DAMAGED: &str = "damaged-";
 
-/// Minimum time span before the last event for which event IDs are recovered at startup, even if the deduplication
-/// window is shorter.
+/// At startup, the IDs of events stored within this time of the newest event are reloaded to detect redeliveries, even
+/// if the deduplication window is shorter.
 const ID_RECOVERY_MIN: Duration = Duration::from_secs(600);
 
 /// A lane after startup recovery, with its deduplication state.
@@ -201,7 +201,8 @@ fn restore_usage(lane: &OutboxLane) {
     }
 }
 
-/// Computes the usage per device of segment `first`, whose summary was not written before the process stopped.
+/// Rebuilds the per-device disk usage of a segment by reading its events. Needed if the process stopped before writing
+/// the segment's summary.
 fn charge_devices(lane: &OutboxLane, first: Seq, last: Seq) -> io::Result<()> {
     let mut index = BlockIndex::build(&lane.segment_dir(first), lane.settings.tag)?;
     index.restrict(first..=last);
@@ -273,7 +274,8 @@ fn rebuild_window(
 struct IdentifiedEvent {
     ago_ms: i64,
     seq: Seq,
-    /// Fingerprints for the deduplication window, one for each form in which the sender may repeat the event.
+    /// Hashes for duplicate detection. There are two because the sender may resend the same event in either of two
+    /// forms.
     events: [Fingerprint; 2],
     /// Fingerprint of the event's source and ID.
     id: Fingerprint,

@@ -6,17 +6,18 @@ use std::time::{Duration, Instant};
 
 use super::Seq;
 
-/// Number of times per retention period that the confirmed sequence number is recorded, to determine which events can
-/// be deleted.
+/// Number of snapshots of delivery progress taken per retention period. They show which delivered events are old enough
+/// to delete.
 const POSITIONS: u32 = 16;
 
-/// The range of confirmed events that stays on disk for redelivery. Empty by default.
+/// Tracks which delivered events stay on disk so that they can be sent again after a Pulsar failover. By default, none
+/// do.
 #[derive(Debug, Default)]
 pub struct RedeliveryWindow {
-    /// Retention period, measured backward from the last confirmation.
+    /// How long delivered events are kept, measured back from Pulsar's latest confirmation.
     retention: Duration,
-    /// Samples of the confirmed position, oldest first. Holds those within the retention period and at most one from
-    /// before it.
+    /// Snapshots of the time and the last sequence number that Pulsar had confirmed, oldest first. At most one is older
+    /// than the retention period.
     positions: VecDeque<(Instant, Seq)>,
     /// Time of the last confirmation.
     last: Option<Instant>,
@@ -31,7 +32,8 @@ impl RedeliveryWindow {
         self.retention = keep;
     }
 
-    /// Records that all events up to `confirmed` are confirmed.
+    /// Records that Pulsar had stored all events up to sequence number `confirmed` at time `now`, which starts their
+    /// retention period.
     pub fn confirmed(&mut self, confirmed: Seq, now: Instant) {
         self.last = Some(now);
         if self.positions.back().is_none_or(|(at, _)| now - *at >= self.retention / POSITIONS) {
@@ -42,7 +44,8 @@ impl RedeliveryWindow {
         }
     }
 
-    /// Returns the highest sequence number that has left the retention period.
+    /// Returns the sequence number up to which delivered events are older than the retention period, or 0 if none are
+    /// known to be.
     fn expired_through(&self) -> Seq {
         let counts = |at: Instant| self.last.is_some_and(|last| last - at < self.retention);
         // Events confirmed before this process started may still be within the period.

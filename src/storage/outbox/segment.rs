@@ -20,21 +20,25 @@ use crate::sync_barrier;
 use tidegate_common::sys::files;
 use tidegate_common::sys::tasks::panic_message;
 
-/// Maximum values per sled tree. Nine avoid both page rewrites and unsynced blob files (see the module documentation).
+/// Maximum number of values per sled tree. With at most nine, sled neither rewrites pages nor creates blob files, which
+/// it does not sync (see the module documentation).
 const TREE_VALUES_MAX: usize = 9;
 
 /// Maximum trees per segment, because sled rewrites the list of all trees for each new one.
 const TREES_MAX: usize = 128;
 
-/// Maximum events per segment. Together with the directory name, it bounds which events a lost segment held. It rarely
-/// applies: 65,536 events of 128 bytes already fill a segment by size.
+/// Maximum number of events per segment, which bounds the range of events lost if a segment is unreadable. The range
+/// starts at the number in the directory name. The limit rarely applies: 65,536 events of 128 bytes already fill a
+/// segment by size.
 pub const EVENTS_MAX: u64 = 65_536;
 
 /// Size of sled's page cache per database, in bytes. Small, because we never read through sled.
 const CACHE_BYTES: u64 = 1 << 20;
 
-/// Disk space that a segment needs besides its events: its directory, sled's `blobs` directory, the files `conf` and
-/// `seal`, and the rest of the last page. A thinned segment has a second `seal` instead of `blobs` and `conf`.
+/// Fixed disk overhead of a segment, in addition to its events.
+///
+/// It covers the segment's directory, sled's `blobs` directory, the files `conf` and `seal`, and the rest of the last
+/// page. A downsampled segment has a second `seal` instead of `blobs` and `conf`.
 pub const OVERHEAD_BYTES: u64 = 5 * PAGE_BYTES;
 
 /// A sled database that is safe to drop. sled writes once more on drop and panics if that fails, but that write
@@ -206,7 +210,7 @@ pub fn remove(dir: &Path) -> bool {
     match fs::rename(dir, &gone) {
         Ok(()) => {
             if let Err(e) = fs::remove_dir_all(&gone) {
-                tracing::warn!(dir = %gone.display(), error = %e, "cannot remove a drained segment; the next startup will retry");
+                tracing::warn!(dir = %gone.display(), error = %e, "cannot remove a fully delivered outbox segment; the next startup will retry");
             }
             true
         }

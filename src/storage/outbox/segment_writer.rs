@@ -40,7 +40,8 @@ const APPEND_OVERHEAD_BYTES: u64 = 4096;
 pub struct SegmentWriter {
     lane: Arc<OutboxLane>,
     active: Option<ActiveSegment>,
-    /// Bytes already charged to the budget for a new active segment, before its first commit.
+    /// Disk space of a newly opened segment that is already counted as used, so that its first commit does not count it
+    /// again.
     counted: u64,
     /// Bytes of the budget that are reserved for the current commit.
     reserved: u64,
@@ -300,8 +301,8 @@ impl SegmentWriter {
     }
 }
 
-/// Durably reserves the sequence numbers up to `through`. Reserves an extra segment's worth, so that the next rotation
-/// needs no write.
+/// Saves to disk that sequence numbers up to `through` may be in use, so that none is reused after a power cut.
+/// Reserves one segment ahead, so that opening the next segment needs no write.
 pub fn reserve(lane: &OutboxLane, through: Seq) -> io::Result<()> {
     let mut reserved = lane.reserved.lock().unwrap_or_else(PoisonError::into_inner);
     if *reserved < through {
@@ -323,7 +324,8 @@ fn clear_from(lane_dir: &Path, first: Seq) -> io::Result<()> {
     Ok(())
 }
 
-/// Converts a commit's blocks for the cache, reassembling split events under the header of their last part.
+/// Converts newly written blocks into entries for the in-memory read cache. An event that spans several blocks is
+/// reassembled under the header of its last block.
 fn cached_blocks(blocks: &[EncodedBlock]) -> Vec<CachedBlock> {
     let mut out = Vec::with_capacity(blocks.len());
     let mut whole = BytesMut::new();

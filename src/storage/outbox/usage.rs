@@ -21,17 +21,19 @@ use tidegate_common::sys::text;
 /// Number of events sampled per full segment to estimate the disk usage of each sender and device.
 const SAMPLES: u64 = 256;
 
-/// Maximum number of sender and device names whose disk usage is tracked in the active segment. With compression, a
-/// segment can have more samples than this.
+/// Maximum number of senders and devices whose disk usage is tracked in the segment being written. The cap is needed
+/// because compression lets a segment hold more sampled events than this.
 const NAMES_MAX: usize = 256;
 
 /// The fair-share rule for disk space: one sender may use at most seven times the space that is still free.
 const SHARE: FairShare = FairShare(7);
 
-/// Senders and devices with less than 1/16 of a full segment are not tracked, which limits a segment to 16 names.
+/// In a full segment, senders and devices that use less than 1/16 of its space are no longer tracked, so at most 16
+/// remain.
 const PART_MIN: u64 = 16;
 
-/// Maximum tracked length of a name in bytes, so that a segment summary fits into the page budgeted for it.
+/// Maximum length in bytes of a sender or device name in the disk usage statistics, so that a segment's summary fits
+/// into one page.
 const NAME_BYTES_MAX: usize = 64;
 
 /// Truncates a sender or device name to [`NAME_BYTES_MAX`] bytes, at a character boundary.
@@ -48,7 +50,8 @@ pub fn missing(used: u64, free: u64) -> u64 {
     SHARE.min_free(used).saturating_sub(free)
 }
 
-/// Selects the events whose sender and device are charged for disk usage.
+/// Samples events at regular byte intervals, to estimate the disk usage per sender and device without decoding every
+/// event.
 #[derive(Debug)]
 pub struct Sampler {
     every: u64,
@@ -63,13 +66,14 @@ impl Sampler {
         Self { every, before: every / 2 }
     }
 
-    /// Creates a higher-rate sampler to estimate disk usage in a partly evicted segment. It always samples the first
-    /// event, in case no other remains.
+    /// Creates a sampler with a higher sampling rate, for a segment from which events were evicted. It always samples
+    /// the first event, which may be the only one left.
     pub fn for_remainder(segment_bytes: u64) -> Self {
         Self { every: (segment_bytes / SAMPLES / PART_MIN).max(1), before: 0 }
     }
 
-    /// Advances over an event of `bytes`. Returns the bytes to charge to its sender and device, which is usually 0.
+    /// Processes an event of `bytes` bytes. Returns 0 if the event is not sampled, and otherwise the disk usage to
+    /// attribute to its sender and device.
     pub fn advance(&mut self, bytes: u64) -> u64 {
         let Some(beyond) = bytes.checked_sub(self.before + 1) else {
             self.before -= bytes;
@@ -93,8 +97,8 @@ impl LaneUsage {
         self.senders.get(truncate_name(sender)).map_or(0, |used| used.load(Ordering::Relaxed))
     }
 
-    /// Returns the devices that use at least half as much space as the largest one. With even usage, these are all
-    /// devices.
+    /// Returns the devices that use at least half as much disk space as the heaviest user. If usage is evenly spread,
+    /// that is every device.
     pub fn largest_devices(&self) -> HashSet<Box<str>> {
         let max = self.devices.fold(0, |most, _, used| used.load(Ordering::Relaxed).max(most));
         self.devices.fold(HashSet::new(), |mut largest, device, used| {
@@ -143,7 +147,7 @@ impl UsageSummary {
     }
 }
 
-/// One segment's contribution to [`LaneUsage`]. Dropping it subtracts the contribution again.
+/// The disk usage per sender and device in one segment. It counts toward the lane's totals until this value is dropped.
 #[derive(Debug, Default)]
 pub struct SegmentUsage(Mutex<UsageEntries>);
 
@@ -168,7 +172,7 @@ impl Drop for UsageEntry {
 }
 
 impl SegmentUsage {
-    /// Adds the usage of a segment that was found on disk or rewritten to the lane's totals.
+    /// Rebuilds a segment's disk usage statistics from its saved summary, and adds them to the lane's totals.
     pub fn restore(lane_usage: &LaneUsage, holdings: UsageSummary) -> Self {
         let usage = Self::default();
         {
@@ -185,7 +189,8 @@ impl SegmentUsage {
         usage
     }
 
-    /// Charges `bytes` to the device, and to the sender unless the gateway itself created the event.
+    /// Adds `bytes` to the disk usage of `device` and of `sender`. Events that the gateway itself created have no
+    /// sender.
     pub fn charge(&self, lane_usage: &LaneUsage, sender: Option<&str>, device: &str, bytes: u64) {
         let mut parts = self.parts();
         if let Some(sender) = sender {
@@ -202,8 +207,8 @@ impl SegmentUsage {
         parts.devices.retain(|part| part.bytes >= all / PART_MIN);
     }
 
-    /// Clears this segment's per-device usage, so that eviction stops targeting individual devices in it. Used when
-    /// that would free no space.
+    /// Clears this segment's per-device disk usage, so that eviction stops trying to drop only certain devices' events
+    /// from it. Used when such an attempt would free no space.
     pub fn forget_devices(&self) {
         self.parts().devices.clear();
     }

@@ -101,7 +101,7 @@ impl DiskWriteCounter {
     }
 }
 
-/// The times at which maintenance last sampled and saved the wear statistics.
+/// The times at which the disk write statistics were last sampled and last saved to their file.
 #[derive(Debug)]
 pub struct WearSchedule {
     sampled: Instant,

@@ -23,7 +23,7 @@ pub struct OutboxWriter {
     pub(super) lane: Arc<OutboxLane>,
     fingerprints: Fingerprints,
     sender: Sender,
-    /// The sender's name, or `None` for the gateway itself, to which no fair share applies.
+    /// The sender's name, used for its disk quota. `None` for the gateway's own events, which have no quota.
     sender_name: Option<Arc<str>>,
 }
 
@@ -95,9 +95,9 @@ pub struct Batch {
     records: Vec<u8>,
     ends: Vec<usize>,
     fingerprints: Vec<Option<Fingerprint>>,
-    /// Spans of the traced events. They end when the commit completes.
+    /// Tracing spans of the events in this batch. They end when the commit completes.
     spans: Vec<Span>,
-    /// Start time of the spans, or `None` to start each one when its event is added.
+    /// Start time for the events' tracing spans, or `None` to start each span when its event is added.
     started: Option<Instant>,
 }
 
@@ -185,7 +185,8 @@ impl Batch {
         self.enqueue(None)
     }
 
-    /// Submits the batch as one of several pipelined appends, which fail together after the first rejection.
+    /// Submits the batch as part of a series of pipelined appends. If an earlier append in the series was rejected,
+    /// this one is too, which preserves event order.
     pub fn submit_in(&mut self, position: &PipelinePosition) -> Result<PendingAppend, AppendError> {
         self.enqueue(Some(position.clone()))
     }

@@ -16,17 +16,18 @@ use crate::journal::timeline::TimeSample;
 use crate::persisted::JournaledState;
 use tidegate_common::sys::fair_share::FairShare;
 
-/// Bytes charged per key in addition to its names and value. Approximates the overhead in memory and in the journal.
+/// Fixed overhead in bytes that each key counts toward the size limit, on top of its name and value. Approximates its
+/// cost in memory and in the journal.
 pub const KEY_BYTES: u64 = 256;
 
-/// Keeps one client from filling the store: a credential can use at most three times the keys and bytes that are still
-/// free.
+/// Keeps one client from filling the store: its key count and bytes may each be at most three times the capacity that
+/// is still free.
 const SHARE: FairShare = FairShare(3);
 
-/// Maximum number of expired keys removed per sweep. The rest stay invisible until the next one.
+/// Maximum number of expired keys deleted in one cleanup pass. The rest are hidden from reads until the next pass.
 const SWEEP_MAX: usize = 1000;
 
-/// The full key of a value: program, store and name.
+/// The full key of a stored value: the client application that owns it, the store's name and the key's name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
     /// The name of the credential that owns the value.
@@ -84,7 +85,10 @@ pub struct Limits {
 pub enum WriteError {
     #[error("key {name:?} has changed since it was read; read it again, and write with its new ETag")]
     Changed { name: Arc<str> },
-    #[error("key {name:?} already exists, and \"first-write\" without an ETag only creates new keys")]
+    #[error(
+        "key {name:?} already exists, and concurrency mode \"first-write\" can only overwrite a key if its ETag is \
+         given"
+    )]
     Exists { name: Arc<str> },
     #[error("the value of {name:?} is {bytes} bytes, but the limit is {max}; split it, or raise state.max_value")]
     ValueTooLarge { name: Arc<str>, bytes: u64, max: u64 },
@@ -95,7 +99,7 @@ pub enum WriteError {
     #[error("the state store would exceed {max} bytes; delete some keys, or raise state.max_bytes")]
     Full { max: u64 },
     #[error(
-        "this client would exceed its fair share of the state store, which keeps space free for other clients; delete \
+        "this client would exceed its fair share of the state store (the rest is reserved for other clients); delete \
          some keys, let them expire, or raise {limit}"
     )]
     ShareUsed { limit: &'static str },
@@ -113,7 +117,7 @@ pub struct Counts {
 #[derive(Debug)]
 pub struct StateTable {
     limits: Limits,
-    /// The name shared by programs without a credential, to which no fair share applies.
+    /// The owner name used for all unauthenticated clients. The per-client quota does not apply to it.
     anonymous: Arc<str>,
     values: BTreeMap<Key, Value>,
     /// Key and byte usage per program.
@@ -130,7 +134,7 @@ impl StateTable {
         Self { limits, anonymous: "".into(), values, apps, deadlines, bytes: 0, revision: 0 }
     }
 
-    /// Sets the name shared by all programs without a credential. They are exempt from the fair share.
+    /// Sets the owner name used for all unauthenticated clients, which are exempt from the per-client quota.
     #[must_use]
     pub fn with_anonymous(self, anonymous: &str) -> Self {
         Self { anonymous: anonymous.into(), ..self }
@@ -243,8 +247,8 @@ impl StateTable {
         self.values.insert(key, value);
     }
 
-    /// Removes expired keys, and returns `true` if more may remain. Writes no record, because keys restored at startup
-    /// expire again.
+    /// Removes expired keys, and returns `true` if more may remain. Nothing is journaled, because the keys simply
+    /// expire again after a restart.
     pub fn sweep(&mut self, now: Millis) -> bool {
         for _ in 0..SWEEP_MAX {
             match self.deadlines.first() {

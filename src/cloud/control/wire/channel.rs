@@ -24,14 +24,14 @@ const QUEUE_CAPACITY: usize = 64;
 /// Size of the write buffer above which no new requests are accepted, in bytes.
 const GATHER_BYTES: usize = 256 << 10;
 
-/// Number of pending responses above which the abandoned ones are cleaned up.
+/// Size of the table of pending requests above which entries are removed if their caller has stopped waiting.
 const WAITING_MAX: usize = 1024;
 
 /// Identifies the request or message that a response belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Key {
     Request(u64),
-    /// The single message in flight of the producer with this ID.
+    /// A published message, identified by its producer ID. Each producer has at most one message in flight.
     Message(u64),
 }
 

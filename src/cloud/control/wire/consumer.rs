@@ -18,7 +18,8 @@ use tidegate_pulsar::wire::{Connection, Frame, LinkError, Payload, requests};
 /// its own limit, and the service has 2 GiB (`deploy/systemd`).
 const WAITING_KIB_MAX: usize = 16 << 10;
 
-/// Memory overhead of each property or key in the metadata, in bytes. An empty one takes only two bytes on the wire.
+/// Estimated memory overhead of each property or key in decoded message metadata, in bytes. It is far more than the two
+/// bytes that an empty one takes on the wire.
 const REPEATED_BYTES: usize = 96;
 
 /// Read buffer size in bytes, large enough for many small entries per system call.
@@ -29,7 +30,7 @@ const COMMAND_QUEUE_CAPACITY: usize = 64;
 
 struct BufferedEntry {
     entry: RawEntry,
-    /// Number of permits that the broker counts for this entry.
+    /// Number of flow permits that the broker deducted for delivering this entry.
     counted: i32,
     /// Memory reservation, released when the consumer takes the entry.
     _reservation: Option<OwnedSemaphorePermit>,

@@ -39,7 +39,7 @@ pub enum SendError {
     #[error("{0}")]
     Link(String),
     /// The message became outdated before it was written.
-    #[error("the message is outdated and was not sent")]
+    #[error("the message to the gateway became outdated before it could be sent and was discarded")]
     Stale,
 }
 

@@ -24,7 +24,7 @@ use tidegate_pulsar::wire::{Connection, Frame};
 /// Maximum delay between election attempts while another process is the leader.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Proof that this process won the election.
+/// A handle held by the elected leader, used to check whether it still has the leadership.
 #[derive(Clone, Debug)]
 pub struct LeaderLease {
     lost: CancellationToken,
@@ -32,8 +32,8 @@ pub struct LeaderLease {
 }
 
 impl LeaderLease {
-    /// Returns whether the lease is certainly still valid. It is not if the broker has been silent too long, as after a
-    /// long process pause.
+    /// Returns whether this process can be sure that it is still the leader. Returns `false` if the broker has not
+    /// responded recently, such as after a long process pause.
     pub fn is_certain(&self) -> bool {
         let last_received = *self.last_received.lock().unwrap_or_else(PoisonError::into_inner);
         !self.lost.is_cancelled() && last_received.elapsed() <= SILENCE_MAX
@@ -45,14 +45,13 @@ impl LeaderLease {
     }
 }
 
-/// Competes for leadership until it is stopped.
+/// Elects one leader among the cloud processes that share a Pulsar topic.
 pub struct LeaderElection {
     cluster: Cluster,
     topic: String,
 }
 
 impl LeaderElection {
-    /// Creates an election among all processes that use `topic`.
     pub fn new(cluster: Cluster, topic: String) -> Self {
         Self { cluster, topic }
     }

@@ -7,7 +7,7 @@ use super::reader::CONSUMER;
 use tidegate_pulsar::wire::permits::requests;
 use tidegate_pulsar::wire::requests::flow;
 
-/// The target and remaining number of a consumer's flow permits.
+/// Tracks a Pulsar consumer's flow permits, and tops them up once half have been used.
 #[derive(Debug)]
 pub struct Permits {
     full: i32,

@@ -30,7 +30,8 @@ impl<T> ReadBackWriter<T> {
         Self { writer, waiting: Mutex::default() }
     }
 
-    /// Writes `message` and returns the result that the topic's reader passes to [`Self::notify`] for it.
+    /// Publishes `message`, waits until this process has consumed it from the topic, and returns the result passed to
+    /// [`Self::notify`].
     ///
     /// Also waits after a write with an unknown outcome, because the message may be stored. After [`READ_BACK_MAX`],
     /// fails with the write's error, or with `not_read_back` if the write succeeded.

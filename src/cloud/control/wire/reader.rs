@@ -34,16 +34,18 @@ const PERMITS: u32 = 1000;
 /// message requested by position is treated as deleted.
 const SLOW_AFTER: Duration = Duration::from_secs(5);
 
-/// Time without a message, before the end of a topic, after which the reader reconnects and resumes from its last
-/// message.
+/// How long the reader waits for a message while the topic still has a backlog. After that, it reconnects and resumes
+/// from its last message.
 pub(super) const SILENT_MAX: Duration = Duration::from_secs(60);
 
 /// Placeholder position for a topic's last message when the broker cannot report its ID. Sorts after every real
 /// position.
 pub const UNNAMED: EntryId = EntryId { ledger: u64::MAX, entry: u64::MAX };
 
-/// Number of attempts to query a topic's last message ID, which can succeed once another message has arrived. All
-/// attempts together take as long as `PING_AFTER`; if no message arrives in that time, the topic has ended.
+/// Number of times to ask the broker for a topic's last message ID. A failed request can succeed once another message
+/// has been published.
+///
+/// All attempts together take as long as `PING_AFTER`; if no message arrives in that time, the topic has ended.
 const LAST_MESSAGE_ATTEMPTS: u32 = 6;
 const LAST_MESSAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -75,7 +77,7 @@ pub enum Start {
     /// The oldest message that the topic still holds.
     First,
     At(EntryId),
-    /// The messages published this many seconds ago, according to the clocks of the broker and the senders.
+    /// Starts this many seconds in the past, as measured by the broker's clock and the messages' publish times.
     Ago(u64),
 }
 
@@ -110,8 +112,10 @@ impl EntryReader {
         Ok(Self { connection, topic: topic.to_owned(), permits: Permits::new(permits), last: None, is_at_end: false })
     }
 
-    /// Returns the position of the last entry or [`UNNAMED`], or `None` if there is nothing to read. Must be called
-    /// before the first [`Self::next`].
+    /// Returns the position of the topic's last entry, or `None` if there is nothing to read. Must be called before the
+    /// first [`Self::next`].
+    ///
+    /// Returns [`UNNAMED`] if the broker cannot report the position.
     pub async fn end(&mut self) -> Result<Option<EntryId>, TopicError> {
         let Some(found) = last_message(&mut self.connection, &self.topic).await? else { return Ok(Some(UNNAMED)) };
         let (last, before) = (found.last_message_id, found.consumer_mark_delete_position);
@@ -172,7 +176,8 @@ impl EntryReader {
 #[derive(Debug)]
 pub enum TopicEvent {
     Message(Entry),
-    /// All messages that existed at connection time have been delivered. Never inferred from silence.
+    /// All messages that existed when the reader connected have been delivered. A timeout alone never triggers this
+    /// event.
     CaughtUp,
     /// Reading has failed or stalled. The reader keeps retrying.
     Problem(String),
@@ -286,11 +291,12 @@ pub fn failover(name: &str, prefix: &str) -> CommandSubscribe {
     }
 }
 
-/// Returns the first position that the Failover subscription `name` has not acknowledged, which may not exist yet.
-/// Returns `None` if the broker cannot tell right now.
+/// Returns the position just after the last message that the Failover subscription `name` has acknowledged, or `None`
+/// if the broker cannot report it right now.
 ///
-/// Joins as a consumer with the lowest priority and no permits, so the active consumer keeps the subscription (Pulsar
-/// 4.0.7, `AbstractDispatcherSingleActiveConsumer.pickAndScheduleActiveConsumer`).
+/// There may be no entry at that position yet. Joins as a consumer with the lowest priority and no permits, so the
+/// active consumer keeps the subscription (Pulsar 4.0.7,
+/// `AbstractDispatcherSingleActiveConsumer.pickAndScheduleActiveConsumer`).
 pub async fn unacknowledged(cluster: &Cluster, topic: &str, name: &str) -> Result<Option<EntryId>, TopicError> {
     let mut connection = Box::pin(cluster.connect_to(topic)).await?;
     let observer = CommandSubscribe { priority_level: Some(i32::MAX), ..failover(name, "tidegate-looks") };

@@ -19,8 +19,10 @@ pub struct Cluster(wire::Cluster);
 
 #[derive(Debug, thiserror::Error)]
 pub enum TopicError {
-    /// A connection error or a rejection by the broker. Configuration keys in its text are rewritten from `[uplink]` to
-    /// `[pulsar]`.
+    /// The connection failed, or the broker rejected a request.
+    ///
+    /// The error text names keys of the gateway's `[uplink]` section, so they are replaced with those of the cloud's
+    /// `[pulsar]` section.
     #[error("{}", error_text(.0))]
     Link(#[from] LinkError),
     /// Control topics must not be partitioned, because their messages need a total order.
@@ -118,7 +120,8 @@ struct ChecksumHistory {
     found_in_topic: bool,
 }
 
-/// Shared by all topics, because each redelivery of a corrupt message costs a reconnect.
+/// Process-wide record of checksum failures. All topics share it to limit redeliveries of corrupt messages, each of
+/// which requires a reconnect.
 static CHECKSUM_HISTORY: Mutex<ChecksumHistory> = Mutex::new(ChecksumHistory { last: None, found_in_topic: false });
 
 impl ChecksumHistory {

@@ -11,12 +11,14 @@ use super::topic::{Cluster, RawEntry, TopicError};
 /// Number of messages that the broker may prefetch, equal to one gateway batch. They wait in the socket, not in memory.
 const PERMITS: u32 = 1000;
 
-/// Returns the position of the newest entry of `topic` or [`UNNAMED`](super::UNNAMED), or `None` if the topic is empty.
+/// Returns the position of the newest entry of `topic`, or `None` if the topic is empty.
+///
+/// Returns [`UNNAMED`](super::UNNAMED) if the broker cannot report the position.
 pub async fn newest(cluster: &Cluster, topic: &str) -> Result<Option<EntryId>, TopicError> {
     Ok(TopicRange::open(cluster, topic, Start::At(EntryId { ledger: 0, entry: 0 })).await?.end)
 }
 
-/// Passes each message of `topic` to `take`, until it breaks or the current end is reached. Prefetches up to `permits`
+/// Calls `take` for each message currently in `topic`, stopping early if it returns `Break`. Prefetches up to `permits`
 /// messages.
 pub async fn read_all(
     cluster: &Cluster,
@@ -38,7 +40,8 @@ pub async fn read_all(
 pub struct TopicRange {
     entries: EntryReader,
     last: Option<EntryId>,
-    /// The topic's last entry at the time of opening, or [`UNNAMED`](super::UNNAMED).
+    /// Position of the topic's last entry when this reader was opened. Holds the placeholder
+    /// [`UNNAMED`](super::UNNAMED) if the broker could not report it.
     pub end: Option<EntryId>,
 }
 

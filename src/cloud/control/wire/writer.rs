@@ -32,7 +32,7 @@ pub enum WriteError {
     #[error("cannot write to {topic}: {why}")]
     NotStored { topic: String, why: String },
     /// The message may or may not have been stored.
-    #[error("it is unknown whether {topic} stored the message: {why}")]
+    #[error("the write to {topic} was not confirmed, so the message may or may not be stored: {why}")]
     Unknown { topic: String, why: String },
 }
 

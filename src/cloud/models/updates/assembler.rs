@@ -8,34 +8,34 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::control::documents::EntryId;
 
-/// Maximum number of open updates, each of which holds a model on disk. Opening another one closes the one that has
-/// been idle longest.
+/// Maximum number of model updates being received at the same time, each into its own file on disk. Beyond this, the
+/// one that has been idle longest is abandoned.
 pub const OPEN_MAX: usize = 4;
 
-/// Maximum number of parts per update: 1 GiB in parts of 64 KiB, plus the manifest.
+/// Maximum number of messages in one model update: enough for a 1 GiB file in 64 KiB parts, plus the manifest.
 pub const PARTS_MAX: u32 = (1 << 14) + 1;
 
-/// Time without a new part after which an update is closed, in milliseconds.
+/// Time without a new message after which a partly received model update is abandoned, in milliseconds.
 pub const SILENT_MS_MAX: u64 = 600_000;
 
-/// Number of closed updates to remember, so that their late parts are skipped.
+/// Number of finished or abandoned model updates to remember, so that messages that arrive late for them are ignored.
 const CLOSED_MAX: usize = 256;
 
-/// Maximum length of an update's name, in bytes.
+/// Maximum length in bytes of the name that a publisher gives to a model update.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// The properties that identify a message as one part of an update.
+/// Identifies a Pulsar message as one part of a model update that spans several messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpdatePart {
     pub update: String,
     /// Zero-based index of this part. Part 0 is the manifest.
     pub part: u32,
-    /// Total number of parts.
     pub parts: u32,
 }
 
 impl UpdatePart {
-    /// Parses a message's properties. The error is a complete message for the publisher.
+    /// Parses the update name, part index and part count from a message's properties. The error text is meant for the
+    /// model's publisher.
     pub fn of<'p>(property: impl Fn(&str) -> Option<&'p str>) -> Result<Self, String> {
         let text = |name: &str| property(name).ok_or_else(|| format!("the message has no property {name}"));
         let number = |name: &str| {
@@ -60,17 +60,17 @@ impl UpdatePart {
     }
 }
 
-/// The action to take for a received part.
+/// The action to take for a received message of a multi-message model update.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Skip the part, because it is a duplicate or its update is closed.
+    /// Ignore the message, because it is a duplicate or its model update has already finished or been abandoned.
     Skip,
     /// The message is a manifest, which starts a new model update. Contains the name of an older, unfinished update if
     /// one had to be dropped to stay within the limit.
     Start(Option<String>),
-    /// The part is the next piece of the file. Holds whether it is the last one.
+    /// The message carries the next piece of the model file. The flag is `true` for the last piece.
     Data(bool),
-    /// Earlier parts are missing, so the update is closed.
+    /// Earlier messages of this model update are missing, so the update is abandoned.
     Gap,
 }
 
@@ -91,7 +91,8 @@ pub struct UpdateAssembler {
 }
 
 impl UpdateAssembler {
-    /// Records a part from the entry at `at`, and returns what to do with it.
+    /// Records that one part of a model update arrived in the Pulsar entry `at`, and returns what the caller should do
+    /// with it.
     pub fn handle(&mut self, part: &UpdatePart, at: EntryId, now_ms: u64) -> Step {
         if self.closed.contains(&part.update) {
             return Step::Skip;
@@ -118,7 +119,7 @@ impl UpdateAssembler {
         }
     }
 
-    /// Closes an update, so that its remaining parts are skipped.
+    /// Marks a model update as finished or abandoned, so that any further messages for it are ignored.
     pub fn close(&mut self, update: &str) {
         self.open.remove(update);
         if self.closed.len() >= CLOSED_MAX {
@@ -127,7 +128,7 @@ impl UpdateAssembler {
         self.closed.push_back(update.to_owned());
     }
 
-    /// Closes the updates that have been idle for too long, and returns their names.
+    /// Abandons the model updates that have received no message for too long, and returns their names.
     pub fn close_idle(&mut self, now_ms: u64) -> Vec<String> {
         let is_silent = |open: &OpenUpdate| now_ms.saturating_sub(open.last_part_ms) > SILENT_MS_MAX;
         let expired: Vec<String> =
@@ -143,7 +144,8 @@ impl UpdateAssembler {
         }
     }
 
-    /// Returns the newest entry that may be acknowledged, if it has advanced since the last call.
+    /// Returns the newest entry that is safe to acknowledge cumulatively, or `None` if that has not changed. Entries of
+    /// unfinished model updates stay unacknowledged.
     pub fn acknowledge(&mut self) -> Option<EntryId> {
         let first = self.open.values().map(|open| open.first).min();
         let mut last = None;

@@ -20,7 +20,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
-    #[error("the URL {0} is not covered by models.sources; move the model to an allowed location, or send it in parts")]
+    #[error(
+        "the URL {0} is not allowed by models.sources; move the model to an allowed location, or send the file \
+         itself in Pulsar messages"
+    )]
     NotAllowed(String),
     /// A permanent failure, such as a missing file.
     #[error("cannot read {url}: {why}; check that the file exists and that this process has permission to read it")]

@@ -143,7 +143,7 @@ impl Committer {
     }
 }
 
-/// A checkpoint in column form, ready to be written to the `_streams` table.
+/// A checkpoint converted to one array per column, ready to be written to the table that tracks each stream's progress.
 pub struct CheckpointRows {
     names: Vec<String>,
     numbers: [Vec<i64>; 7],
@@ -151,7 +151,8 @@ pub struct CheckpointRows {
 }
 
 impl CheckpointRows {
-    /// Collects the checkpoint header and the streams that changed since the last commit.
+    /// Converts a checkpoint to rows: one for its header, and one for each event stream that has changed since the last
+    /// commit.
     pub fn of(checkpoint: &Checkpoint) -> Self {
         let mut head = Vec::new();
         checkpoint.save_head(&mut head);

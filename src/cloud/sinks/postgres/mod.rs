@@ -45,7 +45,7 @@ pub enum PostgresError {
          database … encoding 'UTF8' template template0` and set url to it"
     )]
     Encoding { url: String, encoding: String },
-    #[error("table {table} in {url} has schema version {version}, which a newer Tidegate created; upgrade Tidegate")]
+    #[error("table {table} in {url} was created by a newer Tidegate (schema version {version}); upgrade Tidegate")]
     NewerSchema { url: String, table: String, version: i32 },
     #[error(
         "PostgreSQL at {url}: invalid checkpoint in {table}_streams: {source}; run the Tidegate version that wrote it, \
@@ -76,7 +76,7 @@ fn failed(config: &PostgresSink, action: &'static str) -> impl FnOnce(SessionErr
 }
 
 struct Table {
-    /// `None` while a background commit uses the session, and after a failure.
+    /// The database connection. It is `None` while a background commit is using it, and after a failure.
     session: Option<DbSession>,
     committing: Option<RunningQuery<CommitStats>>,
     commit: Arc<Committer>,
@@ -95,7 +95,7 @@ pub async fn check(config: &PostgresSink) -> Result<(), PostgresError> {
     session::connect(config).await.map(|_| ()).map_err(failed(config, "cannot connect"))
 }
 
-/// Opens `lane` at its last commit. Creates missing tables.
+/// Connects to PostgreSQL, creates any missing tables, and loads the checkpoint from which to resume storing `lane`.
 pub fn open(
     config: &PostgresSink,
     subscription: &str,
@@ -162,7 +162,8 @@ impl LaneSink for Table {
         self.rows.len() >= self.config.batch as usize
     }
 
-    /// Pings the database. The lane's lock ends with the session, so a lost session lets another process take over.
+    /// Pings the database. If the connection is lost, so is the advisory lock, and another process can take over
+    /// writing.
     fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
         let mut session = self.session()?;
         let ping = session.wait(async |client| client.batch_execute("").await);

@@ -141,7 +141,8 @@ pub async fn lock_lane(client: &Client, table: &str, subscription: &str, lane: &
     client.execute("select pg_advisory_lock(hashtextextended($1, 0))", &[&name]).await.map(|_| ())
 }
 
-/// Loads the last checkpoint of `lane` as its serialized header and streams.
+/// Loads the last saved checkpoint of `lane`. Returns its serialized header and the serialized state of each event
+/// stream.
 pub async fn load_checkpoint(
     client: &Client,
     table: &str,

@@ -57,7 +57,7 @@ const PASSWORD_BYTES_MAX: usize = 4096;
 pub enum SessionError {
     #[error("cannot read [[sink]] password_file {}: {reason}", path.display())]
     Password { path: PathBuf, reason: String },
-    #[error("{0}; check ca_file of the [[sink]]")]
+    #[error("{0}; check ca_file in the [[sink]] section")]
     Trust(#[from] TlsError),
     /// An error from the server or from `tokio-postgres`.
     #[error("{}", error_text(.0))]

@@ -33,11 +33,11 @@ use crate::sys::tasks::Tasks;
 /// A stage of event processing that gets its own span.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// From receiving the event until it is on the gateway's disk.
+    /// The span from receiving an event until it is stored on the gateway's disk.
     Ingest,
-    /// From sending the event until Pulsar confirms it.
+    /// The span from sending an event to Pulsar until the broker confirms it.
     Uplink,
-    /// From consuming the event until the sinks have stored it.
+    /// The span from consuming an event from Pulsar until the sinks have stored it.
     Cloud,
 }
 

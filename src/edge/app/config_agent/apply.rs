@@ -10,8 +10,8 @@ use tidegate_downlink::trial::{AssignmentNumber, ConfigSource, Input};
 use tidegate_fleet::artifact::TrustStore;
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Loads the configuration from its source and applies it to the gateway. Returns the result as an input for the
-    /// trial state machine.
+    /// Loads a configuration and applies it to the running gateway. Returns the outcome for the state machine that
+    /// decides whether to keep or revert it.
     pub(super) async fn apply(&mut self, generation: u64, source: ConfigSource) -> Input {
         let trial = trial_of(&self.machine, source);
         self.running = RunningConfig::new(source, generation, trial);
@@ -51,8 +51,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Applies `config` to the gateway, provisionally if `on_trial`. Unless the Pulsar settings are unchanged (`same`),
-    /// the list of verified broker addresses is reset.
+    /// Applies `config` to the running gateway, provisionally if it is being tested (`on_trial`).
+    ///
+    /// `same` means that the Pulsar settings are unchanged. Otherwise the list of verified broker addresses is reset.
     async fn apply_config(
         &mut self,
         config: EdgeConfig,
@@ -75,7 +76,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         Settings::of(config, self.edge.cluster_of(config), self.edge.incarnation()).unwrap_or_default()
     }
 
-    /// Moves the control link to the cluster that events have failed over to.
+    /// After a failover, moves the connection for control messages to the Pulsar cluster that now receives the events.
     pub(super) async fn follow_cluster(&mut self) {
         let settings = self.settings_of(self.edge.desired_config());
         if self.fallback_search.is_some() || settings == self.settings {
@@ -115,7 +116,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         tokio::task::spawn_blocking(load).await.unwrap_or_else(|e| Err(format!("cannot read the document: {e}")))
     }
 
-    /// Points the control link at the Pulsar settings of the current configuration.
+    /// Connects to the cloud for control messages, using the Pulsar settings of the current configuration.
     pub(super) fn connect(&mut self, generation: u64) {
         self.set_link(self.settings_of(self.edge.desired_config()), generation);
     }
@@ -131,7 +132,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.update_model_link();
     }
 
-    /// Reloads the local configuration and reapplies the running document on top of it.
+    /// Reloads the local configuration file, then overlays the configuration pushed from the cloud, if one is active.
     pub(super) async fn reload_local_config(&mut self) {
         let own = match (self.reload)() {
             Ok(own) => own,
@@ -154,8 +155,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             Err(reason) => {
                 tracing::error!(
                     reason,
-                    "reload failed: the pushed document is not valid with the new local configuration; keeping the \
-                     previous configuration"
+                    "reload failed: the configuration pushed from the cloud is not valid with the new local \
+                     configuration; keeping the previous configuration"
                 );
                 return;
             }
@@ -185,15 +186,16 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Applies reloaded `[downlink]` and `[uplink]` settings to the trusted keys, the trial policy and the control
-    /// link.
+    /// Updates the trusted keys, the settings for testing pushed configuration, and the connection to the cloud after
+    /// `[downlink]` or `[uplink]` was reloaded.
     fn apply_local_changes(&mut self, changes: &Changes) {
         if changes.downlink {
             let keyring = self.store.as_ref().and_then(|store| store.keyring());
             match self.inbox.set_local_keys(&self.local.config().downlink, keyring) {
                 Ok(None) => {}
                 Ok(Some(refusal)) => {
-                    tracing::warn!(%refusal, "the stored keyring is no longer valid with the reloaded root keys")
+                    tracing::warn!(%refusal, "the stored keyring (the list of trusted signing keys) is no longer valid because the \
+                         configured root keys changed")
                 }
                 Err(error) => tracing::error!(%error, "cannot load the keys in [downlink]; keeping the previous keys"),
             }
@@ -205,7 +207,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Publishes the trusted keys to the command receiver and the model agent.
+    /// Shares updated signing keys with the tasks that verify device commands and models.
     pub(super) fn publish_trust(&self, trust: TrustStore) {
         self.trust.send_replace(trust.into());
     }

@@ -22,12 +22,14 @@ use tidegate_pulsar::wire::Address;
 /// Rejection reason for a message that could not be written to disk. The message is retried.
 const NOT_STORED: &str = "not-stored";
 
-/// Retry delay for an inbox message that could not be stored. A full disk regains space as the uplink delivers events.
+/// Retry delay for a control message that could not be written to disk. A full disk regains space as events are
+/// delivered to Pulsar.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
 pub(super) struct PendingInboxMessage {
-    /// Generation of the link settings with which the message was read.
+    /// Version counter of the connection settings at the time the message was read, used to recognize messages from an
+    /// outdated connection.
     pub generation: u64,
     pub address: Address,
     /// The raw message, not yet verified.
@@ -66,9 +68,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Notifies the trial state machine that Pulsar is connected.
+    /// Notifies the state machine that tests new configurations that the gateway is connected to Pulsar.
     ///
-    /// During a trial, or if a document sets the Pulsar addresses, the cluster must also hold this gateway's
+    /// During a test, or if a pushed configuration sets the Pulsar addresses, the cluster must also hold this gateway's
     /// assignment. Otherwise the gateway could never receive another one.
     pub(super) async fn notify_if_connected(&mut self) {
         let generation = self.connection.generation;
@@ -106,7 +108,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Verifies and handles an inbox message. If its contents cannot be stored, the message is retried later.
+    /// Verifies and handles a control message from the cloud. If its contents cannot be written to disk, the message is
+    /// retried later.
     pub(super) async fn handle_inbox_message(&mut self, message: PendingInboxMessage) {
         self.pending_message = None;
         if self.reopen.is_some() {
@@ -126,7 +129,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 // The rest of the message may depend on this keyring, so it must wait too.
                 return self.retry_later(message, format!("keyring {version}: {reason}"));
             }
-            tracing::info!(version, "switched to a newer keyring");
+            tracing::info!(version, "switched to a newer keyring (the list of trusted signing keys)");
             self.publish_trust(trust.clone());
             self.inbox.set_trust(trust);
         }
@@ -200,8 +203,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     }
 }
 
-/// Checks that a document can go on trial: it is valid on top of the local configuration, needs no restart, and the
-/// files that it refers to exist.
+/// Validates a pushed configuration before it is tested. It must be valid on top of the local one, need no restart, and
+/// refer only to files that exist.
 fn validate_document<G: Reconfigurable>(local: &LocalConfig, text: &[u8], now: &Uplink) -> Result<(), String> {
     let text = std::str::from_utf8(text).map_err(|_| "the document is not valid UTF-8".to_owned())?;
     let overlaid =
@@ -215,7 +218,8 @@ fn validate_document<G: Reconfigurable>(local: &LocalConfig, text: &[u8], now: &
     G::check(&overlaid.config)
 }
 
-/// Rejects a document that renames the cluster but keeps its addresses.
+/// Rejects a pushed configuration that renames the Pulsar cluster but keeps its addresses, because that would defeat
+/// deduplication.
 ///
 /// Pulsar deduplicates by producer name, which includes the cluster name. After a rename followed by `kill -9`,
 /// in-flight events would arrive twice (seen in tests/hostile_configs). When moving between two clusters such

@@ -20,15 +20,18 @@ use crate::ingest::identity::QUOTA;
 /// Interval for polling the count of accepted events.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Events stored this soon after the check starts are ignored, because the previous configuration may have admitted
-/// them. On a busy machine, such events once hid a lockout. Short checks use a quarter of their time instead.
+/// Delay before accepted events count as evidence that a new configuration admits devices. Earlier events may have been
+/// admitted by the previous configuration.
+///
+/// On a busy machine, such events once hid a lockout. Short checks use a quarter of their time instead.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// How long devices must be observed before rate limit rejections can fail a new configuration. The smallest quota is
-/// one event per second, and after a restart less than a second of the trial may remain.
+/// Minimum observation time before rate-limited requests count as evidence that a new configuration locks devices out.
+///
+/// The smallest quota is one event per second, and after a restart less than a second of the test may remain.
 const QUOTA_OBSERVATION_MIN: Duration = Duration::from_secs(2);
 
-/// Number of samples of the accepted-event count taken per `downlink.trial_timeout`.
+/// How many times per `downlink.trial_timeout` the number of accepted events is sampled to detect device activity.
 const SAMPLES: u32 = 4;
 
 /// Cumulative counts of accepted events and rejected requests from devices.
@@ -86,7 +89,8 @@ fn check_rejections(before: &AccessCounts, now: &AccessCounts, watched: Duration
     Err(format!("devices sent events before the change, but now all are rejected: {}", refused.join(", ")))
 }
 
-/// Recent samples of the accepted-event count, oldest first.
+/// Recent readings of the total number of accepted events, oldest first. They show whether devices were active before a
+/// configuration change.
 #[derive(Debug, Default)]
 pub(super) struct ActivitySamples(VecDeque<(Instant, u64)>);
 
@@ -106,7 +110,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.recent_activity.0.push_back(now);
     }
 
-    /// Returns whether devices have sent events since the oldest sample.
+    /// Returns whether devices have sent any events recently, within about the last `downlink.trial_timeout`.
     fn was_busy(&self) -> bool {
         let now = self.edge.device_access().count().accepted;
         self.recent_activity.0.front().is_some_and(|(_, then)| now > *then)

@@ -19,7 +19,7 @@ pub enum DiskJob {
 }
 
 impl DiskJob {
-    /// Returns the state machine input that reports this job as failed.
+    /// Builds the failure notification for this disk write, to be passed to the state machine that requested it.
     pub fn failed(&self, why: &str) -> Input {
         match self {
             Self::Persist { write, .. } => Input::NotPersisted { write: *write },
@@ -47,8 +47,8 @@ impl DiskJob {
     }
 }
 
-/// Spawns a task that runs jobs in order until the sender is dropped. A record being written at shutdown is still
-/// completed.
+/// Spawns a task that performs disk writes in order until the returned sender is dropped. A write in progress at
+/// shutdown is completed.
 pub fn start(tasks: &Tasks, store: Option<Arc<ConfigStore>>, results: mpsc::Sender<Input>) -> mpsc::Sender<DiskJob> {
     let (jobs, mut queue) = mpsc::channel::<DiskJob>(JOBS_MAX);
     tasks.spawn("pushed configuration writer", async move {

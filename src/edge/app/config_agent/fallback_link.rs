@@ -9,21 +9,23 @@ use tidegate_pulsar::wire::Address;
 
 /// State kept while the gateway tries older Pulsar settings to regain contact with the cloud.
 pub(super) struct FallbackSearch {
-    /// Broker addresses from the older settings that proved to lead to the right cluster, because they hold this
-    /// gateway's assignment.
+    /// Broker addresses from the older settings that are safe to use, because the cloud's signed message for this
+    /// gateway was read from them.
     pub verified_addresses: Vec<Address>,
 }
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Reconnects to the cloud with the Pulsar settings of `source`, an earlier configuration or the running one.
+    /// Tries to regain contact with the cloud using the Pulsar settings of `source`, an earlier configuration or the
+    /// running one.
+    ///
     /// Returns a state machine input if those settings cannot be tried.
     pub(super) async fn try_fallback_link(&mut self, generation: u64, source: ConfigSource) -> Option<Input> {
         let what = probe::describe(&source);
         let current = self.settings_of(self.edge.desired_config());
         if source == self.running.source {
             tracing::info!(
-                "cannot reach the cloud with the fallback settings; switching the control link back to the Pulsar \
-                 settings of {what}"
+                "cannot reach the cloud with the fallback settings either; switching back to the Pulsar settings of \
+                 {what}"
             );
             self.fallback_search = None;
             self.running.generation = generation;
@@ -40,7 +42,10 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 not_applied("the fallback configuration has the same link settings".to_owned())
             }
             Ok(settings) => {
-                tracing::warn!("the control link has been down for a long time; trying the Pulsar settings of {what}");
+                tracing::warn!(
+                    "the control link to the cloud has been down for a long time; trying the Pulsar settings of \
+                     {what}"
+                );
                 self.fallback_search = Some(FallbackSearch { verified_addresses: Vec::new() });
                 self.set_link(settings, generation);
                 None

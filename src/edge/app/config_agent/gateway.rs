@@ -26,12 +26,13 @@ pub trait Reconfigurable: Send + Sync + 'static {
     /// there is no test.
     fn desired_config(&self) -> &EdgeConfig;
 
-    /// Returns the random ID of the outbox.
+    /// Returns the random ID generated when the on-disk event queue was created. It changes if the data directory is
+    /// wiped.
     fn incarnation(&self) -> &str;
 
     fn backlog(&self) -> Vec<LaneBacklog>;
 
-    /// Returns the events that the lanes have lost since the outbox was created.
+    /// Returns the events that were lost before delivery to Pulsar, per lane, since the on-disk queue was created.
     fn lost(&self) -> Vec<LostEvents>;
 
     /// Returns the index of the cluster in use, among the clusters of `config`.
@@ -72,12 +73,12 @@ pub trait Reconfigurable: Send + Sync + 'static {
     /// Makes the tested configuration final by applying the settings that [`Self::apply_provisionally`] held back.
     fn commit(&mut self) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// Returns the current Pulsar receipt counts, so that [`Self::probe`] can detect new deliveries. During a trial,
-    /// `committed` is the previously committed configuration.
+    /// Returns how many receipts Pulsar has sent so far, as a baseline for detecting new deliveries. While a
+    /// configuration is being tested, `committed` is the last good one.
     fn receipt_marks(&self, committed: Option<&EdgeConfig>) -> Self::ReceiptMarks;
 
-    /// Checks that events reach Pulsar: reports success through `probe` once each checked lane has a receipt newer than
-    /// `from`. Dropping the future cancels the check.
+    /// Checks that events reach Pulsar by waiting for a new receipt on each lane under test. `from` is the baseline,
+    /// and the result is reported through `probe`. Dropping the future cancels the check.
     fn probe(&self, from: &Self::ReceiptMarks, probe: ProbeRequest) -> impl Future<Output = ()> + Send + 'static;
 
     fn device_access(&self) -> DeviceAccess;
@@ -92,7 +93,7 @@ pub trait Reconfigurable: Send + Sync + 'static {
 /// A request to prove that events reach Pulsar, with the channel for the result.
 pub struct ProbeRequest {
     pub(super) number: u64,
-    /// The event to append to a lane that has no backlog.
+    /// Test event to send if no real events are waiting, so that Pulsar has something to confirm.
     pub event: Event,
     pub(super) results: mpsc::Sender<Input>,
 }
@@ -102,7 +103,8 @@ impl ProbeRequest {
         let _ = self.results.send(Input::ProbeAcknowledged { probe: self.number }).await;
     }
 
-    /// Records why there is no receipt yet. The reason is reported if the trial times out.
+    /// Records why Pulsar has not confirmed an event yet. The reason is reported if the test of the new configuration
+    /// times out.
     pub async fn report_delay(&self, detail: String) {
         let _ = self.results.send(Input::ProbeRefused { probe: self.number, detail }).await;
     }

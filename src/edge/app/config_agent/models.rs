@@ -14,14 +14,17 @@ use tidegate_downlink::trial::AssignmentNumber;
 use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::report::{MODELS_NOT_STORED, ModelOutcome, ModelStatus, ReportBody};
 
-/// Time after which models that cannot be stored are reported as rejected, so that a rollout does not wait forever. The
-/// cloud waits equally long for a gateway that rejects a whole assignment.
+/// How long the gateway retries saving newly assigned models before it reports them as rejected, so that a rollout does
+/// not wait forever.
+///
+/// The cloud waits equally long for a gateway that rejects a whole assignment.
 const UNSTORED_MAX: Duration = Duration::from_secs(300);
 
-/// Connects the config agent to the model agent, and tracks which model changes have been reported to the cloud.
+/// Forwards the model versions that the cloud assigns to the task that installs them, and tracks which results have
+/// been reported back.
 pub(super) struct ModelReports {
     models: Option<(Models, watch::Receiver<ModelSnapshot>)>,
-    /// Yields the model agent once the models directory becomes usable.
+    /// Receives a handle to the task that installs models, which starts once the models directory is usable.
     starting: Option<oneshot::Receiver<Option<Models>>>,
     /// Sequence number of the last model report queued for sending.
     queued_seq: u64,
@@ -29,12 +32,14 @@ pub(super) struct ModelReports {
     present: Vec<ModelStatus>,
     /// When the status of a model last changed, for example by activating another version.
     changed_at: Option<Instant>,
-    /// The assignment whose models cannot be stored, and the time of the first failure.
+    /// Sequence number of the cloud message whose list of models could not be saved, and the time of the first failure.
     unstored: Option<(AssignmentNumber, Instant)>,
 }
 
-/// Shorter status report intervals after a model change, so that a rollout sees problems early: pairs of (time since
-/// the change, interval). For 50,000 gateways in one wave, this means 3,300 reports per second for ten minutes.
+/// Schedule for more frequent status reports after a model change, so that the cloud sees problems early. Each pair is
+/// (time since the change, report interval).
+///
+/// For 50,000 gateways in one wave, this means 3,300 reports per second for ten minutes.
 const FAST_REPORT_SCHEDULE: [(Duration, Duration); 2] =
     [(Duration::from_secs(30), Duration::from_secs(5)), (Duration::from_secs(600), Duration::from_secs(15))];
 
@@ -44,7 +49,6 @@ impl ModelReports {
         Self { models, starting: None, queued_seq: 0, present: Vec::new(), changed_at: None, unstored: None }
     }
 
-    /// Uses the model agent if it has already started. Otherwise [`Self::changed`] waits for it.
     pub(super) fn from_receiver(mut receiver: oneshot::Receiver<Option<Models>>) -> Self {
         match receiver.try_recv() {
             Err(TryRecvError::Empty) => Self { starting: Some(receiver), ..Self::new(None) },
@@ -79,8 +83,8 @@ impl ModelReports {
         }
     }
 
-    /// Retries handing models to the model agent after it failed to store them. On failure, returns the rejections to
-    /// report, which are empty until [`UNSTORED_MAX`] has passed.
+    /// Retries saving a list of assigned models after an earlier failure. If it has failed for longer than
+    /// [`UNSTORED_MAX`], the error holds rejections to report to the cloud.
     async fn retry_assign(&mut self, waiting: &PendingModels) -> Result<(), Vec<ReportBody>> {
         let PendingModels { at, models } = waiting;
         let Err(detail) = self.assign(*at, models).await else {
@@ -136,10 +140,10 @@ impl ModelReports {
 }
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Passes an assignment's models to the model agent, or saves them as pending if that fails.
+    /// Forwards newly assigned models to the task that installs them. If that fails, they are saved for a retry.
     ///
-    /// Pending models do not block the assignment's document, which may be the change that frees disk space. Fails if
-    /// the pending models cannot be saved either.
+    /// Such models do not block the configuration that came with them, which may be the change that frees disk space.
+    /// Fails if they cannot be saved for a retry either.
     pub(super) async fn assign_models(
         &mut self,
         at: AssignmentNumber,

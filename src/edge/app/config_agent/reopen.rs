@@ -17,13 +17,14 @@ const WAIT_FIRST: Duration = Duration::from_secs(5);
 /// Maximum retry delay, which bounds the time to notice that a disk has free space again or was repaired.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Returns the time of the first retry and the delay that precedes it.
+/// Returns when to first retry opening the configuration store, and the initial backoff delay.
 pub(super) fn first() -> (Instant, Duration) {
     (Instant::now() + WAIT_FIRST, WAIT_FIRST)
 }
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Tries to open the store. Resumes from the stored state on success, and schedules another attempt otherwise.
+    /// Retries opening the on-disk store for pushed configuration. Restores the saved state on success, and schedules
+    /// another attempt otherwise.
     pub(super) async fn reopen(&mut self) {
         let Some((_, waited)) = self.reopen else { return };
         let (local, policy) = (self.local.clone(), policy(self.local.config()));

@@ -132,8 +132,8 @@ impl Reporter {
     }
 }
 
-/// Sends one report. Without a signing key, only transient reports are sent, so that the cloud can show that the key is
-/// missing.
+/// Sends one report to the cloud. If the gateway has no signing key, only status reports such as heartbeats are sent,
+/// so that the cloud can show that the key is missing.
 ///
 /// The cloud drops unsigned reports, and a receipt for one would stop the retries of a report that it never processed.
 async fn send(link: &Link, report: &GatewayReport, kind: ReportKind) -> Result<(), ReportError> {
@@ -198,8 +198,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.reporter.send(report, ReportKind::LostEvents);
     }
 
-    /// Tries again to load or create the report key if it is missing. The disk may have been full or unreadable at
-    /// startup.
+    /// Retries loading or creating the key that signs reports to the cloud, if it is missing. The disk may have been
+    /// full or unreadable at startup.
     fn ensure_report_key(&self) {
         if self.link.has_signing_key() {
             return;

@@ -12,8 +12,8 @@ use tidegate_downlink::trial::{AssignmentNumber, ConfigSource};
 use tidegate_pulsar::wire::Address;
 use tidegate_uplink::AddressAllowlist;
 
-/// Returns the broker addresses that events can be sent to under `config`: those in the local file, plus the `verified`
-/// ones.
+/// Returns the broker addresses that events may be sent to: those in the local file, plus those from `config` that were
+/// verified to reach the right cluster.
 ///
 /// An address is verified once the gateway's assignment was found there. The addresses of all clusters in the local
 /// configuration are trusted without a control topic. If no keys are configured, no assignment can ever be found, so
@@ -46,8 +46,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         stored.map(|(store, digest)| store.verified_addresses(sha256(&digest))).unwrap_or_default()
     }
 
-    /// Returns the assignment number that the gateway must find on a Pulsar cluster to trust it with events, or `None`
-    /// if no such check is needed.
+    /// Returns the sequence number of the signed control message that a Pulsar cluster must hold before the gateway
+    /// sends events to it, or `None` if no check is needed.
     pub(super) fn required_assignment(&self) -> Option<AssignmentNumber> {
         if self.fallback_search.is_some() {
             return Some(self.machine.record().settled);
@@ -56,8 +56,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.running.trial.or_else(|| restricted.then_some(self.machine.record().committed.number))
     }
 
-    /// Marks broker address `at` as verified if the expected configuration assignment was read from it. `number` is the
-    /// assignment found there, or `None` if there was no authentic one.
+    /// Allows events to be sent to the broker address `at` if the expected signed control message was read from it.
+    ///
+    /// `number` is the sequence number of the message found there, or `None` if there was no authentic one.
     pub(super) async fn verify_address(&mut self, generation: u64, at: Address, number: Option<AssignmentNumber>) {
         if generation < self.connection.since {
             return;
@@ -83,13 +84,14 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         if is_new && (self.running.trial.is_none() || self.connection.notified) {
             let allowed = self.allowlist();
             if let Err(reason) = self.edge.set_allowlist(allowed).await {
-                tracing::error!(reason, "cannot add a newly verified address to the uplink");
+                tracing::error!(reason, "cannot enable event delivery to a newly verified Pulsar address");
             }
             self.save_verified_addresses().await;
         }
     }
 
-    /// Stores the verified addresses, so that after a restart events can be sent without waiting for the control link.
+    /// Saves the broker addresses known to reach the right cluster, so that after a restart events can be sent without
+    /// verifying the addresses again.
     pub(super) async fn save_verified_addresses(&self) {
         let digest = self.running.source.digest().filter(|_| self.running.trial.is_none());
         let (Some(digest), Some(store)) = (digest, self.store.clone()) else { return };

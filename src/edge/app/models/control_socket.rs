@@ -30,14 +30,15 @@ const LINE_BYTES_MAX: u64 = NAME_BYTES_MAX as u64 + 32;
 /// Time limit for a client to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time limit for the response. The previous version may have to be read in full first, possibly a gigabyte from a slow
-/// SD card.
+/// Time limit for the response to a rollback request. The gateway may first have to read the previous model file,
+/// possibly a gigabyte from a slow SD card.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Socket permissions: only the user that the gateway runs as may connect.
 const MODE: u32 = 0o600;
 
-/// Binds the socket, replacing a stale one. This process must hold the model store in `data_dir`.
+/// Binds the Unix socket for model rollback requests, replacing a stale one. The caller must hold the lock on the model
+/// store in `data_dir`.
 pub(super) fn open(data_dir: &Path) -> io::Result<UnixListener> {
     let path = path(data_dir);
     files::remove_if_exists(&path)?;

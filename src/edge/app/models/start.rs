@@ -19,7 +19,7 @@ use tidegate_fleet::manifest::ModelName;
 use tidegate_models::desired::{DesiredModels, RECORD_BYTES_MAX};
 use tidegate_models::store::{self, Files, ModelStore, StoreError, disk};
 
-/// Lets inference check whether the model store has verified a version.
+/// Lets the inference engine check that a model file has passed its integrity check before running it.
 pub(super) struct StoreVerifier(pub(super) store::VerifiedVersions);
 
 impl inference::ModelVerifier for StoreVerifier {
@@ -72,8 +72,8 @@ async fn retry_start(
     }
 }
 
-/// Verifies the models in use so that they can score events, without changing anything. Used with `--ignore-pushed`.
-/// Blocks on disk I/O.
+/// Verifies the installed models so that they can score events, but does not download or change any. Used with
+/// `--ignore-pushed`. Blocks on disk I/O.
 pub fn verify_only(
     tasks: &Tasks,
     config: &EdgeConfig,

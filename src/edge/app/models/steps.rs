@@ -30,7 +30,7 @@ pub struct StepContext {
     /// Bandwidth limit for model downloads.
     pub fetch_budget: SharedFetchBudget,
     pub progress: watch::Sender<DownloadProgress>,
-    /// Whether other versions are waiting for the current download to finish.
+    /// Signals to the running download that other models are queued behind it.
     pub others_waiting: watch::Sender<bool>,
     pub trust: watch::Receiver<Arc<TrustStore>>,
     pub inference: Inference,
@@ -40,7 +40,7 @@ pub struct StepContext {
 
 pub enum StepOutcome {
     Fetched,
-    /// The model is in the assigned state.
+    /// The model version is now active, in shadow mode or switched off, as the cloud requested.
     Done,
     /// The version failed to activate or is unhealthy, and must be reverted.
     Failing {
@@ -178,7 +178,8 @@ impl StepContext {
         if desired.is_stuck() {
             tracing::error!(
                 model = change.name,
-                "skipping the model's hooks, because the process exited during every earlier attempt"
+                "skipping the model's hooks because the gateway process exited during every earlier attempt to \
+                 deploy this version"
             );
             return;
         }
@@ -189,7 +190,7 @@ impl StepContext {
         self.hooks.iter().find(|model| model.name == change.name)
     }
 
-    /// Runs the hooks for a change that is already final. A failure is only logged.
+    /// Notifies local programs of a model version change that can no longer be reverted. A failure is only logged.
     pub async fn notify(&self, change: &VersionChange) {
         let Some(model) = self.hooks_of(change) else { return };
         if let Err(detail) = hooks::notify(model, change, self.publisher.as_ref()).await {
@@ -203,8 +204,9 @@ impl StepContext {
         }
     }
 
-    /// Verifies all versions in use after a start, and deactivates and returns the damaged ones. Models used for
-    /// inference go first, because events wait for them.
+    /// Checks the files of all model versions in use at startup. Damaged versions are deactivated and returned.
+    ///
+    /// Models used for inference go first, because events wait for them.
     pub async fn verify_all(self, mut present: Vec<ModelStatus>) -> Vec<(ModelName, u64)> {
         present.sort_by_key(|model| !self.inference.uses(model.name.as_str()));
         let mut damaged = Vec::new();

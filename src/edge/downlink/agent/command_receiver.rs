@@ -34,7 +34,7 @@ pub struct CommandReceiver {
     pub node: String,
     pub clock: Clock,
     pub trust: watch::Receiver<Arc<TrustStore>>,
-    /// Passes rejected commands to the config agent, which reports them.
+    /// Passes rejected commands to the task that reports them to the cloud.
     pub rejected: mpsc::Sender<RejectedCommand>,
 }
 

@@ -13,7 +13,8 @@ use tidegate_fleet::assignment_number::AssignmentNumber;
 /// Number of rejections remembered, so that a message redelivered on every connection is reported only once.
 const REPORTED_MAX: usize = 16;
 
-/// Verifier for inbox messages. Holds the trusted keys and the last accepted assignment.
+/// Verifies signed control messages from the cloud. Holds the trusted keys, and remembers the last accepted message to
+/// detect replays.
 #[derive(Debug)]
 pub struct Inbox {
     node: String,
@@ -22,30 +23,30 @@ pub struct Inbox {
     reported: VecDeque<(Sha256Digest, &'static str)>,
 }
 
-/// The result of verifying an inbox message. It takes effect only after the caller stores it and calls
+/// The result of verifying a control message from the cloud. To apply it, the caller saves it to disk, then calls
 /// [`Inbox::set_trust`] or [`Inbox::set_accepted`].
 #[derive(Debug)]
 pub struct InboxOutcome {
-    /// A newer keyring, if the message has one, and the resulting trusted keys.
+    /// A newer signed list of trusted keys, if the message contains one, and the keys that result from applying it.
     pub keyring: Option<(Envelope, TrustStore)>,
     pub request: InboxRequest,
     /// Rejections that have not been reported yet.
     pub rejections: Vec<Rejection>,
 }
 
-/// The action that an inbox message requests.
+/// What the gateway must do in response to a control message from the cloud.
 #[derive(Debug)]
 pub enum InboxRequest {
     /// Apply and test this newly assigned configuration.
     Try(Box<DesiredState>),
-    /// Report the outcome of this already accepted assignment again.
+    /// The message was already accepted earlier, so only its result is reported to the cloud again.
     ReportAgain(AssignmentNumber),
-    /// The message contains no acceptable assignment.
+    /// The message contains no valid new configuration, so there is nothing to do.
     Nothing,
 }
 
 impl InboxRequest {
-    /// Returns the assignment number, if the message has an authentic assignment.
+    /// Returns the sequence number that the cloud gave the message, or `None` if the message was rejected.
     pub fn number(&self) -> Option<AssignmentNumber> {
         match self {
             Self::Try(offer) => Some(offer.assignment.assignment_number()),
@@ -56,8 +57,8 @@ impl InboxRequest {
 }
 
 impl Inbox {
-    /// Creates the verifier from the locally configured keys and the stored keyring. Also returns a rejection if the
-    /// stored keyring is no longer valid.
+    /// Creates the verifier from the locally configured keys and the key list (keyring) last received from the cloud.
+    /// Also returns an error to report if that list is no longer valid.
     pub fn new(
         node: &str,
         local: &Downlink,
@@ -68,7 +69,8 @@ impl Inbox {
         Ok((Self { node: node.to_owned(), trust, accepted, reported: VecDeque::new() }, refused))
     }
 
-    /// Replaces the locally configured keys. Returns a rejection if the stored keyring is no longer valid with them.
+    /// Replaces the signing keys from the local configuration. Returns an error to report if the key list (keyring)
+    /// from the cloud is no longer valid with them.
     pub fn set_local_keys(
         &mut self,
         local: &Downlink,
@@ -79,7 +81,8 @@ impl Inbox {
         Ok(refused)
     }
 
-    /// Returns whether any key is trusted. Without keys, the inbox is not read.
+    /// Returns whether any signing key is trusted. Without one, the gateway does not read control messages from the
+    /// cloud.
     pub fn is_open(&self) -> bool {
         Role::ALL.into_iter().any(|role| self.trust.keys(role).next().is_some())
     }
@@ -88,7 +91,7 @@ impl Inbox {
         &self.trust
     }
 
-    /// Returns the number of the last accepted assignment.
+    /// Returns the sequence number of the last configuration message accepted from the cloud.
     pub fn accepted(&self) -> AssignmentNumber {
         self.accepted.assignment_number()
     }
@@ -99,10 +102,11 @@ impl Inbox {
         Role::ALL.into_iter().map(|role| (role, ids(role))).collect()
     }
 
-    /// Verifies an inbox message.
+    /// Verifies the signature, sequence number and expiry of a control message from the cloud, and decides what to do
+    /// with it.
     ///
-    /// `settled` is the highest assignment number known to the trial. An accepted assignment with a higher number was
-    /// interrupted by a restart, and is requested again.
+    /// `settled` is the highest sequence number known to the trial state machine. A message that was accepted with a
+    /// higher number was interrupted by a restart, and is processed again.
     pub fn read(&mut self, bytes: &[u8], settled: AssignmentNumber, now: Option<Timestamp>) -> InboxOutcome {
         let last = self.accepted;
         let accepted = match last.assignment_number() > settled {
@@ -148,7 +152,8 @@ impl Inbox {
         InboxOutcome { keyring, request, rejections }
     }
 
-    /// Returns `true` the first time that `bytes` are rejected for `code`, and remembers the rejection.
+    /// Returns whether to report a rejected message to the cloud. This is `true` only the first time that the same
+    /// message is rejected for the same reason.
     pub fn should_report(&mut self, bytes: &[u8], code: &'static str) -> bool {
         let entry = (Sha256Digest::of(bytes), code);
         if self.reported.contains(&entry) {
@@ -161,18 +166,20 @@ impl Inbox {
         true
     }
 
-    /// Replaces the trusted keys. Call this after the new keyring is on disk.
+    /// Replaces the trusted signing keys. Call this only after the new key list has been written to disk.
     pub fn set_trust(&mut self, trust: TrustStore) {
         self.trust = trust;
     }
 
-    /// Records the last accepted assignment. Call this after it is on disk.
+    /// Remembers the last accepted control message, so that replays are detected. Call this only after it has been
+    /// written to disk.
     pub fn set_accepted(&mut self, accepted: LastAccepted) {
         self.accepted = accepted;
     }
 }
 
-/// Extends the locally configured keys with the stored keyring, unless that keyring is no longer valid.
+/// Merges the locally configured signing keys with the key list (keyring) received from the cloud, unless that list is
+/// no longer valid.
 fn with_keyring(local: TrustStore, keyring: Option<Envelope>) -> (TrustStore, Option<Rejection>) {
     match keyring.map(|keyring| local.with_keyring(keyring)) {
         None => (local, None),
@@ -181,8 +188,8 @@ fn with_keyring(local: TrustStore, keyring: Option<Envelope>) -> (TrustStore, Op
     }
 }
 
-/// Rebuilds the replay protection state after its file was lost. Assignments numbered below `settled` are treated as
-/// old, and `settled` itself is accepted again.
+/// Rebuilds the replay protection state after its file was lost. Control messages with a sequence number below
+/// `settled` count as replays; all others are accepted.
 pub fn accepted_after_loss(settled: AssignmentNumber) -> LastAccepted {
     LastAccepted::new(settled.previous(), None)
 }

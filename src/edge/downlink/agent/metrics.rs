@@ -29,7 +29,8 @@ tidegate_common::metrics! {
 }
 
 impl ConfigMetrics {
-    /// Counts the outcome of an assignment. `reason` is empty if there was no failure.
+    /// Counts the result of a configuration change, such as committed or reverted. `reason` is empty if there was no
+    /// failure.
     pub fn count_decision(&self, outcome: Outcome, reason: &'static str) {
         self.decisions.get_or_create(&DecisionLabels { outcome: outcome.text(), reason }).inc();
     }

@@ -20,7 +20,8 @@ pub const FILE: &str = "report.key";
 /// Permissions of the key file: readable only by its owner.
 const MODE: u32 = 0o600;
 
-/// Loads the report key from `data_dir`, or generates one if the file is missing or corrupt. Blocks on disk I/O.
+/// Loads the key that signs this gateway's reports to the cloud, or generates one if the file is missing or corrupt.
+/// Blocks on disk I/O.
 ///
 /// Returns `None` if no key is available now. The cloud ignores unsigned reports, so the caller should retry later.
 pub fn report_key(data_dir: &Path) -> Option<SecretKey> {

@@ -9,7 +9,8 @@ use crate::trial::{Action, AssignmentNumber, ConfigSource, Input, Machine, Trial
 use tidegate_config::{EdgeConfig, LocalConfig, Warning};
 use tidegate_fleet::artifact::KeyError;
 
-/// The configuration chosen at startup, with the trial state machine and its outstanding work.
+/// The configuration chosen at startup, along with the state needed to resume testing a pushed configuration after a
+/// restart.
 #[derive(Debug)]
 pub struct StartupConfig {
     pub machine: Machine,
@@ -20,16 +21,17 @@ pub struct StartupConfig {
     pub source: ConfigSource,
     /// Whether the configuration from `source` is still being tested and can be reverted.
     pub on_trial: bool,
-    /// ID of the pending [`Action::Apply`], passed back to the state machine once the configuration is running.
+    /// ID of the request to apply this configuration. It is passed back to the state machine to confirm that the
+    /// configuration is running.
     pub generation: u64,
     /// Non-fatal problems found while loading the configuration.
     pub warnings: Vec<Warning>,
-    /// Inputs to pass to the state machine, in order.
+    /// Results from startup, such as completed disk writes, that still have to be passed to the state machine in order.
     pub inputs: VecDeque<Input>,
-    /// Actions to perform before passing `inputs`.
+    /// Actions that the state machine requested during startup. They must be performed before it is given `inputs`.
     pub actions: VecDeque<Action>,
-    /// Sequence number of the first commit or revert report of this process. Lower numbers date from before the
-    /// restart.
+    /// Sequence number of the first configuration result (kept or reverted) since this process started. Lower numbers
+    /// date from before the restart.
     pub decided_from: u64,
 }
 
@@ -51,12 +53,12 @@ impl StartupConfig {
     }
 }
 
-/// Reads the trial record and tries configurations in order until one can be started. The local configuration is the
-/// last resort.
+/// Picks the configuration to start with, trying those pushed from the cloud in order and falling back to the local
+/// file.
 ///
 /// `check` tests whether a valid configuration can be started on this machine. Blocks on disk I/O, because a start must
-/// be counted in the record before a document on trial is loaded. Fails if the disk cannot be read, in which case the
-/// committed configuration is unknown.
+/// be counted in the trial record before a configuration under test is loaded. Fails if the disk cannot be read, in
+/// which case the last good configuration is unknown.
 pub fn choose_startup_config(
     local: &LocalConfig,
     store: &ConfigStore,
@@ -74,8 +76,7 @@ pub fn choose_startup_config(
                 Action::Persist { write, record } => inputs.push_back(match store.persist(&record) {
                     Ok(()) => Input::Persisted { write },
                     Err(reason) => {
-                        tracing::error!(%reason, dir = %store.dir().display(), "cannot save the state of the \
-                             configuration trial");
+                        tracing::error!(%reason, dir = %store.dir().display(), "cannot save the trial state of the pushed configuration");
                         Input::NotPersisted { write }
                     }
                 }),
@@ -104,7 +105,7 @@ pub fn choose_startup_config(
                             });
                         }
                         Err(detail) => {
-                            tracing::error!(reason = detail, "cannot load a pushed document at startup");
+                            tracing::error!(reason = detail, "cannot load a pushed configuration at startup");
                             inputs.push_back(Input::NotApplied { generation, detail });
                         }
                     }
@@ -120,7 +121,7 @@ pub fn choose_startup_config(
     }
 }
 
-/// Loads the committed configuration, falling back to the local one if that fails.
+/// Loads the last known good configuration, falling back to the local one if that fails.
 fn committed(
     local: &LocalConfig,
     store: &ConfigStore,
@@ -130,18 +131,22 @@ fn committed(
     let loaded = store::load(local, store.slots(), &machine.record().committed.source);
     let loaded = loaded.and_then(|(config, _)| check(&config).map(|()| config));
     loaded.unwrap_or_else(|reason| {
-        tracing::error!(reason, "cannot load the committed document; falling back to the local configuration");
+        tracing::error!(
+            reason,
+            "cannot load the last committed configuration from the cloud; falling back to the local configuration"
+        );
         local.config().clone()
     })
 }
 
-/// Builds the inbox verifier from the locally configured keys, the stored keyring and the last accepted assignment.
+/// Builds the verifier for control messages from the cloud, restoring its trusted keys and replay protection state from
+/// disk.
 pub fn inbox(local: &EdgeConfig, store: Option<&ConfigStore>, settled: AssignmentNumber) -> Result<Inbox, KeyError> {
     let (accepted, keyring) = store.map_or((None, None), |store| (store.accepted(), store.keyring()));
     let accepted = accepted.unwrap_or_else(|| accepted_after_loss(settled));
     let (inbox, refused) = Inbox::new(&local.node.id, &local.downlink, keyring, accepted)?;
     if let Some(refusal) = refused {
-        tracing::warn!(%refusal, "the stored keyring is no longer valid and is ignored");
+        tracing::warn!(%refusal, "the stored keyring (the list of trusted signing keys) is no longer valid and is ignored");
     }
     Ok(inbox)
 }

@@ -13,7 +13,8 @@ use tidegate_fleet::artifact::{Role, Sha256Digest};
 use tidegate_fleet::assignment_number::{AssignmentNumber, is_zero};
 use tidegate_fleet::report::{ModelStatus, Outcome, RunningConfig};
 
-/// The `downlink` section of the gateway's status.
+/// Status of the configuration, models and signing keys pushed from the cloud. This is the `downlink` section of the
+/// gateway's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Snapshot {
     /// Whether pushed messages are accepted: keys are configured, and the gateway was not started with
@@ -32,17 +33,18 @@ pub struct Snapshot {
     pub last: Option<Decision>,
     /// Number of configuration results that the cloud has not acknowledged yet.
     pub reports_waiting: usize,
-    /// The most recent rejection since the process started.
+    /// The last message from the cloud that the gateway rejected since it started, with the reason.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refused: Option<RejectionStatus>,
     /// IDs of the trusted keys, by role.
     pub keys: BTreeMap<&'static str, Vec<String>>,
-    /// Version of the current keyring, or 0 if there is none.
+    /// Version of the list of trusted signing keys (keyring) received from the cloud, or 0 if there is none.
     pub keyring_version: u64,
-    /// Epoch of the current keyring. The gateway accepts only configuration assignments that carry the same epoch
-    /// number.
+    /// Counter in the signed list of trusted keys. Raising it invalidates all earlier configuration messages, because
+    /// the gateway accepts only those with the same value.
     pub epoch: u64,
-    /// Number of the last accepted assignment, regardless of its outcome.
+    /// Sequence number of the last configuration message accepted from the cloud, even if that configuration was later
+    /// reverted.
     pub accepted: AssignmentNumber,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<ModelStatus>,
@@ -52,13 +54,14 @@ pub struct Snapshot {
     pub link: LinkStatus,
 }
 
-/// Identifies a configuration by its assignment and document.
+/// Identifies a configuration on the status page by its sequence number, hash and version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Configuration {
-    /// The numbering period that `number` belongs to, which the keyring sets. Omitted if it is 0.
+    /// Counter that an operator raises to invalidate all earlier configuration messages. Configurations are ordered by
+    /// `epoch`, then by `number`. Omitted if it is 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub epoch: u64,
-    /// The assignment's number, or 0 for the initial local configuration.
+    /// Sequence number that the cloud gave this configuration, or 0 for the initial local configuration.
     pub number: u64,
     /// SHA-256 of the document, or null for the local configuration.
     pub sha256: Option<String>,
@@ -67,29 +70,30 @@ pub struct Configuration {
     pub version: Option<u64>,
 }
 
-/// A configuration that has been neither committed nor reverted yet.
+/// Status of a new configuration that is still being tested, and has been neither kept nor reverted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct OnTrial {
     #[serde(flatten)]
     pub configuration: Configuration,
     /// "on-trial" while the configuration is being tested, or "waiting" between two attempts.
     pub stage: &'static str,
-    /// Time left until the trial times out.
+    /// Seconds left for the new configuration to pass its test.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seconds_left: Option<u64>,
-    /// The reason why this configuration's previous trial failed.
+    /// The reason why the previous test of this configuration failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Decision {
-    /// The numbering period that the assignment number belongs to, which the keyring sets. Omitted if it is 0.
+    /// Counter that an operator raises to invalidate all earlier configuration messages, as it was when this
+    /// configuration was sent. Omitted if it is 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub epoch: u64,
     pub number: u64,
     pub outcome: Outcome,
-    /// Machine-readable failure reason. Absent if the assignment was committed.
+    /// Machine-readable failure reason. Absent if the configuration was kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<&'static str>,
     /// Human-readable explanation.
@@ -122,7 +126,8 @@ impl Status {
         self.lock().link = Some(link);
     }
 
-    /// Replaces the snapshot. Its `link` field is ignored, because the link status is read on demand.
+    /// Publishes a new status. Its `link` field is ignored, because the state of the connection to the cloud is read on
+    /// demand.
     pub fn set(&self, snapshot: Snapshot) {
         self.lock().snapshot = snapshot;
     }
@@ -138,7 +143,8 @@ impl Status {
     }
 }
 
-/// Builds a snapshot of the trial state machine and the inbox. `version` looks up a document's version by its digest.
+/// Builds the status of pushed configuration and trusted keys for the status page. `version` looks up a configuration's
+/// version by its digest.
 pub fn of(
     machine: &Machine,
     now: Millis,

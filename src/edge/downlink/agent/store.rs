@@ -34,24 +34,26 @@ pub const DIR: &str = "downlink";
 
 const RESERVE: &str = "reserve";
 
-/// The name by which error messages refer to a pushed document.
+/// Name shown in place of a file name in errors about a configuration pushed from the cloud.
 pub const DOCUMENT: &str = "document";
 
-/// Maximum size of the `accepted` file, which holds a number and a digest.
+/// Size limit for the file that holds the sequence number and digest of the last accepted control message.
 const ACCEPTED_BYTES_MAX: usize = 4096;
 
-/// Maximum size of the `proven` file: enough for sixteen long URLs per document.
+/// Size limit for the file of verified broker addresses, enough for sixteen long URLs per configuration.
 const VERIFIED_BYTES_MAX: usize = 64 * 1024;
 
-/// Maximum size of the `models` file, which lists the assigned models that the model store could not record yet.
+/// Size limit for the file that lists models assigned by the cloud whose installation has to be retried.
 const MODELS_BYTES_MAX: usize = 2 * ASSIGNMENT_BYTES_MAX;
 
 /// Number of configurations whose verified broker addresses are remembered: the two on disk, and two older ones that
 /// the cloud might assign again.
 const VERIFIED_DOCUMENTS_MAX: usize = 4;
 
-/// Disk space reserved for two documents of maximum size and the small files. A document that fixes a full disk, for
-/// example by shrinking the outbox, must still fit.
+/// Disk space set aside so that a new configuration can be saved even on a full disk, for example one that shrinks the
+/// event queue.
+///
+/// It is enough for two configurations of maximum size and the small state files.
 const RESERVE_BYTES: u64 = 2 << 20;
 
 /// Permissions of the directory: owner only, because documents may contain tokens and passwords.
@@ -71,15 +73,16 @@ pub enum StoreError {
     InUse(PathBuf),
 }
 
-/// The broker addresses of a pushed configuration that were verified to lead to the right cluster, by finding the
-/// gateway's assignment there.
+/// Broker addresses of a pushed configuration that are safe to send events to, because the cloud's signed message for
+/// this gateway was read from them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct VerifiedAddresses {
     document: Sha256Digest,
     addresses: Vec<String>,
 }
 
-/// Models assigned by the cloud that the model store could not record yet, saved for a retry.
+/// Models that the cloud has assigned but that could not be queued for installation yet, for example because the disk
+/// was full. They are saved for a retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingModels {
     pub at: AssignmentNumber,
@@ -123,8 +126,8 @@ impl ConfigStore {
         }
     }
 
-    /// Creates the reserve file if it is missing. On file systems that cannot preallocate, the store works without a
-    /// reserve.
+    /// Preallocates a file that can be deleted to free space when the disk is full. Does nothing if the file exists or
+    /// the file system cannot preallocate.
     fn reserve(&self) {
         let path = self.dir.join(RESERVE);
         if !path.exists()
@@ -134,7 +137,7 @@ impl ConfigStore {
         }
     }
 
-    /// Writes a document with [`Slots::write`], using the reserved space if the disk is full.
+    /// Writes a pushed configuration to disk. If the disk is full, frees the reserved space and tries again.
     pub fn write_slot(
         &self,
         slot: Slot,
@@ -145,7 +148,8 @@ impl ConfigStore {
         self.with_reserve(|| self.slots.write(slot, number, digest, document))
     }
 
-    /// Writes the trial record with [`Slots::persist`], using the reserved space if the disk is full.
+    /// Saves which configuration is the last good one and which is being tested. If the disk is full, frees the
+    /// reserved space and tries again.
     pub fn persist(&self, record: &TrialRecord) -> io::Result<()> {
         self.with_reserve(|| self.slots.persist(record))
     }
@@ -158,23 +162,24 @@ impl ConfigStore {
         &self.dir
     }
 
-    /// Returns the last accepted assignment. If the file is missing or unreadable, returns `None`, and the trial record
-    /// decides which assignments are new.
+    /// Reads the sequence number and digest of the last accepted control message, used to detect replays.
+    ///
+    /// Returns `None` if the file is missing or unreadable. The trial record then decides which messages are new.
     pub fn accepted(&self) -> Option<LastAccepted> {
         self.read_json("accepted", ACCEPTED_BYTES_MAX)
     }
 
-    /// Durably stores the last accepted assignment.
+    /// Durably stores the sequence number and digest of the last accepted control message, so that replays are detected
+    /// after a restart.
     pub fn save_accepted(&self, accepted: &LastAccepted) -> io::Result<()> {
         self.replace("accepted", &serde_json::to_vec(accepted)?)
     }
 
-    /// Returns the assigned models that still have to be passed to the model agent.
+    /// Returns the models that the cloud has assigned but that could not be queued for installation yet.
     pub fn pending_models(&self) -> Option<PendingModels> {
         self.read_json("models", MODELS_BYTES_MAX)
     }
 
-    /// Durably replaces the list of pending models.
     pub fn save_pending_models(&self, waiting: &PendingModels) -> io::Result<()> {
         self.replace("models", &serde_json::to_vec(waiting)?)
     }
@@ -212,13 +217,12 @@ impl ConfigStore {
         serde_json::from_slice(&bytes).inspect_err(|_| self.log_damaged("proven")).unwrap_or_default()
     }
 
-    /// Returns the stored keyring without verifying its signature.
+    /// Reads the list of trusted keys last received from the cloud, without verifying its signature.
     pub fn keyring(&self) -> Option<Envelope> {
         let bytes = self.read("keyring", ENVELOPE_BYTES_MAX)?;
         Envelope::decode(&bytes).inspect_err(|_| self.log_damaged("keyring")).ok()
     }
 
-    /// Durably replaces the stored keyring.
     pub fn save_keyring(&self, keyring: &Envelope) -> io::Result<()> {
         self.replace("keyring", keyring.encode().as_bytes())
     }

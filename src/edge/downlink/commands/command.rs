@@ -17,8 +17,8 @@ pub type Millis = u64;
 /// also bounds their number.
 pub const OVERHEAD_BYTES: u64 = 256;
 
-/// Maximum size of a result's detail that is kept with the finished command. The result event always contains the full
-/// detail.
+/// Maximum size of the JSON in a device's response that is stored with the finished command. The event sent to the
+/// cloud always contains the full JSON.
 pub const DETAIL_KEPT_BYTES_MAX: usize = 4 << 10;
 
 /// A command that the device has not answered yet.
@@ -106,7 +106,8 @@ impl Outcome {
         Self { status, detail: Bytes::new() }
     }
 
-    /// Returns a copy for the journal, without the detail if it exceeds [`DETAIL_KEPT_BYTES_MAX`].
+    /// Returns a copy to store on disk. The JSON supplied by the device is omitted if it exceeds
+    /// [`DETAIL_KEPT_BYTES_MAX`].
     #[must_use]
     pub fn for_storage(&self) -> Self {
         let small = self.detail.len() <= DETAIL_KEPT_BYTES_MAX;
@@ -125,10 +126,11 @@ pub struct FinishedCommand {
     pub digest: CommandHash,
     pub created: Millis,
     pub expires: Millis,
-    /// The result, without the detail if that was too large to keep.
+    /// The command's final status and the JSON supplied by the device. The JSON is omitted if it was too large to
+    /// store.
     pub outcome: Outcome,
     pub closed: Millis,
-    /// Whether the result event has been stored in the outbox.
+    /// Whether the event that reports this command's result has been queued on disk for delivery to the cloud.
     pub reported: bool,
 }
 

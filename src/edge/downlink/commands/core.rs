@@ -26,8 +26,10 @@ mod tests;
 
 pub use compact::CompactionCursor;
 
-/// Minimum time that a finished command is remembered to detect duplicates; longer if it expires later. Senders retry
-/// within hours if at all, but a new subscription (for example on another cluster) redelivers all commands.
+/// How long a finished command is remembered to detect duplicates, or until it expires if that is later.
+///
+/// Senders retry within hours if at all, but a new subscription (for example on another cluster) redelivers all
+/// commands.
 pub const REMEMBERED_MS: Millis = 24 * 3600 * 1000;
 
 /// Maximum number of finished commands remembered across all devices (about 2 MB, including IDs and names).
@@ -84,15 +86,15 @@ pub enum CommandRejection {
     )]
     DeviceFull { device: Arc<str>, waiting: usize, max: usize },
     #[error(
-        "commands and configurations use {bytes} bytes, and the limit is {max} (commands.max_bytes); wait until \
-         devices answer, or cancel some commands"
+        "stored device commands and configurations use {bytes} bytes, and the limit is {max} (commands.max_bytes); \
+         wait until devices answer, or cancel some commands"
     )]
     Full { bytes: u64, max: u64 },
     #[error("the payload is {bytes} bytes, but the limit is {max}; send less data, or raise commands.max_command")]
     TooLarge { bytes: u64, max: u64 },
 }
 
-/// The action that the caller must take for a device's answer.
+/// What the caller must do after a device has responded to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AnswerDecision {
     /// The caller must store a result event with this outcome and then call [`CommandQueue::end`]. It must call
@@ -115,11 +117,11 @@ pub struct CommandRef {
     pub name: String,
 }
 
-/// A device's answer whose result event is being stored.
+/// A device's response to a command, tracked while the event that reports it is being written to disk.
 #[derive(Debug)]
 struct PendingResult {
     outcome: Outcome,
-    /// Number of callers that are currently storing this result.
+    /// Number of concurrent attempts to write this result to disk, for example because the device responded twice.
     active: u32,
     /// Whether an earlier write that reported an error might still have stored the result event.
     maybe_stored: bool,
@@ -169,7 +171,8 @@ pub struct CommandQueue {
     devices: BTreeMap<Arc<str>, Device>,
     /// Waiting commands, ordered by expiry time.
     deadlines: BTreeMap<(Millis, u64), Key>,
-    /// Finished and reported commands, oldest first, each with its expiry time.
+    /// Finished commands that are kept only to detect duplicates and answer status queries, oldest first, each with its
+    /// expiry time.
     remembered: BTreeMap<(Millis, u64), (Millis, Key)>,
     /// Finished commands whose result event is not stored yet.
     unreported: BTreeMap<u64, Key>,
@@ -177,7 +180,7 @@ pub struct CommandQueue {
     next_seq: u64,
     configs: usize,
     bytes: u64,
-    /// Clock state recovered from the journal, so that command time does not go back after a restart.
+    /// Saved state of the clock used for command expiry, so that it never goes backward after a restart.
     time: TimelineState,
 }
 
@@ -361,7 +364,7 @@ impl CommandQueue {
         self.devices.get(device)?.config.clone()
     }
 
-    /// Sets a device's configuration. Returns no record if the configuration is unchanged.
+    /// Sets a device's configuration. Returns the record to write to disk, unless the configuration is unchanged.
     pub fn configure(
         &mut self,
         now: Millis,
@@ -428,7 +431,7 @@ impl CommandQueue {
         let _ = self.ensure_capacity(now, 0);
     }
 
-    /// Returns the clock state recovered from the journal, so that command time does not go back after a restart.
+    /// Returns the saved state of the clock used for command expiry, so that it never goes backward after a restart.
     pub fn time(&self) -> &TimelineState {
         &self.time
     }
@@ -562,8 +565,8 @@ impl CommandQueue {
         Ok(())
     }
 
-    /// Forgets finished commands that are too old or exceed [`REMEMBERED_MAX`]. Only commands whose result event is
-    /// stored are affected.
+    /// Forgets finished commands that are too old or exceed [`REMEMBERED_MAX`]. A command is kept until its result has
+    /// been queued for delivery to the cloud.
     fn prune(&mut self, now: Millis) {
         let old = self.remembered.iter().take_while(|((closed, _), _)| closed.saturating_add(REMEMBERED_MS) <= now);
         let old = old.filter(|(_, (expires, _))| *expires <= now);

@@ -23,7 +23,8 @@ const RETRY: Duration = Duration::from_secs(5);
 /// Maximum time that the command expiry loop sleeps, even if the next deadline is later.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
 
-/// Maximum number of results reported in one round (about 0.5 MB of events).
+/// Maximum number of expired or canceled commands whose result events are written to the outbox in one batch (about 0.5
+/// MB).
 const REPORTS_MAX: usize = 1024;
 
 pub async fn run(commands: &Commands, stopping: &CancellationToken) {
@@ -84,7 +85,8 @@ fn pause(commands: &Commands) -> Duration {
     left.clamp(PAUSE, PAUSE_MAX)
 }
 
-/// Stores the result events of expired and canceled commands. Returns `true` if more may be left.
+/// Writes one batch of result events for expired and canceled commands to the outbox. Returns `true` if the batch was
+/// full, so more may remain.
 async fn report(commands: &Commands) -> Result<bool, String> {
     let inner = &commands.0;
     let ends = inner.lock().unreported(REPORTS_MAX);

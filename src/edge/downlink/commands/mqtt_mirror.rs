@@ -25,7 +25,8 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Maximum number of changes published concurrently, so that they share one disk sync.
 const BATCH_MAX: usize = 256;
 
-/// Payload of a command without data. An empty retained message would clear its topic (MQTT 5.0 §3.3.1.3).
+/// Payload published for a command that has no data. It cannot be empty, because that would clear the retained message
+/// (MQTT 5.0 §3.3.1.3).
 const NO_DATA: Bytes = Bytes::from_static(b"null");
 
 /// An MQTT message to publish with QoS 1 and the retain flag.
@@ -46,7 +47,7 @@ pub trait Publisher: Send + Sync + 'static {
     /// Publishes a message and replaces the topic's retained message. Returns once the persistent sessions of
     /// subscribers have it on disk.
     fn publish(&self, message: Retained) -> BoxFuture<'_, Result<(), String>>;
-    /// Retains a message without delivering it to subscribers, because it was published in an earlier run.
+    /// Restores a retained message after a restart, without sending it to subscribers a second time.
     fn retain(&self, message: Retained) -> Result<(), String>;
     /// Removes the retained message of a topic.
     fn clear(&self, topic: String) -> BoxFuture<'_, Result<(), String>>;
@@ -59,7 +60,6 @@ enum DirtyItem {
     Config(Arc<str>),
 }
 
-/// A waiting command or a current device configuration.
 enum MirroredItem {
     Command(Arc<Command>),
     Config(Arc<Config>),
@@ -78,8 +78,8 @@ impl DirtyItem {
     }
 }
 
-/// The set of items to publish or clear. It has at most one entry per current or recently removed command or
-/// configuration.
+/// The commands and device configurations whose retained MQTT messages still need to be published or cleared. Each is
+/// listed at most once.
 #[derive(Debug, Default)]
 pub struct Changes {
     /// Items whose retained MQTT message needs an update. `None` until [`start`] has been called.
@@ -116,7 +116,8 @@ impl Changes {
     }
 }
 
-/// Publishes changes until `stopping` is canceled. Call [`start`] first.
+/// Keeps the retained MQTT messages in sync with the commands and device configurations until `stopping` is canceled.
+/// Call [`start`] first.
 pub async fn run(commands: &Commands, publisher: &dyn Publisher, stopping: &CancellationToken) {
     let mut failing = false;
     while !stopping.is_cancelled() {
@@ -142,8 +143,10 @@ pub async fn run(commands: &Commands, publisher: &dyn Publisher, stopping: &Canc
     }
 }
 
-/// Retains the messages published in an earlier run, and queues the rest for publishing. Must run before clients can
-/// subscribe, or they would miss the messages that are only retained.
+/// Restores the retained MQTT messages for commands and device configurations at startup, and queues any that were
+/// never published.
+///
+/// Must run before clients can subscribe, because restored messages are not sent to existing subscribers.
 pub fn start(commands: &Commands, publisher: &dyn Publisher) {
     let (now, topics, core) = (commands.0.queue.timeline().now(), &commands.0.topics, commands.0.lock());
     let mut todo = BTreeSet::new();
@@ -226,8 +229,8 @@ async fn publish_one(
     }
 }
 
-/// Records in the journal that an item was published, without waiting for the disk. If the record is lost, subscribers
-/// get one extra copy.
+/// Records in the journal that a command or configuration was published over MQTT. Does not wait for the disk, because
+/// a lost record only causes a duplicate message.
 fn record_published(commands: &Commands, mark: impl FnOnce(&mut CommandQueue) -> Option<CommandRecord>) {
     if let (_, Err(reason)) = commands.0.change(|core, _| ((), mark(core).into_iter().collect())) {
         tracing::debug!(%reason, "cannot record in the journal that a command was published");

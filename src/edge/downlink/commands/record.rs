@@ -21,7 +21,8 @@ pub const VERSION: u8 = 1;
 /// One change to the commands or device configurations, as stored in the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandRecord {
-    /// A command was added. Compaction writes this record again for each waiting command.
+    /// A command was queued for a device. Journal compaction rewrites this record for every command that is still
+    /// pending.
     Added(Arc<Command>),
     /// A command finished with the given outcome.
     Ended {
@@ -43,7 +44,7 @@ pub enum CommandRecord {
     NoConfig { device: Arc<str> },
     /// A periodic clock reading, saved so that commands still expire if the wall clock resets at a restart.
     Time(TimeSample),
-    /// A waiting command was published over MQTT, so subscribed sessions already have it.
+    /// A pending command was published over MQTT, so it need not be sent to subscribers again after a restart.
     Published { device: Arc<str>, id: Arc<str> },
     /// A version of a device's configuration was published over MQTT.
     ConfigPublished { device: Arc<str>, version: u64 },
@@ -143,7 +144,8 @@ impl CommandRecord {
     }
 }
 
-/// Writes strings with 16-bit lengths. The limits in `command` keep them far below 64 KiB.
+/// Writes each string with a 16-bit length prefix. The limits in the `command` module keep all strings far below 64
+/// KiB.
 fn texts(out: &mut FieldWriter, texts: &[&str]) {
     texts.iter().for_each(|text| out.text(text));
 }

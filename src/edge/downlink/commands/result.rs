@@ -23,7 +23,8 @@ struct Document<'a> {
     detail: Option<&'a RawValue>,
 }
 
-/// Parses a device's response. An empty payload means "done". The error text is meant for the device's developer.
+/// Parses a device's response to a command. An empty payload counts as success. The error text is meant for the
+/// device's developer.
 pub fn parse(payload: &[u8]) -> Result<Outcome, String> {
     if payload.len() > ANSWER_BYTES_MAX {
         return Err(format!("the result has {} bytes, the limit is {ANSWER_BYTES_MAX}", payload.len()));

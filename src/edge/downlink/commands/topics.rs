@@ -17,14 +17,16 @@ pub enum TopicOwner<'a> {
     Anybody,
     /// The gateway publishes here on behalf of operators, to deliver commands or configuration to a device.
     Gateway,
-    /// Only the gateway itself, which announces model versions on this topic.
+    /// Only the gateway itself may publish on this topic, which it uses to announce new versions of an ML model.
     GatewayOnly,
-    /// The named device, which answers a command on this topic.
+    /// Only the named device may publish on this topic, which carries its response to a command.
     Device(&'a str),
 }
 
-/// Topic templates from `[commands]` and the topics of `[[model]]`. Configuration validation ensures that each template
-/// has a `{device}` level.
+/// The MQTT topics reserved for device commands, device configuration and model announcements.
+///
+/// They come from `[commands]` and `[[model]]`. Configuration validation ensures that each template has a `{device}`
+/// level.
 #[derive(Clone, Debug)]
 pub struct Topics {
     commands: String,

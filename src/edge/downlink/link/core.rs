@@ -35,10 +35,11 @@ const PING_AFTER: Duration = Duration::from_secs(10);
 /// Time without any received bytes after which a connection is considered dead.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// Time that a channel must stay open before its backoff is reset.
+/// Time that a Pulsar producer or consumer must stay open before its reconnect backoff is reset.
 const STEADY_AFTER: Duration = Duration::from_secs(10);
 
-/// One of the control link's three Pulsar clients, each with its own topic.
+/// Identifies one of the three Pulsar topics over which the cloud manages a gateway: desired state, device commands or
+/// status reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkChannel {
     /// A reader of the gateway's desired state, starting at the newest message.
@@ -52,7 +53,7 @@ pub enum LinkChannel {
 impl LinkChannel {
     pub const ALL: [Self; 3] = [Self::Inbox, Self::Commands, Self::Reports];
 
-    /// Returns the Pulsar term for this channel's client, for error messages.
+    /// Returns "producer" or "consumer", for use in error messages.
     fn client_kind(self) -> &'static str {
         if self == Self::Reports { "producer" } else { "consumer" }
     }
@@ -73,12 +74,14 @@ pub enum Input {
     Command(u64, Box<BaseCommand>),
     /// A topic entry arrived for a consumer.
     Message(u64, Box<Incoming>),
-    /// Send a report. The number identifies it in the later [`Effect::Answer`].
+    /// Publish a status report to the cloud. The `u64` is a request ID, which [`Effect::Answer`] returns with the
+    /// result.
     Report(u64, Vec<u8>),
-    /// The receiver has finished with a device command: `true` to acknowledge it, `false` to have it redelivered.
+    /// A device command has been processed. The flag is `true` to acknowledge it to Pulsar, or `false` to have it
+    /// redelivered.
     Settled(Key, bool),
-    /// Switch to the next Pulsar address, because the inbox topic at the current one has no configuration for this
-    /// gateway.
+    /// Switch to the next configured Pulsar address, because no configuration for this gateway was found at the current
+    /// one.
     TryNextAddress,
 }
 
@@ -96,18 +99,18 @@ pub enum Effect {
     Token(u64),
     /// Publish a message. The fields are connection, producer ID, sequence ID and payload.
     Publish(u64, u64, u64, Vec<u8>),
-    /// Return the result of a report to its sender.
+    /// Tell the caller whether the status report with this request ID was published successfully.
     Answer(u64, Result<(), ReportError>),
-    /// The link is up: both the inbox reader and the report producer are open.
+    /// The gateway can now receive its desired state from Pulsar and publish status reports.
     Connected,
     Opened(LinkChannel),
-    /// A channel failed and will be retried. `None` means all channels of one connection.
+    /// A producer or consumer failed and will be reopened. `None` means that the whole broker connection failed.
     Failed(Option<LinkChannel>, LinkError),
-    /// The newest inbox message, and the configured address at which it was found.
+    /// The newest message on the gateway's desired-state topic, and the Pulsar address from which it was read.
     Inbox(Address, Bytes),
-    /// The inbox at this address is empty.
+    /// The gateway's desired-state topic has no messages at this Pulsar address.
     Empty(Address),
-    /// Pass a device command to the receiver.
+    /// Hand a device command received from Pulsar to the application.
     Command(Bytes, Key),
     /// A message was skipped because it cannot be unpacked.
     Unreadable(LinkChannel, EntryError),
@@ -127,7 +130,7 @@ enum ChannelState {
     Waiting(Instant),
     /// The topic lookup or the request to open the channel is in progress.
     Opening(Step),
-    /// Open on connection `wire`, with `id` as its consumer or producer ID.
+    /// The producer or consumer is open. `wire` is the connection ID, and `id` is the producer or consumer ID.
     Open { wire: u64, id: u64, since: Instant },
 }
 
@@ -147,7 +150,8 @@ struct SentReport {
     at: Instant,
 }
 
-/// State of the control link for one set of [`Settings`].
+/// State machine for the Pulsar connections over which the cloud manages this gateway. It performs no I/O, and is
+/// replaced when the [`Settings`] change.
 #[derive(Debug)]
 pub struct LinkCore {
     settings: Settings,
@@ -208,7 +212,7 @@ impl LinkCore {
         &self.settings
     }
 
-    /// Returns whether both the inbox and the reports channel are open.
+    /// Returns whether both the desired-state reader and the status report producer are open.
     pub fn is_connected(&self) -> bool {
         self.connected
     }
@@ -486,7 +490,8 @@ impl ChannelSlot {
 }
 
 impl ChannelState {
-    /// Returns the connection and the ID of the consumer or producer that may exist at the broker.
+    /// Returns the connection ID and the producer or consumer ID, or `None` if the broker has not been asked to create
+    /// one yet.
     fn at_broker(&self) -> Option<(u64, u64)> {
         match self {
             Self::Waiting(_) => None,

@@ -31,12 +31,13 @@ tidegate_common::metrics! {
 }
 
 impl ControlLinkMetrics {
-    /// Counts a received message; `kind` is `inbox`, `command` or `unfit`.
+    /// Counts a message from the cloud. `kind` is `inbox` for desired state, `command` for a device command, or `unfit`
+    /// for an unreadable message.
     pub(super) fn message(&self, kind: &'static str) {
         self.messages.get_or_create(&KindLabels { kind }).inc();
     }
 
-    /// Counts a report; `kind` is `sent` or `failed`.
+    /// Counts an attempt to publish a status report. `kind` is `sent` or `failed`.
     pub(super) fn report(&self, kind: &'static str) {
         self.reports.get_or_create(&KindLabels { kind }).inc();
     }

@@ -65,8 +65,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Builds the settings for cluster number `cluster` of `[uplink]`. Returns `None` if no Pulsar address is
-    /// configured, and fails if a URL is invalid.
+    /// Builds the connection settings for the Pulsar cluster at index `cluster` in the `[uplink]` section. Returns
+    /// `None` if it has no address, and fails if a URL is invalid.
     pub fn of(config: &EdgeConfig, cluster: usize, incarnation: &str) -> Result<Option<Self>, LinkError> {
         let uplink = &config.uplink;
         let urls = uplink.clusters().into_iter().nth(cluster).map(|cluster| cluster.urls).unwrap_or_default();
@@ -93,12 +93,13 @@ impl Settings {
     }
 }
 
-/// An event from the control link. A newer state or inbox message replaces an older one that has not been received yet.
+/// A connection change or a message from the cloud, as reported by the control link.
 ///
-/// `generation` is the value most recently passed to [`Link::set`].
+/// A newer connection state or desired-state message replaces an older one that has not been received yet. `generation`
+/// is the value most recently passed to [`Link::set`].
 #[derive(Debug)]
 pub enum LinkEvent {
-    /// The inbox is subscribed and reports can be sent.
+    /// The gateway is connected to Pulsar, so it can receive its desired state and send status reports.
     Connected { generation: u64 },
     /// The connection was lost, or an attempt failed. Consecutive failures with the same reason are reported once.
     Disconnected {
@@ -106,7 +107,7 @@ pub enum LinkEvent {
         /// Human-readable cause and remedy.
         why: String,
     },
-    /// The newest inbox message. It is delivered again on every connection.
+    /// The newest message on the gateway's desired-state topic. It is delivered again after every reconnect.
     Inbox {
         generation: u64,
         /// The configured address at which the message was read.
@@ -114,7 +115,7 @@ pub enum LinkEvent {
         /// The raw message, not yet verified.
         bytes: Bytes,
     },
-    /// The inbox at this address contains no message.
+    /// The gateway's desired-state topic has no messages at this Pulsar address.
     Empty { generation: u64, at: Address },
     /// A device command. It is redelivered on every connection until it is acknowledged.
     Command {
@@ -176,7 +177,7 @@ pub enum ReportError {
     /// The broker rejected the report.
     #[error("{0}")]
     Rejected(String),
-    #[error("{REPORTS_MAX} reports are already waiting for a receipt from Pulsar")]
+    #[error("cannot send another status report: {REPORTS_MAX} reports are already waiting for a receipt from Pulsar")]
     Busy,
     #[error("the report is {0} bytes, but the limit is {REPORT_BYTES_MAX}")]
     TooLarge(usize),
@@ -197,7 +198,6 @@ struct ReportRequest {
 struct LinkTarget {
     settings: Option<Settings>,
     generation: u64,
-    /// Incremented by each call to [`Link::try_next_address`].
     address_changes: u64,
 }
 
@@ -237,8 +237,8 @@ impl Link {
         self.target.send_modify(|desired| (desired.settings, desired.generation) = (settings, generation));
     }
 
-    /// Switches to the next configured Pulsar address, if there is one. Call this when the inbox topic at the current
-    /// address has no configuration for this gateway.
+    /// Switches to the next configured Pulsar address, if there is one. Call this when no configuration for this
+    /// gateway was found at the current address.
     pub fn try_next_address(&self) {
         self.target.send_modify(|desired| desired.address_changes = desired.address_changes.wrapping_add(1));
     }

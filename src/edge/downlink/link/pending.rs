@@ -8,13 +8,16 @@ use bytes::Bytes;
 use super::{CommandAck, LinkEvent};
 use tidegate_pulsar::wire::{Address, EntryError};
 
-/// Buffer for link events that the receiver has not taken yet. It keeps every device command (the state machine limits
-/// their number) and at most one event of each other kind.
+/// Buffers control link events until the application reads them. All device commands are kept, but only the latest
+/// event of every other kind.
+///
+/// The link's state machine limits the number of commands.
 #[derive(Debug, Default)]
 pub struct Pending {
     /// `Ok` if the link is connected, otherwise the reason why it is down.
     state: Option<Result<(), String>>,
-    /// The address at which the inbox was read, and its newest message (`None` if it is empty).
+    /// The Pulsar address that was read and the newest desired-state message found there, or `None` if the topic was
+    /// empty.
     inbox: Option<(Address, Option<Bytes>)>,
     unreadable: Option<EntryError>,
     commands: VecDeque<(Bytes, CommandAck)>,
@@ -25,7 +28,7 @@ impl Pending {
         self.state = Some(state);
     }
 
-    /// Replaces the buffered inbox message. `None` means that the inbox is empty.
+    /// Buffers the newest desired-state message, replacing any older one. `bytes` is `None` if the topic is empty.
     pub fn set_inbox(&mut self, at: Address, bytes: Option<Bytes>) {
         (self.inbox, self.unreadable) = (Some((at, bytes)), None);
     }
@@ -42,7 +45,8 @@ impl Pending {
         self.state.is_none() && self.inbox.is_none() && self.unreadable.is_none() && self.commands.is_empty()
     }
 
-    /// Removes and returns the next event, in this order: state, inbox, unreadable message, commands.
+    /// Removes and returns the next event. Connection changes come first, then desired state, then read errors, then
+    /// device commands.
     pub fn next(&mut self, generation: u64) -> Option<LinkEvent> {
         if let Some(state) = self.state.take() {
             return Some(match state {

@@ -40,11 +40,12 @@ enum AsyncResult {
 
 type AsyncTask = BoxFuture<'static, (u64, AsyncResult)>;
 
-/// A handled device command: the ID of the [`LinkCore`] instance that delivered it, its topic position, and whether to
-/// acknowledge it.
+/// The result of processing a device command: the ID of the [`LinkCore`] that delivered it, its Pulsar message
+/// position, and whether to acknowledge it.
 type CommandSettled = (u64, Key, bool);
 
-/// Number of recent errors remembered to suppress repeated log lines: one per channel for a few brokers.
+/// Number of recent errors remembered to suppress repeated log lines. It allows for one error per topic on each of a
+/// few brokers.
 const LOGGED_MAX: usize = 16;
 
 struct Task {
@@ -53,7 +54,6 @@ struct Task {
     /// ignored.
     epoch: u64,
     generation: u64,
-    /// The last seen value of [`LinkTarget::address_changes`].
     address_changes: u64,
     connections: Connections,
     async_tasks: FuturesUnordered<AsyncTask>,
@@ -65,8 +65,8 @@ struct Task {
     logged: VecDeque<(Option<LinkChannel>, String)>,
     answers: BTreeMap<u64, oneshot::Sender<Result<(), ReportError>>>,
     last_report: u64,
-    /// Channel on which handled commands are reported. It can be unbounded, because each unacknowledged command sends
-    /// once and their number is limited.
+    /// Channel for the results of processed device commands. It can be unbounded, because flow control limits the
+    /// commands in flight and each has one result.
     settle: mpsc::UnboundedSender<CommandSettled>,
     effects: Vec<Effect>,
     status: Status,

@@ -16,7 +16,7 @@ const LIMITS: Limits = Limits { bytes: MESSAGE_BYTES_MAX, messages: 1000, metada
 pub struct Incoming {
     /// Consumer ID and message ID.
     pub to: CommandMessage,
-    /// Number of permits that the broker has counted for this entry; `None` if unknown.
+    /// Number of flow control permits that the broker deducted for this entry, or `None` if unknown.
     pub permits: Option<i32>,
     /// The messages, or the reason why they cannot be read.
     pub content: Result<Vec<Bytes>, EntryError>,

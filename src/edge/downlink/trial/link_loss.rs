@@ -24,8 +24,8 @@ use super::{Action, AssignmentNumber, Millis};
 /// Maximum interval between attempts to reach the cloud with an earlier configuration's settings during a long outage.
 pub const FALLBACK_DELAY_MS_MAX: Millis = 24 * 3_600_000;
 
-/// Maximum offline time counted between two updates, so that time during which the machine was suspended does not count
-/// as an outage.
+/// Largest time step that is added to the offline duration in one update, so that a system suspend does not count as an
+/// outage.
 const STEP_MS_MAX: Millis = 60_000;
 
 /// A running attempt to reach the cloud with the settings of another configuration.
@@ -36,7 +36,8 @@ pub(super) struct FallbackLink {
     until: Millis,
 }
 
-/// Tracks how long the committed configuration has been without a connection.
+/// Tracks how long the gateway has been unable to reach Pulsar with its current configuration, to decide when to try an
+/// earlier one.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LinkLoss {
     /// Time at which the offline duration was last updated.
@@ -73,8 +74,10 @@ impl Machine {
         )
     }
 
-    /// Updates the time spent without a Pulsar connection, and saves it to disk whenever it has grown by a quarter of
-    /// [`Machine::fallback_delay`].
+    /// Updates the time spent without a Pulsar connection, and periodically saves it to disk so that it survives a
+    /// restart.
+    ///
+    /// It is saved whenever it has grown by a quarter of [`Machine::fallback_delay`].
     pub(super) fn count_offline_time(&mut self, now: Millis) {
         let step = now.saturating_sub(self.link_loss.counted_until).min(STEP_MS_MAX);
         self.link_loss.counted_until = now.max(self.link_loss.counted_until);
@@ -88,7 +91,7 @@ impl Machine {
         }
     }
 
-    /// Resets the offline time, because the committed configuration is connected again.
+    /// Resets the offline duration after the gateway has reconnected to Pulsar with its current configuration.
     pub(super) fn reset_offline_time(&mut self) {
         if self.running.candidate || (self.record.offline_ms, self.record.fallback_attempts) == (0, 0) {
             return;
@@ -149,7 +152,8 @@ impl Machine {
         self.actions.push(Action::TryFallbackLink { generation, source: place });
     }
 
-    /// Commits the fallback configuration whose settings reached the cloud.
+    /// Switches permanently to an earlier configuration after it has reached the cloud during an outage of the current
+    /// one.
     pub(super) fn commit_fallback(&mut self, generation: u64) {
         let Some(fallback) = self.link_loss.fallback.filter(|look| look.generation == generation) else { return };
         let is_held = fallback.config.source == ConfigSource::Local || self.record.previous == Some(fallback.config);

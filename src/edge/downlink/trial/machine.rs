@@ -20,37 +20,39 @@ pub struct Machine {
     pub(super) link_loss: LinkLoss,
     pub(super) pending: Option<OfferedConfig>,
     pub(super) actions: Vec<Action>,
-    /// Next unique ID for a test message to Pulsar, a health check or an applied configuration.
+    /// Counter that assigns unique IDs to Pulsar test messages, health checks and attempts to apply a configuration.
     pub(super) next_number: u64,
     reports_sent: u64,
     reports_due: Millis,
-    /// Whether to resend the last outcome report, because the cloud has sent the same configuration assignment again.
+    /// Whether to resend the last result to the cloud. Set when the cloud repeats a configuration that was already
+    /// handled, since the result may have been lost.
     resend_last: bool,
 }
 
-/// The in-memory phase of the trial. It does not survive a restart.
+/// The current step in testing a new configuration. It is kept only in memory and does not survive a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     /// No new configuration is being tested, and the last committed one is running or about to run.
     Idle,
     /// A configuration received from the cloud is being written to one of the two configuration files.
     Writing(OfferedConfig, Slot),
-    /// Waiting for the start of a trial to be saved to disk. Holds the revision of the state to wait for.
+    /// A new configuration will be tested as soon as this revision of the [`TrialRecord`] has been saved to disk.
     Beginning(u64),
-    /// Waiting for the incremented process start count to be saved to disk, in the given state revision. No
-    /// configuration runs until then.
+    /// The process restarted while testing a new configuration. Nothing runs until this revision of the
+    /// [`TrialRecord`], which counts the restart, is on disk.
     Counting(u64),
     /// The new configuration is being tested: it is running or about to run.
     Trial {
-        /// Time at which the trial's elapsed time was last updated.
+        /// Time at which the duration of the configuration test was last updated.
         counted_until: Millis,
         /// The elapsed time that was last written to disk.
         saved_ms: Millis,
     },
-    /// The new configuration has passed its checks, and the commit is being saved to disk in the given state revision.
+    /// The new configuration has passed its checks. It becomes permanent once this revision of the [`TrialRecord`] is
+    /// on disk.
     Committing(u64),
-    /// The new configuration timed out and the old one runs again, to test whether the network was the cause. If the
-    /// old one reaches Pulsar, it was not.
+    /// The new configuration timed out, so the old one is running again to rule out a network outage. If the old one
+    /// reaches Pulsar, the network is fine.
     Watching {
         /// Deadline for the old configuration to reach Pulsar. If it is missed, the network is blamed instead of the
         /// new configuration.
@@ -58,7 +60,7 @@ pub(super) enum Phase {
     },
     /// The old configuration could not reach Pulsar either, so the new one will be tried again later.
     Waiting {
-        /// Time of the next trial, even if the committed configuration has not reached Pulsar by then.
+        /// Time at which the new configuration is tested again, even if the gateway is still offline.
         next_trial: Millis,
     },
 }
@@ -91,14 +93,14 @@ pub(super) struct Running {
     retry: Option<Millis>,
 }
 
-/// Summary of the trial's phase, for the status page and metrics.
+/// Whether a new configuration is being tested, as shown on the status page and in metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
     /// The committed configuration is running, and no new one is being tested or waiting for a retry.
     Settled,
-    /// A new configuration is being stored or is on trial.
+    /// A new configuration is being saved or tested.
     OnTrial,
-    /// A new configuration waits for its next trial.
+    /// A new configuration could not be verified yet and will be tested again later.
     Waiting,
 }
 
@@ -148,18 +150,19 @@ impl Machine {
         Some(self.policy.timeout_ms.saturating_sub(used))
     }
 
-    /// Replaces the policy. A trial in progress continues under the new limits.
+    /// Replaces the limits for testing new configurations. They also apply to a test that is already running.
     pub fn set_policy(&mut self, policy: TrialPolicy) {
         self.policy = policy;
     }
 
-    /// Returns the source of the configuration in the most recent [`Action::Apply`].
+    /// Returns where the most recently applied configuration came from: the local file or a stored document from the
+    /// cloud.
     pub fn running(&self) -> ConfigSource {
         self.running.source
     }
 
-    /// Returns whether the configuration applied as `generation` is still running and no longer being tested. After a
-    /// trial, the commit must be on disk first.
+    /// Returns whether the configuration with ID `generation` is still running and is permanent. A newly tested one
+    /// counts only once its commit is on disk.
     pub fn is_committed(&self, generation: u64) -> bool {
         self.running.generation == generation && !self.running.candidate
     }
@@ -248,8 +251,8 @@ impl Machine {
         }
     }
 
-    /// Schedules a resend of the last outcome report if the cloud repeats that configuration assignment, because the
-    /// report might have been lost.
+    /// Schedules the last result to be sent again if the cloud repeats the configuration that it refers to, because the
+    /// first report may have been lost.
     fn note_repetition(&mut self, number: AssignmentNumber) {
         let decided = self.record.last.as_ref().filter(|last| last.number == number);
         self.resend_last |= decided.is_some_and(|last| !self.record.reports.contains(last));
@@ -290,8 +293,11 @@ impl Machine {
         self.record.candidate.as_ref().map_or(0, |c| c.used_ms)
     }
 
-    /// Updates the trial's elapsed time, and saves it to disk after each quarter of the timeout, so that a restart does
-    /// not reset it. Repeated crashes therefore extend a trial by less than the time that it has already had.
+    /// Updates how long the new configuration has been under test, and periodically saves that time so that a restart
+    /// does not reset the timeout.
+    ///
+    /// It is saved after each quarter of the timeout, so repeated crashes extend a trial by less than the time that it
+    /// has already had.
     fn count_time(&mut self, now: Millis) {
         let every = self.policy.timeout_ms / 4;
         let Phase::Trial { counted_until: stepped, saved_ms } = &mut self.phase else { return };
@@ -477,8 +483,8 @@ impl Machine {
         self.actions.push(Action::Apply { generation, source });
     }
 
-    /// Falls back to the local configuration because the committed one cannot be applied. The committed one is retried
-    /// later, since a port that is in use now may be free in a minute.
+    /// Falls back to the local configuration file because the one from the cloud cannot be applied. The latter is
+    /// retried, since a cause such as a busy port may be temporary.
     pub(super) fn fall_back(&mut self, now: Millis, detail: String) {
         let committed = self.record.committed;
         let retry = now.saturating_add(doubled(RETRY_MS_FIRST, self.running.failures, RETRY_MS_MAX));
@@ -494,7 +500,8 @@ impl Machine {
         (self.running.failures, self.running.retry) = (failures, Some(retry));
     }
 
-    /// Reports the committed configuration as running again, if an earlier report said that it could not be applied.
+    /// Tells the cloud that its configuration is running again, if an earlier attempt to apply it was reported as
+    /// failed.
     fn report_recovery(&mut self) {
         let failures = std::mem::take(&mut self.running.failures);
         let committed = self.record.committed;

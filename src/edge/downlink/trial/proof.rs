@@ -59,7 +59,7 @@ impl Evidence {
         }
     }
 
-    /// Returns the detail of the most recent failure.
+    /// Returns the error message of the most recent failure, or a placeholder if there was none.
     pub fn last_detail(&self) -> &str {
         self.last.as_ref().map_or("no further details", |failure| &failure.detail)
     }
@@ -86,11 +86,11 @@ impl Evidence {
         (self.acknowledged && health && !self.healthy && self.check.is_none()).then_some(self.check_due)
     }
 
-    /// Returns why a new configuration did not pass its checks in time, and whether the configuration, not the network,
-    /// is certainly at fault.
+    /// Returns why a new configuration failed its checks, and a flag that is `true` if a network outage can be ruled
+    /// out as the cause.
     ///
-    /// That is the case if it could not be applied, which needs no link, or if its probe was acknowledged, which shows
-    /// that the link worked.
+    /// The flag is set if the configuration could not be applied, which needs no network, or if Pulsar acknowledged its
+    /// test message.
     pub fn verdict(&self, confirm_ms: Millis) -> (Failure, bool) {
         let reason = match self {
             Self { applied: false, .. } => ConfigFailureReason::NotApplied,

@@ -31,18 +31,22 @@ pub const VERSION: u8 = 3;
 /// Older file format, without the fields for falling back to an earlier configuration after a long outage.
 const VERSION_2: u8 = 2;
 
-/// Oldest file format. It lacks the `epoch` field of [`AssignmentNumber`] and the fields for falling back after a long
-/// outage.
+/// Oldest version of the state file format, still written when none of the newer fields is in use.
+///
+/// It lacks the `epoch` field of [`AssignmentNumber`] and the fields for falling back after a long outage.
 const VERSION_1: u8 = 1;
 
-/// Maximum size of an encoded record: enough for sixteen reports with their details and all other fields.
+/// Maximum size of the state file in bytes. It is enough for [`REPORTS_MAX`] reports with error messages, plus all
+/// other fields.
 pub const RECORD_BYTES_MAX: usize = 8 * 1024;
 
-/// Maximum number of unacknowledged reports, so that configuration changes continue while reports cannot be sent. On
-/// overflow the oldest success is dropped, or else the oldest report.
+/// Maximum number of reports queued for the cloud. When the queue is full, the oldest success report is dropped, or the
+/// oldest report if there is none.
+///
+/// Dropping reports lets configuration changes continue while reports cannot be sent.
 pub const REPORTS_MAX: usize = 16;
 
-/// Maximum length of a failure's detail, in bytes.
+/// Maximum length of the error message stored for a failed configuration, in bytes.
 pub const DETAIL_BYTES_MAX: usize = 256;
 
 const MAGIC: [u8; 4] = *b"TGTR";
@@ -106,22 +110,22 @@ pub enum Stage {
     Waiting,
 }
 
-/// A new configuration that has not passed its trial yet.
+/// A new configuration from the cloud that must pass connectivity and health checks before it becomes permanent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     pub config: Config,
     pub stage: Stage,
     /// Number of times that the process has started with this uncommitted configuration. Never reset.
     pub starts: u8,
-    /// Number of trials that started while Pulsar was connected.
+    /// Number of attempts to test this configuration that started while the gateway was connected to Pulsar.
     pub attempts: u8,
-    /// Number of trials that started without a connection.
+    /// Number of attempts to test this configuration that started while the gateway was offline.
     pub offline_attempts: u8,
-    /// Whether the current trial started with a connection and the process has not restarted since.
+    /// Whether Pulsar was connected when the current test of this configuration began. Cleared by a process restart.
     pub grounded: bool,
-    /// Time elapsed in the current trial.
+    /// Time spent on the current attempt to test this configuration, in milliseconds.
     pub used_ms: u64,
-    /// The reason why the previous trial failed.
+    /// The reason why the previous attempt to test this configuration failed.
     pub failure: Option<Failure>,
 }
 
@@ -148,22 +152,24 @@ impl fmt::Display for Failure {
     }
 }
 
-/// All outcomes, in the order of their codes on disk.
+/// Lookup table for decoding an [`Outcome`]. The order defines the codes stored on disk and must not change.
 const OUTCOMES: [Outcome; 5] =
     [Outcome::Committed, Outcome::Reverted, Outcome::Refused, Outcome::Superseded, Outcome::Fallback];
 
-/// A report to the cloud about the outcome of an assignment.
+/// A report that tells the cloud what happened to a configuration that it sent, such as committed, reverted or
+/// rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// Sequence number, which increases with every report added to the record.
     pub seq: u64,
     pub number: AssignmentNumber,
     pub outcome: Outcome,
-    /// The reason for the outcome. `None` if the assignment was committed.
+    /// The reason why the configuration is not in use, or `None` if it was applied successfully.
     pub failure: Option<Failure>,
 }
 
-/// The durable state of the trial, which determines the configuration to run after a restart.
+/// Persistent state for testing and rolling back configurations. It determines which configuration runs after a
+/// restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrialRecord {
     /// The last accepted configuration, which runs whenever no new one is being tested.
@@ -171,7 +177,7 @@ pub struct TrialRecord {
     /// Highest sequence number of any configuration from the cloud that was handled or is being tested. Only higher
     /// numbers are accepted.
     pub settled: AssignmentNumber,
-    /// The configuration that is on trial or waiting for its next trial.
+    /// The new configuration that is being tested, or is waiting to be tested again.
     pub candidate: Option<Candidate>,
     /// Sequence number for the next report.
     pub next_report: u64,
@@ -181,12 +187,13 @@ pub struct TrialRecord {
     pub reports: VecDeque<Report>,
     /// The previously committed configuration, if it is still available.
     pub previous: Option<Config>,
-    /// How long the committed configuration has been offline since its last connection or the last fallback attempt.
+    /// Time without a Pulsar connection, in milliseconds. Reset on reconnecting and after each attempt to use an
+    /// earlier configuration.
     pub offline_ms: u64,
-    /// Number of fallback attempts since the last connection.
+    /// Number of attempts to reach Pulsar with an earlier configuration during the current outage.
     pub fallback_attempts: u8,
-    /// The most recent outcome report, kept so that it can be resent if the cloud sends the same configuration
-    /// assignment again.
+    /// The most recent report to the cloud, kept so that it can be resent if the cloud sends the same configuration
+    /// again.
     pub last: Option<Report>,
 }
 
@@ -210,9 +217,12 @@ impl Default for TrialRecord {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    #[error("the configuration trial record has version {0}, but this Tidegate reads only versions 1 to {VERSION}")]
+    #[error(
+        "the saved trial state of the pushed configuration has format version {0}, but this Tidegate reads only \
+         versions 1 to {VERSION}"
+    )]
     Version(u8),
-    #[error("the configuration trial record is damaged")]
+    #[error("the saved trial state of the pushed configuration is damaged")]
     Damaged,
 }
 

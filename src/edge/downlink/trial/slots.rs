@@ -35,8 +35,9 @@ pub enum SlotError {
     WrongDocument(PathBuf),
 }
 
-/// The directory with the two stored configuration files (slots) and the trial state. Only the process that holds the
-/// data directory's lock is allowed to write to it.
+/// The directory that stores up to two configurations from the cloud, and a state file that records which one to run.
+///
+/// Only the process that holds the data directory's lock is allowed to write to it.
 #[derive(Clone, Debug)]
 pub struct Slots {
     dir: PathBuf,
@@ -49,8 +50,10 @@ impl Slots {
         Ok(Self { dir: dir.to_owned() })
     }
 
-    /// Reads the trial state and both configuration files. Damaged files are noted in the result; an error means that
-    /// the disk itself is unreadable. The caller must then not choose a configuration.
+    /// Reads the state file and both stored configurations. Damaged files are reported in the result, so an error means
+    /// that the disk is unreadable.
+    ///
+    /// After an error, the caller must not choose a configuration.
     pub fn scan(&self) -> io::Result<SlotContents> {
         let record = match files::read_at_most(&self.record_path(), RECORD_BYTES_MAX as u64) {
             Ok(Some(bytes)) => TrialRecord::decode(&bytes).map(Some),
@@ -91,7 +94,7 @@ impl Slots {
         if stored.digest == *digest { Ok(document) } else { Err(SlotError::WrongDocument(self.slot_path(slot))) }
     }
 
-    /// Durably replaces the trial record.
+    /// Replaces the state file with `record` and syncs it to disk.
     pub fn persist(&self, record: &TrialRecord) -> io::Result<()> {
         files::replace(&self.record_path(), &record.encode())
     }

@@ -14,10 +14,10 @@ pub struct StoredDocument {
     pub digest: DocumentDigest,
 }
 
-/// The trial state and the two stored configuration files, as read from disk at startup.
+/// The state file and the two stored configurations from the cloud, as read from disk at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotContents {
-    /// The record, or `Ok(None)` if its file does not exist.
+    /// The parsed state file, or `Ok(None)` if the file does not exist.
     pub record: Result<Option<TrialRecord>, RecordError>,
     /// The documents in the two configuration files, A and B. An entry is `None` if the file is missing or damaged.
     pub slots: [Option<StoredDocument>; 2],
@@ -37,7 +37,7 @@ impl SlotContents {
 }
 
 impl Machine {
-    /// Restores the state machine from the files on disk. Nothing runs before the first [`Action::Apply`].
+    /// Restores the state machine from disk at startup. No configuration runs until the first [`Action::Apply`].
     ///
     /// If the record is damaged, or missing while a slot is filled, the local configuration runs and a fallback is
     /// reported. Numbers below the newest slot's count as decided, so the cloud's current assignment is tried as if it

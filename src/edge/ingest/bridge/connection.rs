@@ -22,15 +22,19 @@ use tidegate_mqtt::packet::Oversized;
 /// Timeout for DNS, the TCP and TLS handshakes, and the CONNACK together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Unsent bytes at which the bridge stops processing input, so that acknowledgments cannot pile up for a broker that
-/// does not read. One window of acknowledgments may be added on top.
+/// Output buffer size at which the bridge stops processing input, so that acknowledgments cannot pile up if the broker
+/// stops reading.
+///
+/// Acknowledgments for messages that were already received may exceed this limit.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
 /// Free space reserved in the input buffer before each read, in bytes.
 const READ_BYTES: usize = 16 << 10;
 
-/// Bytes to read ahead while no messages can be accepted, so that a briefly slow disk does not fill the remote broker's
-/// queue. The buffer may reach twice this size.
+/// Maximum bytes buffered from the remote broker while message processing is paused, so that a briefly slow disk does
+/// not fill the broker's queue.
+///
+/// The buffer may reach twice this size.
 const READ_AHEAD_BYTES_MAX: usize = 4 << 20;
 
 /// Number of QoS 0 messages after which a ping is sent, unless one is outstanding. The response queues behind all
@@ -41,8 +45,8 @@ const PING_EVERY: u32 = 100;
 /// dropping packets (`max_queued_messages`, 1000 by default).
 const BEHIND_MAX: u32 = 800;
 
-/// Minimum ping round trip that indicates a backlog. With a faster response, the burst was already in flight before the
-/// ping and was not queued at the broker.
+/// Minimum ping round-trip time that indicates a backlog at the remote broker. Messages ahead of a faster response were
+/// already in transit, not queued.
 const BEHIND_TIME: Duration = Duration::from_secs(1);
 
 /// Time after which a ping response is assumed to have been dropped by the broker, if other packets keep arriving.

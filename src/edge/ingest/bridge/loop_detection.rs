@@ -23,12 +23,14 @@ const SPAN: Duration = Duration::from_secs(10);
 /// that it is still caught in some window.
 const COUNTED_MAX: usize = 1024;
 
-/// Marks a bridged message with this gateway's name before it is published locally.
+/// Adds a user property with this gateway's name to a bridged message, so that the message is recognized if it loops
+/// back.
 pub fn mark(message: &mut AppMessage, node: &str) {
     message.properties.get_or_insert_default().user.push((VIA.to_owned(), node.to_owned()));
 }
 
-/// Returns whether `message` carries this gateway's mark, which means that it has looped back.
+/// Returns whether `message` has a `tidegate-via` user property with this gateway's name, which means that it has
+/// looped back.
 pub fn is_ours(message: &AppMessage, node: &str) -> bool {
     let user = message.properties.iter().flat_map(|properties| &properties.user);
     user.into_iter().any(|(name, value)| name == VIA && value == node)

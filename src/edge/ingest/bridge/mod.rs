@@ -57,7 +57,7 @@ pub use error::BridgeError;
 use status::AllBridgeMetrics;
 pub use status::{BridgeStatus, BridgeStatuses};
 
-/// Subdirectory of the data directory that holds the bridges' subscription records.
+/// Subdirectory of the data directory in which each MQTT bridge saves the list of topics that it has subscribed to.
 const DIR: &str = "bridges";
 
 /// Maximum time that a stopping bridge waits for its received messages to be stored.

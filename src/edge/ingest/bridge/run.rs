@@ -40,8 +40,10 @@ const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// Time allowed for storing and acknowledging the remaining messages before a connection is closed.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Idle time to wait for before reconnecting after a stall, because QoS 0 messages still in flight would be lost. Also
-/// limits the time for draining the read-ahead buffer.
+/// How long the connection must be idle before a stalled bridge reconnects, so that QoS 0 messages in transit are not
+/// lost.
+///
+/// Also limits the time for draining the read-ahead buffer.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
 /// Number of [`CATCH_UP`] periods after which a stalled bridge reconnects even if traffic never pauses. The broker
@@ -186,8 +188,8 @@ async fn receive(
     }
 }
 
-/// Passes the read-ahead messages to the writer after a connection ends, because QoS 0 messages are not redelivered.
-/// Sends no acknowledgments, as the connection may be gone.
+/// Stores the messages left in the input buffer after a connection ends, because QoS 0 messages are not redelivered.
+/// Sends no acknowledgments.
 async fn drain_read_ahead(session: &mut BridgeSession, connection: &mut Connection) {
     loop {
         while !session.can_store() {
@@ -318,7 +320,7 @@ impl BridgeSession {
         self.window.open() < self.in_flight && self.can_store()
     }
 
-    /// Returns whether the writer has capacity for another message.
+    /// Returns whether the messages waiting to be written to disk are below both the count limit and the size limit.
     fn can_store(&self) -> bool {
         self.unstored.len() < self.in_flight && self.unstored_bytes < UNSTORED_BYTES_MAX
     }
@@ -394,7 +396,8 @@ impl BridgeSession {
         EventId { session: self.id_seed, number: ticket }
     }
 
-    /// Awaits `work` and meanwhile records which messages are stored. Returns `None` if the bridge stops first.
+    /// Awaits `work` while continuing to process confirmations of messages written to disk. Returns `None` if the
+    /// bridge stops first.
     async fn wait_for<T>(&mut self, work: impl Future<Output = T>, stopping: &CancellationToken) -> Option<T> {
         let mut work = pin!(work);
         loop {

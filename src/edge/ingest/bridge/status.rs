@@ -182,7 +182,7 @@ impl BridgeReporter {
         }
     }
 
-    /// Records that the remote broker skipped `messages` messages.
+    /// Counts and logs messages that the remote broker dropped because its queue overflowed.
     pub fn remote_dropped(&self, messages: u32) {
         self.metrics.remote_dropped.inc_by(u64::from(messages));
         let text = "the remote broker dropped messages because a slow or interrupted network overflowed its queue \

@@ -22,7 +22,8 @@ use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::packet::QoS;
 use tidegate_storage::outbox::{AppendError, AppendReceipt, Batch, OutboxWriter, PendingAppend, PipelinePosition};
 
-/// Maximum number of messages in one round of appends. Larger rounds would only delay the first acknowledgment.
+/// Maximum number of messages written to the outbox in one batch. Larger batches would only delay the first
+/// acknowledgment.
 const ROUND_MAX: usize = 1024;
 
 /// Number of unstored messages that triggers a commit without waiting for `outbox.commit_wait`.
@@ -56,7 +57,7 @@ pub struct BridgeWriter {
     pub jobs: mpsc::Receiver<StoreJob>,
     /// Maximum number of unstored messages (`bridge.in_flight`).
     pub in_flight: usize,
-    /// Channel for the tickets of messages that were stored or permanently dropped.
+    /// Channel that reports which messages were stored or permanently dropped, so that they can be acknowledged.
     pub done: mpsc::Sender<Vec<MessageTicket>>,
     /// Shutdown signal. Once it is canceled, failed appends are not retried.
     pub stopping: CancellationToken,
@@ -160,7 +161,8 @@ impl BridgeWriter {
         }
     }
 
-    /// Drains `jobs`, converts them to events and submits the appends. Unless `more` is set, commits immediately.
+    /// Converts the messages in `jobs` to events and starts writing them to the outbox. Commits immediately unless
+    /// `more` indicates that further messages will follow.
     async fn submit(&self, jobs: &mut Vec<StoreJob>, in_flight: &mut InFlightStores, more: bool) {
         let mut done = Vec::new();
         let mut lanes: Vec<LaneBatch> = Vec::new();
@@ -244,7 +246,7 @@ struct LaneBatch {
 struct InFlightStores {
     /// Pending appends in submission order.
     sent: VecDeque<(PendingAppend, Vec<StoreJob>)>,
-    /// For each lane in use, its outbox writer and the position that keeps pipelined appends in order.
+    /// Outbox writers by lane name, each with the state that keeps its concurrent writes in order.
     lanes: HashMap<String, (OutboxWriter, PipelinePosition)>,
     /// Number of messages submitted since the last flush, which may still be waiting for a group commit.
     waiting: usize,

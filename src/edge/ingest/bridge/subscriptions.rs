@@ -12,14 +12,15 @@ use std::path::{Path, PathBuf};
 
 use tidegate_common::sys::files;
 
-/// First line of a subscription record, which identifies the format.
+/// Header line of the file that lists a bridge's subscriptions. It identifies the file format and version.
 const HEAD: &str = "tidegate bridge subscriptions 1";
 
 /// File that lists the topics one bridge has subscribed to.
 #[derive(Debug)]
 pub struct SubscriptionRecord {
     path: PathBuf,
-    /// URL, QoS and client ID of the session. A record written for other values is ignored.
+    /// Broker URL, QoS and client ID of the MQTT session. The saved subscriptions are ignored if any of these has
+    /// changed.
     session: String,
 }
 
@@ -49,7 +50,7 @@ impl SubscriptionRecord {
         SubscriptionPlan { subscribe, unsubscribe: gone.map(|&topic| topic.to_owned()).collect(), kept }
     }
 
-    /// Returns whether a record exists for this session. Performs blocking I/O.
+    /// Returns whether a subscription list was saved for this broker URL, QoS and client ID. Performs blocking I/O.
     pub fn exists(&self) -> bool {
         std::fs::read_to_string(&self.path).is_ok_and(|text| text.lines().nth(1) == Some(&self.session))
     }

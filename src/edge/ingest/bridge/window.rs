@@ -83,7 +83,7 @@ impl AckWindow {
         ArrivalKind::New(ticket)
     }
 
-    /// Allocates an internal message number without tracking an acknowledgment, as needed for QoS 0.
+    /// Returns a new process-local ID for a message that needs no acknowledgment (QoS 0).
     pub fn ticket(&mut self) -> MessageTicket {
         self.last += 1;
         self.last

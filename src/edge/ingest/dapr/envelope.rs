@@ -18,14 +18,15 @@ use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_common::event::content::EXPIRATION;
 use tidegate_common::event::{Event, Timestamp};
 
-/// Default event type, used if neither the call nor the topic's mapping sets one.
+/// Default CloudEvents type, used if neither the Dapr publish call nor the configuration for its topic sets one.
 pub const TYPE: &str = "com.dapr.event.sent";
 
 /// Default content type for a body without a `Content-Type` header.
 const CONTENT_TYPE: &str = "text/plain";
 
-/// Attributes that `metadata.cloudevent.*` can set. Of Dapr's two names for the trace ID, the newer one (`traceparent`)
-/// wins.
+/// Maps Dapr metadata keys to the CloudEvents attributes that they override.
+///
+/// Of Dapr's two names for the trace ID, the newer one (`traceparent`) wins.
 const OVERRIDES: [(&str, &str); 6] = [
     ("cloudevent.id", "id"),
     ("cloudevent.source", "source"),
@@ -43,7 +44,8 @@ pub struct PublishCall {
     pub topic: String,
     /// Default `source` of the events: the calling app.
     pub source: String,
-    /// Default `subject`, used if neither the event, the metadata nor the mapping sets one.
+    /// Default CloudEvents `subject`, used if none is set by the event, the request metadata or the topic's
+    /// configuration.
     pub subject: Option<String>,
     pub mapped: DaprMapping,
     /// Arrival time of the call.

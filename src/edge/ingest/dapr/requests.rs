@@ -16,7 +16,7 @@ use crate::ingest::decode::{self, BASE64, essence, is_json, json_text};
 use crate::ingest::rejection::{ItemPosition, Rejection, RejectionKind};
 use tidegate_storage::state::{Action, Condition, Key, NAME_BYTES_MAX, Write};
 
-/// Separator of Dapr's internal key scheme. Keys must not contain it.
+/// Separator that Dapr puts between the app ID and the key when storing state. Keys must not contain it.
 const SEPARATOR: &str = "||";
 
 /// Maximum number of keys that one call reads or writes. Equals the default of `state.max_keys`.
@@ -210,8 +210,8 @@ impl KeyScope {
         Ok(Write { key: self.key(name)?, condition, action: Action::Delete })
     }
 
-    /// Builds a write that sets one key. As in Dapr, the `call` metadata overrides the item's, which overrides the
-    /// transaction's (`fallback`).
+    /// Builds a write that sets one state key. As in Dapr, request metadata (`call`) overrides item metadata, which
+    /// overrides transaction metadata (`fallback`).
     fn set(&self, item: Item<'_>, call: &Metadata, fallback: &Metadata) -> Result<Write, Rejection> {
         let Item { key, value, etag, metadata, options } = item;
         let concurrency = options.and_then(|options| options.concurrency).unwrap_or_default();
@@ -263,7 +263,7 @@ pub struct Entry {
     pub id: String,
     pub metadata: Metadata,
     pub content_type: String,
-    /// The body that a single publish call would send for this event.
+    /// The event's payload, in the form that the body of a non-bulk publish request would have.
     pub body: Bytes,
 }
 

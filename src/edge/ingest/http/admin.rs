@@ -41,8 +41,8 @@ const OPENAPI: &str = include_str!("openapi.json");
 pub struct AdminRoutes(BoxedFilter<(warp::reply::Response,)>);
 
 impl AdminRoutes {
-    /// Handles `request`. The warp service is rebuilt per call because its type cannot be named, which costs one
-    /// reference count.
+    /// Passes `request` to the warp filter. The service is rebuilt on each call because its type cannot be named; this
+    /// costs only an `Arc` clone.
     pub fn call(
         &self,
         request: Request<Incoming>,

@@ -17,7 +17,7 @@ pub struct Bounds {
     pub timeout: Duration,
 }
 
-/// Reads `body` to its end and charges the memory to `lease`.
+/// Reads the whole request body, growing the memory reservation `lease` as data arrives.
 ///
 /// An oversized `Content-Length` is rejected before any byte is read and before "100 Continue" is sent.
 pub async fn read_body<B>(body: &mut B, bounds: Bounds, lease: &mut MemoryReservation) -> Result<Bytes, Rejection>

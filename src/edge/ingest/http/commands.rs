@@ -54,7 +54,8 @@ pub fn listeners_max(connections_max: usize) -> usize {
     (connections_max / 4 * 3).max(1)
 }
 
-/// The resource that a request addresses. Device and command ID are still percent-encoded.
+/// The parsed URL path of a request to the device command API. The device name and command ID are still
+/// percent-encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target<'a> {
     All(&'a str),
@@ -259,7 +260,7 @@ fn parse_wait(shared: &ServerState, wait: Option<&str>) -> Result<Duration, Reje
     Ok(wait.min(shared.gateway.commands.wait_max()))
 }
 
-/// A slot for one long poll or event stream, released when dropped.
+/// Counts one long poll or event stream against the limit on waiting clients until it is dropped.
 struct ListenerPermit {
     _open: GaugeGuard,
     _permit: connection_limit::ConnectionPermit,

@@ -9,7 +9,8 @@ use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
 use tidegate_common::sys::per_sender::PerSender;
 
-/// A global semaphore for decoding, plus one per sender for fairness.
+/// Limits how many request bodies are decoded concurrently. A semaphore per sender keeps one sender from starving the
+/// others.
 #[derive(Debug)]
 pub struct DecodePermits {
     max: usize,

@@ -30,7 +30,8 @@ use tidegate_storage::outbox::{AppendError, AppendReceipt, OutboxWriter};
 /// block them for a second.
 pub(super) const INLINE_BYTES_MAX: usize = 128 << 10;
 
-/// Largest gzip body, in bytes, that is decoded on the async thread. At a ratio of 1000 it inflates to a megabyte.
+/// Largest gzip body, in bytes, that is decoded on the async thread. The limit is low because gzip data can expand by a
+/// factor of 1000.
 ///
 /// zstd always uses a blocking thread, because a frame of a few bytes may need an 8 MiB window.
 const INLINE_GZIP_BYTES_MAX: usize = 1 << 10;
@@ -63,7 +64,7 @@ impl<'a> Target<'a> {
     }
 }
 
-/// The outbox's receipt for a request's events, and the lane that stored them.
+/// Confirmation that a request's events are on disk, together with the outbox writer that stored them.
 pub(super) struct LaneReceipt {
     durable: AppendReceipt,
     writer: OutboxWriter,
@@ -130,7 +131,8 @@ pub(super) struct RequestTrace {
     pub trace: Option<TraceContext>,
 }
 
-/// Checks, scores and appends events to `lane` if given, otherwise to the lane for their type.
+/// Validates the events, scores them with any configured model and writes them to the outbox. `lane` overrides the
+/// default routing by event type.
 pub(super) async fn append_events(
     shared: &ServerState,
     identity: &Identity,
@@ -347,7 +349,7 @@ impl DecodeJob {
     }
 }
 
-/// Runs `work` on a blocking thread once the sender has a decode permit.
+/// Runs `work` on a blocking thread, after waiting until the limit on concurrent body decoding allows it.
 pub(super) async fn run_blocking<T: Send + 'static>(
     shared: &ServerState,
     identity: &Identity,

@@ -19,7 +19,7 @@ use tidegate_storage::outbox::LaneStatus;
 /// Number of 5-second samples (spanning half a minute) from which a lane's current event rate is computed.
 const RATE_POINTS: usize = 7;
 
-/// Sampling interval and capacity of each ring buffer.
+/// Resolutions at which the status history is kept: every 5 seconds for 15 minutes, and every 2 minutes for 24 hours.
 const RINGS: [RingSpec; 2] = [RingSpec { step_s: 5, points: 180 }, RingSpec { step_s: 120, points: 720 }];
 
 #[derive(Clone, Copy)]
@@ -56,7 +56,7 @@ impl Default for History {
 /// Response body of `/v1/status/history`.
 #[derive(Debug, Serialize)]
 pub struct HistoryResponse {
-    /// Process uptime. No point is older than this.
+    /// Process uptime in seconds. The history is kept in memory, so no sample is older than this.
     uptime_seconds: u64,
     /// The ring buffers, finest resolution first.
     rings: Vec<RingView>,
@@ -65,8 +65,8 @@ pub struct HistoryResponse {
 #[derive(Debug, Serialize)]
 struct RingView {
     step_seconds: u64,
-    /// Points per lane, oldest first: age in seconds, last accepted and last confirmed sequence number, backlog in
-    /// bytes, and 1 if the link was up.
+    /// Samples for each lane, oldest first, as `[age in seconds, last accepted sequence number, last confirmed sequence
+    /// number, backlog bytes, connected (0 or 1)]`.
     lanes: BTreeMap<String, Vec<[u64; 5]>>,
 }
 

@@ -39,12 +39,12 @@ impl MemoryBudget {
         Self(Arc::new(Inner { max, used: AtomicU64::new(0), gauge, senders: PerSender::default() }))
     }
 
-    /// Returns an empty reservation that is not subject to a sender's fair share.
+    /// Creates an empty memory reservation to which only the global limit applies, not the per-sender limit.
     pub fn reserve(&self) -> MemoryReservation {
         MemoryReservation { budget: self.clone(), bytes: 0, sender_bytes: None }
     }
 
-    /// Returns an empty reservation that counts toward the fair share of `sender`.
+    /// Creates an empty memory reservation that counts toward both the global limit and the limit for `sender`.
     pub fn reserve_for(&self, sender: &str) -> MemoryReservation {
         MemoryReservation {
             budget: self.clone(),

@@ -21,11 +21,11 @@ struct Operation {
     body: &'static str,
     /// Comma-separated success responses, each a status code with an optional schema name or media type.
     responses: &'static str,
-    /// Space-separated status codes that come with a problem document.
+    /// Space-separated HTTP status codes of the operation's error responses.
     rejections: &'static str,
 }
 
-/// Marker for a request body that accepts all of the event media types.
+/// Special value of the `body` field for operations that accept events in any supported content type.
 const EVENTS: &str = "events";
 
 const EVENT_DEFAULTS: &[(&str, &str)] = &[

@@ -21,8 +21,8 @@ const WRITE_STALL_MAX: Duration = Duration::from_secs(30);
 /// response.
 const LINGER_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum number of bytes to discard while lingering. Enough for a client that sends 100 MB before it reads the
-/// response.
+/// Maximum bytes of a rejected request's body to read and discard before closing. Enough for a client that sends 100 MB
+/// before it reads the response.
 const LINGER_BYTES_MAX: usize = 256 << 20;
 
 /// Wraps a plain or TLS stream with a write timeout and a lingering close.

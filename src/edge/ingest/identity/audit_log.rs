@@ -32,7 +32,8 @@ const FLUSH_EVERY: Duration = Duration::from_secs(5);
 /// Maximum length of client-supplied text in a log line, in bytes.
 const TEXT_BYTES_MAX: usize = 256;
 
-/// Number of characters logged of an unknown user name, which may be a secret sent in the wrong field.
+/// Maximum number of characters to log from an unknown user name. Kept short, because a client may have sent its
+/// password as the user name by mistake.
 const UNKNOWN_NAME_CHARS_MAX: usize = 12;
 
 const NAME: &str = "refusals.ndjson";
@@ -48,7 +49,7 @@ pub struct Entry<'a> {
     /// The device's name, if it is a known device.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<&'a str>,
-    /// The user name that was sent, if it belongs to no device.
+    /// The user name that the client sent, if no device has that name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unknown: Option<&'a str>,
     /// The denied topic or subject, or an explanatory message.

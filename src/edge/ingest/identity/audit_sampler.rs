@@ -9,12 +9,12 @@ use std::time::Duration;
 /// window.
 pub const WINDOW: Duration = Duration::from_secs(10);
 
-/// Maximum number of distinct denials whose repeats are tracked at a time. Beyond that, the oldest one's window closes
-/// early.
+/// Maximum number of distinct denials for which repeated log lines are being suppressed. Beyond this limit, suppression
+/// of the oldest one ends early.
 pub const KEYS_MAX: usize = 4096;
 
-/// Maximum number of lines per window across all keys, so that an attack from many addresses cannot flood the log or
-/// the disk.
+/// Maximum number of audit log lines per rate-limiting window, so that an attack from many addresses cannot flood the
+/// log or the disk.
 pub const LINES_MAX: usize = 1000;
 
 /// Key by which repeated denials are grouped for log rate limiting. Includes the device, so that one noisy device
@@ -31,16 +31,17 @@ pub struct Key {
 /// Decides which denials are written to the audit log. Times are durations since an arbitrary fixed instant.
 #[derive(Debug, Default)]
 pub struct AuditSampler {
-    /// Number of suppressed denials per key since its window opened.
+    /// Number of times that each denial was repeated without being logged in its current rate-limiting window.
     windows: HashMap<Key, u64>,
     order: VecDeque<(Duration, Key)>,
     lines_since: Duration,
     lines: usize,
-    /// Number of log lines about suppressed denials that were allowed in the current window.
+    /// Number of summary lines, which report how many denials were suppressed, allowed so far in the current
+    /// rate-limiting window.
     summaries: usize,
 }
 
-/// The number of denials that were suppressed for one key in one window.
+/// The number of repeats of one denial that were omitted from the audit log during a rate-limiting window.
 #[derive(Debug, PartialEq, Eq)]
 pub struct SuppressedCount {
     pub key: Key,
@@ -64,8 +65,8 @@ impl AuditSampler {
         written
     }
 
-    /// Returns the counts of suppressed denials for rate-limiting windows that have expired or exceed [`KEYS_MAX`], and
-    /// closes those windows.
+    /// Closes the rate-limiting windows that have expired, and returns how many log lines each one suppressed. Also
+    /// closes the oldest windows beyond [`KEYS_MAX`].
     ///
     /// Call this after [`AuditSampler::record`] and periodically.
     pub fn close_windows(&mut self, now: Duration) -> Vec<SuppressedCount> {
@@ -81,8 +82,11 @@ impl AuditSampler {
         out
     }
 
-    /// Returns how many of `wanted` summary lines may be written, at most [`LINES_MAX`] per window. Beyond
-    /// [`KEYS_MAX`], every new key closes a window, so an attack from many addresses would get a line per denial.
+    /// Rate-limits the audit log lines that summarize suppressed denials, and returns how many of the `wanted` lines
+    /// may be written.
+    ///
+    /// The limit is [`LINES_MAX`] per window. Beyond [`KEYS_MAX`], every new key closes a window, so without the limit
+    /// an attack from many addresses would produce a line per denial.
     pub fn grant_summaries(&mut self, wanted: usize) -> usize {
         let granted = wanted.min(LINES_MAX - self.summaries);
         self.summaries += granted;

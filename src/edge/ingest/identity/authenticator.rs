@@ -41,16 +41,15 @@ const WAITING_MAX: usize = 512;
 /// Retry delay for a login that found the hashing queue full.
 const BUSY_WAIT: Duration = Duration::from_secs(5);
 
-/// Retry delay for a login that depends on an unreadable identity file. Matches the interval at which the file is
-/// retried.
+/// Time that a client is told to wait before logging in again while the devices file or JWT key file is unreadable.
+/// Matches the interval between attempts to read the file.
 const UNREAD_WAIT: Duration = Duration::from_secs(30);
 
-/// Maximum number of times a login is checked again because the identity files changed meanwhile. After that the client
-/// must reconnect.
+/// Maximum number of attempts to check a login if the devices file or JWT keys keep changing during the check. After
+/// that, the client must reconnect.
 const ROUNDS_MAX: usize = 3;
 
-/// Number of logins tracked for revocation at which those of closed connections are purged, without waiting for the
-/// periodic check.
+/// Size at which the list of tracked logins is purged of closed connections, without waiting for the periodic cleanup.
 const TOKEN_IDENTITIES_SWEEP_AT: usize = 8192;
 
 /// Authenticates clients of all ingest protocols. There is one per process, and it is cheap to clone.
@@ -172,7 +171,8 @@ impl Authenticator {
         let authenticator = Self::new(config, clock, counters, state, file_guard, local_token, audit)?;
         if is_bad {
             tracing::error!(
-                "started with an invalid [identity] file; clients that depend on it are denied until it is fixed"
+                "started although a file named in [identity] is invalid; clients that depend on it are denied until \
+                 it is fixed"
             );
             files = authenticator.check_files(files, ReloadTrigger::Requested);
         }
@@ -232,7 +232,7 @@ impl Authenticator {
         self.state().policy.open
     }
 
-    /// Returns advice on how to get operator access to this gateway.
+    /// Returns the hint, for use in an error message, that explains how to authenticate as an operator.
     pub fn operator_hint(&self) -> String {
         match self.state().policy.accepts_local_token() {
             true => {
@@ -266,7 +266,7 @@ impl Authenticator {
         before.policy.revocation.revoke();
         before.directory.all().for_each(|listed| listed.revocation.revoke());
         shared.changes.send_replace(());
-        tracing::info!("[identity] has changed; connected clients must authenticate again");
+        tracing::info!("the [identity] settings have changed; connected clients must authenticate again");
         Ok(())
     }
 
@@ -350,7 +350,7 @@ impl Authenticator {
         Err(denied)
     }
 
-    /// Counts a denial that was decided outside the authenticator.
+    /// Increments the denial count for `reason`. Also used by the HTTP server for requests that it rejects itself.
     pub fn count_denied(&self, reason: &'static str) {
         *self.0.denials.lock().unwrap_or_else(PoisonError::into_inner).entry(reason).or_default() += 1;
     }
@@ -612,8 +612,8 @@ impl Authenticator {
     }
 }
 
-/// Maps JWT claims to a principal. A device in the devices file gets the file's permissions, any other gets the
-/// token's.
+/// Identifies the client from its JWT claims. Permissions come from the devices file if the device is listed there, and
+/// otherwise from the token.
 fn jwt_principal(state: &AuthSnapshot, claims: Claims) -> Principal {
     let (credential, expires_ms) = ("jwt", Some(claims.expires_ms));
     match state.directory.named(&claims.name) {

@@ -17,8 +17,8 @@ use tidegate_mqtt::broker::{Authority, WithheldWill};
 use tidegate_mqtt::permissions::Permissions;
 
 impl Authenticator {
-    /// Cancels waiting commands whose sender is no longer an operator, now and after every identity change until
-    /// `tasks` stops.
+    /// Cancels queued device commands whose sender has lost the operator role. Runs immediately, and again whenever
+    /// permissions change, until `tasks` stops.
     ///
     /// Must be called before devices can fetch commands.
     pub fn withdraw_commands(&self, tasks: &Tasks, commands: &Commands) {
@@ -45,7 +45,7 @@ impl Authenticator {
         }
     }
 
-    /// Counts and logs a will that was not published because its owner lost the permission.
+    /// Counts and logs an MQTT will message that was discarded because its client may no longer publish to the topic.
     pub fn record_withheld(&self, withheld: &WithheldWill) {
         let WithheldWill { owner, client_id, topic } = withheld;
         self.record_denial_metrics(WILL);
@@ -84,7 +84,7 @@ impl Authority for Authenticator {
     }
 }
 
-/// An identity's current permissions, as far as they can be determined without credentials.
+/// The result of looking up a client's current permissions by name, without checking its credentials.
 enum CurrentAccess {
     /// The identity would be denied at login.
     Denied,

@@ -13,7 +13,7 @@ pub enum CertificateNameError {
     Damaged,
     #[error("the certificate has expired; renew it, or check the clocks")]
     Expired,
-    #[error("the certificate has no {0} that names the device (identity.certificate_name)")]
+    #[error("the client certificate has no {0} to take the device name from (see identity.certificate_name)")]
     MissingName(&'static str),
 }
 

@@ -56,7 +56,8 @@ pub struct Device {
     pub publish: Option<Patterns>,
     /// Topic filters that the device may subscribe to. Defaults to `identity.subscribe`.
     pub subscribe: Option<Patterns>,
-    /// Patterns of event subjects that the device may use in addition to its own name.
+    /// Patterns for the CloudEvent `subject` values that the device may send besides its own name, for example to
+    /// report on behalf of attached sensors.
     pub speaks_for: Vec<String>,
     pub role: Role,
     /// Quota in events per second. Defaults to `identity.max_events_per_second`.

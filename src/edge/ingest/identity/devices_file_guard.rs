@@ -121,8 +121,9 @@ impl NameRecord {
                 if self.names.len() == NAMES_MAX {
                     tracing::warn!(
                         names = NAMES_MAX,
-                        "the list of known devices is full; revoke new devices with `tidegate devices remove`, because \
-                         deleting their entries by hand will not block certificate or JWT logins"
+                        "too many device names to remember, so a new device that is later deleted from the devices \
+                         file by hand can still log in with its certificate or JWT; use `tidegate devices remove` \
+                         instead"
                     );
                     break;
                 }

@@ -13,7 +13,7 @@ use super::secrets;
 #[derive(Debug)]
 pub struct DeviceEntry {
     pub device: Device,
-    /// Revoked when the device is changed, disabled or removed.
+    /// Disconnects the device's clients when its entry in the devices file is changed, disabled or removed.
     pub revocation: Revocation,
 }
 
@@ -31,7 +31,7 @@ struct DirectoryIndex {
 }
 
 impl Directory {
-    /// Builds the directory for a new version of the file, reusing unchanged entries.
+    /// Builds the device lookup tables for a reloaded devices file, reusing unchanged entries.
     ///
     /// Also returns the changed and removed entries, which the caller must revoke once the new directory is in effect.
     pub fn next(&self, LoadedDevices { devices, removed }: LoadedDevices) -> (Self, Vec<Arc<DeviceEntry>>) {

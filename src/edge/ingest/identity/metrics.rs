@@ -28,7 +28,7 @@ pub struct FileLabel {
     file: &'static str,
 }
 
-/// Returns the denial reasons whose counters are initialized to zero.
+/// Returns the `reason` labels whose denial counters are exported as zero from startup, before any denial occurs.
 fn reasons() -> impl Iterator<Item = ReasonLabel> {
     let denied = [
         Denied::NoCredential,

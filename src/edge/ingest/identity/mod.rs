@@ -56,7 +56,7 @@ pub struct PresentedCredentials<'a> {
     pub peer: IpAddr,
     /// The DER-encoded leaf of a client certificate that TLS has verified.
     pub certificate: Option<&'a [u8]>,
-    /// The user name: a device's name with a password, or any value with a token.
+    /// The user name. It must be the device's name for a password login, and can be any value for a token login.
     pub user: Option<&'a str>,
     /// A password, or a token sent in the password field.
     pub secret: Option<&'a [u8]>,
@@ -73,7 +73,7 @@ pub enum Denied {
     #[error("credentials are required: a token, a name and password, or a client certificate")]
     NoCredential,
     /// The password or token is wrong. The error does not reveal whether the user exists.
-    #[error("the credential is wrong")]
+    #[error("the password or token is wrong")]
     BadCredential,
     /// A JWT or certificate was rejected for the given reason.
     #[error("{0}")]
@@ -152,7 +152,7 @@ pub enum DeniedAction<'a> {
     Connection(&'a str),
 }
 
-/// The [`DeniedAction::reason`] for an exceeded quota.
+/// The reason recorded in metrics and the audit log when a client exceeds its rate limit.
 pub const QUOTA: &str = "quota";
 
 impl DeniedAction<'_> {
@@ -180,7 +180,8 @@ struct Inner {
     name: Arc<str>,
     peer: IpAddr,
     permissions: Arc<Permissions>,
-    /// Reserved topics, on which publishing is restricted beyond the normal permissions.
+    /// The MQTT topics reserved for commands, configurations and models, to which ordinary publish permissions do not
+    /// apply.
     topics: Arc<Topics>,
     operator: bool,
     entry: Option<Arc<DeviceEntry>>,
@@ -240,7 +241,8 @@ impl Identity {
         self.0.permissions.may_subscribe(&self.0.name, filter)
     }
 
-    /// Returns `true` if the client may send events with this subject, or act as the device of that name.
+    /// Returns `true` if the client may act on behalf of the device named `subject`, for example by sending events with
+    /// that CloudEvent `subject`.
     pub fn may_speak_for(&self, subject: &str) -> bool {
         self.0.permissions.may_use_subject(&self.0.name, subject)
     }

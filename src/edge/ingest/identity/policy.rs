@@ -16,7 +16,7 @@ pub struct IdentityPolicy {
     /// Whether clients without credentials are accepted.
     pub open: bool,
     pub defaults: Defaults,
-    /// Revoked when the policy is replaced, which also revokes every identity that it authenticated.
+    /// Triggered when the `[identity]` configuration changes, which forces all clients to authenticate again.
     pub revocation: Revocation,
 }
 

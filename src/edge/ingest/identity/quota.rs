@@ -82,7 +82,8 @@ impl DeviceQuota {
         self.bytes.take(bytes);
     }
 
-    /// Returns `true` if there are no connections and both buckets are full, so that dropping the quota loses nothing.
+    /// Returns `true` if the device has no connections and its token buckets are full, so that its rate-limiting state
+    /// can be discarded.
     pub fn is_idle(&mut self, now: Duration) -> bool {
         self.refill(now);
         self.connections == 0 && self.events.is_full() && self.bytes.is_full()
@@ -100,7 +101,7 @@ impl DeviceQuota {
     }
 }
 
-/// A zero wait time, used in place of the gateway-wide limits when none are configured.
+/// Placeholder wait time of zero for the gateway-wide rate limits, used when they are not configured.
 const NONE: (Duration, Limit) = (Duration::ZERO, Limit::TotalEvents);
 
 /// Charges `events` and `bytes` to both the device's quota and the total quota, or to neither if one is exceeded.

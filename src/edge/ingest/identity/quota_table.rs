@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::quota::{DeviceQuota, QuotaExceeded, Rates, admit};
 
-/// Table size at which unreferenced quotas are evicted. The number of referenced ones is bounded by the number of
+/// Number of per-device quotas at which the unused ones are evicted. The number in use is bounded by the number of
 /// connections.
 const SWEEP_AT: usize = 65_536;
 
@@ -70,7 +70,8 @@ impl QuotaTable {
     }
 }
 
-/// Evicts quotas that are unreferenced and idle. If the table is still full, evicts all unreferenced ones.
+/// Evicts the quotas of disconnected devices whose token buckets have refilled. If the table is still full, evicts all
+/// quotas that are not in use.
 fn sweep(table: &mut HashMap<Arc<str>, SharedQuota>, now: Duration) {
     let is_referenced = |quota: &SharedQuota| Arc::strong_count(quota) > 1;
     table.retain(|_, m| is_referenced(m) || !m.lock().unwrap_or_else(PoisonError::into_inner).is_idle(now));

@@ -185,7 +185,8 @@ impl Authenticator {
         true
     }
 
-    /// Shows the result of reading a file in the metrics and the status, and logs `failure` if the error is new.
+    /// Updates the metrics and status after reading the devices file or JWT key file. Logs the message `failure` if the
+    /// read failed with a new error.
     fn report_load<T>(
         &self,
         read: Result<T, String>,

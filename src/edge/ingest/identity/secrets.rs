@@ -49,7 +49,7 @@ pub fn new_token() -> Result<String, NoRandomness> {
     Ok(format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(random::<32>()?)))
 }
 
-/// Generates a password with 144 random bits, intended to be stored by a program.
+/// Generates a password with 144 random bits. It is meant to be stored in a device's configuration, not memorized.
 pub fn new_password() -> Result<String, NoRandomness> {
     Ok(URL_SAFE_NO_PAD.encode(random::<18>()?))
 }

@@ -23,8 +23,8 @@ pub struct DaprMapping {
 }
 
 impl Mapper {
-    /// Maps an event that `sender` publishes to the Dapr topic `topic`. Returns `None` if a mapping keeps the topic
-    /// local.
+    /// Applies the `[[mapping]]` rules to a Dapr topic. Returns `None` if the matching rule forbids forwarding the
+    /// topic to Pulsar.
     pub fn dapr(&self, pubsub: &str, topic: &str, sender: Sender<'_>) -> Option<DaprMapping> {
         let topic = format!("{PREFIX}{pubsub}/{topic}");
         let Some(rule) = self.rules.iter().find(|rule| rule.dapr && rule.filter.matches(&topic)) else {

@@ -185,8 +185,8 @@ fn is_structured(content_type: &str) -> bool {
     content_type.get(..STRUCTURED.len()).is_some_and(|start| start.eq_ignore_ascii_case(STRUCTURED))
 }
 
-/// Decodes a structured-mode payload as JSON. Fails if the content type names another event format, even if the mapping
-/// says JSON.
+/// Parses a payload as a structured-mode JSON CloudEvent. Fails if the content type specifies a non-JSON CloudEvents
+/// format, regardless of the `[[mapping]]` rule.
 fn decode_structured(context: &Context, content_type: Option<&str>, payload: &Bytes) -> Result<Event, Rejection> {
     if let Some(named) = content_type.filter(|t| is_structured(t)) {
         let essence = decode::essence(named);

@@ -114,7 +114,8 @@ impl Mapper {
         }
     }
 
-    /// Returns the route for a message on `topic`. The first matching mapping wins, and each costs a few comparisons.
+    /// Decides whether a message on `topic` is forwarded to Pulsar, and with which lane and attributes. The first
+    /// matching `[[mapping]]` rule applies.
     pub fn route(&self, topic: &str, sender: Sender<'_>) -> Route<'_> {
         if topic.starts_with('$') {
             return Route::Local;
@@ -132,8 +133,8 @@ impl Mapper {
         })
     }
 
-    /// Routes a topic that no mapping matches. A lane whose `mqtt` filter matches receives it regardless of
-    /// `mqtt.unmapped`.
+    /// Routes a message that matches no `[[mapping]]` rule. If a lane's `mqtt` filter matches the topic, that lane is
+    /// used regardless of `mqtt.unmapped`.
     fn unmapped(&self, topic: &str, sender: Sender<'_>) -> Route<'_> {
         let lane = self.lane_of(topic);
         if lane.is_none() && self.unmapped == UnmappedPolicy::Local {

@@ -74,7 +74,8 @@ struct Connection {
     /// Bytes that have been read but not decoded yet, usually a partial packet.
     input: BytesMut,
     input_reservation: Option<MemoryReservation>,
-    /// Start of the timeout for a large partial packet. Reset if the delay was caused by our own backpressure.
+    /// Time at which the timeout for receiving the rest of a large packet started. Reset if the gateway itself paused
+    /// reading.
     packet_since: Option<Instant>,
     paused: Option<Box<ThrottledInput>>,
     /// Whether `input` may still contain complete packets.
@@ -87,10 +88,11 @@ struct Connection {
     /// Set when there is no memory for more unacknowledged messages, which pauses reading.
     is_out_of_memory: bool,
     output: Output,
-    /// Journal position that must be durable before further replies are sent.
+    /// Position up to which the session journal must be synced to disk before more replies are sent to the client.
     required_position: Option<Position>,
     durable: Option<DurableFuture>,
-    /// Set while the journal is backlogged. Packets that create journal records wait for this future.
+    /// A future that completes when the session journal can accept writes again. While it is set, packets that must be
+    /// persisted are not processed.
     journal_capacity: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     /// Reason strings for rejected messages, to be attached to their acknowledgments.
     reason_strings: Vec<(PacketId, String)>,
@@ -137,8 +139,8 @@ impl Connection {
         closing::close(self).await;
     }
 
-    /// Polls for the next thing that the connection task must handle, and returns it unprocessed. Other ready inputs
-    /// remain for later calls.
+    /// Polls for the connection task's next input, such as socket data or a timer, without handling it. Other ready
+    /// inputs are returned by later calls.
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Input> {
         if let Poll::Ready(signals) = self.handle.signal().poll(cx) {
             return Poll::Ready(Input::Signal(signals));

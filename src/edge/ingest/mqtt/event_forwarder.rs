@@ -41,12 +41,13 @@ pub struct ForwardingRules {
     device_activity: DeviceActivity,
 }
 
-/// Describes the sender of a connection's messages. Created once per connection.
+/// The sender of MQTT messages, which determines the `source` and the allowed subjects of the resulting CloudEvents.
+/// Created once per connection.
 #[derive(Clone, Debug)]
 pub struct MessageOrigin {
     device: String,
     client: String,
-    /// The default event `source`, or the reason why this client cannot have one.
+    /// The default CloudEvent `source`, or an error message if the client ID is too long to form one.
     source: Result<String, String>,
     subject_rule: SubjectRule,
 }
@@ -59,8 +60,9 @@ enum SubjectRule {
     UseTopic,
     /// Use the event's subject. This applies to bridges, which carry the events of another broker's clients.
     Trust,
-    /// Use the event's subject if the identity may speak for it. Otherwise reject the message, or use the topic's
-    /// subject if the client cannot be told (MQTT 3.1.1 or QoS 0).
+    /// Keep the event's subject if the client is permitted to use it. Otherwise, reject the message.
+    ///
+    /// MQTT 3.1.1 and QoS 0 have no way to report a rejection, so the subject derived from the topic is used instead.
     Authorize(Authenticator, Identity, Version),
 }
 
@@ -182,8 +184,8 @@ impl MessageOrigin {
         &self.client
     }
 
-    /// Returns the sender name under which the outbox accounts the disk usage of messages from a bridge or a
-    /// disconnected client.
+    /// Returns the name under which this sender's outbox disk usage is tracked: the device name, the bridge name, or a
+    /// shared name for anonymous clients.
     pub fn sender(&self) -> &str {
         match (&*self.device, &self.subject_rule) {
             ("", SubjectRule::Trust) => &self.client,
@@ -192,20 +194,21 @@ impl MessageOrigin {
         }
     }
 
-    /// Allows events to have any subject that `identity` may speak for.
+    /// Lets the client set its own CloudEvent `subject`, checked against the permissions of `identity`. By default, the
+    /// MQTT topic determines the subject.
     #[must_use]
     pub fn authorized_by(self, authenticator: &Authenticator, identity: &Identity, version: Version) -> Self {
         Self { subject_rule: SubjectRule::Authorize(authenticator.clone(), identity.clone(), version), ..self }
     }
 
-    /// Allows events to have any subject.
+    /// Accepts any CloudEvent `subject` from this sender without a permission check. Used for MQTT bridges.
     #[must_use]
     pub fn trusted(self) -> Self {
         Self { subject_rule: SubjectRule::Trust, ..self }
     }
 
-    /// Applies the [`SubjectRule`] to an event whose subject differs from `topic_subject`, the subject that its topic
-    /// maps to.
+    /// Keeps, replaces or rejects the `subject` of an event when it differs from `topic_subject`, which is derived from
+    /// the MQTT topic.
     fn apply_subject_rule(&self, event: &mut Event, topic_subject: String, qos: QoS) -> Result<(), ForwardError> {
         match &self.subject_rule {
             SubjectRule::UseTopic => event.subject = Some(topic_subject),

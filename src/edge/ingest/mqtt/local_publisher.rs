@@ -14,7 +14,8 @@ use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::broker::{Client, Counts, Source};
 use tidegate_mqtt::packet::{Properties, QoS};
 
-/// Maximum time that a sender waits for journal capacity. A compaction takes less than this on a good SD card.
+/// Maximum time that a publisher waits for the MQTT session journal to accept writes. Long enough for a journal
+/// compaction on a good SD card.
 const CAPACITY_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Handle through which the HTTP server and bridges publish to the MQTT broker and read its status. Cheap to clone.

@@ -132,7 +132,8 @@ impl MqttMetrics {
         }))
     }
 
-    /// Counts an accepted connection, which stays in the open connections gauge until the result is dropped.
+    /// Counts an accepted connection and increments the gauge of open connections. Dropping the returned guard
+    /// decrements the gauge.
     pub fn open(&self, kind: TransportKind) -> GaugeGuard {
         self.0.connections[kind as usize].inc();
         GaugeGuard::new(&self.0.open[kind as usize])

@@ -58,7 +58,7 @@ pub const OUTBOUND_BYTES_MAX: u64 = 32 << 20;
 /// buffer.
 const CONNECTION_OVERHEAD_BYTES: u64 = (11 << 10) + 2 * (4 << 10) + (8 << 10);
 
-/// Unbudgeted memory per session, in bytes.
+/// Estimated fixed memory cost of one MQTT session in bytes, which is not counted against any memory limit.
 const SESSION_OVERHEAD_BYTES: u64 = 512;
 
 /// Estimates the maximum memory, in bytes, that clients can make the MQTT server use.
@@ -103,7 +103,7 @@ pub struct MqttContext<'a> {
     pub forwarder: event_forwarder::EventForwarder,
     /// Receives the command results that devices publish over MQTT.
     pub commands: Commands,
-    /// Supplies lane backlogs for `$SYS`. Events are appended through `forwarder`.
+    /// Used only to read each lane's backlog for the `$SYS` topics. Events are stored through `forwarder`.
     pub outbox: Outbox,
     /// Supplies the uplink state of each lane for `$SYS`.
     pub links: Links,

@@ -57,7 +57,6 @@ impl SessionStore {
         Ok(Self { journal, timeline: RunningTimeline::resume(&state, clock) })
     }
 
-    /// Returns the journal, for waiting on durability or compaction and for closing it.
     pub fn journal(&self) -> &Journal {
         &self.journal
     }
@@ -88,8 +87,8 @@ impl SessionStore {
         appended
     }
 
-    /// Appends a chunk of live state during compaction. An oversized record is logged and skipped, so that the rest of
-    /// the state survives.
+    /// Writes part of the broker's current state to the journal during compaction. An oversized record is logged and
+    /// skipped, so that the remaining state is still saved.
     pub fn rewrite(&self, compaction: &Compaction, records: &[BrokerRecord]) -> Result<(), AppendError> {
         let mut bytes: Vec<_> = records.iter().map(record_codec::encode).collect();
         bytes.extend(self.timeline.sample_after(0).as_ref().map(record_codec::encode_clock)); // compaction deletes the older clock records

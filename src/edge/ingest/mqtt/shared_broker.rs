@@ -49,7 +49,7 @@ const CLOSE_MAX: Duration = Duration::from_secs(10);
 pub struct SharedBroker(Arc<Inner>);
 
 struct Inner {
-    /// Records wills that were withheld for lack of permission.
+    /// Used to audit will messages that are discarded because the client may no longer publish to their topic.
     authenticator: Authenticator,
     state: Mutex<LockedState>,
     session_store: SessionStore,
@@ -73,7 +73,7 @@ struct LockedState {
 /// The work that a connection must do after a call into the broker.
 #[derive(Debug, Default)]
 pub struct ConnectionEffects {
-    /// Journal position that must be durable before the replies are sent.
+    /// Position up to which the session journal must be synced to disk before `replies` are sent.
     pub after: Option<Position>,
     /// Packets to send on this connection, in order.
     pub replies: Vec<Packet>,
@@ -81,11 +81,10 @@ pub struct ConnectionEffects {
     pub denied: Vec<DeniedOperation>,
     /// Reason strings for negative acknowledgments, by packet ID.
     pub reason_strings: Vec<(PacketId, &'static str)>,
-    /// Size in bytes of the next outgoing message, if it was too large for the buffer space that the connection
-    /// offered.
+    /// Size in bytes of the next outgoing message, if it did not fit into the connection's output buffer.
     pub needed_bytes: Option<usize>,
-    /// Set if the broker is delaying messages for this client until its queues shrink. The connection must then poll
-    /// again after a delay.
+    /// Whether messages for this client are delayed because the broker's queues are full. The connection must then poll
+    /// again later.
     pub poll_later: bool,
     /// Reason for closing the connection after the replies, if the broker requests that.
     pub close: Option<(ReasonCode, &'static str)>,
@@ -99,7 +98,7 @@ pub struct ConnectionEffects {
 }
 
 impl SharedBroker {
-    /// Wraps a broker that has been restored from `session_store`, which also records all further changes.
+    /// Wraps a broker that was restored from `session_store`. All later state changes are persisted to the same store.
     fn new(broker: Broker, session_store: SessionStore, authenticator: Authenticator) -> Self {
         let (will_sender, receiver) = mpsc::channel(QUEUED_WILLS_MAX);
         let state = LockedState { broker, open: HashMap::new(), armed: None };
@@ -166,7 +165,8 @@ impl SharedBroker {
         self.lock().broker.connection_of(client_id, owner).is_some()
     }
 
-    /// Waits until `connection` has processed the data that it had received or has closed, but no longer than `until`.
+    /// Waits until `connection` has processed all of its received data or has closed, or until the deadline `until`
+    /// passes.
     async fn catch_up(&self, connection: ConnectionId, until: Instant) {
         let Some(signal) = self.lock().open.get(&connection).cloned() else { return };
         let caught_up = signal.catching_up();
@@ -334,14 +334,15 @@ fn log_notice(notice: &Notice) {
             refused = what.name(),
             name,
             raise = what.key(),
-            "rejected an MQTT client's request because a limit is reached"
+            "rejected an MQTT client's request because it would exceed a configured limit"
         ),
         Notice::SessionEnded { client_id, owner, sessions } => tracing::warn!(
             %client_id,
             %owner,
             sessions,
-            "removed the MQTT session that was offline longest, because mqtt.max_sessions or the per-identity limit on \
-             overlapping subscriptions (100 times identity.max_connections) was reached"
+            "removed the MQTT session that was offline longest, because a limit was reached: either \
+             mqtt.max_sessions, or the number of overlapping subscriptions per client identity (100 times \
+             identity.max_connections)"
         ),
         Notice::NearlyFull { bytes, bytes_max } => tracing::warn!(
             bytes,

@@ -51,8 +51,9 @@ impl Signal {
         }
     }
 
-    /// Signals that a new connection of the same client is waiting. Call [`Signal::catching_up`] first, so that the
-    /// notification is not missed.
+    /// Tells this connection that its client has reconnected and is waiting to take over the session.
+    ///
+    /// Call [`Signal::catching_up`] first, so that the notification in response is not missed.
     pub fn announce_successor(&self) {
         if !self.successor.swap(true, Ordering::AcqRel) {
             self.waker.wake();
@@ -65,7 +66,8 @@ impl Signal {
         self.caught_up.notified()
     }
 
-    /// Wakes waiting connections of the same client, once this one has processed its received data or has closed.
+    /// Notifies a new connection that is waiting to take over the session that this connection has processed its
+    /// remaining input or has closed.
     pub fn caught_up(&self) {
         self.caught_up.notify_waiters();
     }

@@ -26,8 +26,8 @@ const PROTOCOL: &str = "mqtt";
 /// Maximum size of the HTTP upgrade request in bytes, with room for browser cookies.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 
-/// Maximum payload of an outgoing frame in bytes. Few clients can process a message incrementally, and a started frame
-/// must be completed.
+/// Maximum payload of an outgoing WebSocket frame in bytes. Kept small, because most clients buffer a whole frame and a
+/// partly written frame cannot be interrupted.
 const FRAME_BYTES_MAX: usize = 64 << 10;
 
 /// A byte stream carried in binary WebSocket frames.

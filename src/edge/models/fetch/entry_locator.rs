@@ -15,7 +15,7 @@ pub struct EntryId {
 /// the middle.
 #[derive(Clone, Copy, Debug)]
 pub struct EntryLocator {
-    /// Total number of messages in the pack.
+    /// Total number of messages in the model's Pulsar topic.
     message_count: u32,
     /// Entry ID of the topic's last message.
     last: Option<EntryId>,

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use super::AHEAD_MAX;
 
-/// Throughput in bytes per second above which the full prefetch depth is used.
+/// Download speed in bytes per second above which the maximum number of messages is prefetched.
 ///
-/// At this rate a piece arrives within 0.1 s, not much longer than a small machine needs to verify and write it. A kill
-/// then wastes less than 0.5 s of transfer.
+/// At this rate a piece arrives within 0.1 s, not much longer than a small machine needs to verify and write it.
+/// Killing the process then wastes less than 0.5 s of transfer.
 pub const FAST_BYTES_PER_S: u64 = 2_500_000;
 
-/// Estimates the prefetch depth from the measured round-trip time and throughput.
+/// Chooses how many Pulsar messages to request ahead during a model download, based on the measured round-trip time and
+/// throughput.
 #[derive(Clone, Copy, Debug)]
 pub struct PrefetchDepth {
     /// Shortest observed round-trip time of a request without payload.
@@ -39,7 +40,7 @@ impl PrefetchDepth {
         self.round_trip = Some(self.round_trip.map_or(took, |before| before.min(took)));
     }
 
-    /// Adjusts the depth after a message of `bytes` has arrived.
+    /// Adjusts the number of messages to prefetch, based on how long a message of size `bytes` took to arrive.
     ///
     /// `waited` counts from the request or from the end of the previous message, whichever is later. `alone` means that
     /// nothing else was in flight, so `waited` includes a round trip. The depth changes by at most one, because links

@@ -19,7 +19,8 @@ use tidegate_pulsar::wire::{Cluster, Connection, Entry, Frame, LinkError};
 /// Timeout for a requested message, enough for one megabyte at 70 kbit/s.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Decoding limits for an entry. The cloud never batches pack messages.
+/// Limits for decoding a Pulsar entry of model data. An entry holds only one message, because the cloud publishes
+/// models without batching.
 const LIMITS: Limits = Limits { bytes: MESSAGE_BYTES_MAX, messages: 1, metadata_bytes: MESSAGE_BYTES_MAX };
 
 pub struct TopicMessage {
@@ -28,7 +29,7 @@ pub struct TopicMessage {
     pub bytes: Option<Bytes>,
 }
 
-/// Pulsar reader for one pack topic, with explicit flow control.
+/// Pulsar reader for the topic that holds one model version's data. The caller grants flow permits one at a time.
 pub struct PackReader {
     node: String,
     topic: String,

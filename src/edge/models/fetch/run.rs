@@ -28,14 +28,15 @@ use tidegate_fleet::report::FetchProgress;
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::LinkError;
 
-/// Maximum interval between syncs on a fast link, and thus the progress lost in a power failure.
+/// Maximum interval between disk syncs while downloading a model over a fast link, which limits the progress lost in a
+/// power failure.
 ///
 /// On a slow link, each piece is synced before the next is requested. Killing the process loses nothing that was
 /// written.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time after which a download yields to other waiting versions. Resuming costs a new connection and a scan of the data
-/// on disk.
+/// Time after which a model download pauses to give other pending downloads a turn. Resuming costs a new connection and
+/// a scan of the data on disk.
 pub const SLICE: Duration = Duration::from_secs(60);
 
 /// Maximum number of bytes written between two syncs.
@@ -69,7 +70,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 #[derive(Clone)]
 pub struct SharedFetchBudget {
     budget: Arc<tokio::sync::Mutex<TokenBucket>>,
-    /// Start of the budget's clock.
+    /// Instant from which the token bucket's timestamps are measured.
     origin: Instant,
 }
 
@@ -80,7 +81,8 @@ impl SharedFetchBudget {
         Self { budget, origin: Instant::now() }
     }
 
-    /// Locks the budget for one download, and charges any reservations left by a canceled one.
+    /// Locks the bandwidth limiter for one download. Bandwidth that a canceled download had reserved is counted as
+    /// used.
     async fn acquire(&self) -> MutexGuard<'_, TokenBucket> {
         let mut budget = self.budget.lock().await;
         // Messages that the previous fetch requested may have been sent, so they are charged.
@@ -93,7 +95,7 @@ impl SharedFetchBudget {
 /// Reason why a model download did not complete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FetchError {
-    /// The version is permanently rejected.
+    /// The model version is unacceptable, for example because of an invalid signature, and is not retried.
     Rejected {
         /// Machine-readable reason code.
         reason: &'static str,
@@ -107,7 +109,7 @@ pub enum FetchError {
     },
     /// A local, temporary failure, such as a disk error.
     Transient { detail: String },
-    /// The download yielded to other waiting versions and will resume later.
+    /// The download paused to give other pending model downloads a turn, and will resume later.
     Yielded {
         /// The error that was blocking progress, or empty if there was none.
         detail: String,
@@ -170,7 +172,7 @@ pub struct FetchJob {
     pub format: Option<Format>,
     pub budget: SharedFetchBudget,
     pub progress: watch::Sender<DownloadProgress>,
-    /// Whether other versions are waiting. If so, the download yields after [`SLICE`].
+    /// Whether other model downloads are pending. If so, this one pauses after [`SLICE`] to give them a turn.
     pub others_waiting: watch::Receiver<bool>,
 }
 
@@ -250,7 +252,7 @@ impl FetchRun<'_> {
         millis(self.job.budget.origin.elapsed())
     }
 
-    /// Returns whether the time slice is used up and other versions are waiting.
+    /// Returns whether this download has used up its time slice while other model downloads are pending.
     fn should_yield(&self) -> bool {
         self.started.elapsed() >= SLICE && *self.job.others_waiting.borrow()
     }
@@ -265,7 +267,8 @@ impl FetchRun<'_> {
         self.job.progress.send_replace(DownloadProgress { fetching, stall_reason: None });
     }
 
-    /// Handles a link error by backing off before the next attempt. A missing topic is a pack error instead.
+    /// Waits with backoff after a Pulsar connection error. If the model's topic does not exist, returns
+    /// [`FetchError::Pack`] instead of waiting.
     async fn wait(&mut self, error: LinkError) -> Result<(), FetchError> {
         if let LinkError::Refused { code: ServerError::TopicNotFound, .. } = error {
             return Err(FetchError::pack("pack-missing", error));
@@ -288,7 +291,8 @@ impl FetchRun<'_> {
         self.wait(error).await
     }
 
-    /// Verifies the manifest's signature, and checks that manifest and index match the assignment.
+    /// Verifies the signature of a downloaded manifest, and checks that the manifest and chunk index belong to the
+    /// requested model version.
     fn check(&self, head: PackHeader) -> Result<(SignedManifest, ChunkIndex), FetchError> {
         let signed = SignedManifest::verify(&head.manifest, &self.job.trust)
             .map_err(|e| FetchError::Rejected { reason: e.code(), detail: e.to_string() })?;

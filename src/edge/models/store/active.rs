@@ -10,13 +10,14 @@ pub struct ActiveRecord {
     pub current: Option<u64>,
     /// The version that a rollback restores.
     pub previous: Option<u64>,
-    /// The version before `previous`, which becomes the rollback target after an automatic revert. It is not protected
-    /// from eviction.
+    /// The model version that was active before `previous`. It becomes the next rollback target after an automatic
+    /// rollback, but may be deleted to free space.
     pub before: Option<u64>,
 }
 
 impl ActiveRecord {
-    /// Returns the record after activating `version`.
+    /// Returns a copy in which `version` is the active model version and the formerly active one is the rollback
+    /// target.
     pub fn with(self, version: u64) -> Self {
         match self.current {
             Some(current) if current == version => self,
@@ -24,8 +25,8 @@ impl ActiveRecord {
         }
     }
 
-    /// Returns the record after a rollback. The abandoned version is dropped, so that a second rollback cannot restore
-    /// it.
+    /// Returns a copy in which the previous model version is active again. The replaced version is forgotten, so that a
+    /// second rollback cannot restore it.
     pub fn rolled_back(self) -> Option<Self> {
         self.previous.map(|previous| Self { current: Some(previous), previous: self.before, before: None })
     }

@@ -13,7 +13,8 @@ use tidegate_fleet::index::ChunkIndex;
 use tidegate_fleet::manifest::Manifest;
 use tidegate_fleet::pack::PackPiece;
 
-/// A model version that is being written to disk. Committed data survives a drop, and the next attempt resumes from it.
+/// A partially downloaded model version. Data that has been synced to disk is kept on drop, so that the next download
+/// attempt can resume.
 ///
 /// A written piece counts immediately but is durable only after [`PartialVersion::commit`]. With a commit after every
 /// piece, a power failure loses only the piece in flight. On a slow disk, one commit per second may be preferable.
@@ -21,7 +22,7 @@ pub struct PartialVersion<D: Disk> {
     disk: D,
     data: D::File,
     targets: ChunkTargets,
-    /// Whether each chunk is on disk, indexed by entry number.
+    /// For each chunk of the model file, whether it has been written to disk.
     has: Vec<bool>,
     uncommitted: u64,
     /// Set after a failed sync, when the state of the written data is unknown.
@@ -35,7 +36,7 @@ struct ChunkTargets {
     index: Arc<ChunkIndex>,
     /// Byte offset of each index entry in the file.
     offsets: Vec<u64>,
-    /// Entry numbers, sorted by chunk hash.
+    /// Positions in the chunk index, sorted by chunk hash for binary search.
     by_hash: Vec<u32>,
 }
 
@@ -48,7 +49,8 @@ impl ChunkTargets {
         Self { index, offsets, by_hash }
     }
 
-    /// Returns the numbers of all entries with this chunk hash.
+    /// Returns the positions of all chunks with this hash in the chunk index. A model file can contain the same chunk
+    /// several times.
     fn of(&self, hash: Hash) -> &[u32] {
         let entries = self.index.entries();
         let hash_of = |number: &u32| entries.get(*number as usize).map(|entry| entry.hash);
@@ -83,8 +85,8 @@ impl<D: Disk> PartialVersion<D> {
         self.uncommitted
     }
 
-    /// Writes the missing chunks of `piece` at all their offsets, and returns how many were missing. Performs blocking
-    /// I/O.
+    /// Writes the chunks of a downloaded message into the model file, with blocking I/O. Skips chunks that are already
+    /// on disk, and returns the number of new ones.
     ///
     /// If the result is 0 and the plan still needs the piece's position, the piece does not match the index.
     pub fn write(&mut self, piece: &PackPiece) -> io::Result<usize> {
@@ -116,8 +118,8 @@ impl<D: Disk> PartialVersion<D> {
         }
     }
 
-    /// Writes a chunk at every offset where it is missing, and returns whether there was one. `bytes` must match
-    /// `hash`.
+    /// Writes a chunk to every place in the model file that still needs it. Returns `true` if anything was written.
+    /// `bytes` must match `hash`.
     fn put(&mut self, hash: Hash, bytes: &[u8]) -> io::Result<bool> {
         self.check_not_failed()?;
         let mut written = false;

@@ -8,11 +8,12 @@ use tidegate_fleet::manifest::ModelName;
 /// A model name and version number.
 pub type Version = (ModelName, u64);
 
-/// Set of the model versions that are currently being assembled. Clones share the set.
+/// The model versions that are currently being written to disk, tracked to prevent concurrent writers. Clones share the
+/// set.
 #[derive(Clone, Debug, Default)]
 pub struct AssemblyLocks(Arc<Mutex<BTreeSet<Version>>>);
 
-/// Exclusive right to assemble one version, released on drop.
+/// A guard that grants exclusive write access to one model version's files until it is dropped.
 #[derive(Debug)]
 pub struct AssemblyLock {
     locks: AssemblyLocks,

@@ -169,8 +169,8 @@ pub fn read<D: Disk>(disk: &D, path: &Path, bytes_max: usize) -> io::Result<Opti
     Ok(Some(bytes))
 }
 
-/// Maps `NotFound` and `NotADirectory` errors to `None`. A plain file in place of a directory does not belong to the
-/// store.
+/// Maps `NotFound` and `NotADirectory` errors to `None`, so that a stray file where a directory is expected is treated
+/// as a missing directory.
 pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(found) => Ok(Some(found)),

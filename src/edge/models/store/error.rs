@@ -13,7 +13,7 @@ pub enum StoreError {
     #[error("the model directory {} is in use by another process; stop that process, or give this one its own \
          node.data_dir", _0.display())]
     InUse(PathBuf),
-    /// The index does not match the manifest.
+    /// The model's chunk index does not match its signed manifest.
     #[error(transparent)]
     Index(#[from] IndexError),
     /// The stored manifest is no longer signed by a trusted key.
@@ -25,8 +25,8 @@ pub enum StoreError {
     )]
     VersionReused { name: ModelName, version: u64 },
     #[error(
-        "version {version} of {name} needs {needed} bytes, but models that cannot be evicted use {staying} of \
-         models.max_bytes = {bytes_max}; raise the limit, or assign fewer models"
+        "version {version} of {name} needs {needed} bytes, but models that cannot be evicted already use {staying} \
+         of the {bytes_max} bytes allowed by models.max_bytes; raise the limit, or assign fewer models"
     )]
     NoSpace { name: ModelName, version: u64, needed: u64, staying: u64, bytes_max: u64 },
     #[error("version {version} of {name} is already being downloaded; wait for that download to finish")]
@@ -36,7 +36,7 @@ pub enum StoreError {
          download"
     )]
     Incomplete { name: ModelName, version: u64, messages: usize },
-    #[error("version {version} of {name} is not on this disk; assign it to have it downloaded")]
+    #[error("version {version} of {name} is not on this disk; assign it to this gateway to download it")]
     Missing { name: ModelName, version: u64 },
     /// The stored data no longer matches its hashes.
     #[error(
@@ -46,8 +46,8 @@ pub enum StoreError {
     Damaged { name: ModelName, version: u64 },
     /// All chunks match the index, but the assembled file does not match the manifest's hash.
     #[error(
-        "the chunks in the index of version {version} of {name} do not match its signed manifest; publish the \
-         version again"
+        "the downloaded file for version {version} of {name} does not match its signed manifest; publish the version \
+         again"
     )]
     ManifestMismatch { name: ModelName, version: u64 },
     #[error("model {name} has no previous version to roll back to; assign the version that you want")]

@@ -20,7 +20,8 @@ pub struct NoSpace {
     pub pinned_bytes: u64,
 }
 
-/// Returns the items to evict, oldest first, so that `bytes` more fit within `bytes_max`.
+/// Selects the model versions to delete, oldest first, so that another `bytes` bytes can be stored without exceeding
+/// `bytes_max`.
 pub fn select_evictions<I: Clone + Ord>(
     items: &[StoredVersion<I>],
     bytes: u64,

@@ -50,8 +50,8 @@ impl<D: Disk> ModelStore<D> {
         Ok(data)
     }
 
-    /// Reopens the data file of a partial version, repairing any state that a crash during creation or completion may
-    /// have left.
+    /// Reopens a partially downloaded model file, repairing any inconsistency left by a crash while it was being
+    /// created or finalized.
     pub(super) fn reopen(&self, dir: &Path, manifest: &Manifest) -> io::Result<D::File> {
         let data = match disk::if_exists(self.disk.open_to_write(&dir.join(DATA)))? {
             Some(data) => data,
@@ -70,7 +70,7 @@ impl<D: Disk> ModelStore<D> {
         Ok(data)
     }
 
-    /// Turns a damaged version back into a partial one, so that its intact chunks need not be downloaded again.
+    /// Marks a corrupted model version as partially downloaded, so that only its damaged chunks are downloaded again.
     ///
     /// If the version was active, the previous one becomes active, if there is one.
     pub(super) fn demote_to_partial(&mut self, model_dir: &ModelDir, this: &Version) -> Result<ModelDir, StoreError> {

@@ -62,7 +62,7 @@ pub struct ModelStore<D: Disk = Files> {
     disk: D,
     dir: PathBuf,
     bytes_max: u64,
-    /// Versions that this process has verified.
+    /// Model versions whose signature and hash have been checked since startup.
     verified: VerifiedVersions,
     /// Versions that failed verification because their files are damaged.
     damaged: BTreeSet<Version>,
@@ -70,7 +70,7 @@ pub struct ModelStore<D: Disk = Files> {
     _lock: Option<DirLock>,
 }
 
-/// Proof that this process has read every byte of a version and matched it against a manifest signed by a trusted key.
+/// A model version whose complete file has been checked, since startup, against a manifest signed by a trusted key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifiedVersion {
     name: ModelName,
@@ -116,7 +116,7 @@ impl<D: Disk> ModelStore<D> {
         self.dir.join(name.as_str()).join(model_dir::CURRENT).join(MODEL)
     }
 
-    /// Starts or resumes assembling a version. Returns `None` if the version is already complete.
+    /// Creates or reopens the files for downloading a model version. Returns `None` if the version is already complete.
     ///
     /// Chunks that other versions of the model contain are copied from them. `keep` lists the assigned versions of all
     /// models, which are never evicted, even if they are incomplete.
@@ -166,7 +166,7 @@ impl<D: Disk> ModelStore<D> {
         Ok(Some(assembling))
     }
 
-    /// Verifies an assembled version by reading it back, and renames it to its final name.
+    /// Completes a model download by reading the file back to verify it, and then renaming it to its final name.
     ///
     /// A damaged version must be prepared again, which reuses its intact chunks. A version that does not match its
     /// manifest is removed.
@@ -292,7 +292,7 @@ impl<D: Disk> ModelStore<D> {
             // Update the record first, so that it never names a missing version.
             let alone = ActiveRecord { previous: None, before: None, ..active };
             model_dir.set_active(&self.disk, alone).with_path(&model_dir.dir)?;
-            tracing::info!(name = %this.0, version = active.previous, "evicting the model's rollback version to make space for the new version");
+            tracing::info!(name = %this.0, version = active.previous, "deleting the previous model version, which was kept for rollback, to make space for the new version");
         }
         for ((name, version), partial) in evictions {
             let model_dir = self.model_dir(&name)?;
@@ -303,8 +303,8 @@ impl<D: Disk> ModelStore<D> {
         Ok(())
     }
 
-    /// Lists all stored versions for the eviction policy, except the partial files of `this`. `unpinned` is a rollback
-    /// version that may be evicted anyway.
+    /// Lists the stored model versions to consider for eviction, except the partial download of `this`. `unpinned` is a
+    /// rollback target that may also be evicted.
     fn items(
         &self,
         this: &Version,

@@ -26,9 +26,9 @@ pub use tidegate_fleet::model_layout::{CURRENT, MODEL, SHADOW};
 /// Name of the model file while the version is being assembled.
 pub const DATA: &str = "data";
 pub const INDEX: &str = "index";
-/// Name of the file that holds the signed manifest envelope, as received.
+/// Name of the file that holds a model version's signed manifest, exactly as it was received.
 pub const MANIFEST: &str = "manifest";
-/// Name of the file that holds the [`ActiveRecord`].
+/// Name of the file that records a model's active version and rollback history.
 pub const ACTIVE: &str = "active";
 const PARTIAL: &str = "partial-";
 const REMOVING: &str = "removing-";
@@ -60,7 +60,7 @@ pub struct ModelDir {
     pub record: Option<ActiveRecord>,
     /// Target of the `current` symlink.
     pub link: Option<String>,
-    /// Version that the `shadow` symlink points to.
+    /// The model version in shadow mode (evaluated alongside the active one), as read from the `shadow` symlink.
     pub shadow: Option<u64>,
 }
 
@@ -121,7 +121,8 @@ impl ModelDir {
         self.versions.values().chain(self.partials.values()).map(|held| held.bytes).sum()
     }
 
-    /// Writes the record and then updates the `current` symlink. If this is interrupted, the next startup completes it.
+    /// Saves which model version is active, then updates the `current` symlink. If a crash interrupts this, the next
+    /// startup repairs the symlink.
     ///
     /// Syncs the directory even if nothing changed, because an earlier process may have been killed before its sync.
     pub fn set_active<D: Disk>(&self, disk: &D, active: ActiveRecord) -> io::Result<()> {
@@ -175,14 +176,14 @@ impl ModelDir {
     }
 }
 
-/// Reads the index in a version's directory. Without a readable index, the version still works but its chunks cannot be
-/// reused.
+/// Reads the chunk index of a stored model version. Without it, the model still works, but later downloads cannot reuse
+/// its chunks.
 pub fn index<D: Disk>(disk: &D, dir: &Path) -> Option<ChunkIndex> {
     let bytes = disk::read(disk, &dir.join(INDEX), INDEX_BYTES_MAX).ok().flatten()?;
     ChunkIndex::decode(&bytes).ok()
 }
 
-/// Reads the raw manifest envelope from a version's directory.
+/// Reads the signed manifest of a stored model version, without parsing or verifying it.
 pub fn manifest<D: Disk>(disk: &D, dir: &Path) -> io::Result<Vec<u8>> {
     let too_large =
         || io::Error::new(io::ErrorKind::InvalidData, "the manifest file exceeds the maximum manifest size");

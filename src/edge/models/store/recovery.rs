@@ -22,7 +22,8 @@ pub enum StartupFinding {
     )]
     Damaged { name: ModelName, version: u64, now: Option<u64> },
     #[error(
-        "the record of the active version of {name} is damaged, so {} is assumed to be active; check the disk",
+        "the file that records the active version of model {name} is damaged, so {} is assumed to be active; check \
+         the disk",
         version_or_none(*now)
     )]
     RecordDamaged { name: ModelName, now: Option<u64> },

@@ -27,7 +27,8 @@ impl VerifiedVersions {
         self.lock().contains_key(version)
     }
 
-    /// Checks that `bytes` are exactly the verified version, and that its format is ONNX.
+    /// Checks that `bytes` match the hash recorded when this model version was verified, and that the model is in ONNX
+    /// format.
     pub fn check(&self, version: &Version, bytes: &[u8]) -> Result<(), VerifyError> {
         let (hash, format) = self.lock().get(version).copied().ok_or(VerifyError::NotVerified)?;
         match format {

@@ -24,8 +24,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// rate.
 const SLOWEST_BYTES_PER_SECOND: u64 = 8 << 10;
 
-/// How many times slower than the previous receipt the next one is allowed to be, when computing the dead-connection
-/// timeout. That much more data can be in flight.
+/// Factor by which the latency of a send receipt may exceed the previous one before the connection is considered dead.
+///
+/// Up to this many times more data can be in flight.
 const SLOWDOWN_MAX: u32 = 4;
 
 /// Number of broker pings within [`PING_BURST_WINDOW`] that indicates that another gateway is using the same producer
@@ -57,10 +58,10 @@ fn on_slowest_link(bytes: u64) -> Duration {
     Duration::from_millis(bytes * 1000 / SLOWEST_BYTES_PER_SECOND)
 }
 
-/// Returns how long a connection may stay silent with `bytes` in flight, plus `more` for an event that is larger than a
-/// batch.
+/// Returns how long to wait for a response from the broker before considering the connection dead.
 ///
-/// `took` is the latency and size of the last confirmed batch.
+/// `bytes` is the amount in flight, and `more` is the extra for an event that is larger than a batch. `took` is the
+/// latency and size of the last confirmed batch.
 fn silence_max(bytes: u64, more: u64, took: Option<(Duration, u64)>) -> Duration {
     let (batch, rest) = (on_slowest_link(bytes), on_slowest_link(more));
     let Some((took, of)) = took else { return SILENCE_MAX + batch + rest };
@@ -99,8 +100,8 @@ impl DeliverySession<'_> {
         self.next_request
     }
 
-    /// Advances the deduplication probe: reopens the producer once it is closed, then evaluates its last sequence
-    /// number.
+    /// Handles a broker reply during the check that deduplication is enabled: reopens the closed producer, then
+    /// inspects its `last_sequence_id`.
     pub(super) fn reply(&mut self, wire: usize, request: u64, answer: BaseCommand) -> Result<(), LaneError> {
         let Some(probe) = self.probe.as_mut().filter(|p| p.request == request) else { return Ok(()) };
         let partition = probe.partition;

@@ -112,12 +112,15 @@ fn each_refusal_of_an_epoch_says_the_way_out() {
     let (code, words) = refused(gateway.take(&pushed(1, 4, CONTROLLER, None)));
     assert_eq!(code, "epoch-unknown");
     assert!(
-        words.contains("assignment 4 of epoch 1 belongs to a later epoch") && words.contains("/v1/keyrings"),
+        words.contains("assignment 4 of epoch 1 requires a newer keyring") && words.contains("/v1/keyrings"),
         "{words}"
     );
     gateway.take(&pushed(1, 4, CONTROLLER, Some(ring))).unwrap();
     let (code, words) = refused(gateway.take(&pushed(0, 9, CONTROLLER, None)));
-    assert!(code == "epoch-over" && words.contains("assignment 9 belongs to epoch 0"), "{words}");
+    assert!(
+        code == "epoch-over" && words.contains("assignment 9 was issued under an outdated keyring (epoch 0,"),
+        "{words}"
+    );
     let (code, words) = refused(gateway.take(&pushed(1, 3, CONTROLLER, None)));
     assert!(
         code == "older" && words.contains("3 of epoch 1 is older than the accepted assignment 4 of epoch 1"),
@@ -125,7 +128,7 @@ fn each_refusal_of_an_epoch_says_the_way_out() {
     );
     let lower = gateway.trust().with_keyring(keyring(2, 0, CONTROLLER, None)).unwrap_err();
     assert_eq!(lower.code(), "keyring-epoch");
-    assert!(lower.to_string().contains("has epoch 0, but epoch 1 was already accepted"), "{lower}");
+    assert!(lower.to_string().contains("would lower the epoch from 1 to 0"), "{lower}");
 }
 
 /// Data signed and written by the previous release has no epoch.

@@ -89,7 +89,12 @@ fn each_refusal_says_the_thing_the_reason_and_the_way_out() {
         (message(4), after(4, Some(digest(&message(5)))), "number-reused", "assignment 4 differs".to_owned()),
         (swapped.clone(), plain, "digest-mismatch", "but the assignment expects".to_owned()),
         (swapped, plain, "digest-mismatch", "; push it again".to_owned()),
-        (missing, plain, "document-missing", "document version 4 is missing from the inbox message".to_owned()),
+        (
+            missing,
+            plain,
+            "document-missing",
+            "assigns configuration version 4 but does not include that document".to_owned(),
+        ),
         (
             with_document(&document(3), ARTIFACT, 4),
             plain,

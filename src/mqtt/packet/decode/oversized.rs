@@ -48,8 +48,10 @@ impl Oversized {
         self.discarded
     }
 
-    /// Discards more of the `pending` oversized packet. Once it is complete, consumes it from `buffer`, clears
-    /// `pending`, and returns it with an empty payload and its original size.
+    /// Discards the payload bytes of an oversized PUBLISH as they arrive. Once the packet is complete, returns it
+    /// without its payload, along with its original size.
+    ///
+    /// The packet is then consumed from `buffer`, and `pending` is cleared.
     pub fn take(pending: &mut Option<Self>, buffer: &mut BytesMut) -> Result<Option<(Publish, usize)>, PacketError> {
         let Some(packet) = pending else { return Ok(None) };
         let Some(message) = packet.discard(buffer).map_err(|fault| packet.reject(fault))? else { return Ok(None) };

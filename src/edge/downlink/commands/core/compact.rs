@@ -7,7 +7,10 @@ use crate::commands::record::CommandRecord;
 use tidegate_storage::journal::timeline::TimeSample;
 use tidegate_storage::persisted::JournaledState;
 
-/// Resume point of a compaction: the last device written, and its last sequence number (0 for the configuration).
+/// Position at which journal compaction resumes: a device name and the sequence number of the last command copied for
+/// that device.
+///
+/// Sequence number 0 stands for the device's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompactionCursor(Arc<str>, u64);
 
@@ -27,7 +30,7 @@ impl JournaledState for CommandQueue {
         self.counts().bytes
     }
 
-    /// Returns the next batch of live records, sorted by device.
+    /// Returns the next batch of records that journal compaction must keep, sorted by device.
     fn live_records(
         &self,
         from: Option<&CompactionCursor>,

@@ -15,7 +15,8 @@ impl CommandQueue {
         Some(CommandRecord::Sender { device: device.clone(), id: id.clone(), sender: sender.clone() })
     }
 
-    /// Cancels the waiting commands of senders for which `may_send` returns `false`. An empty name means anonymous.
+    /// Cancels all pending commands whose sender is no longer authorized according to `may_send`. An anonymous sender
+    /// is passed as an empty name.
     pub fn withdraw(&mut self, now: Millis, may_send: impl Fn(&str) -> bool) -> Vec<CommandRecord> {
         let sent = self.devices.values().flat_map(|device| {
             device.senders.iter().filter_map(move |(seq, sender)| Some((sender, device.waiting.get(seq)?)))

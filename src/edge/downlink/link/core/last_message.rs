@@ -14,8 +14,8 @@ use super::{ChannelState, Effect, LinkChannel, LinkCore, send};
 use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
 use tidegate_pulsar::wire::requests::{self, Start};
 
-/// Number of seconds that the reader is first rewound when it searches for the newest readable inbox message, which is
-/// usually a recent one.
+/// How far back the first search for the newest readable message starts, in seconds. If it finds nothing, the whole
+/// topic is read.
 const RECENT_S: u64 = 3600;
 
 /// Time without messages after which the reader's backlog is queried, to find out whether it has reached the end of the
@@ -28,13 +28,14 @@ enum Stage {
     /// The reader is at the end of the topic, so every arriving message is the newest.
     #[default]
     Live,
-    /// Like `Live`, but still waiting for the message that the broker reported as the last.
+    /// The reader started at the last message ID that the broker reported, and that message has not arrived yet.
     AwaitingLast,
     /// The reader was rewound, so arriving messages may be old.
     Rewound,
 }
 
-/// State of the search for the newest readable inbox message.
+/// State of the search for the newest readable message on the gateway's desired-state topic. A search is needed when
+/// brokers cannot parse the last message.
 #[derive(Debug, Default)]
 pub struct LastMessageSearch {
     stage: Stage,
@@ -65,7 +66,8 @@ impl LastMessageSearch {
         if self.whole { Start::First } else { Start::Ago(RECENT_S) }
     }
 
-    /// Schedules the first backlog request after the reader has opened.
+    /// Called when the reader has opened. Schedules a backlog query to detect when the reader reaches the end of the
+    /// topic.
     pub fn opened(&mut self, now: Instant) {
         self.check_at = (self.stage != Stage::Live).then_some(now + BACKLOG_CHECK_DELAY);
     }
@@ -80,7 +82,6 @@ impl LastMessageSearch {
         true
     }
 
-    /// Remembers `message` as the newest one found so far.
     pub fn keep(&mut self, message: Bytes) {
         self.found = Some(message);
     }
@@ -132,7 +133,7 @@ impl LinkCore {
         self.read_inbox_from(start, now, out);
     }
 
-    /// Replaces the inbox reader with one that starts at `start`, on the same connection.
+    /// Replaces the reader of the desired-state topic with one that starts at `start`, on the same connection.
     pub(super) fn read_inbox_from(&mut self, start: Start, now: Instant, out: &mut Vec<Effect>) {
         // Ignore a late backlog response for the previous reader.
         (self.search.request_id, self.search.check_at) = (0, None);

@@ -25,10 +25,11 @@ use tidegate_pulsar::wire::requests::{self, NO_ENTRY, Start};
 /// Name of the durable subscription to a gateway's commands.
 const COMMANDS_SUBSCRIPTION: &str = "tidegate";
 
-/// Flow permits for the inbox reader. One is enough, because only the newest message matters.
+/// Flow control permits for the reader of the desired-state topic. One is enough, because only the newest message
+/// matters.
 const INBOX_PERMITS: u32 = 1;
 
-/// Progress of opening a channel.
+/// An in-progress attempt to open a Pulsar producer or consumer, from the topic lookup to the broker's confirmation.
 #[derive(Clone, Debug)]
 pub struct Step {
     wire: u64,
@@ -76,7 +77,7 @@ impl Step {
         self.request.map(|(_, at)| at + REQUEST_TIMEOUT)
     }
 
-    /// Describes the step for timeout errors.
+    /// Returns a phrase such as "looking up the topic" that describes the current step in a timeout error.
     pub fn description(&self) -> &'static str {
         match self.phase {
             OpenPhase::Lookup(_) => "looking up the topic",
@@ -86,7 +87,8 @@ impl Step {
         }
     }
 
-    /// Returns the connection and the ID of the consumer or producer that may already exist at the broker.
+    /// Returns the connection ID and the producer or consumer ID, or `None` while the topic lookup is still in
+    /// progress.
     pub fn at_broker(&self) -> Option<(u64, u64)> {
         let id = match self.phase {
             OpenPhase::Lookup(_) => return None,
@@ -104,7 +106,7 @@ impl Step {
 }
 
 impl LinkCore {
-    /// Starts opening a channel with a topic lookup.
+    /// Starts opening a producer or consumer by looking up the broker that owns its topic.
     pub(super) fn start_opening(&mut self, channel: LinkChannel, now: Instant, out: &mut Vec<Effect>) {
         let addresses = &self.settings.addresses;
         let Some(address) = addresses.get(self.attempt % addresses.len().max(1)) else { return };
@@ -131,7 +133,7 @@ impl LinkCore {
         id
     }
 
-    /// Sends the request for the channel's current step, if its connection is up.
+    /// Sends the next request needed to open a producer or consumer, if the broker connection is up.
     pub(super) fn proceed(&mut self, channel: LinkChannel, now: Instant, out: &mut Vec<Effect>) {
         let request = self.next_id();
         let (node, incarnation) = (self.settings.node.clone(), self.settings.incarnation.clone());
@@ -159,7 +161,7 @@ impl LinkCore {
         }
     }
 
-    /// Handles the broker's response to the request of the channel's current step.
+    /// Handles the broker's response to a request that was sent while opening a producer or consumer.
     pub(super) fn handle_response(
         &mut self,
         channel: LinkChannel,
@@ -231,7 +233,7 @@ impl LinkCore {
         }
     }
 
-    /// Opens a new inbox reader at `start`, on the same connection as the previous one.
+    /// Opens a new reader of the desired-state topic at `start`, on the same connection as the previous reader.
     pub(super) fn reopen_inbox(&mut self, start: Start, now: Instant, out: &mut Vec<Effect>) {
         let wire = self.slot(LinkChannel::Inbox).state.wire();
         let Some(BrokerConnection { id: wire, address, .. }) = self.connections.iter().find(|w| Some(w.id) == wire)

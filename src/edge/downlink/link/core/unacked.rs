@@ -8,8 +8,7 @@ use pulsar::message::proto::MessageIdData;
 
 use crate::link::COMMANDS_MAX;
 
-/// Delay before asking Pulsar to redeliver a command that could not be stored. It allows time for a full disk to be
-/// freed.
+/// Delay before asking Pulsar to redeliver a command that could not be stored, for example because the disk is full.
 pub const REDELIVERY_DELAY: Duration = Duration::from_secs(10);
 
 /// Number of acknowledged commands remembered to recognize redeliveries. It exceeds the number that can be
@@ -40,7 +39,7 @@ struct UnackedEntry {
 /// Classification of an entry that has arrived from the broker.
 #[derive(Debug, PartialEq, Eq)]
 pub enum EntryStatus {
-    /// A new entry, to be passed to the receiver.
+    /// The entry is not a redelivery, so its commands must be processed.
     New,
     /// A redelivery of an entry that is still being processed. Its flow `permits` can be returned to the broker
     /// immediately.
@@ -55,12 +54,12 @@ pub enum EntryStatus {
 #[derive(Debug, PartialEq)]
 pub struct AckInstruction {
     pub id: MessageIdData,
-    /// The consumer that received the entry. Nothing is sent if it has been replaced since.
+    /// ID of the consumer that received the entry. No acknowledgment is sent if that consumer has since been replaced.
     pub consumer: u64,
     pub permits: i32,
 }
 
-/// Commands that were passed to the receiver but not yet acknowledged to Pulsar.
+/// Device commands that are being processed and have not been acknowledged to Pulsar yet.
 #[derive(Debug, Default)]
 pub struct UnackedCommands {
     entries: BTreeMap<Key, UnackedEntry>,
@@ -73,7 +72,7 @@ pub struct UnackedCommands {
 }
 
 impl UnackedCommands {
-    /// Registers entry `id`, which `consumer` received and which contains `messages` messages.
+    /// Starts tracking a Pulsar entry that contains `messages` commands, and returns whether it is new or a redelivery.
     pub fn arrived(&mut self, id: &MessageIdData, consumer: u64, messages: usize, permits: i32) -> EntryStatus {
         let key = key(id);
         if let Some(entry) = self.entries.get_mut(&key) {
@@ -95,8 +94,10 @@ impl UnackedCommands {
         EntryStatus::New
     }
 
-    /// Records that the receiver has finished with one message of entry `key`, and returns an instruction once the
-    /// whole entry can be acknowledged. `consumer` is the currently open consumer.
+    /// Marks one command in a Pulsar entry as processed. Once all of them have succeeded, returns the acknowledgment to
+    /// send.
+    ///
+    /// `consumer` is the currently open consumer.
     pub fn finish_message(
         &mut self,
         key: Key,

@@ -48,22 +48,22 @@ pub struct World {
     sim_connections: BTreeMap<u64, SimConnection>,
     /// For each channel, the broker that owns its topic.
     owner: [usize; 3],
-    /// Number of inbox messages. Each message's payload is its index.
+    /// Number of messages on the simulated desired-state topic. Each message's payload is its index.
     pub inbox: u64,
-    /// Set if the inbox ends with a message that brokers cannot parse.
+    /// Set if the desired-state topic ends with a message that brokers cannot parse.
     unreadable_last: Option<UnreadableLast>,
-    /// Number of inbox messages that a reader misses when it rewinds by time, because they are too old.
+    /// Number of messages at the start of the topic that are too old to be found by a time-based rewind.
     old: u64,
     pub commands: u64,
     acked: BTreeSet<u64>,
     stored: Vec<u64>,
     last_seq: i64,
-    /// Commands that the receiver is still processing.
+    /// Device commands that have been delivered and are still being processed.
     pub processing: Vec<Key>,
     taken: BTreeSet<u64>,
     /// Commands stored since the simulated process last started.
     done: BTreeSet<u64>,
-    /// Index of the last inbox message received.
+    /// Index of the last desired-state message that the gateway received.
     pub last_received: Option<u64>,
     reports: u64,
     answered: BTreeMap<u64, Result<(), ReportError>>,
@@ -429,7 +429,7 @@ impl World {
         }
     }
 
-    /// Unloads the topic of `part` and moves it to broker `owner`.
+    /// Simulates a topic unload: closes the topic's producer or consumer, and moves the topic to broker `owner`.
     pub fn unload(&mut self, part: LinkChannel, owner: usize) {
         self.owner[part as usize] = owner;
         for (id, line) in &mut self.sim_connections {
@@ -452,8 +452,8 @@ impl World {
         }
     }
 
-    /// Appends an inbox message that brokers cannot parse. If `long_ago` is set, all earlier messages become too old to
-    /// be found by a time-based rewind.
+    /// Appends a message that brokers cannot parse. If `long_ago` is set, all earlier messages become too old to be
+    /// found by a time-based rewind.
     pub fn append_unreadable(&mut self, how: UnreadableLast, long_ago: bool) {
         self.unreadable_last = Some(how);
         self.old = if long_ago { self.inbox } else { self.old };
@@ -470,7 +470,7 @@ impl World {
         self.dispatch();
     }
 
-    /// Finishes the `n`th command that the receiver is processing.
+    /// Completes the `n`th command in progress. `taken` is `true` to acknowledge it, or `false` to have it redelivered.
     pub fn finish_command(&mut self, n: usize, taken: bool) {
         if self.processing.is_empty() {
             return;

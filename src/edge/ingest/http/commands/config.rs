@@ -55,8 +55,8 @@ fn not_found(device: &str) -> Rejection {
     )
 }
 
-/// Sets the configuration. Responds with 201 for the first one, 412 if `If-Match` fails, and otherwise 200, even if
-/// nothing changed.
+/// Sets a device's configuration. Responds with 201 if the device had none, 412 if `If-Match` fails, and otherwise 200,
+/// even if nothing changed.
 pub async fn put(
     shared: &ServerState,
     who: &Identity,

@@ -63,7 +63,7 @@ pub fn request(sender: &str, device: &str, body: &[u8]) -> Result<Request, Rejec
     Ok(Request { device, id: document.id, name: document.name, content_type, payload, expires_in, sender })
 }
 
-/// Converts a point on the command queue's timeline to a wall-clock timestamp.
+/// Function that converts a time in the command queue's internal milliseconds to a wall-clock timestamp.
 pub type ToTimestamp<'a> = &'a dyn Fn(Millis) -> Timestamp;
 
 /// A command's payload as it appears in the `data` field.
@@ -74,7 +74,8 @@ enum Data<'a> {
     Text(&'a str),
 }
 
-/// A waiting command with its payload, or a finished one with `ended` and `detail`.
+/// JSON representation of a device command in API responses. It includes the payload while the command is pending, and
+/// the outcome once it has finished.
 #[derive(Default, Serialize)]
 struct CommandView<'a> {
     id: &'a str,

@@ -13,7 +13,7 @@ use crate::ingest::identity::Identity;
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use tidegate_downlink::commands::{AddResult, CommandError, CommandState};
 
-/// Allowance for the JSON fields of a command other than its data, in bytes.
+/// Bytes added to the request size limit to allow for a command's JSON fields other than its payload.
 const ENVELOPE_BYTES: u64 = 16 << 10;
 
 /// Stores a command. Responds with 201 and its `Location`, or with 200 if the same command was sent before.

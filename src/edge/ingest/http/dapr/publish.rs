@@ -24,7 +24,8 @@ use tidegate_common::event::{Event, Timestamp};
 pub struct FailedEntry {
     #[serde(rename = "entryId")]
     id: String,
-    /// The same ID in the spelling of Dapr's JavaScript SDK, which otherwise treats the entry as published.
+    /// The entry ID repeated as `entryID`, which is the field that Dapr's JavaScript SDK reads. Without it, the SDK
+    /// treats the entry as published.
     #[serde(rename = "entryID")]
     id_for_javascript: String,
     error: String,
@@ -104,8 +105,8 @@ pub async fn many(call: &mut DaprCall<'_>, pubsub: String, topic: String) -> Res
     }
 }
 
-/// Checks that the component exists and the topic may be published, and returns the values shared by all events of the
-/// call.
+/// Validates the pub/sub name and topic of a Dapr publish request, and returns the attributes that all events in the
+/// request share.
 fn publish_call(call: &DaprCall<'_>, pubsub: String, topic: String) -> Result<envelope::PublishCall, DaprError> {
     let gateway = &call.shared.gateway;
     if !is_known(&gateway.http.current().dapr_pubsubs, &pubsub) {

@@ -26,7 +26,7 @@ const APPENDS_MAX: usize = 32;
 /// In-flight bytes per connection at which reading pauses. Allows hundreds of MB/s on a disk with 1 ms latency.
 const BYTES_MAX: usize = 256 << 10;
 
-/// The messages of one read that go to the same lane.
+/// MQTT messages from a single socket read that are written to the same outbox lane as one batch.
 pub struct AppendBatch {
     pub batch: Batch,
     /// Number of messages, indexed by QoS.
@@ -58,7 +58,8 @@ struct InFlightAppend {
     state: AppendState,
     /// The events to append. Empty once they have been submitted.
     batch: Batch,
-    /// Position among the connection's appends to the same lane.
+    /// Position of this write in the connection's sequence of writes to the lane. If an earlier write is rejected, this
+    /// one is too, which preserves message order.
     position: PipelinePosition,
     scoring: Option<ScoringFuture>,
     counts: [u64; 3],
@@ -90,11 +91,12 @@ type JournalSyncFuture = Pin<Box<dyn Future<Output = Result<(), JournalError>> +
 #[derive(Default)]
 pub struct InFlightAppends {
     queue: VecDeque<InFlightAppend>,
-    /// Number of appends at the front of the queue that have been submitted or rejected.
+    /// Number of writes at the front of the queue that have already been passed to the outbox or rejected.
     sent: usize,
     bytes: usize,
     journal_sync: Option<JournalSyncFuture>,
-    /// While the outbox's write queue is full: since when, and the time of the next retry.
+    /// The time at which the outbox's write queue was first found full, and the time of the next retry. `None` if it is
+    /// not full.
     busy: Option<(Instant, Instant)>,
 }
 
@@ -175,7 +177,8 @@ impl InFlightAppends {
         });
     }
 
-    /// Queues a batch as already rejected, so that its outcome is reported in order.
+    /// Queues a batch that has already failed with `error`, so that the failure is reported after the results of
+    /// earlier batches.
     pub fn reject(&mut self, mut append: AppendBatch, at: Instant, lease: MemoryReservation, error: ForwardError) {
         append.batch = append.batch.emptied();
         self.push(append, at, lease);
@@ -184,7 +187,7 @@ impl InFlightAppends {
         }
     }
 
-    /// Returns the packet IDs and pending receipts of submitted appends that contain QoS 2 messages.
+    /// Returns the unfinished outbox writes that contain QoS 2 messages, each with its MQTT packet IDs.
     pub fn into_pending_qos2(self) -> Vec<(Vec<PacketId>, PendingAppend)> {
         let exactly_once = |flight: &InFlightAppend| flight.counts[QoS::ExactlyOnce as usize] > 0;
         let sent = |flight: InFlightAppend| match flight.state {

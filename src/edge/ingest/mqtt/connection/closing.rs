@@ -25,7 +25,8 @@ const LINGER_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of bytes to discard while lingering.
 const LINGER_BYTES_MAX: usize = 1 << 20;
 
-/// Delay before disconnecting a client that cannot be told about a temporary storage failure.
+/// Delay before disconnecting a client after a temporary storage failure, if its protocol has no negative
+/// acknowledgment.
 ///
 /// Such clients reconnect and resend immediately, and a whole site of them would keep the gateway busy.
 const CLOSE_DELAY: Duration = Duration::from_secs(1);
@@ -50,8 +51,8 @@ impl ClosingState {
 }
 
 impl Connection {
-    /// Starts closing the connection. An MQTT 5.0 client gets a DISCONNECT if `reason` is an error, and the first
-    /// reason wins.
+    /// Starts closing the connection. An MQTT 5.0 client is sent a DISCONNECT if `reason` is an error. If the
+    /// connection is already closing, the earlier reason is kept.
     pub(super) fn end(&mut self, reason: ReasonCode, why: &str) {
         // MQTT 3.1.1 has no DISCONNECT from the server.
         let sends_disconnect = reason.is_error() && self.decoder.version() == Some(Version::V5);

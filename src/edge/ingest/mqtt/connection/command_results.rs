@@ -13,10 +13,12 @@ use tidegate_downlink::commands::{CommandError, Commands, EventStoreError, resul
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::packet::{PacketId, QoS};
 
-/// Number of in-flight command results per connection at which reading pauses.
+/// Maximum number of command results from one device connection that may be waiting to be stored. At this limit,
+/// reading from the socket pauses.
 const RESULTS_MAX: usize = 32;
 
-/// A connection's in-flight command results. Nearly always empty, in which case nothing is allocated.
+/// Results of device commands that arrived on this connection and are still being stored. Usually empty, in which case
+/// nothing is allocated.
 #[derive(Default)]
 pub struct InFlightResults(Vec<Pin<Box<dyn Future<Output = CommandResultStored> + Send>>>);
 
@@ -36,7 +38,8 @@ impl InFlightResults {
         self.0.len() < RESULTS_MAX
     }
 
-    /// Polls for any completed result. Order does not matter, because the broker orders the acknowledgments.
+    /// Polls for the next command result that has finished being stored. They may finish in any order, because the
+    /// broker sends acknowledgments in the right order.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<CommandResultStored> {
         for at in 0..self.0.len() {
             if let Poll::Ready(stored) = self.0[at].as_mut().poll(cx) {

@@ -47,7 +47,8 @@ struct PendingConnection {
     reservation: MemoryReservation,
 }
 
-/// The reason why a connection did not reach a session. The client has already been notified where possible.
+/// The reason why a connection ended before an MQTT session was established. The client has already been notified where
+/// possible.
 #[derive(Debug, thiserror::Error)]
 enum OpenError {
     #[error("{0}")]
@@ -272,7 +273,8 @@ async fn authenticate(
     Ok((identity, guard))
 }
 
-/// Waits for journal capacity for a new session, and returns the reason if the session cannot be persisted.
+/// Waits until the journal can store a new persistent session. Returns an error message if the session cannot be
+/// stored.
 ///
 /// This runs before any change, so that on failure the old connection, its session and its will are untouched.
 async fn check_journal(shared: &MqttServerState, connect: &Connect, owner: &str) -> Option<String> {

@@ -16,12 +16,12 @@ use crate::ingest::mqtt::transport::Transport;
 use tidegate_mqtt::packet::{EncodeError, Packet, Version, encode_up_to};
 use tidegate_storage::journal::Position;
 
-/// Output bytes that each connection may buffer without a reservation. Beyond this, reading pauses, and deliveries need
-/// memory from the shared outbound budget.
+/// Bytes of output that a connection may buffer without reserving shared memory. Beyond this, reading pauses, and
+/// deliveries need memory from the shared outbound budget.
 pub const FREE_BYTES: usize = 8 << 10;
 
-/// Output bytes that a connection with a reservation may buffer. Enough to saturate a 100 Mbit/s link with 5 ms
-/// latency.
+/// Maximum bytes of output that a connection may buffer after reserving shared memory. Enough to saturate a 100 Mbit/s
+/// link with 5 ms latency.
 pub const BYTES_MAX: usize = 64 << 10;
 
 /// Retry delay for a delivery that must wait until other clients' queues shrink.
@@ -41,8 +41,9 @@ const DRAIN_BYTES_PER_S: usize = 1 << 10;
 /// Maximum time that a write may make no progress. The HTTP server uses the same limit.
 pub const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum bytes of consecutive packets that are grouped for the sent-packet metrics. Smaller than a kernel socket
-/// buffer; each group costs 72 bytes.
+/// Granularity of the sent-packet metrics: outgoing packets are counted in groups of up to this many bytes.
+///
+/// The size is smaller than a kernel socket buffer. Each group costs 72 bytes of memory.
 const COUNTED_BYTES: usize = 4 << 10;
 
 pub struct Output {
@@ -54,7 +55,7 @@ pub struct Output {
     counts: PacketRuns,
     deferred: VecDeque<DeferredPackets>,
     deferred_bytes: usize,
-    /// Whether CONNACK has been released for sending.
+    /// Whether the CONNACK is ready to send or already sent, and no longer waiting for a disk sync.
     connack_released: bool,
     unflushed: bool,
     /// Time since which writes have made no progress.
@@ -68,7 +69,7 @@ pub struct Output {
     retry_at: Option<Instant>,
 }
 
-/// The amount of output that may be fetched from the broker now.
+/// Size limits for the next messages that a connection fetches from the broker to send to its client.
 #[derive(Clone, Copy, Debug)]
 pub struct OutputAllowance {
     /// Approximate total size in bytes.
@@ -77,15 +78,15 @@ pub struct OutputAllowance {
     pub largest: usize,
 }
 
-/// Encoded packets that may be sent once the journal is durable up to `after`.
+/// Encoded packets that are held back until the session journal has been synced to disk up to the position `after`.
 struct DeferredPackets {
     after: Position,
     bytes: BytesMut,
     counts: PacketRuns,
 }
 
-/// Groups of packets in the output buffer, each with its unwritten bytes and packet counts, so that metrics count
-/// packets only once they are written.
+/// Packet counts for each segment of the output buffer, so that packets are added to the metrics only after they have
+/// been written to the socket.
 #[derive(Debug, Default)]
 struct PacketRuns(VecDeque<(usize, PacketCounts)>);
 
@@ -173,12 +174,12 @@ impl Output {
         self.retry_at.filter(|again| *again > Instant::now())
     }
 
-    /// Pauses deliveries for [`QUEUE_RETRY_DELAY`] because the broker is holding output back.
+    /// Pauses delivery to this client for [`QUEUE_RETRY_DELAY`], because the broker's message queues are full.
     pub fn wait(&mut self) {
         self.retry_at = Some(Instant::now() + QUEUE_RETRY_DELAY);
     }
 
-    /// Returns `true` while deliveries are paused for lack of capacity.
+    /// Returns `true` while delivery to this client is paused until memory or queue space becomes available.
     pub fn is_starved(&self) -> bool {
         self.retry_at().is_some()
     }
@@ -234,7 +235,8 @@ impl Output {
         Ok(())
     }
 
-    /// Releases the deferred packets whose journal position is now durable.
+    /// Moves packets that were waiting for a disk sync into the send buffer, now that the session journal is synced up
+    /// to `durable`.
     pub fn release(&mut self, durable: Position) {
         while self.deferred.front().is_some_and(|h| h.after <= durable)
             && let Some(packets) = self.deferred.pop_front()
@@ -268,7 +270,7 @@ impl Output {
         let _ = self.reservation.resize(0);
     }
 
-    /// Returns `true` once CONNACK, which must be the first packet, has been released for sending.
+    /// Returns `true` once the CONNACK is ready to send or already sent. No other packet may precede it.
     pub fn is_connack_released(&self) -> bool {
         self.connack_released
     }
@@ -279,7 +281,7 @@ impl Output {
         self.bytes() < max
     }
 
-    /// Returns `true` if all released output has been written and flushed.
+    /// Returns `true` if all packets that are ready to send have been written to the socket and flushed.
     pub fn is_written(&self) -> bool {
         self.ready.is_empty() && !self.unflushed
     }

@@ -76,7 +76,7 @@ pub struct ThrottledInput {
     pub until: Instant,
     /// Time at which the packets were read.
     since: Instant,
-    /// Estimated memory of the packets, which `reservation` covers while they wait.
+    /// Estimated memory usage of the postponed packets, in bytes.
     bytes: usize,
     reservation: Option<MemoryReservation>,
 }
@@ -103,7 +103,8 @@ struct MeteredPacket {
     exceeded: Option<QuotaExceeded>,
 }
 
-/// A new message that the broker has accepted and that may need forwarding.
+/// A newly published message that the MQTT broker has accepted, and that may still have to be stored in the outbox for
+/// Pulsar.
 struct AcceptedMessage {
     message: Arc<AppMessage>,
     name: Option<EventId>,
@@ -211,8 +212,8 @@ impl Connection {
         }
     }
 
-    /// Processes packets in order as far as the quota allows. Reading pauses until the remaining packets fit the quota
-    /// too.
+    /// Processes packets in order until the client's rate limit is reached, then pauses reading until the remaining
+    /// packets can be processed.
     fn admit(&mut self, mut work: ThrottledInput, now: Instant) {
         let until = self.final_read.as_ref().map_or(work.since + RATE_WAIT_MAX, |last| last.until.into());
         let max_wait = until.saturating_duration_since(now);
@@ -379,7 +380,7 @@ impl Connection {
         }
     }
 
-    /// Applies the broker's effects for a batch of packets, then passes its accepted messages on to the outbox.
+    /// Queues the broker's replies to a batch of packets, then forwards the newly published messages to the outbox.
     fn forward_accepted(&mut self, mut new: Vec<AcceptedMessage>, effects: ConnectionEffects, now: Instant) {
         let after = effects.after;
         // The client will reconnect and resend the same packet, so delay the close.

@@ -34,7 +34,8 @@ pub(super) fn audit_closed(authenticator: &Authenticator, identity: &Identity, c
 }
 
 impl Connection {
-    /// Applies the effects of a broker call. Replies are queued, and sent once their journal records are durable.
+    /// Carries out the actions that the broker requested for this connection. Replies are queued, and sent once the
+    /// related session state is on disk.
     pub(super) fn apply_effects(&mut self, effects: ConnectionEffects) {
         let ConnectionEffects {
             after,
@@ -95,7 +96,7 @@ impl Connection {
         }
     }
 
-    /// Handles the outbox's result for the messages of one read.
+    /// Acknowledges or rejects a batch of MQTT messages after the attempt to write them to the outbox has finished.
     pub(super) fn handle_append_outcome(&mut self, append: AppendOutcome) {
         let AppendOutcome { counts, ids, received_at, result } = append;
         let outcome = match &result {
@@ -157,7 +158,12 @@ impl Connection {
                 &DeniedAction::Event(&format!("client {client:?}, topic {topic:?}: {why}")),
             );
             if self.shared.dropped.should_log(&format!("{client} {topic}")) {
-                tracing::warn!(client, topic, why, "dropped a message that can never be stored");
+                tracing::warn!(
+                    client,
+                    topic,
+                    why,
+                    "dropped a message that can never be stored (for example, because it is too large)"
+                );
             }
         }
         let acknowledged = is_permanent && id.is_some() && self.decoder.version() == Some(Version::V311);

@@ -12,8 +12,8 @@ use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::packet::{Properties, QoS};
 
 impl Publisher for SharedBroker {
-    /// Publishes without persisting, because the command journal is authoritative and republishes everything at
-    /// startup.
+    /// Publishes a retained command without saving it in the MQTT session journal. Commands have their own journal,
+    /// from which they are published again at startup.
     fn publish(&self, retained: Retained) -> BoxFuture<'_, Result<(), String>> {
         let message = self.message(retained);
         async move { SharedBroker::publish(self, message, false).await.map_err(|e| e.to_string()) }.boxed()

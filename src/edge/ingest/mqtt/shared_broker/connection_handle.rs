@@ -19,7 +19,8 @@ pub struct ConnectionHandle {
 }
 
 impl ConnectionHandle {
-    /// Runs `work` while holding the broker's lock, and returns its result with the accumulated effects.
+    /// Runs `work` while holding the broker's lock. Returns its result, and the replies and other actions that the
+    /// connection must then handle.
     pub fn with_guard<T>(&self, work: impl FnOnce(&mut BrokerGuard<'_>) -> T) -> (T, ConnectionEffects) {
         self.broker.with_guard(self.connection, work)
     }
@@ -49,8 +50,8 @@ impl ConnectionHandle {
         }
     }
 
-    /// Tells the broker that the client has disconnected, while keeping the handle to report appends that are still in
-    /// flight.
+    /// Tells the broker that the client has disconnected. The handle stays valid, so that the results of unfinished
+    /// outbox writes can still be reported.
     pub fn leave(&self) {
         self.broker.with_broker(|broker, now| broker.disconnected(now, self.connection));
         self.signal.caught_up();

@@ -32,8 +32,8 @@ const COMPACTION_CHUNK_BYTES: usize = 64 << 10;
 /// Interval for checking whether a journal compaction that failed for lack of disk space can be retried.
 const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum wait before retrying a compaction that exceeded the disk limit. Sizes are only estimates, and an SD card
-/// tolerates one attempt per hour.
+/// Maximum delay before retrying a journal compaction that ran out of space. Space estimates can be wrong, and one
+/// attempt per hour does not wear out an SD card.
 const COMPACTION_RETRY_MAX: Duration = Duration::from_secs(3600);
 
 /// Maximum number of wills submitted to the outbox together. With their events they need one or two megabytes.
@@ -97,7 +97,8 @@ impl SharedBroker {
         }
     }
 
-    /// Saves the clock to the journal, so that nothing expires early or late after a restart with a wrong system clock.
+    /// Saves the broker's current time to the journal, so that sessions and messages expire on time even if the system
+    /// clock is wrong after a restart.
     fn save_clock(&self) {
         let _broker = self.lock();
         if let Err(reason) = self.0.session_store.save_clock() {
