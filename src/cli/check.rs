@@ -29,12 +29,12 @@ pub fn run(file: Option<&Path>, given: Option<Mode>) -> ExitCode {
     ExitCode::from(report.code())
 }
 
-/// Result of a check, with the text for stdout and stderr.
 #[derive(Debug)]
 struct Report {
     ok: bool,
-    /// `true` if the configuration is valid and only files that it names, such as certificates, have errors. The
-    /// service can start without them, or they may appear later.
+    /// `true` if the only errors are in referenced files, such as certificates.
+    ///
+    /// The service can start without these files, or they may appear later.
     only_files: bool,
     out: String,
     err: String,
@@ -64,7 +64,6 @@ fn check(file: Option<&Path>, given: Option<Mode>, env: &Env) -> Report {
     Report { err: unread + &report.err, ..report }
 }
 
-/// Loads and validates the configuration. `name` identifies it in the output.
 fn validate(file: Option<&Path>, name: &str, given: Option<Mode>, env: &Env) -> Report {
     let loaded = match file {
         Some(path) => mode::load(path, given, env),
@@ -108,7 +107,6 @@ fn accept(name: &str, summary: &str, effective: &[String], warnings: &[Warning])
     Report { ok: true, only_files: false, out, err }
 }
 
-/// Adds the errors and warnings that startup would report for the referenced devices file, keys and certificates.
 fn with_files(report: Report, name: &str, config: &EdgeConfig) -> Report {
     let FileProblems { errors: mut wrong, warnings } = check_identity_files(config);
     let mut err = report.err;
@@ -128,8 +126,9 @@ fn with_files(report: Report, name: &str, config: &EdgeConfig) -> Report {
 
 /// Errors and warnings about the files that `[identity]` refers to.
 pub struct FileProblems {
-    /// One message per invalid devices, key or certificate file. Clients that depend on such a file are denied, and a
-    /// running gateway keeps the file's previous version.
+    /// One error message per invalid file, such as a key or certificate.
+    ///
+    /// Clients that depend on an invalid file are denied. A running gateway keeps the file's previous version.
     pub errors: Vec<String>,
     /// Files that are valid but probably not what the operator intended.
     pub warnings: Vec<String>,

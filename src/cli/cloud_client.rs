@@ -101,8 +101,6 @@ pub fn unreachable_error(cloud: &str, reason: &str) -> CliError {
 pub struct CloudClient {
     agent: Agent,
     url: String,
-    /// The bearer token for requests, or an error message if the token that a cloud process on this machine keeps on
-    /// disk cannot be read.
     token: Result<Option<String>, String>,
     author: Option<String>,
 }
@@ -110,8 +108,7 @@ pub struct CloudClient {
 /// The cloud's URL and the credentials to use for it, resolved from the options and the configuration.
 pub struct CloudEndpoint {
     pub url: String,
-    /// The bearer token for requests, or an error message if the token that a cloud process on this machine keeps on
-    /// disk cannot be read.
+    /// The bearer token for API requests, if any. `Err` explains why the local token file could not be read.
     pub token: Result<Option<String>, String>,
     pub tls: TlsConfig,
 }
@@ -311,7 +308,6 @@ impl CloudClient {
         request
     }
 
-    /// Runs a request and returns the response's status code and JSON body.
     fn send<B>(
         &self,
         request: Result<Request<B>, ureq::http::Error>,
@@ -355,8 +351,9 @@ pub fn encode(text: &str) -> String {
     utf8_percent_encode(text, KEEP).to_string()
 }
 
-/// Returns a short label for a configuration document: "version 12", the start of its SHA-256, or "local" for the
-/// gateway's own configuration.
+/// Returns a short label for a configuration document, such as "version 12".
+///
+/// Without a version, uses the start of the SHA-256. The gateway's own configuration is labeled "local".
 pub fn document_label(document: &Value) -> String {
     match (document["version"].as_u64(), document["sha256"].as_str()) {
         (Some(version), _) => format!("version {version}"),

@@ -28,8 +28,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(35);
 /// Maximum duration of one long poll, short enough for proxies. Longer waits use several requests.
 const POLL_MAX: Duration = Duration::from_secs(25);
 
-/// Maximum size of a response. Command lists come in pages of 256 KiB, but a single command may have 4 MiB, encoded in
-/// base64.
+/// Maximum size of a response, in bytes. A single device command can be 4 MiB before Base64 encoding.
+///
+/// Command lists come in pages of 256 KiB.
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
 const AFTER_SEND: &str = "\
@@ -100,7 +101,7 @@ pub struct SendArgs {
     /// ID for the command, which makes retries safe [default: a new one]
     #[arg(long)]
     id: Option<String>,
-    /// Send the command through the cloud to a device of this gateway; the result arrives as an event
+    /// Name of the device's gateway, to send the command through the cloud; the result arrives as an event
     #[arg(long, value_name = "NODE", conflicts_with_all = ["wait", "url"])]
     node: Option<String>,
     #[command(flatten)]
@@ -276,8 +277,6 @@ pub fn gateway_status(url: String, config: Option<PathBuf>, token_file: Option<P
 struct GatewayClient {
     agent: Agent,
     url: String,
-    /// The bearer token for requests, or an error message if the token that a gateway on this machine keeps on disk
-    /// cannot be read.
     token: Result<Option<String>, String>,
 }
 

@@ -129,7 +129,9 @@ pub(super) fn secret_key(path: &Path) -> Result<SecretKey, CliError> {
     SecretKey::from_pem(&pem).map_err(|e| CliError::usage(format!("{}: {e}", path.display())))
 }
 
-/// Writes `json` to the file `out`, or else returns it for stdout. `note` is a status line for the operator.
+/// Writes `json` to the file `out`, or to stdout if `out` is `None`. Returns the text for the caller to print.
+///
+/// `note` is a status line for the operator.
 pub(super) fn write_output(json: &str, out: Option<&Path>, note: &str) -> Result<String, CliError> {
     let Some(path) = out else {
         eprintln!("{note}");

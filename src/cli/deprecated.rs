@@ -58,8 +58,9 @@ fn arguments_of<'a>(command: &str, args: &'a mut [OsString]) -> Option<&'a mut [
     if is_invoked { args.get_mut(start..end) } else { None }
 }
 
-/// Returns the current spelling of the command-line argument `word` if it uses the deprecated name `old`. `previous` is
-/// the preceding argument, or `None` if `word` directly follows the command.
+/// Returns the replacement for a deprecated command-line argument, or `None` if `word` does not match `old`.
+///
+/// `previous` is the preceding argument, or `None` if `word` directly follows the command.
 fn respell(previous: Option<&OsString>, word: &OsString, old: &str, new: &str) -> Option<String> {
     let word = word.to_str()?;
     if let (Some((option, old_value)), Some((_, new_value))) = (old.split_once(' '), new.split_once(' ')) {

@@ -7,18 +7,20 @@ use tidegate_downlink::trial::slots::Slots;
 use tidegate_downlink::trial::{Config, ConfigSource, Stage, TrialRecord};
 use tidegate_fleet::artifact::Sha256Digest;
 
-/// A gateway's local configuration, overlaid with the settings that were pushed from the cloud and committed.
+/// A gateway's local configuration, merged with the settings pushed from the cloud.
+///
+/// Pushed settings that are still being tested are not included.
 pub struct EffectiveConfig {
     /// The configuration that the gateway would start with.
     pub config: EdgeConfig,
-    /// Output lines that describe the pushed configuration in effect and any that is still being tested. Empty if
-    /// nothing was ever pushed.
+    /// Status lines about configurations pushed from the cloud, both active and under test. Empty if none was ever
+    /// pushed.
     pub notes: Vec<String>,
     pub warnings: Vec<String>,
 }
 
-/// Overlays `local` with the last committed configuration pushed from the cloud, if the data directory has one. Safe to
-/// call while the gateway is running.
+/// Merges `local` with the cloud-pushed settings saved in the data directory. Safe to call while the gateway is
+/// running.
 pub fn load(local: &LocalConfig) -> EffectiveConfig {
     let mut found = EffectiveConfig { config: local.config().clone(), notes: Vec::new(), warnings: Vec::new() };
     let data_dir = &local.config().node.data_dir;

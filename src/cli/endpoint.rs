@@ -12,7 +12,6 @@ use tidegate_common::security::local_token::{self, FILE};
 use tidegate_config::mode::LoadedConfig;
 use tidegate_config::{Mode, is_loopback_host};
 
-/// Advice added to the error when the CLI cannot read the API token that a process on this machine stores on disk.
 const REMEDY: &str = "run this command with sudo or as the service's user, pass the process's configuration with --config, or pass a \
      token with --token-file";
 
@@ -26,8 +25,6 @@ struct LocalProcess {
 }
 
 impl LocalProcess {
-    /// Reads the process's address and token directory from the configuration `file`, or else from the installed one.
-    /// Errors contain no remedy; the caller adds it.
     fn from_config(file: Option<&Path>, mode: Mode) -> Result<Self, String> {
         let (loaded, _) = Target::resolve(file, Some(mode)).load().map_err(|errors| match errors.problems() {
             [first, ..] => first.to_string(),
@@ -59,8 +56,7 @@ impl LocalProcess {
     }
 }
 
-/// Returns the URL to connect to: `given`, or else the address in `config`, or else that in the installed
-/// configuration.
+/// Returns the API URL to connect to. Tries `given` first, then the `config` file, then the installed configuration.
 pub fn url(given: Option<&str>, config: Option<&Path>, mode: Mode) -> Result<String, CliError> {
     let url = match (given, config) {
         (Some(url), _) => url.to_owned(),

@@ -131,8 +131,8 @@ enum Command {
 
 #[derive(Args, Clone, Debug)]
 struct CheckArgs {
-    /// Configuration file, checked with the variables in edge.env or cloud.env next to it [default: the built-in
-    /// defaults and TIDEGATE_* variables]
+    /// Configuration file to check; variables from edge.env or cloud.env in the same directory apply [default: the
+    /// built-in defaults and TIDEGATE_* variables]
     #[arg(env = "TIDEGATE_CONFIG")]
     file: Option<PathBuf>,
     #[command(flatten)]
@@ -275,10 +275,9 @@ fn without_empty_variables(command: clap::Command) -> clap::Command {
     command.mut_subcommands(without_empty_variables)
 }
 
-/// Hint that is added to the warning about an unreadable service environment file, such as `edge.env`.
 const SERVICE_ENV_HINT: &str = "run this command with sudo to include the service's environment variables";
 
-/// Returns this process's environment variables, supplemented by those of the service that runs with `config`.
+/// Returns this process's environment variables, plus those in the service's environment file, such as `edge.env`.
 fn service_env(config: Option<&Path>) -> Env {
     let mut env = Env::of_process();
     if let Some(Err(e)) = config.map(|config| env.add_service_of(config)) {

@@ -65,7 +65,6 @@ pub fn run(command: &ModelCommand) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Converts the `--shadow` and `--off` flags to the API's model mode: "shadow", "off", or "active" if neither is set.
 fn mode(shadow: bool, off: bool) -> &'static str {
     match (shadow, off) {
         (true, _) => "shadow",

@@ -25,8 +25,7 @@ pub struct NodesArgs {
     /// Show only the gateways in this group (node.groups)
     #[arg(long)]
     group: Option<String>,
-    /// Forget the public key that verifies the gateway's status reports and trust the next key it uses, for example
-    /// after a disk replacement
+    /// Forget the gateway's public key and trust the next one that it uses, for example after a disk replacement
     #[arg(long, requires = "node")]
     reset_key: bool,
     /// Print one JSON object per line

@@ -58,8 +58,8 @@ impl DataDirArgs {
         self.load(self.config.config.as_deref())
     }
 
-    /// Loads the gateway's configuration for a status command. Without `--config`, uses the installed file as described
-    /// in [`status_config`].
+    /// Loads the gateway's configuration for a status command. Without `--config`, falls back to the installed file
+    /// (see [`status_config`]).
     pub fn config_for_status(&self) -> Result<EdgeConfig, CliError> {
         let file = status_config(Path::new("/"), self.config.config.as_deref(), self.data_dir.as_deref());
         self.load(file.as_deref())

@@ -34,8 +34,8 @@ pub struct ProvisionArgs {
     /// Print the plan without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Add partitions to existing topics, as configured. No gateway may have events in flight meanwhile: stop the
-    /// gateways, or check that /v1/status shows no backlog
+    /// Add the configured partitions to existing topics. No events may be in flight, so first stop the gateways or
+    /// check that /v1/status shows no backlog
     #[arg(long)]
     pub grow_partitions: bool,
     /// Retry for this long while clusters are unreachable or starting, for scripts that have just started them
@@ -60,7 +60,6 @@ impl RunError {
     }
 }
 
-/// Maps a provisioning error to the process exit code.
 pub fn exit_code(error: &ProvisionError) -> u8 {
     match error.class() {
         ErrorClass::Refuse => EXIT_USAGE,

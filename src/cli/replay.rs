@@ -63,11 +63,11 @@ pub struct SelectionArgs {
     /// Read only this partition
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
-    /// Start at this time (2026-12-01T08:00:00Z), or after this entry of --partition (1042:17) [default: the oldest
-    /// event]
+    /// Start at a time (2026-12-01T08:00:00Z) or, with --partition, after a Pulsar entry ID (1042:17) [default: the
+    /// oldest event]
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
-    /// End at this time, or after this entry [default: the current end of the topic]
+    /// End at a time or after a Pulsar entry ID [default: the current end of the topic]
     #[arg(long, value_name = "TIME")]
     to: Option<String>,
     /// Only events from this gateway

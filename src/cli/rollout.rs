@@ -13,7 +13,7 @@ use super::cloud_client::{CloudArgs, document_label, encode, table};
 use super::text::text;
 use tidegate_common::event::Timestamp;
 
-/// Maximum number of gateways that a rollout's description names in each of its two lists, failed and pending.
+/// Maximum number of failed gateways that `tidegate rollout show` lists. The same limit applies to pending gateways.
 const FAILURES_SHOWN: usize = 10;
 
 const AFTER: &str = "\
@@ -76,8 +76,8 @@ pub enum RolloutCommand {
 
 #[derive(Args, Clone, Debug)]
 pub struct RaiseArgs {
-    /// Give future configuration and model updates serial numbers above this one [default: the highest that any gateway
-    /// reports]
+    /// Number future updates above this value, so that gateways do not reject them as outdated [default: the highest
+    /// number that any gateway reports]
     #[arg(long, value_name = "NUMBER")]
     to: Option<u64>,
     #[command(flatten)]
@@ -259,7 +259,6 @@ pub fn describe(rollout: &Value) -> String {
     out
 }
 
-/// Returns a label for the document or model version that the rollout delivers.
 fn target_label(rollout: &Value) -> String {
     let model = &rollout["model"];
     if !model.is_object() {
@@ -273,8 +272,6 @@ fn target_label(rollout: &Value) -> String {
     }
 }
 
-/// Formats the "waiting for" line for a gateway that has been sent a rollout's change but has not reported a result
-/// yet.
 fn describe_pending(node: &Value) -> String {
     let state = match (node["refused"].as_str(), node["present"] == true) {
         (Some(why), _) => format!("rejected the message: {why}"),

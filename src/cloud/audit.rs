@@ -19,8 +19,9 @@ use tidegate_common::sys::fields::FieldReader;
 /// streams are not audited, and only [`DedupCache`] detects their duplicates.
 pub const STREAMS_MAX: usize = 100_000;
 
-/// Maximum number of event streams audited per gateway. Each new outbox starts a new stream, so a gateway that loses
-/// its disk at every start could otherwise crowd out the other gateways.
+/// Maximum number of event streams audited per gateway, so that one gateway cannot crowd out the others.
+///
+/// A gateway starts a new stream each time it loses its disk, which could happen at every start.
 const STREAMS_OF_NODE_MAX: usize = 1_000;
 
 /// Maximum number of sequence number ranges (about 60 bytes each) tracked for all streams of a lane, to bound memory.
@@ -32,8 +33,7 @@ const INTERVALS_MAX: usize = 2 << 20;
 /// [`INTERVALS_MAX`] ranges in total. A stream typically needs two or three.
 const INTERVALS_FAIR: usize = 16;
 
-/// Maximum length of a stream name (`node.incarnation.lane`), in bytes. It allows for two parts of 64 characters and
-/// one of 32, with a margin.
+/// Maximum length of a stream name (`node.incarnation.lane`), in bytes. A valid name has at most 162 characters.
 pub const STREAM_BYTES_MAX: usize = 256;
 
 /// Maximum number of Pulsar partitions per lane in which event order is checked. Pulsar does not limit partitions by
@@ -89,8 +89,8 @@ pub struct Summary {
     pub duplicates_removed: u64,
     /// Number of new events that arrived after a higher sequence number of the same stream and partition.
     pub order_violations: u64,
-    /// Number of events that were stored without a duplicate check, because their sequence numbers were too old to be
-    /// remembered (see [`Intervals::floor`]).
+    /// Number of events stored without a duplicate check, because their sequence numbers were too old (see
+    /// [`Intervals::floor`]).
     pub unchecked: u64,
     /// Time at which the broker accepted the stream's first event, in Unix milliseconds.
     pub first_ms: i64,
@@ -112,7 +112,7 @@ pub struct LaneAudit {
     intervals: usize,
     /// Indices of the streams that changed since the last [`LaneAudit::take_changed`].
     changed: Vec<usize>,
-    /// Fallback duplicate detection for event streams that the audit has no room to track. It is not persisted.
+    /// Detects duplicates in event streams that exceed the audit's size limits. Kept only in memory.
     dedup_cache: DedupCache,
 }
 

@@ -20,14 +20,14 @@ use super::lane_writer::Position;
 pub struct ContiguityTracker {
     /// The Pulsar entry that should arrive next, or `None` if unknown. All earlier entries were received without a gap.
     next: Option<EntryId>,
-    /// The first Pulsar entry that has not been passed on for storage. A new consumer resumes from here after a
-    /// reconnect.
+    /// The first Pulsar entry not yet handed to the storage writer. A new consumer resumes here after a reconnect.
     sent: Option<EntryId>,
 }
 
 impl ContiguityTracker {
-    /// Creates a tracker for a partition whose messages are stored up to `through`. It expects the same Pulsar entry
-    /// next, because a batch may be only partly stored.
+    /// Creates a tracker for a partition whose messages are stored up to `through`.
+    ///
+    /// The entry at `through` is expected again, because its batch may be only partly stored.
     pub fn new(through: Option<Position>) -> Self {
         let next = through.map(|through| through.entry);
         Self { next, sent: next }
@@ -38,8 +38,9 @@ impl ContiguityTracker {
         self.next = self.sent;
     }
 
-    /// Returns `false` if the broker may have skipped Pulsar entries before the message at `at`. Otherwise, if the
-    /// message is the last of its entry, starts expecting the following entry.
+    /// Returns `false` if the broker may have skipped Pulsar entries before the message at `at`.
+    ///
+    /// Otherwise returns `true`. The last message of an entry also advances the expected position.
     pub fn accepts(&mut self, at: Position, ends_entry: bool) -> bool {
         let Some(next) = self.next.filter(|next| at.entry <= *next) else { return false };
         if ends_entry && at.entry == next {
@@ -48,19 +49,20 @@ impl ContiguityTracker {
         true
     }
 
-    /// Records that all Pulsar entries received so far have been passed on for storage, so a new consumer can resume
-    /// after them.
+    /// Saves the current position as the point where a new consumer resumes.
+    ///
+    /// Call this after handing all received entries to the storage writer.
     pub fn mark_sent(&mut self) {
         self.sent = self.next;
     }
 
-    /// Returns the next expected entry, if known.
     pub fn next(&self) -> Option<EntryId> {
         self.next
     }
 
-    /// Detects a replaced topic: returns `true` if its last entry lies before the position already stored. A recreated
-    /// topic, or one on another cluster, restarts at low positions.
+    /// Returns `true` if the topic ends before the stored position, which means that it was replaced.
+    ///
+    /// A recreated topic, or one on another cluster, restarts at low positions.
     pub fn is_of_another_topic(&self, last: EntryId) -> bool {
         self.next.is_some_and(|next| {
             last.ledger < next.ledger || (last.ledger == next.ledger && last.entry.saturating_add(1) < next.entry)

@@ -11,8 +11,10 @@ use super::intervals::{Intervals, Outcome};
 /// most about 30 MB.
 const STREAMS_MAX: usize = 10_000;
 
-/// Number of distinct events after which a stream moves to the protected segment of the LRU cache. Real gateways get
-/// there in minutes. An attacker would need a million events to evict all protected streams.
+/// Number of distinct events that promote a stream to the protected segment of the LRU cache.
+///
+/// Real gateways reach this count within minutes. An attacker would need a million events to evict all protected
+/// streams.
 const PROTECTED_FROM: u64 = 100;
 
 /// Maximum number of sequence number ranges remembered per stream for duplicate detection. Two or three are typical.
@@ -40,10 +42,8 @@ impl DedupCache {
     }
 }
 
-/// Streams ordered by their most recent event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Lru {
-    /// The last-use counter and the seen sequence numbers of each stream.
     streams: HashMap<Box<str>, (u64, Intervals)>,
     by_use: BTreeMap<u64, Box<str>>,
     uses: u64,

@@ -17,15 +17,15 @@ use tidegate_pulsar::credentials::Credentials;
 pub enum GapError {
     #[error(transparent)]
     Topic(#[from] TopicError),
-    #[error("cannot read topic {topic} up to entry {}:{}: the broker reports that the topic ends earlier, although it \
-         has already delivered that entry", to.ledger, to.entry)]
+    #[error("cannot read topic {topic} up to entry {}:{}: the broker delivered that entry, but now reports that the \
+         topic ends before it", to.ledger, to.entry)]
     TopicTooShort { topic: String, to: EntryId },
 }
 
 /// Returns the ID of the newest Pulsar entry in `topic`, or `None` if the topic is empty.
 ///
-/// If the broker does not report that ID, returns any entry that shows whether the topic extends to `next`. Uses a
-/// separate connection, because on the consumer's connection the response would queue behind entries.
+/// Uses a separate connection, because on the consumer's connection the response would queue behind entries. If the
+/// broker does not report the ID, returns any entry that shows whether the topic extends to `next`.
 pub async fn newest(pulsar: &cloud::Pulsar, topic: &str, next: EntryId) -> Result<Option<EntryId>, GapError> {
     let cluster = Cluster::of(pulsar)?;
     let mut place = wire::newest(&cluster, topic).await?;
@@ -48,10 +48,11 @@ pub struct GapReader {
 }
 
 impl GapReader {
-    /// Opens a reader for the Pulsar entries before `to` that the broker skipped and that are not stored yet.
+    /// Opens a reader for the Pulsar entries that the broker skipped before `to`.
     ///
-    /// Entries before `next` are stored here, and acknowledged entries were stored by another process. If the
-    /// acknowledged position is unavailable, the latter are read too, because duplicates are better than loss.
+    /// Entries that are already stored are left out. This process stored those before `next`, and another process
+    /// stored the acknowledged ones. If the acknowledged position is unavailable, the latter are read too, because
+    /// duplicates are better than loss.
     pub async fn open(
         pulsar: &cloud::Pulsar,
         topic: &str,
@@ -109,8 +110,8 @@ async fn unacknowledged_by_admin(pulsar: &cloud::Pulsar, topic: &str, to: EntryI
         Ok(Err(e)) => {
             tracing::warn!(
                 topic,
-                "cannot query the subscription's acknowledged position: {e}; events that another process stored might \
-                 be stored twice"
+                "cannot query the subscription's acknowledged position: {e}; events that another process already \
+                 wrote to the sink might be written again"
             );
             None
         }

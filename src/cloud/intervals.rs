@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// Maximum number of intervals per set (about 10 MB), beyond which the lowest are discarded (see
-/// [`Outcome::Forgotten`]).
+/// Maximum number of intervals per set, which take about 10 MB. Beyond this limit, the lowest intervals are discarded
+/// (see [`Outcome::Forgotten`]).
 ///
 /// A set gets this large only if one partition is read 250,000 gaps ahead of another.
 pub const INTERVALS_MAX: usize = 1 << 18;
@@ -15,8 +15,7 @@ pub enum Outcome {
     New,
     /// The number was already in the set.
     Known,
-    /// It is unknown whether the number was in the set, because it falls among the low intervals that were discarded to
-    /// save memory.
+    /// The number is too low to check, because the lowest intervals were discarded to save memory.
     Forgotten,
 }
 
@@ -85,8 +84,7 @@ impl Intervals {
         true
     }
 
-    /// Adds one to the count of inserted values, for an event that was stored even though its number was too old to
-    /// check for duplicates.
+    /// Counts a number as inserted even though it was too low to check for duplicates.
     pub fn count_forgotten(&mut self) {
         self.count += 1;
     }
@@ -130,7 +128,7 @@ impl Intervals {
         last - first + 1 - there
     }
 
-    /// Returns how many numbers were missing from the lowest intervals, which have since been discarded to save memory.
+    /// Counts the missing numbers in the low range that was discarded to save memory.
     pub fn absent_below_floor(&self) -> u64 {
         let above: u64 = self.iter().map(|(start, end)| end - start + 1).sum();
         self.floor.saturating_sub(self.count.saturating_sub(above))

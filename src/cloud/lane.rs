@@ -35,15 +35,14 @@ const PARTITION_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// the lock.
 const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Time without a Pulsar connection after which this process stops storing a lane, so that a standby process that can
-/// reach Pulsar may take over.
+/// Time without a Pulsar connection after which this process releases a lane to a standby process.
 const DISCONNECTED_MAX: Duration = Duration::from_secs(30);
 
 /// Time to wait after releasing a lane's lock, so that a standby process can acquire it. Must be longer than
 /// [`TAKEOVER_POLL_INTERVAL`].
 const RELEASE_PAUSE: Duration = Duration::from_secs(3);
 
-/// Time that the task writing to a sink must run without failure for its restart backoff to be reset.
+/// Failure-free run time after which the sink writer's restart backoff is reset.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 pub struct LaneSetup {
@@ -69,7 +68,6 @@ enum LaneError {
     Thread(#[from] std::io::Error),
 }
 
-/// The reason why the lane's writer and Pulsar consumers stopped without an error.
 enum LaneExit {
     /// The process is shutting down, or another process is already writing this lane's events to the sink.
     Finished,
@@ -113,12 +111,10 @@ pub async fn run(setup: LaneSetup) -> Result<(), std::convert::Infallible> {
     Ok(())
 }
 
-/// Returns the label for a failure to open the sink in the status output, such as "files, opening".
 fn opening(sink: &Sink) -> String {
     format!("{}, opening", sink.name())
 }
 
-/// Opens the lane writer and runs it with its consumers until it ends.
 async fn run_session(setup: &LaneSetup) -> Result<LaneExit, LaneError> {
     let (chunks, from_consumers) = mpsc::channel(CHUNKS);
     let (opened, is_open) = oneshot::channel();
@@ -255,7 +251,6 @@ pub async fn run_consumers(
     }
 }
 
-/// Sleeps for `wait`, then queries the partition count of the lane's topic.
 async fn partition_count_after(lane: partition_consumer::LaneContext, wait: Duration) -> Result<u32, String> {
     tokio::time::sleep(wait).await;
     let answer = async { Cluster::of(&lane.pulsar)?.partitions(&lane.topic).await };

@@ -36,8 +36,7 @@ struct Inner {
     streams: BTreeMap<Box<str>, Summary>,
     /// Gateways' reports of lost events, by stream name, that are waiting to be added to the sink's checkpoint.
     reported: BTreeMap<Box<str>, Vec<Loss>>,
-    /// Gateways' reports of lost events that were added to the checkpoint but are not committed yet. They are kept in
-    /// case the commit fails.
+    /// Reports of lost events that are part of the next checkpoint commit. They are kept in case the commit fails.
     uncommitted: BTreeMap<Box<str>, Vec<Loss>>,
     without_stream: u64,
     missing: u64,
@@ -134,7 +133,7 @@ impl LaneMonitor {
                 lane = &*self.name,
                 sink = &*self.sink,
                 part,
-                "writing this lane's events to the sink has recovered from an earlier error"
+                "an earlier error in writing this lane's events to the sink is resolved"
             );
         }
     }
@@ -162,8 +161,8 @@ impl LaneMonitor {
         has_new_losses
     }
 
-    /// Drops the reports of lost events that were kept in case the commit failed. Call this once the checkpoint that
-    /// includes them is committed.
+    /// Discards the reports of lost events that the sink has now stored. Call this after each successful checkpoint
+    /// commit.
     pub fn committed(&self) {
         self.lock().uncommitted.clear();
     }
@@ -200,8 +199,9 @@ impl LaneMonitor {
         inner.missing
     }
 
-    /// Records whether this process is on standby because another one stores the lane. Entering standby clears all
-    /// problems except those of the object storage bucket.
+    /// Records whether this process is on standby for the lane.
+    ///
+    /// Entering standby clears all recorded problems, except for object storage errors.
     pub fn set_standby(&self, is_elsewhere: bool) {
         let mut inner = self.lock();
         let was_elsewhere = std::mem::replace(&mut inner.is_standby, is_elsewhere);

@@ -92,8 +92,7 @@ pub struct LaneWriter {
 
 #[derive(Debug, Default)]
 struct Partition {
-    /// The newest fully processed Pulsar entry since the previous commit, which is acknowledged after the next commit.
-    /// `entries` counts the entries processed in that time.
+    /// The newest fully processed Pulsar entry, to be acknowledged after the next commit.
     complete: Option<EntryId>,
     entries: u64,
     acks: Option<Acks>,
@@ -191,8 +190,6 @@ impl LaneWriter {
         }
     }
 
-    /// Waits for the writer's next input, such as a chunk of messages. Messages that arrive during a commit become part
-    /// of the next commit.
     fn next(&mut self, chunks: &mut mpsc::Receiver<MessageChunk>, runtime: &Handle) -> Result<WriterInput, SinkError> {
         match chunks.try_recv() {
             Ok(chunk) => return Ok(WriterInput::Chunk(chunk)),
@@ -235,7 +232,6 @@ impl LaneWriter {
         self.raw_bytes >= COMMIT_BYTES || self.sink.is_full()
     }
 
-    /// Returns the deadline of the next commit.
     fn due(&self) -> Option<Instant> {
         let commit = self.dirty_since.map(|since| since + self.commit_after);
         commit.into_iter().chain(self.sink.due()).min()

@@ -68,7 +68,7 @@ use tidegate_pulsar::names;
 /// An error that prevents the cloud process from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("cannot use directory {} of [[sink]]: {source}", dir.display())]
+    #[error("cannot use directory {} for the sink's output files: {source}", dir.display())]
     Directory { dir: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Control(#[from] control::SetupError),

@@ -16,7 +16,7 @@ pub const REASON_BYTES_MAX: usize = 32;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loss {
     pub first: u64,
-    /// Last sequence number of the range that starts at `first`, inclusive.
+    /// Last sequence number of the range, inclusive.
     pub last: u64,
     /// Number of lost events, which can be less than the length of the range.
     pub events: u64,
@@ -58,8 +58,9 @@ pub fn sorted(losses: impl IntoIterator<Item = Loss>) -> Vec<Loss> {
     losses
 }
 
-/// Compares the received sequence numbers (`seen`) with the gateway's reported `losses`, which must be sorted, to find
-/// events that are missing without explanation. Lists at most `ranges_max` gaps.
+/// Finds the events that neither arrived nor were reported as lost by the gateway.
+///
+/// `seen` holds the received sequence numbers, and `losses` must be sorted. The result lists at most `ranges_max` gaps.
 pub fn reconcile(seen: &Intervals, losses: &[Loss], ranges_max: usize) -> Reconciliation {
     let regions = regions(losses);
     // Events lost after the last received one were also acknowledged to their senders.
@@ -116,8 +117,7 @@ fn without((first, last): (u64, u64), ranges: &[(u64, u64)]) -> Vec<(u64, u64)> 
     parts
 }
 
-/// Breaks down the total of `lost` events by the reasons that the gateway reported. The reported counts are capped at
-/// that total, because some events reported as lost arrive anyway.
+/// Counts lost events by reason. The counts are capped at `lost`, because some events reported as lost arrive anyway.
 fn reasons(losses: &[Loss], lost: u64) -> Vec<(Box<str>, u64)> {
     let mut reasons: Vec<(Box<str>, u64)> = Vec::new();
     for loss in losses {

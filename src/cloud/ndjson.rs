@@ -167,8 +167,8 @@ fn broker_time(payload: &Payload) -> Timestamp {
     Timestamp::from_unix_ms(i64::try_from(ms).unwrap_or(i64::MAX))
 }
 
-/// Writes CloudEvents extensions and other Pulsar message properties as two nested JSON objects, so that one named
-/// `node` or `seq` cannot collide with a top-level field.
+/// Writes CloudEvents extensions and other Pulsar message properties as two nested JSON objects. Nesting prevents name
+/// collisions with top-level fields.
 ///
 /// `is_ours` marks an event from a gateway, which already carries its trace context as an extension.
 fn write_extensions(out: &mut Vec<u8>, payload: &Payload, is_ours: bool) {

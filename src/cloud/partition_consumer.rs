@@ -51,14 +51,15 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for the broker to confirm that a consumer is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time limit for the final commit at shutdown, whose acknowledgments are sent afterward.
+/// Time to wait at shutdown for the sink's final commit, so that its messages can still be acknowledged.
 const FINAL_COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether a lane is consumed for storage or only for the live stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// Consumes events to store them, starting at the subscription's position. Holds the Pulsar consumer priority
-    /// level; the process with the lowest becomes the active consumer.
+    /// Consumes events for storage, starting at the subscription's position.
+    ///
+    /// The value is the Pulsar priority level. The consumer with the lowest level becomes active.
     Store(i32),
     /// Feeds the live stream with new events, using a non-durable subscription.
     LiveStream,
@@ -85,12 +86,11 @@ pub struct LaneContext {
     pub writer_failed: CancellationToken,
 }
 
-/// An error that ends a consumer's session.
 #[derive(Debug, thiserror::Error)]
 enum ConsumeError {
     #[error("cannot subscribe to {topic} as {subscription}: {reason}")]
     Subscribe { topic: String, subscription: String, reason: String },
-    #[error("cannot read the entries that Pulsar skipped: {0}")]
+    #[error("Pulsar skipped some messages during delivery, and reading them directly from the topic failed: {0}")]
     Gap(#[from] GapError),
     #[error("the subscription to {topic} was interrupted: {reason}")]
     Broken { topic: String, reason: String },
@@ -144,13 +144,13 @@ struct PartitionConsumer {
     stored: watch::Receiver<Option<EntryId>>,
     /// Detects Pulsar entries that the broker skipped. `None` for the live stream, where gaps do not matter.
     contiguity: Option<ContiguityTracker>,
-    /// Whether the Pulsar topic was recreated and the writer has not been told yet that its stored position is invalid.
+    /// Set when the Pulsar topic was recreated. Cleared once the sink's writer has been told to discard its stored
+    /// position.
     topic_replaced: bool,
     /// Throttles the log lines about unreadable entries, whose number is unbounded.
     unreadable: LogThrottle,
 }
 
-/// Messages collected for the next chunk to the lane writer.
 #[derive(Default)]
 struct ChunkBuilder {
     messages: Vec<ReceivedMessage>,
@@ -258,8 +258,9 @@ impl PartitionConsumer {
         }
     }
 
-    /// Detects that the topic was recreated, or belongs to another cluster, since the checkpoint was written. In that
-    /// case the stored position is meaningless, and the whole topic is read.
+    /// Checks whether the Pulsar topic was recreated or moved to another cluster since the last checkpoint.
+    ///
+    /// If so, the stored position is meaningless, and the whole topic is read.
     async fn detect_replaced_topic(&mut self, first: EntryId) -> Result<(), ConsumeError> {
         let Some(tracker) = self.contiguity else { return Ok(()) };
         let Some(next) = tracker.next().filter(|next| first < *next) else { return Ok(()) };
@@ -267,7 +268,7 @@ impl PartitionConsumer {
         if newest.is_some_and(|newest| tracker.is_of_another_topic(newest)) {
             tracing::warn!(
                 topic = self.topic,
-                "the topic was recreated or is on another cluster; reading it from the beginning"
+                "the Pulsar topic was recreated or now belongs to a different cluster; reading it from the beginning"
             );
             (self.contiguity, self.topic_replaced) = (Some(ContiguityTracker::new(None)), true);
         }
@@ -296,8 +297,8 @@ impl PartitionConsumer {
         }
     }
 
-    /// Fetches the Pulsar entries that the broker skipped before delivering `ahead`, and passes them on for storage,
-    /// followed by `ahead`.
+    /// Fetches the Pulsar entries that the broker skipped before `ahead`. Sends them to the sink's writer, followed by
+    /// `ahead`.
     async fn close_gap(&mut self, ahead: RawEntry, consumer: &mut Consumer) -> Result<(), ConsumeError> {
         let Some(mut tracker) = self.contiguity else { return Ok(()) };
         let (to, payload) = ahead;

@@ -55,8 +55,8 @@ async fn run_cloud(config: CloudConfig, listener: BoundListener) -> Result<(), A
     exit_result(&[&tasks], in_time)
 }
 
-/// Returns the settings for exporting traces. A cloud process has no configured name, so its host and API `port`
-/// identify it, as in Prometheus.
+/// Returns the settings for exporting traces. The process is identified by host and API `port`, like a Prometheus
+/// target.
 fn collector(config: &CloudConfig, port: u16) -> Collector {
     let Trace { otlp, token_file, ca_file } = config.trace.clone();
     let instance = format!("{}:{port}", machine::name().unwrap_or_default());

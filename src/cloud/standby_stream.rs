@@ -12,12 +12,11 @@ use super::ndjson::{self, Attributes, EventOrigin};
 use super::partition_consumer::{LaneContext, Purpose};
 use super::stream::LiveStream;
 
-/// Interval at which a process checks whether it needs its own Pulsar consumer for the live stream, which is the case
-/// on standby while clients are subscribed.
+/// Interval at which a standby process checks for live stream clients. It consumes from Pulsar only while there are
+/// any.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Feeds the live stream directly from Pulsar while this process is on standby and so does not consume `lane` for
-/// storage. Runs until shutdown.
+/// Feeds the live stream directly from Pulsar whenever this process is on standby for `lane`. Runs until shutdown.
 pub async fn run(lane: LaneContext, live: LiveStream) {
     let is_due = || lane.monitor.is_standby() && live.is_active();
     while !lane.stopping.is_cancelled() {

@@ -37,8 +37,7 @@ pub mod socket;
 /// Maximum size of a streamed event, in bytes. Larger events are sent without their data.
 pub const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// Number of times in a row that a slow subscriber may miss events, because the ring buffer overwrote them, before it
-/// is disconnected.
+/// Number of consecutive ring buffer overruns allowed before a slow subscriber is disconnected.
 const LAGS_MAX: u32 = 16;
 
 /// Maximum number of events sent to a subscriber in one write.
@@ -221,8 +220,9 @@ impl LiveStream {
         }
     }
 
-    /// Clears the ring buffer if there has been no subscriber since the previous call. Returns the total number of
-    /// subscriptions so far, to pass as `joined` next time.
+    /// Clears the ring buffer if there has been no subscriber since the previous call.
+    ///
+    /// Returns a subscription count, which the caller passes back as `joined` on the next call.
     fn clear_if_idle(&self, joined: usize) -> usize {
         let mut ring = self.ring_mut();
         let now = self.0.joined.load(Ordering::Relaxed);

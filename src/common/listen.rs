@@ -30,8 +30,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Minimum interval between two log lines about `accept` errors.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
-/// Idle time before the first TCP keepalive probe. With the interval and count below, a peer that only receives and has
-/// lost power is detected after about two minutes.
+/// Idle time before the first TCP keepalive probe.
+///
+/// With these keepalive settings, a dead peer is detected after about two minutes, even if it never sends data.
 const PROBE_AFTER: Duration = Duration::from_secs(60);
 const PROBE_EVERY: Duration = Duration::from_secs(15);
 const PROBES: u32 = 4;
@@ -191,8 +192,8 @@ pub fn connections_max(key: &str, wanted: usize, others: usize) -> usize {
     possible
 }
 
-/// Returns how many connections one listener may accept. If the file descriptor `limit` is too low for `all`
-/// connections, `wanted` is scaled down proportionally.
+/// Returns one listener's connection limit, scaled down proportionally if there are too few file descriptors for all
+/// listeners.
 fn share(limit: u64, wanted: usize, all: u64) -> usize {
     if limit >= all + FILES_RESERVED {
         return wanted;
@@ -219,8 +220,7 @@ impl AcceptBackoff {
 
     fn log_over_share(&mut self, source: IpAddr, protocol: &str) {
         if self.share_logged.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
-            tracing::warn!(%source, "rejecting {protocol} connections from this address because it has used up its fair share of the \
-                 connection limit");
+            tracing::warn!(%source, "rejecting {protocol} connections from this address because it already has too many open connections");
             self.share_logged = Some(Instant::now());
         }
     }

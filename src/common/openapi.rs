@@ -7,14 +7,13 @@ use std::path::Path;
 
 use serde_json::{Map, Value, json};
 
-/// Schema names, each with its field list in a compact notation.
+/// Shorthand definitions of the OpenAPI schemas, as (name, field list) pairs such as `("Point", "x, y: number")`.
 ///
-/// Fields of the same type share one colon (`a, b: string`). `*` marks an optional field, `?` a nullable type, `[T]` an
-/// array, `{T}` a map with values of type `T`, and `a|b` an enum.
-/// A leading `~` marks a deprecated field.
+/// Fields of the same type share one colon. `*` marks an optional field, `?` a nullable type, `[T]` an array, `{T}` a
+/// map with values of type `T`, and `a|b` an enum. A leading `~` marks a deprecated field.
 pub type Schemas = [(&'static str, &'static str)];
 
-/// Converts the compact notation to JSON Schema objects, keyed by schema name.
+/// Builds the `components.schemas` object of an OpenAPI document.
 pub fn schemas(all: &Schemas) -> Map<String, Value> {
     all.iter().map(|(name, fields)| ((*name).to_owned(), schema(all, fields))).collect()
 }

@@ -34,7 +34,7 @@ mod code {
     pub const UNSUPPORTED: u16 = 1003;
 }
 
-/// Status code for a close that the server initiates before the normal end of the stream (RFC 6455 §7.4.1).
+/// WebSocket status codes with which the server closes a connection early (RFC 6455 §7.4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseCode {
     /// The server is shutting down.
@@ -53,7 +53,9 @@ pub enum WebSocketError {
     Frame(&'static str),
 }
 
-/// Inline buffer for an outgoing frame header or control frame, which is written before any further payload.
+/// Fixed-size buffer for an outgoing WebSocket frame header or control frame.
+///
+/// It must be written to the socket before any further payload.
 #[derive(Clone, Copy, Debug)]
 pub struct FrameBuf {
     bytes: [u8; OUT_HEADER_BYTES_MAX + CONTROL_BYTES_MAX],

@@ -13,15 +13,15 @@ pub struct Changes {
     pub bridges: bool,
     pub inferences: bool,
     pub uplink: bool,
-    /// Whether an HTTP or MQTT limit that can be updated at runtime has changed. Limits that are announced to clients
-    /// need a restart instead.
+    /// Whether an HTTP or MQTT limit changed that can be applied without a restart.
+    ///
+    /// Limits that are announced to clients require a restart and are not included.
     pub limits: bool,
     /// `[identity]` changed, so connected clients must authenticate again.
     pub identity: bool,
     /// The outbox's disk budget (`outbox.max_bytes`) changed.
     pub budget: bool,
-    /// Whether `[downlink]` changed: the trusted signing keys, or the settings for testing configuration pushed from
-    /// the cloud.
+    /// Whether the `[downlink]` section changed, which controls configuration updates from the cloud.
     pub downlink: bool,
     pub log_level: bool,
     /// Changes that only take effect after a restart, as `section.key = value` with secrets hidden.
@@ -64,8 +64,9 @@ impl Changes {
         }
     }
 
-    /// Forces every setting that can change at runtime to be applied again. The exception is `[identity]`, because
-    /// applying it disconnects clients.
+    /// Marks all reloadable settings as changed, so that they are applied again.
+    ///
+    /// `[identity]` is left out, because applying it disconnects clients.
     pub fn mark_all_live(&mut self) {
         *self = Self {
             lanes: true,

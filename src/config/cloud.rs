@@ -32,7 +32,7 @@ pub struct CloudConfig {
     /// The addresses of all clusters that replicate the topics. Empty if there is only one cluster.
     pub clusters: Vec<Cluster>,
     pub http: Http,
-    /// If a certificate is set, `http.listen` serves only HTTPS.
+    /// TLS settings of the operator API. If a certificate is set, the API serves only HTTPS.
     pub tls: Tls,
     pub lanes: Vec<Lane>,
     pub sinks: Vec<Sink>,
@@ -55,8 +55,8 @@ section! {
         tenant: String = "tidegate".into(), key(PULSAR_NAME);
         /// Names of the Pulsar clusters that the tenant may use. Its topics exist in all of them.
         clusters: Vec<String> = vec!["standalone".into()], key(List(PULSAR_NAME, 16));
-        /// Base name of the Pulsar subscriptions. Each sink subscribes as `<subscription>-<sink name>`, except that the
-        /// default sink "files" uses the base name alone. All cloud processes share these subscriptions.
+        /// Name of the Pulsar subscription from which the cloud processes consume events. The default sink, "files",
+        /// uses this name as is. Other sinks use `<subscription>-<sink name>`.
         subscription: String = "tidegate-cloud".into(), key(PULSAR_NAME);
         /// Authentication token for Pulsar. Prefer `token_file`, which keeps the secret out of this file.
         token: Option<Secret> = None, key(Optional(SecretText)).example("\"…\"");
@@ -218,22 +218,23 @@ section! {
     }
 }
 
-/// Default name of the file sink. This sink uses `pulsar.subscription` without a suffix, for compatibility with
-/// versions that had only one sink.
+/// Default name of the file sink.
+///
+/// For backward compatibility, this sink's name is not appended to the Pulsar subscription name.
 const FILES: &str = "files";
 
 section! {
     /// `[control]`: settings for pushing configuration to gateways. Only a process that has `controller_key` sends
     /// configuration. The others still show the state of the fleet and accept operator requests.
     "control" => Control {
-        /// File with the private key that signs assignments, which tell each gateway what to run. Create it with
+        /// File with the private key used to sign configuration and model updates for gateways. Create it with
         /// `tidegate keys signing FILE --role controller`, and add the public key to `downlink.controller_keys` on the
         /// gateways.
         controller_key: Option<PathBuf> = None, key(Optional(FilePath)).example("\"/etc/tidegate/tls/controller.key\"");
-        /// Public keys that may sign configuration documents. Documents signed with any other key are rejected. Use the
-        /// same keys as in `downlink.artifact_keys` on the gateways.
+        /// Public keys used to verify the signatures of configuration documents. Documents signed with any other key
+        /// are rejected. Use the same keys as in `downlink.artifact_keys` on the gateways.
         artifact_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
-        /// Public keys that may sign a keyring, the list of trusted and revoked signing keys. Use the same keys as in
+        /// Public keys used to verify the keyring, a signed list of trusted and revoked keys. Use the same keys as in
         /// `downlink.root_keys` on the gateways.
         root_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
         /// IDs of signing keys that are no longer trusted.

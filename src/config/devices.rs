@@ -79,19 +79,20 @@ section! {
     }
 }
 
-/// Queue space guaranteed to each connected client regardless of other clients: about fifty small messages, or one
+/// Bytes of message queue reserved for each connected MQTT client, enough for about fifty small messages or one
 /// command.
 pub const CONNECTION_BYTES: u64 = 8 * KIB;
 
-/// Memory guaranteed to each MQTT session regardless of other sessions: enough for its names, two or three topic
-/// filters and a small will message.
+/// Bytes of memory reserved for each MQTT session, enough for its names, a few topic filters and a small will message.
 pub const SESSION_BYTES: u64 = KIB;
 
-/// Upper bound for `mqtt.max_state_bytes`, chosen so that one MQTT session always fits into a 32 MiB record on disk. A
-/// session can use three quarters of the limit, and a third of that can be topic filter text.
+/// Upper bound for `mqtt.max_state_bytes`. It ensures that any MQTT session fits into a 32 MiB record on disk.
+///
+/// A session can use three quarters of the limit, and a third of that can be topic filter text.
 const STATE_BYTES_MAX: u64 = 64 * MIB;
 
-/// Disk space that the MQTT session log needs per byte of live data.
+/// Ratio of the disk space reserved for MQTT sessions to the size of their data. The extra space is needed for
+/// compaction.
 ///
 /// Live data must fit into a third of the space, and a quarter of that third stays free for changes during compaction.
 const DISK_FACTOR: u64 = 4;

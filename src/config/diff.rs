@@ -42,8 +42,9 @@ pub fn documents(old: &OverlaidConfig, new: &OverlaidConfig) -> Vec<Change> {
     compare(&named(old), &named(new), NOT_NAMED)
 }
 
-/// One key and its value in a configuration flattened for comparison. For arrays such as `[[lane]]`, an extra entry
-/// records the order of the tables.
+/// One key and value of a configuration that has been flattened for comparison.
+///
+/// Arrays such as `[[lane]]` get an extra entry that records the order of their tables.
 #[derive(Clone, Debug)]
 struct Entry {
     section: &'static str,
@@ -73,12 +74,14 @@ impl Entry {
     }
 }
 
-/// Key of the extra entry that records the order of repeated tables such as `[[lane]]`. It contains spaces, so it
-/// cannot collide with a real key.
+/// Pseudo-key under which a diff shows the order of repeated tables such as `[[lane]]`.
+///
+/// It contains spaces, so it cannot collide with a real key.
 const ORDER: &str = "in this order";
 
-/// Flattens `config` into entries. `[[model]]` is skipped because documents cannot set it and its program arguments may
-/// be sensitive.
+/// Flattens `config` into a list of keys and values for comparison.
+///
+/// `[[model]]` is skipped because pushed documents cannot set it and its program arguments may be sensitive.
 fn entries(config: &EdgeConfig) -> Vec<Entry> {
     let mut all = plain(&config.node);
     all.extend(plain(&config.http));
@@ -229,10 +232,11 @@ pub fn version(header: &Header) -> String {
     header.version.map_or_else(|| "without a version".to_owned(), |version| format!("version {version}"))
 }
 
-/// Converts the keys that `document` sets into the JSON input of a Rego policy: an object per section, and an array for
-/// `[[lane]]` and other arrays of tables.
+/// Converts a pushed configuration to the JSON input of a Rego policy.
 ///
-/// A renamed key appears under both names, whichever the document uses, so that a rule for either name applies.
+/// Only keys that the document sets are included. Each section becomes an object, and `[[lane]]` and other arrays of
+/// tables become arrays. A renamed key appears under both names, whichever the document uses, so that a rule for either
+/// name applies.
 pub fn policy_input(document: &OverlaidConfig) -> Json {
     let OverlaidConfig { config, header, sets, .. } = document;
     let mut input = Map::new();

@@ -19,21 +19,22 @@ const SYNTAX_ERRORS_MAX: usize = 5;
 /// Maximum length of a source line that is quoted in an error message.
 const EXCERPT_MAX: usize = 120;
 
-/// A source line is not quoted in an error message if it has a word longer than this, which might be a token.
+/// Length above which a word in the file is treated as a possible secret. Error messages do not quote lines with such
+/// words.
 const WORD_MAX: usize = 40;
 
 /// The text of a configuration file and, optionally, of a pushed document that overlays it.
 #[derive(Clone, Debug)]
 pub(super) struct Document {
     base: Source,
-    /// The configuration pushed from the cloud, if any. Its byte offsets continue after the end of the local file, so
-    /// an offset identifies the source.
+    /// The configuration pushed from the cloud, if any.
+    ///
+    /// Its byte offsets continue after the end of the local file, so an offset identifies the source.
     pushed: Option<Source>,
 }
 
 struct OpenError {
     text: String,
-    /// Whether a later attempt may succeed; see [`ConfigErrors::is_transient`].
     is_transient: bool,
 }
 
@@ -50,7 +51,6 @@ impl Document {
         Self { base: Source { name: Some(name.to_owned()), text }, pushed: None }
     }
 
-    /// Adds the text of a pushed document as an overlay.
     pub(super) fn with_overlay(self, name: &str, text: String) -> Self {
         Self { pushed: Some(Source { name: Some(name.to_owned()), text }), ..self }
     }
@@ -111,14 +111,14 @@ impl Document {
         self.base.parse()
     }
 
-    /// Parses the pushed document, if there is one. Its spans are shifted so that [`Self::location`] can resolve them.
     pub(super) fn parse_pushed(&self) -> Result<Option<DeTable<'_>>, Vec<Problem>> {
         let Some(pushed) = &self.pushed else { return Ok(None) };
         pushed.parse().map(|table| Some(shift_table(table, self.pushed_start())))
     }
 
-    /// Returns the offset added to error spans in the pushed configuration, to tell them from spans in the local file.
-    /// It is one past the end of that file, so that an error at its very end is still attributed to it.
+    /// Returns the byte offset at which the pushed configuration begins, as if it were appended to the local file.
+    ///
+    /// There is a gap of one byte, so that an error at the very end of the local file is attributed to that file.
     fn pushed_start(&self) -> usize {
         self.base.text.len() + 1
     }

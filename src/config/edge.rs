@@ -135,8 +135,8 @@ section! {
         max_inflated: u64 = 64 * MIB, key(Size(KIB, GIB));
         /// Maximum number of events in one request.
         max_batch: usize = 10_000, key(Count(1, 1_000_000));
-        /// Maximum memory for all request bodies being processed. Requests beyond it are rejected with status 503.
-        /// Concurrent requests from one sender always leave an eighth of it free for others.
+        /// Maximum memory for all request bodies being processed. Further requests are rejected with status 503. One
+        /// sender's concurrent requests cannot use more than seven eighths of it.
         max_memory: u64 = 64 * MIB, key(Size(MIB, 64 * GIB));
         /// Names of the Dapr pub/sub components that programs may publish to. An empty list allows any name. See
         /// docs/dapr.md.
@@ -268,9 +268,9 @@ section! {
         /// How long a more preferred cluster must be reachable again before the gateway switches back to it.
         fail_back_after: Duration = Duration::from_secs(600),
             key(Time(Duration::from_secs(1), Duration::from_secs(7 * 86_400)));
-        /// After a failover, events that the previous cluster confirmed within this time are sent again, because it may
-        /// have failed before they were consumed or replicated. Only used with `standby`. Takes up to 64 MiB of outbox
-        /// space per lane.
+        /// Replay window after a failover. Events that the failed cluster confirmed within this window are sent again,
+        /// because they may not have been consumed or replicated. Only used with `standby`. Takes up to 64 MiB of
+        /// outbox space per lane.
         failover_resend: Duration = Duration::from_secs(60),
             key(Time(Duration::ZERO, Duration::from_secs(3600)));
         /// Authentication token for Pulsar. Prefer `token_file`, which keeps the secret out of this file.
@@ -331,8 +331,8 @@ section! {
     /// tested before it is kept. Without keys, all pushed configuration is rejected. `tidegate config verify` checks a
     /// signed file against these keys.
     "downlink" => Downlink {
-        /// Public keys that may sign a keyring, the list with which an operator remotely adds or revokes the other
-        /// signing keys.
+        /// Root public keys. Their owners can remotely add or revoke the other signing keys by signing a new key list
+        /// (keyring).
         root_keys: Vec<String> = Vec::new(), key(List(TrustedKey, KEYS_MAX)).example(EXAMPLE_KEYS);
         /// Public keys that may sign configuration documents. Keep their private keys on an operator's machine, not in
         /// the cloud.
@@ -346,10 +346,10 @@ section! {
         /// Pulsar and gets an event confirmed within this time.
         trial_timeout: Duration = Duration::from_secs(85),
             key(Time(Duration::from_secs(1), Duration::from_secs(3600)));
-        /// How long the cloud may be unreachable under a pushed configuration before the gateway tries older Pulsar
-        /// settings. It tries those of the previous configuration, then those of this file, each for `trial_timeout`.
-        /// If that fails, the wait doubles, up to one day. The connection for control messages keeps the settings with
-        /// which it finds the gateway's assignment.
+        /// How long the cloud may be unreachable before the gateway tries older Pulsar settings. Applies only while a
+        /// pushed configuration is running. The gateway tries the previous configuration's settings, then this file's,
+        /// each for `trial_timeout`. If that fails, the wait doubles, up to one day. The connection for control
+        /// messages keeps the settings with which it finds the gateway's assignment.
         lost_after: Duration = Duration::from_secs(3600), key(Time(Duration::from_secs(5), Duration::from_secs(86_400)));
         /// Program and arguments of a health check that must exit with code 0 before a pushed configuration is kept.
         /// The program needs an absolute path and runs without a shell. It is retried every 5 s while it fails.

@@ -80,7 +80,6 @@ fn lanes(lanes: &[Lane], reader: &mut ConfigReader<'_>) {
     }
 }
 
-/// Returns the name of the first lane that already matches all event types covered by `pattern`.
 fn covering_lane<'l>(lanes: &'l [Lane], pattern: &str) -> Option<&'l str> {
     let lane = lanes.iter().find(|lane| patterns(lane).iter().any(|wider| covers(wider, pattern)))?;
     Some(&lane.name)
@@ -195,8 +194,8 @@ fn standby(uplink: &Uplink, reader: &mut ConfigReader<'_>) {
     }
 }
 
-/// Validates the health check command in `[downlink]`, and warns if the same key is trusted both to sign configurations
-/// and to assign them to gateways.
+/// Validates the health check command in `[downlink]`. Also warns if a key appears in both `artifact_keys` and
+/// `controller_keys`.
 fn downlink(downlink: &Downlink, reader: &mut ConfigReader<'_>) {
     let both = downlink.controller_keys.iter().find(|key| downlink.artifact_keys.contains(key));
     if let Some(key) = both {

@@ -8,10 +8,10 @@ use super::env::Env;
 use super::overlay::{self, FileChecks, OverlaidConfig, PushedDocument};
 use super::problem::{ConfigErrors, Warning};
 
-/// A snapshot of the local configuration file and environment as last loaded.
+/// An in-memory snapshot of the local configuration file and the environment variables.
 ///
-/// Documents are overlaid on this snapshot because the file may be in the middle of an edit. Reverting to the snapshot
-/// needs no file access.
+/// Pushed configuration is merged with this snapshot, because the file may be in the middle of an edit. Reverting to
+/// the snapshot needs no file access.
 #[derive(Clone)]
 pub struct LocalConfig {
     document: Document,

@@ -88,8 +88,8 @@ fn by_sections(root: &DeTable<'_>) -> Option<Mode> {
     }
 }
 
-/// Guesses from the file name whether a file configures a gateway or the cloud. Used if it only has sections common to
-/// both, such as `[http]`.
+/// Guesses from a file's name whether it configures a gateway or the cloud. This is the fallback when the contents are
+/// ambiguous.
 fn by_name(name: &str) -> Option<Mode> {
     match (name.contains("edge"), name.contains("cloud")) {
         (true, false) => Some(Mode::Edge),

@@ -85,7 +85,7 @@ const RULES: [(&str, Rule); 18] = [
 /// value of the other is dropped.
 const ALTERNATIVES: [(&str, [&str; 2]); 1] = [("uplink", ["token", "token_file"])];
 
-/// The result of overlaying a pushed document on the local configuration.
+/// The effective configuration after settings pushed from the cloud are merged into the local ones.
 #[derive(Clone, Debug)]
 pub struct OverlaidConfig {
     pub config: EdgeConfig,
@@ -127,8 +127,7 @@ impl Header {
 pub enum FileChecks {
     /// The configuration is for this machine, so the files that it names must exist.
     Local,
-    /// The configuration is for another machine, so the files that it refers to are not checked. The values in that
-    /// machine's local configuration are unknown.
+    /// The configuration is for another machine, so its file paths and local settings cannot be checked.
     Remote,
 }
 
@@ -167,7 +166,6 @@ pub(super) fn read(
     Ok(OverlaidConfig { config, header, sets, warnings })
 }
 
-/// The merged TOML table of the local file and the document, with the problems found while merging.
 struct MergedTables<'d> {
     root: DeTable<'d>,
     sets: BTreeSet<String>,

@@ -82,8 +82,7 @@ impl ConfigErrors {
         Self { problems, is_transient: false }
     }
 
-    /// Creates errors that a retry may resolve, because they only concern referenced files that are missing or
-    /// unreadable right now.
+    /// Creates errors that may go away on a retry, such as a missing or unreadable CA file.
     pub(super) fn transient(problems: Vec<Problem>) -> Self {
         Self { is_transient: true, ..Self::new(problems) }
     }

@@ -54,8 +54,8 @@ impl fmt::Display for KeyPath {
     }
 }
 
-/// Section and variable names that belong in the other configuration file, used to report a `cloud.toml` setting in
-/// `edge.toml` and vice versa.
+/// The sections and variables of the other configuration file. Used to detect a `cloud.toml` setting in `edge.toml`,
+/// and vice versa.
 #[derive(Debug)]
 pub(super) struct OtherMode {
     /// The other mode's file name, `cloud.toml` or `edge.toml`.
@@ -112,8 +112,10 @@ impl<'d> ConfigReader<'d> {
         self.problems.len()
     }
 
-    /// Downgrades errors to warnings when a pushed configuration is checked without the gateway's local file, which
-    /// might resolve them. Only affects errors from index `first` on for which `is_resolvable` is true.
+    /// Turns the errors that match `is_resolvable` into warnings, starting at index `first`.
+    ///
+    /// This is needed to check a pushed configuration without the gateway's local file, which might resolve those
+    /// errors.
     pub(super) fn downgrade_to_warnings(&mut self, first: usize, is_resolvable: impl Fn(&Self, &Problem) -> bool) {
         let (softer, problems) =
             self.problems.split_off(first).into_iter().partition(|problem| is_resolvable(self, problem));

@@ -23,8 +23,7 @@ pub(super) struct Credentials<'c> {
     pub(super) urls: Vec<&'c str>,
     /// The URL schemes without and with TLS.
     pub(super) schemes: [&'static str; 2],
-    /// Text for the warning about an unusable token file that describes the consequence, such as "nothing is
-    /// delivered".
+    /// The consequence to mention when warning about an unusable token file, such as "nothing is delivered".
     pub(super) without_token: &'static str,
     /// Whether an unreadable CA file is only a warning, because the process starts without it and reads it later.
     pub(super) are_optional: bool,

@@ -20,7 +20,6 @@ const SERVICE_TLS_PORT: u16 = 6651;
 const ADMIN_PORT: u16 = 8080;
 const ADMIN_TLS_PORT: u16 = 8443;
 
-/// Part of the error message for a URL that contains credentials. It suggests using `token_file` instead.
 const TOKEN: &str = "the token as token_file";
 
 /// MQTT's default ports (IANA).
@@ -32,10 +31,10 @@ pub(super) struct ServerUrl {
     expected: &'static str,
     /// The schemes without and with TLS, each with its default port.
     schemes: [(&'static str, u16); 2],
-    /// Part of the error message for a URL that contains credentials. It names the configuration keys to use instead.
+    /// Hint shown if the URL contains a password. It names the configuration keys to use instead.
     credentials: &'static str,
-    /// URL schemes that are a common mistake for this key, such as `http://` instead of `pulsar://`, and how the error
-    /// message describes them.
+    /// Wrong schemes that users often enter, such as `http://` for `pulsar://`, with a description for the error
+    /// message.
     confused_with: Option<([&'static str; 2], &'static str)>,
 }
 
@@ -229,8 +228,7 @@ pub fn is_loopback_host(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-/// Splits a URL into its scheme and the rest. Rejects a URL with a user name or password, and includes the hint
-/// `credentials` in that error.
+/// Splits a URL into its scheme and the rest. Fails if the URL contains a user name or password.
 fn scheme<'t>(text: &'t str, usual: &str, credentials: &str) -> Result<(&'t str, &'t str), String> {
     if text.contains('@') {
         return Err(format!("contains credentials; write {usual}://host:port and give {credentials}"));

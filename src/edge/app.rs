@@ -208,7 +208,6 @@ async fn close(
     exit_result(&[ingest, uplink], in_time)
 }
 
-/// The edge's durable stores and the components that read and write them.
 struct Components {
     outbox: Outbox,
     router: Router,

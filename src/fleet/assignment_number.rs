@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 /// a stolen controller key that has used up the counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AssignmentNumber {
-    /// How far the numbering has been reset: an operator raises this with the root signing key to restart the counter,
-    /// for example after a key theft.
+    /// The generation of the counter `n`. An operator increments it to restart the counter, for example after a signing
+    /// key is stolen.
     ///
-    /// Omitted when 0, so that the previous release can read the number.
+    /// That takes the root key. Omitted when 0, so that the previous release can read the number.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
     /// A counter that increases each time the cloud assigns the gateway a configuration or models. 0 means that nothing
@@ -28,10 +28,9 @@ impl AssignmentNumber {
         Self { epoch, n }
     }
 
-    /// Returns the preceding sequence number. A gateway that resets its replay protection to that number can accept
-    /// `self` again.
+    /// Returns this sequence number with its counter reduced by one, stopping at 0.
     ///
-    /// For the first assignment of an epoch, the counter becomes 0.
+    /// A gateway that resets its replay protection to the result can accept `self` again.
     pub const fn previous(self) -> Self {
         Self { n: self.n.saturating_sub(1), ..self }
     }
@@ -56,7 +55,6 @@ impl fmt::Display for AssignmentNumber {
     }
 }
 
-/// Predicate for `skip_serializing_if` that omits fields with the value 0.
 #[allow(clippy::trivially_copy_pass_by_ref)] // serde passes a reference
 pub fn is_zero(n: &u64) -> bool {
     *n == 0

@@ -24,7 +24,8 @@ impl ChunkSizes {
     pub const STANDARD: Self = Self { min: 16 << 10, avg: 64 << 10, max: 256 << 10 };
 }
 
-/// Maximum model size in bytes, limited by a gateway's disk and by an in-memory index of a few megabytes.
+/// Maximum size of a model file in bytes. The file must fit on a gateway's disk, and its chunk index in a few megabytes
+/// of memory.
 pub const MODEL_BYTES_MAX: u64 = 1 << 30;
 
 /// Upper bound on the number of chunks in a model file, reached when the largest allowed file is split into chunks of

@@ -88,8 +88,7 @@ impl PackLayout {
         Ok(Self { index, pieces, heads })
     }
 
-    /// Works out from the chunk index which chunks go into which message, so that an interrupted model upload to Pulsar
-    /// can resume.
+    /// Rebuilds a model's message layout from its chunk index, so that an interrupted upload to Pulsar can resume.
     ///
     /// Returns `None` if the index does not place the chunks of its own pack the way [`PackLayout::of`] does.
     pub fn from_index(index: &ChunkIndex) -> Option<Self> {
@@ -120,8 +119,8 @@ impl PackLayout {
     }
 }
 
-/// Finds the file chunks that earlier model versions already published, and their locations, so that they need not be
-/// sent again.
+/// Finds the file chunks that were already published to Pulsar with earlier model versions. These need not be sent
+/// again.
 ///
 /// Only the newest `PACKS_MAX - 1` packs count, since an index also references its own pack.
 fn reusable_chunks<'i>(stored: impl Iterator<Item = &'i ChunkIndex>, version: u64) -> HashMap<Hash, (PackRef, u32)> {

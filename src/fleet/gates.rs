@@ -9,12 +9,14 @@ use serde::{Deserialize, Serialize};
 use crate::artifact::Mode;
 use crate::plan::{ALL_PPM, Ppm};
 
-/// Default minimum number of events that a model version must score on a node before it is judged. With fewer, an error
-/// rate limit of 1 % is meaningless.
+/// Default number of events that a new model must score before its quality limits are checked.
+///
+/// With fewer, an error rate limit of 1 % is meaningless.
 pub const EVENTS_MIN: u64 = 100;
 
-/// Optional quality limits, such as error rate and latency, that a model must meet on a node during a rollout. Without
-/// any, a node succeeds as soon as it reports that it uses the version.
+/// Optional quality limits, such as error rate and latency, that a model must meet on a gateway during a rollout.
+///
+/// If none are set, a gateway succeeds as soon as it reports that it uses the version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Gates {
@@ -27,15 +29,15 @@ pub struct Gates {
     /// Maximum share of scored events with a score above the alarm threshold.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alarms_share_max_ppm: Option<Ppm>,
-    /// Maximum share of events on which the model version under test (the shadow) and the active version disagree about
-    /// raising an alarm. Only events that both scored count.
+    /// Maximum share of events for which the model under test and the active model make different alarm decisions.
+    ///
+    /// Only events that both versions scored count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disagreed_share_max_ppm: Option<Ppm>,
-    /// Maximum mean time that an event waits for its score, in microseconds.
+    /// Upper limit on the model's mean scoring latency per event, in microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held_mean_max_us: Option<u64>,
-    /// Maximum number of bytes by which the gateway's backlog of undelivered events may grow after it starts using the
-    /// new model version.
+    /// Maximum growth of the gateway's undelivered backlog after the new model version starts, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backlog_growth_max_bytes: Option<u64>,
 }
@@ -50,10 +52,9 @@ pub struct Measurements {
     pub alarms: u64,
     /// Number of events scored by both the active model version and the version being tested alongside it (the shadow).
     pub compared: u64,
-    /// Number of events on which the active and the shadow model version disagreed: only one of them scored the event
-    /// above the alarm threshold.
+    /// Number of events for which the model under test and the active model made different alarm decisions.
     pub disagreed: u64,
-    /// Total time that events waited for their scores, in microseconds.
+    /// Sum of the model's scoring latencies over all events, in microseconds.
     pub held_us: u64,
     /// Growth of the outbox backlog, in bytes.
     pub backlog_growth: u64,

@@ -35,7 +35,6 @@ impl Hasher {
         self.0.update(bytes);
     }
 
-    /// Returns the hash of all input so far.
     pub fn hash(&self) -> Hash {
         Hash(*self.0.finalize().as_bytes())
     }

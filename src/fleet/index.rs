@@ -19,9 +19,9 @@ use super::pack::HEADS_MAX;
 use tidegate_common::sys::fields::FieldReader;
 use tidegate_config::overlay::VERSION_MAX;
 
-/// Maximum number of model versions that a gateway may have to download chunks from to assemble one model file.
+/// Maximum number of model versions from which one model file may take its chunks, including its own version.
 ///
-/// The file's own version counts as one. Chunks from older versions are published again.
+/// Chunks from older versions are published again.
 pub const PACKS_MAX: usize = 256;
 
 const MAGIC: &[u8; 5] = b"TGMI\x01";
@@ -34,10 +34,9 @@ pub const ENTRY_BYTES: usize = HASH_BYTES + 4 + 2 + 4;
 /// Maximum encoded size of an index, in bytes (2.8 MB).
 pub const INDEX_BYTES_MAX: usize = FIXED_BYTES + NAME_BYTES_MAX + PACKS_MAX * PACK_BYTES + CHUNKS_MAX * ENTRY_BYTES;
 
-/// Describes the Pulsar messages published for one model version, so that a gateway can download file chunks from them.
+/// The message counts of one model version's Pulsar topic, which a gateway needs to locate file chunks there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PackRef {
-    /// The model version for which these messages were published.
     pub version: u64,
     /// Number of messages at the start that carry the manifest and the chunk index.
     pub heads: u32,
@@ -53,8 +52,7 @@ pub struct Entry {
     pub length: u32,
     /// Identifies the model version with which this chunk was published, as an index into [`ChunkIndex::packs`].
     pub pack: u16,
-    /// Zero-based index of the message that contains the chunk, among the data messages published for that model
-    /// version.
+    /// Zero-based number of the Pulsar message that contains the chunk. Header messages are not counted.
     pub piece: u32,
 }
 

@@ -105,8 +105,9 @@ impl ManifestError {
 }
 
 impl Manifest {
-    /// Validates all fields against their limits. The error is a sentence fragment, such as "has the version 0, …", to
-    /// be appended to "the model manifest".
+    /// Validates all fields of the model manifest against their limits.
+    ///
+    /// The error is a sentence fragment, such as "has the version 0, …", to be appended to "the model manifest".
     pub fn check(&self) -> Result<(), String> {
         let version = |what: &str, version: u64| match (1..=VERSION_MAX).contains(&version) {
             true => Ok(()),
@@ -202,7 +203,8 @@ impl SignedManifest {
     }
 }
 
-/// Returns the key with a valid signature, or else the error of the signature that came closest to being valid.
+/// Returns the ID of the trusted key that signed the envelope. If no signature is valid, returns the most informative
+/// error.
 fn signer(envelope: &Envelope, trust: &TrustStore) -> Result<KeyId, ManifestError> {
     let signed = envelope.signed_bytes();
     let mut failure = ManifestError::Unsigned;
@@ -225,8 +227,7 @@ fn signer(envelope: &Envelope, trust: &TrustStore) -> Result<KeyId, ManifestErro
     Err(failure)
 }
 
-/// Orders verification errors, so that the most informative one is reported if several signatures fail. A higher rank
-/// means closer to a valid signature.
+/// Ranks a signature error by how informative it is. If several signatures fail, the highest-ranked error is reported.
 fn rank(failure: &ManifestError) -> u8 {
     match failure {
         ManifestError::BadSignature { .. } => 3,

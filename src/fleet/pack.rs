@@ -16,8 +16,10 @@ use super::index::{ChunkIndex, INDEX_BYTES_MAX, IndexError};
 use super::manifest;
 use tidegate_common::sys::fields::FieldReader;
 
-/// Maximum bytes of a model's manifest and index per message, chosen so that the message fits the gateway's limit
-/// (`downlink::link::MESSAGE_BYTES_MAX`).
+/// Maximum size in bytes of one fragment of a model's manifest and chunk index. Each fragment is sent as one Pulsar
+/// message.
+///
+/// The message must fit the gateway's limit (`downlink::link::MESSAGE_BYTES_MAX`).
 pub const PART_BYTES_MAX: usize = (1 << 20) - HEADER_BYTES;
 
 /// Maximum size in bytes of the header (manifest and chunk index) that precedes a model's data.
@@ -29,10 +31,10 @@ pub const HEADS_MAX: u32 = HEAD_BYTES_MAX.div_ceil(PART_BYTES_MAX) as u32;
 /// Maximum uncompressed bytes of model data per message. This bounds how much is downloaded again after a disconnect.
 pub const PIECE_BYTES_MAX: usize = 256 << 10;
 
-/// Maximum number of file chunks in one message. The byte limit is normally reached first, since sixteen chunks of the
-/// minimum size fill a message.
+/// Maximum number of model file chunks in one Pulsar message.
 ///
-/// Only a file's last chunk can be shorter.
+/// The byte limit is normally reached first, since sixteen chunks of the minimum size fill a message. Only a file's
+/// last chunk can be shorter.
 pub const PIECE_CHUNKS_MAX: usize = 4096;
 
 /// Maximum size in bytes of any message of a model download.
@@ -47,8 +49,7 @@ pub const LEVEL: i32 = 9;
 /// that.
 const REPEATING_LEVEL: i32 = 16;
 
-/// Threshold for detecting repetitive model data: if zstd shrinks it below this percentage of its size, it is
-/// compressed again at a higher level.
+/// Model data that zstd shrinks below this percentage of its size is compressed again at a higher level.
 ///
 /// Full-precision weights stay at 88 % or more, and a higher level gains nothing for them.
 const REPEATING_PERCENT: usize = 80;
@@ -62,7 +63,7 @@ const PIECE: u8 = 2;
 pub enum PackError {
     #[error("the message does not contain model data, or its format is not supported by this version of tidegate")]
     UnknownFormat,
-    #[error("the published model data has {found} {what}, but the limit is {max}; publish the version again")]
+    #[error("the published model data has too many {what} ({found}; the limit is {max}); publish the version again")]
     TooMany { what: &'static str, found: usize, max: usize },
     /// The message is truncated or inconsistent.
     #[error("a Pulsar message with model data is damaged: {0}; publish the version again")]
@@ -184,8 +185,7 @@ fn decode_piece(bytes: &[u8]) -> Result<PackPiece, PackError> {
     Ok(PackPiece { bytes: raw, chunks })
 }
 
-/// The manifest and chunk index that precede a model's data in a download. Neither has been verified or compared with
-/// the other.
+/// A model's manifest and chunk index as downloaded, before any verification.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PackHeader {
     /// The encoded envelope, to be passed to [`manifest::SignedManifest::verify`].

@@ -12,8 +12,8 @@ pub const ALL_PPM: Ppm = 1_000_000;
 
 pub const WAVES_MAX: usize = 16;
 
-/// Longest time that a rollout stage may be required to stay healthy before the next one starts, in milliseconds (30
-/// days).
+/// Maximum soak time of a rollout stage, in milliseconds (30 days). The stage must stay healthy for its soak time
+/// before the next one starts.
 pub const SOAK_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
 /// One stage of a rollout, which extends it to a larger share of the nodes.
@@ -53,8 +53,9 @@ pub struct RolloutPlan {
     pub successes_share_min_ppm: Ppm,
     /// The action to take when either failure limit is exceeded.
     pub on_failure: OnFailure,
-    /// Whether each rollout stage waits for all gateways to report a result, even if enough have succeeded. Gateways
-    /// that have long been offline are not awaited.
+    /// Whether each rollout stage waits for a result from every gateway, even after enough have succeeded.
+    ///
+    /// Gateways that have been offline for a long time are ignored.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wait_for_all: bool,
     /// Quality limits, such as error rate and latency, that a new model must meet on a gateway. Applies only to models

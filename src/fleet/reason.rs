@@ -22,8 +22,7 @@ pub enum ConfigFailureReason {
     LinkUnsteady,
     /// The state file that records which configuration is in effect was damaged or lost.
     RecordDamaged,
-    /// The gateway has been unable to connect to Pulsar for a long time with a configuration that had passed its trial
-    /// run.
+    /// The configuration worked at first, but the gateway has since been unable to reach Pulsar for a long time.
     LinkLost,
 }
 

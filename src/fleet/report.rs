@@ -25,7 +25,7 @@ pub const MEDIA_TYPE: &str = "application/vnd.tidegate.report.v1+json";
 /// ample.
 pub const REPORT_BYTES_MAX: usize = 64 * 1024;
 
-/// The reason code that a gateway reports when it cannot write the models assigned to it to disk.
+/// Reason code reported to the cloud when a gateway cannot save its assigned models to disk.
 ///
 /// It is first reported for the assignment, and after a while for each of its models.
 pub const MODELS_NOT_STORED: &str = "models-not-stored";
@@ -156,8 +156,9 @@ pub enum ReportBody {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         detail: String,
     },
-    /// Reports what happened to a model version sent to the gateway, such as activation or rejection. The previous
-    /// release ignores this kind of report.
+    /// Reports what happened to a model version sent to the gateway, such as activation or rejection.
+    ///
+    /// The previous release ignores this kind of report.
     Model {
         /// Increases with each new report of this kind. A resent report keeps its number.
         seq: u64,
@@ -247,7 +248,7 @@ pub struct ModelScores {
     /// Number of events scored by both the active and the shadow version.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub compared: u64,
-    /// Number of compared events for which only one version exceeded the threshold.
+    /// Number of events for which the model under test and the active model made different alarm decisions.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub disagreed: u64,
 }
@@ -260,7 +261,7 @@ pub struct VersionScores {
     pub failed: u64,
     /// Number of events with a score above the alarm threshold.
     pub alarms: u64,
-    /// Total time that events waited for this version's scores, in microseconds.
+    /// Sum of the model's scoring latencies over all events, in microseconds.
     pub held_us: u64,
     /// Longest time that an event waited for its score, in microseconds.
     pub held_us_max: u64,
@@ -285,7 +286,7 @@ pub enum ModelOutcome {
     Active,
     /// The version runs as a shadow alongside the active one.
     Shadowing,
-    /// The model was turned off, as the assignment requested.
+    /// The model was turned off at the cloud's request.
     Off,
     /// The version was activated, then rolled back to the previous one.
     Reverted,
@@ -309,7 +310,7 @@ impl ModelOutcome {
     }
 }
 
-/// The result of an assignment as reported to the cloud.
+/// The result of a configuration change, as the gateway reports it to the cloud.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
@@ -321,8 +322,8 @@ pub enum Outcome {
     Refused,
     /// A newer assignment arrived before the trial finished.
     Superseded,
-    /// The committed configuration is unusable or can no longer reach Pulsar, so the previous or the local
-    /// configuration runs instead.
+    /// The gateway fell back to its previous or local configuration, because the current one became unusable or could
+    /// no longer reach Pulsar.
     Fallback,
 }
 

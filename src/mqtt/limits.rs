@@ -4,14 +4,12 @@ use crate::broker::{Limits, MemoryLimit};
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::{CONNECTION_BYTES, SESSION_BYTES};
 
-/// Overlapping subscriptions (ones that match the same message) allowed per connection. Multiplied by
-/// `identity.max_connections` to get a credential's limit.
+/// Number of subscriptions per connection that may match the same message. A typical client needs one to ten.
 ///
-/// A typical client needs one to ten.
+/// Multiplied by `identity.max_connections` to get a credential's limit.
 const MATCHES_PER_CONNECTION: usize = 100;
 
-/// Clients that share a credential may always have this many subscriptions that match the same message, however low
-/// their connection limit is.
+/// Lower bound for the per-credential limit on subscriptions that match the same message.
 ///
 /// Many machines may share one credential with only a few connected at a time, and delivering to this many queues is
 /// still fast.

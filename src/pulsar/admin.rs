@@ -163,7 +163,6 @@ impl Admin {
     }
 }
 
-/// An HTTP response with its complete body.
 struct AdminResponse {
     url: String,
     status: StatusCode,

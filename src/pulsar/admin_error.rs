@@ -57,11 +57,10 @@ pub enum AdminError {
 }
 
 impl AdminError {
-    /// Returns `true` for HTTP 412 "Clusters do not exist", with which a broker that has just started can reject a
-    /// tenant request (seen with Pulsar 4.0.7).
+    /// Returns whether the error may come from a broker that is still starting.
     ///
-    /// The error clears within seconds unless the cluster name is wrong, so it is worth retrying while the caller is
-    /// willing to wait.
+    /// Such a broker can reject a tenant request with HTTP 412 "Clusters do not exist" (seen with Pulsar 4.0.7). The
+    /// error clears within seconds unless the cluster name is wrong, so it is worth retrying.
     pub fn may_be_starting(&self) -> bool {
         matches!(self, Self::Refused { status: 412, reason, .. } if reason.contains("Clusters do not exist"))
     }

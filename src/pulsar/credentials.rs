@@ -39,7 +39,7 @@ pub enum CredentialsError {
 }
 
 impl CredentialsError {
-    /// Returns the name of the configuration key to check.
+    /// Returns the configuration key that the token comes from, for use in error messages.
     pub fn key(&self) -> &'static str {
         match self {
             Self::Configured { .. } => "token",
@@ -87,7 +87,6 @@ impl Credentials {
         }
     }
 
-    /// Builds the error for an invalid token from this source.
     pub(super) fn invalid_token(&self, reason: &'static str) -> CredentialsError {
         match self {
             Self::File(path) => CredentialsError::Content { path: path.clone(), reason },

@@ -6,8 +6,9 @@ pub const TELEMETRY: &str = "telemetry";
 /// The Pulsar namespace for configuration updates and device commands, written by the cloud and read by gateways.
 pub const CONTROL: &str = "control";
 
-/// The namespace for gateway reports, written by gateways and read by the cloud. It is separate because reports are
-/// retained for days, and the other control data forever.
+/// The Pulsar namespace for status reports that gateways send to the cloud.
+///
+/// It is separate because reports expire after a few days, while other control data is kept forever.
 pub const REPORTS: &str = "reports";
 
 /// The Pulsar namespace for the history of configuration rollouts and the signed configurations. Only the cloud may
@@ -20,14 +21,15 @@ pub const ROLLOUTS: &str = "rollouts";
 /// forever, because it holds the only copy of each model version.
 pub const MODELS: &str = "models";
 
-/// Message property that names the gateway, on-disk queue and lane that an event came from, in the form
-/// `node.incarnation.lane`.
+/// Name of the message property that identifies an event's origin: the gateway, its outbox ID and the queue.
+///
+/// The value has the form `node.incarnation.lane`.
 pub const STREAM: &str = "tg_stream";
 /// Message property with the event's sequence number within its stream, in decimal.
 pub const SEQ: &str = "tg_seq";
 /// Message property that is `"1"` if the event was delivered from a backlog.
 pub const LATE: &str = "tg_late";
-/// Message property on events that an operator republished with a replay. Its value identifies that replay.
+/// Name of the message property that marks an event as republished by an operator. The value is the ID of the replay.
 pub const REPLAY: &str = "tg_replay";
 /// Message property with the CloudEvents `id`. The `ce_` names follow the CloudEvents Kafka binding.
 pub const ID: &str = "ce_id";
@@ -54,8 +56,9 @@ pub fn dead_topic(tenant: &str, lane: &str) -> String {
     format!("persistent://{tenant}/{TELEMETRY}/{lane}-dead")
 }
 
-/// Returns the topic on which the cloud tells one gateway which configuration and models to run. Each message
-/// supersedes all earlier ones.
+/// Returns the topic that carries configuration and model updates from the cloud to one gateway.
+///
+/// Each message supersedes all earlier ones.
 pub fn inbox_topic(tenant: &str, node: &str) -> String {
     format!("persistent://{tenant}/{CONTROL}/inbox-{node}")
 }
@@ -76,8 +79,7 @@ pub fn rollouts_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/config")
 }
 
-/// Returns the topic that stores each gateway's pinned public key, which the cloud uses to verify the signatures of
-/// status reports.
+/// Returns the topic that stores the gateways' public keys. The cloud uses them to verify signed status reports.
 pub fn keys_topic(tenant: &str) -> String {
     format!("persistent://{tenant}/{ROLLOUTS}/keys")
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 /// Maximum time that a commit waits for more appends.
 const WAIT_MAX: Duration = Duration::from_micros(500);
 
-/// How long a group commit waits to collect more appends: until enough are queued or a timeout expires.
+/// Limits on how long a group commit waits for more appends before it writes to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gather {
     /// Number of queued appends that ends the wait early.

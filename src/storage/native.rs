@@ -79,8 +79,6 @@ pub mod faults {
         rustix::fs::fstat(file).is_ok_and(|s| rustix::fs::FileType::from_raw_mode(s.st_mode).is_file())
     }
 
-    /// Test setting that selects which files are not synced, to simulate a bug: `events` for sled's data files, `notes`
-    /// for all other files.
     static SKIPPED_SYNCS: OnceLock<String> = OnceLock::new();
 
     /// Simulates a missing-sync bug by skipping all future syncs of sled's data files (`"events"`) or of all other

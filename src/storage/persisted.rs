@@ -13,8 +13,9 @@ use crate::journal::running_timeline::{Millis, RunningTimeline};
 use crate::journal::timeline::TimeSample;
 use crate::journal::{AppendError, Journal, JournalError, Position, Settings};
 
-/// The journal may use this many times the state's maximum size on disk. A full copy of the state must fit comfortably
-/// into a third of that space.
+/// The journal's disk limit, as a multiple of the maximum size of the in-memory state.
+///
+/// A full copy of the state must fit comfortably into a third of the limit.
 pub const DISK_FACTOR: u64 = 6;
 
 /// Minimum and maximum size of a journal segment, in bytes.
@@ -41,8 +42,9 @@ pub trait JournaledState {
     /// Returns the approximate size of all live records, in bytes.
     fn live_bytes(&self) -> u64;
 
-    /// Returns the next chunk of the state as journal records (about `bytes_max` bytes, after `from`), and the cursor
-    /// for the next call (`None` at the end).
+    /// Returns about `bytes_max` bytes of the state as journal records, starting after `from`.
+    ///
+    /// Also returns the cursor for the next call, or `None` at the end.
     fn live_records(
         &self,
         from: Option<&Self::Cursor>,
@@ -64,8 +66,9 @@ pub struct PersistentState<S> {
 pub struct ChangeOutcome<T, R> {
     pub result: T,
     pub records: Vec<R>,
-    /// The journal position that must be synced before the caller replies. That makes both the change and any state
-    /// that it read durable.
+    /// The journal position that must be synced before the caller replies.
+    ///
+    /// The sync covers the change and all earlier changes that it may depend on.
     pub position: Result<Position, AppendError>,
 }
 

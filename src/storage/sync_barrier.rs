@@ -59,8 +59,9 @@ pub fn counts() -> Counts {
     }
 }
 
-/// A guard that turns the `fdatasync` in sled's flushes on (strict) or off (lax) for the process while it is alive.
-/// Strict guards take precedence.
+/// A guard that controls whether sled's flushes call `fdatasync`, for the whole process.
+///
+/// A strict guard turns syncing on, and a lax guard turns it off. Strict guards take precedence.
 #[derive(Debug)]
 pub struct SyncModeGuard(&'static AtomicUsize);
 

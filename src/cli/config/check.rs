@@ -55,8 +55,8 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     Ok(summary(&name, &overlaid))
 }
 
-/// Validates a configuration document. If the gateway's own configuration file is given as `local_file`, validates the
-/// two merged.
+/// Validates a configuration document. If `local_file` is given, first merges the document with that gateway
+/// configuration.
 pub(super) fn validate(
     name: &str,
     text: &str,

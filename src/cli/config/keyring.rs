@@ -49,15 +49,14 @@ pub struct Args {
     /// Version of the keyring; must be higher than the previous version
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=VERSION_MAX))]
     version: u64,
-    /// Counter that, when increased, invalidates all updates that the cloud signed earlier; increase it if a controller
-    /// key was compromised or the cloud lost its rollout log, and never decrease it
+    /// Increase this counter to invalidate all updates that the cloud has signed so far. Do so if a controller key was
+    /// stolen or the rollout log was lost. Never decrease it
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=NUMBER_MAX))]
     epoch: u64,
     /// Public key that may sign configuration documents; can be repeated
     #[arg(long, value_name = "PUBLIC KEY")]
     artifact_key: Vec<String>,
-    /// Public key that may sign the cloud's instructions on which configuration and models a gateway runs; can be
-    /// repeated
+    /// Public key that gateways use to verify control messages from the cloud; can be repeated
     #[arg(long, value_name = "PUBLIC KEY")]
     controller_key: Vec<String>,
     /// ID of a key to revoke; can be repeated
@@ -69,7 +68,8 @@ pub struct Args {
     /// Output file [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Upload the keyring to the cloud, which sends it to every gateway that was ever assigned a configuration or model
+    /// Upload the keyring to the cloud for distribution. Only gateways that have been assigned a configuration or model
+    /// receive it
     #[arg(long)]
     push: bool,
     #[command(flatten)]

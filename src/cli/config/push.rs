@@ -92,7 +92,7 @@ pub struct RolloutArgs {
     /// Maximum number of gateways that may fail
     #[arg(long, value_name = "N", default_value_t = RolloutPlan::default().failures_max)]
     failures_max: u32,
-    /// Maximum share of failures among the gateways that received the rollout
+    /// Maximum percentage of the updated gateways that may fail
     #[arg(long, value_name = "SHARE", default_value = "5%")]
     failures_share: String,
     /// Action when either failure limit is exceeded
@@ -153,8 +153,9 @@ impl RolloutRequest<'_> {
         wait(cloud, &[self.id.to_owned()], &self.to.node, self.how.wait.timeout)
     }
 
-    /// Creates the rollout through the cloud's API and returns its initial state. `what` holds the JSON fields that
-    /// identify the configuration or model to roll out.
+    /// Creates the rollout through the cloud's API and returns its initial state.
+    ///
+    /// The JSON fields in `what` identify the configuration or model to roll out.
     pub(super) fn send(&self, cloud: &CloudClient, path: &str, what: &[(&str, Value)]) -> Result<Value, CliError> {
         let id = self.id;
         let mut request = json!({
@@ -217,8 +218,9 @@ fn envelope(args: &Args, cloud: &CloudClient) -> Result<String, CliError> {
     Ok(sign::envelope(&args.file, version, args.expires.as_deref())?.signed_by(&key).encode())
 }
 
-/// Picks the version number for a pushed document: the cloud's highest plus one. Reuses the highest if the text is
-/// identical, so that an interrupted push can resume.
+/// Returns the next unused version number for a configuration document.
+///
+/// If the text is unchanged, reuses the latest version, so that an interrupted push can resume.
 fn next_version(args: &Args, cloud: &CloudClient) -> Result<u64, CliError> {
     let known = cloud.get("/v1/documents?limit=1")?;
     let highest = known["version_max"].as_u64().unwrap_or(0);

@@ -121,9 +121,9 @@ fn document(cloud: &CloudClient, to: &str) -> Result<Value, CliError> {
 /// A rollback plan: the SHA-256 of each configuration document to restore, with the gateways to restore it on.
 type Targets = Vec<(Value, TargetArgs)>;
 
-/// Groups the selected gateways by the configuration document that each ran before its current one.
+/// Plans a rollback by grouping the selected gateways by their previous configuration.
 ///
-/// Also returns the IDs of the rollouts to close: those that delivered the current documents to a group or to all
+/// Also returns the IDs of the rollouts to close. These delivered the current configurations to a group or to all
 /// gateways.
 fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<(Targets, BTreeSet<String>), CliError> {
     let is_meant = |node: &Value| {
@@ -176,8 +176,6 @@ fn previous_documents(cloud: &CloudClient, to: &TargetArgs) -> Result<(Targets, 
     Ok((targets.into_values().collect(), ends))
 }
 
-/// Finds the rollout that assigned the gateway its current document. `completed` holds the completed rollouts, newest
-/// first.
 fn source_rollout<'r>(completed: &[&'r Value], node: &Value) -> Option<&'r Value> {
     let assigned = &node["assignment"];
     let is_of = |audience: &Value| {

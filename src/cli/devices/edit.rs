@@ -33,10 +33,9 @@ pub enum EditError {
     UnsupportedFormat(String),
 }
 
-/// Comment that marks the entry of a removed device.
+/// TOML comment that marks a device as removed in the devices file.
 ///
-/// The entry uses only keys that earlier versions understand. Only `tidegate devices` distinguishes it from a disabled
-/// device.
+/// Older Tidegate versions can still parse the entry. Only `tidegate devices` distinguishes it from a disabled device.
 const REMOVED: &str = "# removed; this entry keeps its credentials shut out";
 
 /// The text of a devices file, together with the devices parsed from it.
@@ -85,8 +84,9 @@ impl<'a> DevicesText<'a> {
         self.all().any(|(device, is_removed)| is_removed && device.name == name)
     }
 
-    /// Returns the text of the devices file with a device added, replacing any removed device of the same name.
-    /// `entries` holds the device's other TOML keys and values.
+    /// Adds a device and returns the new file content. `entries` holds the device's TOML keys and values.
+    ///
+    /// A removed device with the same name is replaced.
     pub fn add(&self, name: &str, entries: &[(&str, String)]) -> Result<String, EditError> {
         let mut new = match self.device(name) {
             Ok(_) if self.is_removed(name) => self.replace(name, "")?,
@@ -111,8 +111,9 @@ impl<'a> DevicesText<'a> {
         Ok(new)
     }
 
-    /// Returns the text of the devices file with one device's `key` set to the TOML `value`, or deleted if `value` is
-    /// `None`. Fails unless the edited entry parses to `meant`.
+    /// Sets one TOML key of a device and returns the new file content. A `value` of `None` deletes the key.
+    ///
+    /// As a safety check, fails unless the edited entry parses to `meant`.
     pub fn set(&self, name: &str, key: &str, value: Option<&str>, meant: &Device) -> Result<String, EditError> {
         let lines: Vec<&str> = self.text.split_inclusive('\n').collect();
         let unusual = || EditError::UnsupportedFormat(name.to_owned());
@@ -137,10 +138,9 @@ impl<'a> DevicesText<'a> {
         }
     }
 
-    /// Returns the devices file with the device's entry replaced by a disabled stub that blocks its credentials.
-    /// Surrounding comments are kept.
+    /// Marks a device as removed and returns the new file content. Surrounding comments are kept.
     ///
-    /// The entry must remain, because a device that is not listed can still authenticate with a certificate or JWT.
+    /// A disabled entry remains, because an unlisted device can still authenticate with a certificate or JWT.
     pub fn remove(&self, name: &str) -> Result<String, EditError> {
         let Device { tokens, certificate, .. } = self.device(name)?.clone();
         let left = Device { name: name.to_owned(), tokens, certificate, disabled: true, ..Device::default() };
@@ -160,7 +160,6 @@ impl<'a> DevicesText<'a> {
         }
     }
 
-    /// Returns the text with one device's entry replaced by `entry`.
     fn replace(&self, name: &str, entry: &str) -> Result<String, EditError> {
         let lines: Vec<&str> = self.text.split_inclusive('\n').collect();
         let block = self.block(&lines, name)?;

@@ -26,8 +26,9 @@ const WHY: &str = "certificates and tokens are rejected as expired or not yet va
 const REMEDY: &str =
     "sudo timedatectl set-ntp true (or install chrony); an offline gateway needs a battery-backed clock (RTC)";
 
-/// Checks the system clock against the modification times of the `written` files and against the time of the first HTTP
-/// server in `servers` that responds.
+/// Checks that the system clock is plausible by comparing it with file modification times and an HTTP server's time.
+///
+/// Uses the files in `written` and the first of `servers` that responds.
 pub fn check(clock: &Clock, written: &[PathBuf], servers: &[String]) -> Vec<Finding> {
     let now = clock.unix_ms();
     if let Some(finding) = check_plausible(now, newest(written)) {

@@ -24,7 +24,6 @@ const SLOW: Duration = Duration::from_millis(100);
 /// Free space, in bytes, below which the outbox rejects events.
 const FREE_MIN: u64 = 16 << 20;
 
-/// A data directory to check, with its requirements.
 pub struct DiskTarget {
     /// Path of the directory, which need not exist yet.
     pub dir: PathBuf,
@@ -32,8 +31,7 @@ pub struct DiskTarget {
     pub key: &'static str,
     /// The outbox's size limit in bytes, and the configuration key that sets it.
     pub budget: Option<(u64, &'static str)>,
-    /// Whether to also test that the file system supports the disk sync method that the outbox relies on for
-    /// durability.
+    /// Whether to also test that the file system supports the outbox's disk sync method.
     pub barrier: bool,
 }
 

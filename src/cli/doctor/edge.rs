@@ -28,8 +28,9 @@ const WEB_PORT: u16 = 8080;
 /// Pulsar.
 const OUTBOX_MAX: Duration = Duration::from_secs(3);
 
-/// Creates the diagnostic checks for a gateway. Results that are already known go into `findings`, and blocking checks
-/// start immediately.
+/// Creates the diagnostic checks for a gateway. Blocking checks start immediately.
+///
+/// Results that need no background work are appended directly to `findings`.
 pub fn checks(local: &LocalConfig, target: &Target, findings: &mut Vec<Finding>) -> Vec<Check> {
     // Check the effective configuration, including the committed document.
     let EffectiveConfig { config, notes, warnings } = effective_config::load(local);
@@ -109,8 +110,6 @@ fn uplink(config: &EdgeConfig, run_state: RunState, clock: &Clock) -> Check {
     })
 }
 
-/// Returns the Pulsar topic of each lane to check. If the gateway is stopped, also includes each lane's delivery
-/// progress from disk.
 fn lanes(config: &EdgeConfig, run_state: RunState) -> Vec<LaneTarget> {
     let data_dir = &config.node.data_dir;
     let outbox = if run_state == RunState::Stopped { outbox::inspect(data_dir).ok() } else { None };
@@ -125,8 +124,7 @@ fn lanes(config: &EdgeConfig, run_state: RunState) -> Vec<LaneTarget> {
     config.lanes.iter().map(|each| lane(&each.name)).collect()
 }
 
-/// Returns files written on this machine, used to detect a wrong clock: the current time cannot be earlier than their
-/// modification times.
+/// Returns local files whose modification times can reveal a system clock that is behind.
 fn reference_files(config: &EdgeConfig, target: &Target) -> Vec<PathBuf> {
     let outbox = config.node.data_dir.join("outbox");
     let marks = config.lanes.iter().map(|lane| outbox.join(&lane.name).join("mark"));

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use tidegate_config::Mode;
 
-/// The name of each mode's service as it appears in installed paths, such as `edge.toml`.
 const SERVICES: [(Mode, &str); 2] = [(Mode::Edge, "edge"), (Mode::Cloud, "cloud")];
 
-/// Finds the installed edge or cloud configuration file below `root`. Returns both if it is unclear which one is in
-/// use, because the package installs both.
+/// Finds the installed edge or cloud configuration file below `root`.
+///
+/// The package installs both files. If it is unclear which one is in use, both are returned.
 pub fn find(root: &Path, mode: Option<Mode>) -> Option<(PathBuf, Option<PathBuf>)> {
     let config = |name: &str| root.join(format!("etc/tidegate/{name}.toml"));
     let wanted = SERVICES.into_iter().filter(|(of, _)| mode.is_none_or(|mode| mode == *of)).map(|(_, name)| name);

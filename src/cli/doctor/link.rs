@@ -34,7 +34,7 @@ pub struct OfflineLane {
     pub stream: Stream,
     /// The last sequence number that Pulsar confirmed.
     pub confirmed: u64,
-    /// The data directory, whose lock shows whether the gateway has started in the meantime.
+    /// The gateway's data directory. Its lock reveals whether the gateway was started during the check.
     pub data_dir: PathBuf,
 }
 
@@ -126,8 +126,6 @@ impl PulsarEndpoint {
         }]
     }
 
-    /// Converts a Pulsar connection error to a diagnostic finding, replacing `uplink` in its message with this
-    /// endpoint's configuration section.
     fn error_finding(&self, check: &'static str, error: &impl ToString, why: &str) -> Finding {
         let text = match self.section {
             "uplink" => error.to_string(),
@@ -140,8 +138,10 @@ impl PulsarEndpoint {
     }
 }
 
-/// Infers whether deduplication is on. Pulsar remembers a producer's last sequence ID only while it is
-/// (`uplink::resume` relies on this too).
+/// Infers whether Pulsar deduplication is enabled for `topic`.
+///
+/// The broker remembers a producer's last sequence ID only if deduplication is enabled. `uplink::resume` relies on this
+/// too.
 fn dedup_finding(topic: &str, last: Option<u64>, confirmed: u64) -> Finding {
     match last {
         Some(last) => {

@@ -9,8 +9,9 @@ use tidegate_edge::ingest::mqtt::memory_bytes_max;
 /// Available memory, in bytes, below which the kernel's OOM killer becomes a risk.
 const AVAILABLE_MIN: u64 = 48 << 20;
 
-/// Checks that the machine has enough memory and file descriptors for the configuration. If the gateway is running,
-/// `pid` selects its open file limit.
+/// Checks that the machine has enough memory and file descriptors for the configuration.
+///
+/// If `pid` is given, uses the open file limit of that process.
 pub fn check(config: &EdgeConfig, pid: Option<u32>) -> Vec<Finding> {
     let mut findings = Vec::new();
     let connections = (config.http.max_connections + config.mqtt.max_connections) as u64;

@@ -75,7 +75,6 @@ impl Report {
         self.findings.iter().all(|finding| finding.level < Level::Error)
     }
 
-    /// Formats the report for `--json`.
     pub fn json(&self) -> String {
         let findings = &self.findings;
         let all = json!({ "healthy": self.is_healthy(), "of": self.heading, "version": env!("CARGO_PKG_VERSION"), "findings": findings });
@@ -96,8 +95,7 @@ pub struct Target {
     /// Environment variables of this process and of the service.
     pub env: Env,
     mode: Option<Mode>,
-    /// The configuration file that was not chosen, if both an edge and a cloud configuration are installed and either
-    /// could be meant.
+    /// The other installed configuration file, if it was unclear whether to check the edge or the cloud.
     other: Option<PathBuf>,
     /// Set if the configuration or the service's environment file is unreadable.
     read_failure: Option<Finding>,

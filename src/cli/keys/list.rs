@@ -45,7 +45,6 @@ struct Row {
     subject: String,
 }
 
-/// Returns `None` if the file does not contain a certificate.
 fn row(path: &Path, name: &Path, now_s: i64) -> Option<Row> {
     let der = CertificateDer::from_pem_file(path).ok()?;
     let expiry = Expiry::of(path, std::slice::from_ref(&der))?;

@@ -32,7 +32,7 @@ file is never overwritten.";
 enum Role {
     /// Signs configuration documents and model manifests
     Artifact,
-    /// Signs the cloud's instructions on which configuration and models a gateway runs
+    /// Signs control messages from the cloud to gateways
     Controller,
     /// Signs keyrings, which add and revoke the other keys
     Root,

@@ -93,7 +93,7 @@ pub(super) fn show(args: &ShowArgs) -> Result<String, CliError> {
     Ok(out)
 }
 
-/// Returns a table row with scoring statistics for the gateway's active version, and one for its shadow version.
+/// Returns table rows with a gateway's inference statistics for the active and shadow versions of a model.
 fn scores(node: &Value, name: &ModelName) -> Vec<Vec<String>> {
     let present = node["models"]["present"].as_array().map(Vec::as_slice).unwrap_or_default();
     let Some(model) = present.iter().find(|model| model["name"] == name.as_str()) else { return Vec::new() };

@@ -67,8 +67,8 @@ pub struct Args {
 #[derive(clap::Args, Clone, Debug)]
 #[command(next_help_heading = "Gates")]
 pub struct GateArgs {
-    /// Number of events that the model must score on a gateway before the gateway counts as successful [default: 100 if
-    /// any of the next four options is set]
+    /// Number of events that the model must score on a gateway before its update counts as successful [default: 100 if
+    /// an error, alarm, disagreement or latency limit is set]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     gate_events: Option<u64>,
     /// Maximum share of events for which scoring fails or times out, such as 1%

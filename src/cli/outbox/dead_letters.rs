@@ -21,8 +21,9 @@ use tidegate_common::sys::files::LockHolder;
 use tidegate_storage::outbox::dead_letters::{DeadLetter, DeadLetterContent, DeadLetterDir, RetryMark};
 use tidegate_storage::outbox::{Codec, SCAN_INTERVAL};
 
-/// Time to wait for a running gateway to requeue a dead letter. The gateway polls for retry requests several times in
-/// this period, which is enough unless the disk is slow.
+/// Time to wait for a running gateway to requeue a dead letter.
+///
+/// This spans several of the gateway's polling intervals, which is enough unless the disk is slow.
 const REQUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const AFTER: &str = "\

@@ -28,8 +28,8 @@ const OUTAGE_MAX: Duration = Duration::from_secs(120);
 /// Maximum number of unfinished gateways that the progress output lists by name.
 const NODES_LISTED_MAX: usize = 10;
 
-/// Time to wait before printing that a gateway has not finished its update. A gateway that rejects the update is
-/// printed immediately.
+/// Delay before a pending gateway is named in the progress output. Gateways that reject the update are named
+/// immediately.
 const LIST_PENDING_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(clap::Args, Clone, Debug)]
@@ -69,7 +69,6 @@ fn still_running_hint(ids: &[String]) -> String {
 
 struct RolloutWatcher {
     cloud: CloudClient,
-    /// The unfinished rollouts by ID, with the progress already printed for each.
     open: BTreeMap<String, PrintedProgress>,
     ids: Vec<String>,
     named: Vec<String>,
@@ -80,7 +79,6 @@ struct RolloutWatcher {
 #[derive(Default)]
 struct PrintedProgress {
     line: String,
-    /// Number of the rollout's problems that have been printed.
     problems: usize,
     /// For each pending gateway: when it was first seen pending, and the last line printed about it.
     nodes: BTreeMap<String, (Option<Instant>, String)>,

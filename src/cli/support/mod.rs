@@ -75,7 +75,7 @@ pub struct BundleFile {
     pub name: &'static str,
     /// Short description of the file, shown in the support bundle's table of contents.
     pub description: &'static str,
-    /// File content, which is free of secrets only after it has passed through [`Redactor`].
+    /// File content. It may contain secrets until [`Redactor`] has processed it.
     pub text: String,
 }
 

@@ -30,7 +30,6 @@ const JOURNAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of bytes read from a token or password file in order to redact its content.
 const SECRET_BYTES_MAX: u64 = 64 << 10;
 
-/// The information about a gateway or cloud process that goes into the bundle.
 struct ProcessInfo {
     /// "edge" or "cloud", as used in the names of the service and its log file.
     role: &'static str,
@@ -141,7 +140,7 @@ fn cloud(config: &CloudConfig) -> ProcessInfo {
     }
 }
 
-/// Returns the plain values of an inline secret and of a secret file, so that they can be redacted everywhere.
+/// Collects the secrets to redact, from a configuration value and from a secret file.
 fn secret(given: Option<&Secret>, file: Option<&Path>) -> Vec<String> {
     given.map(|secret| secret.reveal().to_owned()).into_iter().chain(file.and_then(read_secret)).collect()
 }
@@ -151,8 +150,10 @@ fn read_secret(path: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Extracts likely secrets from an invalid configuration: quoted values on lines that mention tokens or passwords, or
-/// the contents of the files that they name.
+/// Finds likely secrets in a configuration file that failed to load.
+///
+/// Takes the quoted values on lines that mention tokens or passwords, or the contents of the files that these values
+/// name.
 fn secrets_in(text: &str) -> Vec<String> {
     let lines = text.lines().filter(|line| line.contains("token") || line.contains("password"));
     let quoted = lines.flat_map(|line| line.split(['"', '\'']).skip(1).step_by(2));

@@ -31,7 +31,6 @@ const BUCKETS: u64 = 4096;
 /// HTTP header in which a client gives its user's name for the operator log. The name is recorded as unverified.
 const AUTHOR: &str = "x-tidegate-author";
 
-/// Error text for a request that may be a DNS rebinding attack.
 const REBOUND: &str = "a host name with a port is not accepted from this machine, to prevent DNS rebinding; use localhost, an IP \
      address or an operator token, or have the local proxy forward the name without the port";
 
@@ -99,7 +98,8 @@ impl AccessControl {
         })
     }
 
-    /// Returns whether the request is local and there is no operators file. Such a request may read everything.
+    /// Returns whether the request may read without credentials. This applies to local requests when no operators file
+    /// is configured.
     fn is_local_read(&self, request: &Request) -> bool {
         self.0.operators.file().is_none() && request_origin(request).is_local(request.peer.from)
     }

@@ -12,8 +12,10 @@ use super::response::{PAGE_MAX, PATHS};
 use super::routes::{BodyKind, OPERATOR, ROUTES, Route};
 use tidegate_common::openapi::{self, Schemas, content, reference};
 
-/// For each operation: its route, summary, request body schema and responses. Responses are comma-separated, each a
-/// status with an optional schema or media type. The common error responses are added automatically.
+/// The API operations in the OpenAPI document, as (route, summary, request schema, responses).
+///
+/// Responses are comma-separated. Each is a status with an optional schema or media type. The common error responses
+/// are added automatically.
 const OPERATIONS: &[(&str, &str, &str, &str)] = &[
     ("GET /healthz", "Checks that the process is alive", "", "200 Health"),
     ("GET /readyz", "Checks that every lane is being written to its sinks", "", "200 Health, 503"),

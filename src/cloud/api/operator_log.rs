@@ -26,8 +26,9 @@ const LINES_MAX: usize = 10_000;
 /// Maximum length of a text field in an entry, in characters.
 const TEXT_MAX: usize = 300;
 
-/// Time limit for writing an entry to Pulsar. After it the API responds anyway, and the change may appear only in the
-/// process log.
+/// Time limit for writing an operator log entry to Pulsar.
+///
+/// On timeout, the API responds anyway. The change may then appear only in the process log.
 const WRITE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -37,7 +38,7 @@ struct OperatorLogEntry {
     from: IpAddr,
     order: String,
     status: u16,
-    /// Details of the change beyond what the request path shows, or the reason why the request was rejected.
+    /// Details of the requested change, or the reason why the request was rejected.
     what: String,
 }
 

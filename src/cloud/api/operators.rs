@@ -27,7 +27,7 @@ const TOKEN_BYTES_MAX: usize = 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// The role of unauthenticated clients, required by routes that are open to everyone.
+    /// An unauthenticated client, which may use only public routes.
     #[serde(skip_deserializing)]
     Guest,
     /// May read the state of the cloud and the fleet.
@@ -50,7 +50,6 @@ impl Role {
     }
 }
 
-/// An authenticated operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Operator {
     /// Name under which the operator's changes appear in the operator log.
@@ -104,10 +103,10 @@ pub enum AuthError {
     /// Rejected as possible cross-site request forgery: browsers present their client certificate no matter which
     /// site's page makes the request.
     #[error(
-        "a client certificate cannot authorize a cross-site request that makes changes; use the console or a token"
+        "a client certificate cannot authorize changes requested by another website (CSRF protection); use the \
+         console or a token"
     )]
     OtherSite,
-    /// `control.operators_file` is not set, and the request lacks the fallback token that this process keeps on disk.
     #[error("control.operators_file is not set, so this request requires the local token: {0}")]
     NotLocal(String),
     #[error("cannot use control.operators_file: {0}; no operator can log in until the file is fixed")]
@@ -131,9 +130,9 @@ pub struct RequestOrigin<'r> {
 pub const PROXY_HEADERS: [&str; 5] = ["forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-real-ip"];
 
 impl RequestOrigin<'_> {
-    /// Returns whether a request from address `from` originates on this machine, judging by its headers.
+    /// Returns whether a request originates on this machine, based on its address and headers.
     ///
-    /// This is not a credential, because a proxy need not add any header. A DNS rebinding attack reveals its name in
+    /// This is not authentication, because a proxy need not add any header. A DNS rebinding attack reveals its name in
     /// `Host`, and other foreign pages send their `Origin`.
     pub fn is_local(&self, from: IpAddr) -> bool {
         let origin = self.origin.map(|origin| origin.split_once("://").map_or(origin, |(_, host)| host));
@@ -182,8 +181,10 @@ pub fn may_be_rebound(host: &str) -> bool {
         && name.parse::<IpAddr>().is_err()
 }
 
-/// Returns the operator who owns the presented token or certificate. The fallback token on disk has no owner, so the
-/// name that the client claims is used and marked as unverified.
+/// Returns the operator who owns the presented token or certificate.
+///
+/// The local token file belongs to no operator. With that token, the client's claimed name is used and marked as
+/// unverified.
 pub fn authenticate(
     operators: &Operators,
     origin: RequestOrigin<'_>,

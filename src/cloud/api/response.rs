@@ -34,7 +34,7 @@ pub struct Problem {
 /// `Retry-After` value for 503 responses, in seconds.
 const RETRY_AFTER: u64 = 5;
 
-/// Response extension that describes a change for the operator log, when the request path is not enough.
+/// Description of the change that a request made. It is attached to the response and recorded in the operator log.
 #[derive(Clone, Debug)]
 pub struct RequestSummary(pub String);
 
@@ -103,7 +103,7 @@ pub fn json(status: StatusCode, value: &impl Serialize) -> Response {
     }
 }
 
-/// Builds a JSON response and attaches `about`, a summary of the change that the request made, for the operator log.
+/// Builds a JSON response. `about` describes the request's change for the operator log.
 pub fn json_with_summary(status: StatusCode, value: &impl Serialize, about: impl Into<String>) -> Response {
     let mut response = json(status, value);
     response.extensions_mut().insert(RequestSummary(about.into()));

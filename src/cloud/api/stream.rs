@@ -18,8 +18,9 @@ use crate::stream::{Filter, StreamPosition, SubscriberLimitError, Subscription, 
 use tidegate_common::security::connection_limit;
 use tidegate_common::sys::tasks::Tasks;
 
-/// Shared state of one HTTP connection, used to exempt a live stream subscriber from the connection limit and to hand
-/// the socket over to a WebSocket.
+/// State shared between an HTTP connection and its request handler.
+///
+/// It exempts live stream subscribers from the connection limit, and passes the socket on after a WebSocket upgrade.
 #[derive(Clone)]
 pub struct ConnectionSlot(Arc<Mutex<SlotState>>);
 

@@ -20,12 +20,13 @@ use tidegate_common::sys::duration::millis;
 use tidegate_fleet::assignment_number::AssignmentNumber;
 use tidegate_fleet::report::MODELS_NOT_STORED;
 
-/// Interval at which the rollout controller processes gateway reports. Gateways of one wave respond within this time,
-/// so their reports are batched into one log event.
+/// Interval at which the rollout controller processes gateway reports. Reports from the same interval are batched into
+/// one log event.
+///
+/// The gateways of one wave typically respond within one interval.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Interval between checks for gateways that have stopped reporting, or that report an update that this cloud has no
-/// record of sending.
+/// Interval between checks for gateways that have stopped reporting or that report an unknown update.
 const ABSENT_TICK: Duration = Duration::from_secs(5);
 
 /// Delay before the rollout controller tries to act as leader again after an error.
@@ -34,22 +35,28 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// Delay before the desired configuration and models are resent to a gateway that is online but has not received them.
 const RESEND_DELAY: Duration = Duration::from_secs(60);
 
-/// Initial delay before resending the desired state to a gateway that received it once but has since lost it, both on
-/// disk and in its Pulsar inbox topic. The delay doubles each time, because the gateway may keep rejecting the message.
+/// Initial delay before resending an update that a gateway received but later lost.
+///
+/// The delay doubles each time, because the gateway may keep rejecting the message. This applies when the update is
+/// gone from both the gateway's disk and its inbox topic.
 const LOST_RESEND_DELAY: Duration = Duration::from_secs(120);
 
 const LOST_RESEND_DELAY_MAX: Duration = Duration::from_secs(3600);
 
-/// Time after which a gateway that rejected a rollout's update counts as failed, or `control.absent_after` if that is
-/// shorter. A timeout is needed because a gateway reports each rejected message only once.
+/// Time after which a gateway that rejected an update counts as failed. `control.absent_after` applies instead if it is
+/// shorter.
+///
+/// A timeout is needed because a gateway reports each rejected message only once.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Minimum time between two rejections by a gateway for the second to count as a rejection of the resent update, which
-/// marks the gateway as failed.
+/// Grace period after a gateway first rejects an update. If it rejects the update again after this period, it counts as
+/// failed.
 const SECOND_REJECTION_AFTER: Duration = Duration::from_secs(30);
 
-/// Grace period after an interruption in reading gateway reports, during which no gateway is marked absent. Every
-/// online gateway reports again within this time. Reports sent during the interruption carry their senders' timestamps.
+/// Time during which no gateway is marked absent after the cloud resumes reading status reports.
+///
+/// Every online gateway reports again within this time. Reports sent during the interruption carry their senders'
+/// timestamps.
 const REPORT_GAP_GRACE: Duration = Duration::from_secs(2 * NEXT_S_MAX);
 
 /// An error that ends this process's term as leader.
@@ -140,8 +147,9 @@ struct CurrentLeader {
 }
 
 impl CurrentLeader {
-    /// Returns the current time for timing rollout waves, unaffected by clock changes: the wall clock when leadership
-    /// began, plus the monotonic time since.
+    /// Returns a monotonic Unix time for timing rollout waves.
+    ///
+    /// It is the wall clock time when this process became leader, plus the time elapsed since then.
     fn now_ms(&self) -> UnixMs {
         self.started_ms.saturating_add(millis(self.started.elapsed()))
     }
@@ -151,8 +159,6 @@ impl CurrentLeader {
     }
 }
 
-/// In-memory state, such as timers and retry tracking, that the rollout controller keeps between iterations of its
-/// loop.
 #[derive(Default)]
 struct ControllerMemory {
     /// When the reader of gateway reports last caught up with its Pulsar topic, or `None` while it is behind.
@@ -163,19 +169,17 @@ struct ControllerMemory {
     logged_conflicts: Vec<NumberConflict>,
     rejections: BTreeMap<NodeId, RejectionTracker>,
     gates: GateMonitor,
-    /// Past attempts to add a gateway to a running rollout, so that each is made only once. The `u64` is the time at
-    /// which the gateway was first seen.
+    /// Gateways that the controller has already tried to add to a running rollout. The `u64` is the gateway's
+    /// first-seen time.
     tried: BTreeSet<(NodeId, RolloutId, u64)>,
 }
 
-/// Tracks a gateway's rejections of the update that it was last sent, to decide when the rollout should count the
-/// gateway as failed.
+/// Tracks a gateway's rejections of an update, to decide when the gateway counts as failed.
 struct RejectionTracker {
     number: u64,
     /// Time of a rejection that predates the gateway's current update and is therefore ignored, in Unix milliseconds.
     old_ms: Option<u64>,
-    /// When the gateway first rejected its current update: the report's time in Unix milliseconds, and the instant at
-    /// which the controller saw it.
+    /// Time of the gateway's first rejection of this update, in Unix milliseconds and as a local `Instant`.
     last: Option<(u64, Instant)>,
 }
 
@@ -185,7 +189,6 @@ impl RejectionTracker {
         Self { number: assignment.number, old_ms, last: None }
     }
 
-    /// Returns whether the node counts as failed, given its latest rejection at `received_ms`.
     fn is_final(&mut self, received_ms: u64, timeout: Duration) -> bool {
         if self.old_ms == Some(received_ms) {
             return false;
@@ -199,13 +202,13 @@ impl RejectionTracker {
 struct ResendState {
     number: u64,
     at: Instant,
-    /// Current backoff delay for resending the desired state to a gateway that received it once but then lost it.
     lost_delay: Duration,
 }
 
 impl ControllerMemory {
-    /// Returns whether it is time to resend the desired state to an online gateway that lacks it. `is_due` is `true` if
-    /// the gateway has not reported a result for it yet.
+    /// Returns whether it is time to resend an update to an online gateway that lacks it.
+    ///
+    /// `is_due` is `true` if the gateway has not reported a result for the update yet.
     fn should_resend(&mut self, node: &NodeId, number: u64, is_due: bool) -> bool {
         let new = || ResendState { number, at: Instant::now(), lost_delay: LOST_RESEND_DELAY };
         let again = self.resends.entry(node.clone()).or_insert_with(new);
@@ -222,8 +225,8 @@ impl ControllerMemory {
         is_time
     }
 
-    /// Returns a failure for the rollout if an online gateway has rejected its update twice, or has still not accepted
-    /// it `timeout` after the first rejection.
+    /// Reports an online gateway as failed if it has rejected its update twice. A single rejection is enough once
+    /// `timeout` has passed.
     fn rejection_verdict(
         &mut self,
         node: &NodeId,
@@ -250,8 +253,6 @@ impl ControllerMemory {
 }
 
 impl Control {
-    /// Runs one iteration of the rollout controller, and returns its decisions as events to append to the rollout log.
-    /// `lead_ms` is the leader's current time.
     fn due_events(&self, watch: &mut ControllerMemory, lead_ms: UnixMs) -> Vec<EventKind> {
         let now_ms = self.now_ms();
         let mut shared = self.lock();
@@ -289,8 +290,6 @@ impl Control {
     }
 }
 
-/// Gateways that must be added to a rollout that has already started, or be sent a configuration that they lost from
-/// disk.
 #[derive(Default)]
 struct MissingAssignments {
     /// Whether any rollout also targets gateways that appear or join its groups after it has started.
@@ -326,11 +325,12 @@ impl MissingAssignments {
     }
 }
 
-/// Returns the last working configuration of a gateway that has lost it from disk, so that it can be sent again.
+/// Returns the configuration to resend to a gateway that has lost its last working configuration from disk.
 ///
-/// The gateway's later assignment failed, so its inbox cannot restore the document. The gateway must report the loss.
-/// Running the local configuration is not enough, because it may have abandoned a document that cut off its link. A
-/// gateway that lost all its state retries its latest assignment first.
+/// This is needed when the gateway's newest update failed. Its inbox topic then cannot restore the working document.
+///
+/// The gateway must report the loss. Running the local configuration is not enough, because it may have abandoned a
+/// document that cut off its link. A gateway that lost all its state retries its latest assignment first.
 fn lost_document(state: &ControlState, node: &NodeId, seen: &ReportedState) -> Option<TargetDigest> {
     let epoch = state.documents.trust().epoch();
     let lost = seen.lost.filter(|lost| lost.epoch == epoch);
@@ -338,15 +338,14 @@ fn lost_document(state: &ControlState, node: &NodeId, seen: &ReportedState) -> O
     document.or_else(|| state.rollouts.kept_document(node, None).filter(|_| seen.has_lost_everything(epoch)))
 }
 
-/// Returns whether to record a gateway's result for a model. A gateway that cannot store models reports every model as
-/// failed, and only the one being rolled out is recorded.
+/// Filters out irrelevant failures from a gateway that cannot store models.
+///
+/// Such a gateway reports every model as failed. Only the failure of the model being rolled out is counted.
 fn is_counted(state: &ControlState, said: &NodeVerdict) -> bool {
     let brought = || state.rollouts.model_of(&said.node).zip(said.model.as_ref());
     !said.reason.starts_with(MODELS_NOT_STORED) || brought().is_some_and(|(model, said)| said.concerns(model))
 }
 
-/// Converts new gateway reports into rollout log events: successes and failures, gateways that join a rollout, and lost
-/// configurations to send again.
 fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, timeout: Duration) -> Vec<EventKind> {
     let mut lacking =
         MissingAssignments { has_audience: state.rollouts.has_audience(), ..MissingAssignments::default() };
@@ -395,8 +394,6 @@ fn process_reports(state: &mut ControlState, watch: &mut ControllerMemory, timeo
     reported.chain(lacking.into_events()).collect()
 }
 
-/// Logs a one-time warning when gateways report updates with serial numbers that this cloud never issued, for example
-/// because its rollout log was lost.
 fn log_number_conflicts(state: &ControlState, logged: &mut Vec<NumberConflict>, now_ms: UnixMs) {
     let groups = state.number_conflicts(now_ms);
     for group in groups.iter().filter(|group| !logged.contains(&group.how)) {
@@ -415,8 +412,10 @@ struct AbsenceThresholds {
     known_ms: UnixMs,
 }
 
-/// Returns `Absent` events, which let a rollout continue without gateways that were already offline when their update
-/// was sent and have not reported within `control.absent_after`.
+/// Returns `Absent` events for offline gateways, so that a rollout can continue without them.
+///
+/// A gateway qualifies if it was already offline when its update was sent. It must also not have reported within
+/// `control.absent_after`.
 ///
 /// A node that went silent after its assignment may have been broken by it. The rollout waits for such a node until an
 /// operator promotes the wave.

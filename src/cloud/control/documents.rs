@@ -69,7 +69,6 @@ pub struct Documents {
     cached_bytes: usize,
 }
 
-/// The change made to the index by reading one uploaded configuration document or list of trusted keys from Pulsar.
 #[derive(Debug, PartialEq, Eq)]
 pub enum DocumentUpdate {
     Document(Sha256Digest),
@@ -79,7 +78,6 @@ pub enum DocumentUpdate {
     Keyring(u64),
 }
 
-/// Position, author and time of a message in the documents topic.
 #[derive(Clone, Debug)]
 pub struct UploadInfo {
     pub position: EntryId,
@@ -95,8 +93,8 @@ impl Documents {
         Self { trust, ..Self::default() }
     }
 
-    /// Adds the next message of the topic, a signed document or keyring, to the index. Verifies it by the same rules as
-    /// a gateway with the same trusted keys.
+    /// Verifies a signed configuration document or keyring and adds it to the index. Uses the same verification rules
+    /// as a gateway.
     pub fn apply(&mut self, bytes: &[u8], origin: UploadInfo) -> Result<DocumentUpdate, Rejection> {
         let envelope = Envelope::decode(bytes)
             .map_err(|e| Rejection::Malformed { what: PayloadKind::Config, why: e.to_string() })?;
@@ -164,7 +162,6 @@ impl Documents {
         }
     }
 
-    /// Locates a document's envelope, or returns `None` if the document is unknown.
     pub fn find(&self, sha256: Sha256Digest) -> Option<EnvelopeLocation> {
         if let Some((_, envelope)) = self.cached.iter().find(|(held, _)| *held == sha256) {
             return Some(EnvelopeLocation::Cached(envelope.clone()));

@@ -22,29 +22,30 @@ pub const NODES_MAX: usize = rollout::NODES_MAX;
 /// times over.
 pub const BYTES_MAX: usize = 256 << 20;
 
-/// Time without a report after which a gateway is forgotten, unless a configuration or model is assigned to it.
-/// Pulsar's retention of reports is no longer than this.
+/// Time after which a gateway that has stopped reporting is removed from the fleet.
+///
+/// Gateways with an assigned configuration or model are kept. Pulsar retains reports for no longer than this.
 pub const SILENT_MAX: Duration = Duration::from_secs(3 * 86_400);
 
-/// Replaces [`SILENT_MAX`] while the table of gateways is full, so that gateways that have stopped reporting are
-/// removed sooner.
+/// Time after which a gateway that has stopped reporting is removed when the gateway table is full.
 const SILENT_MAX_FULL: Duration = Duration::from_secs(3600);
 
 /// Maximum stored length of a lane, group, version or incarnation name, in bytes. Matches the configuration's limit.
 const NAME_MAX: usize = 64;
 
-/// Maximum stored length of a text in a report, in bytes.
+/// Maximum length of a free-text field in a gateway's status report, in bytes. Longer values are truncated.
 const TEXT_MAX: usize = rollout::REASON_BYTES_MAX;
 
-/// How long a gateway stays flagged after reporting that another gateway uses its name, in milliseconds. This spans
-/// several heartbeats and is measured against the latest one.
+/// Lifetime of the warning that two gateways use the same name, in milliseconds.
+///
+/// It spans several heartbeats, and is measured against the time of the gateway's latest heartbeat.
 const DUPLICATE_IDENTITY_TTL_MS: u64 = 150_000;
 
 /// Maximum number of lanes stored per node.
 const LANES_MAX: usize = 32;
 
-/// Cap on the report interval that a gateway announces, in seconds, so that a gateway cannot indefinitely postpone
-/// being marked offline.
+/// Maximum reporting interval that a gateway may announce, in seconds. It limits how long an offline gateway can appear
+/// online.
 pub const NEXT_S_MAX: u64 = 3600;
 
 /// Maximum number of groups stored per node. Matches the configuration's limit.
@@ -67,8 +68,8 @@ pub struct ReportedState {
     pub committed: RunningConfig,
     /// A newly pushed configuration that the gateway is testing and has not yet committed or reverted.
     pub trial: Option<RunningConfig>,
-    /// Serial number of the last update that the gateway accepted from the cloud, and when it first reported this.
-    /// `None` for older gateways, which do not report it.
+    /// Serial number of the last update that the gateway accepted, with the time it was first reported. `None` for
+    /// older gateway versions.
     pub accepted: Option<(AssignmentNumber, u64)>,
     /// Whether the node shut down cleanly.
     pub stopped: bool,
@@ -82,14 +83,14 @@ pub struct ReportedState {
     /// never did.
     pub duplicate_identity_ms: u64,
     pub lanes: Vec<LaneBacklog>,
-    /// The outcome that the gateway last reported for a configuration update. It can refer to the previous update while
-    /// a new one is pending.
+    /// The gateway's latest result for a configuration update. While a new update is pending, this can still describe
+    /// the one before.
     pub decided: Option<AssignmentResult>,
     /// Serial number of the last configuration update that the gateway applied but later reported as missing from its
     /// disk.
     pub lost: Option<AssignmentNumber>,
-    /// Whether the gateway lost its on-disk record of pushed configurations, or its whole disk, and has not run a
-    /// pushed configuration since.
+    /// Whether the gateway has lost the configuration state on its disk. Cleared once it runs a cloud-pushed
+    /// configuration again.
     pub lost_record: bool,
     /// The last control message from the cloud that the gateway rejected.
     pub rejected: Option<RejectedMessage>,
@@ -97,15 +98,13 @@ pub struct ReportedState {
     pub models: Vec<ModelStatus>,
     /// The latest outcome that the gateway reported for each model version assigned to it, at most [`MODELS_MAX`].
     pub model_results: Vec<ReportedModel>,
-    /// The number of bytes that this record currently contributes to the fleet's estimated memory use.
     counted_bytes: usize,
 }
 
 /// A gateway's report on whether it applied the configuration that the cloud assigned to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssignmentResult {
-    /// Counter from the list of trusted keys (the keyring) under which the update was issued. Operators increase it to
-    /// invalidate all earlier updates.
+    /// Signing epoch of the update. Operators increase the epoch to invalidate all earlier updates.
     pub epoch: u64,
     pub number: u64,
     pub outcome: Outcome,
@@ -120,8 +119,6 @@ pub struct AssignmentResult {
 pub struct ReportedModel {
     pub name: ModelName,
     pub version: u64,
-    /// Sort key that identifies the newer of two results: the serial number of the cloud's update, then the sequence
-    /// number of the gateway's report.
     pub at: (AssignmentNumber, u64),
     pub outcome: ModelOutcome,
     /// Reason code, followed by details.
@@ -139,14 +136,11 @@ pub struct RejectedMessage {
     pub received_ms: u64,
 }
 
-/// What the cloud has recorded about the updates it sent, used to reject a gateway report that refers to an update that
-/// does not exist.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogContext {
     /// Serial number of the latest update that the cloud issued for the gateway, if any.
     pub assigned: Option<u64>,
-    /// Number of rollout log events read so far. Updates to gateways are numbered by their position in that log, so no
-    /// valid number is higher.
+    /// Number of rollout log events read so far. This is also the highest serial number that an update can have.
     pub index: u64,
 }
 
@@ -313,8 +307,8 @@ impl ReportedState {
 
     /// Records the outcome that the gateway reported for a model version. Reports can repeat and arrive in any order.
     ///
-    /// For each model only the newest assignment counts, because it covers all versions. For each version only the
-    /// newest report counts.
+    /// Outdated reports are ignored. For each model only the newest assignment counts, because it covers all versions.
+    /// For each version only the newest report counts.
     fn record_model_result(&mut self, result: ReportedModel) {
         let is_past = |before: &ReportedModel| before.name == result.name && before.at.0 > result.at.0;
         if self.model_results.iter().any(is_past) {
@@ -362,8 +356,9 @@ impl ReportedState {
         !self.stopped && now_ms.saturating_sub(self.last_seen_ms) <= patience
     }
 
-    /// Returns a success or failure result for each configuration update that the gateway has reported on. Running the
-    /// new configuration counts as success, even if the result report was missed.
+    /// Returns the success or failure of each configuration update that the gateway has reported on.
+    ///
+    /// A gateway that runs the new configuration counts as successful, even if its result report was missed.
     ///
     /// Only the keyring's `epoch` counts. Numbers of other epochs come from another log or a stolen key.
     pub fn verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeVerdict> + use<> {
@@ -383,9 +378,9 @@ impl ReportedState {
         decided.into_iter().chain(runs)
     }
 
-    /// Returns a success or failure result for each model version assigned to the gateway.
+    /// Returns the success or failure of each model version deployed to the gateway.
     ///
-    /// Ignores assignments that were not issued in the given keyring `epoch`.
+    /// Updates that were signed under a different `epoch` are ignored.
     pub fn model_verdicts(&self, node: &NodeId, epoch: u64) -> impl Iterator<Item = rollout::NodeVerdict> {
         let of_epoch = self.model_results.iter().filter(move |result| result.at.0.epoch == epoch);
         of_epoch.filter_map(move |result| {
@@ -402,8 +397,9 @@ impl ReportedState {
         })
     }
 
-    /// Returns whether the gateway and the cloud disagree on which configuration update `number` contained. This
-    /// happens if the cloud lost its rollout log and reuses numbers.
+    /// Returns whether the gateway and the cloud associate different configurations with update `number`.
+    ///
+    /// This happens if the cloud lost its rollout log and reuses numbers.
     pub fn has_other_document(&self, number: AssignmentNumber, target: Option<Sha256Digest>) -> bool {
         [Some(self.committed), self.trial]
             .into_iter()
@@ -411,10 +407,9 @@ impl ReportedState {
             .any(|has| has.assignment_number() == number && has.sha256 != target)
     }
 
-    /// Returns whether the gateway lost its stored configuration and then also failed to apply the latest one from the
-    /// cloud.
+    /// Returns whether the gateway lost its stored configuration and then failed to apply the latest one.
     ///
-    /// Ignores assignments that were not issued in the given keyring `epoch`.
+    /// Updates that were signed under a different `epoch` are ignored.
     pub fn has_lost_everything(&self, epoch: u64) -> bool {
         let has_failed = |decided: &AssignmentResult| {
             decided.epoch == epoch && matches!(decided.outcome, Outcome::Reverted | Outcome::Refused)
@@ -438,8 +433,6 @@ impl AssignmentResult {
     }
 }
 
-/// Classifies a gateway's reported outcome as a success or a failure of the rollout. Returns `None` if a newer
-/// assignment superseded it.
 fn verdict(outcome: Outcome) -> Option<Verdict> {
     match outcome {
         Outcome::Committed => Some(Verdict::Success),

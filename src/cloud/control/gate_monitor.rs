@@ -7,17 +7,16 @@ use crate::rollout::{GateResult, Gates, Measurements, NodeId, NodeVerdict, Rollo
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 use tidegate_fleet::report::ModelScores;
 
-/// Tracks each gateway's outbox backlog from when it started using the new model.
+/// Tracks how much each gateway's outbox backlog grows during a model rollout.
 ///
-/// This lives only in the leader's memory. A new leader takes a new baseline, and so underestimates the backlog growth.
+/// The baselines are kept only in memory. A new leader measures new baselines, and so underestimates the growth.
 #[derive(Debug, Default)]
 pub struct GateMonitor(BTreeMap<NodeId, BacklogBaseline>);
 
 #[derive(Clone, Copy, Debug)]
 struct BacklogBaseline {
     number: u64,
-    /// Time of the gateway's last heartbeat before backlog monitoring started, in Unix milliseconds. The initial
-    /// backlog is taken from the next heartbeat.
+    /// Time of the gateway's last heartbeat before backlog monitoring started, in Unix milliseconds.
     before_ms: u64,
     /// Outbox backlog in the gateway's first heartbeat after monitoring started, in bytes. `None` until that heartbeat
     /// arrives.
@@ -25,8 +24,9 @@ struct BacklogBaseline {
 }
 
 impl GateMonitor {
-    /// Holds back a gateway's successful model result until the rollout's health thresholds are met. Returns `None`
-    /// while data is insufficient, and a failure if a threshold is violated.
+    /// Checks a gateway's new model version against the rollout's health thresholds.
+    ///
+    /// Turns a success into a failure if a threshold is violated. Returns `None` until there is enough data.
     pub fn apply_gates(&mut self, rollouts: &Rollouts, seen: &ReportedState, said: NodeVerdict) -> Option<NodeVerdict> {
         let Some((model, gates)) = rollouts.gates_of(&said.node) else {
             self.0.remove(&said.node);
@@ -72,8 +72,9 @@ impl GateMonitor {
     }
 }
 
-/// Returns the inference statistics, such as errors and latency, that a gateway reported for the assigned model version
-/// in the assigned mode (active or shadow).
+/// Returns the inference statistics that a gateway reported for `model`, such as errors and latency.
+///
+/// Only statistics for the assigned version and mode (active or shadow) are used.
 pub fn measurements(seen: &ReportedState, model: &ModelAssignment) -> Measurements {
     let of = seen.models.iter().find(|present| present.name == model.name);
     let Some(ModelScores { active, shadow, compared, disagreed }) = of.and_then(|present| present.scores) else {

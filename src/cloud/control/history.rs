@@ -41,19 +41,19 @@ pub struct HistoryEntry {
     pub rejection: Option<String>,
 }
 
-/// A record of one configuration assigned to a gateway and its outcome, kept to find a version to roll back to.
+/// One configuration change on a gateway and its outcome. Used to find a version to roll back to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     pub number: u64,
     pub at_ms: UnixMs,
     /// Hash of the assigned document, or `None` for the local configuration.
     pub target: Option<TargetDigest>,
-    /// The rollout that sent this configuration to the gateway, either as its update or to revert that update.
+    /// The rollout that sent this configuration to the gateway, possibly as part of a rollback.
     pub rollout: Option<RolloutId>,
     /// Whether the assignment succeeded or failed on the gateway, with the reason and the time at which it was logged.
     pub outcome: Option<(Verdict, String, UnixMs)>,
-    /// Whether the rollout that delivered this configuration was aborted. If so, a rollback never returns to it, even
-    /// if it worked on this gateway.
+    /// Whether the rollout that delivered this configuration was aborted. Such a configuration is never used as a
+    /// rollback target.
     pub reverted: bool,
 }
 
@@ -68,8 +68,7 @@ pub struct History {
 struct Changes {
     /// The node's recent assignments, oldest first.
     known: VecDeque<Change>,
-    /// Whether an older configuration was dropped to limit the list's length, so that the gateway's history is
-    /// incomplete.
+    /// Whether older entries were dropped from the gateway's history to limit its length.
     is_truncated: bool,
 }
 
@@ -163,10 +162,9 @@ impl History {
 }
 
 impl Changes {
-    /// Appends a change to the gateway's history. If the history is full, evicts a repeated configuration first, so
-    /// that older ones stay available for rollback.
+    /// Appends a change to the gateway's history. When the history is full, duplicate configurations are evicted first.
     ///
-    /// Model assignments cause such repeats.
+    /// This keeps older configurations available for rollback. Model assignments cause such duplicates.
     fn push(&mut self, change: Change) {
         if self.known.len() >= CHANGES_MAX {
             let is_known_twice = |(at, old): &(usize, &Change)| {
@@ -249,7 +247,6 @@ impl HistoryEntry {
     }
 }
 
-/// Formats a model assignment as name, version, mode and reason.
 fn describe_model(model: &ModelAssignment, reason: &str) -> String {
     let colon = if reason.is_empty() { "" } else { ": " };
     format!("{} version {} {}{colon}{reason}", model.name, model.version, model.mode.text())

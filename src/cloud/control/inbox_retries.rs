@@ -13,11 +13,12 @@ pub const WAIT_MIN: Duration = Duration::from_secs(3);
 /// once the cause is fixed.
 pub const WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// Maximum delay between retries of a write to a gateway's topic while the broker is unreachable. Retrying for a whole
-/// fleet more often would keep a CPU core busy. All topics recover together.
+/// Maximum delay between retries of a write to a gateway's topic while the broker is unreachable.
+///
+/// A shorter delay would keep a CPU core busy in a large fleet. All topics recover together when the broker returns.
 pub const WAIT_MAX_LINK: Duration = Duration::from_secs(30);
 
-/// Maximum number of gateways with a pending retry. Rollouts have the same limit on gateways.
+/// Maximum number of gateways with a pending retry.
 pub const NODES_MAX: usize = rollout::NODES_MAX;
 
 #[derive(Clone, Copy, Debug)]

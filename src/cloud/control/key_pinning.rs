@@ -10,8 +10,9 @@ use super::wire::{OutgoingMessage, WriteError};
 use super::{AppendError, BY, Control, KEYS};
 use crate::rollout::NodeId;
 
-/// Interval at which the leader stores the public keys of newly seen gateways. The previous batch is normally read back
-/// from the topic well within this time.
+/// Interval at which the leader writes the public keys of new gateways to Pulsar.
+///
+/// It is normally long enough to read each write back before the next one starts.
 const TICK: Duration = Duration::from_secs(1);
 
 /// Delay before retrying a failed write of gateway keys to the keys topic.
@@ -24,7 +25,7 @@ pub async fn run(control: Control, stop: CancellationToken) {
         let pinned = stop.run_until_cancelled(control.pin()).await;
         let wait = match pinned {
             Some(Err(reason)) => {
-                tracing::warn!(%reason, "cannot store the pinned public keys that verify gateway reports; retrying");
+                tracing::warn!(%reason, "cannot store the public keys used to verify gateway reports; retrying");
                 PAUSE
             }
             _ => TICK,
@@ -50,8 +51,9 @@ impl Control {
         self.write_key("pinned", "", &Event::Pinned { at_ms: self.now_ms(), nodes }).await
     }
 
-    /// Removes the pinned public key of `node`, so that the next key it uses is accepted. Returns once the event is
-    /// stored, shortly before the cloud processes read it.
+    /// Removes the pinned public key of `node`, so that the gateway can register a new key.
+    ///
+    /// Returns once Pulsar has stored the change. It takes effect shortly afterward.
     pub(super) async fn release(&self, node: &str, by: &str) -> Result<(), RequestError> {
         let event = Event::Released { at_ms: self.now_ms(), by: by.to_owned(), nodes: vec![NodeId::from(node)] };
         self.write_key("released", by, &event).await.map_err(|e| AppendError::from(e).into())

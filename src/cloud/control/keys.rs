@@ -12,8 +12,7 @@ use super::reports::ReportRejection;
 use crate::rollout::{self, NodeId};
 use tidegate_fleet::artifact::{KeyId, PublicKey};
 
-/// Maximum number of gateway public keys that are pinned, at about 150 bytes each. Rollouts have the same limit on
-/// gateways.
+/// Maximum number of pinned gateway public keys. Each takes about 150 bytes of memory.
 pub const NODES_MAX: usize = rollout::NODES_MAX;
 
 /// Maximum number of gateway keys in one message of the keys topic. Each takes about 130 bytes.
@@ -42,8 +41,9 @@ pub enum Event {
     },
 }
 
-/// Summary of the status reports that use a gateway's name but not its pinned key, as happens after a disk replacement
-/// or with an impostor.
+/// Records that status reports in a gateway's name were signed with the wrong key.
+///
+/// The usual cause is a replaced disk or an impostor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyConflict {
     /// The unexpected public key that most recently signed a status report in this gateway's name.
@@ -65,8 +65,9 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Pins or removes gateway keys as the event says. Returns the gateways for which this process had provisionally
-    /// trusted a different key than the one now pinned.
+    /// Pins or removes gateways' public keys.
+    ///
+    /// Returns the gateways whose newly pinned key differs from the one that this process had trusted on first use.
     pub fn apply(&mut self, event: Event) -> BTreeSet<NodeId> {
         let mut wrong = BTreeSet::new();
         match event {

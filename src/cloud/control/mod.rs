@@ -133,7 +133,7 @@ struct SharedState {
 struct LeaderTerm {
     /// Handle that shows whether this process still holds the leadership that the Pulsar broker granted it.
     lease: LeaderLease,
-    /// Number of this period of leadership, recorded in the rollout log. It increases with each new leader.
+    /// Leadership term number, recorded in the rollout log. It increases with each new leader.
     epoch: u64,
     name: String,
 }
@@ -145,13 +145,11 @@ struct TopicProgress {
     is_read: bool,
     /// Whether the reader is caught up and has not been disconnected since.
     is_current: bool,
-    /// When the reader first reached the end of the topic. As long as `is_current` is `true`, no message since then has
-    /// been missed.
+    /// When the reader caught up with the topic. While `is_current` is `true`, no later message has been missed.
     since: Option<Instant>,
     problem: Option<String>,
 }
 
-/// Whether a control topic has been loaded.
 enum TopicState {
     Read,
     Reading,
@@ -292,8 +290,7 @@ impl Control {
         }
     }
 
-    /// Joins the leader election, unless this process lacks the private key that a leader needs to sign updates for
-    /// gateways.
+    /// Joins the leader election. Does nothing if this process has no key for signing gateway updates.
     fn spawn_leader_tasks(&self, tasks: &Tasks) {
         if self.0.key.is_none() {
             tracing::info!(
@@ -337,7 +334,7 @@ impl Control {
     /// Returns the keys trusted to sign configurations and models. Fails until the latest key changes have been read
     /// from Pulsar.
     ///
-    /// The error text is a sentence without its subject, which the caller adds.
+    /// The error text gives only the cause. The caller must say what is unavailable.
     pub(crate) fn trust(&self) -> Result<TrustStore, String> {
         match self.topic_state(DOCUMENTS) {
             TopicState::Read => Ok(self.with(|state| state.documents.trust().clone())),
@@ -385,7 +382,8 @@ impl Control {
         if shared.state.unknown_event != previous_unknown {
             tracing::error!(
                 index = applied.index,
-                "the rollout log has an event from a newer Tidegate, so this process cannot be the leader; upgrade it"
+                "the rollout log has an event from a newer Tidegate version, so this process cannot manage rollouts; \
+                 upgrade it"
             );
         }
         if !shared.is_leader {
@@ -405,7 +403,7 @@ impl Control {
             shared.state.trim_documents();
         }
         if let Err(refusal) = &stored {
-            tracing::warn!(reason = %refusal, "skipping an invalid document or keyring in the documents topic");
+            tracing::warn!(reason = %refusal, "skipping an invalid configuration document or list of trusted keys read from Pulsar");
         }
         if !shared.is_leader {
             shared.state.to_send.clear();
@@ -442,8 +440,9 @@ impl Control {
         }
     }
 
-    /// Appends an event with timestamp `at_ms` to the rollout log, waits until it is read back, and returns its result.
-    /// If the log is empty, writes its start event first.
+    /// Appends an event to the rollout log and waits until it has been read back and applied.
+    ///
+    /// An empty log is first initialized with a start event. `at_ms` is the event's timestamp.
     async fn append_at(&self, at_ms: u64, by: Author, what: EventKind) -> Result<ApplyResult, AppendError> {
         if self.with(|state| state.rollouts.index()) == 0 {
             // If two processes race here, the second start event is rejected.

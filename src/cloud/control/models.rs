@@ -185,8 +185,9 @@ fn is_assigned(state: &ControlState, node: &NodeId, model: &ModelAssignment) -> 
     }
 }
 
-/// Returns whether the gateway rejected or reverted this model version. A manual rollback on the gateway is inferred
-/// from the version that it now reports using.
+/// Returns whether the gateway rejected or reverted this model version.
+///
+/// A manual rollback on the gateway also counts. It is detected from the version that the gateway reports.
 fn has_failed(state: &ControlState, node: &NodeId, model: &ModelAssignment) -> bool {
     let Some(seen) = state.fleet.get(node) else { return false };
     let uses_other = || seen.models.iter().any(|uses| uses.name == model.name && uses.version != Some(model.version));

@@ -23,8 +23,9 @@ pub enum NodeStateFilter {
     Offline,
     /// The node is trying out a new configuration that it has not committed yet.
     Trial,
-    /// The gateway needs attention: its last update failed or was rejected, or its signing key, name or update serial
-    /// number conflicts with the cloud's records.
+    /// The gateway needs attention, for example because its last update failed or was rejected.
+    ///
+    /// Also covers a wrong signing key, a duplicate name and an unknown update number.
     Failing,
 }
 

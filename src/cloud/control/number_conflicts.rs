@@ -11,8 +11,9 @@ use super::state::{ControlState, artifact};
 use crate::rollout::{NodeId, RAISED_MAX};
 use tidegate_fleet::assignment_number::AssignmentNumber;
 
-/// Time to wait before flagging a gateway that reports an update unknown to this cloud. Reports and rollout log events
-/// use separate topics and connections, so a report can be read before its event.
+/// Time to wait before flagging a gateway that reports an unknown update.
+///
+/// Reports and updates are read from separate topics, so a report can arrive first.
 const CONFLICT_GRACE_MS: u64 = 3_000;
 
 /// Why a gateway rejects this cloud's updates as outdated. Updates carry increasing serial numbers, and the gateway has
@@ -20,13 +21,16 @@ const CONFLICT_GRACE_MS: u64 = 3_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NumberConflict {
-    /// The gateway accepted an update with a higher serial number than this cloud has issued, as after losing the
-    /// rollout log. `tidegate rollout raise-numbers` fixes this.
+    /// The gateway has seen a higher update number than this cloud has issued, for example because the rollout log was
+    /// lost.
+    ///
+    /// `tidegate rollout raise-numbers` fixes this.
     Log,
-    /// The gateway accepted an update with an implausibly large serial number, which suggests a stolen key or a forged
-    /// report. Recovery requires a new keyring with a higher epoch, which takes precedence over the number.
+    /// The gateway has seen an implausibly large update number. This suggests a stolen key or a forged report.
+    ///
+    /// To recover, sign a new keyring with a higher epoch, which invalidates all earlier numbers.
     AnyLog,
-    /// The gateway accepted an update that was signed under a newer list of trusted keys (keyring) than this cloud has.
+    /// The gateway has a newer list of trusted keys (keyring) than this cloud, and has accepted an update under it.
     Keyring,
 }
 
@@ -73,8 +77,7 @@ impl ControlState {
         self.groups(self.fleet.after(None).map(|(node, _)| node), now_ms)
     }
 
-    /// Returns messages that tell the operator why some of `nodes` reject this cloud's updates as outdated, one message
-    /// per cause.
+    /// Explains to the operator why some of `nodes` reject updates as outdated. Returns one message per cause.
     pub fn explain_all<'n>(&self, nodes: impl Iterator<Item = &'n NodeId>, now_ms: u64) -> Vec<String> {
         self.groups(nodes, now_ms).iter().map(|group| self.explain(group)).collect()
     }

@@ -22,11 +22,12 @@ use tidegate_fleet::artifact::{Envelope, ModelAssignment, Rejection, Sha256Diges
 /// Maximum number of nodes named in one request, equal to the maximum size of a rollout.
 pub const NAMED_MAX: usize = crate::rollout::MEMBERS_MAX;
 
-/// Maximum number of gateway names listed in the message that some selected gateways are already in another rollout.
+/// Maximum number of gateways named in the message about gateways that are busy with another rollout.
 const BUSY_SHOWN: usize = 5;
 
-/// Poll interval while waiting for a change that another process has just stored. It normally arrives within
-/// milliseconds, unless this process has lost its connection.
+/// Poll interval while waiting to see a change made by another cloud process.
+///
+/// Changes normally arrive within milliseconds, unless the Pulsar connection is down.
 const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const WAIT_POLLS_MAX: u32 = 30;
 
@@ -87,8 +88,9 @@ pub struct RolloutRequest {
     pub id: String,
     /// SHA-256 of the document, or null to return gateways to their local configuration.
     pub document: Option<Sha256Digest>,
-    /// The model version to roll out instead of a configuration document. Only the `/v1/models` routes set it, because
-    /// they can check it against the model catalog.
+    /// The model version to roll out instead of a configuration document.
+    ///
+    /// Set only by the `/v1/models` routes, which validate the version first.
     #[serde(skip)]
     pub model: Option<ModelAssignment>,
     #[serde(default)]
@@ -107,8 +109,7 @@ pub struct RolloutRequest {
     /// Whether to start the rollout immediately.
     #[serde(default)]
     pub start: bool,
-    /// Whether this restores what the nodes ran before. A rollback may start even if the limit of active rollouts is
-    /// reached.
+    /// Whether this rollout is a rollback. Rollbacks are exempt from the limit on concurrent rollouts.
     #[serde(default)]
     pub rollback: bool,
     /// Whether to skip named nodes that are in another rollout, instead of rejecting the request.
@@ -138,7 +139,6 @@ impl RolloutRequest {
     }
 }
 
-/// The currently known nodes that a rollout request selects.
 struct ResolvedNodes {
     /// The selected gateways that can take part, because no other active rollout includes them.
     nodes: Vec<NodeId>,
@@ -153,8 +153,8 @@ pub struct RolloutActionRequest {
     /// Zero-based wave to approve or promote. Defaults to the next wave for approval, and to the current one for
     /// promotion.
     pub wave: Option<usize>,
-    /// When closing a rollout, the gateway groups whose future members should no longer receive it. An empty list
-    /// closes it for all gateways.
+    /// For the `close` action: the groups whose future members should not receive the rollout. Empty means all
+    /// gateways.
     pub groups: Vec<String>,
 }
 
@@ -195,8 +195,9 @@ impl RolloutRequest {
 }
 
 impl Control {
-    /// Stores a signed document if a gateway with the same trusted keys would accept it. Uploading it with new
-    /// signatures replaces the stored copy, which is needed after a key is revoked.
+    /// Verifies a signed configuration document as a gateway would, and stores it.
+    ///
+    /// Uploading it again with new signatures replaces the stored copy. This is needed after a key is revoked.
     pub async fn upload(&self, bytes: &[u8], by: &str) -> Result<UploadResult, RequestError> {
         self.require_read(DOCUMENTS, "the documents topic")?;
         let envelope = Envelope::decode(bytes).map_err(|e| {
@@ -364,8 +365,10 @@ impl Control {
         }
     }
 
-    /// Expands a rollout request into the list of gateways that it selects. If the rollout is to start now, fails
-    /// before anything is stored when the list is empty or too many rollouts are active.
+    /// Returns the gateways that a rollout request selects.
+    ///
+    /// A request to start immediately fails if it selects no gateways or too many rollouts are active. This check runs
+    /// before anything is stored.
     fn resolve_nodes(&self, request: &RolloutRequest) -> Result<ResolvedNodes, RequestError> {
         let (id, audience) = (request.id(), request.audience());
         self.with(|state| {
@@ -482,8 +485,9 @@ impl Control {
         self.append_as_operator(by, EventKind::Departed { nodes }).await?.map_err(rejection_error)
     }
 
-    /// Makes future updates use serial numbers above `to` (by default the highest that gateways report), so that
-    /// gateways stop rejecting them as outdated. Returns the new index of the rollout log.
+    /// Raises the serial numbers of future updates above `to`, so that gateways stop rejecting them as outdated.
+    ///
+    /// `to` defaults to the highest number that any gateway reports. Returns the new index of the rollout log.
     pub async fn raise(&self, to: Option<u64>, by: &str) -> Result<u64, RequestError> {
         self.require_read(LOG, "the rollout log")?;
         let to = match to {
@@ -533,7 +537,6 @@ impl Control {
         }
     }
 
-    /// Returns the encoded envelope of the document with this hash.
     pub async fn document(&self, sha256: Sha256Digest) -> Result<String, RequestError> {
         if self.with(|state| state.documents.get(sha256).is_none()) {
             return Err(RequestError::NotFound(format!("there is no document {sha256}")));
@@ -542,8 +545,9 @@ impl Control {
     }
 }
 
-/// Converts a signature verification error to an API error, changing the configuration keys in its text from the
-/// gateway's `[downlink]` to the cloud's `[control]`.
+/// Converts a signature verification error to an API error.
+///
+/// The message is adjusted to name the cloud's `[control]` section instead of the gateway's `[downlink]`.
 fn refused(refusal: Rejection) -> RequestError {
     let words =
         refusal.to_string().replace("downlink.", "control.").replace("this gateway does not", "this cloud does not");

@@ -15,18 +15,18 @@ pub enum ReportRejection {
     #[error("the report's signature is invalid: it was forged or corrupted in transit")]
     Forged,
     #[error(
-        "the report is signed by key {key}, not by this gateway's pinned key: its disk was replaced, or someone is \
-         impersonating it; after a disk replacement, run \"tidegate nodes NODE --reset-key\""
+        "the report is signed by key {key}, not by this gateway's pinned key; if the gateway's disk was replaced, \
+         run \"tidegate nodes NODE --reset-key\" (otherwise someone may be impersonating the gateway)"
     )]
     KeyConflict { key: KeyId },
     #[error(
-        "the report refers to configuration assignment {number}, but the rollout log has only {index} events and \
-         cannot have issued it: the report is forged, the log was recreated, or the gateway belongs to another cloud"
+        "the gateway reports configuration number {number}, but this cloud has issued none above {index}; the report \
+         is forged, the rollout log was recreated, or the gateway belongs to another cloud"
     )]
     Ahead {
-        /// The sequence number of the configuration assignment that the gateway's report refers to.
+        /// Serial number of the update that the gateway's report refers to.
         number: u64,
-        /// The length of the rollout log. Assignments are numbered by log position, so no valid number is higher.
+        /// Length of the rollout log, which is also the highest serial number that an update can have.
         index: u64,
     },
     #[error("the fleet has reached the maximum number of gateways; remove decommissioned ones (DELETE /v1/nodes/…)")]

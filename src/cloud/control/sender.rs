@@ -20,7 +20,7 @@ use tidegate_fleet::artifact::message::MESSAGE_BYTES_MAX;
 use tidegate_fleet::artifact::{Assignment, DocumentRef, Envelope, InboxMessage, SecretKey, Sha256Digest};
 use tidegate_pulsar::names;
 
-/// How often to check whether any gateway has a new configuration assignment that must be sent to it.
+/// Interval between checks for updates that are waiting to be sent to gateways.
 const TICK: Duration = Duration::from_millis(50);
 
 /// Maximum number of concurrent writes to per-gateway topics. Concurrency hides network latency, and the broker can
@@ -129,7 +129,8 @@ impl Sender {
                 node,
                 others,
                 reason = why,
-                "cannot write to a gateway's inbox topic; retrying (other gateways are not affected)"
+                "cannot publish a gateway's configuration to its Pulsar topic; retrying (other gateways are not \
+                 affected)"
             );
             self.last_logged = Some((why, Instant::now()));
         }
@@ -141,7 +142,7 @@ impl Sender {
 struct InboxWriter {
     control: Control,
     memory: Arc<Semaphore>,
-    /// Locked during a document fetch. Holds the most recent fetch failure.
+    /// Lock that allows only one document fetch at a time. It also caches the most recent fetch error.
     fetching: Arc<tokio::sync::Mutex<Option<(Sha256Digest, Instant, String)>>>,
 }
 
@@ -207,9 +208,9 @@ impl SharedState {
 }
 
 impl Control {
-    /// Builds the message that tells a gateway what to run, and returns it with the assignment's sequence number.
+    /// Builds the message with a gateway's desired configuration and models. Also returns the update's serial number.
     ///
-    /// Returns `None` if the node has no assignment, or no longer needs `document`.
+    /// Returns `None` if nothing is assigned to the gateway, or if it no longer needs `document`.
     fn message(
         &self,
         node: &NodeId,
@@ -265,11 +266,11 @@ impl Control {
     }
 }
 
-/// Signs the instruction that tells a gateway what to run. The output is deterministic, so the gateway can recognize a
-/// resent message as a duplicate.
+/// Signs a gateway's desired configuration and models.
 ///
-/// It depends only on the log and the newest keyring. A keyring with a higher epoch makes the same assignment newer
-/// than any that the node has accepted.
+/// The output is deterministic, so the gateway can recognize a resent message as a duplicate. It depends only on the
+/// log and the newest keyring. A keyring with a higher epoch makes the same assignment newer than any that the node has
+/// accepted.
 fn sign(
     node: &NodeId,
     assigned: &rollout::Assignment,

@@ -26,12 +26,12 @@ pub struct ControlState {
     pub documents: Documents,
     pub fleet: Fleet,
     pub keys: Keys,
-    /// Ranges of events that gateways reported as lost, queued here until the task that checks each stream for gaps
-    /// picks them up.
+    /// Ranges of events that gateways reported as lost, waiting to be passed to the delivery audit.
     pub lost: BTreeMap<Stream, Vec<Loss>>,
     /// Gateways that have not yet been sent their current configuration assignment. Used only by the leader.
     pub to_send: BTreeSet<NodeId>,
-    /// When the leader last aborted a rollout that had reached gateways, in Unix milliseconds. Zero if it never did.
+    /// When the leader last aborted a rollout, in Unix milliseconds, or 0 if never. Rollouts that reached no gateway
+    /// are ignored.
     pub aborted_ms: UnixMs,
     /// Log position of an event written by a newer Tidegate version, if any. This process cannot interpret such an
     /// event, so it must not act as the leader.
@@ -88,10 +88,10 @@ impl ControlState {
         ApplyResult { index: self.rollouts.index(), result: result.map(|_| ()) }
     }
 
-    /// Stores an uploaded configuration document or keyring, and schedules a message to the gateways that it affects.
+    /// Stores an uploaded configuration document or keyring, and queues the affected gateways for an update.
     ///
-    /// A new keyring is queued for every assigned node. A document with new signatures is queued for its nodes, which
-    /// may have rejected the old ones.
+    /// A new keyring affects all managed gateways. New signatures on a document affect the gateways assigned to it,
+    /// which may have rejected the old signatures.
     pub fn apply_document(&mut self, payload: Option<&[u8]>, origin: UploadInfo) -> Result<DocumentUpdate, Rejection> {
         let stored = self.documents.apply(payload.unwrap_or_default(), origin)?;
         match stored {
@@ -143,17 +143,16 @@ impl ControlState {
         Ok(())
     }
 
-    /// Returns the rollout state changes that the leader should now write to the log, such as starting the next wave.
+    /// Returns the next rollout steps for the leader to record, such as starting a new wave.
     ///
-    /// `reports_current` means that all reports have been read. Until then no wave ends, because nodes may have
-    /// reported failures while there was no leader.
+    /// No wave ends until all gateway reports have been read (`reports_current`). Gateways may have reported failures
+    /// while there was no leader.
     pub fn decide(&self, lead_ms: UnixMs, reports_current: bool) -> Vec<EventKind> {
         let mut due = self.rollouts.decide(lead_ms);
         due.retain(|what| reports_current || !matches!(what, EventKind::Advanced { .. } | EventKind::Completed { .. }));
         due
     }
 
-    /// Returns the version of the document `target`, if it is known.
     pub fn version_of(&self, target: Option<crate::rollout::TargetDigest>) -> Option<u64> {
         self.documents.get(artifact(target?)).map(|known| known.version)
     }
@@ -191,7 +190,6 @@ impl ControlState {
     }
 }
 
-/// Takes the list of lost events out of a gateway's report and groups it by stream.
 fn take_losses(report: &mut GatewayReport) -> BTreeMap<Stream, Vec<Loss>> {
     let mut streams: BTreeMap<Stream, Vec<Loss>> = BTreeMap::new();
     let losses = match &mut report.what {

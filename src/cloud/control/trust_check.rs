@@ -16,10 +16,11 @@ fn is_trusted_signer(trust: &TrustStore, id: KeyId) -> bool {
     !trust.is_revoked(id) && trust.keys(Role::Artifact).any(|key| key.id() == id)
 }
 
-/// Returns whether the key set `newer` drops this cloud's own signing key, which would make gateways reject all of its
-/// messages.
+/// Returns whether the key set `newer` drops this cloud's own signing key. Gateways would then reject all messages from
+/// this cloud.
 ///
-/// A higher epoch is harmless, because all assignments are then sent again, signed with the next key.
+/// Dropping the key is harmless if the epoch also increases. All assignments are then sent again, signed with the next
+/// key.
 pub fn would_revoke_own_key(key_id: KeyId, before: &TrustStore, newer: &TrustStore) -> bool {
     // The cloud trusts its own key even without a keyring, so a keyring that names it adds a second occurrence.
     let named = |trust: &TrustStore| trust.keys(Role::Controller).filter(|key| key.id() == key_id).count();
@@ -44,13 +45,15 @@ fn rejection_reason(known: &DocumentInfo, trust: &TrustStore, now: Timestamp) ->
 }
 
 impl ControlState {
-    /// Returns a warning for each configuration document that is assigned or kept for rollback, but that gateways
-    /// trusting the keys in `trust` would reject.
+    /// Returns a warning for each configuration in use that gateways would reject with the keys in `trust`.
+    ///
+    /// Configurations kept for rollback are checked too.
     pub fn rejected_under(&self, trust: &TrustStore, now: Timestamp) -> Vec<String> {
         self.rejection_warnings(self.node_documents(), trust, now)
     }
 
-    /// Returns a warning for each document that this rollout assigned or restored and that gateways would reject.
+    /// Returns a warning for each configuration in this rollout that gateways would reject. Rollback targets are
+    /// checked too.
     pub fn rejected_in_rollout(&self, rollout: &RolloutId, now: Timestamp) -> Vec<String> {
         let lacking = self.rollouts.assigned().filter_map(|node| {
             let assigned = self.rollouts.assignment(node)?;
@@ -61,8 +64,9 @@ impl ControlState {
         self.rejection_warnings(lacking, self.documents.trust(), now)
     }
 
-    /// Returns a warning if the new set of trusted keys drops a key that might have signed models still in use. The
-    /// actual signers are recorded only in the model catalog.
+    /// Returns a warning if `newer` drops a trusted key while models are in use.
+    ///
+    /// The key may have signed those models. Only the model catalog records the actual signers.
     pub fn model_signer_warning(&self, newer: &TrustStore) -> Option<String> {
         let before = self.documents.trust();
         let mut signers = before.keys(Role::Artifact).map(|key| key.id());

@@ -36,7 +36,8 @@ fn time(ms: u64) -> String {
 #[derive(Clone, Debug, Serialize)]
 pub struct NamedDocument {
     sha256: Option<Sha256Digest>,
-    /// Null for the local configuration, and for a document that this cloud does not know.
+    /// Version of the configuration document. Null if the document is unknown or the gateway uses its local
+    /// configuration.
     version: Option<u64>,
 }
 
@@ -69,8 +70,7 @@ pub struct NodeView {
     /// The last document that the node ran successfully before the current one.
     previous: Option<NamedDocument>,
     decided: Option<AssignmentResultView>,
-    /// The most recent message from the cloud that the gateway rejected, if that happened after it was last assigned a
-    /// configuration.
+    /// The last cloud message that the gateway rejected. Cleared when the gateway is assigned a new configuration.
     refused: Option<RejectionView>,
     /// ID of the key with which the gateway signs its status reports.
     key: Option<String>,
@@ -81,13 +81,13 @@ pub struct NodeView {
     key_conflict: Option<KeyConflictView>,
     /// Sequence number of the last configuration assignment that the gateway accepted, if the gateway reports it.
     accepted: Option<AssignmentNumber>,
-    /// Set if the gateway has seen a higher sequence number than this cloud ever issued, so that it rejects new
-    /// configuration assignments as outdated.
+    /// Set if the gateway rejects updates as outdated. This happens when it has seen a higher update number than this
+    /// cloud has issued.
     ahead: Option<NumberConflict>,
     /// The node's assigned models, installed models and reported results.
     #[serde(skip_serializing_if = "ModelsView::is_empty")]
     models: ModelsView,
-    /// Copies of renamed fields under their version 0.1 names, kept for older clients until version 0.3.
+    /// Deprecated field names from version 0.1, kept for older clients until version 0.3.
     #[serde(flatten)]
     old_names: serde_json::Value,
 }
@@ -97,7 +97,6 @@ struct ModelsView {
     assigned: Vec<ModelAssignment>,
     present: Vec<ModelStatus>,
     reported: Vec<ModelResultView>,
-    /// Copies of renamed fields under their version 0.1 names, kept for older clients until version 0.3.
     #[serde(flatten)]
     old_names: serde_json::Value,
 }
@@ -306,8 +305,7 @@ pub struct RolloutView {
     waiting: Vec<WaitingView>,
     /// Total number of gateways that were sent the update but have not reported success or failure.
     waiting_for: usize,
-    /// Messages for the operator that explain why gateways cannot accept this update or its rollback, and how to fix
-    /// that.
+    /// Explanations of why gateways cannot accept this rollout or its rollback, each with a suggested fix.
     problems: Vec<String>,
 }
 
@@ -340,7 +338,6 @@ pub struct HistoryEntryView {
     nodes: usize,
     /// The reason why the event had no effect, if it was rejected.
     rejected: Option<String>,
-    /// Copies of renamed fields under their version 0.1 names, kept for older clients until version 0.3.
     #[serde(flatten)]
     old_names: serde_json::Value,
 }
@@ -351,7 +348,6 @@ pub struct HistoryView {
     lines: Vec<HistoryEntryView>,
     /// Whether older entries exist only in the rollout log.
     truncated: bool,
-    /// Copies of renamed fields under their version 0.1 names, kept for older clients until version 0.3.
     #[serde(flatten)]
     old_names: serde_json::Value,
     /// The node's recent assignments, if the request has a `node` parameter.
@@ -391,7 +387,6 @@ pub struct StatusView {
     is_leader: bool,
     /// Name of the cloud process that most recently became the leader.
     leader: Option<String>,
-    /// Copies of renamed fields under their version 0.1 names, kept for older clients until version 0.3.
     #[serde(flatten)]
     old_names: serde_json::Value,
     epoch: u64,
@@ -400,14 +395,13 @@ pub struct StatusView {
     present: usize,
     documents: usize,
     keyring: u64,
-    /// Number of events read from the rollout log, which is also the upper bound for the sequence numbers sent to
-    /// gateways.
+    /// Number of events read from the rollout log. This is also the highest serial number that an update can have.
     log: u64,
     /// Random ID of the rollout log, or null if its first event is missing.
     log_id: Option<String>,
     keyring_epoch: u64,
-    /// Gateways that have seen a higher sequence number than this cloud ever issued, and therefore reject new
-    /// configurations as outdated.
+    /// Gateways that reject updates as outdated, because they have seen a higher update number than this cloud has
+    /// issued.
     ahead: Vec<ConflictGroup>,
     /// Number of gateways that have not yet been sent their current configuration assignment.
     to_send: usize,

@@ -15,8 +15,9 @@ use tidegate_fleet::manifest::{Manifest, ModelName};
 /// Maximum number of models in the catalog. A tenant typically has a handful, each using a few kilobytes of memory.
 pub const MODELS_MAX: usize = 256;
 
-/// Maximum number of versions kept per model, enough for daily releases over most of a year. Beyond it, the oldest is
-/// dropped and can no longer be assigned.
+/// Maximum number of versions kept per model. The oldest version is dropped to make room for a new one.
+///
+/// This is enough for daily releases over most of a year. A dropped version can no longer be assigned.
 pub const VERSIONS_MAX: usize = 256;
 
 /// A message in the catalog topic.
@@ -25,7 +26,6 @@ pub const VERSIONS_MAX: usize = 256;
 pub struct Event {
     /// Time of the event on its author's clock, in Unix milliseconds.
     pub at_ms: u64,
-    /// Name of the publisher.
     pub by: String,
     pub what: CatalogEventKind,
 }
@@ -51,7 +51,7 @@ pub struct Pack {
     pub heads: u32,
     /// Number of messages after the header, each holding one piece of the model file.
     pub pieces: u32,
-    /// Total size of this version's messages in bytes. A gateway with no earlier version reads all of them.
+    /// Total size in bytes of the Pulsar messages that hold the model file.
     pub bytes: u64,
     /// Number of chunks in the model file. Chunks are the unit of deduplication between model versions.
     pub chunks: u32,
@@ -67,7 +67,6 @@ pub struct Version {
     pub digest: Sha256Digest,
     /// ID of the key whose signature was verified at publication.
     pub signer: String,
-    /// Name of the publisher.
     pub by: String,
     /// Publication time, in Unix milliseconds.
     pub at_ms: u64,

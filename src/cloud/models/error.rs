@@ -13,8 +13,8 @@ use tidegate_fleet::manifest::{ManifestError, ModelName};
 pub enum PublishError {
     /// The model's manifest or its signature is invalid.
     ///
-    /// The error text names keys of the gateway's `[downlink]` section, so they are replaced with those of the cloud's
-    /// `[control]` section.
+    /// The error type is shared with the gateway, so config keys in its message are rewritten from `[downlink]` to
+    /// `[control]`.
     #[error("{}", .0.to_string().replace("downlink.", "control."))]
     Manifest(#[from] ManifestError),
     #[error(
@@ -30,9 +30,8 @@ pub enum PublishError {
     Rejected(#[from] CatalogRejection),
     /// The version was uploaded again with a new signature, but a published version keeps its original one.
     #[error(
-        "version {version} of model {name} was published with the revoked key {signer}, so gateways reject it; \
-         published versions cannot be changed, so sign the same file with a higher version (no data is transferred \
-         twice)"
+        "version {version} of model {name} was published with the revoked key {signer}, so gateways reject it; sign \
+         the same file with a higher version and publish it again (no data is transferred twice)"
     )]
     SignedBefore {
         name: ModelName,
@@ -50,7 +49,6 @@ pub enum PublishError {
     Digest { found: Hash },
     #[error(transparent)]
     Format(FormatError),
-    /// The version's topic holds messages from an interrupted publication that does not match this upload.
     #[error(
         "an earlier publication of version {version} of model {name} was interrupted and cannot be resumed: {why}; \
          sign the model again with a higher version"

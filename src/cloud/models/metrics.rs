@@ -20,7 +20,6 @@ tidegate_common::metrics! {
 }
 
 impl CatalogMetrics {
-    /// Counts a failed publication.
     pub fn refused(&self, reason: &'static str) {
         self.refused.get_or_create(&ReasonLabel { reason }).inc();
     }

@@ -43,8 +43,9 @@ use tidegate_config::cloud;
 use tidegate_fleet::manifest::ModelName;
 use tidegate_pulsar::names;
 
-/// Number of locks that serialize publications. Model names are hashed onto them, so up to this many models are
-/// published concurrently.
+/// Number of locks that prevent concurrent publishing of the same model.
+///
+/// A hash of the model name selects the lock, so up to this many models can be published in parallel.
 const PUBLISH_LOCKS: usize = 16;
 
 /// Handle to the model catalog and publisher. Cheap to clone.
@@ -74,7 +75,6 @@ struct CatalogState {
     publishing: BTreeMap<ModelName, PublishProgress>,
 }
 
-/// Progress of one publication, in messages.
 #[derive(Clone, Copy, Debug, Default)]
 struct PublishProgress {
     version: u64,
@@ -160,7 +160,6 @@ impl Models {
         }
     }
 
-    /// Appends an event to the catalog, waits until it is read back, and returns the published version.
     async fn append(&self, event: &catalog::Event) -> Result<Version, PublishError> {
         // Serializing strings and numbers cannot fail.
         let payload = serde_json::to_vec(event).unwrap_or_default().into();

@@ -23,18 +23,17 @@ use tidegate_fleet::manifest::{Manifest, SignedManifest};
 use tidegate_fleet::pack::{self, Body, PIECE_BYTES_MAX, PackHeaderReader};
 use tidegate_pulsar::names;
 
-/// Maximum number of earlier versions, besides its parent, that a new model version is delta-encoded against.
+/// Maximum number of earlier model versions that a new version can reuse chunks from, not counting its parent.
 ///
-/// Each costs a read of its header from Pulsar, and a gateway keeps only the last one or two.
+/// Each one requires reading a header from Pulsar. More would not help, because a gateway keeps only the last one or
+/// two versions.
 const DELTA_BASES_MAX: usize = 8;
 
 /// Maximum number of compressed messages queued for sending. Together they take at most 2 MiB.
 const AHEAD: usize = 8;
 
-/// Number of messages to prefetch when reading back what an interrupted publication already wrote.
 const PERMITS: u32 = 64;
 
-/// The result of publishing a model version.
 #[derive(Debug)]
 pub struct PublishResult {
     pub version: Version,
@@ -148,8 +147,8 @@ impl Models {
                 Some(index) if Hash::of(&index.encode()) == version.pack.index => indexes.push(index),
                 // The only consequence is that more chunks are transferred.
                 _ => {
-                    tracing::error!(%name, version = number, topic, "the stored header of an earlier model version does not match the catalog; data shared with \
-                         that version will be transferred again")
+                    tracing::error!(%name, version = number, topic, "cannot compute a delta against an earlier model version because its metadata in Pulsar is \
+                         missing or corrupt; gateways may have to download more data")
                 }
             }
         }

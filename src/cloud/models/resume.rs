@@ -12,8 +12,9 @@ use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::SignedManifest;
 use tidegate_fleet::pack::{self, Body, PackHeader, PackHeaderReader};
 
-/// Checks that the messages left by an interrupted publication match the model file now being published, so that
-/// writing can resume after them.
+/// Finds the point at which an interrupted model upload to Pulsar can resume.
+///
+/// It checks that the messages already in the topic match the model file being published.
 pub struct PackResumer<'p> {
     signed: &'p SignedManifest,
     cut: &'p ChunkedFile,
@@ -34,15 +35,13 @@ pub struct PartialPack {
     pub bytes: u64,
     /// Publish time of the first message, or `None` if the topic is empty.
     pub base_ms: Option<u64>,
-    /// How the model file is split into messages, or `None` if the header that describes this is not completely stored.
+    /// Layout of the model file, parsed from the header messages. `None` if the header is incomplete.
     pub layout: Option<PackLayout>,
     /// The header messages written so far, if the upload was interrupted partway through the header.
     pub parts: Vec<Vec<u8>>,
 }
 
 impl<'p> PackResumer<'p> {
-    /// Creates a validator for the stored messages of the model version in `signed`. `cut` lists the chunks of the
-    /// model file.
     pub fn new(
         signed: &'p SignedManifest,
         cut: &'p ChunkedFile,
@@ -60,8 +59,7 @@ impl<'p> PackResumer<'p> {
         }
     }
 
-    /// Checks the next stored message against the model file. The error explains why the message must come from a
-    /// different publication.
+    /// Checks the next stored message against the model file. The error describes the mismatch.
     pub fn push(&mut self, bytes: &[u8], published_ms: u64) -> Result<(), String> {
         let message = pack::decode(bytes).map_err(|e| e.to_string())?;
         if message.position != self.stored.next

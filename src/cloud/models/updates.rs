@@ -107,15 +107,16 @@ pub async fn run(models: Models, subscription: String, results: Writer, stop: Ca
         let Some(ended) = stop.run_until_cancelled(session).await else { return };
         let why = ended.map_or_else(|e| e.to_string(), |()| "the broker closed the subscription".to_owned());
         if logged.as_ref().is_none_or(|(before, at)| *before != why || at.elapsed() > LOG_INTERVAL) {
-            tracing::warn!(reason = why, "cannot consume model updates; retrying");
+            tracing::warn!(reason = why, "cannot consume the Pulsar topic for model updates; retrying");
             logged = Some((why, Instant::now()));
         }
         stop.run_until_cancelled(backoff.wait()).await;
     }
 }
 
-/// State of one subscription to the model updates topic. Partly received models are discarded with it, because the
-/// broker redelivers unacknowledged messages.
+/// State of one subscription to the model updates topic.
+///
+/// Dropping it discards partly received models. That is safe because the broker redelivers unacknowledged messages.
 struct UpdateSession {
     models: Models,
     results: Writer,
@@ -338,8 +339,9 @@ impl UpdateSession {
         self.report_result(update, result).await;
     }
 
-    /// Publishes the outcome of a model update to the results topic. This precedes the acknowledgment, so if it never
-    /// succeeds, the broker redelivers the update.
+    /// Publishes the outcome of a model update to the results topic.
+    ///
+    /// The update is only acknowledged afterwards, so the broker redelivers it if the outcome was never published.
     async fn report_result(&self, update: &str, result: serde_json::Value) {
         let key = if update.is_empty() { "unknown" } else { update };
         let payload = result.to_string().into_bytes().into();
@@ -349,7 +351,7 @@ impl UpdateSession {
             if self.stop.is_cancelled() {
                 return std::future::pending().await;
             }
-            tracing::warn!(reason = %e, "cannot write the result of a model update; retrying");
+            tracing::warn!(reason = %e, "cannot report the result of a model update to the results topic; retrying");
             backoff.wait().await;
         }
     }

@@ -71,7 +71,6 @@ impl Models {
         Some(json!({ "name": name, "highest": highest, "publishing": publishing, "versions": versions }))
     }
 
-    /// Returns the response body for a published version.
     pub(super) fn publish_response(&self, stored: &PublishResult) -> Value {
         serde_json::to_value(self.view(&stored.version)).unwrap_or_default()
     }

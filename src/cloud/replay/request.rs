@@ -9,8 +9,7 @@ use crate::stream::Filter;
 use tidegate_common::event::Timestamp;
 use tidegate_pulsar::names;
 
-/// Default replay rate in events per second. It is small compared with the traffic that a broker serves to live
-/// consumers.
+/// Default replay rate in events per second, chosen to be small compared with live traffic on a broker.
 const DEFAULT_RATE: u32 = 10_000;
 
 /// Highest rate that a replay may request, in events per second.

@@ -24,8 +24,9 @@ use tidegate_pulsar::names;
 /// Assumed maximum difference between producers' clocks. A time range is widened by this much when reading.
 const SKEW_MS: i64 = 300_000;
 
-/// A replay stops after this many consecutive entries published later than its end time. Fewer could all come from one
-/// gateway whose clock is ahead.
+/// Number of consecutive entries past the end of the time range after which a replay stops.
+///
+/// A smaller number could be reached by a single gateway whose clock is ahead.
 const LATE_MAX: u32 = 5000;
 
 /// Number of events after which a replay flushes its output and saves its resume position. It also does so every
@@ -128,8 +129,9 @@ impl ReplayTask {
         }
     }
 
-    /// Reads the partition over one connection. Returns `true` at the end of the range, or `false` after a pause, which
-    /// requires a new connection.
+    /// Replays a partition over one connection. Returns `true` if it is finished, or `false` if the replay was paused.
+    ///
+    /// Resuming requires a new connection.
     async fn run_session(&mut self, topic: &str, at: &mut PartitionProgress) -> Result<bool, ReplayError> {
         let job = self.job.clone();
         let plan = &job.plan;
@@ -249,8 +251,6 @@ fn encode_and_match(line: &mut Vec<u8>, plan: &ReplayPlan, message: &Payload) ->
     })
 }
 
-/// Returns whether the replay is safely past the end time `to`. `late` counts consecutive entries beyond `to` plus the
-/// allowed clock skew.
 fn is_past(to: i64, published_ms: i64, late: &mut u32) -> bool {
     *late = if published_ms >= to.saturating_add(SKEW_MS) { *late + 1 } else { 0 };
     *late > LATE_MAX

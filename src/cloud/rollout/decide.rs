@@ -7,8 +7,10 @@ use super::waves::Rollout;
 use super::{ALL_PPM, DRAFT_MS_MAX, OnFailure, UnixMs};
 
 impl Rollouts {
-    /// Returns the events that the leader should append now, such as advancing or aborting a rollout, at most one per
-    /// rollout. They take effect once they are read back from the log.
+    /// Decides the next step of each rollout, such as advancing or aborting, and returns the steps as log events.
+    ///
+    /// There is at most one event per rollout. The leader appends them to the log, and they take effect when they are
+    /// read back.
     pub fn decide(&self, now_ms: UnixMs) -> Vec<EventKind> {
         let one = |(id, rollout): (&RolloutId, &Rollout)| match rollout.stage {
             Stage::Running => decide_one(id, rollout, now_ms),

@@ -89,8 +89,9 @@ impl From<TargetDigest> for String {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Event {
-    /// Time of the event on its author's clock. Only informational, except that the leader's timestamps measure how
-    /// long a rollout wave has been observed (its soak time).
+    /// Time of the event on its author's clock, in Unix milliseconds.
+    ///
+    /// The leader's timestamps are used to time the wait between rollout waves. All others are informational.
     pub at_ms: UnixMs,
     pub by: Author,
     pub what: EventKind,
@@ -156,8 +157,9 @@ pub struct NodeVerdict {
     pub reason: String,
 }
 
-/// Selects the gateways for a rollout by group, or all of them, in addition to those listed by name. Matching gateways
-/// that appear later are added too.
+/// The groups of gateways that a rollout targets, or all gateways.
+///
+/// Matching gateways that appear later are added to the rollout automatically. Gateways can also be listed by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Audience {
@@ -170,8 +172,6 @@ pub struct Audience {
 }
 
 impl Audience {
-    /// Returns whether no groups are selected and `all` is unset, so that the rollout targets only explicitly named
-    /// nodes.
     pub fn is_empty(&self) -> bool {
         !self.all && self.groups.is_empty()
     }
@@ -188,14 +188,12 @@ impl Audience {
 pub enum EventKind {
     /// Starts the log and gives it an ID. Valid only as the first event.
     Begun { id: String },
-    /// A cloud process announces that it has become the leader. The event's author field identifies the process and its
-    /// leadership term.
+    /// The cloud process that wrote this event claims leadership.
     Claimed,
-    /// Creates a rollout without starting it. The rollout delivers `model` if that is set, and otherwise the
-    /// configuration document `target`.
+    /// Creates a rollout without starting it.
     ///
-    /// A `target` of `None` is the local configuration. `audience` selects the nodes to add automatically when they
-    /// appear later.
+    /// The rollout delivers `model` if it is set, or else the configuration document `target`. A `target` of `None` is
+    /// the local configuration. `audience` selects the nodes to add automatically when they appear later.
     Created {
         rollout: RolloutId,
         target: Option<TargetDigest>,
@@ -226,9 +224,9 @@ pub enum EventKind {
     Paused { rollout: RolloutId, reason: String },
     /// Resumes a paused rollout. Earlier failures no longer count toward its failure limits.
     Resumed { rollout: RolloutId },
-    /// Starts the observation period that follows once enough gateways in a wave have succeeded.
+    /// Starts the waiting period between two rollout waves, once enough gateways have reported success.
     ///
-    /// Written only if no other event from the leader records that time.
+    /// Any event from the leader starts this period, so this one is only written if there is no other.
     Soaking { rollout: RolloutId },
     /// Ends the rollout, and reverts the nodes that it has updated to what they ran before.
     Aborted { rollout: RolloutId, reason: String },
@@ -243,8 +241,9 @@ pub enum EventKind {
     Completed { rollout: RolloutId },
     /// Records the successes and failures that nodes reported for their assignments.
     Reported { reports: Vec<NodeVerdict> },
-    /// Marks gateways as unreachable, so that the rollout stops waiting for them. They were offline when the update was
-    /// sent and have not reported for a long time.
+    /// Marks gateways as unreachable, so that the rollout stops waiting for them.
+    ///
+    /// They were offline when the update was sent and have not reported for a long time.
     Absent { rollout: RolloutId, nodes: Vec<NodeId> },
     /// Removes decommissioned nodes.
     Departed { nodes: Vec<NodeId> },
@@ -259,18 +258,18 @@ pub enum EventKind {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         reason: String,
     },
-    /// Advances the sequence number for configuration assignments past `index`, so that gateways that remember higher
-    /// numbers accept new assignments again.
+    /// Advances the counter that numbers configuration updates to a value above `index`.
     ///
-    /// Also renumbers outstanding assignments. Needed if the log was lost, trimmed or recreated while nodes remember
-    /// their numbers. Only an operator may do this, because reports can be forged.
+    /// Gateways reject updates numbered lower than the last one they saw. Advancing the counter is therefore needed if
+    /// the log was lost, trimmed or recreated. Unconfirmed updates are renumbered too. Only an operator may do this,
+    /// because reports can be forged.
     Raised { index: u64 },
 }
 
 /// The reason why an event fails validation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidEventError {
-    #[error("the rollout log event lists {0} gateways, but the limit is {BATCH_MAX}; split it into several events")]
+    #[error("one rollout action lists {0} gateways, but the limit is {BATCH_MAX}; split it into smaller batches")]
     Batch(usize),
     #[error("a node, group or rollout ID must be 1 to {ID_BYTES_MAX} bytes long")]
     Id,
@@ -279,13 +278,12 @@ pub enum InvalidEventError {
     #[error("the rollout targets {0} gateway groups, but the limit is {GROUPS_MAX}")]
     Groups(usize),
     #[error(
-        "cannot advance the sequence number for pushed configurations to {0} because the limit is {RAISED_MAX}; to \
-         make gateways accept lower numbers again, sign a new keyring with a higher epoch"
+        "cannot raise the configuration sequence number to {0} because the maximum is {RAISED_MAX}; to restart the \
+         numbering, sign a new keyring with a higher epoch (its generation number)"
     )]
     Raised(u64),
     #[error("{0}")]
     Model(String),
-    /// The rollout plan has quality checks that cannot be evaluated for this kind of rollout.
     #[error("{0}")]
     Gates(&'static str),
     #[error("a rollout delivers either a configuration document or a model, not both")]

@@ -16,8 +16,8 @@ pub enum EventRejection {
     },
     /// An operator wrote an event that only the leader is allowed to write, or the reverse.
     #[error(
-        "this kind of rollout event is not allowed from its author: some kinds are reserved for operators, others \
-         for the leading controller"
+        "the sender is not allowed to perform this rollout action; some actions are reserved for operators, others \
+         for the rollout controller"
     )]
     Author,
     #[error(transparent)]
@@ -34,7 +34,8 @@ pub enum EventRejection {
     /// The rollout cannot advance yet: too few nodes succeeded, too many failed, approval is missing, or the wave's
     /// observation period is not over.
     #[error(
-        "rollout {0} is not ready to advance: its current wave of gateways has not yet met the conditions to continue"
+        "rollout {0} is not ready to advance: its current wave of gateways is still being observed, needs approval, \
+         or has not succeeded"
     )]
     NotYet(RolloutId),
     #[error("rollout {0} has no nodes; add at least one gateway to it first")]

@@ -14,8 +14,9 @@ use tidegate_fleet::artifact::ModelAssignment;
 /// The state of all rollouts and assignments, derived only from the rollout log.
 #[derive(Clone, Debug, Default)]
 pub struct Rollouts {
-    /// Number of log events read so far. It also serves as the sequence number of any configuration assignment that the
-    /// latest event made.
+    /// Number of rollout log events read so far.
+    ///
+    /// Updates sent to gateways use this value as their sequence number.
     pub(super) index: u64,
     /// The ID recorded in the first event of the rollout log, or `None` if that event is missing.
     pub(super) log: Option<String>,
@@ -31,8 +32,7 @@ pub struct Rollouts {
 }
 
 impl Rollouts {
-    /// Applies the next event of the rollout log and returns the gateways that must be sent their assigned
-    /// configuration.
+    /// Applies the next event of the rollout log. Returns the gateways that need to be sent an update.
     ///
     /// These are the nodes whose assignment changed, and those that reported on an older one.
     pub fn apply(&mut self, event: &Event) -> Result<Vec<NodeId>, EventRejection> {
@@ -144,10 +144,6 @@ impl Rollouts {
         Ok(Vec::new())
     }
 
-    /// Moves the sequence counter past `above` and renumbers unconfirmed configuration assignments, so that gateways do
-    /// not reject them as outdated.
-    ///
-    /// Assignments with a reported result keep their numbers.
     fn raise(&mut self, above: u64) -> Vec<NodeId> {
         self.index = self.index.max(above.saturating_add(1));
         let mut changed = Vec::new();
@@ -163,7 +159,6 @@ impl Rollouts {
         changed
     }
 
-    /// Returns whether the event comes from the current leader, or claims leadership.
     fn is_from_leader(&self, event: &Event) -> bool {
         let Author::Controller { epoch, name } = &event.by else { return false };
         matches!(event.what, EventKind::Claimed) || (*epoch > 0 && *epoch == self.epoch && *name == self.leader)

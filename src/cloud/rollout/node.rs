@@ -11,8 +11,7 @@ use tidegate_fleet::artifact::{Mode, ModelAssignment};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Node {
-    /// Sequence number of the gateway's current assignment (the configuration and models that it should run), or 0 if
-    /// it has never had one.
+    /// Sequence number of the latest configuration or model update for this gateway, or 0 if there was none.
     pub number: u64,
     pub at_ms: UnixMs,
     /// The rollout that last changed what this gateway should run, either as an update or as a rollback.
@@ -23,28 +22,29 @@ pub(super) struct Node {
     pub rollout: Option<RolloutId>,
     /// The gateway's current configuration document and the one to roll back to.
     ///
-    /// The node must confirm the document again with every new assignment.
+    /// The gateway must confirm the document again after every update.
     pub document: TargetHistory<Option<TargetDigest>>,
-    /// Sequence number of the last update that set this gateway's configuration document. Updates that only changed a
-    /// model do not count.
+    /// Sequence number of the last update that set this gateway's configuration document.
     document_assigned: LastAssigned<u64>,
-    /// The node's models, with at most [`MODELS_MAX`] versions in total. Every assignment lists all of them.
+    /// The models that the gateway should run, with at most [`MODELS_MAX`] versions in total.
+    ///
+    /// Every update sent to the gateway includes the full list.
     models: BTreeMap<ModelName, Model>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Model {
     history: TargetHistory<ModelSlots>,
-    /// Sequence numbers of the updates that last changed this model's primary and shadow versions. Used to list a
-    /// gateway's models in the order they were assigned.
+    /// Sort keys for listing a gateway's models in the order in which they were assigned.
+    ///
+    /// They are the sequence numbers of the last changes to the primary and the shadow version.
     changed_at: [u64; 2],
-    /// Sequence numbers of the updates that last set this model's primary and shadow versions, not counting updates
-    /// that were rolled back.
+    /// Sequence numbers of the last updates to the primary and the shadow version. Updates that were rolled back do not
+    /// count.
     assigned_at: LastAssigned<[u64; 2]>,
 }
 
-/// Remembers the latest and the previous sequence number at which a configuration or model was assigned, so that a
-/// rollback can restore the previous number.
+/// The sequence numbers of the last two updates to a configuration or model. A rollback restores the older number.
 ///
 /// Used to check whether a node has something newer than a rollout, ignoring reverted assignments.
 #[derive(Clone, Copy, Debug, Default)]
@@ -67,11 +67,10 @@ impl<T: Copy> LastAssigned<T> {
 /// is evaluated alongside it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ModelSlots {
-    /// The model version that the gateway uses in production, or an entry that tells the gateway to turn the model off.
+    /// The model version that the gateway uses in production. Its mode is `off` if the model is disabled.
     primary: Option<Arc<ModelAssignment>>,
     shadow: Option<Arc<ModelAssignment>>,
-    /// Whether the node's success and failure reports apply to the shadow version of the model instead of the primary
-    /// one.
+    /// Whether the gateway's success and failure reports refer to the shadow version instead of the primary version.
     tracks_shadow: bool,
 }
 
@@ -94,8 +93,9 @@ impl ModelSlots {
         }
     }
 
-    /// Adjusts these model versions for a rollback from `now`. Adds an entry that turns the model off if needed,
-    /// because gateways keep running models that are merely omitted.
+    /// Returns the model versions to send to a gateway to roll it back from `now` to `self`.
+    ///
+    /// Adds an entry that turns the model off if needed, because gateways keep running models that are merely omitted.
     fn in_place_of(self, now: &Self) -> Self {
         let is_used = now.primary.as_ref().is_some_and(|used| used.mode == Mode::Active);
         if self.primary.is_some() || (self.shadow.is_some() && !is_used) {
@@ -106,10 +106,9 @@ impl ModelSlots {
         Self { primary: Some(Arc::new(off)), tracks_shadow: false, ..self }
     }
 
-    /// Drops the shadow version if keeping it would exceed the gateway's model limit. `capacity` is the number of model
-    /// versions that still fit.
+    /// Drops the shadow version if the gateway would otherwise exceed its limit on model versions.
     ///
-    /// Other models may have been assigned in the meantime.
+    /// `capacity` is the number of versions that still fit. It can shrink when other models are assigned.
     fn within(mut self, capacity: usize) -> Self {
         if self.all().count() > capacity {
             (self.shadow, self.tracks_shadow) = (None, false);
@@ -131,11 +130,11 @@ impl ModelSlots {
 }
 
 impl Node {
-    /// Assigns the configuration document or model in `given` to the gateway. Everything else that it runs stays the
-    /// same, except that failed updates are rolled back.
+    /// Assigns a configuration document or model to the gateway.
     ///
-    /// `since` is the log index that `given` dates from: its rollout's creation, or now. `None` means that this reverts
-    /// to an earlier document or model.
+    /// Everything else that the gateway runs stays the same, except that failed updates are rolled back. `since` is the
+    /// log index that `given` dates from: its rollout's creation, or now. `None` means that this reverts to an earlier
+    /// document or model.
     pub fn assign(&mut self, number: u64, at_ms: UnixMs, given: NodeTarget, since: Option<u64>) {
         let until = self.number;
         let document = match &given {
@@ -184,8 +183,6 @@ impl Node {
         self.document.since = number;
     }
 
-    /// Returns the change that assigns this model version to the node, or `None` if the node would exceed its model
-    /// limit.
     pub fn with(&self, model: &Arc<ModelAssignment>) -> Option<NodeTarget> {
         let had = match self.models.get(&model.name).map(|had| &had.history) {
             Some(course) if course.verdict == Some(Verdict::Failure) => course.fallback(),
@@ -218,10 +215,9 @@ impl Node {
         Some(NodeTarget::Model(name.clone(), history.fallback().in_place_of(&history.target).within(capacity)))
     }
 
-    /// Returns the sequence number of the last update that set `model` on this gateway, or that set its configuration
-    /// if `model` is `None`. Returns 0 if there was none.
+    /// Returns the sequence number of the last update to `model` on this gateway, or 0 if there was none.
     ///
-    /// Shadow and primary versions are tracked separately.
+    /// Pass `None` to query the configuration instead. Shadow and primary versions are tracked separately.
     pub fn last_assigned(&self, model: Option<&ModelAssignment>) -> u64 {
         match model {
             None => self.document_assigned.last,

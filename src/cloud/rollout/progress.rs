@@ -43,7 +43,9 @@ pub struct Progress {
     pub waves: usize,
     /// Number of gateways included in the rollout, whether or not they have received the update yet.
     pub members: usize,
-    /// Number of nodes skipped because they are in another rollout or a limit was reached.
+    /// Number of gateways left out of this rollout, for example because they are already in another one.
+    ///
+    /// Also counts gateways that were left out because a limit was reached.
     pub held: usize,
     /// Number of nodes to which the rollout has assigned its document or model so far.
     pub exposed: usize,
@@ -55,8 +57,9 @@ pub struct Progress {
     pub absent: usize,
     /// Number of gateways that must report success before the rollout can move past the current wave.
     pub needed: usize,
-    /// When the wait after the current wave ends, on the leader's clock. Zero means that no wait remains, and `None`
-    /// that the wait has not started.
+    /// Time at which the waiting period before the next rollout wave ends, on the leader's clock.
+    ///
+    /// Zero if no wait remains, and `None` if the wait has not started.
     pub soaks_until_ms: Option<u64>,
     /// Whether the next wave is waiting for an operator's approval.
     pub waits_for_approval: bool,

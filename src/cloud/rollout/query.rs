@@ -11,8 +11,9 @@ use super::{Gates, RolloutPlan, UnixMs};
 use tidegate_fleet::artifact::model::ModelName;
 use tidegate_fleet::artifact::{Mode, ModelAssignment};
 
-/// The configuration and models that a gateway should run. Derived only from the rollout log, so every cloud process
-/// computes and signs the same content.
+/// The configuration and models that a gateway should run.
+///
+/// It is derived only from the rollout log, so every cloud process computes and signs the same content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
     /// Sequence number that increases with every change, so that the gateway can detect outdated messages.
@@ -67,8 +68,6 @@ impl<'r> TargetSlot<'r> {
         }
     }
 
-    /// For a model's shadow version, returns the same model's primary version, whose update also removes the shadow.
-    /// Returns `None` in all other cases.
     fn primary(self) -> Option<Self> {
         match self {
             Self::Shadow(name) => Some(Self::Primary(name)),
@@ -85,10 +84,10 @@ impl Rollouts {
         Some(Assignment { number: node.number, target, at_ms: node.at_ms, rollout, document_rollout, models })
     }
 
-    /// Returns the digest of the configuration that a gateway kept because the newest one sent to it failed. If
-    /// `number` is given, only the configuration sent under that assignment number counts.
+    /// Returns the hash of the configuration that a gateway fell back to after an update failed.
     ///
-    /// Returns `None` for the local configuration, or if an active rollout is responsible for the node.
+    /// If `number` is given, only the configuration sent with that sequence number counts. Returns `None` for the local
+    /// configuration, or if an active rollout is responsible for the node.
     pub fn kept_document(&self, node: &NodeId, number: Option<u64>) -> Option<TargetDigest> {
         let node = self.nodes.get(node).filter(|node| node.rollout.is_none())?;
         let (document, has_failed) = (&node.document, node.document.verdict == Some(Verdict::Failure));
@@ -116,12 +115,11 @@ impl Rollouts {
         Some(RolloutSpec { index, target, model, plan, reason, audience, retired, rollback })
     }
 
-    /// Returns the next rollout that a new gateway in `groups` should be added to, or `None` if the gateway is already
-    /// part of an active rollout.
+    /// Returns the next rollout that a new gateway should join, based on its groups.
     ///
-    /// Only the newest running or completed rollout per `TargetSlot` counts, and a newer primary version cancels a
-    /// shadow version. The node must not have that rollout's document or model yet, nor anything newer in its place.
-    /// Completed rollouts come first.
+    /// Returns `None` if the gateway is already in an active rollout. Only the newest running or completed rollout per
+    /// `TargetSlot` counts, and a newer primary version cancels a shadow version. The node must not have that rollout's
+    /// document or model yet, nor anything newer in its place. Completed rollouts come first.
     pub fn to_join(&self, node: &NodeId, groups: &[String]) -> Option<&RolloutId> {
         let known = self.nodes.get(node);
         if known.is_some_and(|node| node.rollout.is_some()) {
@@ -145,14 +143,12 @@ impl Rollouts {
         lacking.min_by_key(|(_, (_, r))| (r.stage == Stage::Running, r.created)).map(|(_, (id, _))| *id)
     }
 
-    /// Returns whether any running or completed rollout targets groups or all nodes, and so can apply to nodes that
-    /// appear later.
     pub fn has_audience(&self) -> bool {
         self.rollouts.values().any(|r| !r.audience.is_empty() && matches!(r.stage, Stage::Running | Stage::Completed))
     }
 
-    /// Returns the nodes that have not reported a result for their assignment. A newly elected leader resends their
-    /// assignments.
+    /// Returns the gateways that have not reported the result of their latest update. A new leader resends these
+    /// updates.
     pub fn outstanding(&self) -> impl Iterator<Item = &NodeId> {
         self.outstanding.iter()
     }
@@ -175,10 +171,10 @@ impl Rollouts {
         self.log.as_deref()
     }
 
-    /// Returns the current position in the rollout log, which is the upper bound for the sequence numbers sent to
-    /// gateways.
+    /// Returns the current position in the rollout log.
     ///
-    /// It counts all events read, including rejected ones, plus any numbers that an operator has skipped.
+    /// No update sent to a gateway has a higher sequence number. The position counts all events read, including
+    /// rejected ones, plus any numbers that an operator has skipped.
     pub fn index(&self) -> u64 {
         self.index
     }
@@ -212,16 +208,14 @@ impl Rollouts {
         self.rollouts.get(self.rollout_of(node)?)?.target.model()
     }
 
-    /// Returns the model version that the node's active rollout delivers and the quality checks (gates) that it must
-    /// pass, if there are any.
+    /// Returns the model version being rolled out to this gateway and the quality checks that it must pass, if any.
     pub fn gates_of(&self, node: &NodeId) -> Option<(&ModelAssignment, &Gates)> {
         let rollout = self.rollouts.get(self.rollout_of(node)?)?;
         let gates = Some(&rollout.plan.gates).filter(|gates| !gates.is_empty());
         rollout.target.model().zip(gates)
     }
 
-    /// Returns the nodes that a rollout is waiting for: they were assigned the update, have not reported a result, and
-    /// are not marked as long offline.
+    /// Returns the gateways that a rollout is still waiting for, excluding those marked as unreachable.
     pub fn pending_nodes(&self, id: &RolloutId) -> impl Iterator<Item = &NodeId> {
         self.rollouts.get(id).into_iter().flat_map(Rollout::pending_nodes)
     }

@@ -2,8 +2,7 @@
 
 use super::event::{NodeVerdict, Verdict};
 
-/// The configuration document or model currently assigned to a gateway, together with earlier ones that it can be
-/// rolled back to.
+/// A gateway's current configuration or model, plus earlier ones that it can be rolled back to.
 ///
 /// Each is valid from the assignment that set it until the next one that changes it.
 #[derive(Clone, Debug, Default)]
@@ -13,31 +12,28 @@ pub(super) struct TargetHistory<T> {
     pub since: u64,
     /// The success or failure that the node reported for the current document or model, if any.
     pub verdict: Option<Verdict>,
-    /// The last known good configuration or model, preceded by the first and last sequence number at which it was
-    /// assigned.
+    /// The last known good configuration or model, as (first sequence number, last sequence number, value).
     good: (u64, u64, T),
-    /// An earlier configuration or model for which the gateway never reported a result, preceded by the first and last
-    /// sequence number at which it was assigned.
+    /// An earlier configuration or model that the gateway never confirmed or rejected.
+    ///
+    /// The tuple has the same layout as `good`.
     unknown: Option<(u64, u64, T)>,
 }
 
 impl<T: Clone + Default> TargetHistory<T> {
-    /// Returns the document or model to roll back to: the most recent earlier one that succeeded or has no reported
-    /// result, never one that failed.
+    /// Returns the configuration or model to roll back to: the most recent earlier one that did not fail.
     pub fn fallback(&self) -> T {
         self.unknown.as_ref().unwrap_or(&self.good).2.clone()
     }
 
-    /// Returns the last known good configuration or model. If `number` is given, returns it only if it was assigned at
-    /// that sequence number.
     pub fn last_good(&self, number: Option<u64>) -> Option<&T> {
         let (from, to, target) = &self.good;
         number.is_none_or(|number| (*from..=*to).contains(&number)).then_some(target)
     }
 
-    /// Replaces the current configuration or model with `target`, and keeps the old one for rollback unless it failed.
+    /// Replaces the current configuration or model with `target`. The old one is kept for rollback unless it failed.
     ///
-    /// `until` is the number of the last assignment that included the old one, and `since` that of the first to include
+    /// `until` is the sequence number of the last update with the old value. `since` is that of the first update with
     /// `target`.
     pub fn switch_to(&mut self, until: u64, since: u64, target: T) {
         let before = std::mem::replace(&mut self.target, target);
@@ -49,8 +45,6 @@ impl<T: Clone + Default> TargetHistory<T> {
         self.since = since;
     }
 
-    /// Returns whether `report` contains a success or failure that is not recorded yet. `now` is the sequence number of
-    /// the gateway's latest update.
     pub fn is_changed_by(&self, now: u64, report: &NodeVerdict, concerns: impl Fn(&T) -> bool) -> bool {
         match &self.unknown {
             Some((from, to, target)) if (*from..=*to).contains(&report.number) && concerns(target) => true,

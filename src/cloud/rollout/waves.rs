@@ -10,8 +10,9 @@ use super::{ALL_PPM, FAILURES_KEPT, GROUPS_MAX, RolloutPlan, UnixMs, Wave};
 use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::plan::share_of;
 
-/// Determines the order in which a rollout updates gateways: by a hash of the rollout ID and gateway name, then by
-/// name.
+/// Sort key that determines the order in which a rollout updates gateways.
+///
+/// The number is a hash of the rollout ID and the gateway name.
 pub(super) type QueuePosition = (u64, NodeId);
 
 /// The document or model version that a rollout delivers.
@@ -23,8 +24,6 @@ pub(super) enum RolloutTarget {
 }
 
 impl RolloutTarget {
-    /// Returns the change that this rollout makes to the assignment of `node`, or `None` if the node would exceed its
-    /// model limit.
     pub fn for_node(&self, node: &Node) -> Option<NodeTarget> {
         match self {
             Self::Document(target) => Some(NodeTarget::Document(*target)),
@@ -65,14 +64,13 @@ struct Member {
     absent: bool,
 }
 
-/// Timer for the observation period that a rollout wave must pass before the next one starts. Runs only while enough
-/// gateways report success.
+/// Timer for the waiting period between two rollout waves. It runs only while enough gateways report success.
 ///
 /// Each leader adds time from its own clock, so clocks are never compared.
 #[derive(Clone, Copy, Debug, Default)]
 struct Soak {
     enough: bool,
-    /// Time for which the wave was already observed under previous leaders, in milliseconds.
+    /// Milliseconds that elapsed on this timer before the current leader took over.
     before_ms: UnixMs,
     /// When the current leader started or took over this timer, according to its own clock.
     since_ms: Option<UnixMs>,
@@ -90,8 +88,9 @@ pub(super) struct Rollout {
     /// Gateway groups whose new members are no longer added to this rollout automatically.
     pub retired: Audience,
     pub rollback: bool,
-    /// Creation time, used to expire rollouts that are never started. It is the later of the times on the creator's
-    /// clock and the leader's clock.
+    /// Creation time, used to expire rollouts that are never started.
+    ///
+    /// If the creator's clock and the leader's clock differ, the later time is used.
     pub created_ms: UnixMs,
     pub stage: Stage,
     pub paused: Option<String>,
@@ -175,8 +174,9 @@ impl Rollout {
         }
     }
 
-    /// Removes from the queue as many gateways as the current wave may update, and returns them. `number` is recorded
-    /// as the sequence number of their update.
+    /// Takes the gateways for the current wave from the queue and returns them.
+    ///
+    /// `number` is recorded as the sequence number of their update.
     pub fn expose(&mut self, number: u64) -> Vec<NodeId> {
         let mut nodes = Vec::new();
         if self.stage != Stage::Running || self.paused.is_some() {
@@ -194,8 +194,6 @@ impl Rollout {
         nodes
     }
 
-    /// Changes the sequence number recorded for a gateway's update from `before` to `number`, so that the gateway's
-    /// report still matches after a resend.
     pub fn renumber(&mut self, node: &NodeId, before: u64, number: u64) {
         let position = self.position(node);
         if let Some(member) = self.members.get_mut(&position).filter(|member| member.number == before) {
@@ -203,7 +201,7 @@ impl Rollout {
         }
     }
 
-    /// Returns how many nodes in total can be assigned the update by the end of the current wave.
+    /// Returns the cumulative number of gateways that may be updated up to and including the current wave.
     fn allowed(&self) -> usize {
         let share = self.plan.waves.get(self.wave).map_or(ALL_PPM, |w| w.share_ppm);
         share_of(share, self.member_count).max(1)
@@ -235,8 +233,7 @@ impl Rollout {
         }
     }
 
-    /// Marks a node that was assigned the update but has not reported a result as absent, so that the wave does not
-    /// wait for it.
+    /// Marks a gateway as unreachable, so that the rollout stops waiting for its result.
     pub fn mark_absent(&mut self, node: &NodeId) {
         let position = self.position(node);
         let Some(member) = self.members.get_mut(&position) else { return };
@@ -300,15 +297,14 @@ impl Rollout {
         self.paused.take().is_some()
     }
 
-    /// Starts `wave` and resets the timer of the observation period.
     pub fn start_wave(&mut self, wave: usize) {
         (self.stage, self.wave, self.soak) = (Stage::Running, wave, Soak::default());
     }
 
-    /// Resets the wave's observation timer if too few gateways have succeeded. Must be called whenever the rollout's
-    /// counters change.
+    /// Resets the wait between rollout waves if too few gateways have reported success.
     ///
-    /// Once enough have succeeded, the timer starts at the leader's next event.
+    /// Must be called whenever the rollout's counters change. Once enough have succeeded, the timer starts at the
+    /// leader's next event.
     pub fn update_soak(&mut self) {
         let enough = self.stage == Stage::Running && self.succeeded >= self.needed();
         if !enough {
@@ -317,26 +313,24 @@ impl Rollout {
         self.soak.enough = enough;
     }
 
-    /// Starts the wave's observation period at `at_ms`, the timestamp of an event from the leader, if enough nodes have
-    /// succeeded.
     pub fn on_leader_event(&mut self, at_ms: UnixMs) {
         if self.soak.enough && self.soak.since_ms.is_none() {
             self.soak.since_ms = Some(at_ms);
         }
     }
 
-    /// Saves how long the wave was observed under the outgoing leader, up to its last event at `at_ms`, so that the
-    /// next leader continues from there.
+    /// Pauses the timer between rollout waves when the leader changes, keeping the elapsed time.
+    ///
+    /// `at_ms` is the time of the outgoing leader's last event.
     pub fn on_leader_change(&mut self, at_ms: UnixMs) {
         if let Some(since_ms) = self.soak.since_ms.take() {
             self.soak.before_ms = self.soak.before_ms.saturating_add(at_ms.saturating_sub(since_ms));
         }
     }
 
-    /// Returns whether enough gateways have succeeded for the wave's observation period to begin, but its timer has not
-    /// started yet.
+    /// Returns whether the timer for the wait between two rollout waves is due to be started.
     ///
-    /// The leader starts it by appending a timestamped event.
+    /// It is due once enough gateways have succeeded. The leader starts it by appending a timestamped event.
     pub fn needs_soak_start(&self) -> bool {
         self.soak.enough && self.soak.since_ms.is_none() && self.stage == Stage::Running
     }
@@ -376,8 +370,7 @@ impl Rollout {
         }
     }
 
-    /// Returns whether the rollout is free to advance or complete after the wave's observation period: it is running,
-    /// within its failure limits and needs no approval.
+    /// Returns whether the rollout is running, within its failure limits, and not waiting for approval.
     pub fn can_advance(&self) -> bool {
         self.stage == Stage::Running && self.paused.is_none() && !self.is_past_threshold() && !self.waits_for_approval()
     }
@@ -391,8 +384,7 @@ impl Rollout {
         self.next_wave().is_some_and(|(next, wave)| wave.approval && !self.approved.contains(&next))
     }
 
-    /// Ends the rollout in `stage` and releases its nodes. Returns all of them, and separately those that were already
-    /// assigned the update.
+    /// Ends the rollout and releases its gateways. Returns (all gateways, gateways that were sent the update).
     pub fn end(&mut self, stage: Stage) -> (Vec<NodeId>, Vec<NodeId>) {
         (self.stage, self.paused) = (stage, None);
         self.waiting.clear();
@@ -401,8 +393,6 @@ impl Rollout {
         (members.into_keys().map(|(_, node)| node).collect(), exposed)
     }
 
-    /// Returns the nodes that the rollout is waiting for: they were assigned the update, have not reported a result,
-    /// and are not marked as long offline.
     pub fn pending_nodes(&self) -> impl Iterator<Item = &NodeId> {
         let silent = |m: &Member| m.number != 0 && m.verdict.is_none() && !m.absent;
         self.members.iter().filter(move |(_, m)| silent(m)).map(|((_, node), _)| node)

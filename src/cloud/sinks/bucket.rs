@@ -30,8 +30,9 @@ use tidegate_common::sys::hex::to_hex;
 use tidegate_common::sys::random;
 use tidegate_config::cloud::FilesSink;
 
-/// Label under which S3 upload errors appear in the status output. They do not affect readiness, because events are
-/// still stored on the local disk.
+/// Component name under which S3 upload errors appear in the status output.
+///
+/// These errors do not affect readiness, because events are still stored on the local disk.
 pub const PART: &str = "bucket";
 
 /// Interval between scans for completed files.
@@ -71,8 +72,9 @@ pub enum BucketError {
 /// Background task that uploads the completed files of one sink.
 pub struct Uploader {
     pub config: FilesSink,
-    /// The lanes (named event streams) that the sink stores. This process uploads a lane's files only while it holds
-    /// the lock on that lane's directory.
+    /// The event streams (lanes) whose files are uploaded.
+    ///
+    /// This process uploads a lane's files only while it holds the lock on the lane's directory.
     pub lanes: Vec<(LaneMonitor, LaneMetrics, LaneLock)>,
 }
 

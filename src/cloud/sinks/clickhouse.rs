@@ -33,8 +33,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum size of a response body in bytes, enough for the checkpoints of 100,000 streams.
 const RESPONSE_BYTES_MAX: u64 = 256 << 20;
 
-/// Settings for inserts. JSON values of any type are stored as text, exactly as sent. `async_insert` is off because it
-/// would respond before anything is stored.
+/// ClickHouse settings for inserts. `async_insert` is off so that the server only responds after storing the rows.
+///
+/// JSON values of any type are stored as text, exactly as sent.
 const INSERT_SETTINGS: &str = "async_insert = 0, input_format_skip_unknown_fields = 1, input_format_null_as_default = 1, \
     date_time_input_format = 'best_effort', input_format_json_read_numbers_as_strings = 1, \
     input_format_json_read_bools_as_strings = 1, input_format_json_read_arrays_as_strings = 1, \
@@ -144,7 +145,8 @@ struct Table {
     lane: String,
     /// Sequence number of the last checkpoint that this process wrote, or loaded when it opened the sink.
     number: u64,
-    /// Sequence number of the newest checkpoint that the caller has seen, used to detect writes by other processes.
+    /// Number of the newest checkpoint returned to the caller. A higher number in the database means that another
+    /// process has written.
     reported: u64,
     lines: Vec<u8>,
     /// End offset of each line in `lines`.
@@ -163,7 +165,6 @@ pub fn open(config: &ClickHouseSink, subscription: &str, lane: &str) -> Result<O
     Ok(OpenOutcome::Owned(Box::new(table), checkpoint))
 }
 
-/// Loads the number and the checkpoint of the last commit of `lane`.
 fn load_checkpoint(server: &Server, subscription: &str, lane: &str) -> Result<(u64, Checkpoint), ClickHouseError> {
     let (table, whose) = (&server.config.table, lane_condition(subscription, lane));
     let query =
@@ -193,8 +194,9 @@ fn lane_condition(subscription: &str, lane: &str) -> String {
 }
 
 impl Table {
-    /// Fails if another process has written a newer checkpoint. That can happen if Pulsar delivered the events to the
-    /// other process while this one was idle.
+    /// Fails if another process has written a newer checkpoint.
+    ///
+    /// This can happen when Pulsar moves the subscription to another process while this one is idle.
     fn ensure_own_checkpoint(&self) -> Result<(), ClickHouseError> {
         let ClickHouseSink { url, table, .. } = &self.server.config;
         match self.newest()? == Some(self.number) {
@@ -203,7 +205,6 @@ impl Table {
         }
     }
 
-    /// Returns the commit number of the lane's newest checkpoint.
     fn newest(&self) -> Result<Option<u64>, ClickHouseError> {
         let (table, whose) = (&self.server.config.table, lane_condition(&self.subscription, &self.lane));
         let query = format!("select max(number) from {table}_streams where {whose} and stream = ''");
@@ -312,8 +313,9 @@ impl LaneSink for Table {
         self.ends.len() >= self.server.config.batch as usize
     }
 
-    /// Returns the lane's checkpoint if another process has written a newer one. Before this process can commit again,
-    /// it must reopen the lane and its consumers from that checkpoint.
+    /// Returns the checkpoint in the database if another process has written a newer one.
+    ///
+    /// Before this process can commit again, it must reopen the lane and its consumers from that checkpoint.
     fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
         if self.newest()? == Some(self.reported) {
             return Ok(None);
@@ -336,7 +338,7 @@ impl LaneSink for Table {
     }
 }
 
-/// Returns whether a ClickHouse error code blames the content of a row.
+/// Returns whether a ClickHouse error code means that a row contains invalid data.
 ///
 /// The codes are from `errorCodeToName` in version 26.5: `CANNOT_PARSE_…`, other value errors, and
 /// `VIOLATED_CONSTRAINT` (469).

@@ -36,8 +36,7 @@ pub enum FilesError {
     Io { action: &'static str, path: PathBuf, source: io::Error },
     /// The state file exists but is damaged or has an unsupported format.
     #[error(
-        "cannot load {}: {reason}; restore it from a backup, or remove it and accept that redelivered events are \
-         stored twice", path.display()
+        "cannot load {}: {reason}; restore it from a backup, or remove it (some events may then be stored twice)", path.display()
     )]
     State { path: PathBuf, reason: String },
 }
@@ -106,8 +105,8 @@ impl LaneFiles {
                 // Without the state file, the acknowledged length is unknown. Keep the file, because Pulsar will not
                 // redeliver that part.
                 let aside = self.dir.join(format!("{complete}{DAMAGED}"));
-                tracing::warn!(file = %aside.display(), "found an unfinished output file, but the sink's state file is missing; setting the output file \
-                     aside as damaged (its events might be stored twice)");
+                tracing::warn!(file = %aside.display(), "the sink's state file is missing, so an unfinished output file is being set aside as damaged; \
+                     its events might be stored twice");
                 fs::rename(entry.path(), &aside).map_err(failed("cannot rename", &entry.path()))?;
             } else {
                 tracing::info!(file = %entry.path().display(), "removing an unfinished output file whose events were never committed");
@@ -131,8 +130,8 @@ impl LaneFiles {
                 // is configured, the file may already have been uploaded and deleted.
                 if self.config.bucket.is_none() && !self.dir.join(&current.name).exists() {
                     tracing::error!(file = %path.display(), bytes = current.committed,
-                        "a file with committed events is missing; Pulsar will not redeliver them because they were \
-                         acknowledged");
+                        "a sink output file is missing; its events were already acknowledged, so Pulsar will not \
+                         redeliver them");
                 }
                 self.state.current = None;
                 return Ok(());
@@ -142,8 +141,7 @@ impl LaneFiles {
         let length = file.metadata().map_err(failed("cannot read the size of", &path))?.len();
         if length < current.committed {
             tracing::error!(file = %path.display(), length, committed = current.committed,
-                "a sink file is shorter than its committed length, so events are missing from it; setting it aside \
-                 as damaged");
+                "a sink output file was truncated and has lost events; setting it aside as damaged");
             let aside = self.dir.join(format!("{}{DAMAGED}", current.name));
             fs::rename(&path, &aside).map_err(failed("cannot rename", &path))?;
             self.state.current = None;

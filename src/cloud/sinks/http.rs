@@ -37,8 +37,10 @@ pub mod testing {
 
     use tidegate_common::sys::tasks;
 
-    /// Starts an HTTP server. `answer` maps each request, including its body, to a status with optional header lines,
-    /// and a body.
+    /// Starts a mock HTTP server for tests.
+    ///
+    /// `answer` receives the whole request. It returns the status (optionally followed by header lines) and the
+    /// response body.
     pub fn server(answer: impl Fn(&str) -> (&'static str, &'static str) + Send + 'static) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();

@@ -53,7 +53,6 @@ pub struct CommitStats {
     pub rejected: Option<RejectedEvents>,
 }
 
-/// Summary of the events that a sink rejected in one commit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the sink rejected {events} event(s) and saved them in {location}; first error: {reason}")]
 pub struct RejectedEvents {
@@ -76,8 +75,7 @@ pub enum SinkError {
 }
 
 impl SinkError {
-    /// Returns whether the error only means that another process has written this lane's events to the sink in the
-    /// meantime.
+    /// Returns whether the write failed only because another process has taken over writing to the sink.
     pub fn is_overtaken(&self) -> bool {
         matches!(self, Self::ClickHouse(ClickHouseError::Overtaken { .. }))
     }
@@ -86,8 +84,9 @@ impl SinkError {
 pub enum OpenOutcome {
     /// This process is the only writer for these events, and resumes from the given checkpoint.
     Owned(Box<dyn LaneSink>, Checkpoint),
-    /// Another process is already writing these events, and has reached the given checkpoint. Retry later, in case that
-    /// process exits.
+    /// Another process is writing these events to the sink. Contains that process's checkpoint.
+    ///
+    /// The caller should retry later, in case the other process exits.
     OwnedByOther(Checkpoint),
 }
 
@@ -110,13 +109,14 @@ pub trait LaneSink {
         None
     }
 
-    /// Checks that an idle sink is still reachable. If another process has written this lane's events in the meantime,
-    /// returns that process's checkpoint for display.
+    /// Checks that an idle sink is still reachable.
+    ///
+    /// If another process has written to the sink in the meantime, returns its checkpoint for display.
     fn check(&mut self) -> Result<Option<Checkpoint>, SinkError> {
         Ok(None)
     }
 
-    /// Atomically stores the added events together with the checkpoint.
+    /// Atomically stores the buffered events together with the checkpoint.
     ///
     /// A sink without transactions stores the events first, and an event that is written again replaces its earlier
     /// copy.
@@ -125,7 +125,6 @@ pub trait LaneSink {
     /// [`LaneSink::finish_commit`] must be called before that commit.
     fn commit(&mut self, checkpoint: &Checkpoint) -> Result<Option<CommitStats>, SinkError>;
 
-    /// Returns whether a background commit is in progress.
     fn is_busy(&self) -> bool {
         false
     }

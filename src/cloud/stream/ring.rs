@@ -16,8 +16,7 @@ pub const CAPACITY_BYTES: usize = 64 << 20;
 /// Memory overhead of a buffered event besides its JSON, in bytes.
 const EVENT_BYTES: usize = 512;
 
-/// Number of copies of each event to count toward the memory limit: its JSON, plus the SSE and WebSocket frames built
-/// on demand.
+/// Number of copies of each event that count toward the memory limit: the JSON, the SSE frame and the WebSocket frame.
 const COPIES: usize = 3;
 
 /// A subscriber's position in the live event stream: the ID of the last event that was sent to it or filtered out.
@@ -117,7 +116,6 @@ impl EncodedEvent {
 #[derive(Debug)]
 pub struct EventRing {
     run: u32,
-    /// Number that the next event will get.
     next: u64,
     events: VecDeque<Arc<EncodedEvent>>,
     bytes: usize,
@@ -151,14 +149,15 @@ impl EventRing {
         StreamPosition { run: self.run, number: self.next - 1 }
     }
 
-    /// Returns whether a subscriber can resume from `position`: the event numbering has not restarted since, and the
-    /// position is not past the newest event.
+    /// Returns whether a subscriber can resume the stream from `position`.
+    ///
+    /// It cannot if the event numbering has restarted, or if the position is past the newest event.
     pub fn is_valid_position(&self, position: StreamPosition) -> bool {
         position.run == self.run && position.number < self.next
     }
 
-    /// Returns the number of events after sequence number `after` that are no longer buffered, and up to `max` of the
-    /// later events that still are.
+    /// Returns up to `max` events that follow sequence number `after`, along with the number of events missed because
+    /// they were evicted.
     pub fn after(&self, after: u64, max: usize) -> (u64, Vec<Arc<EncodedEvent>>) {
         let first = self.next - self.events.len() as u64;
         let skipped = first.saturating_sub(after + 1);

@@ -18,8 +18,7 @@ pub(super) const STALL_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of buffers in one vectored write.
 const PIECES_MAX: usize = 64;
 
-/// Kernel send buffer size per subscriber, in bytes. By default it could grow to megabytes for each one that stops
-/// reading.
+/// Kernel send buffer size per subscriber, in bytes. Without this limit, a stalled subscriber could hold megabytes.
 const SEND_BYTES_MAX: usize = 64 << 10;
 
 /// Kernel receive buffer size per subscriber, in bytes. Subscribers send only small control frames.

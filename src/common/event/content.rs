@@ -12,11 +12,11 @@
 use super::trace::{TRACEPARENT, TRACESTATE};
 use super::{Event, EventRef, Timestamp};
 
-/// Extension attribute that names the active model that scored the event, as `name@version`.
+/// Name of the CloudEvents extension that records which ML model scored the event, as `name@version`.
 pub const MODEL: &str = "tgmodel";
 /// Extension attribute that holds the active model's score.
 pub const SCORE: &str = "tgscore";
-/// Extension attribute that names the shadow model that scored the event, as `name@version`.
+/// Name of the CloudEvents extension that records which shadow (trial) model scored the event, as `name@version`.
 pub const SHADOW_MODEL: &str = "tgshadowmodel";
 /// Extension attribute that holds the shadow model's score.
 pub const SHADOW_SCORE: &str = "tgshadowscore";
@@ -25,8 +25,9 @@ pub const SHADOW_SCORE: &str = "tgshadowscore";
 /// client retries the publish.
 pub const EXPIRATION: &str = "expiration";
 
-/// Attributes ignored by duplicate detection. The trace context is among them because a client may start a new span for
-/// each retry.
+/// Attributes that duplicate detection ignores because they can differ between retries of the same event.
+///
+/// For example, a client may start a new trace span for each retry.
 const VARIABLE: [&str; 7] = [TRACEPARENT, TRACESTATE, EXPIRATION, MODEL, SCORE, SHADOW_MODEL, SHADOW_SCORE];
 
 /// The identity (key, source and ID) and content of an event, as compared by duplicate detection.
@@ -56,8 +57,9 @@ impl<'a> Content<'a> {
         Self::new(texts, (!event.time_is_ours).then_some(event.time), extensions, &event.data)
     }
 
-    /// Returns two forms of a stored event for duplicate detection, with and without `time`, because the record does
-    /// not show whether the sender set that attribute.
+    /// Returns the content of a stored event for duplicate detection, once with `time` and once without.
+    ///
+    /// Both are needed because the record does not show whether the sender or the gateway set the time.
     pub fn of_stored(event: &EventRef<'a>) -> [Self; 2] {
         let (content_type, schema) = (event.datacontenttype.unwrap_or_default(), event.dataschema.unwrap_or_default());
         let texts = [event.key(), event.source, event.id, event.ty, content_type, schema];

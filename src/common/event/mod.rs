@@ -42,8 +42,9 @@ pub struct Event {
     /// The device that the event is about.
     pub subject: Option<String>,
     pub time: Timestamp,
-    /// Whether the gateway set `time` to the arrival time because the sender omitted it. If so, a retry gets a
-    /// different time. This flag is not stored.
+    /// Whether the sender omitted `time`, so that the gateway used the arrival time instead.
+    ///
+    /// A retry of such an event gets a different time. This flag is not stored.
     pub time_is_ours: bool,
     pub datacontenttype: Option<String>,
     /// URI of the schema that `data` conforms to.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 /// Interval at which a persistent problem is logged again.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// A message that recurs after a gap this long counts as a new problem and is logged immediately.
+/// Time without a recurrence after which a repeated error counts as new and is logged again.
 const QUIET_PERIOD: Duration = Duration::from_secs(600);
 
 /// Maximum number of distinct messages logged per repeat interval, because an error text may differ on every attempt.

@@ -42,8 +42,9 @@ impl Logs {
     }
 }
 
-/// Tidegate's crate names, used to expand a `log.level` target such as `tidegate::outbox` to
-/// `tidegate_storage::outbox`, so that operators need not know the crate.
+/// Names of this workspace's crates, used to expand module paths in `log.level`.
+///
+/// For example, `tidegate::outbox` becomes `tidegate_storage::outbox`, so operators need not know the crate.
 const CRATES: [&str; 12] =
     ["cli", "cloud", "common", "config", "downlink", "edge", "fleet", "models", "mqtt", "pulsar", "storage", "uplink"];
 

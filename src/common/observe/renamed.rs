@@ -41,7 +41,8 @@ fn log_deprecation() {
     static LOGGED: Once = Once::new();
     LOGGED.call_once(|| {
         tracing::info!(
-            "metrics and JSON fields renamed in 0.2 are also served under their old names until 0.3 (see CHANGELOG.md)"
+            "some metrics and JSON fields were renamed in version 0.2; their old names are deprecated and will be \
+             removed in 0.3 (see CHANGELOG.md)"
         );
     });
 }

@@ -34,8 +34,7 @@ pub struct LinkStatus {
     pub last_error: Option<String>,
     /// When `last_error` occurred, in ms since the Unix epoch.
     pub last_error_ms: Option<i64>,
-    /// While delivery is paused, a message that names the cause (quiet hours or a data limit) and the time at which
-    /// delivery resumes.
+    /// Explains why delivery is paused (quiet hours or a data limit) and when it will resume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub paused_by: Option<String>,
     /// The cluster that the lane delivers to, if standby clusters are configured.
@@ -51,8 +50,7 @@ pub struct LinkStatus {
     /// Bytes sent and received this month, if a monthly data limit is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wire_bytes_month: Option<u64>,
-    /// A message for the operator, set while a second gateway is trying to deliver events under this gateway's
-    /// identity. Includes the remedy.
+    /// Error message shown while another gateway is publishing with the same identity as this one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub duplicate_identity: Option<String>,
     /// A problem that does not stop delivery but should be fixed, such as deduplication being disabled on the broker.

@@ -81,7 +81,9 @@ impl Expiry {
         })
     }
 
-    /// Returns the warning level: the number of [`WARN_DAYS`] thresholds passed, plus one after expiry.
+    /// Returns how urgent it is to renew the certificate, from 0 (not urgent) to 4 (expired).
+    ///
+    /// Each threshold in [`WARN_DAYS`] adds one level.
     pub fn urgency(&self, now_s: i64) -> usize {
         let passed = WARN_DAYS.iter().filter(|days| self.not_after_s - now_s <= **days * DAY_S).count();
         passed + usize::from(now_s > self.not_after_s)

@@ -84,7 +84,7 @@ pub enum ServerTlsError {
 /// The loaded TLS configuration that new connections use.
 #[derive(Debug, Default)]
 struct LoadedTls {
-    /// `None` if no valid certificate has been loaded since startup.
+    /// The rustls configuration, or `None` if no valid certificate has been loaded yet.
     server: Option<Arc<ServerConfig>>,
     expiries: Vec<Expiry>,
 }
@@ -141,7 +141,8 @@ impl ServerTls {
     pub fn load_or_wait(config: impl Into<Tls>, clock: &Clock) -> Self {
         let config = config.into();
         Self::load(config.clone(), clock).unwrap_or_else(|error| {
-            tracing::error!(%error, "started without a certificate; TLS connections fail until the files in [tls] are valid");
+            tracing::error!(%error, "started without a certificate; TLS connections will fail until the certificate and key files \
+                 configured in [tls] are valid");
             Self::with(LoadedTls::default(), config, clock)
         })
     }
@@ -259,7 +260,7 @@ struct Watcher {
     shared: Arc<TlsState>,
     files: FileWatcher,
     gauges: TlsMetrics,
-    /// Urgency of the most severe certificate expiry warning logged so far, used to avoid repeating a warning.
+    /// Highest certificate expiry warning level logged so far. Each level is logged only once.
     logged_urgency: usize,
 }
 

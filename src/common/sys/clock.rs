@@ -11,13 +11,15 @@ use chrono::{DateTime, Datelike as _, Timelike as _};
 
 use crate::sys::duration::signed_millis;
 
-/// 2026-01-01 in Unix seconds. This program was written after that date, so an earlier time means that the system clock
-/// has not been set.
+/// Earliest plausible system time (2026-01-01), in Unix seconds.
+///
+/// This program was written after that date, so an earlier time means that the clock has not been set.
 pub const EARLIEST_S: u64 = 1_767_225_600;
 pub const EARLIEST_MS: i64 = 1000 * EARLIEST_S as i64;
 
-/// 2024-01-01 in Unix milliseconds. The storage and certificate generation code assume that the system clock has not
-/// been set if it shows an earlier time.
+/// Timestamps before this date (2024-01-01, in Unix milliseconds) indicate that the system clock has not been set.
+///
+/// Used by storage and certificate generation.
 pub const MIN_PLAUSIBLE_MS: i64 = 1_704_067_200_000;
 
 /// The date and time of day in the gateway's time zone.

@@ -2,8 +2,9 @@
 //!
 //! No holder can take everything, and the number of holders does not have to be known.
 
-/// Keeps one client from exhausting a shared resource. With `FairShare(3)`, a client can hold three times the amount
-/// that is still free, or at most 75% of the total.
+/// A limit that keeps one client from exhausting a shared resource.
+///
+/// With `FairShare(3)`, a client may hold three times as much as is still free. That is at most 75% of the total.
 #[derive(Clone, Copy, Debug)]
 pub struct FairShare(pub u64);
 
@@ -13,7 +14,6 @@ impl FairShare {
         held <= left.saturating_mul(self.0)
     }
 
-    /// Returns how many units must remain free for a client that holds `held` units to be within its fair share.
     pub const fn min_free(self, held: u64) -> u64 {
         held.div_ceil(self.0)
     }

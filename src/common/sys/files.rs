@@ -50,7 +50,6 @@ pub fn secret(path: &Path) -> Result<String, String> {
         .ok_or_else(|| "the file must hold the secret alone, in printable ASCII".to_owned())
 }
 
-/// Removes a file. A missing file is not an error.
 pub fn remove_if_exists(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
@@ -68,8 +67,9 @@ pub fn create_dir_durable(dir: &Path) -> io::Result<()> {
     create_with_mode(dir, 0o777)
 }
 
-/// Like [`create_dir_durable`], but a new `dir` is accessible only to its owner and group, as the installer creates it.
-/// An existing directory keeps its mode.
+/// Creates the data directory with the installer's permissions: access for the owner and group only.
+///
+/// An existing directory keeps its mode. New directory entries are synced to disk.
 pub fn create_data_dir(dir: &Path) -> io::Result<()> {
     create_with_mode(dir, 0o750)
 }
@@ -119,8 +119,7 @@ pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Like [`replace`], but for files with restricted permissions. The content is never more widely readable than the
-/// final file.
+/// Atomically replaces a file that holds secrets. The temporary file is never more widely readable than the final file.
 ///
 /// A new file gets `mode` and the owner of its directory. An existing file keeps its mode and owner.
 pub fn replace_private(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {

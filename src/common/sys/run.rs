@@ -50,8 +50,7 @@ pub fn run(work: impl Future<Output = Result<(), AppError>>) -> Result<(), AppEr
     result
 }
 
-/// Returns the process's exit result after its task groups have stopped. `in_time` says whether they stopped before the
-/// deadline.
+/// Logs the end of shutdown and returns an error if any task failed. A missed deadline only causes a warning.
 pub fn exit_result(groups: &[&Tasks], in_time: bool) -> Result<(), AppError> {
     if let Some(failure) = groups.iter().find_map(|g| g.failure()) {
         return Err(AppError::Failed(failure.to_string()));

@@ -13,8 +13,9 @@ use super::watchdog::{Liveness, StallDetector, WatchedWork};
 /// Interval for updating the status line when the watchdog is disabled.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Number of checks for hung operations per systemd watchdog timeout. An operation counts as hung after half the
-/// timeout, which leaves several checks to tell a hung disk from a deadlock.
+/// Number of checks for hung operations within one systemd watchdog timeout.
+///
+/// An operation counts as hung after half the timeout. That leaves several checks to tell a hung disk from a deadlock.
 const CHECKS_PER_TIMEOUT: u32 = 12;
 
 /// Keeps sending status updates and watchdog keepalives to the service manager until dropped.

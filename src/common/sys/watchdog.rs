@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use crate::sys::duration::millis;
 
-/// A disk counts as hung or very slow if a thread that is blocked on it makes at most this many context switches
-/// between two checks.
+/// Threshold for detecting a hung or very slow disk, in context switches of a blocked thread per check.
 ///
-/// With checks 5 s apart, each wait then took 50 ms or more. A healthy SD card causes thousands of switches.
+/// At or below it, each disk wait took at least 50 ms (with checks 5 s apart). A healthy SD card causes thousands of
+/// switches.
 const SLOW_WAITS_MAX: u64 = 100;
 
 /// Registry of all operations that the watchdog monitors for stalls. It is global because the watchdog restarts the
@@ -78,9 +78,11 @@ pub fn oldest() -> Option<(String, Duration)> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Liveness {
     Healthy,
-    /// The named operation has been running for the given time and is waiting for the disk.
+    /// An operation is stalled on disk I/O. Contains its name and how long it has been running.
     DiskStalled(String, Duration),
-    /// The named operation has been running for the given time without waiting for the disk. Only a restart helps.
+    /// An operation is stalled for a reason other than disk I/O, such as a deadlock. Only a restart helps.
+    ///
+    /// Contains its name and how long it has been running.
     Stuck(String, Duration),
 }
 

@@ -48,8 +48,9 @@ const RESULTS_MAX: usize = 32;
 /// Time limit for notifying the cloud that the gateway is shutting down.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
 
-/// Size of the cache of configuration versions shown on the status page. It covers the two configurations on disk, an
-/// incoming one, and one spare entry.
+/// Number of configuration version numbers cached for the status page.
+///
+/// This covers the two configurations on disk, an incoming one, and one spare entry.
 const VERSIONS_MAX: usize = 4;
 
 /// Callback that reloads the local configuration from its file.
@@ -77,8 +78,9 @@ pub struct ConfigAgent<G: Reconfigurable> {
     models: models::ModelReports,
     link: Link,
     settings: Option<link::Settings>,
-    /// Broker addresses that are safe to send events to, because the cloud's signed message for the running
-    /// configuration was read from them.
+    /// Broker addresses known to lead to the right Pulsar cluster.
+    ///
+    /// The cloud's signed message for the running configuration was read from each of them.
     verified_addresses: Vec<Address>,
     /// Set while the gateway has lost contact with the cloud and is trying the Pulsar settings of an earlier
     /// configuration.
@@ -97,8 +99,7 @@ pub struct ConfigAgent<G: Reconfigurable> {
     versions: VecDeque<(trial::DocumentDigest, u64)>,
     /// A control message from the cloud that could not be written to disk, and when to retry it.
     pending_message: Option<(Instant, control_messages::PendingInboxMessage)>,
-    /// Sequence number of the next configuration result (kept or reverted) to log, so that each result is logged only
-    /// once.
+    /// Sequence number of the next commit or revert to log. Prevents duplicate log lines.
     next_decision: u64,
     last_rejection: Option<status::RejectionStatus>,
     inputs: mpsc::Sender<Input>,
@@ -110,13 +111,13 @@ pub struct ConfigAgent<G: Reconfigurable> {
 struct RunningConfig<G: Reconfigurable> {
     source: ConfigSource,
     generation: u64,
-    /// The number that the cloud gave this configuration. Set only while the configuration is being tested and can
-    /// still be reverted.
+    /// Sequence number of this configuration while it is being tested. `None` once it is permanent.
     trial: Option<AssignmentNumber>,
     /// Pulsar receipt counts when testing began. Only later receipts prove that this configuration can deliver events.
     marks: Option<G::ReceiptMarks>,
-    /// Counts of accepted events and rejected requests before this configuration was tested, used to detect that it
-    /// locks devices out. `None` if that check is skipped.
+    /// Counts of accepted events and rejected requests at the start of a configuration test.
+    ///
+    /// They are the baseline for detecting locked-out devices. `None` if that check is skipped.
     access_baseline: Option<device_access::AccessCounts>,
     /// Cancels probes and health checks when this configuration is replaced.
     cancel: CancellationToken,
@@ -130,13 +131,11 @@ struct Connection {
     /// Version counter of the connection settings. Connection events carry it, so that events from an outdated
     /// connection can be recognized.
     generation: u64,
-    /// The value of `generation` when the Pulsar settings last changed. Messages read before that change are ignored.
+    /// The value of `generation` when the Pulsar settings last changed. Messages from older connections are ignored.
     since: u64,
     up: bool,
-    /// Highest sequence number among the validly signed configuration messages that the cloud has sent over this
-    /// connection.
+    /// Highest sequence number of a verified control message received on this connection.
     seen: AssignmentNumber,
-    /// Whether the state machine that tests new configurations has been notified that this connection is up.
     notified: bool,
 }
 
@@ -150,8 +149,9 @@ pub struct AgentInputs {
 }
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Creates the agent that applies pushed configuration. `models` yields a handle to the task that installs models,
-    /// or `None` if the gateway only verifies those on disk.
+    /// Creates the agent that applies configuration pushed from the cloud.
+    ///
+    /// `models` yields a handle to the model installer, or `None` if the gateway only verifies the models on disk.
     pub fn new(
         plan: StartupPlan,
         input: ConfigInput,
@@ -349,7 +349,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
                 }
                 failure => {
                     let why = failure.as_ref().map_or(String::new(), ToString::to_string);
-                    tracing::warn!(number, outcome, why, "the configuration pushed from the cloud was not committed");
+                    tracing::warn!(number, outcome, why, "the configuration pushed from the cloud was not adopted");
                 }
             }
         }
@@ -421,8 +421,6 @@ async fn cluster_changed(cluster: &mut Option<watch::Receiver<usize>>) {
     std::future::pending().await
 }
 
-/// Returns the sequence number that the cloud gave the configuration being tested, or `None` if `source` is not being
-/// tested.
 fn trial_of(machine: &trial::Machine, source: ConfigSource) -> Option<AssignmentNumber> {
     let candidate = machine.record().candidate.as_ref().map(|candidate| candidate.config);
     candidate.filter(|config| config.source == source).map(|config| config.number)

@@ -241,8 +241,9 @@ impl ModelAgent {
         }
     }
 
-    /// Returns the models whose files must be verified at startup. Versions being rolled back are omitted, because only
-    /// verified versions can run.
+    /// Returns the models whose files must be verified at startup.
+    ///
+    /// Versions being rolled back are left unverified, which keeps them from running.
     fn models_to_verify(&self) -> Vec<ModelStatus> {
         let mut present = self.present.clone();
         for model in &mut present {
@@ -311,8 +312,9 @@ impl ModelAgent {
         }
     }
 
-    /// Rolls a model back to its previous version at the request of a local operator. The version that the cloud last
-    /// assigned is not activated again.
+    /// Rolls a model back to its previous version at an operator's request.
+    ///
+    /// The rolled-back version stays inactive even though the cloud still assigns it.
     async fn roll_back(&mut self, name: ModelName) -> Result<u64, String> {
         if let Some(target) = self.desired.on_trial(&name) {
             let version = target.assigned.version;
@@ -361,7 +363,7 @@ impl ModelAgent {
                 return self.retry_later(&this, detail, RETRY_DELAY);
             }
             StepOutcome::Failed(FetchError::Yielded { detail }) => {
-                tracing::info!(name = %this.0, version = this.1, detail, "postponed a model download so that other waiting models can be downloaded first");
+                tracing::info!(name = %this.0, version = this.1, detail, "postponed a model download so that other queued downloads can run first");
                 return;
             }
         }
@@ -376,8 +378,9 @@ impl ModelAgent {
         self.end_shadows().await;
     }
 
-    /// Stops shadow versions (run only for comparison) that are no longer needed, because the cloud has assigned only
-    /// an active version and it is installed.
+    /// Stops model versions that ran only for comparison (shadow mode) and are no longer assigned.
+    ///
+    /// This waits until the model's assigned version is installed.
     async fn end_shadows(&mut self) {
         let assigned = |name: &ModelName| {
             self.desired.versions().iter().filter(move |w| w.assigned.name == *name).collect::<Vec<_>>()
@@ -393,13 +396,16 @@ impl ModelAgent {
         }
         let ends = move |store: &mut ModelStore<Files>| ended.iter().try_for_each(|name| store.set_shadow(name, None));
         if let Err(reason) = self.context.store.with(ends).await {
-            tracing::error!(?reason, "cannot stop a model version that runs in shadow mode and is no longer assigned");
+            tracing::error!(
+                ?reason,
+                "cannot stop evaluating a model version in shadow mode after the cloud withdrew it"
+            );
         }
         self.scan().await;
     }
 
     fn retry_later(&mut self, version: &Version, detail: String, wait: Duration) {
-        tracing::warn!(name = %version.0, version = version.1, detail, "cannot process an assigned model yet; retrying in {wait:?}");
+        tracing::warn!(name = %version.0, version = version.1, detail, "cannot deploy a model assigned by the cloud yet; retrying in {wait:?}");
         self.context.progress.send_modify(|progress| progress.stall_reason = None);
         let wait_ms = millis(wait);
         self.scheduler.delay(version, self.now_ms().saturating_add(wait_ms), detail);
@@ -420,10 +426,9 @@ impl ModelAgent {
             });
             match change.await {
                 Ok(change) => self.spawn_hooks(change),
-                Err(reason) => tracing::error!(
-                    ?reason,
-                    "cannot run the hooks that notify local programs after a model was found damaged"
-                ),
+                Err(reason) => {
+                    tracing::error!(?reason, "cannot run the hooks that notify local programs about a damaged model")
+                }
             }
         }
         // If the write fails, the damage is detected again at the next start.
@@ -455,13 +460,13 @@ impl ModelAgent {
                             tracing::info!(%name, version, outcome, "finished applying a model version assigned by the cloud")
                         }
                         false => {
-                            tracing::warn!(%name, version, outcome, reason = report.reason, detail = report.detail, "an assigned model version was not activated")
+                            tracing::warn!(%name, version, outcome, reason = report.reason, detail = report.detail, "a model version assigned by the cloud was not activated")
                         }
                     }
                 }
             }
             Err(reason) => {
-                tracing::error!(reason, path = %self.record.display(), "cannot write the model assignments to disk");
+                tracing::error!(reason, path = %self.record.display(), "cannot save the list of models assigned to this gateway");
                 self.desired = before;
             }
         }
@@ -524,8 +529,6 @@ async fn ask<T>(
     answered.await.unwrap_or_else(|_| Err("the gateway is stopping".to_owned()))
 }
 
-/// Returns whether the model version already runs as the cloud requested: active, in shadow mode for comparison, or
-/// switched off.
 fn is_used(present: &[ModelStatus], assigned: &ModelAssignment) -> bool {
     let of = present.iter().find(|model| model.name == assigned.name);
     match assigned.mode {

@@ -52,7 +52,6 @@ pub struct StartupPlan {
     pub origin: Instant,
 }
 
-/// Text appended to the logged error when the files of the pushed configuration cannot be used.
 const STORE_UNUSABLE: &str = "running with the local configuration and ignoring pushed configuration until its files are usable (retried \
      every minute)";
 
@@ -74,7 +73,7 @@ impl StartupPlan {
             Ok(store) => store,
             Err(e @ StoreError::InUse(_)) => return Err(AppError::Unavailable(e.to_string())),
             Err(error) => {
-                tracing::error!(%error, "cannot open the store for pushed configuration; {STORE_UNUSABLE}");
+                tracing::error!(%error, "cannot open the directory that stores configuration pushed from the cloud; {STORE_UNUSABLE}");
                 return Ok(Self::without_store(source, policy, origin));
             }
         };
@@ -155,8 +154,8 @@ impl StartupPlan {
         let number = record.committed.number.to_string();
         match (self.startup.source, &record.candidate) {
             (ConfigSource::Slot { .. }, Some(candidate)) if candidate.config.source == self.startup.source => {
-                tracing::warn!(number = %candidate.config.number, "started with a pushed configuration that is still \
-                     in its trial period");
+                tracing::warn!(number = %candidate.config.number, "started with a new configuration from the cloud that is still in its trial period and may be \
+                     rolled back");
             }
             (ConfigSource::Slot { .. }, _) => {
                 tracing::info!(
@@ -167,7 +166,8 @@ impl StartupPlan {
             (ConfigSource::Local, _) if record.committed.source != ConfigSource::Local => {
                 tracing::error!(
                     number,
-                    "the committed configuration document is unusable; running with the local configuration only"
+                    "the last working configuration from the cloud is unusable; running with the local configuration \
+                     only"
                 );
             }
             (ConfigSource::Local, _) => {}

@@ -43,7 +43,6 @@ tidegate_common::metrics! {
 }
 
 tidegate_common::metrics! {
-    /// Metrics of a model that do not depend on the version.
     pub struct ModelMetrics of ModelLabels in ModelMetricsFamily {
         pub alarms: Counter = "inference_alarms", "Alarm events created for scores above alarm_above";
         pub alarms_lost: Counter = "inference_alarms_lost", "Alarm events that could not be stored in the outbox";

@@ -36,14 +36,13 @@ pub struct Alarm {
 }
 
 impl Alarm {
-    /// Counts and logs that the outbox did not store this alarm.
+    /// Logs and counts an alarm that could not be stored.
     pub fn record_lost(&self, reason: &str) {
         self.scorer.metrics.both.alarms_lost.inc();
         tracing::debug!(model = self.scorer.config.model, reason, "cannot store an alarm event in the outbox");
     }
 }
 
-/// The subset of the submitted events that one model scores, with the requests to its active and shadow versions.
 struct ScorerBatch {
     scorer: Arc<Scorer>,
     started: Instant,
@@ -56,14 +55,13 @@ struct ScorerBatch {
 /// A scoring request sent to one model version.
 struct VersionRequest {
     version: u64,
-    /// Indexes of the requested events in the submitted batch.
     indexes: Vec<usize>,
     scores: Result<PendingScores, ScoreError>,
 }
 
 struct VersionOutcome {
     version: u64,
-    /// Time that the events waited for this version, in microseconds.
+    /// Inference latency in microseconds, including the time spent in the queue.
     latency_us: u64,
     /// The score or error for each event, paired with the event's index and sorted by it.
     outcomes: Vec<(usize, Outcome)>,
@@ -145,7 +143,6 @@ impl PendingEvents {
     }
 }
 
-/// A model and the indexes of the events that it scored, kept until the scores are written to those events.
 struct FinishedBatch {
     scorer: Arc<Scorer>,
     indexes: Vec<usize>,

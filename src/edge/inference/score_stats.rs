@@ -52,8 +52,6 @@ impl ScoreStats {
     }
 }
 
-/// Adds one scoring result to the statistics in `run`. Returns whether the score exceeds the alarm threshold `above`,
-/// or `None` if there is no score.
 fn record(run: &mut Option<VersionScores>, result: Option<ScoreRecord>, above: Option<f32>) -> Option<bool> {
     let ScoreRecord { version, outcome, latency_us } = result?;
     let new = VersionScores { version, ..VersionScores::default() };

@@ -46,7 +46,6 @@ struct Slot {
     last_load: tokio::sync::Mutex<Option<LoadResult>>,
 }
 
-/// Result of an attempt to load a model version.
 struct LoadResult {
     version: u64,
     /// Time and reason of the failure, if the attempt failed.
@@ -225,7 +224,7 @@ impl Scorer {
         self.verifier.get().is_some_and(|verifier| verifier.is_verified(&self.config.model, version))
     }
 
-    /// Returns whether loading has been attempted for the model versions that the active and shadow symlinks point to.
+    /// Returns whether the current active and shadow model versions have either loaded or failed to load.
     pub async fn is_up_to_date(&self) -> bool {
         for (link, slot) in [(CURRENT, &self.active), (SHADOW, &self.shadow)] {
             let seen = slot.last_load.lock().await.as_ref().map(|seen| seen.version);

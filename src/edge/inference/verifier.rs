@@ -8,8 +8,7 @@ pub trait ModelVerifier: Send + Sync {
     /// Returns whether this process has read the model version in full and verified it against its signed manifest.
     fn is_verified(&self, model: &str, version: u64) -> bool;
 
-    /// Checks that `bytes` match the signed manifest of this model version, and that the model is meant for scoring.
-    /// The error explains why it must not be run.
+    /// Checks that `bytes` match the model version's signed manifest and that the model is meant for scoring.
     fn check(&self, model: &str, version: u64, bytes: &[u8]) -> Result<(), String>;
 }
 

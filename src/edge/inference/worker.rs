@@ -18,12 +18,14 @@ use super::failure::ScoreError;
 use super::features::FeatureExtractor;
 use tidegate_common::sys::tasks::{panic_message, thread};
 
-/// Maximum number of queued jobs per worker: one second of work for a model that takes 1 ms. The memory of the queued
-/// events is limited separately.
+/// Maximum number of queued jobs per worker.
+///
+/// This is one second of work for a model that takes 1 ms. The memory of queued events is limited separately.
 const QUEUE_MAX: usize = 1024;
 
-/// Maximum number of threads per model. It allows for the active and shadow versions, a replacement for each while
-/// loading, and two threads that have hung.
+/// Maximum number of threads per model.
+///
+/// Two run the active and shadow versions, and two load their replacements. Two more allow for hung threads.
 const WORKERS_MAX: usize = 6;
 
 /// Timeout for loading a model and running its warm-up.
@@ -161,8 +163,9 @@ impl Worker {
 }
 
 impl PendingScores {
-    /// Waits until the job is done or its deadline passes. Returns one outcome per event, and whether late results
-    /// opened the circuit breaker.
+    /// Waits for the scores until the job's deadline, and returns one outcome per event.
+    ///
+    /// The flag is `true` if missing the deadline opened the circuit breaker.
     pub async fn outcomes(self) -> (Vec<Outcome>, bool) {
         // However the wait ends, the outcomes stored so far are the result.
         let _ = tokio::time::timeout_at(self.deadline.into(), self.done).await;
@@ -221,7 +224,6 @@ fn serve(mut engine: Box<dyn Engine>, jobs: &Receiver<ScoreJob>, settings: &Work
     }
 }
 
-/// Identifies the job and the event within it that one row of a batched model input belongs to.
 struct RowSlot<'j> {
     job: &'j ScoreJob,
     index: usize,

@@ -9,8 +9,7 @@ use tidegate_storage::outbox::{AppendError, Batch, PendingAppend};
 /// Retry interval for an append while the outbox's write queue is full. That queue drains within milliseconds.
 pub const BUSY_RETRY: Duration = Duration::from_millis(5);
 
-/// Submits `batch`, and retries while the write queue is full. Returns the error of the first attempt that fails at or
-/// after `retry_until`.
+/// Submits `batch` to the outbox, retrying until `retry_until` while the write queue is full.
 pub async fn submit(batch: &mut Batch, retry_until: Instant) -> Result<PendingAppend, AppendError> {
     loop {
         match batch.submit() {

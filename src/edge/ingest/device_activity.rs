@@ -12,8 +12,7 @@ use std::time::{Duration, Instant};
 /// Number of shards in the device table. Each has its own lock, to reduce contention.
 const SHARDS: usize = 16;
 
-/// Maximum number of devices whose activity is tracked. It keeps the list browsable and uses about 0.5 MB with short
-/// names.
+/// Maximum number of devices whose activity is tracked. With short names, a full table uses about 0.5 MB.
 pub const DEVICES_MAX: usize = 4096;
 
 /// Maximum length of a tracked device name, in bytes. Longer names are usually URLs and would use too much memory.
@@ -96,8 +95,9 @@ impl DeviceActivity {
     }
 }
 
-/// Hashes the length and the last four bytes, because device names at one site usually differ at the end (press-1,
-/// press-2).
+/// Picks a shard from the name's length and last four bytes.
+///
+/// Device names at one site usually differ at the end (press-1, press-2).
 fn shard_of(name: &str) -> usize {
     name.bytes().rev().take(4).fold(name.len(), |sum, byte| sum.wrapping_mul(31).wrapping_add(usize::from(byte)))
 }

@@ -11,8 +11,9 @@ use crate::inference::{Alarm, Inference};
 use tidegate_common::event::Event;
 use tidegate_storage::outbox::{AppendError, Batch};
 
-/// Maximum time to wait for an alarm to be stored before storing the event that triggered it. A longer wait means that
-/// the disk is stalled. The alarm is already queued by then and may still be stored.
+/// Timeout for storing an alarm. When it expires, the event that triggered the alarm is stored anyway.
+///
+/// A timeout means that the disk is stalled. The alarm is already queued by then and may still be stored.
 const ALARM_MAX: Duration = Duration::from_secs(1);
 
 /// Scores events and stores the resulting alarms in their lanes. Cheap to clone.
@@ -32,10 +33,10 @@ impl Scoring {
         self.inference.scores_type(ty)
     }
 
-    /// Returns the events with their scores added.
+    /// Runs the inference models on `events` and returns the events with their scores added.
     ///
-    /// Alarms are stored first, because otherwise an event whose acknowledgment was lost could end up without its
-    /// alarm. A resent event produces the same alarm, which is deduplicated.
+    /// Any alarms are stored before this returns. Otherwise, an event whose acknowledgment was lost could end up
+    /// without its alarm. A resent event produces the same alarm, which is deduplicated.
     pub async fn score(&self, events: Vec<Event>) -> Vec<Event> {
         if !events.iter().any(|event| self.needs_score(&event.ty)) {
             return events;

@@ -21,9 +21,9 @@ pub fn from_properties(user: &[(String, String)]) -> Option<TraceContext> {
     TraceContext::new(all(TRACEPARENT), all(TRACESTATE))
 }
 
-/// Adds `context` to an event that has no trace context of its own, if the event stays within `bytes_max`.
+/// Adds the trace context to an event that has none, unless the event would then exceed `bytes_max`.
 ///
-/// Without a context, a sample of the events starts a new trace (`trace.sample`).
+/// If `context` is `None`, a new trace is started for the fraction of events set by `trace.sample`.
 pub fn attach(context: Option<&TraceContext>, event: &mut Event, bytes_max: u64) {
     match context {
         Some(context) => context.apply_to(event, bytes_max),

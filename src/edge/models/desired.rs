@@ -27,15 +27,16 @@ use tidegate_fleet::report::{ModelOutcome, ReportBody};
 /// pending status reports.
 pub const RECORD_BYTES_MAX: usize = 512 * 1024;
 
-/// Maximum number of model versions that the gateway tracks, including those of models that the cloud no longer assigns
-/// but that stay installed.
+/// Maximum number of model versions that the gateway tracks.
+///
+/// This includes installed models that the cloud no longer assigns.
 pub const VERSIONS_MAX: usize = 4 * MODELS_MAX;
 
 /// Maximum number of model status reports kept until the cloud acknowledges them. Beyond this, the oldest is dropped.
 /// Each model version produces two reports.
 pub const REPORTS_MAX: usize = 4 * MODELS_MAX;
 
-/// Maximum length of a stored reason or detail in bytes, with space for errors that include paths and addresses.
+/// Maximum length in bytes of a saved failure reason or error message. Leaves room for file paths and addresses.
 const TEXT_BYTES_MAX: usize = 1024;
 
 /// Deployment stage of a model version that the cloud has assigned to this gateway.
@@ -44,7 +45,7 @@ const TEXT_BYTES_MAX: usize = 1024;
 pub enum Step {
     /// The model version still has to be downloaded and switched to the requested mode (active, shadow or off).
     Fetch,
-    /// The version is on disk and is provisionally active until it passes its checks.
+    /// The model version is downloaded and active, but is rolled back if it fails its checks.
     Trial,
     /// The version failed, and the previous version is being restored.
     Reverting {
@@ -66,20 +67,19 @@ pub struct DesiredVersion {
     /// Sequence number of the message in which the cloud requested this model version.
     pub number: AssignmentNumber,
     pub step: Step,
-    /// Number of process restarts during the current deployment step, used to detect crash loops. Absent in records
-    /// written by older releases.
+    /// Number of process restarts during the current deployment step, used to detect crash loops.
+    ///
+    /// Absent in records written by older releases.
     #[serde(default)]
     pub starts: u8,
 }
 
 impl DesiredVersion {
-    /// Returns the model name and version number.
     pub fn version(&self) -> Version {
         (self.assigned.name.clone(), self.assigned.version)
     }
 
-    /// Returns `true` if the process has restarted so often during the current deployment step that this model version
-    /// is probably crashing it.
+    /// Returns `true` if deploying this model version appears to have put the gateway in a crash loop.
     pub fn is_stuck(&self) -> bool {
         self.starts > STARTS_MAX
     }
@@ -122,15 +122,14 @@ impl std::convert::From<&PendingReport> for ReportBody {
     }
 }
 
-/// Models assigned by the cloud while another model version was still being tested. They are applied once that test
-/// ends.
+/// A list of models to deploy, postponed until the current deployment has passed its checks or been rolled back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct QueuedAssignment {
     at: AssignmentNumber,
     models: Vec<ModelAssignment>,
 }
 
-/// Durable state of all models assigned to this gateway, with the reports not yet acknowledged.
+/// Persistent record of the models that this gateway should run, and of status reports awaiting acknowledgment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredModels {
     /// Sequence number of the last deployment request applied, used to ignore outdated or duplicate requests from the
@@ -165,7 +164,7 @@ impl DesiredModels {
         self.advance(used);
     }
 
-    /// Applies a postponed model assignment, unless a model version is still being tested or reverted.
+    /// Starts deploying the queued list of models, unless an earlier deployment is still being checked or rolled back.
     pub fn advance(&mut self, used: impl Fn(&ModelAssignment) -> bool) {
         if self.wanted.iter().any(DesiredVersion::is_undecided) {
             return;
@@ -189,8 +188,7 @@ impl DesiredModels {
         self.wanted.drain(..excess);
     }
 
-    /// Detects crash loops by incrementing, at process startup, the start count of each model version that was being
-    /// activated or deactivated.
+    /// Counts a process start against each unfinished model deployment, to detect crash loops.
     ///
     /// A version on trial may have crashed the previous process, so it is reverted after too many starts. `is_shadow`
     /// returns whether a version is running as the shadow.
@@ -226,7 +224,6 @@ impl DesiredModels {
         self.wanted.iter().find(|wanted| wanted.assigned.name == *name && wanted.is_undecided())
     }
 
-    /// Returns whether this model version is still assigned and its progress has not changed.
     pub fn contains(&self, desired: &DesiredVersion) -> bool {
         self.wanted.contains(desired)
     }
@@ -241,13 +238,13 @@ impl DesiredModels {
         uses.map(DesiredVersion::version).collect()
     }
 
-    /// Returns whether a version of `name` is assigned in shadow mode.
     pub fn has_shadow(&self, name: &ModelName) -> bool {
         self.wanted.iter().any(|w| w.assigned.name == *name && w.assigned.mode == Mode::Shadow && w.step != Step::Over)
     }
 
-    /// Records that a model version was downloaded. If it is assigned in active mode, it now becomes provisionally
-    /// active until it passes its checks.
+    /// Marks a model version as downloaded, and queues a status report for the cloud.
+    ///
+    /// A version assigned in active mode moves on to [`Step::Trial`].
     pub fn fetched(&mut self, desired: &DesiredVersion) {
         let step = if desired.assigned.mode == Mode::Active { Step::Trial } else { Step::Fetch };
         if self.set(desired, step) {
@@ -262,7 +259,6 @@ impl DesiredModels {
         }
     }
 
-    /// Records that a version failed and must be reverted.
     pub fn start_revert(&mut self, desired: &DesiredVersion, reason: &str, detail: &str) {
         let step = Step::Reverting { reason: truncate(reason), detail: truncate(detail) };
         self.set(desired, step);
@@ -277,14 +273,15 @@ impl DesiredModels {
         }
     }
 
-    /// Records that a version was rejected and must not be used.
     pub fn rejected(&mut self, desired: &DesiredVersion, reason: &str, detail: &str) {
         if self.set(desired, Step::Over) {
             self.report(desired, ModelOutcome::Refused, reason, detail);
         }
     }
 
-    /// Records that a version in use was found corrupted and was deactivated, and schedules it to be fetched again.
+    /// Schedules a new download of a model version whose file is corrupt, and queues a report for the cloud.
+    ///
+    /// The caller has already deactivated the version.
     pub fn damaged(&mut self, name: &ModelName, version: u64) {
         let is = |wanted: &&mut DesiredVersion| (&wanted.assigned.name, wanted.assigned.version) == (name, version);
         let done = self.wanted.iter_mut().filter(is).filter(|w| w.step == Step::Done && w.assigned.mode != Mode::Off);

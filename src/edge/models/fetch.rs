@@ -30,13 +30,14 @@ use tidegate_fleet::pack::{MESSAGE_BYTES_MAX, PIECE_BYTES_MAX};
 /// One megabyte in flight fills a link of 8 Mbit/s with a one-second round trip.
 pub const AHEAD_MAX: u32 = 4;
 
-/// Number of corrupt or missing messages after which downloading from a model's topic is abandoned.
+/// Number of corrupt or missing messages in a Pulsar topic after which a model download is abandoned.
 ///
-/// Bad data on the broker does not heal, and every retry transfers another piece.
+/// Corrupt data on the broker stays corrupt, so further retries only waste bandwidth.
 pub const BAD_MAX: u32 = 3;
 
-/// Bytes of download bandwidth reserved for each requested message: the largest uncompressed piece of a model file plus
-/// its header.
+/// Bytes charged to the download rate limit for each requested Pulsar message.
+///
+/// This is the size of the largest uncompressed piece of a model file, plus its header.
 pub(crate) const RESERVE_BYTES: u64 = PIECE_BYTES_MAX as u64 + 4096;
 
 /// Creates the bandwidth budget for model downloads. Its burst is one second's worth of `bytes_per_s` or one message,
@@ -47,10 +48,9 @@ pub fn budget(bytes_per_s: u64) -> TokenBucket {
     TokenBucket::with_burst(bytes_per_s.max(1), bytes_per_s.max(RESERVE_BYTES), Duration::ZERO)
 }
 
-/// Reserves download bandwidth for one message of a model file.
+/// Reserves download bandwidth for one Pulsar message of a model file.
 ///
-/// The error is the time in milliseconds at which to retry, or `None` to retry after the next requested message
-/// arrives.
+/// On failure, returns the retry time in milliseconds. `None` means to retry after the next requested message arrives.
 pub(crate) fn reserve(budget: &mut TokenBucket, now_ms: u64) -> Result<(), Option<u64>> {
     budget.refill(Duration::from_millis(now_ms));
     if budget.reserved().saturating_add(RESERVE_BYTES) > budget.burst() {
@@ -120,7 +120,7 @@ pub enum Content {
     /// index).
     Part {
         position: u32,
-        /// Whether all chunks of the model file that this message should contain are now on disk.
+        /// Whether the model data that this message should carry is now completely on disk.
         filled: bool,
     },
 }
@@ -132,13 +132,11 @@ struct ReaderState {
     from: ReadStart,
     /// Index of the message in the topic at which the reader was asked to start.
     target: u32,
-    /// Expected position of the next message.
     next: u32,
     /// Number of requested messages that have not arrived yet.
     ahead: u32,
     /// Number of received messages that were not needed.
     skipped: u32,
-    /// Whether any message has been received.
     seen: bool,
 }
 
@@ -152,8 +150,7 @@ enum SkippedPart {
 }
 
 impl ReaderState {
-    /// Returns whether the message at index `first` should be reached by continuing with this reader instead of opening
-    /// a new one.
+    /// Returns `true` if reading on to the message at index `first` is better than opening a new reader.
     ///
     /// Messages before the target, or when reading from the beginning, are read and skipped, because a new reader would
     /// land just as inaccurately. Other gaps are skipped by opening a new reader.
@@ -195,7 +192,6 @@ impl<'b> Fetch<'b> {
         &self.packs
     }
 
-    /// Returns the next action for the caller to perform.
     pub fn poll(&mut self, now_ms: u64) -> FetchAction {
         self.packs.retain(|_, wanted| !wanted.positions.is_empty());
         if let Some(pack) = self.packs.keys().find(|pack| self.bad.get(pack).is_some_and(|bad| *bad >= BAD_MAX)) {
@@ -240,9 +236,7 @@ impl<'b> Fetch<'b> {
         self.budget.finish_reservation(reserved, reserved);
     }
 
-    /// Updates the download state after a message has arrived, the topic has ended or the connection was lost.
-    ///
-    /// No timestamp is needed, because the bandwidth was reserved earlier and is refilled by the next poll.
+    /// Updates the download state after a message arrives, the topic ends or the connection is lost.
     pub fn handle(&mut self, event: FetchEvent) {
         match event {
             FetchEvent::Lost => self.drop_reader(),

@@ -46,7 +46,6 @@ impl FetchPlan {
         plan
     }
 
-    /// Returns the number of messages to download.
     pub fn messages(&self) -> usize {
         self.packs.values().map(|missing| missing.positions.len()).sum()
     }
@@ -62,8 +61,9 @@ impl FetchPlan {
     }
 }
 
-/// Returns where to download a chunk: the model version whose topic holds it, that topic's message count, and the
-/// message's index. Never `None` for a valid index.
+/// Finds the Pulsar message that holds a chunk of a model file. Never `None` for a valid index.
+///
+/// Returns the model version whose topic holds the message, that topic's message count, and the message's index.
 fn locate(index: &ChunkIndex, entry: &Entry) -> Option<(u64, u32, u32)> {
     let pack = index.pack_of(entry)?;
     let message_count = pack.heads.checked_add(pack.pieces)?;

@@ -22,8 +22,7 @@ struct VersionSchedule {
     /// Number of consecutive download attempts that failed because the model data in Pulsar was missing or damaged.
     failed: u32,
     not_before_ms: u64,
-    /// Counter value that records when this model version last had its turn, or 0 if it has had none. The lowest value
-    /// goes next.
+    /// Round-robin counter at this model version's last attempt, or 0 if there was none. The lowest value goes next.
     last_start: u64,
     /// Human-readable reason for the current retry delay.
     delay_reason: Option<String>,
@@ -50,8 +49,9 @@ impl ModelScheduler {
         times.filter(|at_ms| *at_ms > now_ms).min()
     }
 
-    /// Returns whether another model version is waiting to be downloaded, in which case the current download should
-    /// pause periodically to give it a turn.
+    /// Returns `true` if another model version is waiting to be downloaded.
+    ///
+    /// The current download should then pause periodically, so that the other can make progress.
     pub fn has_other_ready(&self, desired: &DesiredModels, version: &Version, now_ms: u64) -> bool {
         let is_other = |wanted: &&DesiredVersion| wanted.version() != *version && wanted.step == Step::Fetch;
         desired.versions().iter().filter(is_other).any(|wanted| self.not_before_ms(wanted) <= now_ms)
@@ -83,7 +83,7 @@ impl ModelScheduler {
         self.versions.remove(version);
     }
 
-    /// Cancels all retry delays. Called when a new assignment arrives.
+    /// Cancels all retry delays. Called when the cloud sends a new list of models to deploy.
     pub fn clear_delays(&mut self) {
         self.versions.values_mut().for_each(|turn| turn.not_before_ms = 0);
     }

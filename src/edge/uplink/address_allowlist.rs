@@ -11,8 +11,9 @@ pub enum AddressAllowlist {
     /// All addresses are allowed, because they come from the trusted local configuration.
     #[default]
     All,
-    /// Only these addresses are allowed. They are known to belong to the right Pulsar cluster, because the gateway
-    /// found its own configuration there.
+    /// Only the listed Pulsar addresses may receive events.
+    ///
+    /// They are known to belong to the right cluster, because the gateway found its own configuration there.
     Only(Vec<Address>),
 }
 

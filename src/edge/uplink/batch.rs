@@ -2,7 +2,7 @@
 
 use tidegate_pulsar::murmur;
 
-/// Number of in-flight batches per partition at which a partly filled batch is held back.
+/// A partly filled batch is sent only while its partition has fewer than this many unconfirmed batches.
 ///
 /// A lone event is therefore sent immediately. Under load, receipts pace the sending and batches fill up without a
 /// timer. With two, one batch is in transit while the broker stores the other.

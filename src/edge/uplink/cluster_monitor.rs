@@ -19,8 +19,9 @@ use tidegate_pulsar::names::Stream;
 use tidegate_pulsar::wire::Connector;
 use tidegate_storage::outbox::Outbox;
 
-/// Number of cluster health checks within one failover delay. The interval is clamped to [`CHECK_INTERVAL_RANGE`],
-/// because each check opens a connection.
+/// The failover delay is divided by this number to get the interval between cluster health checks.
+///
+/// The interval is clamped to [`CHECK_INTERVAL_RANGE`], because each check opens a connection.
 const CHECKS_PER_DELAY: u32 = 10;
 const CHECK_INTERVAL_RANGE: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(30)];
 
@@ -32,8 +33,9 @@ pub struct ClusterMonitor {
     pub current: watch::Sender<usize>,
     pub allowed: watch::Receiver<AddressAllowlist>,
     pub connector: Connector,
-    /// Pulsar topic on which a test producer is opened to check whether a cluster is reachable. The producer's name is
-    /// derived from `stream`.
+    /// Pulsar topic on which a test producer is opened to check whether a cluster is reachable.
+    ///
+    /// The producer's name is derived from `stream`.
     pub topic: String,
     pub stream: Stream,
     pub outbox: Outbox,

@@ -9,8 +9,7 @@ use tidegate_common::sys::clock::LocalTime;
 use tidegate_config::edge::{self, Hours};
 use tidegate_config::units::format_size;
 
-/// Elapsed time after which the daily data limit resets if the gateway does not know the date. [`MONTH`] does the same
-/// for the monthly limit.
+/// Interval at which the daily data limit resets while the gateway's clock is not set.
 const DAY: Duration = Duration::from_secs(86_400);
 const MONTH: Duration = Duration::from_secs(31 * 86_400);
 
@@ -86,12 +85,11 @@ pub struct DataUsage {
     pub day_bytes: u64,
     month: i32,
     pub month_bytes: u64,
-    /// Time elapsed toward the daily and the monthly reset while the date is unknown. Persisted, so that a gateway that
-    /// restarts every night is not paused forever.
+    /// Time since the daily and monthly usage counters were reset, measured while the system clock is not set.
+    ///
+    /// Persisted, so that a gateway that restarts every night is not paused forever.
     #[serde(default)]
     undated: [Duration; 2],
-    /// Last time at which the daily and monthly reset timers were advanced. They are used only while the date is
-    /// unknown.
     #[serde(skip)]
     counted: Option<Instant>,
 }
@@ -124,8 +122,10 @@ impl DataBudget {
         is_new_hour
     }
 
-    /// Adds `bytes` to the usage. If the date is unknown, they count toward the last known day and month until
-    /// [`DataBudget::advance_undated`] resets those.
+    /// Adds `bytes` to the daily and monthly data usage.
+    ///
+    /// If the date is unknown, the bytes count toward the last known day and month until
+    /// [`DataBudget::advance_undated`] resets the usage.
     pub fn count(&mut self, bytes: u64, now: Option<LocalTime>) {
         let used = &mut self.used;
         if let Some(now) = now {

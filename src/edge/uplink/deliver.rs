@@ -41,8 +41,9 @@ pub const LATE_AFTER: Duration = Duration::from_secs(10);
 /// Interval for sending pings, checking timeouts and updating the status.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Bytes of events to encode before yielding, so that the sockets can be written. Encoding this much takes about 0.3
-/// ms, which keeps encoding and sending overlapped.
+/// Number of bytes to encode before yielding to the task that writes to the sockets.
+///
+/// Encoding this much takes about 0.3 ms, which keeps encoding and sending overlapped.
 const FILL_BYTES: usize = 256 << 10;
 
 /// Bytes reserved for the frame header and metadata of a Pulsar message.
@@ -54,8 +55,8 @@ struct BrokerConnection {
     /// Encoded frames not yet passed to the connection's writer.
     out: BytesMut,
     keep_alive: KeepAlive,
-    /// Offset in the outgoing byte stream at which the last ping ends, used to detect when the ping has been written to
-    /// the socket.
+    /// Offset of the end of the last ping in the outgoing byte stream. It shows whether the ping has been written to
+    /// the socket yet.
     ping_end: u64,
     /// Whether Pulsar's send receipts are arriving slowly. If so, a ping is sent after the data to find out whether the
     /// network or the broker is the cause.
@@ -92,7 +93,7 @@ struct Partition {
     entries: BytesMut,
     /// Send time and size in bytes of each batch in flight.
     sent: VecDeque<(Instant, u64)>,
-    /// Start of the receipt timeout for the oldest batch in flight.
+    /// Time from which the wait for the next Pulsar send receipt is measured, to detect a timeout.
     progress: Instant,
     /// Open trace spans of in-flight events, with their sequence numbers.
     spans: VecDeque<(Seq, Span)>,
@@ -145,13 +146,12 @@ pub struct DeliverySession<'a> {
     message_max: usize,
     /// Last time at which another gateway appeared to be connecting with the same Pulsar producer name.
     duplicate_identity_at: Option<Instant>,
-    /// This lane's current share of the uplink, as assigned by the scheduler that divides it among lanes.
+    /// Current limits on how much this lane may send, set by the bandwidth scheduler.
     grant: SendGrant,
     /// Ratio of wire bytes to event bytes in the last message. It is below 1 with compression.
     compression_ratio: f64,
     /// Whether a data limit or quiet hours currently forbid sending.
     is_paused: bool,
-    /// Whether the most recently read event came from a backlog (see [`LATE_AFTER`]).
     late: bool,
     /// Whether sending is blocked by an event that can be neither sent nor dead-lettered.
     blocked: bool,
@@ -162,8 +162,9 @@ pub struct DeliverySession<'a> {
 }
 
 impl<'a> DeliverySession<'a> {
-    /// Starts a delivery session on already opened Pulsar producers. The caller must first pass each producer's
-    /// `last_sequence_id` to `core`.
+    /// Creates a delivery session for Pulsar producers that are already open.
+    ///
+    /// The caller must first pass each producer's `last_sequence_id` to `core`.
     pub fn new(
         lane: &'a LaneTask,
         core: &'a mut Resume,
@@ -402,8 +403,10 @@ impl<'a> DeliverySession<'a> {
         Ok(())
     }
 
-    /// Sends an event in a batch of its own. It is still compressed, because otherwise it could exceed the topic's size
-    /// limit even though it was accepted before.
+    /// Sends a single event as its own Pulsar batch.
+    ///
+    /// The batch is still compressed. Otherwise, an event that the topic accepted before could now exceed its size
+    /// limit.
     fn send_single(&mut self, partition: usize, seq: Seq) {
         let sender = self.lane.sender(&self.producer, partition);
         let out = &mut self.connections[self.partitions[partition].wire].out;

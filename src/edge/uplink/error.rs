@@ -17,7 +17,7 @@ pub enum LaneError {
     /// The connection to Pulsar failed.
     #[error("{0}")]
     Link(#[from] LinkError),
-    #[error("broker {broker} confirmed no event for {} s although events are in flight; closing the connection", limit.as_secs())]
+    #[error("broker {broker} has not acknowledged any pending event for {} s; closing the connection", limit.as_secs())]
     NoReceipt { broker: String, limit: Duration },
     #[error("topic {topic} has {partitions} partitions, but the limit is {limit}; provision it with fewer partitions")]
     Partitions { topic: String, partitions: usize, limit: usize },
@@ -30,7 +30,7 @@ pub enum LaneError {
     #[error("{0}")]
     DeadLetter(#[from] DeadLetterError),
     /// The broker's size limit is too small even for ordinary events, so the lane is blocked.
-    #[error("event {seq} cannot be sent and stays in the outbox with all later events: {reason}")]
+    #[error("event {seq} cannot be sent and stays in the outbox, blocking all later events: {reason}")]
     Unsendable { seq: u64, reason: String },
 }
 

@@ -17,9 +17,9 @@ pub struct ClusterSelector {
     clusters: usize,
     delays: FailoverDelays,
     current: usize,
-    /// Time since which the current cluster has confirmed nothing.
+    /// Start of the current period in which Pulsar has confirmed no events, used to decide when to fail over.
     silent_since: Option<Instant>,
-    /// For each more preferred cluster, the time since which all probes have succeeded.
+    /// For each higher-priority cluster, the time since which it has been continuously reachable.
     reachable_since: Vec<Option<Instant>>,
 }
 

@@ -29,7 +29,7 @@ use tidegate_storage::outbox::{DeadLetterWriter, OutboxReader, ReadError, Stored
 /// Bytes to read from the outbox per request, enough for a few batches.
 const READ_BYTES: usize = 256 << 10;
 
-/// Minimum interval between updates of the outbox position up to which Pulsar has confirmed events.
+/// Minimum interval between updates of the outbox cursor, which records how far Pulsar has confirmed events.
 const CONFIRM_EVERY: Duration = Duration::from_millis(20);
 
 /// Interval at which a paused lane checks whether it may resume.
@@ -38,7 +38,8 @@ const PAUSE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Uptime after which a link counts as stable, so that the next failure is logged as a new one.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
-/// Maximum retry delay while a cluster refuses the topic, unless `uplink.retry_max` is longer.
+/// Maximum delay between retries while Pulsar refuses to open the topic. `uplink.retry_max` applies instead if it is
+/// longer.
 const REFUSED_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// Number of consecutive times that Pulsar may refuse a producer before the retry delay grows. Refusals are normal for
@@ -46,8 +47,8 @@ const REFUSED_DELAY_MAX: Duration = Duration::from_secs(10);
 const REFUSALS_SHORT: u32 = 3;
 
 /// Status message shown when delivery is blocked because no configured Pulsar address is on the allowlist.
-const NO_ALLOWED_ADDRESS: &str = "events are kept on disk because none of this cluster's addresses in the pushed \
-     configuration has been verified to hold this gateway's assignment";
+const NO_ALLOWED_ADDRESS: &str = "events are kept on disk because no broker address in the pushed configuration has been verified to belong to \
+     the right cluster";
 
 /// Configuration and shared handles of the task that delivers one lane.
 pub struct LaneTask {
@@ -60,14 +61,14 @@ pub struct LaneTask {
     pub allowed: watch::Receiver<AddressAllowlist>,
     pub topic: String,
     pub stream: Stream,
-    /// The ID of this lane's event stream (gateway, outbox ID and lane), preformatted as text.
     pub stream_text: String,
     pub connector: Connector,
     pub limits: Limits,
     pub batch_bytes: u64,
     pub compression: Compression,
     pub receipt_timeout: Duration,
-    /// After a failover, events that the previous cluster confirmed within this time are sent again.
+    /// Length of the resend window after a cluster failover. Events confirmed this recently are sent again to the new
+    /// cluster.
     pub failover_resend: Duration,
     /// Whether the uplink switched Pulsar clusters before this task started, in which case recent events are sent
     /// again.
@@ -137,8 +138,9 @@ fn prepare(reader: &OutboxReader, resend_window: Duration, cluster_changed: bool
     }
 }
 
-/// Delivers events to one cluster until `stop`, reconnecting as needed. Discards earlier sequence tracking, because
-/// each cluster deduplicates independently.
+/// Delivers events to one Pulsar cluster until `stop` is canceled, reconnecting as needed.
+///
+/// Sequence tracking starts afresh, because each cluster deduplicates independently.
 async fn deliver_to(lane: &LaneTask, cluster: &Cluster, reader: &mut OutboxReader, stop: &CancellationToken) {
     let mut core = Resume::new(reader.read_start().saturating_sub(1), lane.limits);
     let mut jitter = Jitter::new(tidegate_common::sys::random::bits());

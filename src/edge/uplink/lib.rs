@@ -61,7 +61,9 @@ pub enum StartError {
     Url(LinkError),
 }
 
-/// Manages the delivery tasks of all lanes. They exit shortly after the `tasks` passed to [`Uplink::configure`] stop.
+/// Delivers events from the on-disk outbox to Pulsar, running one task per lane.
+///
+/// The lane tasks exit shortly after the `tasks` passed to [`Uplink::configure`] stop.
 pub struct Uplink {
     links: Links,
     clock: Clock,
@@ -77,7 +79,6 @@ pub struct Uplink {
     current_cluster: watch::Sender<usize>,
     /// The cluster monitor task, if standby clusters are configured.
     cluster_monitor: Option<Tasks>,
-    /// The task that exports the token's expiry time.
     token: Option<Tasks>,
     /// Whether the last configuration change switched to a different cluster.
     cluster_changed: bool,
@@ -199,8 +200,8 @@ impl Uplink {
         self.current_cluster.subscribe()
     }
 
-    /// Returns the index of the cluster in use within `config`, or 0 if `config` lists different clusters than the
-    /// running uplink.
+    /// Returns the position of the active Pulsar cluster in `config`'s cluster list. Returns 0 if that list differs
+    /// from the one in use.
     pub fn cluster_of(&self, config: &edge::Uplink) -> usize {
         let same = self.config.as_ref().is_some_and(|now| now.clusters() == config.clusters());
         if same { *self.current_cluster.borrow() } else { 0 }
@@ -251,9 +252,10 @@ impl Uplink {
     }
 }
 
-/// Returns a copy of `uplink` with its limits reset, for checking whether a configuration change needs a reconnect.
+/// Returns a copy of the uplink settings with the limits reset, used to decide whether a configuration change requires
+/// a reconnect.
 ///
-/// Changed limits need none, because [`SharedSchedule`] applies them while running.
+/// Changing a limit requires no reconnect, because [`SharedSchedule`] applies limits at run time.
 fn without_limits(uplink: &edge::Uplink) -> edge::Uplink {
     let edge::Uplink { backlog_share, max_rate, max_per_day, max_per_month, quiet_hours, .. } = edge::Uplink::default();
     edge::Uplink { backlog_share, max_rate, max_per_day, max_per_month, quiet_hours, ..uplink.clone() }

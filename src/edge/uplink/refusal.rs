@@ -20,8 +20,9 @@
 
 use pulsar::message::proto::ServerError;
 
-/// Message size in bytes that every topic is expected to accept. A lower limit is treated as a misconfiguration, not as
-/// a fault of the event.
+/// Message size in bytes that every Pulsar topic is expected to accept.
+///
+/// If a topic rejects a message this small, the topic is considered misconfigured and the event is not at fault.
 pub const ORDINARY_BYTES: usize = 4 << 10;
 
 /// Returns whether a send error with this code and message means that the Pulsar message is too large.

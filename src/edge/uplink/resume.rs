@@ -65,8 +65,9 @@ pub enum Input<'a> {
         /// Whether the batch was rejected for its size, so that smaller ones may succeed.
         for_size: bool,
     },
-    /// The event has been saved to disk as a dead letter and will not be delivered. It is either the next unsent event
-    /// or one requested by [`Effect::DeadLetter`].
+    /// An undeliverable event has been saved to disk as a dead letter.
+    ///
+    /// It is either the next unsent event or one requested by [`Effect::DeadLetter`].
     DeadLettered { seq: Seq },
     /// An idle producer was closed and reopened to test whether the broker deduplicates.
     Probed {
@@ -85,8 +86,9 @@ pub enum Effect {
     SendSingle {
         partition: usize,
         seq: Seq,
-        /// Whether the broker is likely to reject the event. If so, the caller must keep a copy for dead-lettering
-        /// until the partition has nothing in flight.
+        /// Whether the broker is likely to reject the event, so that it may have to be saved as a dead letter.
+        ///
+        /// If so, the caller must keep a copy until the partition has nothing in flight.
         suspect: bool,
     },
     /// Append the current event to the open batch of `partition`.
@@ -115,7 +117,7 @@ pub const NEW_IDENTITY: &str = "stop the service, save the backlog with `tidegat
 /// Contradiction between the broker's responses and the lane's state that forces a reconnect. No events are lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateMismatch {
-    #[error("the broker sent a receipt for sequence {got} on partition {partition}, but {expected} was expected")]
+    #[error("the broker sent a receipt for sequence ID {got} on partition {partition}, but {expected} was expected")]
     UnexpectedReceipt {
         partition: usize,
         got: Seq,
@@ -124,15 +126,15 @@ pub enum StateMismatch {
     },
     /// The broker dropped a batch of new events as a duplicate, so it is unknown which of them are stored.
     #[error(
-        "the broker dropped a batch of new events (sequence {lowest} to {highest}, partition {partition}) as a \
-         duplicate"
+        "the broker's deduplication dropped a batch of new events (sequence IDs {lowest} to {highest}, partition \
+         {partition}) as a duplicate"
     )]
     BatchDropped { partition: usize, lowest: Seq, highest: Seq },
     /// The broker has sequence numbers that this outbox never assigned, and would drop new events as duplicates.
     #[error(
-        "the broker already has events of this gateway up to sequence {last}, but the outbox ends at {last_durable}: \
-         it was copied, restored from a backup, or lost synced writes in a power failure. Delivery is stopped \
-         because the broker would drop new events as duplicates; to get a new identity, {steps}",
+        "the broker has already received event number {last} from this gateway, but the outbox ends at \
+         {last_durable}. The outbox was copied, restored from a backup, or lost synced writes in a power failure. \
+         Delivery is stopped because the broker would drop new events as duplicates; to get a new identity, {steps}",
         steps = NEW_IDENTITY
     )]
     AheadOfOutbox {
@@ -142,8 +144,9 @@ pub enum StateMismatch {
     },
 }
 
-/// Maximum number of rejected batches to track. Beyond this, their sequence ranges are merged, which may dead-letter an
-/// event needlessly but never loses one.
+/// Maximum number of batches rejected by Pulsar that are tracked individually.
+///
+/// Beyond this, their sequence ranges are merged. That may dead-letter an event needlessly, but never loses one.
 const REJECTED_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -154,8 +157,9 @@ struct InFlightBatch {
     bytes: usize,
     /// Size of the Pulsar message in bytes, or 0 until it has been encoded.
     size: usize,
-    /// Whether the broker will probably reject this message as too large, because it has already rejected this event or
-    /// another that is no larger.
+    /// Whether the broker will probably reject this message as too large.
+    ///
+    /// Set if it has already rejected this event, or another that is no larger.
     suspect: bool,
 }
 
@@ -165,10 +169,9 @@ struct RejectedRange {
     partition: usize,
     lowest: Seq,
     highest: Seq,
-    /// Whether the broker stored later events after rejecting this batch, as found at the next reconnect (`None` until
-    /// then).
+    /// Whether the broker stored later events after rejecting this batch. `None` until the next reconnect reveals it.
     ///
-    /// Only if it did is a "duplicate" receipt for this range false. Otherwise, that receipt means that a resend was
+    /// If it did, a "duplicate" receipt for this range is false. Otherwise, such a receipt means that a resend was
     /// stored.
     overtaken: Option<bool>,
 }
@@ -215,8 +218,8 @@ impl Partition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DedupStatus {
     Unknown,
-    /// Events have been stored since the producers were opened, so reopening a producer would show whether the broker
-    /// deduplicates.
+    /// Deduplication can now be tested by reopening a producer, because the broker has stored events since it was
+    /// opened.
     Testable,
     Known,
 }

@@ -30,7 +30,7 @@ const WINDOW_MIN: usize = 4 << 10;
 /// A batch may fill at most 1/`BATCHES` of the send window, so that several batches are in flight at a time.
 const BATCHES: usize = 4;
 
-/// Time for which a ping's round trip remains a valid measurement of the link.
+/// Maximum age of a ping measurement that is still used to estimate the link's latency.
 const PONG_VALID_FOR: Duration = Duration::from_secs(1);
 
 /// The settings that determine how much of the uplink's bandwidth a lane gets: priority, weight and rate limit.
@@ -83,8 +83,10 @@ struct ScheduledLane {
 }
 
 impl ScheduledLane {
-    /// Returns the key that orders lanes for sending, lowest first: lanes with live events by priority, then all lanes
-    /// with a backlog.
+    /// Returns the sort key that decides which lane sends first. Lanes with live events go before lanes that are
+    /// catching up on a backlog.
+    ///
+    /// The lowest key goes first. Lanes with live events are ordered by priority.
     fn rank(&self) -> (bool, u32) {
         (self.load.late, if self.load.late { 0 } else { self.share.priority })
     }
@@ -101,8 +103,7 @@ pub struct Schedule {
     window: usize,
     /// Base round-trip time, without any queuing delay.
     base_rtt: Duration,
-    /// Earliest time at which the send window may shrink again, once the last reduction has had time to take effect.
-    /// `None` if it has never shrunk.
+    /// Earliest time at which the send window may shrink again. The delay lets the last reduction take effect.
     next_reduction: Option<Instant>,
     /// Time at which the leaky buckets were last drained.
     last_leak: Option<Instant>,
@@ -138,8 +139,9 @@ impl Schedule {
         self.lanes[lane].share = share;
     }
 
-    /// Records that a lane lost its connection. If no lane has data in flight, resets the measurements, because the
-    /// next connection may use another link.
+    /// Records that a lane lost its Pulsar connection.
+    ///
+    /// Resets the link measurements if no lane has data in flight, because the next connection may use another link.
     pub fn lost(&mut self, lane: usize) {
         self.lanes[lane].load.in_flight = 0;
         self.lanes[lane].pong = None;
@@ -170,8 +172,9 @@ impl Schedule {
         }
     }
 
-    /// Returns the part of the capacity `window` that lane `me` may use, based on priorities and weights. `taken`
-    /// returns a lane's current usage.
+    /// Divides the capacity `window` among the lanes by priority and weight, and returns the share of lane `me`.
+    ///
+    /// `taken` returns a lane's current usage.
     fn share_of(&self, me: usize, window: f64, taken: impl Fn(&ScheduledLane) -> f64) -> f64 {
         let mine = &self.lanes[me];
         let others = || self.lanes.iter().enumerate().filter(|(i, l)| *i != me && taken(l) >= 1.0).map(|(_, l)| l);
@@ -190,11 +193,10 @@ impl Schedule {
         self.lanes.iter().map(|l| l.load.in_flight).sum()
     }
 
-    /// Drains the rate limiters' leaky buckets for the elapsed time, reserving the configured share of the rate for
-    /// lanes with a backlog.
+    /// Drains the rate limiters' leaky buckets according to the elapsed time.
     ///
-    /// Such lanes request grants less often than live lanes do, and would get less than their share if all drained
-    /// equally.
+    /// The configured share of the rate is reserved for lanes with a backlog. They request grants less often than live
+    /// lanes do, and would get less than their share if all drained equally.
     fn leak(&mut self, now: Instant) {
         let seconds = self.last_leak.map_or(0.0, |then| now.saturating_duration_since(then).as_secs_f64());
         self.last_leak = Some(now);
@@ -257,7 +259,7 @@ fn burst(rate: u64) -> f64 {
     (rate as f64 * QUEUE_MAX.as_secs_f64()).max(WINDOW_MIN as f64)
 }
 
-/// Returns the unused bytes of a lane's allowance (`part` minus `taken`), or 0 if too few remain for a batch.
+/// Returns how many bytes of its bandwidth share a lane has left, or 0 if that is too little for a batch.
 ///
 /// An idle lane may always send one event, so that a small share cannot starve it.
 fn available(part: f64, taken: f64) -> usize {

@@ -21,14 +21,16 @@ use tidegate_config::overlay::Header;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LastAccepted {
-    /// The high-order part of the last accepted sequence number, which an operator raises to restart `number`. Missing
-    /// in files written by the previous release.
+    /// The generation of the counter `number`. An operator increments it to restart the counter, for example after a
+    /// signing key is stolen.
+    ///
+    /// Missing in files written by the previous release.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
     /// Sequence number of the last configuration accepted from the cloud, or 0 if there was none.
     pub number: u64,
-    /// Digest of the last signed instruction accepted from the cloud, used to tell a harmless redelivery from a
-    /// different one that reuses its number.
+    /// Digest of the last configuration assignment accepted from the cloud. It distinguishes a redelivery from
+    /// different content with the same sequence number.
     pub assignment: Option<Sha256Digest>,
 }
 
@@ -62,7 +64,8 @@ pub struct VerifyContext<'s> {
 /// assignment.
 #[derive(Clone, Debug)]
 pub struct InboxVerdict {
-    /// The updated list of trusted keys and the trust store built from it, or `None` if the message has no newer list.
+    /// The new list of trusted keys in the cloud's message, if there is one, and the trust store built from it.
+    ///
     /// The envelope must be persisted unchanged.
     pub keyring: Option<Result<(Envelope, TrustStore), Rejection>>,
     pub state: Result<DesiredState, Rejection>,
@@ -159,10 +162,10 @@ fn verify_state(
     Ok(DesiredState { assignment, document, accepted })
 }
 
-/// Rejects a configuration that was numbered before the last reset of the sequence numbers, or after a reset that this
-/// gateway does not know about.
+/// Checks that a configuration's sequence number belongs to the current epoch. Operators start a new epoch to
+/// invalidate all older configurations.
 ///
-/// Each reset raises the epoch in the keyring, which takes a root key. A controller key alone cannot start a new epoch.
+/// The epoch is raised in the keyring, which takes a root key. A controller key alone cannot start a new epoch.
 fn check_epoch(number: AssignmentNumber, epoch: u64) -> Result<(), Rejection> {
     match number.epoch.cmp(&epoch) {
         Ordering::Equal => Ok(()),

@@ -96,8 +96,10 @@ pub struct DocumentRef {
 #[serde(deny_unknown_fields)]
 pub struct Assignment {
     pub node: String,
-    /// A value that an operator raises to restart the `number` counter. The gateway requires it to equal the epoch in
-    /// its signed list of trusted keys.
+    /// The generation of the counter `number`. An operator increments it to restart the counter, for example after a
+    /// signing key is stolen.
+    ///
+    /// It must equal the epoch in the gateway's keyring.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
     /// Sequence number that lets the gateway reject replays. Starts at 1 and increases with every configuration or
@@ -109,8 +111,9 @@ pub struct Assignment {
     pub expires_at: Option<Timestamp>,
     /// The document to run, or `None` to run only the local configuration.
     pub document: Option<DocumentRef>,
-    /// The assigned models. Models that are not listed stay unchanged. Omitted when empty, so that the previous release
-    /// can read the assignment.
+    /// The model versions that the gateway should run. Models that are not listed stay unchanged.
+    ///
+    /// Omitted when empty, so that the previous release can read the assignment.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<ModelAssignment>,
     /// Human-readable reason for the change.
@@ -128,8 +131,7 @@ impl Assignment {
         Envelope::new(PayloadKind::Assignment, serde_json::to_vec(self).unwrap_or_default())
     }
 
-    /// Parses and validates the instruction that tells a gateway what to run, from a payload whose signature has
-    /// already been verified.
+    /// Parses and validates an assignment from a payload whose signature has been verified.
     pub fn of(verified: &VerifiedPayload) -> Result<Self, Rejection> {
         verified.parse(PayloadKind::Assignment, ASSIGNMENT_BYTES_MAX, Self::validate)
     }

@@ -11,10 +11,10 @@ use super::rejection::Rejection;
 use crate::names::{check_content_type, check_device, check_id, check_name};
 use tidegate_common::event::time::Timestamp;
 
-/// Maximum size of a device command's payload, in bytes. After two rounds of base64 encoding it takes about half of the
-/// message size limit.
+/// Maximum size of a device command's payload, in bytes.
 ///
-/// A gateway may set a lower limit (`commands.max_command`).
+/// After two rounds of base64 encoding it takes about half of the message size limit. A gateway may set a lower limit
+/// (`commands.max_command`).
 pub const PAYLOAD_BYTES_MAX: usize = 256 * 1024;
 
 /// Maximum size of a command's JSON, in bytes.

@@ -19,7 +19,8 @@ use tidegate_config::overlay::DOCUMENT_BYTES_MAX;
 /// Maximum size of an envelope in bytes: the largest document in base64, plus signatures and framing.
 pub const ENVELOPE_BYTES_MAX: usize = DOCUMENT_BYTES_MAX.div_ceil(3) * 4 + 16 * 1024;
 
-/// Maximum number of signatures per envelope. Each can cost one verification per trusted key.
+/// Maximum number of signatures per envelope. This bounds the verification work, since each signature may be tried
+/// against every trusted key.
 pub const SIGNATURES_MAX: usize = 8;
 
 /// Maximum length of a key ID in bytes. Other signing tools may use longer IDs than tidegate.
@@ -102,7 +103,8 @@ pub struct Envelope {
     signatures: Vec<Signature>,
 }
 
-/// The JSON form of an envelope (envelope.md). Unknown fields are rejected, because they could change its meaning.
+/// The JSON form of a DSSE envelope (DSSE envelope.md). Unknown fields are rejected, because they could change its
+/// meaning.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct WireEnvelope {

@@ -46,8 +46,8 @@ pub struct Keyring {
     #[serde(default)]
     #[serde(rename = "artefact_keys")] // the signed format keeps this spelling
     pub artifact_keys: Vec<PublicKey>,
-    /// Public keys that may sign the cloud's instructions to a gateway (what to run, device commands), in addition to
-    /// those in its local configuration.
+    /// Public keys trusted to sign device commands and configuration assignments. They add to the keys in the gateway's
+    /// local configuration.
     #[serde(default)]
     pub controller_keys: Vec<PublicKey>,
     /// IDs of keys that are no longer trusted, even if the local configuration lists them.

@@ -18,10 +18,10 @@ pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// Each envelope is signed separately and the message itself is not, so omitting an envelope must never weaken a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InboxMessage {
-    /// The newest keyring, if one was ever published.
+    /// The latest signed list of trusted keys, if one has been published.
     pub keyring: Option<Envelope>,
     pub assignment: Envelope,
-    /// The document that the assignment refers to, if any.
+    /// The signed configuration file that the gateway should apply, if any.
     pub document: Option<Envelope>,
 }
 

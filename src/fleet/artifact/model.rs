@@ -65,7 +65,7 @@ impl From<ModelName> for String {
 pub enum Mode {
     /// The node uses this version of the model.
     Active,
-    /// The version runs alongside the active one, without effect.
+    /// The model version scores events alongside the active one for comparison, but raises no alarms.
     Shadow,
     /// No version of the model is in use.
     Off,

@@ -59,25 +59,25 @@ pub enum Rejection {
     )]
     NumberReused { number: AssignmentNumber },
     #[error(
-        "configuration assignment {number} was issued under an outdated keyring (epoch {}, but the gateway has epoch \
-         {epoch}); upload the newest keyring to the cloud (POST /v1/keyrings)",
+        "configuration {number} was issued with an outdated list of trusted keys (epoch {}, but the gateway has \
+         epoch {epoch}); upload the newest keyring to the cloud (POST /v1/keyrings)",
         number.epoch
     )]
     EpochClosed { number: AssignmentNumber, epoch: u64 },
     #[error(
-        "configuration assignment {number} requires a newer keyring than the gateway has (epoch {epoch}); upload the \
-         newest keyring to the cloud (POST /v1/keyrings), so that it is sent with the assignment"
+        "configuration {number} requires a newer list of trusted keys than the gateway has (epoch {epoch}); upload \
+         the newest keyring to the cloud (POST /v1/keyrings)"
     )]
     EpochUnknown { number: AssignmentNumber, epoch: u64 },
     #[error("the {what} expired at {expires_at} (the time is now {now}); create and sign it again")]
     Expired { what: PayloadKind, expires_at: Timestamp, now: Timestamp },
     #[error("the message assigns configuration version {version} but does not include that document; push it again")]
     DocumentMissing { version: u64 },
-    #[error("the configuration document's SHA-256 is {found}, but the assignment expects {assigned}; push it again")]
+    #[error("the configuration document's SHA-256 is {found}, but {assigned} was expected; push it again")]
     DigestMismatch { assigned: Sha256Digest, found: Sha256Digest },
     #[error(
-        "the configuration document has version {found}, but the assignment expects {assigned}; assign it again with \
-         the correct version"
+        "the configuration document has version {found}, but the cloud assigned version {assigned}; assign it again \
+         with the correct version"
     )]
     VersionMismatch { assigned: u64, found: u64 },
     /// The document is not valid TOML, or its `[document]` table is invalid.
@@ -90,8 +90,6 @@ pub enum Rejection {
          version"
     )]
     KeyringReused { version: u64 },
-    /// The new list of trusted keys has a lower epoch (reset counter) than the current one, which would make
-    /// invalidated configurations acceptable again.
     #[error(
         "keyring {version} would lower the epoch from {accepted} to {epoch}, which would make superseded \
          configurations valid again; sign a new keyring with epoch {accepted} or higher"

@@ -19,7 +19,7 @@ pub enum Role {
     Root,
     /// Signs configuration documents and model manifests.
     Artifact,
-    /// Signs assignments and device commands.
+    /// A controller key signs device commands and the assignments that tell each gateway what to run.
     Controller,
 }
 
@@ -77,21 +77,19 @@ impl TrustStore {
         })
     }
 
-    /// Creates a trust store that contains only this root key.
     pub fn of_root(root: &PublicKey) -> Self {
         Self { roots: vec![root.clone()], ..Self::default() }
     }
 
-    /// Creates a trust store that contains only this controller key.
     pub fn of_controller(key: &PublicKey) -> Self {
         Self { controller: vec![key.clone()], ..Self::default() }
     }
 
-    /// Returns a copy with the keyring in `envelope` applied, if a root key signed it and it is not older than the
-    /// current one.
+    /// Returns a copy of the trust store, updated with the signed key list in `envelope`.
     ///
-    /// Applying the same keyring again changes nothing. The stored keyring also passes through here at startup, so it
-    /// is rejected if the local configuration has since revoked its root key.
+    /// The keyring must be signed by a root key and must not be older than the current one. Applying the same keyring
+    /// again changes nothing. The stored keyring also passes through here at startup, so it is rejected if the local
+    /// configuration has since revoked its root key.
     pub fn with_keyring(&self, envelope: Envelope) -> Result<Self, Rejection> {
         let keyring = Keyring::of(&self.verify(envelope, PayloadKind::Keyring)?)?;
         let version = keyring.version;

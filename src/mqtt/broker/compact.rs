@@ -10,7 +10,7 @@ use super::session::{ClientSession, Slot};
 /// Approximate size of a record in bytes, excluding strings and payloads.
 const RECORD_BYTES: usize = 64;
 
-/// Maximum number of bytes that one incoming QoS 2 message awaiting PUBREL adds to a session's journal record.
+/// Maximum size in bytes of the journal entry for one incoming QoS 2 message that awaits PUBREL.
 const INCOMING_BYTES: usize = 24;
 
 /// The position at which journal compaction resumes with its next batch. The default value starts from the beginning.
@@ -20,13 +20,13 @@ pub struct CompactionCursor(Position);
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Position {
     Session(Slot),
-    /// Continue within a queue that did not fit into one batch.
+    /// Compaction resumes in the middle of a session's message queue, which did not fit into one batch.
     Queue {
         slot: Slot,
         session: SessionId,
         after: MessageId,
     },
-    /// Continue with the retained messages after this topic.
+    /// Compaction resumes at the first retained message after this topic.
     Retained(Option<Arc<str>>),
 }
 

@@ -18,8 +18,9 @@ pub struct Counts {
     /// Number of messages queued in all sessions, including those in flight.
     pub queued: usize,
     pub queued_bytes: usize,
-    /// Bytes of queued messages that count toward `max_total_bytes`. Each connected client has a small allowance that
-    /// is exempt. Offline clients have none.
+    /// Bytes of queued messages that count toward `max_total_bytes`.
+    ///
+    /// Each connected client has a small allowance that is exempt. Offline clients have none.
     pub queue_budget_bytes: usize,
     /// Memory used by subscriptions, wills and other session state apart from messages, in bytes. Each session's
     /// guaranteed allowance is not counted.

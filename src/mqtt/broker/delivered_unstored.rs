@@ -10,13 +10,14 @@ use crate::packet::PacketId;
 /// subscribers may get a duplicate.
 const ENTRIES_MAX: usize = 20_000;
 
-/// QoS 1 messages that reached local subscribers but not the disk, tracked so that a retransmission is not delivered
-/// twice. Keyed by client rather than session, because the client retransmits even if its session ended with the
-/// connection.
+/// Tracks QoS 1 messages that were delivered to local subscribers but not saved to disk. This keeps a retransmission
+/// from being delivered twice.
+///
+/// Keyed by client rather than session, because the client retransmits even if its session ended with the connection.
 #[derive(Debug, Default)]
 pub(super) struct DeliveredUnstored {
-    /// The content hash of each message, used to recognize a retransmission, and an insertion counter, used to forget
-    /// the oldest entries first.
+    /// Each message's content hash and insertion order. The hash identifies retransmissions, and the oldest entries are
+    /// dropped first.
     entries: HashMap<(ClientName, PacketId), (u64, u64)>,
     order: VecDeque<(u64, (ClientName, PacketId))>,
     insertions: u64,

@@ -10,10 +10,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use crate::topic::Filter;
 use tidegate_common::event::topic::TOPIC_LEVELS_MAX;
 
-/// Deep topic filters cost more to route, so a filter counts as one subscription per this many levels (rounded up)
-/// toward the subscription overlap limit.
+/// Number of topic filter levels that count as one subscription toward `Limits::max_matches`.
 ///
-/// Each level can be a tree node that routing must visit.
+/// The count is rounded up. Deep filters cost more to route, because each level can be a tree node that routing must
+/// visit.
 const LEVELS_PER_MATCH: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,8 +24,6 @@ struct Form {
     group: u64,
     /// Number of levels before the `#`, if the filter has one.
     before_hash: Option<u8>,
-    /// How many subscriptions such a filter counts as toward `Limits::max_matches`. Deeper filters count as more,
-    /// because they take longer to route.
     matches: u8,
 }
 
@@ -54,8 +52,10 @@ impl Form {
         Self { plus, group: filter.group().map_or(0, hash), before_hash, matches: cost(levels) }
     }
 
-    /// Builds a filter for `topic` with `+` and `#` at the stored positions, such as `a/+/c` for `a/b/c`. Returns
-    /// `None` if no such filter matches the topic.
+    /// Replaces levels of `topic` with `+` and `#` at this layout's wildcard positions. For example, `a/b/c` becomes
+    /// `a/+/c`.
+    ///
+    /// Returns `None` if no filter with this layout matches the topic.
     fn filter(&self, topic: &[&str]) -> Option<String> {
         let named = self.before_hash.map_or(topic.len(), usize::from);
         let is_plus = |level: usize| self.plus.checked_shr(level as u32).is_some_and(|bits| bits & 1 == 1);
@@ -108,8 +108,8 @@ impl Forms {
         }
     }
 
-    /// Returns the filters through which the session could receive `topic`, built by placing `+` and `#` where its
-    /// subscriptions have them.
+    /// Returns the topic filters that match `topic` and have their wildcards in the same positions as the session's
+    /// subscriptions.
     ///
     /// The session need not subscribe to the results. Shared subscriptions are left out.
     pub fn filters(&self, topic: &str) -> Vec<String> {

@@ -10,8 +10,9 @@ use crate::packet::{PacketId, QoS};
 /// The processing state of an incoming PUBLISH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// A disconnect or crash interrupted the storing of this QoS 2 message. Its retransmission reuses the same event
-    /// ID, so it cannot be stored twice.
+    /// A disconnect or crash occurred while this QoS 2 message was being written to disk.
+    ///
+    /// Its retransmission reuses the same event ID, so it cannot be stored twice.
     Intended,
     /// The message is being written to the on-disk queue, and cannot be acknowledged until that finishes.
     Storing,
@@ -31,8 +32,7 @@ pub(super) struct IncomingPublish {
     pub stage: Stage,
     /// Hash of the message, used to recognize a retransmission. See [`super::record::digest`].
     pub digest: u64,
-    /// The numeric part of the event ID that deduplicates a QoS 2 message in the outbox, or `None` if no ID is
-    /// assigned.
+    /// Numeric part of the ID that prevents a QoS 2 message from being stored twice, if one was assigned.
     pub event_number: Option<u64>,
     /// Whether the client already sent this QoS 2 message on an earlier connection, in which case it may already be
     /// stored.
@@ -190,8 +190,9 @@ impl Inbound {
         self.of_qos_2().filter(|i| i.stage == Stage::Storing).filter_map(|i| Some((i.packet_id, i.event_number?)))
     }
 
-    /// Records that the outbox has this QoS 2 message, even if it cannot be acknowledged. Returns `false` if nothing
-    /// changed.
+    /// Marks an incoming QoS 2 message as saved to disk. Returns `false` if nothing changed.
+    ///
+    /// This applies even if the message cannot be acknowledged.
     pub fn mark_in_outbox(&mut self, id: PacketId, name: u64) -> bool {
         let known = self.get_mut(id).filter(|i| i.event_number == Some(name) && i.stage != Stage::Received);
         known.is_some_and(|incoming| !std::mem::replace(&mut incoming.in_outbox, true))

@@ -86,7 +86,9 @@ pub const UNRELEASED_FACTOR: usize = 10;
 /// [MQTT-3.3.2-5].
 pub const PLAUSIBLE_DOWNTIME_MAX_MS: Millis = 31 * 86_400_000;
 
-/// Minimum interval between two log notices about the same limit, the same client's queue, or evicted sessions.
+/// Minimum interval between repeated log messages of the same kind, in milliseconds.
+///
+/// It applies separately to each limit, to each client's queue, and to session evictions.
 const NOTICE_INTERVAL_MS: Millis = 60_000;
 
 /// Identifies one client connection. IDs are never reused within a process.
@@ -96,8 +98,10 @@ pub struct ConnectionId(pub u64);
 /// The topics that a client's identity may publish and subscribe to.
 pub trait TopicPermissions: Send + Sync + std::fmt::Debug {
     fn may_publish(&self, topic: &str) -> bool;
-    /// Returns `true` if every topic that `filter` (without `$share/group/`) can match is allowed. Topics in
-    /// [`Limits::deny_subscribe`] are exempt, because the broker omits them.
+    /// Returns `true` if the client may receive every topic that `filter` can match.
+    ///
+    /// `filter` has no `$share/group/` prefix. Topics in [`Limits::deny_subscribe`] are ignored, because the broker
+    /// never delivers them.
     fn may_subscribe(&self, filter: &str) -> bool;
     /// Returns `false` once the client's credential has been changed, disabled or removed, or has expired.
     fn is_current(&self) -> bool {
@@ -175,8 +179,10 @@ pub enum Source {
 pub struct BrokerEffects {
     /// Journal records that must be durable before the replies are sent.
     pub records: Vec<BrokerRecord>,
-    /// Journal records that no reply waits for, appended after `records`. If the journal is full, only session ends are
-    /// appended, and compaction rewrites the rest.
+    /// Journal records that need not be on disk before the replies are sent.
+    ///
+    /// They are appended after `records`. If the journal is full, only session ends are appended, and compaction
+    /// rewrites the rest.
     pub background_records: Vec<BrokerRecord>,
     /// Packets to send on this connection, in order.
     pub replies: Vec<Packet>,
@@ -306,8 +312,8 @@ pub struct StoreFailure {
     /// The message itself is unacceptable, so a retry cannot succeed. An MQTT 3.1.1 client is acknowledged anyway, or
     /// it would resend the message endlessly and block its queue.
     pub is_permanent: bool,
-    /// Whether an earlier transmission of this message might already be in the outbox, because the failure occurred
-    /// before the duplicate check.
+    /// Whether an earlier transmission of this message might already be on disk. Set if the failure occurred before the
+    /// duplicate check.
     pub may_be_stored: bool,
 }
 
@@ -399,8 +405,9 @@ enum Timer {
 }
 
 impl Broker {
-    /// Creates an empty broker. `first` must be random: session IDs and QoS 2 deduplication IDs are derived from it and
-    /// must differ from those of earlier runs.
+    /// Creates an empty broker. `first` must be random, so that IDs derived from it differ from those of earlier runs.
+    ///
+    /// Both session IDs and QoS 2 deduplication IDs are derived from it.
     pub fn new(limits: Limits, first: SessionId, authority: Arc<dyn Authority>) -> Self {
         Self {
             limits,
@@ -501,8 +508,6 @@ impl Broker {
     }
 }
 
-/// Schedules a notification that the session's connection has packets to send, unless one is already pending or the
-/// connection is closing.
 fn wake(session: &mut ClientSession, effects: &mut BrokerEffects) {
     if let Some(connection) = session.connection.as_mut().filter(|c| !c.awake && !c.closing) {
         connection.awake = true;

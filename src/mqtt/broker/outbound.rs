@@ -18,7 +18,6 @@ use crate::permissions::is_denied;
 /// Encoded size of a PUBREL packet, in bytes.
 const PUBREL_BYTES: usize = 4;
 
-/// The queue that holds a client's next message: QoS 1 and 2, or QoS 0.
 enum QueueKind {
     Reliable,
     Unreliable,
@@ -198,8 +197,9 @@ impl Broker {
     }
 }
 
-/// Chooses whether to send a QoS 0 or a QoS 1/2 message next: the older one, or QoS 0 if too many are in flight. Also
-/// returns an upper bound on the packet size.
+/// Chooses the queue from which to send a client's next message, and returns an upper bound on the packet size.
+///
+/// The older message goes first, unless too many QoS 1 and 2 messages are in flight. In that case QoS 0 is chosen.
 fn next(session: &ClientSession) -> Option<(QueueKind, usize)> {
     let connection = session.connection.as_ref()?;
     let open = session.outgoing.in_flight.len() < connection.window;

@@ -5,7 +5,6 @@ use super::session::Slot;
 use super::{Broker, BrokerEffects, ConnectionId, wake};
 use crate::packet::{Ack, Disconnect, Packet, PacketId, QoS, ReasonCode, Version};
 
-/// Builds an acknowledgment without a reason string.
 pub(super) fn ack(packet_id: PacketId, reason: ReasonCode) -> Ack {
     Ack { packet_id, reason, reason_string: None }
 }

@@ -85,8 +85,10 @@ impl Broker {
         (topic, effects)
     }
 
-    /// Returns `true` if this QoS 2 packet retransmits a message whose storing was interrupted by a disconnect or
-    /// crash. Compares only the packet ID, because the topic may be an alias. A false match merely skips the rejection.
+    /// Returns `true` if this QoS 2 packet retransmits a message that was being saved when a disconnect or crash
+    /// occurred.
+    ///
+    /// Compares only the packet ID, because the topic may be an alias. A false match merely skips the rejection.
     fn has_intent(&mut self, slot: Slot, publish: &Publish) -> bool {
         let session = self.sessions.get_mut(slot);
         let incoming = session.zip(publish.packet_id).and_then(|(session, id)| session.inbound.get_mut(id));
@@ -405,8 +407,8 @@ impl Broker {
         self.decline(now, slot, id, message.qos, stage, effects);
     }
 
-    /// Assigns an incoming QoS 2 message the ID that prevents it from being stored twice. A retransmission keeps its
-    /// ID. Only persistent sessions get such IDs.
+    /// Assigns a deduplication ID to an incoming QoS 2 message of a persistent session. A retransmission gets the same
+    /// ID, so it is not stored twice.
     fn record_intent(
         &mut self,
         slot: Slot,
@@ -481,8 +483,10 @@ impl Broker {
         effects
     }
 
-    /// Records which QoS 2 messages were stored after their connection closed. The outbox remembers event IDs only for
-    /// a while, and a retransmission may arrive much later.
+    /// Records the QoS 2 messages that reached the disk after their connection closed, so that retransmissions are not
+    /// stored again.
+    ///
+    /// The outbox remembers event IDs only for a while, and a retransmission may arrive much later.
     fn stored_late(
         &mut self,
         connection: ConnectionId,

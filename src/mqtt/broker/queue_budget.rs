@@ -14,8 +14,8 @@ use super::{Broker, BrokerEffects, NOTICE_INTERVAL_MS, Notice};
 /// Maximum number of queues searched for an evictable message, largest first. Messages in flight cannot be evicted.
 const VICTIMS_MAX: usize = 8;
 
-/// Queue memory usage, in percent, at which a warning is logged, and the level to which usage must fall before it is
-/// logged again.
+/// High and low watermarks for the warning about queue memory, in percent. After a warning, usage must fall to the low
+/// one before it can repeat.
 const NEARLY_FULL: (usize, usize) = (80, 70);
 
 /// The memory that one session uses for queued messages and other state, as counted toward the broker-wide limits.
@@ -60,8 +60,10 @@ pub(super) struct QueueBudget {
     /// Memory used by subscriptions, wills and other session state apart from messages, in bytes. Each session's
     /// guaranteed allowance is not counted.
     pub state_bytes: usize,
-    /// The QoS 1 and 2 queues that messages can be evicted from, as (is offline, bytes, session). The best candidate,
-    /// the largest offline queue, sorts last.
+    /// The QoS 1 and 2 queues in eviction order. The largest queue of an offline client sorts last and is evicted from
+    /// first.
+    ///
+    /// Each entry is (is offline, bytes, session).
     queues: BTreeSet<(bool, usize, Slot)>,
     /// QoS 0 queues that count against the budget, ordered by size.
     unreliable: BTreeSet<(usize, Slot)>,

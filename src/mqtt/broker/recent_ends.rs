@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::record::Millis;
 
-/// How long an ended session is remembered, in milliseconds. By then the journal record of its end is assumed to be on
-/// disk.
+/// How long the broker remembers that a session has ended, in milliseconds. This gives the journal time to write the
+/// fact to disk.
 ///
 /// If the disk stalls for longer, no client gets replies anyway.
 const RECENT_MS: Millis = 600_000;

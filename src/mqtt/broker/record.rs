@@ -122,14 +122,15 @@ pub enum BrokerRecord {
         id: MessageId,
         message: Arc<AppMessage>,
         to: Vec<QueuedDelivery>,
-        /// For QoS 2, the publisher's session and packet ID, so that receiving and queuing the message are recorded
-        /// atomically.
+        /// The publisher's session and packet ID, for a QoS 2 message. Including them makes receiving and queuing one
+        /// atomic journal write.
         ///
         /// This makes the record a `Received` record too. With two records, a power failure could lose or duplicate the
         /// message.
         received: Option<(SessionId, PacketId)>,
-        /// If the message was moved from another member of a shared subscription, that member's session and the old
-        /// message ID. Recorded here to make the move atomic.
+        /// The original session and message ID, if the message was reassigned within a shared subscription.
+        ///
+        /// Recorded here to make the move atomic.
         moved: Option<(SessionId, MessageId)>,
     },
     /// Outgoing QoS 2 messages up to `through` are about to be sent for the first time.
@@ -183,8 +184,9 @@ pub struct QueuedDelivery {
     pub sent: bool,
     /// The full filter of the shared subscription that matched, if any.
     pub share: Option<Arc<str>>,
-    /// A separate message ID for a second copy of the message, which a session gets if it also matches through a shared
-    /// subscription. See [`BrokerRecord::Queued`].
+    /// ID of the second copy of a message that matches both an ordinary and a shared subscription of one session.
+    ///
+    /// See [`BrokerRecord::Queued`].
     pub id: Option<MessageId>,
 }
 

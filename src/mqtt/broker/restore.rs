@@ -279,7 +279,6 @@ impl Broker {
         session.will = will;
     }
 
-    /// Applies `change` to a session's outgoing queue and updates its usage.
     fn update_queue(&mut self, slot: Slot, change: impl FnOnce(&mut OutgoingQueue)) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
         change(&mut session.outgoing);

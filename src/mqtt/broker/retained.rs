@@ -13,8 +13,9 @@ use tidegate_common::sys::fair_share::FairShare;
 /// Beyond its share, an identity can only replace its messages.
 const SHARE: FairShare = FairShare(3);
 
-/// One eighth of the retained message memory is kept for other clients: a client over its quota cannot use it to
-/// replace a message with a larger one.
+/// Divisor that reserves one eighth of the retained message memory for clients within their quota.
+///
+/// A client over its quota cannot use the reserve to replace a message with a larger one.
 const RESERVE: usize = 8;
 
 /// Memory overhead of a retained message's index entry in bytes, excluding the message and its topic.
@@ -92,8 +93,10 @@ impl Broker {
         (self.authority.is_operator_topic(topic) || retain && !is_named()).then(|| owner.clone())
     }
 
-    /// Returns `false` if a retained message's publisher was disabled or removed, or may no longer publish it. The
-    /// message stays stored, since that can change again.
+    /// Returns whether a retained message may still be delivered, based on its publisher's current permissions.
+    ///
+    /// It may not if the publisher was disabled or removed, or may no longer publish it. The message stays stored,
+    /// since permissions can change again.
     pub(super) fn may_deliver_retained(&self, retained: &RetainedMessage) -> bool {
         let topic = &retained.message.topic;
         match &retained.message.publisher {

@@ -39,8 +39,9 @@ struct RetainedDelivery {
     /// The broker's message counter at the time of subscribing. Messages retained later are skipped, because the client
     /// has received them as live messages.
     before: MessageId,
-    /// Retained messages that were sent early to precede a newer message on their topic, and must not be sent again.
-    /// Identified by [`RetainedMessage::since`].
+    /// Retained messages that this subscription has already received out of order, and that must not be sent again.
+    ///
+    /// They were sent early to precede a newer message on their topic. Identified by [`RetainedMessage::since`].
     ahead: Vec<MessageId>,
 }
 
@@ -51,8 +52,7 @@ struct RetainedDelivery {
 #[derive(Debug, Default)]
 pub(super) struct RetainedDeliveries {
     by_filter: BTreeMap<Box<str>, RetainedDelivery>,
-    /// Number of retained messages that were sent early to precede a newer message on their topic, across all of the
-    /// session's subscriptions.
+    /// Number of retained messages sent early across the session's subscriptions, limited by [`AHEAD_MAX`].
     ahead: usize,
 }
 
@@ -85,8 +85,6 @@ impl RetainedDeliveries {
         }
     }
 
-    /// Returns the progress of the new subscription `filter`, if that subscription has not yet been sent the retained
-    /// message on `topic`.
     fn pending_for(&self, filter: &str, topic: &str, since: MessageId) -> Option<&RetainedDelivery> {
         let is_pending = |delivery: &&RetainedDelivery| {
             since < delivery.before
@@ -217,8 +215,8 @@ impl Broker {
         DeliveryStep::Queued
     }
 
-    /// Before the new message `live` is queued, queues any unsent retained message on its topic, so that the older
-    /// value cannot arrive last [MQTT-4.6.0-6].
+    /// Queues any undelivered retained message on a topic ahead of the newer message `live`. Otherwise, the stale value
+    /// would arrive last [MQTT-4.6.0-6].
     ///
     /// If there is no room for both, the retained message is delivered when the search reaches it.
     pub(super) fn deliver_retained_ahead(
@@ -251,8 +249,6 @@ impl Broker {
         }
     }
 
-    /// Returns a subscription's options if it has not received the retained `message` yet, and the queue has room for
-    /// both that and the newer message `live`.
     fn options_if_pending(
         &self,
         slot: Slot,

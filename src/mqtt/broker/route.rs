@@ -303,7 +303,6 @@ impl Broker {
         self.update_usage(slot);
     }
 
-    /// Updates usage and the journal after a message was removed from a session's queue.
     pub(super) fn finish_delivery(&mut self, slot: Slot, delivery: &OutgoingDelivery, effects: &mut BrokerEffects) {
         self.update_usage(slot);
         if let Some(session) = self.sessions.get(slot).filter(|s| s.persistent) {

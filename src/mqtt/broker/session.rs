@@ -97,14 +97,14 @@ pub(super) struct ClientSession {
     pub outgoing: OutgoingQueue,
     pub will: Option<Box<Will>>,
     pub connection: Option<Box<Connection>>,
-    /// A logical timestamp of when this session last got a shared subscription's message, used for round-robin among
-    /// the group's members.
+    /// Round-robin position for shared subscriptions. It is a counter value taken when this session last received a
+    /// shared message.
     pub shared_turn: u64,
     /// This session's memory usage as last added to the broker's totals. See [`Broker::update_usage`](super::Broker).
     pub usage: SessionUsage,
-    /// Number of messages dropped from this session's queue to free memory since such drops were last logged.
+    /// Number of messages evicted from this session's queue since the last log message about evictions.
     pub evicted: u64,
-    /// When messages dropped from this session's queue were last logged, used to rate-limit that log message.
+    /// Time of the last log message about evictions from this session's queue, used for rate limiting.
     pub eviction_logged_at: Option<Millis>,
 }
 

@@ -92,8 +92,9 @@ impl MemoryLimit {
         state_bytes.saturating_sub(self.guaranteed)
     }
 
-    /// Returns `true` if a session may grow from `old` to `new` bytes. `charged` is the total usage of the common pool,
-    /// and `by_owner` the part used by the session's identity.
+    /// Returns `true` if the memory limit allows a session to grow from `old` to `new` bytes.
+    ///
+    /// `charged` is the total usage of the common pool, and `by_owner` the part used by the session's identity.
     fn allows(self, charged: usize, by_owner: usize, old: usize, new: usize) -> bool {
         let left = self.shared.saturating_sub(charged);
         let (old, new) = (self.charge(old), self.charge(new));

@@ -22,8 +22,8 @@ struct Sessions {
     all: usize,
     /// Upper bound on how many of the identity's subscriptions one message can match.
     matches: usize,
-    /// Bytes that this credential's sessions take from the shared memory pool, that is, in excess of each session's
-    /// guaranteed allowance.
+    /// Bytes that this credential's sessions use from the shared memory pool. Each session's guaranteed allowance is
+    /// not counted.
     state_bytes: usize,
     /// Offline sessions, ordered by the time they went offline.
     offline: BTreeSet<(Millis, Slot)>,
@@ -49,8 +49,6 @@ impl SessionOwners {
         self.change(owner, |sessions| reschedule(&mut sessions.offline, slot, old, new));
     }
 
-    /// Updates how many of an identity's subscriptions one message can match, after one session's count changed from
-    /// `old` to `new`.
     pub fn update_matches(&mut self, owner: &str, old: usize, new: usize) {
         if let Some(sessions) = self.by_owner.get_mut(owner) {
             sessions.matches = sessions.matches - old + new;
@@ -65,7 +63,6 @@ impl SessionOwners {
         }
     }
 
-    /// Updates the identity's memory usage after that of one session changed from `old` to `new`.
     pub fn update_state_bytes(&mut self, owner: &str, old: usize, new: usize) {
         if let Some(Sessions { state_bytes, .. }) = self.by_owner.get_mut(owner) {
             *state_bytes = *state_bytes - old + new;
@@ -124,8 +121,8 @@ impl Broker {
         }
     }
 
-    /// Returns `true` if subscribing to `filter` stays within the credential's limit on overlapping subscriptions,
-    /// evicting its offline sessions if needed.
+    /// Returns `true` if the credential's limit on overlapping subscriptions allows subscribing to `filter`. May evict
+    /// the credential's offline sessions to make room.
     ///
     /// The longest-offline subscribers go first. Without eviction, a client that uses a new ID for every connection
     /// would eventually be unable to subscribe.

@@ -23,12 +23,11 @@ pub(super) fn has_capacity(session: &ClientSession, qos: QoS, bytes: usize, limi
     }
 }
 
-/// Returns the sort key that chooses a group member. The lowest key gets the message (§4.8.2 leaves the choice to the
-/// server).
+/// Ranks a member of a shared subscription for delivery. The member with the lowest rank gets the message.
 ///
-/// Members with a full queue come last, so that a stalled one cannot swallow messages. Of the rest, members with an
-/// open window come first, then other connected ones, then offline ones. Ties go to the shortest queue, then to the
-/// least recently chosen member.
+/// MQTT 5.0 §4.8.2 leaves the choice to the server. Members with a full queue come last, so that a stalled one cannot
+/// swallow messages. Of the rest, members with an open window come first, then other connected ones, then offline ones.
+/// Ties go to the shortest queue, then to the least recently chosen member.
 pub(super) fn member_rank(session: &ClientSession, has_capacity_left: bool, chosen_already: bool) -> impl Ord + use<> {
     let waiting = session.outgoing.len();
     let (class, load) = match session.connection.as_ref().filter(|connection| !connection.closing) {

@@ -17,8 +17,8 @@ use crate::topic::Filter;
 /// accepts no other code.
 const HIDDEN: ReasonCode = ReasonCode::UNSPECIFIED;
 
-/// The indexes of a filter's retained message delivery and journal record, so that a filter repeated in one SUBSCRIBE
-/// overwrites them instead of adding more.
+/// Positions of the list entries created for one topic filter of a SUBSCRIBE. If the packet repeats the filter, those
+/// entries are overwritten.
 #[derive(Default)]
 struct FilterPositions {
     delivery: Option<usize>,

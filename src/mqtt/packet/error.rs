@@ -71,7 +71,6 @@ impl PacketError {
 }
 
 impl Connack {
-    /// Creates a CONNACK that carries only the reason code.
     pub fn with_reason(reason: ReasonCode) -> Self {
         Self { reason, ..Self::default() }
     }

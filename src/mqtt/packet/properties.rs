@@ -7,8 +7,9 @@ use super::reader::PacketReader;
 use super::{Properties, ReasonCode};
 use bytes::Bytes;
 
-/// Maximum number of user properties per packet, far above what any known client sends. The packet size alone is a poor
-/// bound, since 5 bytes on the wire take 48 in memory.
+/// Maximum number of user properties per packet, far above what any known client sends.
+///
+/// The packet size limit is not enough, because a 5-byte property takes 48 bytes in memory.
 pub const USER_PROPERTIES_MAX: usize = 1_000;
 
 /// The error for a property in the wrong packet type, which counts as malformed rather than as a protocol error (MQTT

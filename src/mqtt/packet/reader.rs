@@ -6,7 +6,6 @@ use super::PacketId;
 use super::error::{ProtocolViolation, forbidden, malformed, violation};
 use super::{QoS, ReasonCode, RetainHandling};
 
-/// A cursor over the unread bytes of a packet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PacketReader<'a> {
     rest: &'a [u8],
@@ -25,7 +24,6 @@ impl<'a> PacketReader<'a> {
         self.rest
     }
 
-    /// Fails if any bytes remain after the last field.
     pub(super) fn end(&self) -> Result<(), ProtocolViolation> {
         if self.rest.is_empty() {
             Ok(())

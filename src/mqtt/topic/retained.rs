@@ -12,13 +12,14 @@ const LEVEL: &str = "\0";
 /// A suffix that makes a key sort right after a topic and all of its subtopics.
 const AFTER: &str = "\u{1}";
 
-/// The smallest key that sorts after all `$` topics.
+/// The smallest map key that sorts after all topics starting with `$`, such as `$SYS`.
 const AFTER_HIDDEN: &str = "%";
 
 const WILDCARDS: [&str; 2] = ["+", "#"];
 
-/// Number of non-matching topics that a scan skips one by one before it does a tree lookup instead. A lookup costs
-/// about as much as this many steps.
+/// Maximum number of non-matching topics that a search steps over before it seeks in the tree.
+///
+/// One seek costs about as much as this many steps.
 const NEAR: usize = 8;
 
 /// An ordered map from topic names to retained values.
@@ -44,7 +45,6 @@ impl<V> Retained<V> {
         self.by_levels.is_empty()
     }
 
-    /// Returns the sum of the sizes passed to [`Self::set`] for the current values.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -73,8 +73,9 @@ impl<V> Retained<V> {
         self.by_levels.get(levels(topic).as_str()).map(|(value, bytes)| (value, *bytes))
     }
 
-    /// Iterates in order over the values after `topic`, or over all values for `None`. An entry that stays in the map
-    /// is seen exactly once across resumed calls.
+    /// Iterates over the values in topic order, starting after `topic` if one is given.
+    ///
+    /// A caller that resumes from the last topic sees each entry exactly once, as long as the entry stays in the map.
     pub fn after(&self, topic: Option<&str>) -> impl Iterator<Item = &V> {
         let topic = topic.map(levels);
         let from = topic.as_deref().map_or(Unbounded, Excluded);
@@ -139,7 +140,6 @@ impl Cursor {
     }
 }
 
-/// The result of comparing a topic with the filter, which tells where the search continues.
 enum Step {
     Match,
     /// The topic has fewer levels than the filter, so its subtopics may match.

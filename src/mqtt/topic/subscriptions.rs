@@ -34,7 +34,6 @@ pub enum Match<'a, K, V> {
     },
 }
 
-/// A tree node, which holds all filters that start with the same levels.
 #[derive(Debug)]
 struct Node<K, V> {
     here: Option<Box<Slot<K, V>>>,
@@ -68,7 +67,6 @@ struct Slot<K, V> {
     groups: Vec<Group<K, V>>,
 }
 
-/// The members of one shared subscription.
 #[derive(Debug)]
 pub struct Group<K, V> {
     name: Box<str>,
@@ -88,7 +86,7 @@ impl<K, V> Group<K, V> {
     }
 }
 
-/// Subscribers sorted by key. A vector is compact and makes fan-out to thousands cache-friendly.
+/// Subscribers sorted by key. They are stored in a vector, which is compact and fast to iterate over.
 #[derive(Debug)]
 struct Members<K, V>(Vec<(K, V)>);
 

@@ -35,8 +35,9 @@ pub struct RolePermissions {
     pub cluster: String,
     /// Permissions that were granted or revoked, or would be in a dry run.
     pub changed: Vec<Permission>,
-    /// Permissions that needed no granting because the role already had them. After [`revoke`], permissions that the
-    /// role keeps through a namespace-level grant.
+    /// Permissions that the role already had and still has.
+    ///
+    /// After [`revoke`], these are the permissions that it inherits from the namespace.
     pub unchanged: Vec<Permission>,
 }
 

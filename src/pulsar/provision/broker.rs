@@ -3,14 +3,15 @@
 
 use serde_json::{Map, Value};
 
-/// Provisioning warns if Pulsar's deduplication forgets an inactive producer after this many minutes (the default) or
-/// fewer.
+/// Warning threshold for how long a broker's deduplication remembers an inactive producer, in minutes.
 ///
-/// If a gateway is offline for longer than the timeout, its resent events are stored twice.
+/// Values up to this one, Pulsar's default, cause a warning. If a gateway is offline for longer than the timeout, its
+/// resent events are stored twice.
 const INACTIVITY_MINUTES_LOW: i64 = 360;
-/// Provisioning warns if Pulsar's deduplication tracks this many producers per topic (the default) or fewer.
+/// Warning threshold for the number of producers per topic that a broker's deduplication tracks.
 ///
-/// With more gateways than the limit, the broker forgets active ones.
+/// Values up to this one, Pulsar's default, cause a warning. With more gateways than the limit, the broker forgets
+/// active ones.
 const PRODUCERS_LOW: i64 = 10_000;
 
 /// The broker settings that affect delivery guarantees. `None` means that the broker did not report the setting.

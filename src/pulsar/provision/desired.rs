@@ -82,8 +82,9 @@ pub struct Topic {
     /// Number of partitions, or `None` for a non-partitioned topic.
     pub partitions: Option<u32>,
     pub lane: String,
-    /// Names of the Pulsar subscriptions to create in advance. An event topic has one per sink, and a dead letter topic
-    /// has only `pulsar.subscription`.
+    /// Names of the Pulsar subscriptions to create with the topic.
+    ///
+    /// An event topic has one per sink. A dead letter topic has only the one configured as `pulsar.subscription`.
     pub subscriptions: Vec<String>,
 }
 

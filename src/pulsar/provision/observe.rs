@@ -83,7 +83,6 @@ pub struct BacklogQuota {
     pub policy: String,
 }
 
-/// The observed state of an existing topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topic {
     /// Number of partitions, or 0 for a non-partitioned topic.

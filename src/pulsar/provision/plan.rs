@@ -17,7 +17,6 @@ use super::observe::{Observed, Policies};
 use crate::admin::{Change, Verb, encode};
 use crate::names;
 
-/// The provisioning steps to apply, and the notes and warnings to show.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ProvisionPlan {
     /// The steps in the order in which they must be applied.
@@ -79,7 +78,6 @@ pub fn plan(desired: &DesiredSetup, observed: &[Observed]) -> Result<ProvisionPl
 struct Planner<'a> {
     desired: &'a DesiredSetup,
     observed: &'a [Observed],
-    /// Index of the cluster that is being planned.
     cluster_index: usize,
     plan: ProvisionPlan,
     last: Vec<Step>,
@@ -307,7 +305,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Marks missing replicators as pending, so that provisioning finishes only when all of them exist.
+    /// Adds the geo-replicators that Pulsar has not created yet to the list that provisioning waits for.
     ///
     /// A new replicator starts at the latest message, and Pulsar creates those of existing topics some time *after* it
     /// confirms the replication change. Anything sent in between never reaches the other cluster. With 4.0.7, 3 of 16

@@ -39,8 +39,10 @@ const MESSAGE_MAX_DEFAULT: usize = 5 << 20;
 /// a half-open connection while events wait for receipts, but keeps a slow one that makes progress.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(10);
 
-/// Delay before another connection attempt starts in parallel to a pending one. The kernel retransmits a lost SYN only
-/// after 1, 3, 7 and 15 s, but sending should resume within a second after the link recovers.
+/// Delay between parallel TCP connection attempts.
+///
+/// The kernel retransmits a lost SYN only after 1, 3, 7 and 15 s. Sending should resume within a second after the link
+/// recovers.
 const DIAL_INTERVAL: Duration = Duration::from_millis(800);
 
 /// Maximum number of concurrent TCP connection attempts.
@@ -253,8 +255,9 @@ async fn dial(address: &Address) -> Result<TcpStream, LinkError> {
     Ok(stream)
 }
 
-/// Returns the first connection that succeeds to any of `addresses`. Fails only after every address has failed: one
-/// address may fail repeatedly and immediately (IPv6 on a host without it) while another is only slow.
+/// Connects to whichever of `addresses` responds first. Fails only after every address has failed.
+///
+/// One address may keep failing immediately (IPv6 on a host without it) while another is only slow.
 async fn connect_any(addresses: &[SocketAddr]) -> std::io::Result<TcpStream> {
     if addresses.is_empty() {
         return Err(std::io::Error::other("the host name resolves to no address"));
@@ -569,9 +572,10 @@ pub fn response_id(command: &BaseCommand) -> Option<u64> {
         .or(c.error.as_ref().map(|a| a.request_id))
 }
 
-/// Returns an error if `command` closes a producer or consumer that one of `requests` refers to, for example because
-/// its topic moves. The request may still get a response, or have one already, but the broker would silently ignore
-/// anything sent afterward.
+/// Returns an error if the broker's `command` closes a producer or consumer used by one of `requests`.
+///
+/// This happens when a topic moves, for example. The request may still get a response, or have one already, but the
+/// broker would silently ignore anything sent afterward.
 fn closed_error(broker: &str, command: &BaseCommand, requests: &[(u64, BaseCommand)]) -> Option<LinkError> {
     let (what, topic) = requests.iter().find_map(|(_, request)| {
         if let (Some(closed), Some(opened)) = (&command.close_producer, &request.producer) {

@@ -76,7 +76,7 @@ pub enum LinkError {
         topic: String,
     },
     #[error(
-        "the gateway's inbox topic on {broker} holds no assignment, so this may be the wrong cluster; correct \
+        "found no configuration for this gateway on {broker}, so this may be the wrong cluster; correct \
          uplink.pulsar, or assign the configuration again if the cluster lost it"
     )]
     NoAssignment { broker: String },
@@ -84,8 +84,9 @@ pub enum LinkError {
     Redirects { topic: String, limit: usize },
 }
 
-/// Returns whether a broker's error message says that a limit was reached. The error code cannot tell, because brokers
-/// also use it for a name that is already in use (Pulsar 4.0.7, `AbstractTopic`).
+/// Returns whether a broker's error message reports an exceeded limit.
+///
+/// The error code is ambiguous: brokers also use it for a name that is already in use (Pulsar 4.0.7, `AbstractTopic`).
 pub fn is_limit(words: &str) -> bool {
     words.contains("reached max")
 }

@@ -17,8 +17,9 @@ use tidegate_common::sys::crc32c::CRC32C;
 /// Maximum frame size in bytes on a connection without consumers. The longest commands carry an error message.
 const COMMAND_BYTES_MAX: usize = 1 << 20;
 
-/// Size limit in bytes that applies separately to the command and the metadata of a MESSAGE frame. The command takes
-/// about 50 bytes; the metadata holds names and properties.
+/// Maximum size in bytes of the command in a MESSAGE frame. The metadata has the same limit.
+///
+/// The command takes about 50 bytes. The metadata holds names and properties.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// Frames above this size in bytes indicate that the peer is not Pulsar. No realistic `maxMessageSize` is this high.
@@ -34,7 +35,6 @@ const BATCH_SIZE: u32 = 11;
 #[error("the received data does not follow the Pulsar protocol: {0}")]
 pub struct WireError(pub String);
 
-/// The producer's identity and publish time for an outgoing message.
 #[derive(Clone, Copy, Debug)]
 pub struct Sender<'a> {
     /// The producer's ID, unique within its connection.

@@ -10,7 +10,6 @@ pub struct KeepAlive {
     pinged: Option<Instant>,
 }
 
-/// The action that [`KeepAlive::check`] requires from its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Check {
     Alive,
@@ -33,8 +32,9 @@ impl KeepAlive {
         self.received
     }
 
-    /// Records write progress as a sign that the peer is alive, so that the connection does not time out. It counts as
-    /// if bytes had been received `ping_after` ago, so a ping is still due.
+    /// Records a successful write, which shows that the peer is alive and postpones the timeout.
+    ///
+    /// It does not postpone the next ping: it counts as if bytes had been received `ping_after` ago.
     pub fn sent(&mut self, now: Instant, ping_after: Duration) {
         if now.saturating_duration_since(self.received) > ping_after {
             self.received = now - ping_after;
@@ -45,7 +45,6 @@ impl KeepAlive {
         self.pinged = Some(now);
     }
 
-    /// Returns whether a ping is still waiting for its pong.
     pub fn is_pinged(&self) -> bool {
         self.pinged.is_some()
     }

@@ -40,7 +40,6 @@ impl Lookup {
         &self.next
     }
 
-    /// Builds the lookup request for the broker that [`Lookup::next`] returns.
     pub fn request(&self, request_id: u64) -> BaseCommand {
         BaseCommand {
             r#type: Type::Lookup as i32,

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 #[derive(Clone, Debug, Default)]
 pub struct ByteCounter(Arc<AtomicU64>);
 
-/// All counters compare equal, so that two connection settings do not differ just because their byte counts do.
+/// Treats all counters as equal, so that byte counts are ignored when connection settings are compared.
 impl PartialEq for ByteCounter {
     fn eq(&self, _: &Self) -> bool {
         true

@@ -36,13 +36,15 @@ pub struct Header {
     pub previous_len: u32,
     /// Segments numbered below this value have been replaced by a compaction and are ignored during recovery.
     pub void_below: u64,
-    /// Number of the first segment of the rebuild that this segment belongs to, if the journal is being rebuilt after a
-    /// disk failure; otherwise 0. Such a segment is valid only after a later segment's `void_below` has reached this
-    /// number.
+    /// The segment number at which a journal rebuild started, or 0 if this segment is not part of a rebuild.
+    ///
+    /// The journal is rebuilt after a disk failure. The new segments are valid only after a later segment's
+    /// `void_below` has reached this number.
     pub rewrite: u64,
-    /// Number of possibly unsynced bytes that were copied from the end of the previous segment to the start of this
-    /// one. They come from beyond `previous_len` and follow the header. This segment is valid only if the copy is
-    /// complete; until then the originals are used.
+    /// Number of bytes copied from the end of the previous segment, because they may not have been synced.
+    ///
+    /// They come from beyond `previous_len` and follow the header. This segment is valid only if the copy is complete;
+    /// until then the originals are used.
     pub carried: u32,
 }
 
@@ -114,8 +116,10 @@ pub fn sync_marker() -> Vec<u8> {
     frame
 }
 
-/// Fills in each frame header just before writing: the number of bytes already synced in the file (`settled`) and a
-/// checksum. The checksum also covers `salt` and the frame's file offset.
+/// Fills in the frame headers just before the frames are written.
+///
+/// Each header gets a checksum and `settled`, the number of bytes already synced in the file. The checksum also covers
+/// `salt` and the frame's file offset.
 pub fn seal(frames: &mut [u8], salt: u64, offset: u32, settled: u32) {
     let (mut rest, mut offset) = (frames, offset);
     while rest.len() >= FRAME_LEN {
@@ -145,7 +149,7 @@ pub fn first_len(frames: &[u8]) -> usize {
     frames.get(..FRAME_LEN).map_or(0, |f| FRAME_LEN + u32_at(f, 0) as usize).min(frames.len())
 }
 
-/// Where the records of a journal segment end, as far as recovery knows before scanning it.
+/// The expected end of the records in a journal segment that is about to be scanned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SegmentEnd {
     /// The records end at this offset, and all bytes before it were durable.

@@ -42,8 +42,9 @@ pub struct Log {
     pub(super) quarantined: Vec<u64>,
     pub(super) open: Option<Segment>,
     pub(super) tail: LogEnd,
-    /// Records found at the end of the log at startup that may not be on disk, because a sync may have failed. They are
-    /// written again into the first new segment.
+    /// Records from the end of the previous run's log that may not have been synced.
+    ///
+    /// They are written again into the first new segment.
     pub(super) carry: Vec<u8>,
     /// Segments found at startup that become obsolete once the first new segment is written.
     pub(super) garbage: Vec<SealedSegment>,
@@ -51,11 +52,14 @@ pub struct Log {
     pub(super) void_below: u64,
     /// Number of the first segment that the running compaction writes, if one is running.
     pub(super) compaction_from: Option<u64>,
-    /// Size limit of the log in bytes: a third of the configured total, or of the available disk space if that is less.
-    /// This leaves space for a rewrite, unless other writers use it up.
+    /// Size limit of the log, in bytes.
+    ///
+    /// It is a third of the configured total, or of the available disk space if that is less. This leaves space for a
+    /// rewrite, unless other writers use it up.
     pub(super) disk_limit: u64,
-    /// Rollback information while the log is being rewritten after a failure: the first new segment's number and the
-    /// previous end of the log.
+    /// State needed to roll back a rebuild of the log, if one is running.
+    ///
+    /// Holds the first new segment's number and the previous end of the log.
     pub(super) rewrite: Option<(u64, LogEnd)>,
 }
 
@@ -228,8 +232,9 @@ impl Log {
         self.begin_compaction()
     }
 
-    /// Deletes the segments of a failed rewrite, syncing the directory after each. The newest goes first, because its
-    /// header could make the others look complete.
+    /// Deletes the segment files of a failed log rebuild, syncing the directory after each.
+    ///
+    /// The newest is deleted first, because its header could make the others look complete.
     fn remove_abandoned(&mut self) -> io::Result<()> {
         while let Some(number) = self.abandoned.last() {
             files::remove_if_exists(&self.dir.join(segment::name(*number)))?;

@@ -85,8 +85,10 @@ fn read_header(path: &Path, number: u64) -> Result<Result<Header, String>, OpenE
     }
 }
 
-/// Returns whether the segments that precede a journal rebuild, which started at segment `from`, still exist. If they
-/// are gone, the rebuild completed and the segment that records this is damaged.
+/// Returns whether the old segments still exist after a journal rebuild that started at segment `from`.
+///
+/// They are deleted only when the rebuild completes. If they are gone, the segment that recorded the completion must be
+/// damaged.
 fn has_segments_before(headers: &Headers, from: u64) -> bool {
     let nothing = headers.get(&from).is_some_and(|h| h.as_ref().is_ok_and(|h| h.previous == 0));
     nothing || headers.range(..from).next().is_some()
@@ -184,7 +186,7 @@ impl RecoveredLog {
 
     fn report(&mut self, path: &Path, offset: usize, bytes: usize, reason: &str) {
         self.damaged += 1;
-        tracing::warn!(path = %path.display(), offset, bytes, reason, "found damage in the journal; starting without the affected records");
+        tracing::warn!(path = %path.display(), offset, bytes, reason, "the journal is partly corrupt; starting without the affected records");
     }
 
     fn drop_where(

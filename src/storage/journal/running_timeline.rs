@@ -15,8 +15,7 @@ pub type Millis = u64;
 /// clock can be behind by up to this much.
 const SAMPLE_INTERVAL_MS: Millis = 10_000;
 
-/// Differences between the monotonic clock and the wall clock below this many milliseconds are ignored, so that
-/// displayed times do not jitter.
+/// Maximum drift from the wall clock, in milliseconds, that is ignored when displaying times. This prevents jitter.
 const OFFSET_TOLERANCE_MS: i64 = 60_000;
 
 /// A monotonic clock that continues across restarts, used for expiry times.
@@ -51,8 +50,7 @@ impl RunningTimeline {
         self.sample_after(SAMPLE_INTERVAL_MS)
     }
 
-    /// Returns a clock reading, which the caller must save in the journal, or `None` if the previous one is less than
-    /// `ms` milliseconds old.
+    /// Returns the current time for the caller to save in the journal, at most once every `ms` milliseconds.
     pub fn sample_after(&self, ms: Millis) -> Option<TimeSample> {
         let line_ms = self.now();
         (line_ms.saturating_sub(self.written.load(Ordering::Relaxed)) >= ms).then(|| {

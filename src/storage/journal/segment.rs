@@ -22,8 +22,9 @@ pub struct Segment {
     records_end: u32,
     /// Number of bytes at the start of the file that are treated as safely on disk.
     pub(super) durable_len: u32,
-    /// The synced file length most recently recorded in a frame header, which recovery uses to tell corruption from a
-    /// torn write.
+    /// The value of `durable_len` that was last written to the file.
+    ///
+    /// Recovery uses it to tell corruption from a torn write.
     marked_durable: u32,
 }
 

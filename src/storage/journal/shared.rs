@@ -10,8 +10,9 @@ use super::frame::{self, FRAME_LEN, RECORD_BYTES_MAX};
 use super::metrics::JournalMetrics;
 use super::{AppendError, JournalError, Position, Progress, Settings};
 
-/// Maximum bytes queued for the writer thread, chosen above what a slow disk writes in a second. A single append may be
-/// larger.
+/// Maximum number of bytes queued for the writer thread. A single append may exceed it.
+///
+/// The limit is more than a slow disk writes in a second.
 pub const QUEUE_BYTES_MAX: usize = 8 << 20;
 
 /// Maximum size in bytes up to which consecutive appends are merged into one write.
@@ -20,8 +21,9 @@ const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// How often a caller that is blocked on a full journal checks for free space, even without a notification.
 const CAPACITY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Number of partly filled segments above which a compaction is due. Every startup creates one and has to read them
-/// all.
+/// Maximum number of partly filled segment files before the journal is compacted.
+///
+/// Every startup adds one such file and has to read them all.
 const SEGMENTS_MAX: usize = 64;
 
 #[derive(Debug)]
@@ -85,7 +87,6 @@ pub struct JournalState {
     pub damaged: bool,
     /// Number of queued appends that wakes the writer thread; 0 if it is awake.
     pub wake_at: usize,
-    /// Number of times the writer thread checked for work.
     #[cfg(test)]
     pub polls: u64,
     /// Set by tests to stop the writer thread abruptly, like `kill -9`.
@@ -311,11 +312,11 @@ impl JournalState {
         if self.compaction.is_some() { self.new_log_bytes } else { self.old_log_bytes }
     }
 
-    /// Returns whether callers should apply backpressure. That is the case when the queue is half full, or usage is
-    /// halfway between the compaction threshold and the disk limit.
+    /// Returns whether the journal is so full that callers should wait before appending.
     ///
-    /// The remainder is for appends that cannot wait and for the compaction. Its expected bytes count as used from its
-    /// start, so that other appends cannot starve it. A journal that rejects appends never makes callers wait.
+    /// That is the case when the queue is half full, or usage is halfway between the compaction threshold and the disk
+    /// limit. The remainder is for appends that cannot wait and for the compaction. Its expected bytes count as used
+    /// from its start, so that other appends cannot starve it. A journal that rejects appends never makes callers wait.
     pub fn needs_backpressure(&self, settings: &Settings) -> bool {
         if self.closed || !matches!(self.phase, Phase::Healthy | Phase::Rewriting) {
             return false;
@@ -335,7 +336,6 @@ impl JournalState {
         }
     }
 
-    /// Queues frames that have passed the capacity checks.
     pub fn enqueue(&mut self, frames: Vec<u8>, count: u64, compaction_id: Option<u64>) -> Position {
         let bytes = frames.len();
         self.queued_bytes += bytes;

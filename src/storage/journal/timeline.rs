@@ -10,8 +10,9 @@ use tidegate_common::sys::clock::MIN_PLAUSIBLE_MS;
 
 pub const SAMPLE_LEN: usize = 16;
 
-/// A simultaneous reading of the persistent monotonic clock and the wall clock. It is saved periodically, so that a
-/// restart can compute the downtime from the wall clock.
+/// Readings of the monotonic clock and the wall clock, taken at the same moment.
+///
+/// They are saved periodically, so that the next startup can compute the downtime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeSample {
     /// Reading of the monotonic clock that continues across restarts, in milliseconds.

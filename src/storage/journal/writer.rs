@@ -18,7 +18,7 @@ use tidegate_common::sys::watchdog::WatchedWork;
 /// Delay after which records are synced even if no caller has requested it.
 const SYNC_AFTER: Duration = Duration::from_secs(1);
 
-/// Initial and maximum delay before retrying a failed disk. The gateway recovers within 5 s after the disk does.
+/// Initial and maximum delay before retrying after a disk error. Writing resumes within 5 s once the disk works again.
 const RETRY_MIN: Duration = Duration::from_millis(if cfg!(test) { 2 } else { 100 });
 const RETRY_MAX: Duration = Duration::from_secs(4);
 
@@ -31,7 +31,6 @@ pub struct Writer {
     durable: u64,
     /// Deadline for the next sync or sync marker.
     due: Option<Instant>,
-    /// Retry delay to use after the next failure.
     retry: Duration,
     /// Suppresses repeated log lines about the same disk error.
     log_throttle: LogThrottle,
@@ -54,7 +53,6 @@ impl Drop for ExitGuard {
     }
 }
 
-/// The queued requests and state for one iteration of the writer thread.
 struct WriterWork {
     requests: VecDeque<WriterRequest>,
     appends: usize,
@@ -190,7 +188,7 @@ impl Writer {
             tracing::error!(
                 dir,
                 reason,
-                "cannot write the journal; no changes are acknowledged until it has been rewritten"
+                "cannot write the journal to disk; no changes are acknowledged until a retry succeeds"
             );
         }
         let reason: Arc<str> = reason.into();

@@ -23,8 +23,9 @@ use super::codec::{Codec, Sealer, UnsealError};
 use super::{Seq, StoredEvent};
 use tidegate_common::event::record;
 
-/// Maximum size of a sled value, in bytes. Nine of these in one page stay below 128 KB, the size at which sled switches
-/// to blob files, which it never syncs.
+/// Maximum size of a sled value, in bytes.
+///
+/// A page holds up to nine values and must stay below 128 KB. Larger pages go into blob files, which sled never syncs.
 pub const VALUE_BYTES_MAX: usize = 14 * 1024;
 
 pub const HEADER_LEN: usize = 60;
@@ -43,13 +44,15 @@ const KIND_EVENTS: u8 = 0;
 const KIND_PART: u8 = 1;
 const KIND_SCATTERED: u8 = 2;
 
-/// Byte offset in the block header from which the fields are authenticated as associated data when encrypting. These
-/// fields identify the block and its position.
+/// Byte offset of the first header field that encryption authenticates as associated data.
+///
+/// The fields from here on identify the block and its position.
 const IDENTITY_OFFSET: usize = 12;
 
-/// Maximum uncompressed size of a compressed block, as a multiple of the normal block size. If the compressed result
-/// does not fit into one block, the events are split into smaller blocks. The total must fit the header's 16-bit
-/// `opened length`.
+/// Maximum size of a block before compression, as a multiple of the stored block size.
+///
+/// If the compressed result does not fit into one block, the events are split into smaller blocks. The total must fit
+/// the header's 16-bit `opened length`.
 const COMPRESSED_VALUES: usize = 4;
 
 /// Size in bytes of the sequence number and timestamp stored before each event in a block with non-consecutive sequence
@@ -105,7 +108,7 @@ pub enum BlockError {
     #[error("the block of stored events belongs to another outbox or lane")]
     Foreign,
     /// The checksum matches, but the header's values are invalid.
-    #[error("the block's header fields are inconsistent")]
+    #[error("the outbox block's header fields are inconsistent")]
     Malformed,
 }
 
@@ -155,8 +158,10 @@ pub fn pack<'a>(group: &Group, sealer: Sealer<'_>, records: impl Iterator<Item =
     packer.out
 }
 
-/// Packs events whose sequence numbers have gaps into storage blocks. This needs block format 2, so `sealer` must not
-/// be a plain [`Sealer`].
+/// Packs events with non-consecutive sequence numbers into storage blocks.
+///
+/// `sealer` must have compression or encryption enabled. Otherwise it writes format version 1, which cannot represent
+/// gaps.
 pub fn scatter(tag: u64, sealer: Sealer<'_>, events: &[StoredEvent]) -> Vec<EncodedBlock> {
     let mut packer = Packer::new(&Group { tag, first: 0, len: 0, accepted_ms: 0 }, sealer, true);
     events.iter().for_each(|event| packer.push(event.seq, event.accepted_ms, &event.record));
@@ -390,7 +395,6 @@ pub fn events(head: &BlockHeader, payload: &Bytes) -> Option<Vec<StoredEvent>> {
     (out.len() as u64 == head.events && ends == Some((head.first, head.last))).then_some(out)
 }
 
-/// Reads fixed-size fields from a block header whose length was already checked.
 struct FieldReader<'a>(&'a [u8]);
 
 impl FieldReader<'_> {

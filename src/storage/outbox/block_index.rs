@@ -24,7 +24,9 @@ use super::keys::KeyId;
 use super::wear::PAGE_BYTES;
 use super::{Seq, StoredEvent};
 
-/// Bytes read per call. Bounds a reader's memory, and takes a fraction of a second even on a slow SD card.
+/// Number of bytes read from a segment file at a time.
+///
+/// It limits a reader's memory use. One read takes a fraction of a second, even on a slow SD card.
 const CHUNK_BYTES: usize = 256 * 1024;
 
 /// Name of sled's data file within a segment's directory.
@@ -108,8 +110,9 @@ impl BlockIndex {
         uncovered((first, last), present.map(|h| (h.first, h.last)))
     }
 
-    /// Returns how many events in `range` were lost to corruption. `absent` is the number that eviction removed on
-    /// purpose, which is not counted.
+    /// Returns how many events in `range` were lost to corruption.
+    ///
+    /// The count excludes the `absent` events, which were deleted to free disk space.
     pub fn count_damaged(&self, range: SeqRange, absent: u64) -> u64 {
         let present: u64 = self.headers().filter(|head| head.part.0 == 0).map(|head| head.events).sum();
         (range.1 - range.0 + 1).saturating_sub(absent + present)
@@ -144,8 +147,7 @@ impl BlockIndex {
         Ok(out)
     }
 
-    /// Finds the run of blocks, starting at index `at`, that can be fetched with a single file read, and returns its
-    /// exclusive end index.
+    /// Returns the exclusive end index of the blocks, starting at `at`, that one file read can fetch.
     fn run(&self, at: usize, max_bytes: usize) -> usize {
         let start = self.locations[at].offset;
         let limit = (max_bytes + block::VALUE_BYTES_MAX).min(CHUNK_BYTES) as u64;
@@ -217,7 +219,6 @@ impl BlockIndex {
     }
 }
 
-/// Splits a payload into events, and appends those at or after `from` to `out`.
 pub fn push_records(head: &BlockHeader, payload: &Bytes, from: Seq, out: &mut Vec<StoredEvent>) -> io::Result<()> {
     let malformed = || io::Error::new(io::ErrorKind::InvalidData, block::BlockError::Malformed);
     let events = block::events(head, payload).ok_or_else(malformed)?;

@@ -33,7 +33,6 @@ pub struct Checkpoint {
     pub lax: bool,
 }
 
-/// A checkpoint read from disk, and whether it can be trusted to be current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadedCheckpoint {
     pub checkpoint: Checkpoint,
@@ -95,8 +94,9 @@ impl CheckpointFile {
         self.file.write_all_at(&bytes, u64::from(self.slot) * SLOT_BYTES as u64)
     }
 
-    /// Directs later writes to the other checkpoint copy, and returns the file so that the caller can sync it without
-    /// holding the checkpoint's lock.
+    /// Switches writes to the other of the two checkpoint copies.
+    ///
+    /// Returns the file, so that the caller can sync it without holding the checkpoint's lock.
     pub fn switch_slot(&mut self) -> Arc<File> {
         self.slot = 1 - self.slot;
         self.file.clone()
@@ -148,7 +148,9 @@ fn read_slots(file: &File) -> io::Result<([Option<Slot>; 2], Option<u8>)> {
     Ok((slots, newest))
 }
 
-/// Returns the kernel's boot ID, or zeros if it is unavailable. Zeros always count as a different boot.
+/// Returns the kernel's boot ID, which is used to detect reboots.
+///
+/// Returns zeros if it is unavailable, which always counts as a reboot.
 fn boot_id() -> [u8; 36] {
     let text = std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     text.get(..36).and_then(|t| t.try_into().ok()).unwrap_or([0; 36])

@@ -110,8 +110,10 @@ impl Codec {
         Sealer { codec: self, key, number: 0 }
     }
 
-    /// Decrypts and decompresses `stored`, which must yield `plain` bytes. The associated data must match the data that
-    /// was authenticated when it was encrypted.
+    /// Decrypts and decompresses a stored payload.
+    ///
+    /// `plain` is the expected size of the result, in bytes. `associated` must be the associated data used for
+    /// encryption.
     pub fn open(&self, form: u8, plain: usize, associated: &[u8], stored: &[u8]) -> Result<Vec<u8>, UnsealError> {
         let opened = if form & ENCRYPTED == 0 { stored.to_vec() } else { self.decrypt(associated, stored)? };
         let opened = if form & COMPRESSED == 0 {
@@ -180,7 +182,6 @@ impl Sealer<'_> {
         self.codec.is_plain()
     }
 
-    /// Returns the number of bytes that encryption adds to each payload.
     pub fn added_bytes(&self) -> usize {
         if self.key.is_some() { ENCRYPTION_BYTES } else { 0 }
     }

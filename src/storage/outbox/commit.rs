@@ -22,13 +22,14 @@ use tidegate_common::event::record;
 use tidegate_common::sys::duration::signed_millis;
 use tidegate_common::sys::watchdog::WatchedWork;
 
-/// Maximum number of queued appends per lane. HTTP allows 10,240 connections with one append each.
+/// Maximum number of queued appends per lane. It is enough for one append from each of the 10,240 allowed HTTP
+/// connections.
 const QUEUE_APPENDS_MAX: usize = 16_384;
 
 /// Maximum queued bytes per lane. Enough for two 16 MiB bodies, and affordable on a gateway with 512 MB of memory.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
 
-/// Size in bytes at which a commit takes no more appends. Limits the latency of its first append.
+/// Maximum size of a group commit, in bytes. It limits how long the first append in the group waits.
 const GROUP_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum time that an idle commit thread waits for appends before it runs its periodic checks.
@@ -45,8 +46,7 @@ pub struct AppendRequest {
     pub fingerprints: Vec<Option<Fingerprint>>,
     /// The sender of the events, or `None` for the gateway itself.
     pub sender: Option<Arc<str>>,
-    /// Set if the sender submits several appends without waiting for replies, so that one rejection also rejects the
-    /// later appends.
+    /// The append's position in a pipelined series, if any. Rejecting one append also rejects the rest of the series.
     pub position: Option<PipelinePosition>,
     pub reply: oneshot::Sender<Result<AppendReceipt, AppendError>>,
 }
@@ -219,8 +219,10 @@ impl Drop for ExitGuard<'_> {
     }
 }
 
-/// Runs a lane's committer until its queue is closed and empty. A panic counts as a failed commit. The thread is joined
-/// only at shutdown, so if it died, the gateway would accept requests and never reply.
+/// Writes a lane's queued events to disk until the queue is closed and empty.
+///
+/// A panic is caught and counts as a failed commit. The thread is joined only at shutdown, so if it died, the gateway
+/// would accept requests and never reply.
 pub fn run(lane: &Arc<OutboxLane>, window: DedupWindow) {
     let _last = ExitGuard(&lane.queue);
     let sampler = Sampler::new(lane.settings.segment_bytes_max);
@@ -251,7 +253,6 @@ struct Committer {
     started: Instant,
 }
 
-/// An append and the reply that it gets once its commit is on disk.
 struct PlannedReply {
     append: AppendRequest,
     receipt: AppendReceipt,

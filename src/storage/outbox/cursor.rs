@@ -93,7 +93,6 @@ impl Cursor {
         self.synced
     }
 
-    /// Records that `position` was written to disk.
     pub fn mark_synced(&mut self, position: Seq) {
         self.synced = self.synced.max(position.min(self.confirmed));
     }

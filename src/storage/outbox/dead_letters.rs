@@ -36,7 +36,6 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 /// Maximum length of the stored reason, in characters.
 const REASON_CHARS_MAX: usize = 1000;
 
-/// Whether a retry of a dead letter is requested or running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RetryMark {
     /// The dead letter waits for an operator's decision.
@@ -84,7 +83,6 @@ pub struct DeadLetterInfo {
     sealed: Option<(u8, usize)>,
 }
 
-/// The header and decoded event record of a dead letter.
 #[derive(Clone, Debug)]
 pub struct DeadLetterContent {
     pub info: DeadLetterInfo,

@@ -18,8 +18,9 @@ use tidegate_common::sys::duration::signed_millis;
 /// takes two entries.
 pub const ENTRIES_MAX: usize = 131_072;
 
-/// A sender that holds more than `1 / SHARES` of the deduplication entries loses its entries first when the window is
-/// full.
+/// Sets each sender's share of the deduplication entries to one quarter.
+///
+/// When the table is full, senders above their share lose entries first.
 const SHARES: usize = 4;
 
 /// A hash of a sender's name, used to count deduplication entries per sender. The default value means that the sender
@@ -27,7 +28,9 @@ const SHARES: usize = 4;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Sender(u32);
 
-/// A 128-bit hash of an event's ID or content. It also carries the sender, which comparisons ignore.
+/// A 128-bit hash of an event's ID or content, used to detect duplicates.
+///
+/// It also records the event's sender, which is ignored in comparisons.
 #[derive(Clone, Copy, Debug)]
 pub struct Fingerprint {
     hash: [u64; 2],
@@ -168,8 +171,9 @@ impl DedupWindow {
         }
     }
 
-    /// Frees one deduplication entry: the oldest of the sender that is furthest over its quota, or the oldest overall
-    /// if no sender is.
+    /// Removes the oldest entry of the sender that most exceeds its quota.
+    ///
+    /// If no sender exceeds its quota, removes the oldest entry overall.
     fn evict_one(&mut self) {
         let largest = self.over_share.iter().max_by_key(|sender| self.by_sender.get(*sender).map_or(0, VecDeque::len));
         let oldest = || self.order.first_key_value().map(|(_, (_, event))| event.sender);
@@ -192,8 +196,10 @@ impl DedupWindow {
     }
 }
 
-/// Returns the milliseconds from `then_ms` to `now_ms`, or 0 if the wall clock was unset at either time. This errs
-/// toward remembering events for deduplication: too long only repeats a reply, but too short stores a duplicate.
+/// Returns the milliseconds from `then_ms` to `now_ms`, or 0 if the wall clock was not set at either time.
+///
+/// Underestimating an event's age is the safer error for deduplication. It only repeats a reply, whereas overestimating
+/// stores a duplicate.
 pub fn age_ms(then_ms: i64, now_ms: i64) -> i64 {
     if then_ms < MIN_PLAUSIBLE_MS || now_ms < MIN_PLAUSIBLE_MS { 0 } else { now_ms.saturating_sub(then_ms).max(0) }
 }

@@ -8,11 +8,15 @@ use std::time::Instant;
 use super::free_space::FreeSpaceCache;
 use tidegate_common::sys::files;
 
-/// Bytes that the outbox leaves free on the file system, for other programs and its own metadata files. A small outbox
-/// leaves a sixteenth of its budget instead.
+/// Minimum number of bytes that the outbox leaves free on the file system.
+///
+/// The space is for other programs and the outbox's metadata files. A small outbox leaves a sixteenth of its budget
+/// instead.
 const FREE_BYTES_MIN: u64 = 16 << 20;
 
-/// Delivered segments are kept for deduplication only while at most half of the disk budget is in use.
+/// Divisor of the disk budget that gives the cleanup threshold: above half, delivered events are deleted early.
+///
+/// Below the threshold, they are kept for deduplication.
 const RETENTION_DIVISOR: u64 = 2;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -119,8 +123,9 @@ impl DiskBudget {
         self.try_reserve(bytes, 0)
     }
 
-    /// Reserves `bytes` of disk space, provided that `rest` bytes remain available afterward, both in the budget and
-    /// above the file system's minimum free space.
+    /// Reserves `bytes` of disk space if at least `rest` bytes remain available afterward.
+    ///
+    /// Both the budget and the file system's minimum free space are checked.
     fn try_reserve(&self, bytes: u64, rest: u64) -> Result<(), OutOfSpace> {
         let (max, keep) = (self.max().saturating_sub(rest), self.free_min().saturating_add(rest));
         let taken = self.free_space().reserve(bytes, keep, Instant::now(), || self.free());

@@ -31,8 +31,10 @@ use tidegate_common::sys::files;
 /// sixteen small segments, each of which may be downsampled before it is deleted.
 const STEPS_MAX: usize = 256;
 
-/// Number of times to retry quickly when deleting events frees no disk space, since another program may have taken it.
-/// After that, a file system snapshot probably holds the data, and each pause doubles.
+/// Maximum number of quick retries when deleting events frees no disk space.
+///
+/// Another program may have taken the space. If the retries fail too, a file system snapshot probably holds the data,
+/// and each further pause doubles.
 const QUICK_RETRIES_MAX: u32 = 2;
 const QUICK_RETRY_PAUSE: Duration = Duration::from_secs(2);
 const PAUSE_MIN: Duration = Duration::from_secs(60);
@@ -96,8 +98,9 @@ impl Evictor {
         lanes.unwrap_or_default()
     }
 
-    /// Returns the disk space that `sender` uses across all lanes, for enforcing its quota. Returns `None` if no quota
-    /// applies, because every other lane can evict the events of a lane with `policy`.
+    /// Returns the disk space that `sender` uses across all lanes, or `None` if no quota applies.
+    ///
+    /// A lane with `policy` needs no quota if every other lane may evict its events.
     pub fn used_by(&self, sender: &str, policy: &EvictionPolicy) -> Option<u64> {
         let lanes = self.lanes();
         let is_shared = lanes.iter().any(|lane| !policy.yields_to(&lane.policy()));
@@ -232,7 +235,6 @@ impl OutboxLane {
         Ok(())
     }
 
-    /// Returns the segment that starts at `first`, if eviction has removed some of its events.
     fn thinned(&self, first: Seq) -> Option<SegmentInfo> {
         self.state().segments.iter().find(|s| s.first == first && s.summary.absent > 0).cloned()
     }
@@ -243,8 +245,9 @@ impl OutboxLane {
         self.state().segments.iter().find(|s| s.first == first).map_or(0, |s| s.summary.halvings)
     }
 
-    /// Records data loss for the events in `range` that are missing from a segment's file. `first` identifies the
-    /// segment, and `index` lists its readable blocks.
+    /// Records the events in `range` as lost if they are missing from a segment's file.
+    ///
+    /// `first` identifies the segment, and `index` lists its readable blocks.
     pub fn report_damage(&self, first: Seq, index: &BlockIndex, range: RangeInclusive<Seq>) -> io::Result<()> {
         if let Some(thinned) = self.thinned(first) {
             return self.report_thinned_damage(&thinned, index);
@@ -268,7 +271,7 @@ impl OutboxLane {
             first = gap.0,
             last = gap.1,
             events = damaged,
-            "events in a downsampled outbox segment are damaged and will not be delivered"
+            "some stored events in the outbox are damaged and will not be delivered"
         );
         self.record_loss(
             Loss { events: damaged, ..Loss::all(gap, LossReason::Thinned, self.clock.unix_ms()) },
@@ -347,8 +350,6 @@ impl OutboxLane {
         }
     }
 
-    /// Marks a segment so that eviction no longer tries to shrink it by dropping some of its events, and deletes it
-    /// whole instead.
     fn stop_thinning(&self, first: Seq) {
         if let Some(segment) = self.state().segments.iter_mut().find(|s| s.first == first) {
             segment.summary.halvings = THIN_COUNT_MAX;
@@ -422,7 +423,6 @@ impl OutboxLane {
         Ok((lost > 0).then_some(ThinnedSegment { summary, disk: bytes, lost }))
     }
 
-    /// Encodes events with gaps in their sequence numbers as blocks.
     fn blocks(&self, events: &[StoredEvent]) -> Vec<EncodedBlock> {
         let codec = &self.settings.codec;
         if !codec.is_plain() {
@@ -447,7 +447,7 @@ impl OutboxLane {
             first = gap.0,
             last = gap.1,
             events = thinned.lost,
-            "the disk budget is exhausted; thinning old events (keeping only a sample)"
+            "the disk budget is exhausted; downsampling old events to free space"
         );
         let named = self.settings.dir.join(thinned_name(&loss));
         fs::rename(copy_dir, &named)?;

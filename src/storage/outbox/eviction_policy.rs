@@ -45,7 +45,7 @@ impl From<&Lane> for EvictionPolicy {
 }
 
 impl EvictionPolicy {
-    /// Returns whether a lane with this policy evicts events to make space for a lane with `other`.
+    /// Returns whether this lane's events may be deleted to make space for a lane with the policy `other`.
     pub fn yields_to(&self, other: &Self) -> bool {
         // At equal priority, yield only to lanes that also allow eviction.
         let is_lower = self.priority > other.priority;
@@ -142,7 +142,7 @@ pub fn choose_step(on_full: OnFull, candidates: &[EvictionCandidate]) -> Option<
 #[derive(Debug, Default)]
 pub struct Thinner {
     hasher: RandomState,
-    /// Hashes of the devices whose next event is removed.
+    /// Hashes of the devices whose last event was kept, so that their next event is dropped.
     odd: HashSet<u64>,
 }
 

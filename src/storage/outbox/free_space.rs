@@ -6,13 +6,13 @@
 
 use std::time::{Duration, Instant};
 
-/// How long the file system's free space is cached. At this rate, about a hundred queries per second, the cost is
-/// negligible.
+/// How long the file system's free space is cached. This allows about a hundred queries per second, a negligible cost.
 const CACHE_TTL: Duration = Duration::from_millis(10);
 
-/// Safety margin for disk space used up while the cached free space is stale. It allows other programs to write 25 GB/s
-/// during [`CACHE_TTL`], which is faster than memory. It also covers space reserved before a query and written after
-/// it, about 20 MB per lane (one commit plus one request body).
+/// Minimum spare disk space, in bytes, for using the cached free space instead of querying the file system.
+///
+/// The margin allows other programs to write 25 GB/s during [`CACHE_TTL`], which is faster than memory. It also covers
+/// space reserved before a query and written after it, about 20 MB per lane (one commit plus one request body).
 const MARGIN_BYTES: u64 = 256 << 20;
 
 #[derive(Debug, Default)]
@@ -26,8 +26,9 @@ struct FreeSpaceSample {
 }
 
 impl FreeSpaceCache {
-    /// Reserves `bytes` if at least `keep` bytes stay free, and otherwise returns the free bytes as the error. Succeeds
-    /// if the free space cannot be queried, because the write then detects a full disk.
+    /// Reserves `bytes` of disk space if at least `keep` bytes stay free. The error holds the number of free bytes.
+    ///
+    /// Succeeds if the free space cannot be queried, because the write then detects a full disk.
     pub fn reserve(
         &mut self,
         bytes: u64,

@@ -24,7 +24,7 @@ const FILE: &str = "imported_events";
 /// import. Their hashes cover only key, source and ID, or source and ID, so different events can collide.
 const LEGACY_FILES: [&str; 2] = ["imported_names", "imported"];
 
-/// Maximum age of a legacy hash file. An older interrupted import is not resumed.
+/// Maximum age of an import progress file left by an earlier release. An older file is ignored and deleted.
 const LEGACY_AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 const HASH_BYTES: usize = 16;
@@ -44,7 +44,6 @@ fn event_hash(content: &Content<'_>) -> EventHash {
     finalize_hash(&hasher)
 }
 
-/// Hashes an event in the two ways that earlier releases did, to look it up in the [`LEGACY_FILES`].
 fn legacy_hashes(event: &Event) -> [EventHash; 2] {
     let (key, source) = (event.key(), event.source.as_str());
     [&[key, source][..], &[source]].map(|parts| {
@@ -67,8 +66,9 @@ fn finalize_hash(hasher: &blake3::Hasher) -> EventHash {
 /// An import of events into the outbox of a stopped gateway.
 pub struct Import {
     pub outbox: Outbox,
-    /// Number of events skipped only because an older release listed them as imported. That check is less exact: it
-    /// compares at most subject, source and ID.
+    /// Number of events skipped because an earlier release appears to have imported them.
+    ///
+    /// That check is less exact: it compares at most subject, source and ID.
     pub legacy_matches: u64,
     seen: HashSet<EventHash>,
     legacy_seen: HashSet<EventHash>,

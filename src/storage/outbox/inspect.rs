@@ -17,7 +17,6 @@ use super::usage::{LaneUsage, SegmentUsage};
 use super::{DIR, LaneStatus, OpenError, Wear, segment};
 use tidegate_common::sys::files::{DirLock, LockHolder};
 
-/// A summary of an outbox on disk.
 #[derive(Clone, Debug)]
 pub struct Inspection {
     /// The random ID that the outbox was given when it was created, or `None` if there is no outbox yet.
@@ -122,8 +121,9 @@ fn lane(name: &str, found: &LaneScan) -> InspectedLane {
     InspectedLane { status, segments: found.segments.len(), lost }
 }
 
-/// Updates the outbox at `dir` to the format that `codec` writes. Fails if `codec` cannot decrypt the backlog or the
-/// dead `letters`.
+/// Upgrades the outbox's format if the compression or encryption settings require it.
+///
+/// Fails if `codec` cannot decrypt the undelivered events or the dead letters.
 pub fn prepare_format(
     dir: &Path,
     identity: &mut Identity,
@@ -229,7 +229,7 @@ pub fn abandoned(dir: &Path, identity: &Identity, known: &[String]) -> Result<Ve
             tracing::warn!(
                 lane = name,
                 events,
-                "this lane is no longer configured, but its remaining events will still be delivered"
+                "this lane is no longer configured, but the events left in its outbox will still be delivered"
             );
             abandoned.push(name);
         } else if found.confirmed >= found.last {

@@ -36,9 +36,10 @@ use tidegate_config::edge::OnFull;
 /// Maximum payload bytes of the newest events cached in memory, so that a reader that keeps up never reads from disk.
 pub const TAIL_BYTES_MAX: usize = 1 << 20;
 
-/// The file that lists lost events is compacted when its line count reaches twice its number of entries plus this
-/// value. With 64 entries it has at most 192 lines of about 120 bytes, which [`super::metadata::LANE_BYTES`] accounts
-/// for.
+/// Number of extra lines allowed in the log of lost events before the file is compacted.
+///
+/// Compaction starts at twice the number of entries plus this value. With 64 entries the file has at most 192 lines of
+/// about 120 bytes, which [`super::metadata::LANE_BYTES`] accounts for.
 const LOSS_LOG_SLACK_LINES: usize = 64;
 
 /// Minimum number of full segments that a lane may use, even if its `max_bytes` is smaller.
@@ -47,7 +48,6 @@ const SEGMENTS_MIN: u64 = 3;
 /// Number of devices with the highest disk usage that a lane's status lists.
 pub const TOP_DEVICES: usize = 3;
 
-/// The settings and shared services that a lane is opened with.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub dir: PathBuf,
@@ -67,7 +67,6 @@ pub struct Settings {
     pub window: Duration,
     /// How long a commit waits for more events before it is written.
     pub commit_wait: Duration,
-    /// Wakes the maintenance thread.
     pub maintenance: Arc<MaintenanceSignal>,
     pub dead_letters: Arc<DeadLetters>,
     /// Evicts old events when the disk budget is exhausted.
@@ -93,8 +92,9 @@ pub struct OutboxLane {
     pub changed: Notify,
     /// An empty segment, created in advance, that takes over when the current one is full.
     pub spare: Mutex<Option<PreparedSegment>>,
-    /// Upper limit of the sequence numbers that can be assigned. It is saved to disk in advance, so that none is reused
-    /// after a power cut.
+    /// The highest sequence number that may be assigned.
+    ///
+    /// The limit is saved to disk in advance, so that no number is reused after a power cut.
     pub reserved: Mutex<Seq>,
     /// Ensures that only one thread at a time removes or replaces segments.
     pub removal_lock: Mutex<()>,
@@ -137,7 +137,6 @@ pub struct LaneState {
     tail_bytes: usize,
 }
 
-/// A lane's record of one segment on disk.
 #[derive(Clone, Debug)]
 pub struct SegmentInfo {
     /// The segment's first sequence number, which is also its directory name.
@@ -263,14 +262,16 @@ impl OutboxLane {
         self.store_checkpoint(clean, self.settings.durable)
     }
 
-    /// Writes and syncs the checkpoint at startup, even in a non-durable lane. A power cut then cannot bring back an
-    /// earlier run's checkpoint.
+    /// Writes and syncs the checkpoint at startup, even if syncing is turned off.
+    ///
+    /// Otherwise, a power cut could restore the checkpoint of an earlier run.
     pub fn sync_initial_checkpoint(&self) -> io::Result<()> {
         self.store_checkpoint(false, true)
     }
 
-    /// Durably records that this lane is about to accept events without syncing them, so that recovery expects losses
-    /// after a power cut. Does nothing in a durable lane. Call it before a segment's first event.
+    /// Saves a flag that tells crash recovery to expect lost events, because this lane does not sync its writes.
+    ///
+    /// Does nothing in a durable lane. Must be called before a segment's first event.
     pub fn mark_used(&self) -> io::Result<()> {
         if self.settings.durable || self.used.swap(true, Ordering::AcqRel) {
             return Ok(());
@@ -318,8 +319,9 @@ impl OutboxLane {
         Ok(())
     }
 
-    /// Durably records a range of events as lost, then runs the callback while still holding the lock, so that no other
-    /// loss is recorded in between.
+    /// Durably records a range of events as lost, then runs `then`.
+    ///
+    /// The lock is held throughout, so that no other loss is recorded in between.
     pub fn record_loss(&self, loss: Loss, then: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let mut lines = self.loss_log_lines.lock().unwrap_or_else(PoisonError::into_inner);
         let mut loss_log = {
@@ -432,7 +434,6 @@ impl LaneState {
         Self { segments, last, cursor, loss_log, ..Self::default() }
     }
 
-    /// Returns the number of events that wait for delivery.
     fn waiting(&self) -> u64 {
         let confirmed = self.cursor.confirmed();
         let absent: u64 = self.segments.iter().map(|s| s.summary.absent_after(s.first, confirmed)).sum();

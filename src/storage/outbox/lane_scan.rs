@@ -33,7 +33,7 @@ pub struct LaneScan {
     pub confirmed: Seq,
     /// Ranges of events that the scan found missing and that are not yet recorded as lost, each with a reason.
     pub lost: Vec<(SeqRange, &'static str)>,
-    /// The lane's record of lost events, and any corrupt lines of that file, which are ignored.
+    /// The log of lost events, and the corrupt lines that were skipped while reading it.
     pub loss_log: (LossLog, Vec<String>),
     /// Upper limit of the sequence numbers that the previous run could have assigned, as saved on disk.
     pub reserved: Seq,
@@ -52,8 +52,9 @@ impl LaneScan {
         cursor
     }
 
-    /// Skips all sequence numbers that the previous run could have assigned, and records them as lost. After a power
-    /// cut, Pulsar can hold events that never reached the disk.
+    /// Skips all sequence numbers that the previous run could have assigned, and records them as lost.
+    ///
+    /// They must not be reused: after a power cut, Pulsar may hold events that never reached the local disk.
     pub fn skip_reserved(&mut self) {
         if self.reserved > self.last {
             let why = "the power was cut, and any events in this range had not reached the disk (outbox.durability = \

@@ -8,8 +8,10 @@ use serde::{Deserialize, Serialize};
 use super::Seq;
 use super::cursor::SeqRange;
 
-/// Maximum number of lost ranges kept for the already delivered part of a lane. The undelivered part has at most one
-/// entry per damaged block.
+/// Maximum number of old entries kept in the log of lost events.
+///
+/// Only entries that delivery has already passed count. The undelivered part of a lane has at most one entry per
+/// damaged block.
 pub const ENTRIES_MAX: usize = 64;
 
 /// The reason why acknowledged events will never be delivered.
@@ -60,8 +62,10 @@ pub struct Loss {
     pub first: Seq,
     /// Last sequence number of the range (inclusive).
     pub last: Seq,
-    /// Number of events lost for this reason, which excludes any in the range that were delivered or lost earlier.
-    /// Earlier releases wrote 0, which means the whole range.
+    /// Number of lost events in the range.
+    ///
+    /// Events that were delivered or lost earlier are not counted. Earlier releases wrote 0, which means the whole
+    /// range.
     #[serde(default)]
     pub events: u64,
     pub reason: LossReason,
@@ -95,7 +99,6 @@ fn span(gap: SeqRange) -> u64 {
 /// The record of all events that a lane has lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LossLog {
-    /// Sorted by first sequence number.
     losses: Vec<Loss>,
 }
 
@@ -119,8 +122,9 @@ impl LossLog {
         self.losses.insert(at, loss);
     }
 
-    /// Shrinks the log by merging nearby entries that have the same reason, until at most `max` entries end at or
-    /// before sequence number `behind`.
+    /// Merges nearby entries with the same reason, to limit the size of the log.
+    ///
+    /// Stops when at most `max` entries end at or before sequence number `behind`.
     pub fn merge_closest(&mut self, behind: Seq, max: usize) {
         while self.losses.iter().filter(|loss| loss.last <= behind).count() > max
             && let Some((at, next)) = self.nearest(behind)
@@ -132,8 +136,6 @@ impl LossLog {
         }
     }
 
-    /// Returns the indexes of the best pair of entries to merge: the closest two with the same reason, up to sequence
-    /// number `behind`.
     fn nearest(&self, behind: Seq) -> Option<(usize, usize)> {
         let mut before: [Option<(usize, Seq)>; LossReason::ALL.len()] = Default::default();
         let mut nearest: Option<(u64, usize, usize)> = None;

@@ -103,7 +103,6 @@ pub fn run(
 struct LaneTimers {
     /// When the confirmed position was last synced.
     synced: Instant,
-    /// When preparing the next segment last failed.
     prepare_failed_at: Option<Instant>,
 }
 

@@ -17,9 +17,10 @@ use tidegate_common::sys::{files, random};
 
 const IDENTITY: [&str; 2] = ["identity", "identity.copy"];
 
-/// Prefix of the line that states the outbox's format version, since format 2. It makes older releases refuse to start
-/// instead of dropping data that they cannot read. They see a damaged identity file; without this line they would treat
-/// the blocks as damaged.
+/// Prefix of the line in the identity file that gives the outbox's format version.
+///
+/// The line exists since format 2. Older releases treat a file with this line as damaged and refuse to start. Without
+/// it, they would treat the blocks as damaged and drop them.
 const FORMAT_LINE: &str = "tidegate outbox, format ";
 
 /// The newest outbox format that this release can read.
@@ -32,8 +33,10 @@ const RESERVE: &str = "reserve";
 const SUMMARY: [&str; 2] = ["seal", "seal.copy"];
 const LOSS_LOG: &str = "ledger";
 
-/// Disk space budgeted for the outbox's own metadata: six pages. That is one each for its directory, the dead letter
-/// directory, two identity files, the write statistics file, and a temporary copy while a file is replaced.
+/// Disk space set aside for the outbox's own metadata, in bytes.
+///
+/// It allows one page each for the outbox directory, the dead letter directory, two identity files, the write
+/// statistics file, and a temporary copy while a file is replaced.
 pub const OUTBOX_BYTES: u64 = 6 * PAGE_BYTES;
 
 /// Disk space budgeted for each lane's directory and bookkeeping files.
@@ -42,18 +45,21 @@ pub const OUTBOX_BYTES: u64 = 6 * PAGE_BYTES;
 /// temporary copy while one of the last two is replaced (2).
 pub const LANE_BYTES: u64 = 12 * PAGE_BYTES;
 
-/// Text that introduces the checksum field at the end of each JSON line in the file of lost events. The checksum covers
-/// the text before it. Earlier releases ignore the field and do not write it.
+/// Prefix of the checksum field that ends each JSON line in the log of lost events.
+///
+/// The checksum covers the text before it. Earlier releases ignore the field and do not write it.
 const CRC: &str = ",\"crc\":";
 
-/// The random ID and format information of an outbox. They are stored only on its disk, so that a replacement disk does
-/// not inherit old sequence numbers.
+/// The random ID and format version of an outbox.
+///
+/// They are stored only on the outbox's disk, so that a replacement disk does not inherit old sequence numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// Random ID of this outbox, new for every replaced disk.
     pub incarnation: String,
-    /// Secret random seed for the marker in each stored block, which lets a file scan tell real blocks from other data.
-    /// It never leaves the disk.
+    /// Random seed for the marker that identifies stored blocks when a file is scanned.
+    ///
+    /// It is kept secret, so that a device cannot forge a block.
     tag: String,
     /// IDs of the keys that stored events may be encrypted with.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -173,8 +179,9 @@ pub fn write_reserve(lane_dir: &Path, through: Seq) -> io::Result<()> {
     files::replace(&lane_dir.join(RESERVE), &frame(&through))
 }
 
-/// A summary of a full segment, saved so that startup does not have to scan it. It is synced to disk only if the
-/// segment was downsampled.
+/// A summary of a full segment, saved so that startup does not have to scan the segment.
+///
+/// The summary is synced to disk only if events were removed from the segment to free space.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SegmentSummary {
     /// Sequence number of the segment's last event.
@@ -192,7 +199,8 @@ pub struct SegmentSummary {
     pub absent: u64,
     #[serde(default)]
     pub halvings: u8,
-    /// Disk usage per sender and device. Only set in the file; at run time it is moved to `SegmentInfo::usage`.
+    /// Disk usage per sender and device. After loading, it is moved to `SegmentInfo::usage`, which leaves this field
+    /// empty.
     #[serde(default, skip_serializing_if = "UsageSummary::is_empty")]
     pub holdings: UsageSummary,
 }

@@ -84,7 +84,6 @@ impl LaneMetrics {
         self.discarded.get_or_create_owned(&label).inc_by(events);
     }
 
-    /// Updates the lane's gauges from `status`, as of `now_ms`.
     pub fn export(&self, status: &LaneStatus, now_ms: i64) {
         let gauge = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
         self.backlog_events.set(gauge(status.backlog_events));

@@ -64,7 +64,6 @@ struct DamageMap {
 }
 
 impl DamageMap {
-    /// Creates the map from the missing ranges that the initial directory scan found, before any event is decoded.
     fn of(found: &LaneScan) -> Self {
         let mut damaged = Self { known: found.cursor(), ranges: Vec::new() };
         found.lost.iter().for_each(|(gap, why)| damaged.add(*gap, why));
@@ -78,8 +77,6 @@ impl DamageMap {
         }
     }
 
-    /// Records as damaged the events that a segment should contain, according to its summary, but that were not found
-    /// in its file.
     fn compare(&mut self, first: Seq, summary: &SegmentSummary, index: &BlockIndex) {
         if summary.absent == 0 {
             let missing = index.missing(first..=summary.last);
@@ -196,8 +193,9 @@ impl OfflineOutbox {
         Ok(out)
     }
 
-    /// Scans a lane as startup does, but also salvages the readable events of a segment that has bad disk pages and no
-    /// summary file. Startup would drop that segment as a whole.
+    /// Scans a lane, and salvages the readable events from segments with bad disk pages.
+    ///
+    /// A normal startup would drop such a segment entirely if it has no summary file.
     fn scan(&self, lane: &str) -> io::Result<LaneScan> {
         let (dir, tag) = (self.dir.join(lane), self.identity.tag(lane));
         let mut found = scan_lane(&dir, tag)?;

@@ -30,8 +30,8 @@ pub(super) struct IndexedSegment {
     segment: Seq,
     pub(super) through: Seq,
     pub(super) index: BlockIndex,
-    /// How many times the segment had been downsampled when it was indexed. Each downsampling replaces the file and
-    /// invalidates the index.
+    /// How many times the segment file had been rewritten to free space when it was indexed. Each rewrite invalidates
+    /// the index.
     thin_count: u8,
 }
 
@@ -158,8 +158,9 @@ impl OutboxReader {
         state.redelivery.arrived(through);
     }
 
-    /// Keeps delivered events on disk for `keep`, space permitting, so that they can be resent after a failover. The
-    /// period is measured back from the latest confirmation.
+    /// Keeps delivered events on disk for `keep`, so that they can be resent after a Pulsar failover.
+    ///
+    /// The period is measured back from the latest confirmation. Events are deleted earlier if disk space runs low.
     pub fn retain_confirmed(&self, keep: Duration) {
         self.lane.state().redelivery.set_retention(keep);
     }

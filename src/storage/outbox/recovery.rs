@@ -31,11 +31,11 @@ use tidegate_common::sys::files;
 /// Name prefix of an unreadable segment. One per lane is kept for inspection.
 const DAMAGED: &str = "damaged-";
 
-/// At startup, the IDs of events stored within this time of the newest event are reloaded to detect redeliveries, even
-/// if the deduplication window is shorter.
+/// Minimum time span of event IDs that are reloaded at startup to detect duplicates.
+///
+/// It is measured back from the newest event, and applies even if the deduplication window is shorter.
 const ID_RECOVERY_MIN: Duration = Duration::from_secs(600);
 
-/// A lane after startup recovery, with its deduplication state.
 pub struct RecoveredLane {
     pub lane: Arc<OutboxLane>,
     pub window: DedupWindow,
@@ -227,8 +227,9 @@ fn instant_ago(ms: i64) -> Instant {
     now.checked_sub(Duration::from_millis(u64::try_from(ms).unwrap_or(0))).unwrap_or(now)
 }
 
-/// Rebuilds the deduplication window from the newest segments, within its limits. Also returns the IDs of the events
-/// stored last, even after a downtime longer than the window.
+/// Rebuilds the deduplication window from the newest segments.
+///
+/// Also returns the IDs of the most recently stored events, even after a downtime longer than the window.
 fn rebuild_window(
     state: &LaneState,
     settings: &Settings,
@@ -274,10 +275,8 @@ fn rebuild_window(
 struct IdentifiedEvent {
     ago_ms: i64,
     seq: Seq,
-    /// Hashes for duplicate detection. There are two because the sender may resend the same event in either of two
-    /// forms.
+    /// The event's hashes for duplicate detection, with and without its `time` attribute.
     events: [Fingerprint; 2],
-    /// Fingerprint of the event's source and ID.
     id: Fingerprint,
 }
 

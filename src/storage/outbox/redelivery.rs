@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use super::Seq;
 
-/// Number of snapshots of delivery progress taken per retention period. They show which delivered events are old enough
-/// to delete.
+/// Number of times per retention period that delivery progress is sampled.
+///
+/// The samples determine which delivered events are old enough to delete.
 const POSITIONS: u32 = 16;
 
 /// Tracks which delivered events stay on disk so that they can be sent again after a Pulsar failover. By default, none
@@ -16,8 +17,9 @@ const POSITIONS: u32 = 16;
 pub struct RedeliveryWindow {
     /// How long delivered events are kept, measured back from Pulsar's latest confirmation.
     retention: Duration,
-    /// Snapshots of the time and the last sequence number that Pulsar had confirmed, oldest first. At most one is older
-    /// than the retention period.
+    /// Samples of delivery progress as (time, last confirmed sequence number), oldest first.
+    ///
+    /// At most one is older than the retention period.
     positions: VecDeque<(Instant, Seq)>,
     /// Time of the last confirmation.
     last: Option<Instant>,
@@ -44,8 +46,7 @@ impl RedeliveryWindow {
         }
     }
 
-    /// Returns the sequence number up to which delivered events are older than the retention period, or 0 if none are
-    /// known to be.
+    /// Returns the highest sequence number known to be past its retention period, or 0 if there is none.
     fn expired_through(&self) -> Seq {
         let counts = |at: Instant| self.last.is_some_and(|last| last - at < self.retention);
         // Events confirmed before this process started may still be within the period.

@@ -27,9 +27,10 @@ const TREE_VALUES_MAX: usize = 9;
 /// Maximum trees per segment, because sled rewrites the list of all trees for each new one.
 const TREES_MAX: usize = 128;
 
-/// Maximum number of events per segment, which bounds the range of events lost if a segment is unreadable. The range
-/// starts at the number in the directory name. The limit rarely applies: 65,536 events of 128 bytes already fill a
-/// segment by size.
+/// Maximum number of events per segment. It limits the range reported as lost if a segment is unreadable.
+///
+/// The range starts at the number in the directory name. The limit rarely applies: 65,536 events of 128 bytes already
+/// fill a segment by size.
 pub const EVENTS_MAX: u64 = 65_536;
 
 /// Size of sled's page cache per database, in bytes. Small, because we never read through sled.
@@ -41,8 +42,9 @@ const CACHE_BYTES: u64 = 1 << 20;
 /// page. A downsampled segment has a second `seal` instead of `blobs` and `conf`.
 pub const OVERHEAD_BYTES: u64 = 5 * PAGE_BYTES;
 
-/// A sled database that is safe to drop. sled writes once more on drop and panics if that fails, but that write
-/// contains none of our data.
+/// A wrapper around a sled database that does not panic when dropped.
+///
+/// sled writes once more on drop and panics if that fails. That write contains none of our data.
 #[derive(Debug)]
 struct Db(Option<sled::Db>);
 

@@ -40,7 +40,7 @@ const APPEND_OVERHEAD_BYTES: u64 = 4096;
 pub struct SegmentWriter {
     lane: Arc<OutboxLane>,
     active: Option<ActiveSegment>,
-    /// Disk space of a newly opened segment that is already counted as used, so that its first commit does not count it
+    /// Bytes of a new segment that were already charged to the disk budget. The first commit does not charge them
     /// again.
     counted: u64,
     /// Bytes of the budget that are reserved for the current commit.
@@ -48,7 +48,6 @@ pub struct SegmentWriter {
     failed: Option<(AppendError, Instant)>,
 }
 
-/// The events and bytes that one commit added to one segment.
 struct SegmentWrite {
     first: Seq,
     last: Seq,
@@ -259,12 +258,11 @@ impl SegmentWriter {
         drop(state);
         self.failed = None;
         if let Err(e) = self.lane.write_checkpoint(false) {
-            tracing::warn!(lane = self.lane.name, error = %e, "cannot write the lane's checkpoint");
+            tracing::warn!(lane = self.lane.name, error = %e, "cannot write the outbox checkpoint file");
         }
         self.lane.changed.notify_waiters();
     }
 
-    /// Returns the unused part of the commit's reservation to the budget.
     fn release_reservation(&mut self) {
         self.lane.budget.release(std::mem::take(&mut self.reserved));
     }
@@ -278,7 +276,11 @@ impl SegmentWriter {
         let is_full = files::is_full(error);
         let reason = if is_full { format!("{error}; free up disk space") } else { error.to_string() };
         if self.lane.log_throttle.should_log(&reason) {
-            tracing::error!(lane = self.lane.name, reason, "outbox commit failed; none of its events are acknowledged");
+            tracing::error!(
+                lane = self.lane.name,
+                reason,
+                "cannot write a batch of events to the outbox; none of them are acknowledged"
+            );
         }
         let acknowledged = {
             let mut state = self.lane.state();
@@ -301,7 +303,8 @@ impl SegmentWriter {
     }
 }
 
-/// Saves to disk that sequence numbers up to `through` may be in use, so that none is reused after a power cut.
+/// Durably reserves the sequence numbers up to `through`, so that none is reused after a power cut.
+///
 /// Reserves one segment ahead, so that opening the next segment needs no write.
 pub fn reserve(lane: &OutboxLane, through: Seq) -> io::Result<()> {
     let mut reserved = lane.reserved.lock().unwrap_or_else(PoisonError::into_inner);

@@ -21,15 +21,17 @@ use tidegate_common::sys::text;
 /// Number of events sampled per full segment to estimate the disk usage of each sender and device.
 const SAMPLES: u64 = 256;
 
-/// Maximum number of senders and devices whose disk usage is tracked in the segment being written. The cap is needed
-/// because compression lets a segment hold more sampled events than this.
+/// Maximum number of senders and devices whose disk usage is tracked in the active segment.
+///
+/// With compression, a segment can hold more sampled events than this.
 const NAMES_MAX: usize = 256;
 
 /// The fair-share rule for disk space: one sender may use at most seven times the space that is still free.
 const SHARE: FairShare = FairShare(7);
 
-/// In a full segment, senders and devices that use less than 1/16 of its space are no longer tracked, so at most 16
-/// remain.
+/// Divisor that sets the smallest tracked share of a full segment: 1/16.
+///
+/// Senders and devices that use less space are dropped from the statistics, so at most 16 remain.
 const PART_MIN: u64 = 16;
 
 /// Maximum length in bytes of a sender or device name in the disk usage statistics, so that a segment's summary fits
@@ -207,13 +209,13 @@ impl SegmentUsage {
         parts.devices.retain(|part| part.bytes >= all / PART_MIN);
     }
 
-    /// Clears this segment's per-device disk usage, so that eviction stops trying to drop only certain devices' events
-    /// from it. Used when such an attempt would free no space.
+    /// Clears this segment's per-device disk usage statistics.
+    ///
+    /// This stops eviction from targeting individual devices in the segment, when doing so would free no space.
     pub fn forget_devices(&self) {
         self.parts().devices.clear();
     }
 
-    /// Returns a snapshot of the usage for the segment's summary.
     pub fn summary(&self) -> UsageSummary {
         let parts = self.parts();
         let sums = |parts: &[UsageEntry]| parts.iter().map(|part| (part.name.clone(), part.bytes)).collect();

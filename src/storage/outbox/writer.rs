@@ -32,8 +32,9 @@ impl OutboxWriter {
         Self { lane, fingerprints, sender: Sender::default(), sender_name: None }
     }
 
-    /// Returns a writer that attributes its events to the sender `name`. The busiest sender is the first to lose
-    /// deduplication entries and to be denied disk space.
+    /// Returns a writer that attributes its events to the sender `name`, for per-sender quotas.
+    ///
+    /// The quotas apply to disk space and deduplication entries, and affect the busiest sender first.
     #[must_use]
     pub fn sent_by(&self, name: &str) -> Self {
         Self { sender: self.fingerprints.sender(name), sender_name: Some(name.into()), ..self.clone() }

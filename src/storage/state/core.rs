@@ -20,8 +20,9 @@ use tidegate_common::sys::fair_share::FairShare;
 /// cost in memory and in the journal.
 pub const KEY_BYTES: u64 = 256;
 
-/// Keeps one client from filling the store: its key count and bytes may each be at most three times the capacity that
-/// is still free.
+/// Per-client quota that keeps one client from filling the store.
+///
+/// A client may use at most three times the capacity that is still free, both in keys and in bytes.
 const SHARE: FairShare = FairShare(3);
 
 /// Maximum number of expired keys deleted in one cleanup pass. The rest are hidden from reads until the next pass.
@@ -105,7 +106,6 @@ pub enum WriteError {
     ShareUsed { limit: &'static str },
 }
 
-/// The number and total size of stored keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub keys: usize,

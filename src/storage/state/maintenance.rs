@@ -8,8 +8,9 @@ use super::Inner;
 use super::record::StateRecord;
 use crate::journal::running_timeline::Millis;
 
-/// Interval at which the current time is saved while any key has a TTL. Without it, keys would never expire on a
-/// gateway whose clock resets to 1970 at every boot.
+/// Interval at which the current time is saved to disk while any key has a TTL.
+///
+/// Otherwise, keys would never expire on a gateway whose clock resets to 1970 at every boot.
 const TIME_EVERY_MS: Millis = 10 * 60 * 1000;
 
 /// Minimum pause between sweeps, so that expired keys are removed in batches.

@@ -24,7 +24,7 @@ const QUEUE_CAPACITY: usize = 64;
 /// Size of the write buffer above which no new requests are accepted, in bytes.
 const GATHER_BYTES: usize = 256 << 10;
 
-/// Size of the table of pending requests above which entries are removed if their caller has stopped waiting.
+/// Number of pending requests above which abandoned requests are cleaned up.
 const WAITING_MAX: usize = 1024;
 
 /// Identifies the request or message that a response belongs to.
@@ -61,7 +61,8 @@ pub struct MultiplexedConnection {
 }
 
 impl MultiplexedConnection {
-    /// Wraps an unused connection. The returned future drives it until it is lost or all handles are dropped.
+    /// Wraps a new broker connection. The returned future performs its I/O until the connection fails or all handles
+    /// are dropped.
     pub fn new(connection: Connection) -> (Self, impl Future<Output = ()> + Send + use<>) {
         let (requests, waiting) = mpsc::channel(QUEUE_CAPACITY);
         let (broker, message_max) = (connection.broker.as_str().into(), connection.message_max);

@@ -12,14 +12,15 @@ use super::topic::{self, Cluster, RawEntry, TopicError};
 use tidegate_pulsar::wire::connection::PING_AFTER;
 use tidegate_pulsar::wire::{Connection, Frame, LinkError, Payload, requests};
 
-/// Memory limit for buffered entries per consumer, in KiB, plus one entry being handled.
+/// Memory limit for the entries that one consumer buffers, in KiB. The entry being processed is not counted.
 ///
-/// Permits do not bound memory, because the producer declares how many messages an entry counts as. Each partition has
-/// its own limit, and the service has 2 GiB (`deploy/systemd`).
+/// Pulsar's flow permits do not bound memory, because the producer declares how many messages an entry counts as. Each
+/// partition has its own limit, and the service has 2 GiB (`deploy/systemd`).
 const WAITING_KIB_MAX: usize = 16 << 10;
 
-/// Estimated memory overhead of each property or key in decoded message metadata, in bytes. It is far more than the two
-/// bytes that an empty one takes on the wire.
+/// Estimated memory overhead of each property or key in decoded message metadata, in bytes.
+///
+/// An empty property takes only two bytes on the wire, but far more in memory.
 const REPEATED_BYTES: usize = 96;
 
 /// Read buffer size in bytes, large enough for many small entries per system call.
@@ -107,9 +108,10 @@ impl Consumer {
         self.send_command(acknowledgment(position)).await;
     }
 
-    /// Requests redelivery of all unacknowledged entries. Ignored while an entry is being received.
+    /// Asks the broker to redeliver all unacknowledged entries. The request is ignored while an entry is being
+    /// received.
     ///
-    /// Any message ID will do, because a Failover subscription cannot redeliver single messages.
+    /// A Failover subscription cannot redeliver single messages, so the message ID in the request does not matter.
     pub async fn redeliver(&mut self) {
         self.send_command(requests::redeliver(CONSUMER, vec![MessageIdData::default()])).await;
     }

@@ -38,7 +38,6 @@ pub enum SendError {
     /// The connection to the topic's broker failed.
     #[error("{0}")]
     Link(String),
-    /// The message became outdated before it was written.
     #[error("the message to the gateway became outdated before it could be sent and was discarded")]
     Stale,
 }
@@ -77,8 +76,9 @@ impl From<SendError> for SendFailure {
     }
 }
 
-/// Closes a possibly open producer on drop, in case the send is canceled. The next producer has the same name, and the
-/// broker would reject it while this one is open.
+/// Guard that closes a Pulsar producer if the send is canceled.
+///
+/// Otherwise the broker would reject the next producer, which has the same name.
 struct OpenProducer<'i> {
     inboxes: &'i FanoutWriter,
     channel: &'i MultiplexedConnection,

@@ -24,7 +24,7 @@ use tidegate_pulsar::wire::{Connection, Frame};
 /// Maximum delay between election attempts while another process is the leader.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A handle held by the elected leader, used to check whether it still has the leadership.
+/// Handle with which the elected process checks that it is still the leader.
 #[derive(Clone, Debug)]
 pub struct LeaderLease {
     lost: CancellationToken,

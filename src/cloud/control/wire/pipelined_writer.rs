@@ -20,8 +20,9 @@ const WINDOW: usize = 16;
 /// Time limit for the broker's send receipt.
 const RECEIPT_MAX: Duration = Duration::from_secs(30);
 
-/// A producer that keeps several messages in flight. Dropping it releases the topic, and unconfirmed messages may or
-/// may not be stored.
+/// A Pulsar producer that keeps several messages in flight.
+///
+/// Dropping it closes the producer. Unconfirmed messages may or may not be stored.
 pub struct PipelinedWriter {
     connection: Connection,
     topic: String,
@@ -31,8 +32,8 @@ pub struct PipelinedWriter {
 }
 
 impl PipelinedWriter {
-    /// Opens a producer. If it is exclusive and the topic has another one, the error satisfies
-    /// [`TopicError::is_taken`].
+    /// Opens a Pulsar producer. Exclusive access fails if the topic already has a producer (see
+    /// [`TopicError::is_taken`]).
     pub async fn open(cluster: &Cluster, topic: &str, mode: ProducerAccessMode) -> Result<Self, TopicError> {
         let (connection, name) = open_producer(cluster, topic, mode).await?;
         Ok(Self { connection, topic: topic.to_owned(), name, next: 0, in_flight: VecDeque::new() })

@@ -17,8 +17,9 @@ pub const READ_BACK_MAX: Duration = Duration::from_secs(20);
 /// Message property with a random ID, by which the writer recognizes its message when reading it back.
 const ID: &str = "tg_id";
 
-/// A topic writer that waits until this process has read each message back and applied it. `T` is the result of
-/// applying it.
+/// A topic writer that waits until this process has consumed and applied each message it writes.
+///
+/// `T` is the result of applying a message.
 pub struct ReadBackWriter<T> {
     writer: Writer,
     /// Callers waiting for their message to be read back, by message ID.
@@ -30,11 +31,11 @@ impl<T> ReadBackWriter<T> {
         Self { writer, waiting: Mutex::default() }
     }
 
-    /// Publishes `message`, waits until this process has consumed it from the topic, and returns the result passed to
-    /// [`Self::notify`].
+    /// Publishes `message` and waits until this process has consumed it from the topic.
     ///
-    /// Also waits after a write with an unknown outcome, because the message may be stored. After [`READ_BACK_MAX`],
-    /// fails with the write's error, or with `not_read_back` if the write succeeded.
+    /// Returns the result passed to [`Self::notify`]. Also waits after a write with an unknown outcome, because the
+    /// message may be stored. After [`READ_BACK_MAX`], fails with the write's error, or with `not_read_back` if the
+    /// write succeeded.
     pub async fn write<E: From<WriteError>>(&self, mut message: OutgoingMessage, not_read_back: E) -> Result<T, E> {
         let (waiter, (sender, receiver)) = (Waiter { of: self, id: random::hex16() }, oneshot::channel());
         self.waiting().insert(waiter.id.clone(), sender);
@@ -49,7 +50,6 @@ impl<T> ReadBackWriter<T> {
         }
     }
 
-    /// Passes `result` to the caller that wrote `entry`, if it is in this process and still waiting.
     pub fn notify(&self, entry: &Entry, result: T) {
         if let Some(waiting) = entry.property(ID).and_then(|id| self.waiting().remove(id)) {
             let _ = waiting.send(result);
@@ -61,7 +61,6 @@ impl<T> ReadBackWriter<T> {
     }
 }
 
-/// Removes a waiting caller from the writer's table when dropped.
 struct Waiter<'w, T> {
     of: &'w ReadBackWriter<T>,
     id: String,

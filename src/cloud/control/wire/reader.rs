@@ -26,16 +26,17 @@ use tidegate_pulsar::wire::{Connection, Frame, LinkError, Payload, requests};
 
 pub use super::super::documents::EntryId;
 
-/// Number of messages that the broker may prefetch. They wait in the socket, not in memory, because each is handled
-/// before the next is read.
+/// Number of messages that the broker may send ahead (Pulsar flow permits).
+///
+/// Messages are handled one at a time, so the rest wait in the socket, not in memory.
 const PERMITS: u32 = 1000;
 
-/// Timeout for the next message while a topic still has unread messages. After it, the topic is reported as slow, and a
-/// message requested by position is treated as deleted.
+/// Time to wait for an expected message before the topic is reported as slow.
+///
+/// When fetching a single message by position, a timeout is taken to mean that the message was deleted.
 const SLOW_AFTER: Duration = Duration::from_secs(5);
 
-/// How long the reader waits for a message while the topic still has a backlog. After that, it reconnects and resumes
-/// from its last message.
+/// Time without a message after which the reader reconnects, if the topic still has a backlog.
 pub(super) const SILENT_MAX: Duration = Duration::from_secs(60);
 
 /// Placeholder position for a topic's last message when the broker cannot report its ID. Sorts after every real
@@ -156,8 +157,10 @@ impl EntryReader {
         }
     }
 
-    /// Asks the broker how many entries are left to read. Acknowledges the received entries first, because the broker's
-    /// backlog counts unacknowledged entries, excluding those it skipped.
+    /// Asks the broker for the size of the subscription's backlog.
+    ///
+    /// Received entries are acknowledged first, because the broker counts all unacknowledged entries except those it
+    /// skipped.
     fn request_backlog(&mut self) {
         if let Some(last) = self.last {
             self.connection.queue(&acknowledgment(last));
@@ -291,11 +294,10 @@ pub fn failover(name: &str, prefix: &str) -> CommandSubscribe {
     }
 }
 
-/// Returns the position just after the last message that the Failover subscription `name` has acknowledged, or `None`
-/// if the broker cannot report it right now.
+/// Returns the position at which the unacknowledged messages of the Failover subscription `name` begin.
 ///
-/// There may be no entry at that position yet. Joins as a consumer with the lowest priority and no permits, so the
-/// active consumer keeps the subscription (Pulsar 4.0.7,
+/// Returns `None` if the broker cannot report it right now. There may be no entry at that position yet. Joins as a
+/// consumer with the lowest priority and no permits, so the active consumer keeps the subscription (Pulsar 4.0.7,
 /// `AbstractDispatcherSingleActiveConsumer.pickAndScheduleActiveConsumer`).
 pub async fn unacknowledged(cluster: &Cluster, topic: &str, name: &str) -> Result<Option<EntryId>, TopicError> {
     let mut connection = Box::pin(cluster.connect_to(topic)).await?;

@@ -21,8 +21,8 @@ pub struct Cluster(wire::Cluster);
 pub enum TopicError {
     /// The connection failed, or the broker rejected a request.
     ///
-    /// The error text names keys of the gateway's `[uplink]` section, so they are replaced with those of the cloud's
-    /// `[pulsar]` section.
+    /// The error type is shared with the gateway, so config keys in its message are rewritten from `[uplink]` to
+    /// `[pulsar]`.
     #[error("{}", error_text(.0))]
     Link(#[from] LinkError),
     /// Control topics must not be partitioned, because their messages need a total order.

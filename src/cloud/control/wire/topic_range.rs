@@ -8,7 +8,9 @@ use std::time::Instant;
 use super::reader::{Entry, EntryId, EntryReader, SILENT_MAX, Start, entry};
 use super::topic::{Cluster, RawEntry, TopicError};
 
-/// Number of messages that the broker may prefetch, equal to one gateway batch. They wait in the socket, not in memory.
+/// Number of messages that the broker may send ahead (Pulsar flow permits).
+///
+/// This equals the size of a batch from a gateway. The messages wait in the socket, not in memory.
 const PERMITS: u32 = 1000;
 
 /// Returns the position of the newest entry of `topic`, or `None` if the topic is empty.

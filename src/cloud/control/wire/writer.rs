@@ -129,9 +129,10 @@ impl WriterTask {
     }
 }
 
-/// Opens a connection with one producer, [`PRODUCER`], and returns it with the producer's name.
+/// Connects to the broker and creates a producer. Returns the connection and the producer's name.
 ///
-/// The name is new every time. Sequence IDs begin at 0 again, and deduplication would silently drop them under an old name.
+/// Each call picks a new name. Sequence IDs restart at 0, so Pulsar's deduplication would silently drop messages sent
+/// under an old name.
 pub(super) async fn open_producer(
     cluster: &Cluster,
     topic: &str,

@@ -65,8 +65,9 @@ impl UpdatePart {
 pub enum Step {
     /// Ignore the message, because it is a duplicate or its model update has already finished or been abandoned.
     Skip,
-    /// The message is a manifest, which starts a new model update. Contains the name of an older, unfinished update if
-    /// one had to be dropped to stay within the limit.
+    /// The message starts a new model update.
+    ///
+    /// If too many updates are in progress, one is dropped, and the value is its name.
     Start(Option<String>),
     /// The message carries the next piece of the model file. The flag is `true` for the last piece.
     Data(bool),

@@ -95,8 +95,9 @@ impl Committer {
         Ok(())
     }
 
-    /// Inserts `rows` and returns how many were new. Nearly always all are, so a direct `COPY` is tried before the
-    /// staging table.
+    /// Inserts `rows`, skipping duplicates, and returns the number inserted.
+    ///
+    /// Duplicates are rare, so a direct `COPY` is tried before the staging table.
     async fn insert_new(&self, client: &Client, rows: Bytes) -> Result<u64, Error> {
         match copy(client, &self.statements.store, rows.clone()).await {
             Err(e) if e.code() == Some(&SqlState::UNIQUE_VIOLATION) => {}
@@ -143,7 +144,7 @@ impl Committer {
     }
 }
 
-/// A checkpoint converted to one array per column, ready to be written to the table that tracks each stream's progress.
+/// A checkpoint in columnar form (one array per column), ready to be written to PostgreSQL.
 pub struct CheckpointRows {
     names: Vec<String>,
     numbers: [Vec<i64>; 7],
@@ -151,8 +152,6 @@ pub struct CheckpointRows {
 }
 
 impl CheckpointRows {
-    /// Converts a checkpoint to rows: one for its header, and one for each event stream that has changed since the last
-    /// commit.
     pub fn of(checkpoint: &Checkpoint) -> Self {
         let mut head = Vec::new();
         checkpoint.save_head(&mut head);

@@ -7,8 +7,9 @@ use super::rows::COLUMNS;
 /// Name of the table that records the schema version of each sink's tables.
 const VERSIONS: &str = "tidegate_schema";
 
-/// Name of the staging table for batches that contain already stored rows. It is private to each session and emptied by
-/// every commit.
+/// Name of the temporary table used to filter out duplicate rows before they are inserted.
+///
+/// It is private to each session and emptied by every commit.
 const STAGING: &str = "tidegate_arrived";
 
 /// Advisory lock key that serializes schema migrations. The value is arbitrary but must not be used by other

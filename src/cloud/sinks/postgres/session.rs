@@ -26,8 +26,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Overall timeout for opening a connection, including all addresses, TLS and authentication.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Time after which the server counts as dead if it acknowledges no data, or misses three TCP keepalive probes sent 10
-/// s apart.
+/// Time without a TCP acknowledgment after which the database connection is considered dead.
+///
+/// On an idle connection, this equals three missed keepalive probes at 10-second intervals.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Settings applied at the start of every session.
@@ -46,8 +47,9 @@ const SETTINGS: &str = "set lock_timeout = '10s'; set statement_timeout = '5min'
 /// hung.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(330);
 
-/// Time allowed for remaining database work after shutdown starts. It is shorter than the time that consumers wait for
-/// the last commit.
+/// Time allowed for database work to finish during shutdown.
+///
+/// It must be shorter than the time that the Pulsar consumers wait for the last commit.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(8);
 
 /// Maximum length in bytes of a password read from a file.
@@ -90,7 +92,6 @@ struct ShutdownTimer {
 }
 
 impl ShutdownTimer {
-    /// Completes when the grace period `grace` has passed since shutdown was requested.
     async fn after(&self, grace: Duration) {
         self.requested.cancelled().await;
         sleep_until(*self.since.get_or_init(Instant::now) + grace).await;
@@ -141,7 +142,8 @@ impl DbSession {
         runtime.block_on(drive((driver, shutdown), grace, work(client)))
     }
 
-    /// Runs `work` in the background. [`RunningQuery::wait`] returns the session.
+    /// Runs `work` in a background task that owns the connection. Call [`RunningQuery::wait`] to get the connection
+    /// back.
     pub fn spawn<T: Send + 'static>(
         mut self,
         work: impl for<'c> FnOnce(&'c Client) -> BoxFuture<'c, Result<T, Error>> + Send + 'static,
@@ -156,7 +158,6 @@ impl DbSession {
     }
 }
 
-/// The session and the output of a background query.
 type QueryResult<T> = Result<(DbSession, T), SessionError>;
 
 /// Background work that owns the session. Dropping it aborts the work and closes the connection.

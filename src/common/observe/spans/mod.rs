@@ -79,7 +79,6 @@ pub struct Span {
     slot: mpsc::OwnedPermit<FinishedSpan>,
 }
 
-/// The IDs and attributes of a span that are known when it starts.
 #[derive(Clone, Debug, PartialEq)]
 struct SpanStart {
     step: Step,
@@ -173,7 +172,6 @@ fn start_span(step: Step, event: TracedEvent<'_>) -> Option<Span> {
 }
 
 impl<'a> TracedEvent<'a> {
-    /// Extracts the trace context from extension attributes. The caller fills in the ID, source and type.
     fn of(attributes: impl Iterator<Item = (&'a str, &'a str)>) -> Option<Self> {
         let (mut traceparent, mut tracestate) = (None, None);
         for (name, value) in attributes {
@@ -235,8 +233,9 @@ impl Span {
 /// Placeholder for the parent ID of a root span. No real span has this ID.
 const NO_PARENT: [u8; 8] = [0; 8];
 
-/// Derives a span ID by hashing the trace, the parent and the event's identity. It is deterministic, yet as unlikely to
-/// collide as a random ID.
+/// Derives a deterministic span ID by hashing the trace ID, the parent span ID, and the event's source and ID.
+///
+/// Collisions are as unlikely as with random IDs.
 fn span_id(trace: [u8; 16], parent: [u8; 8], source: &str, id: &str) -> [u8; 8] {
     let mut hash = blake3::Hasher::new();
     hash.update(&trace).update(&parent).update(&(source.len() as u64).to_le_bytes());

@@ -17,7 +17,10 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.running = RunningConfig::new(source, generation, trial);
         let what = probe::describe(&source);
         match trial {
-            Some(number) => tracing::info!(%number, "starting the trial period for the configuration in {what}"),
+            Some(number) => {
+                tracing::info!(%number, "starting the trial period for the configuration in {what}; it will be rolled back if it does not \
+                 work")
+            }
             None => tracing::info!("applying the settings of {what}"),
         }
         let applied = match self.load(self.local.clone(), source).await {
@@ -89,8 +92,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.handle(Input::Disconnected { generation, detail }).await;
     }
 
-    /// Once a new configuration has passed its test, applies the settings that were held back because reverting them
-    /// could lose events.
+    /// Applies the remaining settings of a new configuration once it has passed its test.
+    ///
+    /// They were held back because reverting them could lose events.
     pub(super) async fn apply_if_committed(&mut self) -> Option<Input> {
         let generation = self.running.generation;
         if self.running.trial.is_none() || !self.machine.is_committed(generation) {
@@ -101,7 +105,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.update_model_link();
         self.save_verified_addresses().await;
         let detail = committed.err()?;
-        tracing::error!(reason = detail, "cannot apply the committed configuration");
+        tracing::error!(reason = detail, "cannot finish applying the new configuration after its trial period");
         Some(Input::NotApplied { generation, detail })
     }
 
@@ -186,8 +190,6 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Updates the trusted keys, the settings for testing pushed configuration, and the connection to the cloud after
-    /// `[downlink]` or `[uplink]` was reloaded.
     fn apply_local_changes(&mut self, changes: &Changes) {
         if changes.downlink {
             let keyring = self.store.as_ref().and_then(|store| store.keyring());

@@ -28,8 +28,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
 pub(super) struct PendingInboxMessage {
-    /// Version counter of the connection settings at the time the message was read, used to recognize messages from an
-    /// outdated connection.
+    /// Version of the connection settings when the message was read. Used to ignore messages from an old connection.
     pub generation: u64,
     pub address: Address,
     /// The raw message, not yet verified.
@@ -68,7 +67,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Notifies the state machine that tests new configurations that the gateway is connected to Pulsar.
+    /// Reports a working Pulsar connection to the configuration state machine.
     ///
     /// During a test, or if a pushed configuration sets the Pulsar addresses, the cluster must also hold this gateway's
     /// assignment. Otherwise the gateway could never receive another one.
@@ -94,8 +93,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Switches event delivery to the Pulsar settings being tested, after they were verified to lead to the right
-    /// cluster.
+    /// Switches event delivery to the new Pulsar settings. They must already be known to reach the right cluster.
     async fn switch_uplink(&mut self, generation: u64) -> Input {
         match self.edge.switch_uplink(self.allowlist()).await {
             Ok(()) => {
@@ -159,8 +157,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.pending_message = Some((Instant::now() + RETRY_DELAY, message));
     }
 
-    /// Stores a verified configuration assignment from the cloud and passes it to the state machine that tests it.
-    /// Fails if it cannot be stored.
+    /// Saves a verified configuration from the cloud and queues it for testing. Fails if it cannot be saved.
     async fn accept_assignment(&mut self, offer: DesiredState) -> Result<(), String> {
         let DesiredState { assignment, document, accepted } = offer;
         let number = assignment.assignment_number();
@@ -170,7 +167,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.write_to_store("the assignment", move |store| store.save_accepted(&accepted)).await?;
         self.inbox.set_accepted(accepted);
         let digest = document.as_ref().map(|document| document.sha256.bytes());
-        tracing::info!(%number, reason = assignment.reason, by = assignment.by, "received a new configuration assignment");
+        tracing::info!(%number, reason = assignment.reason, by = assignment.by, "received a new configuration assignment from the cloud");
         if let (Some(document), Some(digest)) = (document, digest) {
             self.remember_version(digest, Some(document.version));
             let text = Bytes::from(document.text);

@@ -20,18 +20,18 @@ use crate::ingest::identity::QUOTA;
 /// Interval for polling the count of accepted events.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Delay before accepted events count as evidence that a new configuration admits devices. Earlier events may have been
-/// admitted by the previous configuration.
+/// Time to wait after a configuration change before checking that devices can still send events.
 ///
-/// On a busy machine, such events once hid a lockout. Short checks use a quarter of their time instead.
+/// Requests in flight may have been authorized under the old configuration. On a busy machine, they once hid a lockout.
+/// Short checks wait a quarter of their time instead.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// Minimum observation time before rate-limited requests count as evidence that a new configuration locks devices out.
+/// Minimum duration of a health check before rate-limited requests can make it fail.
 ///
 /// The smallest quota is one event per second, and after a restart less than a second of the test may remain.
 const QUOTA_OBSERVATION_MIN: Duration = Duration::from_secs(2);
 
-/// How many times per `downlink.trial_timeout` the number of accepted events is sampled to detect device activity.
+/// Number of device activity samples taken per `downlink.trial_timeout`.
 const SAMPLES: u32 = 4;
 
 /// Cumulative counts of accepted events and rejected requests from devices.
@@ -55,8 +55,9 @@ impl DeviceAccess {
         (self.0)()
     }
 
-    /// Checks that a new configuration does not lock devices out. Succeeds as soon as an event is accepted, or after
-    /// `within` if no device was rejected since `before`.
+    /// Checks that a new configuration does not lock devices out.
+    ///
+    /// Succeeds as soon as an event is accepted, or after `within` if no device was rejected since `before`.
     async fn check(self, before: AccessCounts, within: Duration) -> Result<(), String> {
         let until = Instant::now() + within;
         let settle = SETTLE_TIME.min(within / 4);
@@ -75,7 +76,6 @@ impl DeviceAccess {
     }
 }
 
-/// Fails if devices were rejected between `before` and `now`. Called for a period without accepted events.
 fn check_rejections(before: &AccessCounts, now: &AccessCounts, watched: Duration) -> Result<(), String> {
     let since = |(reason, n): (&&'static str, &u64)| {
         let more = n.saturating_sub(before.rejected.get(*reason).copied().unwrap_or(0));
@@ -116,8 +116,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.recent_activity.0.front().is_some_and(|(_, then)| now > *then)
     }
 
-    /// Saves the accepted and rejected counts, to detect later whether a new configuration locks devices out. Skipped
-    /// if devices were idle, unless `at_start` is set.
+    /// Saves the current request counts as a baseline for detecting locked-out devices.
+    ///
+    /// Skipped if devices were idle, unless `at_start` is set.
     pub(super) fn set_access_baseline(&mut self, at_start: bool) {
         let busy = at_start || self.was_busy();
         self.running.access_baseline = busy.then(|| self.edge.device_access().count());

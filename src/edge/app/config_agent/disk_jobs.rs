@@ -19,7 +19,6 @@ pub enum DiskJob {
 }
 
 impl DiskJob {
-    /// Builds the failure notification for this disk write, to be passed to the state machine that requested it.
     pub fn failed(&self, why: &str) -> Input {
         match self {
             Self::Persist { write, .. } => Input::NotPersisted { write: *write },

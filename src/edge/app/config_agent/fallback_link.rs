@@ -9,16 +9,15 @@ use tidegate_pulsar::wire::Address;
 
 /// State kept while the gateway tries older Pulsar settings to regain contact with the cloud.
 pub(super) struct FallbackSearch {
-    /// Broker addresses from the older settings that are safe to use, because the cloud's signed message for this
-    /// gateway was read from them.
+    /// Broker addresses from the older settings that are known to lead to the right Pulsar cluster.
     pub verified_addresses: Vec<Address>,
 }
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Tries to regain contact with the cloud using the Pulsar settings of `source`, an earlier configuration or the
-    /// running one.
+    /// Tries to reconnect to the cloud with the Pulsar settings of the configuration `source`.
     ///
-    /// Returns a state machine input if those settings cannot be tried.
+    /// `source` is an earlier configuration or the running one. Returns a state machine input if its settings cannot be
+    /// tried.
     pub(super) async fn try_fallback_link(&mut self, generation: u64, source: ConfigSource) -> Option<Input> {
         let what = probe::describe(&source);
         let current = self.settings_of(self.edge.desired_config());
@@ -43,8 +42,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             }
             Ok(settings) => {
                 tracing::warn!(
-                    "the control link to the cloud has been down for a long time; trying the Pulsar settings of \
-                     {what}"
+                    "the cloud has been unreachable for a long time; trying the Pulsar settings of {what} as a \
+                     fallback"
                 );
                 self.fallback_search = Some(FallbackSearch { verified_addresses: Vec::new() });
                 self.set_link(settings, generation);

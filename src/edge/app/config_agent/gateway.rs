@@ -22,8 +22,8 @@ pub trait Reconfigurable: Send + Sync + 'static {
     /// refers to.
     fn check(config: &EdgeConfig) -> Result<(), String>;
 
-    /// Returns the full configuration being tested, including settings not applied yet, or the running configuration if
-    /// there is no test.
+    /// Returns the configuration being tested, or else the running one. Includes settings that have not been applied
+    /// yet.
     fn desired_config(&self) -> &EdgeConfig;
 
     /// Returns the random ID generated when the on-disk event queue was created. It changes if the data directory is
@@ -73,12 +73,15 @@ pub trait Reconfigurable: Send + Sync + 'static {
     /// Makes the tested configuration final by applying the settings that [`Self::apply_provisionally`] held back.
     fn commit(&mut self) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// Returns how many receipts Pulsar has sent so far, as a baseline for detecting new deliveries. While a
-    /// configuration is being tested, `committed` is the last good one.
+    /// Returns the current Pulsar receipt counts, as a baseline for detecting new deliveries.
+    ///
+    /// While a configuration is being tested, `committed` is the last good one.
     fn receipt_marks(&self, committed: Option<&EdgeConfig>) -> Self::ReceiptMarks;
 
-    /// Checks that events reach Pulsar by waiting for a new receipt on each lane under test. `from` is the baseline,
-    /// and the result is reported through `probe`. Dropping the future cancels the check.
+    /// Checks that events reach Pulsar by waiting for new receipts.
+    ///
+    /// Each lane under test needs a receipt beyond the baseline `from`. The result is reported through `probe`.
+    /// Dropping the future cancels the check.
     fn probe(&self, from: &Self::ReceiptMarks, probe: ProbeRequest) -> impl Future<Output = ()> + Send + 'static;
 
     fn device_access(&self) -> DeviceAccess;

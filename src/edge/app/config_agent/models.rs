@@ -14,10 +14,10 @@ use tidegate_downlink::trial::AssignmentNumber;
 use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::report::{MODELS_NOT_STORED, ModelOutcome, ModelStatus, ReportBody};
 
-/// How long the gateway retries saving newly assigned models before it reports them as rejected, so that a rollout does
-/// not wait forever.
+/// Time limit for retrying a failed write of the list of assigned models.
 ///
-/// The cloud waits equally long for a gateway that rejects a whole assignment.
+/// The models are then reported as rejected, so that a rollout does not wait forever. The cloud waits equally long for
+/// a gateway that rejects a whole assignment.
 const UNSTORED_MAX: Duration = Duration::from_secs(300);
 
 /// Forwards the model versions that the cloud assigns to the task that installs them, and tracks which results have
@@ -32,7 +32,7 @@ pub(super) struct ModelReports {
     present: Vec<ModelStatus>,
     /// When the status of a model last changed, for example by activating another version.
     changed_at: Option<Instant>,
-    /// Sequence number of the cloud message whose list of models could not be saved, and the time of the first failure.
+    /// The model list that could not be saved: its sequence number and the time of the first failure.
     unstored: Option<(AssignmentNumber, Instant)>,
 }
 
@@ -83,8 +83,9 @@ impl ModelReports {
         }
     }
 
-    /// Retries saving a list of assigned models after an earlier failure. If it has failed for longer than
-    /// [`UNSTORED_MAX`], the error holds rejections to report to the cloud.
+    /// Retries saving the list of assigned models.
+    ///
+    /// After failing for longer than [`UNSTORED_MAX`], it returns rejections to report to the cloud.
     async fn retry_assign(&mut self, waiting: &PendingModels) -> Result<(), Vec<ReportBody>> {
         let PendingModels { at, models } = waiting;
         let Err(detail) = self.assign(*at, models).await else {
@@ -140,10 +141,10 @@ impl ModelReports {
 }
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Forwards newly assigned models to the task that installs them. If that fails, they are saved for a retry.
+    /// Forwards newly assigned models to the task that installs them, or saves them for a retry.
     ///
-    /// Such models do not block the configuration that came with them, which may be the change that frees disk space.
-    /// Fails if they cannot be saved for a retry either.
+    /// A retry does not block the configuration that came with the models, which may be the change that frees disk
+    /// space. Fails if the models cannot be saved for a retry either.
     pub(super) async fn assign_models(
         &mut self,
         at: AssignmentNumber,
@@ -159,7 +160,6 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         Ok(())
     }
 
-    /// Retries the model assignments that the model agent could not store earlier, if there are any.
     pub(super) async fn assign_pending_models(&mut self) {
         let Some(store) = self.store.clone() else { return };
         let Some(waiting) = store.pending_models() else { return };
@@ -173,8 +173,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Passes the current Pulsar settings to the model agent, unless they are provisional (being tested or used as a
-    /// fallback).
+    /// Passes the current Pulsar settings to the model downloader. Temporary settings (under test or a fallback) are
+    /// not passed on.
     pub(super) fn update_model_link(&self) {
         if let Some((models, _)) = &self.models.models
             && self.running.trial.is_none()

@@ -24,8 +24,7 @@ use tidegate_common::sys::random;
 use tidegate_downlink::trial::{ConfigSource, Input};
 
 impl<G: Reconfigurable> ConfigAgent<G> {
-    /// Saves the current Pulsar receipt counts, so that only later receipts prove that the running configuration
-    /// delivers events.
+    /// Saves the current Pulsar receipt counts as the baseline for checking that events are delivered.
     pub(super) async fn start_proof(&mut self) {
         let committed = match self.running.trial {
             Some(_) => self.load(self.local.clone(), self.machine.record().committed.source).await.ok(),

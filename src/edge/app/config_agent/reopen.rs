@@ -17,7 +17,6 @@ const WAIT_FIRST: Duration = Duration::from_secs(5);
 /// Maximum retry delay, which bounds the time to notice that a disk has free space again or was repaired.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Returns when to first retry opening the configuration store, and the initial backoff delay.
 pub(super) fn first() -> (Instant, Duration) {
     (Instant::now() + WAIT_FIRST, WAIT_FIRST)
 }
@@ -49,7 +48,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
     async fn resume(&mut self, startup: StartupConfig, store: ConfigStore) -> Result<(), String> {
         let settled = startup.machine.record().settled;
         let inbox = open_inbox(self.local.config(), Some(&store), settled).map_err(|e| e.to_string())?;
-        tracing::info!(dir = %store.dir().display(), "opened the store for pushed configuration; pushed documents are accepted again");
+        tracing::info!(dir = %store.dir().display(), "the configuration directory is usable again; configuration pushed from the cloud is accepted again");
         let store = Arc::new(store);
         self.jobs = disk_jobs::start(&self.tasks, Some(store.clone()), self.inputs.clone());
         (self.store, self.inbox, self.reopen) = (Some(store), inbox, None);

@@ -132,10 +132,10 @@ impl Reporter {
     }
 }
 
-/// Sends one report to the cloud. If the gateway has no signing key, only status reports such as heartbeats are sent,
-/// so that the cloud can show that the key is missing.
+/// Sends one report to the cloud. Without a signing key, only status reports such as heartbeats are sent.
 ///
-/// The cloud drops unsigned reports, and a receipt for one would stop the retries of a report that it never processed.
+/// They let the cloud show that the key is missing. The cloud drops unsigned reports, and a receipt for one would stop
+/// the retries of a report that it never processed.
 async fn send(link: &Link, report: &GatewayReport, kind: ReportKind) -> Result<(), ReportError> {
     if kind != ReportKind::Transient && !link.has_signing_key() {
         return Err(ReportError::Unsigned);

@@ -46,8 +46,9 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         stored.map(|(store, digest)| store.verified_addresses(sha256(&digest))).unwrap_or_default()
     }
 
-    /// Returns the sequence number of the signed control message that a Pulsar cluster must hold before the gateway
-    /// sends events to it, or `None` if no check is needed.
+    /// Returns the sequence number of the control message used to recognize the right Pulsar cluster.
+    ///
+    /// The gateway sends events only to a cluster that holds this message. Returns `None` if no check is needed.
     pub(super) fn required_assignment(&self) -> Option<AssignmentNumber> {
         if self.fallback_search.is_some() {
             return Some(self.machine.record().settled);
@@ -56,7 +57,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         self.running.trial.or_else(|| restricted.then_some(self.machine.record().committed.number))
     }
 
-    /// Allows events to be sent to the broker address `at` if the expected signed control message was read from it.
+    /// Adds the broker address `at` to the allowlist if the expected control message was read from it.
     ///
     /// `number` is the sequence number of the message found there, or `None` if there was no authentic one.
     pub(super) async fn verify_address(&mut self, generation: u64, at: Address, number: Option<AssignmentNumber>) {
@@ -90,8 +91,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         }
     }
 
-    /// Saves the broker addresses known to reach the right cluster, so that after a restart events can be sent without
-    /// verifying the addresses again.
+    /// Saves the verified broker addresses, so that they need not be verified again after a restart.
     pub(super) async fn save_verified_addresses(&self) {
         let digest = self.running.source.digest().filter(|_| self.running.trial.is_none());
         let (Some(digest), Some(store)) = (digest, self.store.clone()) else { return };
@@ -103,8 +103,8 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         if let Err(reason) = saved {
             tracing::warn!(
                 reason,
-                "cannot store the verified Pulsar addresses; after a restart, event delivery will wait until they are \
-                 verified again"
+                "cannot save the list of verified broker addresses; after a restart, event delivery will be delayed \
+                 until they are verified again"
             );
         }
     }

@@ -20,7 +20,6 @@ struct Model {
 }
 
 tidegate_common::metrics! {
-    /// Metrics for assigned models. Clones share their values.
     pub struct ModelMetrics {
         outcomes: Family<Outcome, Counter> = "model_outcomes", "Finished model assignments, by outcome",
             family(ModelOutcome::ALL.map(|outcome| Outcome { outcome: outcome.text() }));

@@ -43,8 +43,8 @@ pub fn start_with_retry(
     match start() {
         Ok(models) => drop(started.send(models)),
         Err(error) => {
-            tracing::error!(%error, "cannot open the model store; active models stay unchanged, and assignments wait until a retry \
-                 succeeds");
+            tracing::error!(%error, "cannot open the model store; the current models stay active, and no new models are deployed until a \
+                 retry succeeds");
             let stopping = tasks.stopping().clone();
             tasks.spawn_contained("model store retry", async move {
                 if let Some(models) = stopping.run_until_cancelled(retry_start(Arc::new(start))).await {
@@ -128,8 +128,7 @@ pub(super) fn load_assignments(record: &Path, store: &ModelStore<Files>) -> Desi
     if desired != before
         && let Err(reason) = files::replace(record, &desired.encode())
     {
-        tracing::error!(%reason, path = %record.display(), "cannot update the restart count of a model that is in its \
-             trial period");
+        tracing::error!(%reason, path = %record.display(), "cannot save the restart counter that detects when a new model crashes the gateway");
     }
     desired
 }
@@ -139,7 +138,8 @@ fn read(record: &Path) -> DesiredModels {
     let found = disk::if_exists(disk::read(&Files, record, RECORD_BYTES_MAX));
     let damaged = |reason: String| {
         let path = record.display();
-        tracing::error!(%path, reason, "cannot read the stored model assignments, so active models stay unchanged; assign the models again");
+        tracing::error!(%path, reason, "cannot read the saved list of models assigned to this gateway, so the current models stay active; \
+             assign the models again");
         DesiredModels::default()
     };
     match found {

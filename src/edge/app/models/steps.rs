@@ -19,7 +19,7 @@ use tidegate_models::desired::{DesiredVersion, Step};
 use tidegate_models::fetch::run::{DownloadProgress, FetchError, FetchJob, SharedFetchBudget, SharedStore, fetch};
 use tidegate_models::store::{Files, ModelStore, StoreError, Version};
 
-/// How long a new version must score events before it counts as healthy, unless enough events arrive sooner.
+/// Maximum time for which a new model version is observed on live events before it counts as healthy.
 const OBSERVATION_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
@@ -178,7 +178,7 @@ impl StepContext {
         if desired.is_stuck() {
             tracing::error!(
                 model = change.name,
-                "skipping the model's hooks because the gateway process exited during every earlier attempt to \
+                "skipping the model's hooks because the gateway process exited during all previous attempts to \
                  deploy this version"
             );
             return;

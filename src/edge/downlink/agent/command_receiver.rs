@@ -76,7 +76,7 @@ impl CommandReceiver {
                 CommandError::Rejected(refused) => return Err((code(refused), format!("{name}: {error}"))),
                 error => {
                     let wait = backoff.after_failure(random::bits());
-                    tracing::error!(reason = %error, "cannot store {name} yet; retrying in {wait:?}");
+                    tracing::error!(reason = %error, "cannot write {name} to the command queue on disk; retrying in {wait:?}");
                     tokio::time::sleep(wait).await;
                 }
             }

@@ -27,7 +27,7 @@ pub struct Inbox {
 /// [`Inbox::set_trust`] or [`Inbox::set_accepted`].
 #[derive(Debug)]
 pub struct InboxOutcome {
-    /// A newer signed list of trusted keys, if the message contains one, and the keys that result from applying it.
+    /// The updated list of trusted keys, if the message contains one, in signed and in parsed form.
     pub keyring: Option<(Envelope, TrustStore)>,
     pub request: InboxRequest,
     /// Rejections that have not been reported yet.
@@ -39,7 +39,7 @@ pub struct InboxOutcome {
 pub enum InboxRequest {
     /// Apply and test this newly assigned configuration.
     Try(Box<DesiredState>),
-    /// The message was already accepted earlier, so only its result is reported to the cloud again.
+    /// The message is a duplicate, so the gateway only resends its earlier response.
     ReportAgain(AssignmentNumber),
     /// The message contains no valid new configuration, so there is nothing to do.
     Nothing,
@@ -57,7 +57,8 @@ impl InboxRequest {
 }
 
 impl Inbox {
-    /// Creates the verifier from the locally configured keys and the key list (keyring) last received from the cloud.
+    /// Creates the verifier from the local signing keys and the key list last received from the cloud.
+    ///
     /// Also returns an error to report if that list is no longer valid.
     pub fn new(
         node: &str,
@@ -69,8 +70,9 @@ impl Inbox {
         Ok((Self { node: node.to_owned(), trust, accepted, reported: VecDeque::new() }, refused))
     }
 
-    /// Replaces the signing keys from the local configuration. Returns an error to report if the key list (keyring)
-    /// from the cloud is no longer valid with them.
+    /// Replaces the locally configured signing keys.
+    ///
+    /// Returns an error to report if this invalidates the key list received from the cloud.
     pub fn set_local_keys(
         &mut self,
         local: &Downlink,
@@ -178,8 +180,6 @@ impl Inbox {
     }
 }
 
-/// Merges the locally configured signing keys with the key list (keyring) received from the cloud, unless that list is
-/// no longer valid.
 fn with_keyring(local: TrustStore, keyring: Option<Envelope>) -> (TrustStore, Option<Rejection>) {
     match keyring.map(|keyring| local.with_keyring(keyring)) {
         None => (local, None),

@@ -14,24 +14,24 @@ use tidegate_fleet::artifact::KeyError;
 #[derive(Debug)]
 pub struct StartupConfig {
     pub machine: Machine,
-    /// The configuration to start with. If a new one was being tested, this is the last good one, and the new one is
-    /// applied once the gateway is running.
+    /// The configuration to start with.
+    ///
+    /// If a restart interrupted a test, this is the last good configuration. The new one is applied once the gateway is
+    /// running.
     pub config: EdgeConfig,
     /// Source of the configuration that should run after startup.
     pub source: ConfigSource,
     /// Whether the configuration from `source` is still being tested and can be reverted.
     pub on_trial: bool,
-    /// ID of the request to apply this configuration. It is passed back to the state machine to confirm that the
-    /// configuration is running.
+    /// ID with which the caller tells the state machine that this configuration is running.
     pub generation: u64,
     /// Non-fatal problems found while loading the configuration.
     pub warnings: Vec<Warning>,
-    /// Results from startup, such as completed disk writes, that still have to be passed to the state machine in order.
+    /// Queued inputs for the configuration state machine, such as disk writes completed during startup.
     pub inputs: VecDeque<Input>,
-    /// Actions that the state machine requested during startup. They must be performed before it is given `inputs`.
+    /// Actions that the configuration state machine requested during startup. Perform them before passing it `inputs`.
     pub actions: VecDeque<Action>,
-    /// Sequence number of the first configuration result (kept or reverted) since this process started. Lower numbers
-    /// date from before the restart.
+    /// Sequence number of the first configuration report created since startup. Lower numbers are from an earlier run.
     pub decided_from: u64,
 }
 
@@ -76,7 +76,8 @@ pub fn choose_startup_config(
                 Action::Persist { write, record } => inputs.push_back(match store.persist(&record) {
                     Ok(()) => Input::Persisted { write },
                     Err(reason) => {
-                        tracing::error!(%reason, dir = %store.dir().display(), "cannot save the trial state of the pushed configuration");
+                        tracing::error!(%reason, dir = %store.dir().display(), "cannot save the state file that tracks whether a pushed configuration is kept or rolled \
+                             back");
                         Input::NotPersisted { write }
                     }
                 }),

@@ -40,8 +40,7 @@ pub struct Snapshot {
     pub keys: BTreeMap<&'static str, Vec<String>>,
     /// Version of the list of trusted signing keys (keyring) received from the cloud, or 0 if there is none.
     pub keyring_version: u64,
-    /// Counter in the signed list of trusted keys. Raising it invalidates all earlier configuration messages, because
-    /// the gateway accepts only those with the same value.
+    /// Revocation counter from the signed key list. Configuration messages with a different value are rejected.
     pub epoch: u64,
     /// Sequence number of the last configuration message accepted from the cloud, even if that configuration was later
     /// reverted.
@@ -57,8 +56,10 @@ pub struct Snapshot {
 /// Identifies a configuration on the status page by its sequence number, hash and version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Configuration {
-    /// Counter that an operator raises to invalidate all earlier configuration messages. Configurations are ordered by
-    /// `epoch`, then by `number`. Omitted if it is 0.
+    /// Revocation counter at the time this configuration was sent. Omitted if it is 0.
+    ///
+    /// An operator raises it to invalidate all earlier configuration messages. Configurations are ordered by `epoch`,
+    /// then by `number`.
     #[serde(skip_serializing_if = "is_zero")]
     pub epoch: u64,
     /// Sequence number that the cloud gave this configuration, or 0 for the initial local configuration.
@@ -87,8 +88,7 @@ pub struct OnTrial {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Decision {
-    /// Counter that an operator raises to invalidate all earlier configuration messages, as it was when this
-    /// configuration was sent. Omitted if it is 0.
+    /// Revocation counter at the time this configuration was sent. Omitted if it is 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub epoch: u64,
     pub number: u64,

@@ -43,17 +43,17 @@ const ACCEPTED_BYTES_MAX: usize = 4096;
 /// Size limit for the file of verified broker addresses, enough for sixteen long URLs per configuration.
 const VERIFIED_BYTES_MAX: usize = 64 * 1024;
 
-/// Size limit for the file that lists models assigned by the cloud whose installation has to be retried.
 const MODELS_BYTES_MAX: usize = 2 * ASSIGNMENT_BYTES_MAX;
 
-/// Number of configurations whose verified broker addresses are remembered: the two on disk, and two older ones that
-/// the cloud might assign again.
+/// Number of configurations for which verified broker addresses are cached.
+///
+/// This covers the two on disk, and two older ones that the cloud might assign again.
 const VERIFIED_DOCUMENTS_MAX: usize = 4;
 
-/// Disk space set aside so that a new configuration can be saved even on a full disk, for example one that shrinks the
-/// event queue.
+/// Disk space reserved so that a new configuration can be saved even when the disk is full.
 ///
-/// It is enough for two configurations of maximum size and the small state files.
+/// That configuration may be the one that shrinks the outbox. The reserve is enough for two configurations of maximum
+/// size and the small state files.
 const RESERVE_BYTES: u64 = 2 << 20;
 
 /// Permissions of the directory: owner only, because documents may contain tokens and passwords.
@@ -73,16 +73,14 @@ pub enum StoreError {
     InUse(PathBuf),
 }
 
-/// Broker addresses of a pushed configuration that are safe to send events to, because the cloud's signed message for
-/// this gateway was read from them.
+/// The broker addresses in a pushed configuration that are known to lead to the right Pulsar cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct VerifiedAddresses {
     document: Sha256Digest,
     addresses: Vec<String>,
 }
 
-/// Models that the cloud has assigned but that could not be queued for installation yet, for example because the disk
-/// was full. They are saved for a retry.
+/// Assigned models that could not be queued for installation, for example because the disk was full.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingModels {
     pub at: AssignmentNumber,
@@ -119,7 +117,7 @@ impl ConfigStore {
                 Ok(())
             }
             Err(e) if files::is_full(&e) && fs::remove_file(self.dir.join(RESERVE)).is_ok() => {
-                tracing::warn!("the disk is full; using the space reserved for pushed configuration");
+                tracing::warn!("the disk is full; using reserved space to save the configuration from the cloud");
                 write()
             }
             Err(e) => Err(e),
@@ -235,7 +233,6 @@ impl ConfigStore {
         serde_json::from_slice(&self.read(name, bytes_max)?).inspect_err(|_| self.log_damaged(name)).ok()
     }
 
-    /// Reads a file of the store. Returns `None` if it is missing, unreadable or larger than `bytes_max`.
     fn read(&self, name: &str, bytes_max: usize) -> Option<Vec<u8>> {
         match files::read_at_most(&self.dir.join(name), bytes_max as u64) {
             Ok(Some(bytes)) => Some(bytes),
@@ -249,7 +246,7 @@ impl ConfigStore {
 
     fn log_damaged(&self, name: &str) {
         let file = self.dir.join(name);
-        tracing::error!(file = %file.display(), "ignoring an unreadable or damaged file of the pushed configuration; check the disk");
+        tracing::error!(file = %file.display(), "ignoring an unreadable or damaged file in the directory for configuration from the cloud; check the disk");
     }
 }
 

@@ -26,10 +26,10 @@ mod tests;
 
 pub use compact::CompactionCursor;
 
-/// How long a finished command is remembered to detect duplicates, or until it expires if that is later.
+/// Minimum time for which a finished command is remembered, to detect duplicates.
 ///
-/// Senders retry within hours if at all, but a new subscription (for example on another cluster) redelivers all
-/// commands.
+/// A command that expires later is remembered until then. Senders retry within hours if at all, but a new subscription
+/// (for example on another cluster) redelivers all commands.
 pub const REMEMBERED_MS: Millis = 24 * 3600 * 1000;
 
 /// Maximum number of finished commands remembered across all devices (about 2 MB, including IDs and names).
@@ -94,14 +94,14 @@ pub enum CommandRejection {
     TooLarge { bytes: u64, max: u64 },
 }
 
-/// What the caller must do after a device has responded to a command.
+/// The action to take after a device has responded to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AnswerDecision {
-    /// The caller must store a result event with this outcome and then call [`CommandQueue::end`]. It must call
-    /// [`CommandQueue::release`] in any case.
+    /// The device's response must be stored as an event for the cloud.
     ///
-    /// The outcome is that of the first answer. Answers that arrive while it is being stored, or after a store with an
-    /// uncertain result, do not change it.
+    /// Call [`CommandQueue::end`] once it is stored, and [`CommandQueue::release`] in any case. The outcome is that of
+    /// the first answer. Answers that arrive while it is being stored, or after a store with an uncertain result, do
+    /// not change it.
     Report(CommandRef, Outcome),
     /// The device has already answered this command.
     Closed(Arc<FinishedCommand>),
@@ -171,8 +171,7 @@ pub struct CommandQueue {
     devices: BTreeMap<Arc<str>, Device>,
     /// Waiting commands, ordered by expiry time.
     deadlines: BTreeMap<(Millis, u64), Key>,
-    /// Finished commands that are kept only to detect duplicates and answer status queries, oldest first, each with its
-    /// expiry time.
+    /// Finished commands with their expiry times, oldest first. Kept to detect duplicates and answer status queries.
     remembered: BTreeMap<(Millis, u64), (Millis, Key)>,
     /// Finished commands whose result event is not stored yet.
     unreported: BTreeMap<u64, Key>,
@@ -431,7 +430,6 @@ impl CommandQueue {
         let _ = self.ensure_capacity(now, 0);
     }
 
-    /// Returns the saved state of the clock used for command expiry, so that it never goes backward after a restart.
     pub fn time(&self) -> &TimelineState {
         &self.time
     }
@@ -535,8 +533,9 @@ impl CommandQueue {
         Some(config)
     }
 
-    /// Returns the finished commands that can be forgotten to free memory, in eviction order (oldest first). Expired
-    /// commands come before all others, because they would not be accepted again anyway.
+    /// Returns the finished commands that can be evicted to free memory, oldest first.
+    ///
+    /// Expired commands come before all others, because they would not be accepted again anyway.
     fn eviction_order(&self, now: Millis) -> impl Iterator<Item = (u64, &Key)> {
         let (expired, others): (Vec<_>, Vec<_>) = self.remembered.iter().partition(|(_, (expires, _))| *expires <= now);
         expired.into_iter().chain(others).map(|((_, seq), (_, key))| (*seq, key))

@@ -66,7 +66,6 @@ enum MirroredItem {
 }
 
 impl DirtyItem {
-    /// Returns the item's current value, or `None` if it has finished or been removed.
     fn current(&self, core: &CommandQueue) -> Option<MirroredItem> {
         match self {
             Self::Command(device, id) => match core.state(device, id)? {

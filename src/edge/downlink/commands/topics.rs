@@ -10,7 +10,7 @@ const DEVICE: &str = "{device}";
 /// Last level of the topic on which a device answers a command.
 const RESULT: &str = "result";
 
-/// The party that is allowed to publish on a topic.
+/// Specifies who may publish on an MQTT topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicOwner<'a> {
     /// The topic is unrelated to commands, so no extra restriction applies.
@@ -57,7 +57,6 @@ impl Topics {
         (check_device(device).is_ok() && check_id(id).is_ok()).then(|| (device.to_owned(), id.to_owned()))
     }
 
-    /// Returns the party that is allowed to publish on `topic`.
     pub fn owner<'a>(&self, topic: &'a str) -> TopicOwner<'a> {
         if self.models.iter().any(|model| model == topic) {
             return TopicOwner::GatewayOnly;

@@ -72,7 +72,7 @@ impl Connections {
         .await;
     }
 
-    /// Writes and reads on all connections, and returns the first event and the connection's ID.
+    /// Drives I/O on all connections. Returns the first event that is ready, with its connection ID.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<(u64, Event)> {
         self.poll_finishing(cx);
         for wire in self.0.iter_mut().filter(|w| w.finishing.is_none()) {

@@ -28,8 +28,9 @@ use unacked::UnackedCommands;
 
 pub use unacked::Key;
 
-/// Idle time before the control connection pings the broker. Longer than the 3 s used for event delivery, because pings
-/// are the only traffic on an idle control link.
+/// Idle time before the control connection pings the broker.
+///
+/// Event delivery uses 3 s. This is longer because pings are the only traffic on an idle control connection.
 const PING_AFTER: Duration = Duration::from_secs(10);
 
 /// Time without any received bytes after which a connection is considered dead.
@@ -59,7 +60,9 @@ impl LinkChannel {
     }
 }
 
-/// An event for the link's state machine. A leading `u64` is the connection ID, unless noted otherwise.
+/// An input to the state machine that manages the Pulsar control connections.
+///
+/// A leading `u64` is the connection ID, unless noted otherwise.
 #[derive(Debug)]
 pub enum Input {
     /// A timer tick, passed in when the time from [`LinkCore::deadline`] is reached.
@@ -165,7 +168,7 @@ pub struct LinkCore {
     connected: bool,
     last_error: Option<String>,
     unacked: UnackedCommands,
-    /// Position of an unreadable message in the inbox topic, remembered so that it is not fetched again.
+    /// Position of an unreadable control message, remembered so that it is not fetched again.
     skipped: Option<Key>,
     search: LastMessageSearch,
     sent: VecDeque<SentReport>,
@@ -176,7 +179,8 @@ pub struct LinkCore {
 }
 
 impl LinkCore {
-    /// Creates a link whose channels are all due to open immediately. `seed` must be random.
+    /// Creates the state machine, with all producers and consumers scheduled to open immediately. `seed` must be
+    /// random.
     pub fn new(settings: Settings, seed: u64, now: Instant) -> Self {
         let (tenant, node) = (&settings.tenant, &settings.node);
         let slot = |topic| ChannelSlot {
@@ -386,7 +390,7 @@ impl LinkCore {
         self.schedule_retry(channel, error, now, out);
     }
 
-    /// Schedules a retry of a channel, which must already be closed at the broker.
+    /// Schedules the reopening of a producer or consumer. It must already be closed at the broker.
     fn schedule_retry(&mut self, channel: LinkChannel, error: LinkError, now: Instant, out: &mut Vec<Effect>) {
         let random = self.jitter.bits();
         let slot = self.slot_mut(channel);

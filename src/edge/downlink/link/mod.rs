@@ -40,8 +40,9 @@ pub const REPORTS_MAX: usize = 16;
 /// Time limit for Pulsar to confirm a report. A healthy broker needs milliseconds, or seconds with slow disks.
 pub const RECEIPT_MAX: Duration = Duration::from_secs(15);
 
-/// Upper bound on the reconnect delay, regardless of `uplink.retry_max`, so that a corrected configuration reaches the
-/// gateway quickly even when event retries are slow.
+/// Maximum reconnect delay for the control connection, even if `uplink.retry_max` is higher.
+///
+/// This lets a corrected configuration reach the gateway quickly.
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
 /// Upper bound on the connect timeout per address, regardless of `uplink.connect_timeout`, so that the next address is
@@ -193,7 +194,6 @@ struct ReportRequest {
     answer: oneshot::Sender<Result<(), ReportError>>,
 }
 
-/// The settings that the link should use, as last passed to [`Link::set`].
 #[derive(Clone, Debug, Default)]
 struct LinkTarget {
     settings: Option<Settings>,
@@ -272,7 +272,6 @@ impl Link {
     }
 }
 
-/// Link status, written by the task and read through [`Link::status`].
 #[derive(Clone, Default)]
 struct Status(Arc<Mutex<LinkStatus>>);
 

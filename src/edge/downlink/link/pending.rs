@@ -16,7 +16,7 @@ use tidegate_pulsar::wire::{Address, EntryError};
 pub struct Pending {
     /// `Ok` if the link is connected, otherwise the reason why it is down.
     state: Option<Result<(), String>>,
-    /// The Pulsar address that was read and the newest desired-state message found there, or `None` if the topic was
+    /// The newest control message and the Pulsar address that it came from. The message is `None` if the topic was
     /// empty.
     inbox: Option<(Address, Option<Bytes>)>,
     unreadable: Option<EntryError>,

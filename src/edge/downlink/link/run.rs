@@ -32,7 +32,6 @@ pub(super) struct TaskChannels {
     pub events: mpsc::Sender<LinkEvent>,
 }
 
-/// Result of a slow operation for a connection: connecting, or loading a token.
 enum AsyncResult {
     Connected(Result<Connection, LinkError>),
     Token(Result<Box<BaseCommand>, LinkError>),
@@ -40,8 +39,8 @@ enum AsyncResult {
 
 type AsyncTask = BoxFuture<'static, (u64, AsyncResult)>;
 
-/// The result of processing a device command: the ID of the [`LinkCore`] that delivered it, its Pulsar message
-/// position, and whether to acknowledge it.
+/// A processed device command: the delivering state machine's ID, the Pulsar message position, and whether to
+/// acknowledge it.
 type CommandSettled = (u64, Key, bool);
 
 /// Number of recent errors remembered to suppress repeated log lines. It allows for one error per topic on each of a
@@ -58,7 +57,6 @@ struct Task {
     connections: Connections,
     async_tasks: FuturesUnordered<AsyncTask>,
     pending: Pending,
-    /// The last failure that was reported as an event.
     reported: Option<String>,
     /// Errors that were already logged during the current outage, kept so that retries do not log them again. Holds at
     /// most [`LOGGED_MAX`].
@@ -218,7 +216,7 @@ impl Task {
                 self.reported = None;
                 self.logged.retain(|(part, _)| part.is_some());
                 self.pending.set_state(Ok(()));
-                tracing::info!(generation = self.generation, "control link is up");
+                tracing::info!(generation = self.generation, "control link to the cloud is up");
             }
             Effect::Opened(part) => {
                 self.logged.retain(|(of, _)| *of != Some(part));

@@ -21,14 +21,13 @@ use super::machine::{Machine, Phase, doubled};
 use super::record::{Config, ConfigFailureReason, ConfigSource, Failure, Outcome, TrialRecord};
 use super::{Action, AssignmentNumber, Millis};
 
-/// Maximum interval between attempts to reach the cloud with an earlier configuration's settings during a long outage.
+/// Maximum delay between attempts to reconnect with older Pulsar settings during a long outage.
 pub const FALLBACK_DELAY_MS_MAX: Millis = 24 * 3_600_000;
 
-/// Largest time step that is added to the offline duration in one update, so that a system suspend does not count as an
-/// outage.
+/// Maximum time that one update adds to the offline duration. This keeps a system suspend from counting as an outage.
 const STEP_MS_MAX: Millis = 60_000;
 
-/// A running attempt to reach the cloud with the settings of another configuration.
+/// An in-progress attempt to reconnect to Pulsar with fallback settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FallbackLink {
     pub generation: u64,
@@ -54,8 +53,6 @@ impl LinkLoss {
 }
 
 impl Machine {
-    /// Returns whether the gateway runs a committed configuration from the cloud, which it can replace with an earlier
-    /// one after a long outage.
     fn can_fall_back(&self) -> bool {
         matches!(self.phase, Phase::Idle | Phase::Waiting { .. })
             && self.record.committed.source != ConfigSource::Local
@@ -122,8 +119,7 @@ impl Machine {
         }
     }
 
-    /// Abandons the current attempt to connect with an earlier configuration because its settings are unusable, and
-    /// tries the next one.
+    /// Skips a fallback configuration whose Pulsar settings are unusable, and tries the next one.
     pub(super) fn skip_fallback(&mut self, now: Millis, generation: u64) {
         if let Some(fallback) = self.link_loss.fallback.filter(|look| look.generation == generation) {
             self.try_next_fallback(now, Some(fallback.config.source));
@@ -152,8 +148,7 @@ impl Machine {
         self.actions.push(Action::TryFallbackLink { generation, source: place });
     }
 
-    /// Switches permanently to an earlier configuration after it has reached the cloud during an outage of the current
-    /// one.
+    /// Switches permanently to a fallback configuration after it has restored the connection to the cloud.
     pub(super) fn commit_fallback(&mut self, generation: u64) {
         let Some(fallback) = self.link_loss.fallback.filter(|look| look.generation == generation) else { return };
         let is_held = fallback.config.source == ConfigSource::Local || self.record.previous == Some(fallback.config);
@@ -180,7 +175,6 @@ impl Machine {
         self.apply_committed();
     }
 
-    /// Returns the next time at which [`Machine::advance_fallback`] must run or the offline time must be updated.
     pub(super) fn fallback_deadline(&self) -> Option<Millis> {
         if let Some(fallback) = self.link_loss.fallback {
             return Some(fallback.until);

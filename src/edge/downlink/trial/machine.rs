@@ -24,8 +24,8 @@ pub struct Machine {
     pub(super) next_number: u64,
     reports_sent: u64,
     reports_due: Millis,
-    /// Whether to resend the last result to the cloud. Set when the cloud repeats a configuration that was already
-    /// handled, since the result may have been lost.
+    /// Whether to resend the last report. Set when the cloud sends a configuration twice, which suggests that the
+    /// report was lost.
     resend_last: bool,
 }
 
@@ -34,31 +34,31 @@ pub struct Machine {
 pub(super) enum Phase {
     /// No new configuration is being tested, and the last committed one is running or about to run.
     Idle,
-    /// A configuration received from the cloud is being written to one of the two configuration files.
+    /// A configuration received from the cloud is being written to disk.
     Writing(OfferedConfig, Slot),
-    /// A new configuration will be tested as soon as this revision of the [`TrialRecord`] has been saved to disk.
+    /// Waiting for the state file to be saved before a new configuration is tested. Holds the [`TrialRecord`] revision
+    /// to wait for.
     Beginning(u64),
-    /// The process restarted while testing a new configuration. Nothing runs until this revision of the
-    /// [`TrialRecord`], which counts the restart, is on disk.
+    /// The process restarted during a configuration test and is saving the restart count.
+    ///
+    /// Nothing runs until the given revision of the [`TrialRecord`] is on disk.
     Counting(u64),
     /// The new configuration is being tested: it is running or about to run.
     Trial {
-        /// Time at which the duration of the configuration test was last updated.
         counted_until: Millis,
-        /// The elapsed time that was last written to disk.
+        /// Elapsed test time as last saved to disk, in milliseconds.
         saved_ms: Millis,
     },
-    /// The new configuration has passed its checks. It becomes permanent once this revision of the [`TrialRecord`] is
-    /// on disk.
+    /// The new configuration has passed its checks, and the commit is being written to disk.
+    ///
+    /// It becomes permanent once the given revision of the [`TrialRecord`] is saved.
     Committing(u64),
-    /// The new configuration timed out, so the old one is running again to rule out a network outage. If the old one
-    /// reaches Pulsar, the network is fine.
+    /// The new configuration timed out, and the old one is running again to rule out a network outage.
     Watching {
-        /// Deadline for the old configuration to reach Pulsar. If it is missed, the network is blamed instead of the
-        /// new configuration.
+        /// Deadline for the old configuration to reach Pulsar. Missing it indicates a network outage.
         until: Millis,
     },
-    /// The old configuration could not reach Pulsar either, so the new one will be tried again later.
+    /// Neither the old nor the new configuration could reach Pulsar, so the test will be repeated later.
     Waiting {
         /// Time at which the new configuration is tested again, even if the gateway is still offline.
         next_trial: Millis,
@@ -161,8 +161,7 @@ impl Machine {
         self.running.source
     }
 
-    /// Returns whether the configuration with ID `generation` is still running and is permanent. A newly tested one
-    /// counts only once its commit is on disk.
+    /// Returns whether the configuration with ID `generation` is running and its commit is on disk.
     pub fn is_committed(&self, generation: u64) -> bool {
         self.running.generation == generation && !self.running.candidate
     }
@@ -251,8 +250,6 @@ impl Machine {
         }
     }
 
-    /// Schedules the last result to be sent again if the cloud repeats the configuration that it refers to, because the
-    /// first report may have been lost.
     fn note_repetition(&mut self, number: AssignmentNumber) {
         let decided = self.record.last.as_ref().filter(|last| last.number == number);
         self.resend_last |= decided.is_some_and(|last| !self.record.reports.contains(last));
@@ -310,8 +307,6 @@ impl Machine {
         }
     }
 
-    /// Starts processing the newest configuration received from the cloud, once no other is being tested and all state
-    /// is saved to disk.
     fn consider_pending(&mut self) {
         let free = matches!(self.phase, Phase::Idle | Phase::Watching { .. } | Phase::Waiting { .. });
         if !free || !self.disk.is_clean() {
@@ -374,8 +369,9 @@ impl Machine {
         self.start_trial(self.running.proof.connected);
     }
 
-    /// Starts testing the new configuration. `grounded` is `true` if Pulsar is connected beforehand, so that a timeout
-    /// can be blamed on the configuration.
+    /// Starts testing the new configuration.
+    ///
+    /// `grounded` is `true` if Pulsar is connected beforehand, so that a timeout can be blamed on the configuration.
     pub(super) fn start_trial(&mut self, grounded: bool) {
         let Some(candidate) = &mut self.record.candidate else { return };
         candidate.stage = Stage::OnTrial;
@@ -483,8 +479,9 @@ impl Machine {
         self.actions.push(Action::Apply { generation, source });
     }
 
-    /// Falls back to the local configuration file because the one from the cloud cannot be applied. The latter is
-    /// retried, since a cause such as a busy port may be temporary.
+    /// Falls back to the local configuration when the pushed configuration cannot be applied.
+    ///
+    /// The pushed configuration is retried, since a cause such as a busy port may be temporary.
     pub(super) fn fall_back(&mut self, now: Millis, detail: String) {
         let committed = self.record.committed;
         let retry = now.saturating_add(doubled(RETRY_MS_FIRST, self.running.failures, RETRY_MS_MAX));
@@ -500,8 +497,6 @@ impl Machine {
         (self.running.failures, self.running.retry) = (failures, Some(retry));
     }
 
-    /// Tells the cloud that its configuration is running again, if an earlier attempt to apply it was reported as
-    /// failed.
     fn report_recovery(&mut self) {
         let failures = std::mem::take(&mut self.running.failures);
         let committed = self.record.committed;

@@ -86,8 +86,9 @@ impl Machine {
         self.phase = Phase::Watching { until: now.saturating_add(self.policy.control_ms) };
     }
 
-    /// Called when the old configuration reaches Pulsar after the new one failed to. Reverts the new one, or tries it
-    /// again if a network outage could explain its failure.
+    /// Reverts a failed configuration once the old one has reached Pulsar.
+    ///
+    /// If a network outage could explain the failure, the test is repeated instead.
     pub(super) fn handle_link_proven(&mut self) {
         let Some(candidate) = &self.record.candidate else { return };
         if matches!(self.phase, Phase::Watching { .. }) && candidate.grounded {
@@ -101,7 +102,7 @@ impl Machine {
         }
     }
 
-    /// Schedules a later retry of the new configuration, because the old one could not reach Pulsar in time either.
+    /// Schedules another test of the new configuration, after a network outage made this one inconclusive.
     pub(super) fn schedule_next_trial(&mut self, now: Millis) {
         let Some(candidate) = &self.record.candidate else { return };
         self.phase = Phase::Waiting { next_trial: now.saturating_add(next_trial_delay(candidate.offline_attempts)) };

@@ -22,7 +22,6 @@ pub(super) struct Evidence {
 }
 
 impl Evidence {
-    /// Creates a state in which no check has passed yet. `next_probe` is the ID of the next test message to Pulsar.
     pub fn new(next_probe: u64) -> Self {
         Self { first_probe: next_probe, ..Self::default() }
     }
@@ -86,11 +85,10 @@ impl Evidence {
         (self.acknowledged && health && !self.healthy && self.check.is_none()).then_some(self.check_due)
     }
 
-    /// Returns why a new configuration failed its checks, and a flag that is `true` if a network outage can be ruled
-    /// out as the cause.
+    /// Returns why a new configuration failed its checks, and whether a network outage can be ruled out.
     ///
-    /// The flag is set if the configuration could not be applied, which needs no network, or if Pulsar acknowledged its
-    /// test message.
+    /// An outage is ruled out if the configuration could not be applied, which needs no network, or if Pulsar
+    /// acknowledged its test message.
     pub fn verdict(&self, confirm_ms: Millis) -> (Failure, bool) {
         let reason = match self {
             Self { applied: false, .. } => ConfigFailureReason::NotApplied,

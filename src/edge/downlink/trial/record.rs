@@ -28,10 +28,10 @@ pub type DocumentDigest = [u8; 32];
 /// The newest format version. Readers reject later versions.
 pub const VERSION: u8 = 3;
 
-/// Older file format, without the fields for falling back to an earlier configuration after a long outage.
+/// Version 2 of the state file format, which lacks the fields for outage recovery.
 const VERSION_2: u8 = 2;
 
-/// Oldest version of the state file format, still written when none of the newer fields is in use.
+/// Version 1 of the state file format, still written when none of the newer fields is in use.
 ///
 /// It lacks the `epoch` field of [`AssignmentNumber`] and the fields for falling back after a long outage.
 const VERSION_1: u8 = 1;
@@ -40,10 +40,10 @@ const VERSION_1: u8 = 1;
 /// other fields.
 pub const RECORD_BYTES_MAX: usize = 8 * 1024;
 
-/// Maximum number of reports queued for the cloud. When the queue is full, the oldest success report is dropped, or the
-/// oldest report if there is none.
+/// Maximum number of reports queued for the cloud.
 ///
-/// Dropping reports lets configuration changes continue while reports cannot be sent.
+/// When the queue is full, the oldest success report is dropped, or the oldest report if there is none. Dropping
+/// reports lets configuration changes continue while reports cannot be sent.
 pub const REPORTS_MAX: usize = 16;
 
 /// Maximum length of the error message stored for a failed configuration, in bytes.
@@ -93,7 +93,7 @@ impl ConfigSource {
     }
 }
 
-/// Identifies a configuration by where it is stored and by the sequence number under which the cloud assigned it.
+/// Identifies a configuration by its storage location and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
     /// Sequence number under which the cloud assigned this configuration, or 0 for the initial local configuration.
@@ -160,7 +160,6 @@ const OUTCOMES: [Outcome; 5] =
 /// rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// Sequence number, which increases with every report added to the record.
     pub seq: u64,
     pub number: AssignmentNumber,
     pub outcome: Outcome,
@@ -174,8 +173,8 @@ pub struct Report {
 pub struct TrialRecord {
     /// The last accepted configuration, which runs whenever no new one is being tested.
     pub committed: Config,
-    /// Highest sequence number of any configuration from the cloud that was handled or is being tested. Only higher
-    /// numbers are accepted.
+    /// Highest configuration sequence number handled so far, including one being tested. Only higher numbers are
+    /// accepted.
     pub settled: AssignmentNumber,
     /// The new configuration that is being tested, or is waiting to be tested again.
     pub candidate: Option<Candidate>,
@@ -198,7 +197,6 @@ pub struct TrialRecord {
 }
 
 impl Default for TrialRecord {
-    /// Returns the record of a gateway that has only its local configuration.
     fn default() -> Self {
         Self {
             committed: Config { number: AssignmentNumber::default(), source: ConfigSource::Local },

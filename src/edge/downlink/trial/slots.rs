@@ -67,8 +67,9 @@ impl Slots {
         Ok(SlotContents { record, slots: [stored(Slot::A), stored(Slot::B)] })
     }
 
-    /// Durably writes a configuration document to the file `slot`. Creates the state file first if needed, so that a
-    /// document without a state file always indicates data loss.
+    /// Writes a configuration document to the file `slot` and syncs it to disk.
+    ///
+    /// Creates the state file first if needed, so that a document without a state file always indicates data loss.
     pub fn write(
         &self,
         slot: Slot,

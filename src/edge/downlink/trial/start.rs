@@ -37,11 +37,11 @@ impl SlotContents {
 }
 
 impl Machine {
-    /// Restores the state machine from disk at startup. No configuration runs until the first [`Action::Apply`].
+    /// Restores the configuration state machine from disk at startup.
     ///
-    /// If the record is damaged, or missing while a slot is filled, the local configuration runs and a fallback is
-    /// reported. Numbers below the newest slot's count as decided, so the cloud's current assignment is tried as if it
-    /// were new.
+    /// No configuration runs until the first [`Action::Apply`]. If the record is damaged, or missing while a slot is
+    /// filled, the local configuration runs and a fallback is reported. Numbers below the newest slot's count as
+    /// decided, so the cloud's current assignment is tried as if it were new.
     pub fn start(policy: TrialPolicy, found: &SlotContents, now: Millis) -> (Self, Vec<Action>) {
         let newest = found.slots.iter().flatten().map(|s| s.number).max();
         let mut machine = match (&found.record, newest) {

@@ -22,10 +22,10 @@ use tidegate_mqtt::packet::Oversized;
 /// Timeout for DNS, the TCP and TLS handshakes, and the CONNACK together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Output buffer size at which the bridge stops processing input, so that acknowledgments cannot pile up if the broker
-/// stops reading.
+/// Output buffer size at which the bridge stops processing incoming packets.
 ///
-/// Acknowledgments for messages that were already received may exceed this limit.
+/// This keeps acknowledgments from piling up if the broker stops reading. Acknowledgments for messages that were
+/// already received may exceed the limit.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
 /// Free space reserved in the input buffer before each read, in bytes.
@@ -37,16 +37,20 @@ const READ_BYTES: usize = 16 << 10;
 /// The buffer may reach twice this size.
 const READ_AHEAD_BYTES_MAX: usize = 4 << 20;
 
-/// Number of QoS 0 messages after which a ping is sent, unless one is outstanding. The response queues behind all
-/// pending messages, so it measures the remote backlog.
+/// Number of QoS 0 messages received between the pings that measure the remote broker's backlog.
+///
+/// A ping response queues behind all pending messages. No ping is sent while one is outstanding.
 const PING_EVERY: u32 = 100;
 
-/// Threshold for warning of a backlog: with this many QoS 0 messages ahead of a ping response, mosquitto is close to
-/// dropping packets (`max_queued_messages`, 1000 by default).
+/// Backlog at the remote broker, in QoS 0 messages, that triggers a warning.
+///
+/// The backlog is the number of messages that arrive ahead of a ping response. mosquitto drops packets beyond
+/// `max_queued_messages`, which is 1000 by default.
 const BEHIND_MAX: u32 = 800;
 
-/// Minimum ping round-trip time that indicates a backlog at the remote broker. Messages ahead of a faster response were
-/// already in transit, not queued.
+/// Minimum ping round-trip time that indicates a backlog at the remote broker.
+///
+/// If the ping is answered sooner, the messages that preceded the response were in transit, not queued.
 const BEHIND_TIME: Duration = Duration::from_secs(1);
 
 /// Time after which a ping response is assumed to have been dropped by the broker, if other packets keep arriving.
@@ -93,7 +97,7 @@ pub struct Connection {
     /// Set when the broker may have dropped packets, because a ping response is missing or the read-ahead buffer filled
     /// up.
     pub stalled: bool,
-    /// Set when a slow network caused a backlog at the broker that is large enough for packets to be dropped.
+    /// Whether the remote broker may be dropping packets because the bridge has fallen behind.
     pub fell_behind: bool,
 }
 
@@ -259,8 +263,9 @@ impl Connection {
         self.codec.ping(&mut self.writer.output).map_err(|bad| self.codec_error(bad))
     }
 
-    /// Estimates the remote broker's backlog from the number of messages ahead of each ping response, because mosquitto
-    /// silently drops packets when that backlog grows too large.
+    /// Estimates the remote broker's backlog by counting the messages that arrive before each ping response.
+    ///
+    /// mosquitto silently drops packets when its backlog grows too large.
     fn track_backlog(&mut self, packet: &Incoming) -> Result<(), BridgeError> {
         match packet {
             Incoming::PingResponse => {

@@ -12,15 +12,18 @@ use tidegate_mqtt::broker::record::AppMessage;
 /// MQTT user property that names the gateway that republished a bridged message.
 pub const VIA: &str = "tidegate-via";
 
-/// Maximum number of identical messages within [`SPAN`] before a loop is suspected. It allows for a sensor that reports
-/// "on" ten times a second. A looping message arrives about a thousand times.
+/// Maximum number of identical messages within [`SPAN`] before a loop is suspected.
+///
+/// A sensor that reports "on" ten times a second stays within the limit. A looping message arrives about a thousand
+/// times in that period.
 const REPEATS_MAX: u32 = 100;
 
 /// Length of the window in which identical messages are counted.
 const SPAN: Duration = Duration::from_secs(10);
 
-/// Maximum number of distinct messages that loop detection tracks per time window. A looping message repeats so often
-/// that it is still caught in some window.
+/// Maximum number of distinct messages that loop detection tracks per time window.
+///
+/// A looping message repeats so often that it is eventually caught despite this limit.
 const COUNTED_MAX: usize = 1024;
 
 /// Adds a user property with this gateway's name to a bridged message, so that the message is recognized if it loops

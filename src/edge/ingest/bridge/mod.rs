@@ -63,10 +63,9 @@ const DIR: &str = "bridges";
 /// Maximum time that a stopping bridge waits for its received messages to be stored.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Starts and stops bridges to match the configuration.
+/// Starts and stops MQTT bridges to match the configuration.
 ///
-/// When the `tasks` passed to [`BridgeManager::configure`] stop, each bridge tries to store and acknowledge its
-/// received messages and then exits.
+/// On shutdown, each bridge tries to store and acknowledge the messages that it has already received.
 pub struct BridgeManager {
     upstream: EventForwarder,
     local: LocalPublisher,

@@ -18,8 +18,9 @@ pub struct PacketIdTracker {
 }
 
 impl PacketIdTracker {
-    /// Records a packet ID and returns how many IDs were skipped before it. A message with `dup` set may stem from an
-    /// earlier connection.
+    /// Records a packet ID and returns how many IDs the broker skipped before it.
+    ///
+    /// Gaps before a redelivery (`dup`) are ignored, because its ID may come from an earlier connection.
     pub fn record(&mut self, id: u16, dup: bool) -> u32 {
         // Packet IDs wrap from 65,535 to 1.
         let skipped = (u32::from(id) + ID_COUNT - 1 - u32::from(self.last) % ID_COUNT) % ID_COUNT;

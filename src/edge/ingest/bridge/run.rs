@@ -40,14 +40,14 @@ const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// Time allowed for storing and acknowledging the remaining messages before a connection is closed.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long the connection must be idle before a stalled bridge reconnects, so that QoS 0 messages in transit are not
-/// lost.
+/// Idle time to wait for before reconnecting to recover messages that the remote broker dropped.
 ///
-/// Also limits the time for draining the read-ahead buffer.
+/// Waiting avoids losing QoS 0 messages in transit. This is also the timeout for draining the read-ahead buffer.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
-/// Number of [`CATCH_UP`] periods after which a stalled bridge reconnects even if traffic never pauses. The broker
-/// resends dropped messages only on a new connection.
+/// Maximum number of times that a reconnect is postponed by [`CATCH_UP`] because messages keep arriving.
+///
+/// The reconnect must happen eventually, because the broker resends dropped messages only on a new connection.
 const CATCH_UPS_MAX: u32 = 15;
 
 /// Configuration and shared handles of one bridge's task.

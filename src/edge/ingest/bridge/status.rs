@@ -30,7 +30,7 @@ pub struct BridgeStatus {
     pub refused: u64,
     /// Reason why received messages currently cannot be stored, if any.
     pub waiting: Option<String>,
-    /// A problem that needs the operator's attention although messages are flowing.
+    /// A non-fatal problem that needs the operator's attention.
     pub warning: Option<String>,
 }
 
@@ -140,7 +140,6 @@ impl BridgeReporter {
         }
     }
 
-    /// Stores `text` as the last error and returns whether it differs from the previous one.
     fn error(&self, text: &str) -> bool {
         let now = self.clock.unix_ms();
         self.bridges.update(&self.name, |b| {

@@ -26,7 +26,7 @@ use tidegate_storage::outbox::{AppendError, AppendReceipt, Batch, OutboxWriter, 
 /// acknowledgment.
 const ROUND_MAX: usize = 1024;
 
-/// Number of unstored messages that triggers a commit without waiting for `outbox.commit_wait`.
+/// Number of pending messages that triggers an immediate disk commit, without waiting for `outbox.commit_wait`.
 ///
 /// The remote broker may send nothing more until it gets acknowledgments. mosquitto allows 20 messages in flight
 /// (`max_inflight_messages`).
@@ -241,12 +241,10 @@ struct LaneBatch {
     scored: Option<BoxFuture<'static, Batch>>,
 }
 
-/// Outbox writes that are still in progress, and the messages whose write was rejected.
 #[derive(Default)]
 struct InFlightStores {
     /// Pending appends in submission order.
     sent: VecDeque<(PendingAppend, Vec<StoreJob>)>,
-    /// Outbox writers by lane name, each with the state that keeps its concurrent writes in order.
     lanes: HashMap<String, (OutboxWriter, PipelinePosition)>,
     /// Number of messages submitted since the last flush, which may still be waiting for a group commit.
     waiting: usize,

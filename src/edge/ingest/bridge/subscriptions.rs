@@ -34,7 +34,6 @@ pub struct SubscriptionPlan {
 }
 
 impl SubscriptionRecord {
-    /// Locates the file in `dir` that lists the bridge's subscriptions at the remote broker. Does not read it yet.
     pub fn new(dir: &Path, bridge: &str, client_id: &str, url: &str, qos: u8) -> Self {
         Self { path: dir.join(bridge), session: format!("{url} {qos} {client_id}") }
     }

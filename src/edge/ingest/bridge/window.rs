@@ -59,8 +59,9 @@ impl AckWindow {
         }
     }
 
-    /// Registers an incoming message. `digest` distinguishes different messages that a broker wrongly sends with the
-    /// same packet ID.
+    /// Registers an incoming message and returns whether it is new or a redelivery.
+    ///
+    /// `digest` is a hash of the message, needed because a faulty broker may reuse a packet ID for a different message.
     pub fn arrived(&mut self, handle: AckHandle, dup: bool, digest: u64) -> ArrivalKind {
         let id = handle.packet_id;
         let before = self.earlier.remove(&id).filter(|entry| dup && entry.digest == digest);
@@ -83,7 +84,6 @@ impl AckWindow {
         ArrivalKind::New(ticket)
     }
 
-    /// Returns a new process-local ID for a message that needs no acknowledgment (QoS 0).
     pub fn ticket(&mut self) -> MessageTicket {
         self.last += 1;
         self.last

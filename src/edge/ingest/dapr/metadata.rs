@@ -10,8 +10,9 @@ use crate::ingest::url;
 
 const PREFIX: &str = "metadata.";
 
-/// Maximum number of entries in one metadata object. Dapr defines about ten, and a short entry needs ten times its JSON
-/// size in memory.
+/// Maximum number of entries in a Dapr metadata object.
+///
+/// Dapr defines about ten keys. Once parsed, a short entry takes ten times its JSON size in memory.
 const NAMES_MAX: usize = 64;
 
 /// Key-value metadata of a Dapr call. Keys are case-insensitive, as in Dapr's components.

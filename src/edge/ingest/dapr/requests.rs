@@ -263,7 +263,7 @@ pub struct Entry {
     pub id: String,
     pub metadata: Metadata,
     pub content_type: String,
-    /// The event's payload, in the form that the body of a non-bulk publish request would have.
+    /// The event's payload, decoded as if it were the body of a single publish request.
     pub body: Bytes,
 }
 

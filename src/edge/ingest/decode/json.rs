@@ -4,8 +4,9 @@ use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 
 use crate::ingest::rejection::{Rejection, RejectionKind};
 
-/// Maximum nesting depth of a JSON body. Skipping `data` needs no stack, but consumers must be able to parse every
-/// acknowledged event, and serde_json's limit is also 128.
+/// Maximum nesting depth of a JSON body, equal to serde_json's recursion limit.
+///
+/// The gateway itself skips `data` without recursion, but consumers must be able to parse every acknowledged event.
 pub const DEPTH_MAX: usize = 128;
 
 #[derive(Clone, Copy, Debug)]

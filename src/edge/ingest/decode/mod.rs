@@ -28,7 +28,7 @@ pub use json::text as json_text;
 pub use media::{Format, essence, is_json};
 pub(in crate::ingest) use structured::{BASE64, json_data, one as structured_event};
 
-/// Default event type for plain data.
+/// Default CloudEvents `type` for a request body that is not itself a CloudEvent.
 pub const TYPE_DEFAULT: &str = "reading";
 
 /// Request-level values that supply defaults and limits for decoding a body.

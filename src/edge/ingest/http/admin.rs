@@ -149,8 +149,9 @@ struct Ready {
     warnings: Vec<String>,
 }
 
-/// Returns a warning for each journal that is failing. Events are still accepted in that state, but persistent MQTT
-/// sessions, retained messages and commands are not.
+/// Returns a warning for each on-disk journal that cannot be written.
+///
+/// The gateway then still accepts events, but not persistent MQTT sessions, retained messages or commands.
 fn warnings(shared: &ServerState) -> Vec<String> {
     let gateway = &shared.gateway;
     let mqtt = gateway.local.as_ref().and_then(LocalPublisher::journal_failure);

@@ -79,8 +79,10 @@ pub fn growth_step(length: usize, max_bytes: u64) -> usize {
     (length / 2).clamp(GROWTH_BYTES_MIN, GROWTH_BYTES_MAX).min(remaining)
 }
 
-/// Minimum growth of a body buffer, in bytes. Kept small because at 16 KiB, 4,000 stalled requests of two bytes each
-/// would exhaust `http.max_memory`.
+/// Minimum growth of a body buffer, in bytes.
+///
+/// It is small so that stalled requests reserve little memory. With 16 KiB, 4,000 two-byte requests would exhaust
+/// `http.max_memory`.
 const GROWTH_BYTES_MIN: usize = 1 << 10;
 
 /// Maximum growth of a body buffer, in bytes: a sixteenth of the largest body allowed by default.

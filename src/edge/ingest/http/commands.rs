@@ -48,8 +48,9 @@ use tidegate_downlink::commands::command::{check_device, check_id};
 use tidegate_downlink::commands::{CommandError, CommandRejection, EventStoreError};
 use tidegate_storage::journal::{AppendError, JournalError};
 
-/// Returns how many clients may wait for commands concurrently. A quarter of `connections_max` stays free, so that
-/// waiting devices cannot lock out senders.
+/// Returns the maximum number of long polls and event streams that may wait for commands.
+///
+/// A quarter of `connections_max` stays free for clients that send events.
 pub fn listeners_max(connections_max: usize) -> usize {
     (connections_max / 4 * 3).max(1)
 }
@@ -260,7 +261,7 @@ fn parse_wait(shared: &ServerState, wait: Option<&str>) -> Result<Duration, Reje
     Ok(wait.min(shared.gateway.commands.wait_max()))
 }
 
-/// Counts one long poll or event stream against the limit on waiting clients until it is dropped.
+/// Guard that counts one open long poll or event stream toward the limit on waiting clients.
 struct ListenerPermit {
     _open: GaugeGuard,
     _permit: connection_limit::ConnectionPermit,

@@ -30,8 +30,9 @@ use crate::ingest::gauge_guard::GaugeGuard;
 use crate::ingest::rejection::Rejection;
 use tidegate_common::security::server::ServerTls;
 
-/// Time for a connection to finish its request during shutdown. A commit takes milliseconds. A body that is still
-/// arriving is not acknowledged, so the sender retries it.
+/// Time allowed for an in-flight request to finish during shutdown.
+///
+/// A commit takes milliseconds. A body that is still arriving is not acknowledged, so the sender retries it.
 pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// Maximum size of hyper's buffer per connection, in bytes, which also limits the request head.

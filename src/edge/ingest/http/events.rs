@@ -64,7 +64,6 @@ impl<'a> Target<'a> {
     }
 }
 
-/// Confirmation that a request's events are on disk, together with the outbox writer that stored them.
 pub(super) struct LaneReceipt {
     durable: AppendReceipt,
     writer: OutboxWriter,
@@ -191,7 +190,7 @@ fn disk_slow(lane: &str) -> Rejection {
     )
 }
 
-/// Performs the last checks before an append: the credential is still valid and the quota is not exceeded.
+/// Checks that the sender's credentials have not been revoked, and charges the request to its quota.
 pub(super) fn admit(shared: &ServerState, identity: &Identity, events: usize, bytes: usize) -> Result<(), Rejection> {
     if identity.is_revoked() {
         return Err(client::revoked());

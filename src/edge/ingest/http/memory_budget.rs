@@ -8,8 +8,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use tidegate_common::sys::fair_share::FairShare;
 use tidegate_common::sys::per_sender::PerSender;
 
-/// Limits each sender to seven eighths of the memory that other senders are not using. A single reservation can exceed
-/// this, so that the largest allowed body still fits.
+/// Limits each sender to seven eighths of the memory that other senders are not using.
+///
+/// A single reservation can exceed this, so that the largest allowed body still fits.
 const SHARE: FairShare = FairShare(7);
 
 /// A byte budget shared by all request bodies and messages in memory. Cheap to clone.

@@ -122,7 +122,7 @@ impl AuditLog {
         }
     }
 
-    /// Writes one summary line for each group of repeated denials that was suppressed and whose time window has ended.
+    /// Logs how many repeated denials were suppressed in each rate-limiting window that has ended.
     fn flush(&self, now: Duration) {
         let Some(lines) = &self.0.lines else { return };
         let suppressed = self.0.limiter.lock().unwrap_or_else(PoisonError::into_inner).close_windows(now);
@@ -150,7 +150,6 @@ impl AuditLog {
     }
 }
 
-/// Truncates `text` to [`TEXT_BYTES_MAX`] at a character boundary.
 fn truncate(text: &str) -> &str {
     text::truncate(text, TEXT_BYTES_MAX)
 }
@@ -207,7 +206,6 @@ async fn write_all(
     }
 }
 
-/// The current audit log file and its rotation.
 #[derive(Debug)]
 struct LogFile {
     dir: PathBuf,

@@ -9,8 +9,7 @@ use std::time::Duration;
 /// window.
 pub const WINDOW: Duration = Duration::from_secs(10);
 
-/// Maximum number of distinct denials for which repeated log lines are being suppressed. Beyond this limit, suppression
-/// of the oldest one ends early.
+/// Maximum number of distinct denials that the audit log's rate limiter tracks. Beyond this, the oldest is evicted.
 pub const KEYS_MAX: usize = 4096;
 
 /// Maximum number of audit log lines per rate-limiting window, so that an attack from many addresses cannot flood the
@@ -31,17 +30,16 @@ pub struct Key {
 /// Decides which denials are written to the audit log. Times are durations since an arbitrary fixed instant.
 #[derive(Debug, Default)]
 pub struct AuditSampler {
-    /// Number of times that each denial was repeated without being logged in its current rate-limiting window.
+    /// Number of suppressed repeats of each denial in its current rate-limiting window.
     windows: HashMap<Key, u64>,
     order: VecDeque<(Duration, Key)>,
     lines_since: Duration,
     lines: usize,
-    /// Number of summary lines, which report how many denials were suppressed, allowed so far in the current
-    /// rate-limiting window.
+    /// Number of summary lines written to the audit log in the current rate-limiting window.
     summaries: usize,
 }
 
-/// The number of repeats of one denial that were omitted from the audit log during a rate-limiting window.
+/// How many repeats of a denied request were left out of the audit log by rate limiting.
 #[derive(Debug, PartialEq, Eq)]
 pub struct SuppressedCount {
     pub key: Key,
@@ -82,11 +80,10 @@ impl AuditSampler {
         out
     }
 
-    /// Rate-limits the audit log lines that summarize suppressed denials, and returns how many of the `wanted` lines
-    /// may be written.
+    /// Returns how many of the `wanted` summary lines may be written without exceeding the audit log's rate limit.
     ///
-    /// The limit is [`LINES_MAX`] per window. Beyond [`KEYS_MAX`], every new key closes a window, so without the limit
-    /// an attack from many addresses would produce a line per denial.
+    /// The limit is [`LINES_MAX`] per window. Beyond [`KEYS_MAX`], every new key closes a window. Without the limit, an
+    /// attack from many addresses would produce a line per denial.
     pub fn grant_summaries(&mut self, wanted: usize) -> usize {
         let granted = wanted.min(LINES_MAX - self.summaries);
         self.summaries += granted;

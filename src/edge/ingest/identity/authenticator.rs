@@ -41,15 +41,18 @@ const WAITING_MAX: usize = 512;
 /// Retry delay for a login that found the hashing queue full.
 const BUSY_WAIT: Duration = Duration::from_secs(5);
 
-/// Time that a client is told to wait before logging in again while the devices file or JWT key file is unreadable.
-/// Matches the interval between attempts to read the file.
+/// Retry delay sent to clients while the devices file or JWT key file is unreadable.
+///
+/// The gateway retries reading the file at the same interval.
 const UNREAD_WAIT: Duration = Duration::from_secs(30);
 
-/// Maximum number of attempts to check a login if the devices file or JWT keys keep changing during the check. After
-/// that, the client must reconnect.
+/// Maximum number of attempts to authenticate one login.
+///
+/// An attempt is repeated if the devices file or JWT keys change while it runs. After the last attempt, the client must
+/// reconnect.
 const ROUNDS_MAX: usize = 3;
 
-/// Size at which the list of tracked logins is purged of closed connections, without waiting for the periodic cleanup.
+/// Number of tracked logins that triggers an early cleanup of those whose connection has closed.
 const TOKEN_IDENTITIES_SWEEP_AT: usize = 8192;
 
 /// Authenticates clients of all ingest protocols. There is one per process, and it is cheap to clone.
@@ -100,8 +103,9 @@ impl AuthSnapshot {
     }
 }
 
-/// Logged-in clients whose credentials expire or that are not in the devices file, tracked so that their access can be
-/// revoked.
+/// Active logins that may need to be revoked later, for example when their JWT expires.
+///
+/// Includes all clients that are not in the devices file.
 #[derive(Debug, Default)]
 struct TokenIdentities {
     all: Vec<TokenIdentity>,
@@ -114,7 +118,7 @@ struct TokenIdentity {
     by_token: bool,
     /// Expiry of the JWT, in milliseconds since the Unix epoch.
     expires_ms: Option<i64>,
-    /// The name to look up when the devices file changes, to find out whether it now has an entry for this client.
+    /// Name under which this client would appear in the devices file.
     listed_as: Arc<str>,
 }
 
@@ -171,8 +175,8 @@ impl Authenticator {
         let authenticator = Self::new(config, clock, counters, state, file_guard, local_token, audit)?;
         if is_bad {
             tracing::error!(
-                "started although a file named in [identity] is invalid; clients that depend on it are denied until \
-                 it is fixed"
+                "the devices file or JWT key file configured in [identity] is invalid; clients that depend on it are \
+                 denied access until it is fixed"
             );
             files = authenticator.check_files(files, ReloadTrigger::Requested);
         }
@@ -232,7 +236,7 @@ impl Authenticator {
         self.state().policy.open
     }
 
-    /// Returns the hint, for use in an error message, that explains how to authenticate as an operator.
+    /// Returns instructions for authenticating as an operator, to include in an error message.
     pub fn operator_hint(&self) -> String {
         match self.state().policy.accepts_local_token() {
             true => {
@@ -643,10 +647,10 @@ impl AuthenticatorInner {
         tracked.all.push(entry);
     }
 
-    /// Revokes identities whose JWT has expired.
+    /// Revokes logins whose JWT has expired.
     ///
-    /// With `files_changed`, also revokes unlisted identities that the devices file now lists. With `keys_changed`,
-    /// revokes all JWT identities.
+    /// If `files_changed` is set, also revokes clients that have been added to the devices file since they logged in.
+    /// If `keys_changed` is set, revokes all JWT logins.
     pub(super) fn revoke_stale(&self, files_changed: bool, keys_changed: bool) {
         let now_ms = self.clock.unix_ms();
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner).clone();

@@ -13,7 +13,9 @@ pub enum CertificateNameError {
     Damaged,
     #[error("the certificate has expired; renew it, or check the clocks")]
     Expired,
-    #[error("the client certificate has no {0} to take the device name from (see identity.certificate_name)")]
+    #[error(
+        "cannot determine the device name because the client certificate has no {0} (see identity.certificate_name)"
+    )]
     MissingName(&'static str),
 }
 

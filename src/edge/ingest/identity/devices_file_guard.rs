@@ -20,11 +20,11 @@ use tidegate_mqtt::permissions::is_valid_name;
 /// It holds the devices file's path, then one name per line. Earlier versions wrote only the path.
 const NAME: &str = "devices-file";
 
-/// Maximum number of remembered device and certificate names: two per device of a full devices file. At 60 bytes each,
-/// more would exhaust a small gateway's memory.
+/// Maximum number of device and certificate names remembered for detecting removed devices.
+///
+/// A full devices file has two names per device. At 60 bytes each, more would exhaust a small gateway's memory.
 const NAMES_MAX: usize = 2 * DEVICES_MAX;
 
-/// A set of device names and certificate names.
 pub type Names = HashSet<Box<str>>;
 
 /// Loads the devices file and compares it with a saved list of previously seen names, to detect a truncated file and
@@ -113,7 +113,6 @@ impl NameRecord {
         bytes
     }
 
-    /// Adds `names`, up to [`NAMES_MAX`] in total. Returns `true` if any name was new.
     fn add(&mut self, names: &HashSet<&str>) -> bool {
         let before = self.names.len();
         for name in names {
@@ -121,9 +120,8 @@ impl NameRecord {
                 if self.names.len() == NAMES_MAX {
                     tracing::warn!(
                         names = NAMES_MAX,
-                        "too many device names to remember, so a new device that is later deleted from the devices \
-                         file by hand can still log in with its certificate or JWT; use `tidegate devices remove` \
-                         instead"
+                        "too many device names to track, so deleting a new device from the devices file by hand will \
+                         not revoke its certificate or JWT; use `tidegate devices remove` instead"
                     );
                     break;
                 }

@@ -9,7 +9,7 @@ use super::devices_file_guard::{LoadedDevices, Names};
 use super::revocation::Revocation;
 use super::secrets;
 
-/// A device from the devices file, whose logins are revoked when its entry changes.
+/// One entry of the devices file, with a handle for disconnecting the device when the entry changes.
 #[derive(Debug)]
 pub struct DeviceEntry {
     pub device: Device,

@@ -28,7 +28,7 @@ pub struct FileLabel {
     file: &'static str,
 }
 
-/// Returns the `reason` labels whose denial counters are exported as zero from startup, before any denial occurs.
+/// Returns the values of the `reason` label, so that the denial counters can be initialized to zero.
 fn reasons() -> impl Iterator<Item = ReasonLabel> {
     let denied = [
         Denied::NoCredential,

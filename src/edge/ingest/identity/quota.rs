@@ -42,7 +42,7 @@ impl std::fmt::Display for Limit {
     }
 }
 
-/// The error for a temporarily exhausted quota, with the time until it has refilled enough.
+/// Error returned when a client exceeds a rate limit. Includes how long to wait before retrying.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the quota of {limit} is exceeded; try again in {} ms", time.as_millis())]
 pub struct QuotaExceeded {
@@ -101,7 +101,6 @@ impl DeviceQuota {
     }
 }
 
-/// Placeholder wait time of zero for the gateway-wide rate limits, used when they are not configured.
 const NONE: (Duration, Limit) = (Duration::ZERO, Limit::TotalEvents);
 
 /// Charges `events` and `bytes` to both the device's quota and the total quota, or to neither if one is exceeded.

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use super::quota::{DeviceQuota, QuotaExceeded, Rates, admit};
 
-/// Number of per-device quotas at which the unused ones are evicted. The number in use is bounded by the number of
-/// connections.
+/// Size of the quota table at which unused entries are evicted.
+///
+/// The number of entries in use is bounded by the number of connections.
 const SWEEP_AT: usize = 65_536;
 
 /// One device's quota, shared by all of its connections.

@@ -185,8 +185,6 @@ impl Authenticator {
         true
     }
 
-    /// Updates the metrics and status after reading the devices file or JWT key file. Logs the message `failure` if the
-    /// read failed with a new error.
     fn report_load<T>(
         &self,
         read: Result<T, String>,

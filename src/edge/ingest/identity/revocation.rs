@@ -12,8 +12,9 @@ pub struct Revocation {
 }
 
 impl Revocation {
-    /// Creates a child whose token is canceled when this one is revoked. The child's [`Self::is_revoked`] stays `false`
-    /// in that case, so callers must check the parent too.
+    /// Creates a child whose cancellation token also fires when the parent is revoked.
+    ///
+    /// The child's [`Self::is_revoked`] stays `false` in that case, so callers must check the parent too.
     pub fn child(&self) -> Self {
         Self { token: self.token.child_token(), is_revoked: AtomicBool::new(false) }
     }

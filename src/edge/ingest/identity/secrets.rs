@@ -23,8 +23,10 @@ pub const SECRET_BYTES_MAX: usize = 16 << 10;
 /// Maximum length of a password in bytes, which bounds the input of the password hash.
 pub const PASSWORD_BYTES_MAX: usize = 1024;
 
-/// Argon2id cost: 7 MiB and 5 passes. Among the equally strong settings in OWASP's Password Storage Cheat Sheet this
-/// uses the least memory, since two concurrent hashes must fit a small gateway.
+/// Argon2id memory cost in KiB, used with 5 passes.
+///
+/// Of the equally strong settings in OWASP's Password Storage Cheat Sheet, this one uses the least memory. Two
+/// concurrent hashes must fit in a small gateway's RAM.
 const MEMORY_KIB: u32 = 7 << 10;
 const PASSES: u32 = 5;
 
@@ -139,7 +141,6 @@ struct CacheEntries {
 const CACHED_MAX: usize = 65_536;
 
 impl PasswordCache {
-    /// Creates an empty cache with a random HMAC key.
     pub fn new() -> Result<Self, NoRandomness> {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &random::<32>()?);
         Ok(Self { key, entries: Mutex::default() })

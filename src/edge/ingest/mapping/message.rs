@@ -81,8 +81,7 @@ pub fn source(node: &str, client: &str) -> Result<String, String> {
     Ok(source)
 }
 
-/// Converts an MQTT message into a CloudEvent for Pulsar, with default attributes from `route`. `source` is the result
-/// of [`source`].
+/// Converts an MQTT message into a CloudEvent. `route` and `source` supply defaults for missing attributes.
 pub fn event(
     route: UpstreamRoute<'_>,
     message: MessageView<'_>,

@@ -24,7 +24,6 @@ use tidegate_config::edge::{Lane, Mapping, Payload, UnmappedPolicy};
 /// Default event type, used if neither the topic nor its mapping gives one.
 pub const TYPE_DEFAULT: &str = "mqtt.message";
 
-/// The identity and client that sent a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sender<'a> {
     /// Name of the authenticated device, or empty for an anonymous sender.
@@ -42,7 +41,7 @@ pub enum Route<'m> {
     Upstream(UpstreamRoute<'m>),
 }
 
-/// The lane and default event attributes that follow from a message's topic and sender.
+/// The outbox lane and default CloudEvents attributes for an MQTT message that is forwarded to Pulsar.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpstreamRoute<'m> {
     /// The target lane, or `None` to choose it by event type. See [`Router::choose`](crate::ingest::Router::choose).

@@ -74,16 +74,16 @@ struct Connection {
     /// Bytes that have been read but not decoded yet, usually a partial packet.
     input: BytesMut,
     input_reservation: Option<MemoryReservation>,
-    /// Time at which the timeout for receiving the rest of a large packet started. Reset if the gateway itself paused
-    /// reading.
+    /// Start of the timeout for receiving a large packet. Reset if the gateway pauses reading.
     packet_since: Option<Instant>,
     paused: Option<Box<ThrottledInput>>,
     /// Whether `input` may still contain complete packets.
     undecoded: bool,
     appends: InFlightAppends,
     results: InFlightResults,
-    /// Memory reserved for messages that are not acknowledged yet. Acknowledgments go out in order, so even a finished
-    /// message waits for earlier ones.
+    /// Memory reserved for messages that are not acknowledged yet.
+    ///
+    /// Acknowledgments are sent in order, so this includes stored messages that are waiting for earlier ones.
     unacked_reservation: MemoryReservation,
     /// Set when there is no memory for more unacknowledged messages, which pauses reading.
     is_out_of_memory: bool,
@@ -110,7 +110,6 @@ struct Connection {
 
 type DurableFuture = Pin<Box<dyn Future<Output = Result<(), JournalError>> + Send>>;
 
-/// The next input for the connection task to process.
 enum Input {
     Signal(PendingSignals),
     Revoked,
@@ -121,7 +120,7 @@ enum Input {
     Deliver,
     Resume,
     Read(io::Result<usize>),
-    /// The connection has processed all data that it had received before a takeover or shutdown.
+    /// All data received before a session takeover or shutdown has been processed.
     CaughtUp,
     Timer,
 }
@@ -139,8 +138,7 @@ impl Connection {
         closing::close(self).await;
     }
 
-    /// Polls for the connection task's next input, such as socket data or a timer, without handling it. Other ready
-    /// inputs are returned by later calls.
+    /// Polls for the next thing to handle on this connection, such as socket data or an expired timer.
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Input> {
         if let Poll::Ready(signals) = self.handle.signal().poll(cx) {
             return Poll::Ready(Input::Signal(signals));
@@ -226,7 +224,6 @@ impl Connection {
         self.closing.is_none() && self.paused.is_none() && !self.undecoded && self.has_capacity()
     }
 
-    /// Returns `true` if buffered input can be processed now.
     fn may_resume(&self) -> bool {
         let due = match &self.paused {
             // Delay DISCONNECT until the outbox has the last messages, so that those of the next connection cannot
@@ -339,5 +336,5 @@ impl Connection {
     }
 }
 
-/// Timer duration while the connection has no deadline.
+/// Placeholder sleep duration for the connection's timer when no timeout is pending.
 const TIMER_IDLE: Duration = Duration::from_secs(86_400);

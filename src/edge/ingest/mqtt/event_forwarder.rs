@@ -41,8 +41,9 @@ pub struct ForwardingRules {
     device_activity: DeviceActivity,
 }
 
-/// The sender of MQTT messages, which determines the `source` and the allowed subjects of the resulting CloudEvents.
-/// Created once per connection.
+/// The MQTT client or bridge that sent a message. Created once per connection.
+///
+/// Determines the `source` and the allowed subjects of the resulting CloudEvents.
 #[derive(Clone, Debug)]
 pub struct MessageOrigin {
     device: String,
@@ -173,7 +174,7 @@ impl ForwardError {
         Self::new(ForwardErrorKind::TooLarge, text)
     }
 
-    /// Returns the error for a QoS 2 message whose event ID could not be made durable in the journal.
+    /// Returns the error for a QoS 2 message whose state could not be saved to the session journal.
     pub fn journal_failed(e: &JournalError) -> Self {
         Self::new(ForwardErrorKind::Disk, format!("{e}; retry later"))
     }
@@ -207,8 +208,6 @@ impl MessageOrigin {
         Self { subject_rule: SubjectRule::Trust, ..self }
     }
 
-    /// Keeps, replaces or rejects the `subject` of an event when it differs from `topic_subject`, which is derived from
-    /// the MQTT topic.
     fn apply_subject_rule(&self, event: &mut Event, topic_subject: String, qos: QoS) -> Result<(), ForwardError> {
         match &self.subject_rule {
             SubjectRule::UseTopic => event.subject = Some(topic_subject),
@@ -235,7 +234,6 @@ impl MessageOrigin {
 }
 
 impl EventForwarder {
-    /// Creates a forwarder with the mappings of `config` and the current lanes of `router`.
     pub fn new(config: &EdgeConfig, router: &Router, clock: Clock, inference: Inference) -> Self {
         let scoring = Scoring::new(inference, router.clone());
         Self(Arc::new(RwLock::new(Arc::new(ForwardingRules::new(config, router, clock, scoring)))))
@@ -248,13 +246,12 @@ impl EventForwarder {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(rules);
     }
 
-    /// Returns a snapshot of the current rules. Use one snapshot for all messages of a read.
+    /// Returns a snapshot of the forwarding rules. Use the same snapshot for all messages from one socket read.
     pub fn rules(&self) -> Arc<ForwardingRules> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Creates the sender description for messages of `client` (a client ID or bridge name), authenticated as `device`
-    /// (empty if anonymous).
+    /// Creates the [`MessageOrigin`] for an MQTT client ID or bridge name. `device` is empty for an anonymous client.
     ///
     /// By default, the topic determines each event's subject.
     pub fn origin(&self, device: &str, client: &str) -> MessageOrigin {

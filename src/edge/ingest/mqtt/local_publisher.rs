@@ -54,9 +54,9 @@ impl LocalPublisher {
         events.iter().map(|event| message(topic, event)).collect()
     }
 
-    /// Waits up to [`CAPACITY_WAIT_MAX`] until the journal can record messages for offline subscribers.
+    /// Waits up to [`CAPACITY_WAIT_MAX`] for the session journal to accept messages for offline subscribers.
     ///
-    /// Callers that can afford to wait (HTTP before it stores events, and bridges) should call this before publishing.
+    /// Call this before publishing if a delay is acceptable, as it is for HTTP requests and bridges.
     pub async fn wait_for_capacity(&self) {
         if !self.broker.journal().has_capacity() {
             let _ = tokio::time::timeout(CAPACITY_WAIT_MAX, self.broker.journal().wait_for_capacity()).await;

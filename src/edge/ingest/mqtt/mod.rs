@@ -103,7 +103,7 @@ pub struct MqttContext<'a> {
     pub forwarder: event_forwarder::EventForwarder,
     /// Receives the command results that devices publish over MQTT.
     pub commands: Commands,
-    /// Used only to read each lane's backlog for the `$SYS` topics. Events are stored through `forwarder`.
+    /// Supplies each lane's backlog for the `$SYS` topics. Not used for storing events.
     pub outbox: Outbox,
     /// Supplies the uplink state of each lane for `$SYS`.
     pub links: Links,

@@ -11,8 +11,9 @@ use tidegate_storage::journal::{
     AppendError, Compaction, Journal, JournalMetrics, OpenError, Position, RECORD_BYTES_MAX, Settings,
 };
 
-/// Interval in milliseconds at which the current time is written to an otherwise idle journal. Long enough to limit SD
-/// card wear.
+/// Interval at which a timestamp is saved to an idle session journal, in milliseconds.
+///
+/// It is long in order to limit SD card wear.
 pub const CLOCK_IDLE_MS: u64 = 600_000;
 
 /// Persists the MQTT broker's state in a journal, and provides a clock that continues across restarts.
@@ -95,8 +96,8 @@ impl SessionStore {
         for record in &bytes {
             match compaction.append(&[record]) {
                 Err(reason @ AppendError::Length { .. }) => {
-                    tracing::error!(%reason, "compaction skipped an oversized record; part of a session or retained message is not \
-                         persisted");
+                    tracing::error!(%reason, "a record is too large for the MQTT session journal and was skipped during compaction; part \
+                         of a session or retained message will be lost on restart");
                 }
                 other => drop(other?),
             }

@@ -34,8 +34,9 @@ pub use collector::Collector;
 pub use connection_handle::{BrokerGuard, ConnectionHandle};
 pub use tasks::BackgroundContext;
 
-/// Maximum number of wills queued for forwarding upstream. A site-wide power cut publishes all wills together, and
-/// those beyond this limit are dropped and logged.
+/// Maximum number of will messages queued for forwarding to Pulsar. Further wills are dropped and logged.
+///
+/// A site-wide power cut can trigger the wills of all devices at the same time.
 const QUEUED_WILLS_MAX: usize = 10_240;
 
 /// Maximum total size of queued wills, in bytes. Enough for all connections with typical wills of up to 1.5 KB.
@@ -49,7 +50,6 @@ const CLOSE_MAX: Duration = Duration::from_secs(10);
 pub struct SharedBroker(Arc<Inner>);
 
 struct Inner {
-    /// Used to audit will messages that are discarded because the client may no longer publish to their topic.
     authenticator: Authenticator,
     state: Mutex<LockedState>,
     session_store: SessionStore,
@@ -83,8 +83,7 @@ pub struct ConnectionEffects {
     pub reason_strings: Vec<(PacketId, &'static str)>,
     /// Size in bytes of the next outgoing message, if it did not fit into the connection's output buffer.
     pub needed_bytes: Option<usize>,
-    /// Whether messages for this client are delayed because the broker's queues are full. The connection must then poll
-    /// again later.
+    /// Whether the connection must retry fetching its messages later, because the broker's queues are full.
     pub poll_later: bool,
     /// Reason for closing the connection after the replies, if the broker requests that.
     pub close: Option<(ReasonCode, &'static str)>,
@@ -92,8 +91,7 @@ pub struct ConnectionEffects {
     pub wake: bool,
     /// Number of messages from this connection that are not acknowledged yet.
     pub unanswered: usize,
-    /// Set if the state changes that the replies acknowledge could not be written to the journal. The replies must then
-    /// not be sent.
+    /// Error from saving the session state to disk. If set, `replies` must not be sent.
     pub journal_error: Option<AppendError>,
 }
 
@@ -118,8 +116,8 @@ impl SharedBroker {
             let days = downtime_ms / 86_400_000;
             tracing::warn!(
                 days,
-                "the system clock indicates an implausibly long downtime; ignoring it for MQTT session expiry because \
-                 the clock might be wrong"
+                "the system clock might be wrong because it shows an implausibly long downtime; the downtime is not \
+                 counted toward MQTT session expiry"
             );
         }
         shared
@@ -132,7 +130,7 @@ impl SharedBroker {
         ConnectionHandle { broker: self.clone(), connection, signal }
     }
 
-    /// Publishes a message from the gateway to local subscribers only, and returns once its records are durable.
+    /// Publishes a message to local subscribers only, and waits until the resulting session state is on disk.
     ///
     /// With `keep`, a retained message also survives a restart. Dropping the future does not undo the publish.
     pub async fn publish(&self, message: AppMessage, keep: bool) -> Result<(), PersistError> {
@@ -165,8 +163,6 @@ impl SharedBroker {
         self.lock().broker.connection_of(client_id, owner).is_some()
     }
 
-    /// Waits until `connection` has processed all of its received data or has closed, or until the deadline `until`
-    /// passes.
     async fn catch_up(&self, connection: ConnectionId, until: Instant) {
         let Some(signal) = self.lock().open.get(&connection).cloned() else { return };
         let caught_up = signal.catching_up();
@@ -340,8 +336,8 @@ fn log_notice(notice: &Notice) {
             %client_id,
             %owner,
             sessions,
-            "removed the MQTT session that was offline longest, because a limit was reached: either \
-             mqtt.max_sessions, or the number of overlapping subscriptions per client identity (100 times \
+            "removed the MQTT session that was offline longest because there are too many sessions \
+             (mqtt.max_sessions) or one identity has too many overlapping subscriptions (100 times \
              identity.max_connections)"
         ),
         Notice::NearlyFull { bytes, bytes_max } => tracing::warn!(
@@ -354,8 +350,8 @@ fn log_notice(notice: &Notice) {
 }
 
 impl LockedState {
-    /// Records the broker's next deadline and returns `true` if it is earlier than the one for which the timer task is
-    /// sleeping.
+    /// Updates the timer's deadline. Returns `true` if the deadline moved earlier, so that the timer task must be
+    /// woken.
     fn rearm(&mut self) -> bool {
         let next = self.broker.next_deadline();
         let sooner = next.is_some_and(|next| self.armed.is_none_or(|armed| next < armed));

@@ -53,7 +53,7 @@ impl Signal {
 
     /// Tells this connection that its client has reconnected and is waiting to take over the session.
     ///
-    /// Call [`Signal::catching_up`] first, so that the notification in response is not missed.
+    /// Call [`Signal::catching_up`] first, to avoid missing the response.
     pub fn announce_successor(&self) {
         if !self.successor.swap(true, Ordering::AcqRel) {
             self.waker.wake();
@@ -66,8 +66,8 @@ impl Signal {
         self.caught_up.notified()
     }
 
-    /// Notifies a new connection that is waiting to take over the session that this connection has processed its
-    /// remaining input or has closed.
+    /// Signals that this connection has processed its remaining input or closed, so that a session takeover can
+    /// proceed.
     pub fn caught_up(&self) {
         self.caught_up.notify_waiters();
     }

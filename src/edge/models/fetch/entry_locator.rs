@@ -11,8 +11,7 @@ pub struct EntryId {
     pub entry: u64,
 }
 
-/// Estimates the Pulsar entry ID of the nth message in a model's topic from known IDs, so that a download can resume in
-/// the middle.
+/// Estimates the Pulsar entry ID of a topic's nth message, so that a model download can resume partway through.
 #[derive(Clone, Copy, Debug)]
 pub struct EntryLocator {
     /// Total number of messages in the model's Pulsar topic.
@@ -42,7 +41,9 @@ impl EntryLocator {
         self.read = Some((position, id));
     }
 
-    /// Estimates the entry ID for a position, capped at the last message. Returns `None` if no estimate is possible.
+    /// Estimates the Pulsar entry ID of the message at index `position`, capped at the topic's last message.
+    ///
+    /// Returns `None` if no estimate is possible.
     pub fn estimate(&self, position: u32) -> Option<EntryId> {
         let last = self.last?;
         let from_end = u64::from(self.message_count.saturating_sub(1).saturating_sub(position));

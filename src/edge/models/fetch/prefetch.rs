@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use super::AHEAD_MAX;
 
-/// Download speed in bytes per second above which the maximum number of messages is prefetched.
+/// Download speed, in bytes per second, above which prefetching uses its maximum depth.
 ///
-/// At this rate a piece arrives within 0.1 s, not much longer than a small machine needs to verify and write it.
+/// At this rate a message arrives within 0.1 s, not much longer than a small machine needs to verify and write it.
 /// Killing the process then wastes less than 0.5 s of transfer.
 pub const FAST_BYTES_PER_S: u64 = 2_500_000;
 

@@ -16,7 +16,7 @@ use tidegate_pulsar::wire::entry::Limits;
 use tidegate_pulsar::wire::requests::{self, NO_ENTRY, Start, unexpected};
 use tidegate_pulsar::wire::{Cluster, Connection, Entry, Frame, LinkError};
 
-/// Timeout for a requested message, enough for one megabyte at 70 kbit/s.
+/// Time to wait for the next message of a model download. It is enough to transfer one megabyte at 70 kbit/s.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Limits for decoding a Pulsar entry of model data. An entry holds only one message, because the cloud publishes
@@ -38,7 +38,6 @@ pub struct PackReader {
     /// Number of permits for which no message has arrived yet.
     ahead: u32,
     waiting_since: Instant,
-    /// Shortest round-trip time of a request without payload on this connection.
     round_trip: Duration,
 }
 
@@ -155,7 +154,6 @@ impl PackReader {
     }
 }
 
-/// Extracts the single message from an entry.
 fn unpack_entry(Entry { command: to, payload, .. }: Entry) -> TopicMessage {
     let id = EntryId { ledger: to.message_id.ledger_id, entry: to.message_id.entry_id };
     let mut messages = payload.and_then(|payload| payload.messages(&LIMITS)).unwrap_or_default();

@@ -28,10 +28,9 @@ use tidegate_fleet::report::FetchProgress;
 use tidegate_pulsar::names;
 use tidegate_pulsar::wire::LinkError;
 
-/// Maximum interval between disk syncs while downloading a model over a fast link, which limits the progress lost in a
-/// power failure.
+/// Maximum interval between disk syncs during a model download. A power failure loses at most this much progress.
 ///
-/// On a slow link, each piece is synced before the next is requested. Killing the process loses nothing that was
+/// On a slow link, each message is synced before the next is requested. Killing the process loses nothing that was
 /// written.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -70,7 +69,6 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 #[derive(Clone)]
 pub struct SharedFetchBudget {
     budget: Arc<tokio::sync::Mutex<TokenBucket>>,
-    /// Instant from which the token bucket's timestamps are measured.
     origin: Instant,
 }
 
@@ -81,8 +79,7 @@ impl SharedFetchBudget {
         Self { budget, origin: Instant::now() }
     }
 
-    /// Locks the bandwidth limiter for one download. Bandwidth that a canceled download had reserved is counted as
-    /// used.
+    /// Waits for exclusive use of the download rate limiter. Bandwidth reserved by a canceled download counts as used.
     async fn acquire(&self) -> MutexGuard<'_, TokenBucket> {
         let mut budget = self.budget.lock().await;
         // Messages that the previous fetch requested may have been sent, so they are charged.
@@ -166,7 +163,7 @@ pub struct FetchJob {
     pub assigned: ModelAssignment,
     /// Keys that are trusted to sign the manifest.
     pub trust: Arc<TrustStore>,
-    /// Assigned versions of all models, which must not be evicted.
+    /// Model versions that must not be deleted to free space, because the cloud has assigned them to this gateway.
     pub keep: BTreeSet<Version>,
     /// Required model format, if this gateway needs a specific one.
     pub format: Option<Format>,
@@ -217,9 +214,8 @@ struct OpenPack {
     reader: PackReader,
     /// Whether the topic's last message has been received.
     ended: bool,
-    /// For each message in flight: the request time, and whether nothing else was in flight then.
+    /// The request time of each outstanding message, and whether it was the only outstanding request at that time.
     requests: VecDeque<(Instant, bool)>,
-    /// Time at which processing of the previous message finished.
     done: Instant,
 }
 
@@ -229,8 +225,6 @@ impl OpenPack {
         self.reader.permit();
     }
 
-    /// Records the entry ID of a message that was written to disk, for later seeks, and notes whether it was the
-    /// topic's last.
     fn finish_message(&mut self, content: Content, id: EntryId, locator: &mut EntryLocator) {
         if let Content::Part { position: place, .. } = content {
             locator.record(place, id);
@@ -239,7 +233,6 @@ impl OpenPack {
         self.done = Instant::now();
     }
 
-    /// Reports the wait time of a message of `bytes` to the prefetch estimator.
     fn record_arrival(&mut self, prefetch: &mut PrefetchDepth, bytes: u64) {
         if let Some((requested_at, alone)) = self.requests.pop_front() {
             prefetch.record_message(bytes, requested_at.max(self.done).elapsed(), alone);

@@ -10,8 +10,9 @@ pub struct ActiveRecord {
     pub current: Option<u64>,
     /// The version that a rollback restores.
     pub previous: Option<u64>,
-    /// The model version that was active before `previous`. It becomes the next rollback target after an automatic
-    /// rollback, but may be deleted to free space.
+    /// The model version that was active before `previous`, kept for a second rollback.
+    ///
+    /// It replaces `previous` after an automatic rollback, but may be deleted to free space.
     pub before: Option<u64>,
 }
 
@@ -43,14 +44,14 @@ impl ActiveRecord {
         self.current == Some(version) || self.previous == Some(version)
     }
 
-    /// Drops the oldest version from the rollback history if it equals the current or previous version.
     fn deduplicated(self) -> Self {
         let before = self.before.filter(|_| self.before != self.current && self.before != self.previous);
         Self { before, ..self }
     }
 
-    /// Encodes the record as one line of text, with 0 for no version. Uses file format version 2 only if the `before`
-    /// field is set.
+    /// Encodes the version numbers as one line of text, with 0 standing for `None`.
+    ///
+    /// Uses file format 2 only if `before` is set.
     pub fn encode(self) -> Vec<u8> {
         let (current, previous) = (self.current.unwrap_or(0), self.previous.unwrap_or(0));
         let line = match self.before {

@@ -13,11 +13,11 @@ use tidegate_fleet::index::ChunkIndex;
 use tidegate_fleet::manifest::Manifest;
 use tidegate_fleet::pack::PackPiece;
 
-/// A partially downloaded model version. Data that has been synced to disk is kept on drop, so that the next download
-/// attempt can resume.
+/// A partially downloaded model version. Synced data stays on disk when this is dropped, so the download can resume.
 ///
-/// A written piece counts immediately but is durable only after [`PartialVersion::commit`]. With a commit after every
-/// piece, a power failure loses only the piece in flight. On a slow disk, one commit per second may be preferable.
+/// Written chunks count as downloaded immediately, but are durable only after [`PartialVersion::commit`]. With a commit
+/// after every message, a power failure loses only the message in flight. On a slow disk, one commit per second may be
+/// preferable.
 pub struct PartialVersion<D: Disk> {
     disk: D,
     data: D::File,
@@ -72,7 +72,6 @@ impl<D: Disk> PartialVersion<D> {
         &self.manifest
     }
 
-    /// Returns the plan for downloading the chunks that are still missing.
     pub fn plan(&self) -> FetchPlan {
         FetchPlan::of(&self.targets.index, |number| self.has.get(number as usize).is_some_and(|has| *has))
     }

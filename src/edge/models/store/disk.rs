@@ -52,7 +52,6 @@ pub trait Disk: Clone {
     fn modified_ms(&self, path: &Path) -> io::Result<i64>;
 }
 
-/// The [`Disk`] implementation backed by the real file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Files;
 

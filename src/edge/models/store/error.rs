@@ -25,15 +25,15 @@ pub enum StoreError {
     )]
     VersionReused { name: ModelName, version: u64 },
     #[error(
-        "version {version} of {name} needs {needed} bytes, but models that cannot be evicted already use {staying} \
-         of the {bytes_max} bytes allowed by models.max_bytes; raise the limit, or assign fewer models"
+        "not enough space for version {version} of {name}: it needs {needed} bytes, but models that cannot be \
+         evicted use {staying} of {bytes_max} bytes; raise models.max_bytes, or assign fewer models"
     )]
     NoSpace { name: ModelName, version: u64, needed: u64, staying: u64, bytes_max: u64 },
     #[error("version {version} of {name} is already being downloaded; wait for that download to finish")]
     Busy { name: ModelName, version: u64 },
     #[error(
-        "version {version} of {name} is incomplete: {messages} of its Pulsar messages are missing; resume the \
-         download"
+        "the download of version {version} of {name} is incomplete: {messages} of its Pulsar messages are missing; \
+         resume the download"
     )]
     Incomplete { name: ModelName, version: u64, messages: usize },
     #[error("version {version} of {name} is not on this disk; assign it to this gateway to download it")]

@@ -11,14 +11,15 @@ use tidegate_fleet::index::INDEX_BYTES_MAX;
 use tidegate_fleet::manifest::{Manifest, SignedManifest};
 
 impl<D: Disk> ModelStore<D> {
-    /// Returns whether `dir` has exactly this manifest and index, in which case its valid chunks can be reused.
+    /// Returns whether the manifest and chunk index stored in `dir` equal the given ones. If so, the chunks already
+    /// downloaded there can be reused.
     pub(super) fn has_header(&self, dir: &Path, manifest: &[u8], index: &[u8]) -> bool {
         let found = model_dir::manifest(&self.disk, dir).ok();
         let same_index = || disk::read(&self.disk, &dir.join(INDEX), INDEX_BYTES_MAX).ok().flatten();
         found.as_deref() == Some(manifest) && same_index().as_deref() == Some(index)
     }
 
-    /// Replaces the stored manifest with the newly signed one, because the key of the old signature may have been
+    /// Overwrites a model's stored manifest with a re-signed copy. The key that signed the old copy may have been
     /// revoked.
     pub(super) fn update_signature(&self, dir: &Path, signed: &SignedManifest) -> Result<(), StoreError> {
         let bytes = signed.envelope().encode().into_bytes();

@@ -70,7 +70,7 @@ pub struct ModelStore<D: Disk = Files> {
     _lock: Option<DirLock>,
 }
 
-/// A model version whose complete file has been checked, since startup, against a manifest signed by a trusted key.
+/// A model version whose file this process has verified against its signed manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifiedVersion {
     name: ModelName,
@@ -94,7 +94,6 @@ impl<D: Disk> ModelStore<D> {
         ModelDir::read(&self.disk, &dir).with_path(&dir)
     }
 
-    /// Returns a shared, live view of the verified versions.
     pub fn verified_versions(&self) -> VerifiedVersions {
         self.verified.clone()
     }
@@ -265,10 +264,10 @@ impl<D: Disk> ModelStore<D> {
         VerifiedVersion { name, version }
     }
 
-    /// Evicts versions until `needed` bytes fit.
+    /// Deletes unused model versions until there is room for `needed` bytes.
     ///
-    /// As a last resort, also evicts the same model's rollback version, because the active version takes over that role
-    /// after the switch. Otherwise, a model larger than a third of the limit could never receive a third version.
+    /// As a last resort, also deletes the same model's rollback version, because the active version takes over that
+    /// role after the switch. Otherwise, a model larger than a third of the limit could never receive a third version.
     fn evict_for(&mut self, this: &Version, needed: u64, keep: &BTreeSet<Version>) -> Result<(), StoreError> {
         let model_dir = self.model_dir(&this.0)?;
         let active = model_dir.active();
@@ -303,8 +302,9 @@ impl<D: Disk> ModelStore<D> {
         Ok(())
     }
 
-    /// Lists the stored model versions to consider for eviction, except the partial download of `this`. `unpinned` is a
-    /// rollback target that may also be evicted.
+    /// Lists the model versions on disk and marks those that must not be deleted.
+    ///
+    /// The partial download of `this` is left out. `unpinned` is a rollback target that may be deleted as an exception.
     fn items(
         &self,
         this: &Version,

@@ -33,7 +33,6 @@ pub const ACTIVE: &str = "active";
 const PARTIAL: &str = "partial-";
 const REMOVING: &str = "removing-";
 
-/// Summary of one version's directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VersionDir {
     /// The stored manifest, not verified, or `None` if it is unreadable.
@@ -46,7 +45,6 @@ pub struct VersionDir {
     pub since_ms: i64,
 }
 
-/// Snapshot of the contents of one model's directory.
 #[derive(Clone, Debug)]
 pub struct ModelDir {
     pub dir: PathBuf,

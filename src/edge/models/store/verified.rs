@@ -7,12 +7,12 @@ use super::assembly_lock::Version;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Format, Manifest};
 
-/// Reason why the contents of a model file must not be run.
+/// Error returned when a model file fails the checks made before it is loaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum VerifyError {
     #[error("the model has not been verified against its signed manifest")]
     NotVerified,
-    #[error("the model's manifest names a format other than onnx")]
+    #[error("the model's manifest specifies a format other than onnx")]
     Format,
     #[error("the model file no longer matches its signed manifest; check the disk")]
     Changed,

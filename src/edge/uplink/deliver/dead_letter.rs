@@ -12,7 +12,7 @@ use tidegate_pulsar::wire::LinkError;
 use tidegate_pulsar::wire::connection::is_final;
 use tidegate_storage::outbox::{DeadLetterError, StoredEvent};
 
-/// Dead letter reason for a rejected event that the broker now wrongly reports as a duplicate.
+/// Explanation stored with a dead letter when Pulsar's deduplication drops an event that it never stored.
 const OVERTAKEN: &str = "the broker rejected the event earlier and then stored later ones, so its deduplication now drops the event \
      although it was never stored";
 

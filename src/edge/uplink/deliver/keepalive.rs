@@ -24,21 +24,19 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// rate.
 const SLOWEST_BYTES_PER_SECOND: u64 = 8 << 10;
 
-/// Factor by which the latency of a send receipt may exceed the previous one before the connection is considered dead.
+/// Multiplier that turns the latency of the last Pulsar send receipt into a timeout for the next response.
 ///
-/// Up to this many times more data can be in flight.
+/// Up to this many times more data can be in flight than when that latency was measured.
 const SLOWDOWN_MAX: u32 = 4;
 
-/// Number of broker pings within [`PING_BURST_WINDOW`] that indicates that another gateway is using the same producer
-/// name.
+/// This many broker pings within [`PING_BURST_WINDOW`] suggest that another gateway is using the same producer name.
 ///
 /// A broker normally pings every 30 seconds. It also pings whenever another client requests the name of a producer on
 /// the connection (`connectionLivenessCheckTimeoutMillis`), and a duplicate gateway retries that every second.
 const PING_BURST_MIN: usize = 4;
 const PING_BURST_WINDOW: Duration = Duration::from_secs(10);
 
-/// Time without unusually frequent broker pings after which the warning that another gateway uses this identity is
-/// cleared.
+/// How long the warning about a second gateway with the same identity stays active after the last sign of that gateway.
 const DUPLICATE_IDENTITY_EXPIRY: Duration = Duration::from_secs(60);
 
 /// Time to wait for outstanding receipts when stopping.
@@ -80,8 +78,7 @@ impl BrokerConnection {
 }
 
 impl DeliverySession<'_> {
-    /// Starts a check that the broker's deduplication works, if one is due, by closing the producer so that it can be
-    /// reopened.
+    /// Starts a test of the broker's deduplication, if one is due. The test closes a producer and then reopens it.
     pub(super) fn start_probe(&mut self) {
         if self.probe.is_none()
             && !self.stopping
@@ -100,8 +97,8 @@ impl DeliverySession<'_> {
         self.next_request
     }
 
-    /// Handles a broker reply during the check that deduplication is enabled: reopens the closed producer, then
-    /// inspects its `last_sequence_id`.
+    /// Advances the deduplication test when the broker replies. Reopens the closed producer, then checks its
+    /// `last_sequence_id`.
     pub(super) fn reply(&mut self, wire: usize, request: u64, answer: BaseCommand) -> Result<(), LaneError> {
         let Some(probe) = self.probe.as_mut().filter(|p| p.request == request) else { return Ok(()) };
         let partition = probe.partition;

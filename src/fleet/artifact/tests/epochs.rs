@@ -112,13 +112,15 @@ fn each_refusal_of_an_epoch_says_the_way_out() {
     let (code, words) = refused(gateway.take(&pushed(1, 4, CONTROLLER, None)));
     assert_eq!(code, "epoch-unknown");
     assert!(
-        words.contains("assignment 4 of epoch 1 requires a newer keyring") && words.contains("/v1/keyrings"),
+        words.contains("configuration 4 of epoch 1 requires a newer list of trusted keys")
+            && words.contains("/v1/keyrings"),
         "{words}"
     );
     gateway.take(&pushed(1, 4, CONTROLLER, Some(ring))).unwrap();
     let (code, words) = refused(gateway.take(&pushed(0, 9, CONTROLLER, None)));
     assert!(
-        code == "epoch-over" && words.contains("assignment 9 was issued under an outdated keyring (epoch 0,"),
+        code == "epoch-over"
+            && words.contains("configuration 9 was issued with an outdated list of trusted keys (epoch 0,"),
         "{words}"
     );
     let (code, words) = refused(gateway.take(&pushed(1, 3, CONTROLLER, None)));

@@ -87,7 +87,7 @@ fn each_refusal_says_the_thing_the_reason_and_the_way_out() {
         (message(4), after(5, None), "older", "assignment 4 is older than the accepted assignment 5".to_owned()),
         (message(4), after(4, Some(digest(&message(4)))), "replayed", "no action is needed".to_owned()),
         (message(4), after(4, Some(digest(&message(5)))), "number-reused", "assignment 4 differs".to_owned()),
-        (swapped.clone(), plain, "digest-mismatch", "but the assignment expects".to_owned()),
+        (swapped.clone(), plain, "digest-mismatch", "was expected".to_owned()),
         (swapped, plain, "digest-mismatch", "; push it again".to_owned()),
         (
             missing,
@@ -99,7 +99,7 @@ fn each_refusal_says_the_thing_the_reason_and_the_way_out() {
             with_document(&document(3), ARTIFACT, 4),
             plain,
             "version-mismatch",
-            "has version 3, but the assignment expects 4".to_owned(),
+            "has version 3, but the cloud assigned version 4".to_owned(),
         ),
         (with_document("[log]\n", ARTIFACT, 4), plain, "document-unreadable", "no [document] version".to_owned()),
         (

@@ -44,7 +44,6 @@ impl PacketKind {
         }
     }
 
-    /// Returns the packet type's name as written in the standard.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Reserved => "packet",

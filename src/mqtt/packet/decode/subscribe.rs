@@ -7,8 +7,9 @@ use super::super::properties::{DOES_NOT_BELONG, PropertyBlock};
 use super::super::reader::PacketReader;
 use super::super::{FilterOptions, QoS, ReasonCode, RetainHandling, Subscribe, Unsubscribe, Version};
 
-/// Maximum number of filters per packet, since 4 bytes on the wire take about 50 in memory. Clients can send more in
-/// further packets.
+/// Maximum number of topic filters per packet. It limits memory use: a 4-byte filter takes about 50 bytes once decoded.
+///
+/// Clients can send more filters in further packets.
 pub const FILTERS_MAX: usize = 10_000;
 
 const TOO_MANY: ProtocolViolation =

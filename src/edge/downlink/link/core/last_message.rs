@@ -14,12 +14,11 @@ use super::{ChannelState, Effect, LinkChannel, LinkCore, send};
 use tidegate_pulsar::wire::connection::REQUEST_TIMEOUT;
 use tidegate_pulsar::wire::requests::{self, Start};
 
-/// How far back the first search for the newest readable message starts, in seconds. If it finds nothing, the whole
+/// Initial rewind, in seconds, when searching a topic for its newest readable message. If none is found, the whole
 /// topic is read.
 const RECENT_S: u64 = 3600;
 
-/// Time without messages after which the reader's backlog is queried, to find out whether it has reached the end of the
-/// topic.
+/// Idle time before the reader queries its backlog to see whether it has reached the end of the topic.
 const BACKLOG_CHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// The reader's position in the topic, which determines whether an arriving message is known to be the newest.

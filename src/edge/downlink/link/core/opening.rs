@@ -67,7 +67,6 @@ impl Step {
         self.service != *address
     }
 
-    /// Returns whether this step is waiting for the response to `request` on connection `wire`.
     pub fn is_answered_by(&self, wire: u64, request: u64) -> bool {
         self.wire == wire && self.request.is_some_and(|(pending, _)| pending == request)
     }

@@ -11,11 +11,10 @@ use crate::link::COMMANDS_MAX;
 /// Delay before asking Pulsar to redeliver a command that could not be stored, for example because the disk is full.
 pub const REDELIVERY_DELAY: Duration = Duration::from_secs(10);
 
-/// Number of acknowledged commands remembered to recognize redeliveries. It exceeds the number that can be
-/// unacknowledged or in flight.
+/// Number of acknowledged commands that are remembered in order to recognize redeliveries.
 ///
-/// The broker redelivers if the acknowledgment has not arrived yet, or if it lost the acknowledgment when the topic
-/// moved (Pulsar 4.0.7).
+/// It exceeds the number that can be unacknowledged or in flight. The broker redelivers if the acknowledgment has not
+/// arrived yet, or if it lost the acknowledgment when the topic moved (Pulsar 4.0.7).
 const ACKED_MAX: usize = 4 * COMMANDS_MAX;
 
 /// Position of an entry in its topic: ledger ID and entry ID.

@@ -20,7 +20,7 @@ use tidegate_downlink::commands::command::{Config, check_content_type};
 /// Content type reported for a configuration that was stored without one.
 const CONTENT_TYPE_DEFAULT: &str = "application/octet-stream";
 
-/// Responds with the configuration, with 304 if it matches `If-None-Match`, or with 404 if there is none.
+/// Returns a device's configuration. Responds with 304 if it matches `If-None-Match`, or 404 if there is none.
 ///
 /// With `?wait=`, waits up to that long for a different configuration.
 pub async fn get(shared: &ServerState, who: &Identity, device: &str, head: &Parts) -> Result<FullResponse, Rejection> {

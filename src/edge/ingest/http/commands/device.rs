@@ -80,9 +80,9 @@ pub async fn one(
     Ok(no_store(problem::json_response(StatusCode::OK, json::state(&|at| commands.to_timestamp(at), &state))))
 }
 
-/// Stores a device's result for a command, and responds with 200 once it is in the outbox.
+/// Stores the result that a device reports for a command. Responds with 200 once the result is on disk.
 ///
-/// Repeating the same status gives 200 again. A different status gives 409.
+/// Reporting the same status again also returns 200. Reporting a different status returns 409.
 pub async fn result(
     shared: &ServerState,
     who: &Identity,

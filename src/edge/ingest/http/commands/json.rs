@@ -63,7 +63,7 @@ pub fn request(sender: &str, device: &str, body: &[u8]) -> Result<Request, Rejec
     Ok(Request { device, id: document.id, name: document.name, content_type, payload, expires_in, sender })
 }
 
-/// Function that converts a time in the command queue's internal milliseconds to a wall-clock timestamp.
+/// Converts a reading of the command queue's internal clock to a wall-clock timestamp.
 pub type ToTimestamp<'a> = &'a dyn Fn(Millis) -> Timestamp;
 
 /// A command's payload as it appears in the `data` field.

@@ -40,7 +40,6 @@ struct Listener {
     after: u64,
     greeted: bool,
     stopping: CancellationToken,
-    /// The stream ends when this identity is revoked.
     identity: Identity,
     _permit: ListenerPermit,
 }

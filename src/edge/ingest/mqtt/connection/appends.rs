@@ -20,7 +20,9 @@ use tidegate_mqtt::packet::{PacketId, QoS};
 use tidegate_storage::journal::{Journal, JournalError, Position};
 use tidegate_storage::outbox::{AppendError, Batch, PendingAppend, PipelinePosition};
 
-/// Number of in-flight appends per connection at which reading pauses. Each append holds the messages of one read.
+/// Maximum number of unfinished outbox writes per connection. At this limit, reading from the socket pauses.
+///
+/// Each write holds the messages from one socket read.
 const APPENDS_MAX: usize = 32;
 
 /// In-flight bytes per connection at which reading pauses. Allows hundreds of MB/s on a disk with 1 ms latency.
@@ -33,8 +35,9 @@ pub struct AppendBatch {
     pub counts: [u64; 3],
     /// Packet IDs of the messages that need an acknowledgment.
     pub ids: Vec<PacketId>,
-    /// Position in the session journal that must be on disk before the events are stored, so that QoS 2 messages keep
-    /// their event IDs after a power cut.
+    /// Session journal position that must be synced to disk before this batch is stored.
+    ///
+    /// This ensures that QoS 2 messages keep their event IDs after a power cut.
     pub after: Option<Position>,
     /// The events to run through an inference model before they are stored, each with its index in `batch`.
     pub to_score: Vec<(usize, Event)>,
@@ -58,8 +61,7 @@ struct InFlightAppend {
     state: AppendState,
     /// The events to append. Empty once they have been submitted.
     batch: Batch,
-    /// Position of this write in the connection's sequence of writes to the lane. If an earlier write is rejected, this
-    /// one is too, which preserves message order.
+    /// Keeps the connection's writes to one lane in order: if an earlier write is rejected, so is this one.
     position: PipelinePosition,
     scoring: Option<ScoringFuture>,
     counts: [u64; 3],
@@ -82,7 +84,6 @@ impl InFlightAppend {
     }
 }
 
-/// A future that runs model inference on a batch of events and yields the batch with the scores added.
 type ScoringFuture = Pin<Box<dyn Future<Output = Batch> + Send>>;
 
 type JournalSyncFuture = Pin<Box<dyn Future<Output = Result<(), JournalError>> + Send>>;
@@ -95,8 +96,7 @@ pub struct InFlightAppends {
     sent: usize,
     bytes: usize,
     journal_sync: Option<JournalSyncFuture>,
-    /// The time at which the outbox's write queue was first found full, and the time of the next retry. `None` if it is
-    /// not full.
+    /// Times of the first failed attempt and the next retry, set while the outbox's write queue is full.
     busy: Option<(Instant, Instant)>,
 }
 
@@ -113,8 +113,7 @@ impl AppendBatch {
         }
     }
 
-    /// Starts model inference for the events in `to_score`. The batch moves into the inference future, which returns it
-    /// with the scores.
+    /// Starts running the inference models on the events in `to_score`.
     pub fn request_scores(&mut self, scoring: &Scoring) {
         if !self.to_score.is_empty() {
             let (to_score, empty) = (std::mem::take(&mut self.to_score), self.batch.emptied());
@@ -124,7 +123,6 @@ impl AppendBatch {
         }
     }
 
-    /// Records the QoS and packet ID of a message that was added to the batch.
     pub fn add_message(&mut self, qos: QoS, id: Option<PacketId>) {
         self.counts[qos as usize] += 1;
         self.ids.extend(id);
@@ -136,16 +134,17 @@ impl InFlightAppends {
         self.queue.is_empty()
     }
 
-    /// Returns `true` if all queued messages have been passed to the outbox or rejected, so that a new connection's
-    /// messages cannot overtake them.
+    /// Returns `true` if every queued message has been passed to the outbox or rejected.
+    ///
+    /// From then on, messages from the client's next connection cannot overtake them.
     pub fn all_submitted(&self) -> bool {
         self.sent == self.queue.len()
     }
 
-    /// Returns `true` if the connection may read more.
+    /// Returns `true` if the connection may read more from its socket.
     ///
-    /// Reading pauses while the outbox's write queue is full, and while a rejected append is queued. New messages would
-    /// be rejected along with it, for as long as the client keeps sending.
+    /// Reading pauses while the outbox's write queue is full. It also pauses while a rejected write is queued, because
+    /// all messages queued behind that write would be rejected too.
     pub fn has_capacity(&self) -> bool {
         let refusing = self.queue.iter().any(|flight| flight.position.is_refused());
         self.queue.len() < APPENDS_MAX && self.bytes < BYTES_MAX && self.busy.is_none() && !refusing

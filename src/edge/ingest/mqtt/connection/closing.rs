@@ -25,10 +25,10 @@ const LINGER_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of bytes to discard while lingering.
 const LINGER_BYTES_MAX: usize = 1 << 20;
 
-/// Delay before disconnecting a client after a temporary storage failure, if its protocol has no negative
-/// acknowledgment.
+/// Delay before disconnecting a client whose message could not be stored because of a temporary failure.
 ///
-/// Such clients reconnect and resend immediately, and a whole site of them would keep the gateway busy.
+/// MQTT 3.1.1 has no negative acknowledgment. Its clients reconnect and resend immediately, and many of them together
+/// would keep the gateway busy.
 const CLOSE_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of bytes that the TLS layer may have read from the socket without passing them on.
@@ -44,7 +44,6 @@ pub struct ClosingState {
 }
 
 impl ClosingState {
-    /// Returns the next time at which the closing state must be checked.
     pub fn next(&self) -> Instant {
         self.not_before.filter(|rest| *rest > Instant::now()).unwrap_or(self.until)
     }
@@ -104,8 +103,7 @@ impl Connection {
         last.is_finished(Instant::now().into_std(), is_read && self.appends.all_submitted(), is_empty)
     }
 
-    /// Stops draining the socket, starts any pending close, and wakes a new connection of the same client that is
-    /// waiting to take over.
+    /// Finishes draining the socket, so that a pending close or session takeover can proceed.
     pub(super) fn caught_up(&mut self) {
         if let Some(reason) = self.final_read.take().and_then(|last| last.end) {
             self.end(reason, "");
@@ -127,7 +125,6 @@ impl Connection {
         }
     }
 
-    /// Delays the pending close by at least [`CLOSE_DELAY`].
     pub(super) fn delay_close(&mut self) {
         if let Some(end) = &mut self.closing {
             end.not_before.get_or_insert_with(|| Instant::now() + CLOSE_DELAY);

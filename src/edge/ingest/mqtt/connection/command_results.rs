@@ -38,8 +38,9 @@ impl InFlightResults {
         self.0.len() < RESULTS_MAX
     }
 
-    /// Polls for the next command result that has finished being stored. They may finish in any order, because the
-    /// broker sends acknowledgments in the right order.
+    /// Polls for the next command result that has been stored.
+    ///
+    /// Results may complete out of order. The broker still sends the acknowledgments in order.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<CommandResultStored> {
         for at in 0..self.0.len() {
             if let Poll::Ready(stored) = self.0[at].as_mut().poll(cx) {
@@ -90,7 +91,7 @@ async fn store_result(commands: &Commands, device: &str, id: &str, payload: &[u8
     match commands.answer(device, id, &outcome).await {
         Ok(_) => Ok(()),
         Err(CommandError::Unknown { .. }) => {
-            tracing::info!(device, command = id, "dropped a result for an unknown command");
+            tracing::info!(device, command = id, "dropped a device's response to an unknown command");
             Ok(())
         }
         Err(e) => Err(forward_error(&e)),

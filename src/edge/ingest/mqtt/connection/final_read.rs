@@ -7,10 +7,10 @@ use tidegate_mqtt::packet::ReasonCode;
 
 /// Maximum time that a closing connection spends processing data it has already received.
 ///
-/// A message waits at most a second for its event quota, and less for the disk.
+/// This covers a rate limit delay of up to one second, plus the shorter disk write.
 pub const FINAL_READ_MAX: Duration = Duration::from_secs(2);
 
-/// Tracks the draining of a connection's already received data before it closes or its session is taken over.
+/// Progress of reading a connection's remaining input before a close or session takeover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FinalRead {
     /// Number of bytes still to read. Data that arrives later is not awaited, so that a client cannot delay the close

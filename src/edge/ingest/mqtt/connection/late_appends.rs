@@ -6,11 +6,11 @@ use tidegate_common::sys::tasks::Tasks;
 use tidegate_mqtt::packet::PacketId;
 use tidegate_storage::outbox::PendingAppend;
 
-/// Detaches a closed connection from the broker, and spawns a task that tells the broker which of its pending QoS 2
-/// messages reach the outbox.
+/// Detaches a closed connection from the broker, and tracks its unfinished QoS 2 writes in the background.
 ///
-/// The task has no timeout, because the client will resend those messages, possibly after the outbox's deduplication
-/// window has passed. The outbox's queue limit bounds the number of such appends.
+/// The spawned task tells the broker which messages reached the outbox. It has no timeout, because the client may
+/// resend them after the outbox's deduplication window has passed. The outbox's queue limit bounds the number of such
+/// writes.
 pub fn leave(handle: ConnectionHandle, appends: InFlightAppends, tasks: &Tasks) {
     let unanswered = appends.into_pending_qos2();
     if unanswered.is_empty() {

@@ -27,8 +27,10 @@ use tidegate_common::security::login_throttle;
 use tidegate_mqtt::broker::ClientIdentity;
 use tidegate_mqtt::packet::{Connack, Connect, Decoder, Packet, ReasonCode, Version, encode};
 
-/// Maximum size of a CONNECT packet in bytes, whose sender is still unauthenticated. Allows a maximum-size will, user
-/// name, password and client ID.
+/// Maximum size of a CONNECT packet in bytes.
+///
+/// The sender is not authenticated yet, so the limit just allows for a maximum-size will, user name, password and
+/// client ID.
 const CONNECT_BYTES_MAX: u32 = 256 << 10;
 
 /// Maximum time that CONNACK is delayed while the client's previous connection processes its remaining input. Slightly

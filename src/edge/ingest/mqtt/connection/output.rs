@@ -41,7 +41,7 @@ const DRAIN_BYTES_PER_S: usize = 1 << 10;
 /// Maximum time that a write may make no progress. The HTTP server uses the same limit.
 pub const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// Granularity of the sent-packet metrics: outgoing packets are counted in groups of up to this many bytes.
+/// Maximum size in bytes of a group of outgoing packets that is added to the metrics in one update.
 ///
 /// The size is smaller than a kernel socket buffer. Each group costs 72 bytes of memory.
 const COUNTED_BYTES: usize = 4 << 10;
@@ -63,7 +63,7 @@ pub struct Output {
     /// Memory reserved for output beyond [`FREE_BYTES`]. The client must read that output by `drain_deadline`.
     reservation: MemoryReservation,
     drain_deadline: Option<Instant>,
-    /// Size in bytes of the next outgoing message, if it was too large for the memory reserved last time.
+    /// Size in bytes of an outgoing message that is waiting for a larger memory reservation.
     needed_bytes: Option<usize>,
     /// Time of the next delivery attempt after one found no capacity.
     retry_at: Option<Instant>,
@@ -85,8 +85,7 @@ struct DeferredPackets {
     counts: PacketRuns,
 }
 
-/// Packet counts for each segment of the output buffer, so that packets are added to the metrics only after they have
-/// been written to the socket.
+/// Counts of the buffered outgoing packets, which are added to the metrics once the packets are written.
 #[derive(Debug, Default)]
 struct PacketRuns(VecDeque<(usize, PacketCounts)>);
 
@@ -146,7 +145,7 @@ impl Output {
 
     /// Reserves buffer memory for the next messages to send to the client. Returns `None` if no memory is available.
     ///
-    /// If a large message was reported to [`Output::shrink_reservation`], reserves for that message alone.
+    /// If the next message did not fit the previous reservation, reserves memory for that message alone.
     pub fn reserve(&mut self) -> Option<OutputAllowance> {
         let allowance = self.try_reserve();
         self.retry_at = if allowance.is_none() { Some(Instant::now() + MEMORY_RETRY_DELAY) } else { None };

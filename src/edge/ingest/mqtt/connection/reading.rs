@@ -103,8 +103,6 @@ struct MeteredPacket {
     exceeded: Option<QuotaExceeded>,
 }
 
-/// A newly published message that the MQTT broker has accepted, and that may still have to be stored in the outbox for
-/// Pulsar.
 struct AcceptedMessage {
     message: Arc<AppMessage>,
     name: Option<EventId>,
@@ -203,7 +201,6 @@ impl Connection {
         self.packet_since.map(|since| since + PACKET_TIME + grace)
     }
 
-    /// Resumes processing input that was read earlier but held back.
     pub(super) fn resume(&mut self) {
         self.last_seen = Instant::now();
         match self.paused.take() {

@@ -144,10 +144,10 @@ impl Connection {
         }
     }
 
-    /// Counts a message that was not stored, and logs and audits it if the failure is permanent.
+    /// Counts a message that was not stored. A permanent failure is also written to the log and the audit log.
     ///
-    /// Otherwise the loss would go unnoticed: MQTT 3.1.1 clients get a normal acknowledgment, and few programs check
-    /// MQTT 5.0 reason codes.
+    /// Without that, the loss would go unnoticed. MQTT 3.1.1 clients get a normal acknowledgment, and few programs
+    /// check MQTT 5.0 reason codes.
     pub(super) fn count_rejected(&self, topic: &str, qos: QoS, id: Option<PacketId>, refused: &Refusal) {
         let is_permanent = refused.to_store_failure().is_permanent;
         if is_permanent {

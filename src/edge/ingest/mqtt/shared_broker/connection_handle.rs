@@ -82,7 +82,6 @@ pub struct BrokerGuard<'a> {
     pub(super) now: Millis,
     pub(super) connection: ConnectionId,
     pub(super) effects: BrokerEffects,
-    /// Whether a CONNECT was passed to the broker under this lock.
     pub(super) connects: bool,
 }
 

@@ -26,7 +26,7 @@ use tidegate_storage::outbox::Outbox;
 /// suspended.
 const TICK_MAX: Duration = Duration::from_secs(60);
 
-/// Bytes of records that compaction rewrites per lock acquisition, which takes a fraction of a millisecond.
+/// Bytes that journal compaction rewrites each time it takes the broker's lock. A chunk takes less than a millisecond.
 const COMPACTION_CHUNK_BYTES: usize = 64 << 10;
 
 /// Interval for checking whether a journal compaction that failed for lack of disk space can be retried.
@@ -36,7 +36,7 @@ const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// attempt per hour does not wear out an SD card.
 const COMPACTION_RETRY_MAX: Duration = Duration::from_secs(3600);
 
-/// Maximum number of wills submitted to the outbox together. With their events they need one or two megabytes.
+/// Maximum number of will messages written to the outbox in one batch. A full batch uses 1 to 2 MB of memory.
 const WILL_BATCH_MAX: usize = 1024;
 
 /// Interval for checking during shutdown whether the last connection has closed.
@@ -126,8 +126,9 @@ impl SharedBroker {
         Ok(())
     }
 
-    /// Waits until a journal compaction is likely to have enough disk space, because each failed attempt needlessly
-    /// writes a third of the journal's size.
+    /// Waits until there is probably enough disk space to retry a journal compaction.
+    ///
+    /// Each failed attempt needlessly writes a third of the journal's size.
     async fn wait_until_compaction_fits(&self, refused: FailedCompaction) {
         let started = Instant::now();
         while started.elapsed() < COMPACTION_RETRY_MAX
@@ -159,8 +160,7 @@ impl SharedBroker {
     }
 }
 
-/// The size of the broker's live state and the journal's disk limit, in bytes, when a compaction failed for lack of
-/// space.
+/// Sizes in bytes, recorded when a journal compaction ran out of disk space, for deciding when to retry.
 struct FailedCompaction {
     alive: u64,
     disk_limit: u64,
@@ -181,7 +181,6 @@ async fn until(stop: &CancellationToken, work: impl Future<Output = Result<(), I
     }
 }
 
-/// The task that forwards published wills to the outbox.
 struct WillForwarder {
     broker: SharedBroker,
     receiver: mpsc::Receiver<(LastWill, MemoryReservation)>,
@@ -190,7 +189,9 @@ struct WillForwarder {
 }
 
 impl WillForwarder {
-    /// Forwards wills until `stop` is cancelled and the last connection, whose close may publish a will, is gone.
+    /// Forwards will messages until `stop` is canceled and all connections have closed.
+    ///
+    /// Closing a connection may publish a will.
     async fn run(mut self, stop: CancellationToken) -> Result<(), Infallible> {
         let mut wills = Vec::new();
         loop {
@@ -220,9 +221,9 @@ impl WillForwarder {
         }
     }
 
-    /// Stores `wills` in arrival order and waits for the disk only once.
+    /// Stores will messages in arrival order, waiting for the disk only once per batch.
     ///
-    /// A failed network switch causes thousands of wills, and they must be stored before the messages that the clients
+    /// A failed network switch triggers thousands of wills. They must be stored before the messages that the clients
     /// send after reconnecting.
     async fn store(&self, wills: &mut Vec<(LastWill, MemoryReservation)>) {
         let wills = std::mem::take(wills);
