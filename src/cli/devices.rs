@@ -52,7 +52,6 @@ pub enum DevicesCommand {
     Rotate(RotateArgs),
 }
 
-/// Options that locate the devices file.
 #[derive(Args, Clone, Debug)]
 pub struct DevicesFileArgs {
     /// Devices file to use [default: identity.devices_file of the configuration]

@@ -133,7 +133,7 @@ impl LaneMonitor {
                 lane = &*self.name,
                 sink = &*self.sink,
                 part,
-                "an earlier error in writing this lane's events to the sink is resolved"
+                "writes to the sink have recovered"
             );
         }
     }

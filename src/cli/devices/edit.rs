@@ -27,7 +27,7 @@ pub enum EditError {
     InvalidValue(String),
     /// The entry's formatting cannot be edited line by line.
     #[error(
-        "cannot safely edit the entry of {0:?} because of its formatting, so nothing was changed; write it as \
+        "cannot safely edit the entry for {0:?} because of its formatting, so nothing was changed; write it as \
          [[device]] with one key per line, or edit the file by hand"
     )]
     UnsupportedFormat(String),
