@@ -90,24 +90,53 @@ fn links_between_pages_lead_somewhere() {
     }
 }
 
-#[test]
-fn tests_that_prove_guarantees_exist() {
+/// Returns the code spans in the last column of the four-column tables of `page`, each the name of a test or a path.
+/// Panics if one of them does not exist.
+fn existing_proofs(page: &str) -> Vec<String> {
     let all = ["src", "tests"].into_iter().flat_map(|dir| files(dir, "rs"));
     let code: String = all.map(|path| fs::read_to_string(path).unwrap()).collect();
-    let page = fs::read_to_string("docs/guarantees.md").unwrap();
-    let mut proofs = 0;
-    for row in page.lines().map(|row| row.trim_matches('|').split('|').collect::<Vec<_>>()).filter(|row| row.len() == 4)
-    {
-        for proof in quoted(row[3]) {
-            proofs += 1;
-            let there = match proof.contains('/') {
-                true => Path::new(proof).exists(),
-                false => code.contains(&format!("fn {proof}(")),
-            };
-            assert!(there, "docs/guarantees.md names {proof}, which is not there");
-        }
+    let text = fs::read_to_string(page).unwrap();
+    let rows = text.lines().map(|row| row.trim_matches('|').split('|').collect::<Vec<_>>());
+    let proofs = rows.filter(|row| row.len() == 4).flat_map(|row| quoted(row[3]));
+    let proofs: Vec<String> = proofs.map(String::from).collect();
+    for proof in &proofs {
+        let there = match proof.contains('/') {
+            true => Path::new(proof).exists(),
+            false => code.contains(&format!("fn {proof}(")),
+        };
+        assert!(there, "{page} names {proof}, which is not there");
     }
+    proofs
+}
+
+#[test]
+fn tests_that_prove_guarantees_exist() {
+    let proofs = existing_proofs("docs/guarantees.md").len();
     assert!(proofs > 15, "only {proofs} proofs were found: is the page written otherwise now?");
+}
+
+#[test]
+fn every_listed_client_has_a_result_and_a_test_or_script_that_exists() {
+    let proofs = existing_proofs("docs/clients.md");
+    let page = fs::read_to_string("docs/clients.md").unwrap();
+    let rows = page.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| Client |"));
+    for row in rows {
+        let cells: Vec<&str> = row.trim_matches('|').split('|').map(str::trim).collect();
+        let [_, _, result, shown_by] = cells[..] else { panic!("not four columns: {row}") };
+        let results = ["**Works", "**Needs", "**Does not work"];
+        assert!(
+            results.iter().any(|start| result.starts_with(start)),
+            "the result starts with none of {results:?}: {row}"
+        );
+        assert!(!quoted(shown_by).is_empty(), "no test or script: {row}");
+    }
+    for script in files("tests/clients", "sh").iter().filter(|script| !script.ends_with("lib.sh")) {
+        assert!(
+            proofs.iter().any(|proof| Path::new(proof) == script),
+            "docs/clients.md has no row for {}",
+            script.display()
+        );
+    }
 }
 
 /// promtool runs these tests: deploy/check-observability.sh.

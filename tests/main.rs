@@ -54,6 +54,7 @@ mod uplink_clusters;
 mod uplink_delivery;
 mod uplink_drain;
 mod uplink_faults;
+mod uplink_key_shared;
 mod uplink_link;
 mod uplink_tls;
 mod uplink_trap;

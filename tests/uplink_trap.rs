@@ -81,7 +81,7 @@ impl Raw {
             );
         }
         let range = (lowest, highest, (highest - lowest + 1) as usize);
-        wire::batch(&mut out, &sender, range, &entries, Compression::None);
+        wire::batch(&mut out, &sender, "n/0/0", range, &entries, Compression::None);
         self.receipt(out, lowest).await
     }
 

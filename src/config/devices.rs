@@ -253,9 +253,28 @@ section! {
         /// Content type of the payload, used if the message has no MQTT 5.0 Content Type property.
         content_type: Option<String> = None, key(Optional(Text(256))).example("\"application/json\"");
         /// Format of the payload. "data" uses it as the event's data. "cloudevents" parses it as a CloudEvent in JSON,
-        /// which also happens for any message with the content type application/cloudevents+json.
-        payload: Payload = Payload::Data, key(OneOf(&[("data", Payload::Data), ("cloudevents", Payload::CloudEvents)]));
+        /// which also happens for any message with the content type application/cloudevents+json. "sparkplug-b"
+        /// decodes Sparkplug B into JSON. "influx" turns each line of Influx line protocol into a JSON event. A payload
+        /// that these two cannot decode is stored unchanged, with the reason in the attribute `decodeerror`.
+        payload: Payload = Payload::Data, key(OneOf(&[
+            ("data", Payload::Data),
+            ("cloudevents", Payload::CloudEvents),
+            ("sparkplug-b", Payload::SparkplugB),
+            ("influx", Payload::Influx),
+        ]));
+        /// Handling of retained messages that a broker replays for a new subscription, and whose age is unknown.
+        /// "store" stores each value once, with the attribute retained = "true". "skip" does not send them to Pulsar.
+        /// Live messages are stored in both cases, even if they have the retain flag.
+        retained: RetainedPolicy = RetainedPolicy::Store,
+            key(OneOf(&[("store", RetainedPolicy::Store), ("skip", RetainedPolicy::Skip)]));
     }
+}
+
+/// The handling of replayed retained messages (`mapping.retained`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RetainedPolicy {
+    Store,
+    Skip,
 }
 
 /// The format of an MQTT payload (`mapping.payload`).
@@ -265,6 +284,10 @@ pub enum Payload {
     Data,
     /// The payload is a CloudEvent in structured JSON mode.
     CloudEvents,
+    /// The payload is a Sparkplug B message, which is decoded into JSON.
+    SparkplugB,
+    /// The payload is Influx line protocol. Each line becomes a JSON event.
+    Influx,
 }
 
 section! {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 pub use super::devices::{
     Bridge, BridgeVersion, CONNECTION_BYTES, CertificateName, ClientCertificates, Commands, Identity, IdentityMode,
-    Mapping, Mqtt, Payload, SESSION_BYTES, Tls, TlsVersion, UnmappedPolicy,
+    Mapping, Mqtt, Payload, RetainedPolicy, SESSION_BYTES, Tls, TlsVersion, UnmappedPolicy,
 };
 use super::document::Document;
 use super::edge_rules;

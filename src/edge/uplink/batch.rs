@@ -1,4 +1,4 @@
-//! Decides when a batch of events is sent and which partition an event belongs to. [pure]
+//! Decides when a batch of events is sent, which partition an event belongs to, and which key orders a batch. [pure]
 
 use tidegate_pulsar::murmur;
 
@@ -7,6 +7,15 @@ use tidegate_pulsar::murmur;
 /// A lone event is therefore sent immediately. Under load, receipts pace the sending and batches fill up without a
 /// timer. With two, one batch is in transit while the broker stores the other.
 pub const PARTIAL_IN_FLIGHT: usize = 2;
+
+/// Size of the hash range that Pulsar divides among `Key_Shared` consumers.
+const HASH_RANGE: u32 = 1 << 16;
+
+/// The hash range is cut into 2 to the power of this many slices, and each ordering key is placed in one of them.
+const SLICE_BITS: u32 = 6;
+
+/// Maximum number of candidates for one ordering key. One in 64 fits.
+const KEY_CANDIDATES_MAX: u32 = 4096;
 
 /// Batch size and in-flight limits of one lane.
 #[derive(Clone, Copy, Debug)]
@@ -59,6 +68,28 @@ pub fn partition(key: &str, partitions: usize) -> usize {
     }
 }
 
+/// Returns the ordering key of all batches that the gateway `node` sends to `partition`: `node/partition/number`.
+///
+/// A broker gives a whole batch to one `Key_Shared` consumer. It chooses by the batch's ordering key, or else by its
+/// partition key, and never looks inside. Without either, Pulsar 4.0.7 uses the producer name and the sequence ID
+/// (`Commands.resolveStickyKey`), which scatters a device's events. One batch per device is no cure, because
+/// deduplication needs rising sequence IDs from batch to batch.
+///
+/// The number places a gateway's keys at even distances in the hash range. That balances consumers that own ranges.
+/// With consistent hashing, the consumer names decide, and no key is better than another.
+///
+/// The result must never change between versions. Otherwise an upgrade moves devices to other consumers while older
+/// events still wait.
+pub fn ordering_key(node: &str, partition: usize) -> String {
+    let slices = 1 << SLICE_BITS;
+    // Reversed bits count 0, 1/2, 1/4, 3/4, …, so a key does not depend on the number of partitions.
+    let offset = (partition as u32).reverse_bits() >> (u32::BITS - SLICE_BITS);
+    let slice = (murmur::java(node.as_bytes()) + offset) % slices;
+    let key = |number: u32| format!("{node}/{partition}/{number}");
+    let fits = |key: &String| murmur::java(key.as_bytes()) % HASH_RANGE / (HASH_RANGE / slices) == slice;
+    (0..KEY_CANDIDATES_MAX).map(key).find(fits).unwrap_or_else(|| key(0))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -88,6 +119,26 @@ mod tests {
         open.add(2, 1);
         open.add(3, 1);
         assert!(open.should_send(99, &LIMITS), "a full batch never waits");
+    }
+
+    #[test]
+    fn the_ordering_keys_of_a_gateway_fall_into_different_parts_of_the_hash_range() {
+        for node in ["a", "press-7", "plant-12-gateway"] {
+            for partitions in [2, 4, 16] {
+                let hash = |partition| murmur::java(ordering_key(node, partition).as_bytes()) % HASH_RANGE;
+                let mut parts: Vec<_> = (0..partitions).map(|p| hash(p) as usize * partitions / 65_536).collect();
+                parts.sort_unstable();
+                assert_eq!(parts, (0..partitions).collect::<Vec<_>>(), "{node}");
+            }
+        }
+    }
+
+    #[test]
+    fn ordering_keys_stay_the_same_in_every_version() {
+        assert_eq!(
+            [0, 1, 3].map(|partition| ordering_key("press-7", partition)),
+            ["press-7/0/143", "press-7/1/42", "press-7/3/6"]
+        );
     }
 
     #[test]

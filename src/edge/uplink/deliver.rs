@@ -89,6 +89,7 @@ impl BrokerConnection {
 struct Partition {
     wire: usize,
     topic: String,
+    ordering_key: String,
     /// Encoded events of the batch that is being filled.
     entries: BytesMut,
     /// Send time and size in bytes of each batch in flight.
@@ -195,9 +196,10 @@ impl<'a> DeliverySession<'a> {
             });
         }
         let (late, producer) = (core.next() <= backlog_end, session.name);
-        let partition = |p: open::Producer| Partition {
+        let partition = |(index, p): (usize, open::Producer)| Partition {
             wire: p.connection,
             topic: p.topic,
+            ordering_key: super::batch::ordering_key(&lane.stream.node, index),
             entries: BytesMut::new(),
             sent: VecDeque::new(),
             progress: now,
@@ -208,7 +210,7 @@ impl<'a> DeliverySession<'a> {
             lane,
             core,
             connections,
-            partitions: session.producers.into_iter().map(partition).collect(),
+            partitions: session.producers.into_iter().enumerate().map(partition).collect(),
             drivers,
             dead_letter_writes: FuturesUnordered::new(),
             broker_messages,
@@ -385,7 +387,7 @@ impl<'a> DeliverySession<'a> {
                 let p = &mut self.partitions[partition];
                 let out = &mut self.connections[p.wire].out;
                 let (before, range) = (out.len(), (batch.lowest, batch.highest, batch.events));
-                let size = wire::batch(out, &sender, range, &p.entries, self.lane.compression);
+                let size = wire::batch(out, &sender, &p.ordering_key, range, &p.entries, self.lane.compression);
                 self.core.written(partition, size);
                 let (entries, bytes) = (p.entries.len(), out.len() - before);
                 p.entries.clear();
@@ -409,9 +411,10 @@ impl<'a> DeliverySession<'a> {
     /// limit.
     fn send_single(&mut self, partition: usize, seq: Seq) {
         let sender = self.lane.sender(&self.producer, partition);
-        let out = &mut self.connections[self.partitions[partition].wire].out;
+        let p = &self.partitions[partition];
+        let out = &mut self.connections[p.wire].out;
         let before = out.len();
-        let size = wire::batch(out, &sender, (seq, seq, 1), &self.entry, self.lane.compression);
+        let size = wire::batch(out, &sender, &p.ordering_key, (seq, seq, 1), &self.entry, self.lane.compression);
         let bytes = out.len() - before;
         self.core.written(partition, size);
         self.lane.metrics.resumed.inc();

@@ -51,9 +51,12 @@ pub fn batch_entry(out: &mut BytesMut, outgoing: &OutgoingEvent<'_>) {
 }
 
 /// Appends the Pulsar frame for a batch of entries encoded by [`batch_entry`], and returns the message size.
+///
+/// The broker selects a `Key_Shared` consumer by `ordering_key`. Consumers still see each event's own key.
 pub fn batch(
     out: &mut BytesMut,
     sender: &Sender<'_>,
+    ordering_key: &str,
     (lowest, highest, events): (u64, u64, usize),
     entries: &[u8],
     compression: Compression,
@@ -69,6 +72,7 @@ pub fn batch(
     let mut metadata = sender.metadata(lowest);
     metadata.highest_sequence_id = Some(highest);
     metadata.num_messages_in_batch = Some(count);
+    metadata.ordering_key = Some(ordering_key.into());
     let compressed = compress(entries, compression);
     if let Some((kind, _)) = &compressed {
         metadata.compression = Some(*kind as i32);

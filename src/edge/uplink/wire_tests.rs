@@ -76,7 +76,7 @@ fn write_batch(events: &[(Event, bool)], compression: Compression) -> Message {
         );
     }
     let mut out = BytesMut::new();
-    batch(&mut out, &SENDER, (7, 5 + 2 * events.len() as u64, events.len()), &entries, compression);
+    batch(&mut out, &SENDER, "n/3/0", (7, 5 + 2 * events.len() as u64, events.len()), &entries, compression);
     read(out)
 }
 
@@ -111,6 +111,7 @@ proptest! {
         prop_assert_eq!(payload.metadata.highest_sequence_id, Some(highest));
         prop_assert_eq!(payload.metadata.num_messages_in_batch, Some(events.len() as i32));
         prop_assert_eq!(payload.metadata.producer_name, "n.i.l@c");
+        prop_assert_eq!(payload.metadata.ordering_key, Some(b"n/3/0".to_vec()));
         check_entries(&payload.data, &events)?;
     }
 }

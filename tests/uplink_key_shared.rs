@@ -1,0 +1,78 @@
+//! Tests that Pulsar's `Key_Shared` consumers get each device's events at one worker and in order.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufRead as _, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::support::broker::Broker;
+use crate::support::process::Tidegate;
+use crate::support::python::python;
+
+const PATIENCE: Duration = Duration::from_secs(120);
+const DEVICES: u64 = 40;
+const BACKLOG: u64 = 4000;
+const AFTER_RESTART: u64 = 400;
+
+fn post(gateway: &Tidegate, numbers: std::ops::Range<u64>) {
+    let event = |n: u64| {
+        let subject = format!("dev-{}", n % DEVICES);
+        json!({"specversion": "1.0", "id": n.to_string(), "source": "urn:test", "type": "reading", "subject": subject})
+    };
+    for part in numbers.map(event).collect::<Vec<_>>().chunks(200) {
+        let request = ureq::post(format!("{}/v1/events", gateway.url()));
+        request.content_type("application/cloudevents-batch+json").send(json!(part).to_string()).unwrap();
+    }
+}
+
+#[test]
+fn key_shared_workers_get_each_device_at_one_worker_and_in_order() {
+    let broker = Broker::shared();
+    broker.create_namespace("workers/telemetry");
+    broker.create_partitioned_topic("workers/telemetry/telemetry", 4);
+    let dir = tempfile::tempdir().unwrap();
+    let start = |uplink: &str| {
+        let config = format!("[node]\nid = \"press-7\"\ndata_dir = {:?}\n{uplink}", dir.path().join("data"));
+        let mut gateway = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "edge", dir.path(), &config);
+        gateway.wait_ready(PATIENCE);
+        gateway
+    };
+    post(&start(""), 0..BACKLOG);
+
+    let mut workers = Command::new(python())
+        .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/workers.py"))
+        .args([&broker.service_url(), "persistent://workers/telemetry/telemetry"])
+        .arg((BACKLOG + AFTER_RESTART).to_string())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(workers.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert_eq!(lines.next().as_deref(), Some("ready"));
+    let uplink = format!("[uplink]\npulsar = [{:?}]\ntenant = \"workers\"\nbatch_events = 50\n", broker.service_url());
+    start(&uplink).wait_drained(PATIENCE);
+    // The first gateway was killed, so this one may also resend single events.
+    let gateway = start(&uplink);
+    post(&gateway, BACKLOG..BACKLOG + AFTER_RESTART);
+
+    let mut devices: BTreeMap<String, (BTreeSet<String>, u64)> = BTreeMap::new();
+    let (mut spread, mut overtaken) = (BTreeMap::<String, u64>::new(), 0);
+    for line in lines.filter(|line| line.contains('\t')) {
+        let [worker, key, subject, seq] = line.split('\t').collect::<Vec<_>>()[..] else { panic!("{line}") };
+        assert_eq!(key, subject, "a consumer sees the event's own key");
+        let (seen_by, highest) = devices.entry(key.to_owned()).or_default();
+        let seq: u64 = seq.parse().unwrap();
+        overtaken += u64::from(seq <= *highest);
+        *highest = seq.max(*highest);
+        seen_by.insert(worker.to_owned());
+        *spread.entry(worker.to_owned()).or_default() += 1;
+    }
+    assert!(workers.wait().unwrap().success());
+    println!("events per worker: {spread:?}");
+    assert_eq!((spread.values().sum::<u64>(), devices.len() as u64), (BACKLOG + AFTER_RESTART, DEVICES));
+    let scattered = devices.values().filter(|(seen_by, _)| seen_by.len() > 1).count();
+    assert_eq!((scattered, overtaken), (0, 0), "devices at several workers, and events behind a later one");
+    assert!(spread.len() > 1, "one worker got everything");
+}
