@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Installs what is missing and runs every test; the end-to-end ones start real Pulsar brokers of their own.
 # `deploy/test.sh NAME` runs the tests whose name contains NAME; `deploy/test.sh --install` only installs.
+# TIDEGATE_TEST_PULSAR_VERSION=3.0.7 selects another version of Pulsar; see docs/pulsar.md.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . deploy/need.sh
@@ -23,7 +24,7 @@ need_mosquitto
 need_postgres
 . deploy/python.sh
 . deploy/node.sh
-bash deploy/pulsar/pulsar.sh fetch
+bash deploy/pulsar/pulsar.sh fetch ${TIDEGATE_TEST_PULSAR_VERSION:+--version "$TIDEGATE_TEST_PULSAR_VERSION"}
 [ "${1:-}" != --install ] || exit 0
 wait "$building" || true # tests.py says what cargo could not build
 # Unit and property tests beside the code, then tests/*: each starts its servers on free ports in its own directories.

@@ -122,4 +122,12 @@ fn a_gateways_role_can_do_what_a_gateway_has_to_until_it_is_taken_away() {
 
     tidegate(&["access", "grant", "press-7"]);
     press.wait_for("to go on", WITHIN, is_whole);
+
+    // A topic's permissions are deleted with it.
+    broker.admin("DELETE", "persistent/tidegate/telemetry/telemetry/partitions?force=true", "");
+    press.wait_for("to name the way back from a deleted topic", WITHIN, |edge| {
+        let status = edge.get("/v1/status").unwrap_or_default();
+        let error = status["lanes"][0]["link"]["last_error"].as_str().unwrap_or_default();
+        error.contains("the partitions of") && error.contains("`tidegate provision`")
+    });
 }

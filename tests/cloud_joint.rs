@@ -117,17 +117,17 @@ async fn what_the_broker_passes_over_when_a_subscription_changes_hands_is_stored
     panic!("the broker has passed nothing over in {ROUNDS} rounds: this test shows nothing");
 }
 
-/// Sends a message with a Latin-1 key, like clients that do not validate strings.
+/// Sends a message with Latin-1 in its metadata, like clients that do not validate strings.
 async fn send_latin_1(broker: &Broker, topic: &str) {
     let mut producer = Raw::open(broker, topic).await;
-    // Field 6, the key, of 4 bytes.
-    let metadata = [&producer.metadata().encode_to_vec()[..], b"\x32\x04caf\xe9"].concat();
+    // Field 14, the encryption algorithm, of 4 bytes.
+    let metadata = [&producer.metadata().encode_to_vec()[..], b"\x72\x04caf\xe9"].concat();
     producer.send(Checksum::Right, &metadata, b"1").await;
     producer.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_whose_key_is_not_utf_8_is_passed_over_alone_and_holds_up_nothing() {
+async fn a_message_whose_metadata_is_not_utf_8_is_passed_over_alone_and_holds_up_nothing() {
     let broker = Broker::shared();
     broker.create_namespace("latin/telemetry");
     broker.create_partitioned_topic("latin/telemetry/telemetry", PARTITIONS);

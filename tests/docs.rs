@@ -119,7 +119,9 @@ fn tests_that_prove_guarantees_exist() {
 fn every_listed_client_has_a_result_and_a_test_or_script_that_exists() {
     let proofs = existing_proofs("docs/clients.md");
     let page = fs::read_to_string("docs/clients.md").unwrap();
-    let rows = page.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| Client |"));
+    let tables = page.split("\n\n").filter(|block| block.starts_with("| Client |"));
+    let rows: Vec<&str> = tables.flat_map(|table| table.lines().skip(2)).collect();
+    assert!(rows.len() >= 20, "only {} clients were found: is the page written otherwise now?", rows.len());
     for row in rows {
         let cells: Vec<&str> = row.trim_matches('|').split('|').map(str::trim).collect();
         let [_, _, result, shown_by] = cells[..] else { panic!("not four columns: {row}") };

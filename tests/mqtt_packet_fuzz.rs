@@ -87,6 +87,8 @@ fn check(case: &Case, number: u64) -> Outcome {
     let outcome = whole(&bytes);
     assert_eq!(in_pieces(&bytes, &mut Random::seeded(number)), outcome, "in pieces {bytes:02x?}");
     let mut version = None;
+    let mut decoder = Decoder::new(MAX_PACKET);
+    let is_v31 = decoder.next(&mut BytesMut::from(&bytes[..])).is_ok() && decoder.is_v31();
     for (packet, bytes) in &outcome.packets {
         if let Packet::Connect(connect) = packet {
             version = Some(connect.version);
@@ -94,7 +96,10 @@ fn check(case: &Case, number: u64) -> Outcome {
         let version = version.expect("a CONNECT first");
         allowed(packet, version);
         again(packet, version);
-        witness(bytes, version);
+        // The witness does not know MQTT 3.1.
+        if !is_v31 {
+            witness(bytes, version);
+        }
     }
     if let Some(error) = &outcome.error {
         assert!(error.reason.is_error() && !error.what.is_empty(), "{error:?}");

@@ -26,8 +26,71 @@
       <groupId>org.apache.pulsar</groupId>
       <artifactId>pulsar-broker</artifactId>
       <version>${pulsar.version}</version>
+      <exclusions>
+        <!-- The client for etcd is large, unused here, and cannot be downloaded for every version. -->
+        <exclusion>
+          <groupId>org.apache.pulsar</groupId>
+          <artifactId>jetcd-core-shaded</artifactId>
+        </exclusion>
+      </exclusions>
     </dependency>
   </dependencies>
+  <profiles>
+    <profile>
+      <id>pulsar-5</id>
+      <activation>
+        <property>
+          <name>pulsar.major</name>
+          <value>5</value>
+        </property>
+      </activation>
+      <!-- Pulsar 5's own POM lists no versions, so Maven would pick old ones. These are the versions of 5.0.1. -->
+      <dependencyManagement>
+        <dependencies>
+          <dependency>
+            <groupId>com.fasterxml.jackson</groupId>
+            <artifactId>jackson-bom</artifactId>
+            <version>2.21.7</version>
+            <type>pom</type>
+            <scope>import</scope>
+          </dependency>
+          <dependency>
+            <groupId>io.netty</groupId>
+            <artifactId>netty-bom</artifactId>
+            <version>4.2.19.Final</version>
+            <type>pom</type>
+            <scope>import</scope>
+          </dependency>
+          <dependency>
+            <groupId>org.apache.logging.log4j</groupId>
+            <artifactId>log4j-bom</artifactId>
+            <version>2.26.1</version>
+            <type>pom</type>
+            <scope>import</scope>
+          </dependency>
+        </dependencies>
+      </dependencyManagement>
+      <dependencies>
+        <dependency>
+          <groupId>org.apache.pulsar</groupId>
+          <artifactId>pulsar-broker</artifactId>
+          <version>${pulsar.version}</version>
+          <exclusions>
+            <!-- 5.0.1 asks for a test jar of this library that is not published. Only Pulsar Functions need it. -->
+            <exclusion>
+              <groupId>org.apache.distributedlog</groupId>
+              <artifactId>*</artifactId>
+            </exclusion>
+            <!-- It has the same classes as the Bouncy Castle that Pulsar uses. -->
+            <exclusion>
+              <groupId>org.bouncycastle</groupId>
+              <artifactId>bc-fips</artifactId>
+            </exclusion>
+          </exclusions>
+        </dependency>
+      </dependencies>
+    </profile>
+  </profiles>
   <build>
     <plugins>
       <plugin>

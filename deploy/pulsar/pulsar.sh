@@ -2,12 +2,22 @@
 # Runs a standalone Pulsar for development, tests and CI. See `pulsar.sh --help`.
 set -euo pipefail
 
-readonly VERSION=4.0.7
-readonly IMAGE="apachepulsar/pulsar:$VERSION"
+readonly VERSION_DEFAULT=4.0.7
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd -P)
 root=$(cd "$here/../.." && pwd -P)
 readonly here root
-readonly cache="${TIDEGATE_PULSAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidegate/pulsar-$VERSION}"
+
+# Sets the variables that depend on the version of Pulsar.
+use_version() {
+  version=$1 major=${1%%.*} image="apachepulsar/pulsar:$1"
+  java_min=$((major >= 5 ? 21 : 17))
+  cache=${TIDEGATE_PULSAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/tidegate/pulsar-$version}
+  [[ -z ${TIDEGATE_PULSAR_CACHE:-} || $version == "$VERSION_DEFAULT" ]] || cache=${cache%/}-$version
+}
+use_version $VERSION_DEFAULT
+
+# Before 2.11, a standalone Pulsar keeps its metadata in ZooKeeper. Later versions use RocksDB.
+needs_zookeeper() { [[ $1 == 2.10.* ]]; }
 
 # A start takes 5 to 15 s; recovery after a kill under load on a slow disk takes longer.
 readonly READY_SECONDS_DEFAULT=120
@@ -20,7 +30,7 @@ readonly EXIT_NOT_RUNNING=3 EXIT_USAGE=64 EXIT_MISSING=69 EXIT_INTERNAL=70 EXIT_
 
 help() {
   cat <<HELP
-Runs a standalone Apache Pulsar $VERSION on this machine, without containers.
+Runs a standalone Apache Pulsar on this machine, without containers.
 
 usage: pulsar.sh COMMAND [OPTIONS]
 
@@ -40,6 +50,7 @@ instance options
   --dir DIR           directory for data, logs and PID (default: .work/pulsar/NAME in the repository)
 
 start options (saved in DIR: a later start or restart needs only --name or --dir)
+  --version X.Y.Z     version of Pulsar, 2.10 or later (default: $VERSION_DEFAULT); also for fetch
   --port N            binary protocol (default: 6650)
   --web-port N        admin REST (default: 8080)
   --bookie-port N     bookie port (default: 3181)
@@ -57,15 +68,16 @@ for this start only
   --via HOW           home, maven or container (default: the first available)
   --no-install        never install Debian packages, even as root
 
-sources of Pulsar, in order of preference
-  home        PULSAR_HOME, an unpacked Pulsar, with Java 17 or later
-  maven       the jars of pulsar-broker $VERSION through Maven, with Java 17 or later
-  container   docker or podman with $IMAGE
+sources of Pulsar, in order of preference (home and maven need Java 17 or later, and Java 21 or later for Pulsar 5)
+  home        PULSAR_HOME, an unpacked Pulsar; with --version, only if it has that version
+  maven       the jars of pulsar-broker through Maven
+  container   docker or podman with $image
 
 examples
   pulsar.sh start
   pulsar.sh start --name east --port 16650 --web-port 18080 --bookie-port 13181
   pulsar.sh kill --name east && pulsar.sh start --name east
+  pulsar.sh restart --name east --version 4.2.4
   pulsar.sh start --conf allowAutoTopicCreation=true --fresh
 
 exit codes: 0 success, $EXIT_NOT_RUNNING not running, $EXIT_USAGE usage error, $EXIT_MISSING Java, Maven or Pulsar missing,
@@ -86,7 +98,7 @@ die() {
 name='' dir='' fresh=no wait_seconds=$READY_SECONDS_DEFAULT via='' install=yes lines=60 follow=no
 # Options saved per instance. An empty value means the saved value, or else the default.
 declare -A opt=()
-readonly REMEMBERED="name port web-port bookie-port heap tls-port tls-web-port tls-cert tls-key tls-ca admin-token log-level quick"
+readonly REMEMBERED="name version port web-port bookie-port heap tls-port tls-web-port tls-cert tls-key tls-ca admin-token log-level quick"
 declare -A defaults=([port]=6650 [web-port]=8080 [bookie-port]=3181 [heap]=512m [log-level]=info)
 given_conf=() conf=()
 
@@ -100,6 +112,10 @@ set_option() {
       name=$value
       ;;
     --dir) dir=$value ;;
+    --version)
+      [[ $value =~ ^(2\.1[01]|[3-9]\.[0-9]+)\.[0-9]+$ ]] || die $EXIT_USAGE "--version requires a release from 2.10 on, such as $VERSION_DEFAULT, not '$value'"
+      opt[$key]=$value
+      ;;
     --conf)
       [[ $value =~ ^[A-Za-z0-9_.-]+= ]] || die $EXIT_USAGE "--conf requires KEY=VALUE, not '$value'"
       [[ $value != *$'\n'* ]] || die $EXIT_USAGE "--conf requires one line: ${value%%=*}"
@@ -140,7 +156,7 @@ parse() {
       --no-install) install=no && shift ;;
       -f | --follow) follow=yes && shift ;;
       --*=*) set_option "${1%%=*}" "${1#*=}" && shift ;;
-      --name | --dir | --conf | --port | --web-port | --bookie-port | --heap | --tls-* | --admin-token | --log-level | --wait | --lines | --via)
+      --name | --dir | --version | --conf | --port | --web-port | --bookie-port | --heap | --tls-* | --admin-token | --log-level | --wait | --lines | --via)
         (($# >= 2)) || die $EXIT_USAGE "$1 requires a value (pulsar.sh --help)"
         set_option "$1" "$2" && shift 2
         ;;
@@ -178,6 +194,10 @@ recall() {
     opt[$key]=${opt[$key]:-${remembered[$key]:-${defaults[$key]:-}}}
   done
   name=${opt[name]}
+  use_version "${opt[version]:-$VERSION_DEFAULT}"
+  if [[ $fresh == no && -d $dir/data/$(needs_zookeeper "$version" && echo metadata || echo zookeeper) ]]; then
+    die $EXIT_USAGE "Pulsar $version cannot read the metadata in $dir, because only 2.10 uses ZooKeeper; use a different --dir or start --fresh"
+  fi
   # The bookie's port is part of its identity, written into every ledger's metadata.
   if [[ -d $dir/data && $fresh == no && -n ${remembered[bookie-port]:-} && ${remembered[bookie-port]} != "${opt[bookie-port]}" ]]; then
     die $EXIT_USAGE "the data in $dir was written with --bookie-port ${remembered[bookie-port]}; keep it or start --fresh"
@@ -276,13 +296,13 @@ lock_instance() {
 
 # ---- Java, Maven, Pulsar's files ------------------------------------------------------------------------------------
 
-# Prints the first Java that is 17 or later.
+# Prints the first Java that is new enough.
 find_java() {
-  local candidate major
-  for candidate in "${JAVA_HOME:+$JAVA_HOME/bin/java}" "$(command -v java || true)" /usr/lib/jvm/*17*/bin/java /usr/lib/jvm/*21*/bin/java; do
+  local candidate found
+  for candidate in "${JAVA_HOME:+$JAVA_HOME/bin/java}" "$(command -v java || true)" /usr/lib/jvm/*{17,21,25}*/bin/java; do
     [[ -n $candidate && -x $candidate ]] || continue
-    major=$("$candidate" -version 2>&1 </dev/null | sed -n 's/.* version "\([0-9]*\).*/\1/p' | head -n 1)
-    if [[ -n $major ]] && ((major >= 17)); then
+    found=$("$candidate" -version 2>&1 </dev/null | sed -n 's/.* version "\([0-9]*\).*/\1/p' | head -n 1)
+    if [[ -n $found ]] && ((found >= java_min)); then
       printf '%s\n' "$candidate"
       return
     fi
@@ -305,10 +325,10 @@ java=''
 need_java() {
   java=$(find_java) && return
   if can_install; then
-    apt_install openjdk-17-jre-headless || apt_install openjdk-21-jre-headless || true
+    apt_install "openjdk-$java_min-jre-headless" || apt_install openjdk-21-jre-headless || true
     java=$(find_java) && return
   fi
-  missing+=("Java 17 or later: none in JAVA_HOME, PATH or /usr/lib/jvm (Debian: apt-get install openjdk-17-jre-headless)")
+  missing+=("Java $java_min or later: none in JAVA_HOME, PATH or /usr/lib/jvm (Debian: apt-get install openjdk-$java_min-jre-headless)")
   if [[ -z ${PULSAR_HOME:-} ]] && ! cached && ! command -v mvn >/dev/null; then missing+=("$no_maven"); fi
   return 1
 }
@@ -339,17 +359,17 @@ download_jars() {
   need_maven || return 1
   rm -rf "$work" "$cache"
   mkdir -p "$work/lib"
-  say "fetching Pulsar $VERSION with Maven into $cache (about 240 MB, once)"
+  say "fetching Pulsar $version with Maven into $cache (about 240 MB, once)"
   [[ -t 2 ]] && show=yes
   JAVA_HOME=$(java_home) mvn -B -ntp -f "$here/pom.xml" dependency:copy-dependencies -DincludeScope=runtime \
-    -Dpulsar.version="$VERSION" -DoutputDirectory="$work/lib" >"$work/maven.log" 2>&1 </dev/null 8>&- 9>&- &
+    -Dpulsar.version="$version" -Dpulsar.major="$major" -DoutputDirectory="$work/lib" >"$work/maven.log" 2>&1 </dev/null 8>&- 9>&- &
   maven_pid=$!
   while kill -0 "$maven_pid" 2>/dev/null; do
     if [[ $show == yes ]]; then printf '\rpulsar: %3d jars, %3d s ' "$(find "$work/lib" -name '*.jar' | wc -l)" $((SECONDS - started)) >&2; fi
     sleep 0.5
   done
   if [[ $show == yes ]]; then printf '\n' >&2; fi
-  if ! wait "$maven_pid" || [[ ! -f $work/lib/pulsar-broker-$VERSION.jar ]]; then
+  if ! wait "$maven_pid" || [[ ! -f $work/lib/pulsar-broker-$version.jar ]]; then
     grep -E '^\[ERROR\]' "$work/maven.log" | head -n 8 >&2 || true
     missing+=("Pulsar's files: Maven could not fetch them (see $work/maven.log); configure a mirror or proxy in ~/.m2/settings.xml")
     return 1
@@ -373,17 +393,14 @@ class_archive() { printf '%s/classes-%s.jsa' "$cache" "$(cksum <"$(java_home)/re
 
 # Creates the class archive, which Java writes when Pulsar exits. It is optional and only speeds up startup.
 keep_classes() {
-  local archive work port ports=()
+  local archive work ports=()
   [[ $how == java && $libs == "$cache/lib" && -r $(java_home)/release ]] || return 0
   archive=$(class_archive)
   [[ ! -f $archive ]] || return 0
   work=$(mktemp -d "$cache/archive.XXXXXX")
-  while ((${#ports[@]} < 3)); do
-    port=$((20000 + RANDOM % 10000))
-    port_taken "$port" || ports+=("$port")
-  done
+  while ((${#ports[@]} < 3)); do ports+=("$(free_port)"); done
   say "creating a class archive for faster starts (once)"
-  if TIDEGATE_PULSAR_KEEP="$work/classes" "$here/pulsar.sh" start --name archive --dir "$work/pulsar" --port "${ports[0]}" \
+  if TIDEGATE_PULSAR_KEEP="$work/classes" "$here/pulsar.sh" start --version "$version" --name archive --dir "$work/pulsar" --port "${ports[0]}" \
     --web-port "${ports[1]}" --bookie-port "${ports[2]}" >"$work/log" 2>&1 8>&- 9>&- &&
     "$here/pulsar.sh" stop --dir "$work/pulsar" >>"$work/log" 2>&1 && [[ -s $work/classes ]]; then
     mv -f "$work/classes" "$archive"
@@ -412,8 +429,12 @@ get_pulsar() {
     if [[ -n ${PULSAR_HOME:-} ]]; then
       compgen -G "$PULSAR_HOME/lib/*pulsar-broker-[0-9]*.jar" >/dev/null ||
         die $EXIT_MISSING "PULSAR_HOME=$PULSAR_HOME has no lib/*pulsar-broker-*.jar; point it at an unpacked Pulsar or unset it"
-      libs=$PULSAR_HOME/lib
-      if need_java; then how=java && return; fi
+      if compgen -G "$PULSAR_HOME/lib/*pulsar-broker-${opt[version]:-[0-9]*}.jar" >/dev/null; then
+        libs=$PULSAR_HOME/lib
+        if need_java; then how=java && return; fi
+      else
+        missing+=("PULSAR_HOME with this version: $PULSAR_HOME has another one")
+      fi
     elif [[ $via == home ]]; then
       die $EXIT_USAGE "--via home requires PULSAR_HOME"
     fi
@@ -426,13 +447,13 @@ get_pulsar() {
   fi
   if [[ -z $via || $via == container ]]; then
     if engine=$(find_engine); then
-      "$engine" image inspect "$IMAGE" >/dev/null 2>&1 || "$engine" pull "$IMAGE" >&2
+      "$engine" image inspect "$image" >/dev/null 2>&1 || "$engine" pull "$image" >&2
       how=container libs=/pulsar/lib
       return
     fi
     missing+=("a container engine: neither docker nor podman is available")
   fi
-  say "error: cannot get Pulsar $VERSION. Provide one of these (Java and Maven are needed together):"
+  say "error: cannot get Pulsar $version. Provide one of these (Java and Maven are needed together):"
   printf '  - %s\n' "${missing[@]}" >&2
   exit $EXIT_MISSING
 }
@@ -489,7 +510,13 @@ java_arguments() {
     args+=(--add-opens "$module=ALL-UNNAMED")
   done
   args+=(-cp "$libs/*" org.apache.pulsar.PulsarStandaloneStarter --config "$dir/generated.conf" --no-functions-worker --no-stream-storage
-    --metadata-dir "$dir/data/metadata" --bookkeeper-dir "$dir/data/bookkeeper" --bookkeeper-port "${opt[bookie-port]}")
+    --bookkeeper-dir "$dir/data/bookkeeper" --bookkeeper-port "${opt[bookie-port]}")
+  if needs_zookeeper "$version"; then
+    # Only the process itself connects to ZooKeeper, so the port may differ at every start.
+    args+=(--zookeeper-dir "$dir/data/zookeeper" --zookeeper-port "$(free_port)")
+  else
+    args+=(--metadata-dir "$dir/data/metadata")
+  fi
 }
 
 # Uses the host network, so that addresses are the same inside and outside, and two instances can reach each other.
@@ -497,7 +524,7 @@ in_container() { # the engine's options, then --, then the arguments of java
   local options=()
   while [[ $1 != -- ]]; do options+=("$1") && shift; done
   shift
-  "$engine" run "${options[@]}" --network host --user "$(id -u):$(id -g)" -v "$dir:$dir" -w "$dir" --entrypoint java "$IMAGE" "$@"
+  "$engine" run "${options[@]}" --network host --user "$(id -u):$(id -g)" -v "$dir:$dir" -w "$dir" --entrypoint java "$image" "$@"
 }
 
 # An unclean shutdown leaves the old bookie's registration in the metadata store. The new bookie deletes it while registering.
@@ -541,6 +568,12 @@ launch() {
 }
 
 port_taken() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
+
+free_port() {
+  local port
+  while port=$((20000 + RANDOM % 10000)) && port_taken "$port"; do :; done
+  printf '%s' "$port"
+}
 
 check_ports() { # seconds to wait for them
   local key port who end=$((SECONDS + $1))
@@ -712,7 +745,7 @@ main() {
     status) recall && status ;;
     logs) logs ;;
     env) recall && print_env ;;
-    fetch) get_pulsar && keep_classes && say "Pulsar $VERSION is available: ${engine:+$engine, }$libs" ;;
+    fetch) use_version "${opt[version]:-$VERSION_DEFAULT}" && get_pulsar && keep_classes && say "Pulsar $version is available: ${engine:+$engine, }$libs" ;;
     *) die $EXIT_USAGE "unknown command '$command' (pulsar.sh --help)" ;;
   esac
 }

@@ -6,6 +6,7 @@ mod local;
 mod manifest;
 mod publish;
 mod rollout;
+mod self_test;
 
 use clap::Subcommand;
 

@@ -19,6 +19,7 @@
 pub mod api;
 pub mod audit;
 mod checkpoint;
+mod chunked;
 mod contiguity;
 pub mod control;
 mod dedup_cache;

@@ -1,16 +1,21 @@
 //! Encodes an event as one line of NDJSON, and extracts the fields that database sinks also use. [pure]
 //!
-//! JSON data is embedded as sent, with numbers unchanged digit for digit. Only whitespace outside strings is removed,
-//! because a line break would end the line. As in the CloudEvents JSON format, `text/*` becomes a JSON string and
-//! everything else becomes `data_base64`.
+//! [`classify`] decides whether the data becomes JSON, a JSON string or `data_base64`. A message from any Pulsar client
+//! becomes an event. Pulsar metadata that has no field of its own is added to `properties`, as `pulsar.NAME`.
+
+use std::borrow::Cow;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::value::RawValue;
 use tidegate_pulsar::wire::Payload;
 
+use tidegate_common::event::data::{Data, classify};
+use tidegate_common::event::time::SENT_TIME;
 use tidegate_common::event::{Timestamp, trace};
 use tidegate_pulsar::names;
+
+/// Latest Pulsar event time that a [`Timestamp`] can hold, in milliseconds. Times in microseconds are beyond it.
+const TIME_MS_MAX: u64 = i64::MAX as u64 / 1_000_000;
 
 /// The lane, stream and sequence number of an event.
 #[derive(Clone, Copy, Debug)]
@@ -36,6 +41,8 @@ pub struct Attributes<'a> {
     /// The CloudEvents subject, which names the device.
     pub subject: Option<&'a str>,
     time: Option<&'a str>,
+    /// The `ce_time` property if it is invalid or out of range. `time` is then `None`.
+    unusable_time: Option<&'a str>,
     content_type: Option<&'a str>,
     dataschema: Option<&'a str>,
     /// W3C trace context, as set by the message's producer.
@@ -71,7 +78,17 @@ impl<'a> Attributes<'a> {
                 }
             }
         }
+        if !found.is_time_canonical()
+            && found.time.is_some_and(|time| !matches!(Timestamp::parse_event_time(time), Ok(Some(_))))
+        {
+            found.unusable_time = found.time.take();
+        }
         found
+    }
+
+    /// Returns whether a gateway wrote `time` and it is in range, so that it need not be parsed.
+    fn is_time_canonical(&self) -> bool {
+        self.seq.is_some() && self.time.is_some_and(|time| time.starts_with("20") && time.ends_with('Z'))
     }
 
     /// Returns the stream name and sequence number if both are present and well-formed.
@@ -83,10 +100,21 @@ impl<'a> Attributes<'a> {
         Some((stream, seq))
     }
 
-    /// Returns the device name. Falls back to the message key, where producers other than Tidegate may put it.
-    pub fn device(&self, payload: &'a Payload) -> Option<&'a str> {
-        let foreign_key = || payload.metadata.partition_key.as_deref().filter(|_| self.position().is_none());
-        self.subject.or_else(foreign_key)
+    /// Returns the device name. Falls back to the message key and then the ordering key, where producers other than
+    /// Tidegate may put it. A key that is not text is returned as Base64.
+    pub fn device(&self, payload: &'a Payload) -> Option<Cow<'a, str>> {
+        if self.subject.is_some() || self.position().is_some() {
+            return self.subject.map(Cow::Borrowed);
+        }
+        let metadata = &payload.metadata;
+        match metadata.partition_key.as_deref().filter(|key| !key.is_empty()) {
+            Some(key) if metadata.partition_key_b64_encoded() => {
+                Some(STANDARD.decode(key).map_or(key.into(), |bytes| key_text(&bytes).into()))
+            }
+            Some(key) if key.contains('\0') => Some(key_text(key.as_bytes()).into()),
+            Some(key) => Some(key.into()),
+            None => metadata.ordering_key.as_deref().filter(|key| !key.is_empty()).map(|key| key_text(key).into()),
+        }
     }
 
     /// Returns the event time set by the producer, or the publish time if there is none.
@@ -94,9 +122,14 @@ impl<'a> Attributes<'a> {
         self.time.and_then(|time| Timestamp::parse(time).ok()).unwrap_or_else(|| broker_time(payload))
     }
 
-    /// Returns the event's data, classified by its content type.
-    pub fn content(&self, payload: &'a Payload) -> Content<'a> {
-        content(self.content_type, &payload.data)
+    /// Returns the event's data, classified by its content type and its bytes.
+    pub fn data(&self, payload: &'a Payload) -> Data<'a> {
+        // In Avro and in Pulsar's number schemas, a closing zero byte is part of the value.
+        let is_encoded = schema_version(payload).is_some() && payload.data.ends_with(b"\0");
+        match is_encoded || payload.is_opaque() {
+            true => Data::Binary(&payload.data),
+            false => classify(self.content_type, &payload.data),
+        }
     }
 
     /// Appends a JSON object with the event attributes that have no database column of their own. Appends nothing if
@@ -107,24 +140,41 @@ impl<'a> Attributes<'a> {
             out.extend_from_slice(b",\"late\":true");
         }
         let content_type = self.content_type.filter(|kind| *kind != "application/json");
-        // Parse the position only if there are extensions, which most events lack.
-        self.write_optional(out, content_type, payload, self.others > 0 && self.position().is_some());
+        self.write_optional(out, content_type, payload);
         if let Some(comma) = out.get_mut(start) {
             *comma = b'{';
             out.push(b'}');
         }
     }
 
-    fn write_optional(&self, out: &mut Vec<u8>, content_type: Option<&str>, payload: &Payload, is_ours: bool) {
+    fn write_optional(&self, out: &mut Vec<u8>, content_type: Option<&str>, payload: &Payload) {
         for (name, value) in [("datacontenttype", content_type), ("dataschema", self.dataschema)] {
             if value.is_some() {
                 key(out, name);
                 optional(out, value);
             }
         }
-        if self.others > 0 {
-            write_extensions(out, payload, is_ours);
+        let notes = pulsar_notes(payload);
+        if self.others > 0 || self.unusable_time.is_some() || !notes.is_empty() {
+            self.write_extensions(out, payload, &notes);
         }
+    }
+
+    /// Writes CloudEvents extensions and other Pulsar message properties as two nested JSON objects. Nesting prevents
+    /// name collisions with top-level fields.
+    fn write_extensions(&self, out: &mut Vec<u8>, payload: &Payload, notes: &[(&'static str, String)]) {
+        let known =
+            [names::ID, names::SOURCE, names::TYPE, names::SUBJECT, names::TIME, names::DATASCHEMA, names::SPECVERSION];
+        let ours = [names::STREAM, names::SEQ, names::LATE, names::CONTENT_TYPE];
+        let all = payload.metadata.properties.iter().map(|property| (property.key.as_str(), property.value.as_str()));
+        let extensions = all.clone().filter(|(name, _)| !known.contains(name));
+        let extensions = extensions.filter_map(|(name, value)| Some((name.strip_prefix(names::CE_PREFIX)?, value)));
+        object(out, "extensions", extensions.chain(self.unusable_time.map(|time| (SENT_TIME, time))));
+        // An event from a gateway already carries its trace context as an extension.
+        let is_copy = |name: &str| trace::is_trace_attribute(name) && self.position().is_some();
+        let properties =
+            all.filter(|(name, _)| !name.starts_with(names::CE_PREFIX) && !ours.contains(name) && !is_copy(name));
+        object(out, "properties", properties.chain(notes.iter().map(|(name, value)| (*name, value.as_str()))));
     }
 }
 
@@ -147,151 +197,69 @@ pub fn write(out: &mut Vec<u8>, origin: EventOrigin<'_>, attributes: &Attributes
         optional(out, value);
     }
     key(out, "subject");
-    optional(out, attributes.device(payload));
+    optional(out, attributes.device(payload).as_deref());
     key(out, "time");
-    match attributes.time {
+    match attributes.time.filter(|_| attributes.is_time_canonical()) {
         Some(time) => string(out, time),
-        None => string(out, &broker_time(payload).to_string()),
+        None => string(out, &attributes.time(payload).to_string()),
     }
     out.extend_from_slice(if attributes.late { b",\"late\":true" } else { b",\"late\":false" });
-    attributes.write_optional(out, attributes.content_type, payload, origin.stream.is_some());
+    attributes.write_optional(out, attributes.content_type, payload);
     let data_at = out.len();
-    data(out, attributes.content_type, &payload.data);
+    attributes.data(payload).write_field(out);
     out.extend_from_slice(b"}\n");
     data_at
 }
 
-/// Returns the message's Pulsar event time, or its publish time. Used for events without `ce_time`.
+/// Returns the message's Pulsar event time, or its publish time. Used for events without a usable `ce_time`.
 fn broker_time(payload: &Payload) -> Timestamp {
-    let ms = payload.metadata.event_time.filter(|&ms| ms > 0).unwrap_or(payload.metadata.publish_time);
-    Timestamp::from_unix_ms(i64::try_from(ms).unwrap_or(i64::MAX))
+    let ms = payload.metadata.event_time.filter(|ms| (1..=TIME_MS_MAX).contains(ms));
+    Timestamp::from_unix_ms(i64::try_from(ms.unwrap_or(payload.metadata.publish_time)).unwrap_or(i64::MAX))
 }
 
-/// Writes CloudEvents extensions and other Pulsar message properties as two nested JSON objects. Nesting prevents name
-/// collisions with top-level fields.
-///
-/// `is_ours` marks an event from a gateway, which already carries its trace context as an extension.
-fn write_extensions(out: &mut Vec<u8>, payload: &Payload, is_ours: bool) {
-    let known =
-        [names::ID, names::SOURCE, names::TYPE, names::SUBJECT, names::TIME, names::DATASCHEMA, names::SPECVERSION];
-    let ours = [names::STREAM, names::SEQ, names::LATE, names::CONTENT_TYPE];
-    for (object, extension) in [("extensions", true), ("properties", false)] {
-        let mut first = true;
-        for property in &payload.metadata.properties {
-            let name = match property.key.strip_prefix(names::CE_PREFIX) {
-                Some(name) if extension && !known.contains(&property.key.as_str()) => name,
-                None if is_ours && trace::is_trace_attribute(&property.key) => continue,
-                None if !extension && !ours.contains(&property.key.as_str()) => &property.key,
-                _ => continue,
-            };
-            if first {
-                key(out, object);
-                out.push(b'{');
-            } else {
-                out.push(b',');
-            }
-            first = false;
-            string(out, name);
-            out.push(b':');
-            string(out, &property.value);
-        }
-        if !first {
-            out.push(b'}');
-        }
-    }
+/// Returns a key as text, or as Base64 if it is not UTF-8 or has control characters.
+fn key_text(key: &[u8]) -> String {
+    let text = std::str::from_utf8(key).ok().filter(|text| !text.contains(char::is_control));
+    text.map_or_else(|| STANDARD.encode(key), str::to_owned)
 }
 
-/// Event data, classified by how it can be stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Content<'a> {
-    Empty,
-    /// Valid JSON, exactly as it was sent.
-    Json(&'a [u8]),
-    Text(&'a str),
-    Bytes(&'a [u8]),
+/// Returns the version of the topic's schema that the producer used, if it used one.
+fn schema_version(payload: &Payload) -> Option<u64> {
+    Some(u64::from_be_bytes(payload.metadata.schema_version.as_deref()?.try_into().ok()?))
 }
 
-fn content<'a>(content_type: Option<&str>, data: &'a [u8]) -> Content<'a> {
-    let kind = content_type.map_or(ContentKind::Json, ContentKind::of);
-    match kind {
-        _ if data.is_empty() => Content::Empty,
-        ContentKind::Json if serde_json::from_slice::<&RawValue>(data).is_ok() => Content::Json(data),
-        ContentKind::Text => std::str::from_utf8(data).map_or(Content::Bytes(data), Content::Text),
-        _ => Content::Bytes(data),
-    }
+/// Returns the Pulsar metadata that a reader of the event may need. Gateways set none of it.
+fn pulsar_notes(payload: &Payload) -> Vec<(&'static str, String)> {
+    let metadata = &payload.metadata;
+    let mut notes = Vec::new();
+    let mut note = |name, value: Option<String>| notes.extend(value.map(|value| (name, value)));
+    let chunk = || format!("{} {}/{}", metadata.uuid(), metadata.chunk_id(), metadata.num_chunks_from_msg());
+    note("pulsar.ordering_key", metadata.ordering_key.as_deref().filter(|key| !key.is_empty()).map(key_text));
+    note("pulsar.event_time", metadata.event_time.filter(|ms| *ms > TIME_MS_MAX).map(|ms| ms.to_string()));
+    note("pulsar.null_value", metadata.null_value().then(|| "true".to_owned()));
+    note("pulsar.schema_version", schema_version(payload).map(|version| version.to_string()));
+    note("pulsar.encrypted", metadata.encryption_keys.first().map(|key| key.key.clone()));
+    note("pulsar.chunk", payload.is_chunk().then(chunk));
+    notes
 }
 
-fn data(out: &mut Vec<u8>, content_type: Option<&str>, data: &[u8]) {
-    match content(content_type, data) {
-        Content::Empty => {}
-        Content::Json(data) => {
-            key(out, "data");
-            compact(out, data);
-        }
-        Content::Text(text) => {
-            key(out, "data");
-            string(out, text);
-        }
-        Content::Bytes(data) => {
-            key(out, "data_base64");
-            out.push(b'"');
-            base64(out, data);
-            out.push(b'"');
-        }
-    }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ContentKind {
-    Json,
-    Text,
-    Other,
-}
-
-impl ContentKind {
-    fn of(content_type: &str) -> Self {
-        let essence = content_type.split(';').next().unwrap_or_default().trim().as_bytes();
-        let ends = |suffix: &[u8]| {
-            essence.len() >= suffix.len() && essence[essence.len() - suffix.len()..].eq_ignore_ascii_case(suffix)
-        };
-        if ends(b"/json") || ends(b"+json") {
-            Self::Json
-        } else if essence.get(..5).is_some_and(|start| start.eq_ignore_ascii_case(b"text/")) {
-            Self::Text
+/// Appends a field whose value is an object of strings. Appends nothing if there are no `members`.
+fn object<'m>(out: &mut Vec<u8>, name: &str, members: impl Iterator<Item = (&'m str, &'m str)>) {
+    let start = out.len();
+    for (member, value) in members {
+        if out.len() == start {
+            key(out, name);
+            out.push(b'{');
         } else {
-            Self::Other
+            out.push(b',');
         }
+        string(out, member);
+        out.push(b':');
+        string(out, value);
     }
-}
-
-/// Copies valid JSON without the whitespace between its tokens.
-fn compact(out: &mut Vec<u8>, json: &[u8]) {
-    let space = |b: &u8| matches!(b, b' ' | b'\n' | b'\r' | b'\t');
-    let mut rest = json;
-    while let Some(at) = rest.iter().position(|b| *b == b'"' || space(b)) {
-        out.extend_from_slice(&rest[..at]);
-        if rest[at] == b'"' {
-            let end = at + 1 + string_length(&rest[at + 1..]);
-            out.extend_from_slice(&rest[at..end]);
-            rest = &rest[end..];
-        } else {
-            rest = &rest[at + 1..];
-        }
+    if out.len() > start {
+        out.push(b'}');
     }
-    out.extend_from_slice(rest);
-}
-
-/// Returns the length of a JSON string, from after its opening quote up to and including its closing quote.
-fn string_length(bytes: &[u8]) -> usize {
-    let mut at = 0;
-    while let Some(&b) = bytes.get(at) {
-        match b {
-            b'"' => return at + 1,
-            b'\\' => at += 2,
-            _ => at += 1,
-        }
-    }
-    bytes.len()
 }
 
 fn key(out: &mut Vec<u8>, name: &str) {
@@ -325,18 +293,10 @@ fn number(out: &mut Vec<u8>, n: u64) {
     let _ = write!(out, "{n}");
 }
 
-/// Appends `data` as padded Base64 (RFC 4648 §4).
-fn base64(out: &mut Vec<u8>, data: &[u8]) {
-    let start = out.len();
-    out.resize(start + data.len().div_ceil(3) * 4, 0);
-    // Encoding cannot fail, because the slice has exactly the encoded length.
-    let _ = STANDARD.encode_slice(data, &mut out[start..]);
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use pulsar::message::proto::{KeyValue, MessageMetadata};
+    use pulsar::message::proto::{EncryptionKeys, KeyValue, MessageMetadata};
     use serde_json::{Value, json};
 
     use super::*;
@@ -431,8 +391,36 @@ mod tests {
         assert_eq!(typed("Text/plain", "21 °C\n".as_bytes())["data"], "21 °C\n");
         assert_eq!(typed("text/plain", b"\xff")["data_base64"], "/w==");
         assert_eq!(typed("application/octet-stream", b"{}")["data_base64"], "e30=");
-        assert_eq!(typed("application/json", b"{} x")["data_base64"], "e30geA==");
+        assert_eq!(typed("application/json", b"{} x")["data"], "{} x");
         assert_eq!(typed("application/json", b"")["data"], Value::Null);
+    }
+
+    #[test]
+    fn a_time_that_a_sink_cannot_store_gives_way_to_the_publish_time() {
+        for time in ["0001-01-01T00:00:00Z", "1753-01-01T00:00:00Z", "yesterday"] {
+            let line = value(&message(&[("tg_stream", "n.i.l"), ("tg_seq", "1"), ("ce_time", time)], b""));
+            assert_eq!(line["time"], "2023-11-14T22:13:20Z");
+            assert_eq!(line["extensions"], json!({"tgsenttime": time}));
+        }
+        assert_eq!(value(&message(&[("ce_time", "2026-01-31t13:00:00+01:00")], b""))["time"], "2026-01-31T12:00:00Z");
+    }
+
+    #[test]
+    fn a_key_given_as_bytes_is_the_device_as_text_if_it_is_text() {
+        for (key, device) in [("cHJlc3MtNw==", "press-7"), ("AAAABw==", "AAAABw=="), ("/w==", "/w==")] {
+            let mut payload = message(&[], b"");
+            payload.metadata.partition_key = Some(key.into());
+            payload.metadata.partition_key_b64_encoded = Some(true);
+            assert_eq!(value(&payload)["subject"], device);
+        }
+    }
+
+    #[test]
+    fn an_encrypted_message_is_binary_whatever_it_says() {
+        let mut payload = message(&[("content-type", "application/json")], b"1");
+        payload.metadata.encryption_keys.push(EncryptionKeys { key: "k".into(), ..EncryptionKeys::default() });
+        let line = value(&payload);
+        assert_eq!((&line["data_base64"], &line["properties"]), (&json!("MQ=="), &json!({"pulsar.encrypted": "k"})));
     }
 
     #[test]

@@ -14,7 +14,7 @@
 //!   immediately.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pulsar::message::proto::CommandSubscribe;
 use pulsar::message::proto::command_subscribe::InitialPosition;
@@ -23,6 +23,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use super::chunked::ChunkJoiner;
 use super::contiguity::ContiguityTracker;
 use super::control::wire::{Cluster, Consumer, ConsumerDriver, EntryId, RawEntry, failover};
 use super::gap_reader::{self, GapError, GapReader};
@@ -147,6 +148,7 @@ struct PartitionConsumer {
     /// Set when the Pulsar topic was recreated. Cleared once the sink's writer has been told to discard its stored
     /// position.
     topic_replaced: bool,
+    joiner: ChunkJoiner,
     /// Throttles the log lines about unreadable entries, whose number is unbounded.
     unreadable: LogThrottle,
 }
@@ -175,6 +177,7 @@ impl PartitionConsumer {
             stored,
             contiguity,
             topic_replaced: false,
+            joiner: ChunkJoiner::default(),
             unreadable: LogThrottle::default(),
         }
     }
@@ -226,12 +229,20 @@ impl PartitionConsumer {
     async fn read(&mut self, consumer: &mut Consumer, backoff: &mut Backoff) -> Result<(), ConsumeError> {
         let stopping = self.lane.stopping.clone();
         let mut is_first = true;
+        let mut waited = Duration::ZERO;
         loop {
+            self.expire_chunks(std::mem::take(&mut waited), consumer).await;
+            let since = Instant::now();
+            let next = async {
+                let came = timeout(IDLE_TIMEOUT, consumer.next()).await;
+                waited = since.elapsed().min(IDLE_TIMEOUT);
+                came
+            };
             tokio::select! {
                 biased;
                 () = stopping.cancelled() => return Ok(()),
                 Ok(()) = self.stored.changed() => self.acknowledge(consumer).await,
-                came = timeout(IDLE_TIMEOUT, consumer.next()) => match came {
+                came = next => match came {
                     Err(_) => if self.contiguity.is_some() {
                         consumer.redeliver().await;
                     },
@@ -271,6 +282,7 @@ impl PartitionConsumer {
                 "the Pulsar topic was recreated or now belongs to a different cluster; reading it from the beginning"
             );
             (self.contiguity, self.topic_replaced) = (Some(ContiguityTracker::new(None)), true);
+            self.joiner = ChunkJoiner::default();
         }
         Ok(())
     }
@@ -347,7 +359,14 @@ impl PartitionConsumer {
 
     /// Adds the messages of an entry to the chunk. An unreadable entry is logged and skipped, because endless
     /// redelivery would block the lane.
-    fn unpack_entry(&self, entry: EntryId, payload: Result<Payload, EntryError>, gathered: &mut ChunkBuilder) {
+    fn unpack_entry(&mut self, entry: EntryId, payload: Result<Payload, EntryError>, gathered: &mut ChunkBuilder) {
+        let Some(payload) = payload.map(|payload| self.joiner.join(entry, payload)).transpose() else {
+            gathered.empty = Some(entry);
+            return;
+        };
+        if self.lane.purpose == Purpose::LiveStream {
+            self.joiner.forget_through(entry);
+        }
         let why = match payload.and_then(unpack::messages) {
             Ok(messages) if !messages.is_empty() => {
                 gathered.bytes += messages.iter().map(|message| message.data.len()).sum::<usize>();
@@ -358,8 +377,20 @@ impl PartitionConsumer {
             Err(why) => why.to_string(),
         };
         gathered.empty = Some(entry);
+        self.report_unreadable(entry, &why);
+    }
+
+    /// Gives up the chunked messages that have waited too long, and sends the acknowledgment that they held back.
+    async fn expire_chunks(&mut self, waited: Duration, consumer: &mut Consumer) {
+        for first in self.joiner.expire(waited) {
+            self.report_unreadable(first, "the producer did not send the remaining chunks of this message");
+            self.acknowledge(consumer).await;
+        }
+    }
+
+    fn report_unreadable(&self, entry: EntryId, why: &str) {
         self.lane.metrics.undecodable.inc();
-        if self.unreadable.should_log(&why) {
+        if self.unreadable.should_log(why) {
             let EntryId { ledger, entry } = entry;
             tracing::error!(topic = self.topic, ledger, entry, why, "skipping an unreadable Pulsar entry");
         }
@@ -367,7 +398,7 @@ impl PartitionConsumer {
 
     async fn acknowledge(&mut self, consumer: &mut Consumer) {
         let stored = *self.stored.borrow_and_update();
-        if let Some(entry) = stored {
+        if let Some(entry) = stored.filter(|entry| self.joiner.may_acknowledge(*entry)) {
             consumer.acknowledge(entry).await;
         }
     }

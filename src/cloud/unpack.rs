@@ -1,5 +1,6 @@
 //! Unpacks topic entries, such as compressed batches, within the limits of the cloud mode. [pure]
 
+use pulsar::message::proto::{CompressionType, MessageMetadata};
 use tidegate_pulsar::wire::entry::Limits;
 use tidegate_pulsar::wire::{EntryError, Payload};
 
@@ -7,18 +8,30 @@ use tidegate_pulsar::wire::{EntryError, Payload};
 /// be compressed.
 ///
 /// `messages` is the largest value of `uplink.batch_events`; each message takes half a kilobyte besides its data.
-const LIMITS: Limits = Limits { bytes: 64 << 20, messages: 100_000, metadata_bytes: 16 << 20 };
+pub const LIMITS: Limits = Limits { bytes: 64 << 20, messages: 100_000, metadata_bytes: 16 << 20 };
 
-/// Unpacks an entry. Encrypted messages and chunks of larger messages are returned unchanged, because only a matching consumer
-/// can read them.
+/// Unpacks an entry. Encrypted entries and single chunks of larger messages are returned unchanged.
 pub fn messages(entry: Payload) -> Result<Vec<Payload>, EntryError> {
-    if entry.is_opaque() { Ok(vec![entry]) } else { entry.messages(&LIMITS) }
+    if entry.is_opaque() { Ok(vec![entry]) } else { decompress_snappy(entry)?.messages(&LIMITS) }
+}
+
+/// Undoes Snappy's raw format. Gateways never need it, so the shared client leaves it out.
+fn decompress_snappy(entry: Payload) -> Result<Payload, EntryError> {
+    if entry.metadata.compression != Some(CompressionType::Snappy as i32) {
+        return Ok(entry);
+    }
+    let failed = |e: snap::Error| EntryError::Damaged(format!("the entry cannot be decompressed: {e}"));
+    let bytes = snap::raw::decompress_len(&entry.data).map_err(failed)?;
+    if bytes > LIMITS.bytes {
+        return Err(EntryError::TooLarge { bytes, max: LIMITS.bytes });
+    }
+    let data = snap::raw::Decoder::new().decompress_vec(&entry.data).map_err(failed)?.into();
+    Ok(Payload { metadata: MessageMetadata { compression: None, ..entry.metadata }, data })
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use pulsar::message::proto::MessageMetadata;
 
     use super::*;
 
@@ -36,6 +49,16 @@ mod tests {
         let least = b"\x00\x00\x00\x02\x18\x00";
         assert_eq!(many(least, 100_000).unwrap(), 100_000);
         assert!(many(least, 100_001).is_err());
+    }
+
+    #[test]
+    fn snappy_is_unpacked_up_to_the_limit() {
+        let metadata = MessageMetadata { compression: Some(CompressionType::Snappy as i32), ..Default::default() };
+        let unpack = |data: Vec<u8>| messages(Payload { metadata: metadata.clone(), data: data.into() });
+        assert_eq!(unpack(snap::raw::Encoder::new().compress_vec(b"ON").unwrap()).unwrap()[0].data, "ON");
+        let mut declared = Vec::new();
+        prost::encoding::encode_varint(LIMITS.bytes as u64 + 1, &mut declared);
+        assert_eq!(unpack(declared).unwrap_err().reason(), "too-large");
     }
 
     #[test]

@@ -10,7 +10,8 @@ use serde_json::{Map, Value, json};
 /// Shorthand definitions of the OpenAPI schemas, as (name, field list) pairs such as `("Point", "x, y: number")`.
 ///
 /// Fields of the same type share one colon. `*` marks an optional field, `?` a nullable type, `[T]` an array, `{T}` a
-/// map with values of type `T`, and `a|b` an enum. A leading `~` marks a deprecated field.
+/// map with values of type `T`, and `a|b` an enum. A leading `~` marks a deprecated field. `#Name` refers to a schema
+/// that the caller adds by hand.
 pub type Schemas = [(&'static str, &'static str)];
 
 /// Builds the `components.schemas` object of an OpenAPI document.
@@ -52,6 +53,7 @@ fn of_type(all: &Schemas, text: &str) -> Value {
         "any" => json!({}),
         "time" => json!({ "type": "string", "format": "date-time" }),
         "string" | "integer" | "number" | "boolean" => json!({ "type": text }),
+        name if name.starts_with('#') => reference(&name[1..]),
         words if words.contains('|') => json!({ "enum": words.split('|').collect::<Vec<_>>() }),
         name => {
             assert!(all.iter().any(|(of, _)| *of == name), "unknown schema {name}");

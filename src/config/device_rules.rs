@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 
 use super::edge::{Bridge, ClientCertificates, Commands, EdgeConfig, Http, Identity, Lane, Mapping, Mqtt, Tls};
+use super::filter::{Filter, is_several, name_of};
+use super::presets;
 use super::reader::{ConfigReader, KeyPath};
 use super::rules::{check_unique_names, collide};
 use super::urls::is_loopback;
@@ -114,39 +116,81 @@ fn mappings(config: &EdgeConfig, reader: &mut ConfigReader<'_>) {
     if reader.has_error_in::<Lane>() {
         return;
     }
+    let mut of_presets: Vec<(&str, Filter)> = Vec::new();
     for (index, mapping) in config.mappings.iter().enumerate() {
         let known = |name: &String| config.lanes.iter().any(|lane| lane.name == *name);
         if let Some(lane) = mapping.lane.as_ref().filter(|name| !known(name)) {
             let text = format!("there is no lane {lane:?}; write [[lane]] name = {lane:?}, or name another");
             reader.error(KeyPath::in_table::<Mapping>(index, "lane"), text);
         }
-        let topic = &mapping.topic;
-        if let Err(why) = check_named_levels(topic) {
-            reader.error(KeyPath::in_table::<Mapping>(index, "topic"), format!("{topic:?} {why}"));
+        let key = |name| KeyPath::in_table::<Mapping>(index, name);
+        let expanded = presets::expand(mapping, index, reader);
+        if mapping_topics(mapping, &expanded, index, reader).is_none() {
             continue;
         }
-        for (key, template) in [("type", &mapping.r#type), ("subject", &mapping.subject)] {
-            if let Some(Err(why)) = template.as_deref().map(|template| check_template(template, topic)) {
-                reader.error(KeyPath::in_table::<Mapping>(index, key), why);
+        for (name, template) in [("type", &mapping.r#type), ("subject", &mapping.subject)] {
+            let Some(template) = template else { continue };
+            let targets = expanded.iter().filter(|target| target.upstream || mapping.preset.is_none());
+            // `Ok` sorts first, so one topic that has the template's levels is enough.
+            if let Some(Err(why)) = targets.map(|target| check_template(template, &target.topic)).min() {
+                reader.error(key(name), why);
             }
+        }
+        if let Some(preset) = mapping.preset {
+            of_presets.extend(expanded.iter().map(|target| (preset, Filter::new(&target.topic))));
+        } else if let Some((preset, _)) = of_presets.iter().find(|(_, filter)| filter.matches(&mapping.topic)) {
+            let text =
+                format!("the earlier preset {preset:?} matches these topics first; move this [[mapping]] before it");
+            reader.warn(key("topic"), text);
         }
     }
 }
 
-/// Placeholders that every mapping template can use, in addition to the named levels of its topic.
-const BUILTIN_PLACEHOLDERS: [&str; 2] = ["topic", "client"];
-
-/// Returns `name` if `level` has the form `{name}`.
-fn name_of(level: &str) -> Option<&str> {
-    level.strip_prefix('{')?.strip_suffix('}')
+/// Checks the keys that determine the topics of the table `mapping`. Returns `None` if one of them has an error.
+fn mapping_topics(mapping: &Mapping, expanded: &[Mapping], index: usize, reader: &mut ConfigReader<'_>) -> Option<()> {
+    let key = |name| KeyPath::in_table::<Mapping>(index, name);
+    let (has_preset, has_topic) = (reader.is_set(key("preset")), reader.is_set(key("topic")));
+    let (name, text) = match (has_preset, has_topic) {
+        (true, true) => {
+            ("topic", "cannot be combined with preset; set base_topic, or write another [[mapping]] before this one")
+        }
+        (true, false) if mapping.preset.is_none() => return None,
+        (true, false) if mapping.base_topic.as_ref().is_some_and(|base| base.ends_with('#')) => {
+            ("base_topic", "ends with #; write only the first levels of the topics")
+        }
+        (false, false) => {
+            ("topic", "is missing; write topic = \"plants/{plant}/{device}/telemetry\", or name a preset")
+        }
+        (false, true) if mapping.base_topic.is_some() => ("base_topic", "has no effect without preset; remove it"),
+        (false, true) if mapping.topic_properties && !mapping.topic.ends_with('#') => {
+            ("topic_properties", "needs a topic that ends with #; write # where the properties are")
+        }
+        _ => {
+            let wrong = |target: &Mapping| {
+                check_named_levels(&target.topic).err().map(|why| format!("{:?} {why}", target.topic))
+            };
+            let Some(text) = expanded.iter().find_map(wrong) else { return Some(()) };
+            reader.error(key(if has_preset { "base_topic" } else { "topic" }), text);
+            return None;
+        }
+    };
+    reader.error(key(name), text);
+    None
 }
+
+/// Placeholders that every mapping template can use, in addition to the named levels of its topic.
+const BUILTIN_PLACEHOLDERS: [&str; 4] = ["topic", "client", "sender", "user"];
+
+/// Names that no level may have. A level may be named {sender} or {user}, and then hides that placeholder.
+const RESERVED_NAMES: [&str; 2] = ["topic", "client"];
 
 /// Checks that a mapping's topic filter can match, and that each placeholder is a whole level with a unique name.
 fn check_named_levels(topic: &str) -> Result<(), String> {
-    if topic.starts_with('$') && !topic.starts_with("$dapr/") {
-        return Err(
-            "never matches: topics that begin with $ are reserved for the broker; remove this [[mapping]]".to_owned()
-        );
+    if tidegate_common::event::topic::is_reserved(topic) && !topic.starts_with("$dapr/") {
+        return Err("never matches: $SYS and $share are reserved for the broker; remove this [[mapping]]".to_owned());
+    }
+    if topic.split('/').filter(|level| is_several(level)).count() > 1 {
+        return Err("has two levels such as {name...}; keep one".to_owned());
     }
     let mut seen: Vec<&str> = Vec::new();
     for level in topic.split('/').filter(|level| level.contains(['{', '}'])) {
@@ -157,7 +201,7 @@ fn check_named_levels(topic: &str) -> Result<(), String> {
                 "has the level {level:?}; a name is a whole level such as {{device}}: letters, digits, -, _"
             ));
         };
-        if BUILTIN_PLACEHOLDERS.contains(&name) {
+        if RESERVED_NAMES.contains(&name) {
             return Err(format!("names a level {level}, which is a built-in placeholder; choose another name"));
         }
         if seen.contains(&name) {
@@ -169,7 +213,7 @@ fn check_named_levels(topic: &str) -> Result<(), String> {
 }
 
 /// Checks that the braces in `template` are balanced and that every placeholder is defined.
-fn check_template(template: &str, topic: &str) -> Result<(), String> {
+pub(super) fn check_template(template: &str, topic: &str) -> Result<(), String> {
     let unpaired = || format!("{template:?} has a {{ or }} that is not part of a {{name}}; remove it");
     let mut rest = template;
     while let Some((before, after)) = rest.split_once('{') {
@@ -177,7 +221,7 @@ fn check_template(template: &str, topic: &str) -> Result<(), String> {
         if before.contains('}') || name.contains('{') {
             return Err(unpaired());
         }
-        let named = topic.split('/').any(|level| name_of(level) == Some(name));
+        let named = topic.split('/').any(|level| name_of(level) == Some(name.trim_end_matches("...")));
         if !named && !BUILTIN_PLACEHOLDERS.contains(&name) {
             return Err(format!(
                 "{{{name}}} is not a level of the topic {topic:?}; name a level {{{name}}}, or use {{topic}} or {{client}}"

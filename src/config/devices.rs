@@ -18,7 +18,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
 
 section! {
-    /// `[mqtt]`: the built-in MQTT broker (3.1.1 and 5.0). It turns messages into events and also delivers them to
+    /// `[mqtt]`: the built-in MQTT broker (3.1, 3.1.1 and 5.0). It turns messages into events and also delivers them to
     /// local subscribers.
     "mqtt" => Mqtt {
         /// Address and port for MQTT over plain TCP, or "off".
@@ -45,8 +45,9 @@ section! {
         receive_max: u16 = 100, key(Count(1, 65_535));
         /// Maximum number of topic aliases per client in each direction (MQTT 5.0). 0 disables aliases.
         topic_alias_max: u16 = 16, key(Count(0, 65_535));
-        /// Maximum time for which a session is kept after its client disconnects.
-        session_expiry_max: Duration = Duration::from_secs(7 * 86_400), key(Time(Duration::ZERO, DAY * 3650));
+        /// Maximum time for which a session is kept after its client disconnects. Choose more than the site's longest
+        /// shutdown.
+        session_expiry_max: Duration = Duration::from_secs(90 * 86_400), key(Time(Duration::ZERO, DAY * 3650));
         /// Maximum number of MQTT sessions, connected or not. At the limit, the broker picks the device with the most
         /// sessions and removes its longest-disconnected session.
         max_sessions: usize = 20_480, key(Count(1, 1_000_000));
@@ -236,20 +237,34 @@ section! {
     /// `[[mapping]]`: a rule that turns MQTT messages, from local clients or bridges, into events. The first mapping
     /// whose topic filter matches is used.
     "mapping" => Mapping {
-        /// MQTT topic filter of the mapping. A named level such as {device} matches like + and can be used in `type`
-        /// and `subject`. Messages published through the Dapr API have the topic $dapr/PUBSUB/TOPIC, which only filters
+        /// Name of a built-in list of mappings for a product's topics, used instead of `topic`. The other keys of this
+        /// table replace those of the preset. `tidegate check` prints the result. See docs/presets.md.
+        preset: Option<&'static str> = None, key(Optional(OneOf(super::presets::NAMES))).example("\"zigbee2mqtt\"");
+        /// The first levels of the preset's topics, if the product is configured with other ones than its default.
+        base_topic: Option<String> = None, key(Optional(TopicFilter)).example("\"plant-7/zigbee\"");
+        /// MQTT topic filter of the mapping. Must be set unless `preset` is. A named level such as {device} matches
+        /// like + and can be used in `type` and `subject`. One level may be written {device...} to match one or more
+        /// levels.
+        /// Messages published through the Dapr API have the topic $dapr/PUBSUB/TOPIC, which only filters
         /// that start with $dapr/ match.
-        topic: String = "#".into(), key(TopicFilter).required().example("\"plants/{plant}/{device}/telemetry\"");
+        topic: String = "#".into(), key(TopicFilter).example("\"plants/{plant}/{device}/telemetry\"");
         /// Whether matching messages are sent to Pulsar. If false, they only reach local subscribers.
         upstream: bool = true, key(Flag);
         /// Lane for the resulting events. If not set, the lane is chosen by the lanes' `mqtt` and `types` lists.
         lane: Option<String> = None, key(Optional(LANE_NAME)).example("\"telemetry\"");
         /// Template for the event type. It can contain the named levels of the topic, {topic} for the whole topic with
-        /// "." instead of "/", and {client} for the client ID or bridge name.
+        /// "." instead of "/", and {client} for the client ID or bridge name. {sender} is the name of the authenticated
+        /// device, or else {client}. {user} is like {sender}, but an anonymous client with a user name gets a hash of it.
         r#type: Option<String> = None, key(Optional(Text(1024))).default_note("mqtt.message").example("\"telemetry\"");
         /// Template for the event subject. Events with the same subject stay in order. If not set, the subject is the
         /// {device} level of the topic, or else the name of the sending device, or else the topic.
         subject: Option<String> = None, key(Optional(Text(1024))).example("\"{plant}.{device}\"");
+        /// Whether `subject` is checked against the sender's name and `speaks_for`. A subject that the sender may not use
+        /// gets its name in front, as in "hub/press-7". If false, the permission to publish to the topic is enough.
+        verify_subject: bool = false, key(Flag).default_note("false, and true in a preset");
+        /// Whether the levels that the topic's # matches are URL-encoded properties, such as "a=1&b=2". They become
+        /// attributes of the event.
+        topic_properties: bool = false, key(Flag);
         /// Content type of the payload, used if the message has no MQTT 5.0 Content Type property.
         content_type: Option<String> = None, key(Optional(Text(256))).example("\"application/json\"");
         /// Format of the payload. "data" uses it as the event's data. "cloudevents" parses it as a CloudEvent in JSON,

@@ -80,7 +80,7 @@ pub struct EdgeConfig {
     pub mqtt: Mqtt,
     pub tls: Tls,
     pub identity: Identity,
-    /// The `[[mapping]]` tables in file order, which is the order in which they are matched.
+    /// The `[[mapping]]` tables in file order, which is the order in which they are matched. Presets are expanded.
     pub mappings: Vec<Mapping>,
     pub bridges: Vec<Bridge>,
     /// The `[[inference]]` tables in file order, which is the order in which they are matched.
@@ -447,6 +447,8 @@ impl EdgeConfig {
         edge_rules::default_node_id(&mut config.node, reader, env);
         let first = reader.problem_count();
         edge_rules::check(&config, reader);
+        let tables = config.mappings.iter().enumerate();
+        config.mappings = tables.flat_map(|(index, table)| super::presets::expand(table, index, reader)).collect();
         if !reader.checks_files() {
             // A document replaces arrays of tables as a whole, so their errors do not depend on the local file.
             reader.downgrade_to_warnings(first, |reader, problem| match problem.key.split_once('.') {
@@ -467,10 +469,8 @@ impl EdgeConfig {
         lines.extend(changes(&self.mqtt, &default.mqtt));
         lines.extend(changes(&self.tls, &default.tls));
         lines.extend(changes(&self.identity, &default.identity));
-        lines.extend(self.mappings.iter().map(|m| match m.upstream {
-            true => format!("mapping {}: upstream", m.topic),
-            false => format!("mapping {}: local", m.topic),
-        }));
+        let only_lane = self.lanes.first().filter(|_| self.lanes.len() == 1).map(|lane| lane.name.as_str());
+        lines.extend(self.mappings.iter().map(|mapping| super::presets::describe(mapping, only_lane)));
         lines.extend(self.bridges.iter().map(|b| format!("bridge {}: {} from {}", b.name, b.topics.join(", "), b.url)));
         lines.extend(self.inferences.iter().map(|i| format!("inference {}: scores {}", i.model, i.types.join(", "))));
         lines.extend(changes(&self.commands, &default.commands));

@@ -193,6 +193,8 @@ mod tests {
                 "controller_key ",
                 "policy ",
                 "operators_file",
+                "preset ",
+                "base_topic",
             ];
             // A build without the `otlp` feature rejects these keys.
             if cfg!(not(feature = "otlp")) && setting.starts_with("otlp") {

@@ -37,8 +37,9 @@ section! {
         /// Values must be numbers or booleans, which count as 1 and 0.
         fields: Vec<String> = Vec::new(),
             key(List(Pointer, FIELDS_MAX)).required().example("[\"/temperature\", \"/vibration/rms\"]");
-        /// Value to use for a field that is missing or null. If not set, such events are not scored.
-        missing: Option<f64> = None, key(Optional(Float)).example("0.0");
+        /// Value to use for a field that is missing or null. If not set, such events are not scored. Write "nan" for a
+        /// model that has its own rule for missing values.
+        missing: Option<Missing> = None, key(Optional(FloatOrNan)).example("0.0");
         /// Name of the model output that contains the score. If not set, the last output is used.
         output: Option<String> = None, key(Optional(Text(256))).example("\"probabilities\"");
         /// Column of the model output that contains the score, starting at 0. If not set, the last column is used.
@@ -56,6 +57,57 @@ section! {
         /// Percentage of events that are also scored by the shadow version, a model version that runs only for
         /// comparison with the active one. Events are selected by their source and ID.
         shadow_share: u8 = 100, key(Count(0_u8, 100));
+    }
+}
+
+/// The value that a model receives for a missing field.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Missing {
+    Number(f64),
+    /// A separate variant, so that an unchanged configuration compares equal.
+    Nan,
+}
+
+impl Missing {
+    pub fn value(self) -> f32 {
+        match self {
+            #[allow(clippy::cast_possible_truncation)]
+            // the number is within the range of `f32`, so the cast just rounds
+            Self::Number(number) => number as f32,
+            Self::Nan => f32::NAN,
+        }
+    }
+}
+
+/// Value type for [`Missing`]. NaN is written as a string, because policies receive the configuration as JSON.
+struct FloatOrNan;
+
+impl ValueType for FloatOrNan {
+    type Value = Missing;
+
+    fn expected(&self) -> String {
+        "a number such as 0.0, or \"nan\" in quotes".to_owned()
+    }
+
+    fn parse_text(&self, text: &str) -> Result<Missing, String> {
+        if text.eq_ignore_ascii_case("nan") { Ok(Missing::Nan) } else { Float.parse_text(text).map(Missing::Number) }
+    }
+
+    fn parse_toml(&self, value: &DeValue<'_>) -> Result<Missing, Vec<ValueError>> {
+        match value {
+            DeValue::String(text) if text.eq_ignore_ascii_case("nan") => Ok(Missing::Nan),
+            other => Float.parse_toml(other).map(Missing::Number).map_err(|_| {
+                let text = format!("is not a number in the range of a 32-bit float; write {}", self.expected());
+                vec![ValueError { span: None, text }]
+            }),
+        }
+    }
+
+    fn render(&self, value: &Missing) -> Option<String> {
+        match value {
+            Missing::Number(number) => Float.render(number),
+            Missing::Nan => Some(quoted("nan")),
+        }
     }
 }
 
@@ -188,6 +240,9 @@ mod tests {
             return;
         }
         assert_eq!(read(good).unwrap().len(), 1);
+        for (text, missing) in [("\"nan\"", Missing::Nan), ("-1", Missing::Number(-1.0))] {
+            assert_eq!(read(&format!("{good}missing = {text}\n")).unwrap()[0].missing, Some(missing));
+        }
         for (text, told) in [
             (good.repeat(2), "inference.model: \"a\" is the model of an earlier [[inference]]"),
             (good.replace("[\"/x\"]", "[]"), "inference.fields: is empty"),

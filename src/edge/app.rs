@@ -131,7 +131,7 @@ async fn run_edge(
         max_event: config.outbox.max_event,
         commands: commands.clone(),
         state: state_store.clone(),
-        upstream: forwarder,
+        upstream: forwarder.clone(),
         local: Some(local),
         authenticator,
         tls,
@@ -146,7 +146,7 @@ async fn run_edge(
     mqtt.start(&ingest, mqtt_ctx, &metrics);
     http.start(&ingest, gateway);
     stop.requested(&[&ingest, &uplink], status_line::service(&ingest, outbox.clone(), links)).await;
-    close([&ingest, &uplink, &spans], (&commands, &state_store, &broker), &outbox).await
+    close([&ingest, &uplink, &spans], (&commands, &state_store, &broker, &forwarder), &outbox).await
 }
 
 /// Starts the span exporter in its own task group, which is stopped after all tasks that produce spans.
@@ -195,11 +195,13 @@ fn agent_context(
 /// last.
 async fn close(
     [ingest, uplink, spans]: [&Tasks; 3],
-    stores: (&Commands, &Programs, &SharedBroker),
+    stores: (&Commands, &Programs, &SharedBroker, &EventForwarder),
     outbox: &Outbox,
 ) -> Result<(), AppError> {
     let in_time = ingest.stop(STOP_INGEST_MAX).await & uplink.stop(STOP_UPLINK_MAX).await;
-    let (commands, state_store, broker) = stores;
+    let (commands, state_store, broker, forwarder) = stores;
+    forwarder.last_values().save().await;
+    forwarder.sparkplug().save().await;
     commands.close().await;
     state_store.close().await;
     broker.close().await;
@@ -241,6 +243,8 @@ impl Components {
         let bridges = BridgeManager::new(forwarder.clone(), local.clone(), clock.clone(), metrics);
         let (retry_outbox, stopping) = (outbox.clone(), tasks.stopping().clone());
         tasks.spawn_contained("dead letters", async move { retry_outbox.run_dead_letter_retries(stopping).await });
+        tasks.spawn_contained("bridge values", forwarder.last_values().keep_saved(tasks.stopping().clone()));
+        forwarder.sparkplug().start(tasks, &config.node.data_dir, broker.clone());
         authenticator.withdraw_commands(tasks, &commands);
         commands.start(tasks);
         commands.publish_to(tasks, Arc::new(broker.clone()));

@@ -15,3 +15,4 @@ pub mod pack;
 pub mod plan;
 pub mod reason;
 pub mod report;
+pub mod self_test;

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::chunks::MODEL_BYTES_MAX;
 use super::hash::Hash;
+use super::self_test::SelfTest;
 use crate::artifact::envelope::EnvelopeError;
 pub use crate::artifact::model::{ModelName, NAME_BYTES_MAX};
 use crate::artifact::trust::{ECHO_MAX, Failure};
@@ -23,7 +24,8 @@ use tidegate_config::overlay::VERSION_MAX;
 /// cannot be reused for a model.
 pub const MEDIA_TYPE: &str = "application/vnd.tidegate.model.v1+json";
 
-/// Maximum size of a manifest's JSON in bytes, enough for the largest allowed metadata after escaping.
+/// Maximum size of a manifest's JSON in bytes, enough for the largest allowed metadata after escaping. A self-test
+/// shares this space.
 pub const MANIFEST_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum size of a manifest's envelope in bytes: the base64 payload plus eight signatures with long key IDs.
@@ -66,6 +68,9 @@ pub struct Manifest {
     /// Free-form information for people and dashboards, such as training data or accuracy.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, String>,
+    /// Rows that an ONNX model must answer as it did in training. Releases up to 0.2 reject a manifest that has them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub self_test: Option<SelfTest>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -129,13 +134,21 @@ impl Manifest {
                  {METADATA_VALUE_BYTES_MAX} bytes"
             ));
         }
-        Ok(())
+        match (&self.self_test, self.format) {
+            (None, _) => Ok(()),
+            (Some(test), Format::Onnx) => test.check().map_err(|why| format!("has a self-test that {why}")),
+            (Some(_), Format::Opaque) => Err("has a self-test, which only the format onnx can have".to_owned()),
+        }
     }
 
     pub fn sign(&self, key: &SecretKey) -> Result<Envelope, ManifestError> {
         self.check().map_err(|why| ManifestError::Malformed { why })?;
         // Serializing strings and numbers cannot fail.
         let payload = serde_json::to_vec(self).unwrap_or_default();
+        if payload.len() > MANIFEST_BYTES_MAX {
+            let why = format!("is {} bytes with its self-test, but the limit is {MANIFEST_BYTES_MAX}", payload.len());
+            return Err(ManifestError::Malformed { why });
+        }
         Ok(Envelope::with_payload_type(MEDIA_TYPE, payload).signed_by(key))
     }
 

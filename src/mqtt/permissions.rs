@@ -2,8 +2,12 @@
 //!
 //! A topic pattern is a topic filter (MQTT 5.0 §4.7, 3.1.1 §4.7) whose levels may contain `{device}`, a placeholder for
 //! the client's name. The name is compared literally and never acts as a wildcard.
+//!
+//! Unlike in a subscription, a leading wildcard also matches topics that start with `$`, except the gateway's own.
 
 use std::sync::Arc;
+
+use tidegate_common::event::topic::is_reserved;
 
 /// The placeholder for the device name in a pattern.
 const DEVICE: &str = "{device}";
@@ -43,18 +47,17 @@ pub enum Subjects {
 }
 
 impl Permissions {
-    /// Returns the permissions used when authentication is off: everything except publishing to `$` topics and
+    /// Returns the permissions used when authentication is off: everything except publishing to reserved topics and
     /// receiving `deny_subscribe` topics.
     pub fn open(deny_subscribe: Patterns) -> Self {
         let all = |filters: &[&str]| filters.iter().map(|&f| f.to_owned()).collect();
-        // Reading the broker's statistics is harmless, and `may_publish` always denies `$` topics.
+        // Reading the broker's statistics is harmless, and `may_publish` always denies reserved topics.
         Self { publish: all(&["#"]), subscribe: all(&["#", "$SYS/#"]), deny_subscribe, subjects: Subjects::All }
     }
 
-    /// Returns `true` if device `name` may publish to `topic`. Topics that start with `$` are reserved for the broker
-    /// (MQTT 5.0 §4.7.2).
+    /// Returns `true` if device `name` may publish to `topic`. No pattern allows a reserved topic.
     pub fn may_publish(&self, name: &str, topic: &str) -> bool {
-        !topic.starts_with('$') && self.publish.iter().any(|pattern| matches(pattern, name, topic))
+        !is_reserved(topic) && self.publish.iter().any(|pattern| matches(pattern, name, topic))
     }
 
     /// Returns `true` if device `name` may subscribe to `filter`, given without its `$share/group/` prefix.
@@ -87,15 +90,14 @@ fn level_equals(level: &str, name: &str, text: &str) -> bool {
     }
 }
 
-/// Returns `true` if the pattern starts with a wildcard and the topic with `$`, which never match (MQTT 5.0 §4.7.2,
-/// MQTT-4.7.2-1).
-fn hides_dollar(pattern: &str, topic: &str) -> bool {
-    topic.starts_with('$') && pattern.starts_with(['#', '+'])
+/// Returns `true` if the pattern starts with a wildcard and the topic is reserved. A pattern must name `$SYS` to match it.
+fn hides_reserved(pattern: &str, topic: &str) -> bool {
+    pattern.starts_with(['#', '+']) && is_reserved(topic)
 }
 
 /// Returns `true` if `pattern`, with `{device}` replaced by `name`, matches the topic name `topic`.
 pub fn matches(pattern: &str, name: &str, topic: &str) -> bool {
-    !hides_dollar(pattern, topic) && {
+    !hides_reserved(pattern, topic) && {
         let mut levels = topic.split('/');
         for pattern_level in pattern.split('/') {
             match (pattern_level, levels.next()) {
@@ -112,7 +114,7 @@ pub fn matches(pattern: &str, name: &str, topic: &str) -> bool {
 
 /// Returns `true` if `pattern` matches every topic that `filter` matches.
 pub fn covers(pattern: &str, name: &str, filter: &str) -> bool {
-    !hides_dollar(pattern, filter) && {
+    !hides_reserved(pattern, filter) && {
         let mut levels = filter.split('/');
         for pattern_level in pattern.split('/') {
             match (pattern_level, levels.next()) {
@@ -205,7 +207,7 @@ mod tests {
         let r = Permissions::open(["secret/#".to_owned()].into());
         assert!(r.may_publish("", "a/b") && !r.may_publish("", "$SYS/x"));
         assert!(r.may_subscribe("", "$SYS/#") && r.may_subscribe("", "a/+"));
-        for filter in ["secret", "secret/x", "secret/+", "secret/+/#", "secret/#", "$other/#"] {
+        for filter in ["secret", "secret/x", "secret/+", "secret/+/#", "secret/#", "$dapr/#"] {
             assert!(!r.may_subscribe("", filter), "{filter}");
         }
         // These filters also match allowed topics. Denied topics are filtered out at delivery.
@@ -214,6 +216,16 @@ mod tests {
         }
         assert!(is_denied(&r.deny_subscribe, "", "secret/x") && !is_denied(&r.deny_subscribe, "", "a/x"));
         assert!(r.may_use_subject("", "anyone"));
+    }
+
+    #[test]
+    fn a_leading_wildcard_allows_and_denies_dollar_topics_too() {
+        let r = rights(&["#"], &["#"], &["+/secret"], &[]);
+        assert!(r.may_publish("a", "$aws/things/a") && r.may_subscribe("a", "$iothub/twin/res/#"));
+        assert!(is_denied(&r.deny_subscribe, "a", "$aws/secret") && !r.may_subscribe("a", "$SYS/#"));
+        let r = rights(&["$aws/things/{device}/#", "$SYS/#"], &[], &[], &[]);
+        assert!(r.may_publish("a", "$aws/things/a/shadow/update"));
+        assert!(!r.may_publish("a", "$aws/things/b/shadow/update") && !r.may_publish("a", "$SYS/x"));
     }
 
     #[test]
@@ -262,7 +274,7 @@ mod tests {
     }
 
     fn filter() -> impl Strategy<Value = String> {
-        let level = prop_oneof![Just("a"), Just("b"), Just(""), Just("+"), Just("d"), Just("$s"), Just("{device}")];
+        let level = prop_oneof![Just("a"), Just("b"), Just(""), Just("+"), Just("d"), Just("$SYS"), Just("{device}")];
         (proptest::collection::vec(level, 1..4), any::<bool>()).prop_map(|(mut levels, rest)| {
             if rest {
                 levels.push("#");
@@ -272,7 +284,7 @@ mod tests {
     }
 
     fn topic() -> impl Strategy<Value = String> {
-        let level = prop_oneof![Just("a"), Just("b"), Just(""), Just("d"), Just("$s")];
+        let level = prop_oneof![Just("a"), Just("b"), Just(""), Just("d"), Just("$SYS")];
         proptest::collection::vec(level, 1..5).prop_map(|levels| levels.join("/"))
     }
 
@@ -311,7 +323,7 @@ mod tests {
         /// A topic name is also a valid filter.
         #[test]
         fn a_denied_topic_itself_is_always_refused(denied in filter(), topic in topic()) {
-            let r = rights(&[], &["#", "$s/#"], &[&denied], &[]);
+            let r = rights(&[], &["#", "$SYS/#"], &[&denied], &[]);
             prop_assert_eq!(r.may_subscribe("d", &topic), !is_denied(&r.deny_subscribe, "d", &topic));
         }
 

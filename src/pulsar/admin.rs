@@ -27,6 +27,8 @@ const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 const REDIRECTS_MAX: usize = 5;
 /// Maximum token length in bytes. Pulsar's web server accepts headers of up to 8 KiB.
 const TOKEN_BYTES_MAX: usize = 7 << 10;
+/// Maximum number of characters of the broker's version that are kept for messages.
+const VERSION_CHARS_MAX: usize = 40;
 
 /// A Pulsar admin API request that creates or updates a resource. Provisioning builds a list of these and then sends
 /// each with [`Admin::change`].
@@ -131,6 +133,21 @@ impl Admin {
             .map(Option::flatten)
     }
 
+    /// Returns the broker's version, such as "4.0.7", or `None` if the broker does not tell it.
+    pub fn version(&self) -> Result<Option<String>, AdminError> {
+        // The body is plain text, although its content type is JSON.
+        let response = self.send(&Method::GET, "brokers/version", None)?;
+        let text = String::from_utf8_lossy(&response.body);
+        let is_version = |c: &char| c.is_ascii_alphanumeric() || ['.', '-'].contains(c);
+        let version = text.trim_start_matches('"').chars().take_while(is_version).take(VERSION_CHARS_MAX).collect();
+        Ok(response.status.is_success().then_some(version))
+    }
+
+    /// Returns the `Date` header of the broker's response to a request for the list of clusters.
+    pub fn date(&self) -> Result<Option<String>, AdminError> {
+        Ok(self.send(&Method::GET, "clusters", None)?.date)
+    }
+
     fn send(&self, method: &Method, path: &str, body: Option<&Value>) -> Result<AdminResponse, AdminError> {
         let mut url = format!("{}/admin/v2/{path}", self.base);
         let bytes = body.map(|b| b.to_string().into_bytes()).unwrap_or_default();
@@ -167,15 +184,17 @@ struct AdminResponse {
     url: String,
     status: StatusCode,
     location: Option<String>,
+    date: Option<String>,
     body: Vec<u8>,
 }
 
 impl AdminResponse {
     fn read(url: &str, response: Response<Body>) -> Result<Self, ureq::Error> {
         let status = response.status();
-        let location = response.headers().get(header::LOCATION).and_then(|v| v.to_str().ok()).map(str::to_owned);
+        let text = |name| response.headers().get(name).and_then(|v: &HeaderValue| v.to_str().ok()).map(str::to_owned);
+        let (location, date) = (text(header::LOCATION), text(header::DATE));
         let body = response.into_body().into_with_config().limit(RESPONSE_BYTES_MAX).read_to_vec()?;
-        Ok(Self { url: url.to_owned(), status, location: location.filter(|_| status.is_redirection()), body })
+        Ok(Self { url: url.to_owned(), status, location: location.filter(|_| status.is_redirection()), date, body })
     }
 
     /// Returns the `reason` field, which every error of Pulsar's REST layer has. A 404 without it is not from the admin

@@ -6,4 +6,5 @@ mod faults;
 mod full;
 mod harness;
 mod loops;
+mod retained;
 mod words;

@@ -107,3 +107,12 @@ expect() {
   [ "$found" = "$wanted" ] || fail "$1"$'\n'"  expected: $wanted"$'\n'"  found:    $found"
   echo "ok: $1"
 }
+
+# wait_for_events COUNT: waits until the gateway has stored that many events, for clients that do not wait for acknowledgments.
+wait_for_events() {
+  wait_for 90 has_events "$1"
+}
+
+has_events() {
+  curl -fsS --noproxy '*' "http://127.0.0.1:$http_port/v1/status" | jq -e "[.lanes[].last_seq] | add >= $1"
+}

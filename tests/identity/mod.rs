@@ -1,7 +1,7 @@
 //! Tests authentication and authorization over HTTP, MQTT and TLS with the real binary, including file reloads.
 
 mod first_try;
-mod harness;
+pub mod harness;
 mod http;
 mod mqtt;
 mod quotas;

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Makes the models of this directory, and expected.json with what scikit-learn says of some rows.
+"""Makes the models of this directory, and JSON files with what scikit-learn says of some rows.
 
 Needs the packages of deploy/examples/anomaly/requirements.txt. The tests use the files as they are committed.
 """
@@ -11,7 +11,7 @@ import numpy as np
 import onnx
 from onnx import TensorProto, helper
 from skl2onnx import to_onnx
-from sklearn.ensemble import RandomForestClassifier
+from sklearn.ensemble import GradientBoostingClassifier, HistGradientBoostingClassifier, RandomForestClassifier
 from sklearn.neural_network import MLPClassifier
 
 HERE = pathlib.Path(__file__).parent
@@ -58,4 +58,51 @@ for name, classifier in {"forest": forest, "network": network}.items():
     save(name, model)
     expected[name] = classifier.predict_proba(asked)[:, 1].tolist()
 (HERE / "expected.json").write_text(json.dumps(expected) + "\n")
+
+
+def export(name, classifier, **options):
+    model = to_onnx(classifier, rows[:1], options={"zipmap": False} | options, target_opset=13)
+    save(name, model)
+    return model
+
+
+def self_test(name, inputs, label, scores):
+    """Writes a self-test as a user does, with NaN for a gap."""
+    test = {"inputs": inputs.tolist(), "outputs": {"label": label.tolist(), "probabilities": scores.tolist()}}
+    (HERE / f"{name}.json").write_text(json.dumps(test) + "\n")
+
+
+self_test("forest", asked, forest.predict(asked), forest.predict_proba(asked))
+
+# The first sensor is often off while the machine idles, so a gap is a sign of the first class.
+classes = np.where(rows[:, 0] + rows[:, 1] > 0, 7, 3)
+gappy, asked = rows.copy(), asked[:8].copy()
+gappy[(classes == 3) & (random.random(600) < 0.4), 0] = np.nan
+margin = GradientBoostingClassifier(n_estimators=8, max_depth=1, random_state=7).fit(rows, classes)
+export("margin", margin, raw_scores=True)
+self_test("margin", asked, margin.predict(asked), margin.decision_function(asked)[:, None] * [-1, 1])
+
+asked[[2, 5], 0] = np.nan
+boosted = HistGradientBoostingClassifier(max_iter=5, max_depth=2, learning_rate=0.5).fit(gappy, classes)
+export("boosted", boosted)
+self_test("boosted", asked, boosted.predict(asked), boosted.predict_proba(asked))
+
+forest = RandomForestClassifier(n_estimators=3, max_depth=2, random_state=7).fit(gappy, classes)
+model = export("gaps-dropped", forest)
+self_test("gaps", asked, forest.predict(asked), forest.predict_proba(asked))
+trees = {attribute.name: attribute.ints for attribute in model.graph.node[0].attribute}
+trees["nodes_missing_value_tracks_true"][:] = [
+    int(forest.estimators_[tree].tree_.missing_go_to_left[node] == 1)
+    for tree, node in zip(trees["nodes_treeids"], trees["nodes_nodeids"])
+]
+save("gaps-kept", model)
+
+# The same forest with ">=" branches: x <= t is false exactly where x >= the next float above t.
+by_name = {attribute.name: attribute for attribute in model.graph.node[0].attribute}
+modes, values = by_name["nodes_modes"].strings, by_name["nodes_values"].floats
+modes[:] = [mode.replace(b"LEQ", b"GTE") for mode in modes]
+values[:] = np.nextafter(np.array(values, np.float32), np.float32("inf")).tolist()
+by_name["nodes_truenodeids"].name, by_name["nodes_falsenodeids"].name = "nodes_falsenodeids", "nodes_truenodeids"
+trees["nodes_missing_value_tracks_true"][:] = [1 - flag for flag in trees["nodes_missing_value_tracks_true"]]
+save("at-least", model)
 print({path.name: path.stat().st_size for path in sorted(HERE.glob("*.onnx"))})

@@ -236,3 +236,39 @@ fn a_version_that_disagrees_or_alarms_too_much_is_stopped_by_its_gate() {
     let (code, out, _) = plant.site.cli(&["show", "press", "--gateways"]);
     assert!(code == 0 && out.contains("press-1") && out.contains("SCORED"), "{out}");
 }
+
+#[cfg(feature = "inference")]
+#[test]
+fn a_version_that_fails_its_self_test_is_not_published_and_stops_its_rollout() {
+    let scoring = "[[inference]]\nmodel = \"press\"\ntypes = [\"*\"]\nfields = [\"/a\", \"/b\"]\nmissing = \"nan\"\n";
+    let plant = Plant::start("models-self-test", 1, scoring);
+    let read = |name: &str| std::fs::read(Path::new("tests/models").join(name)).unwrap();
+    let anna = plant.site.dir.path().join("anna.key").display().to_string();
+    let publish =
+        |file| plant.site.cli(&["publish", "press", file, "--sign", &anna, "--self-test", "tests/models/gaps.json"]);
+    let mismatch = "for 2 of 8 rows: row 2, output \"probabilities\", column 0: expected 0.9529946, got 0.";
+    assert_eq!(publish("tests/models/gaps-kept.onnx").0, 0);
+    let (code, _, err) = publish("tests/models/gaps-dropped.onnx");
+    assert!(code == 64 && err.contains(mismatch), "{code} {err}");
+    assert_eq!(plant.site.versions("press"), [1]);
+    assert!(plant.site.cli(&["show", "press"]).1.contains("8 rows"));
+    let (code, said) = plant.roll_out(&["1", "--waves", "100%"]);
+    assert_eq!(code, 0, "{said}");
+
+    // A pipeline that publishes over HTTP runs no self-test, so the gateway is the first to run it.
+    let dropped = read("gaps-dropped.onnx");
+    let self_test =
+        serde_json::from_str(&String::from_utf8(read("gaps.json")).unwrap().replace("NaN", "null")).unwrap();
+    let manifest = Manifest { format: Format::Onnx, self_test, ..manifest("press", 2, &dropped) };
+    let signed = manifest.sign(&key(TRUSTED)).unwrap().encode();
+    let file = plant.site.file("two.signed", signed.as_bytes()).display().to_string();
+    let (code, _, err) = plant.site.cli(&["publish", "press", "tests/models/gaps-dropped.onnx", "--manifest", &file]);
+    assert!(code == 64 && err.contains(mismatch), "{code} {err}");
+    assert_eq!(plant.site.upload("press", &signed, &dropped).0, 201);
+    for mode in [&[][..], &["--shadow"]] {
+        let (code, said) = plant.roll_out(&[&["2", "--waves", "100%"], mode].concat());
+        assert!(code == 1 && said.contains("failed: press-0: self-test") && said.contains(mismatch), "{code} {said}");
+        plant.wait_told(0, 1, "active");
+        assert_eq!((plant.link(0, "current"), plant.link(0, "shadow")), (Some(read("gaps-kept.onnx")), None));
+    }
+}

@@ -254,6 +254,7 @@ pub fn manifest(name: &str, version: u64, file: &[u8]) -> Manifest {
         blake3: Hash::of(file),
         parent: None,
         metadata: BTreeMap::new(),
+        self_test: None,
     }
 }
 

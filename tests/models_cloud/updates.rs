@@ -147,8 +147,8 @@ async fn no_message_that_a_broker_takes_holds_up_an_update_or_becomes_large() {
     let packed = MessageMetadata { compression: kind, uncompressed_size: Some(128 << 20), ..odd.metadata() };
     odd.send(Checksum::Right, &packed.encode_to_vec(), &zeros).await;
     assert_eq!(pipeline.told("", &site).await, ("refused".to_owned(), "malformed-update".to_owned()));
-    // A key that is not UTF-8.
-    let metadata = [&odd.metadata().encode_to_vec()[..], b"\x32\x04caf\xe9"].concat();
+    // Field 14, the encryption algorithm, is not UTF-8.
+    let metadata = [&odd.metadata().encode_to_vec()[..], b"\x72\x04caf\xe9"].concat();
     odd.send(Checksum::Right, &metadata, b"").await;
     odd.finish().await;
 

@@ -5,9 +5,12 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
-use tidegate_edge::ingest::identity::secrets::password_hash;
+use tidegate_common::event::Event;
+use tidegate_common::sys::hex::to_hex;
+use tidegate_edge::ingest::identity::secrets::{password_hash, token_hash};
 
 use crate::support::certificates::certificates;
+use crate::support::outbox::events_in;
 use crate::support::ports::free_port;
 use crate::support::process::{Tidegate, output_file};
 
@@ -20,7 +23,10 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 /// three queued, a will, and one with a password.
 pub const STORY: u64 = 3 + 1 + 3 + 1 + 1;
 
-/// A gateway that admits anonymous clients, and the device press-7 with the password "right".
+/// The token of the device "sensor", in the form that ThingsBoard issues.
+pub const TOKEN: &str = "Qk7vR2mXw9LpZ4tYc8Hn";
+
+/// A gateway that knows the device press-7 with the password "right", and the device "sensor" with [`TOKEN`].
 pub struct Gate {
     pub process: Tidegate,
     pub tcp: u16,
@@ -37,15 +43,26 @@ impl Gate {
         Self::with("")
     }
 
-    /// With these lines in `[identity]`.
+    /// Admits anonymous clients, with these lines after the keys of `[identity]`.
     pub fn with(identity: &str) -> Self {
+        Self::in_mode("open", identity)
+    }
+
+    /// Admits only the two known devices.
+    pub fn required() -> Self {
+        Self::in_mode("required", "")
+    }
+
+    fn in_mode(mode: &str, identity: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let [certificate, key, ca] = certificates(dir.path(), &["localhost", "127.0.0.1"]);
         let devices = dir.path().join("devices.toml");
         let password = password_hash(b"right").unwrap();
+        let sensor =
+            format!("[[device]]\nname = \"sensor\"\ntoken_sha256 = [{:?}]\n", to_hex(&token_hash(TOKEN.as_bytes())));
         std::fs::write(
             &devices,
-            format!("[[device]]\nname = \"press-7\"\npassword = {password:?}\npublish = [\"#\"]\n"),
+            format!("[[device]]\nname = \"press-7\"\npassword = {password:?}\npublish = [\"#\"]\n{sensor}"),
         )
         .unwrap();
         let [tcp, tls, ws, wss] = [(); 4].map(|()| free_port());
@@ -55,7 +72,7 @@ impl Gate {
              [mqtt]\nlisten = \"127.0.0.1:{tcp}\"\ntls_listen = \"127.0.0.1:{tls}\"\nws_listen = \"127.0.0.1:{ws}\"\n\
              wss_listen = \"127.0.0.1:{wss}\"\nkeep_alive_max = \"60s\"\nsys_interval = \"0s\"\n\
              [tls]\ncertificate_file = {certificate:?}\nkey_file = {key:?}\n\
-             [identity]\nmode = \"open\"\ndevices_file = {devices:?}\nlockout_after = 1000\n{identity}\n"
+             [identity]\nmode = {mode:?}\ndevices_file = {devices:?}\nlockout_after = 1000\n{identity}\n"
         );
         let mut process = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &config);
         process.wait_ready(PATIENCE);
@@ -74,6 +91,13 @@ impl Gate {
             p.get("/v1/status").is_some_and(|s| s["lanes"][0]["last_seq"].as_u64() >= Some(messages))
         });
         assert_eq!(self.stored(), messages);
+    }
+
+    /// Waits until the outbox has exactly `messages` events, stops the gateway, and returns the events.
+    pub fn stop_with_events(&mut self, messages: u64) -> Vec<Event> {
+        self.stores(messages);
+        assert_eq!(self.process.terminate(PATIENCE), Some(0));
+        tokio::runtime::Runtime::new().unwrap().block_on(events_in(&self.dir.path().join("data"), "telemetry"))
     }
 }
 

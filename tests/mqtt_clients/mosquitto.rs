@@ -60,7 +60,7 @@ fn got(said: &str) -> Vec<&str> {
 #[test]
 fn each_quality_of_service_arrives_and_is_stored() {
     let mut gate = Gate::start();
-    for (n, version) in [(0, "mqttv311"), (1, "mqttv5")] {
+    for (n, version) in [(0, "mqttv311"), (1, "mqttv5"), (2, "mqttv31")] {
         let (ca, tls) = (gate.ca.to_str().unwrap().to_owned(), gate.tls.to_string());
         let mut site = Site { gate: &gate, version, clients: 0 };
         let watcher = site.subscribed(&["-t", "m/+/#", "-q", "2", "-C", "7"]);
@@ -86,7 +86,7 @@ fn each_quality_of_service_arrives_and_is_stored() {
 #[test]
 fn what_is_retained_or_waits_or_was_left_behind_arrives() {
     let mut gate = Gate::start();
-    for (n, version) in [(0, "mqttv311"), (1, "mqttv5")] {
+    for (n, version) in [(0, "mqttv311"), (1, "mqttv5"), (2, "mqttv31")] {
         let mut site = Site { gate: &gate, version, clients: 0 };
         site.publish("m/state", "kept", "1", &["-r"]);
         let (code, said) = site.subscribed(&["-t", "m/#", "-q", "1", "-C", "1"]).ends(PATIENCE);

@@ -24,3 +24,13 @@ fn mqtt_js_in_both_versions_over_tcp_tls_ws_and_wss() {
         }
     }
 }
+
+#[test]
+fn mqtt_js_in_mqtt_3_1() {
+    let mut gate = Gate::start();
+    let mut command = Command::new("node");
+    command.arg("tests/mqtt_clients/mqttjs_story.mjs").arg(modules());
+    command.args([&*format!("mqtt://localhost:{}", gate.tcp), "old", "3", "-"]);
+    succeeds(&mut command, &gate, "old");
+    gate.stores(STORY);
+}

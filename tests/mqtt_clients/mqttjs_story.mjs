@@ -1,6 +1,6 @@
 // MQTT.js lives through what a device lives through; the gateway's side is checked by mqttjs.rs.
 //
-// usage: node mqttjs_story.mjs MODULES URL TAG PROTOCOL(4|5) CA|-
+// usage: node mqttjs_story.mjs MODULES URL TAG PROTOCOL(3|4|5) CA|-
 
 import assert from 'node:assert/strict'
 import { readFileSync } from 'node:fs'
@@ -25,6 +25,7 @@ class Device {
     this.messages = []
     const properties = v5 ? { sessionExpiryInterval: options.clean === false ? 60 : 0 } : undefined
     this.client = mqtt.connect(url, {
+      protocolId: protocol === '3' ? 'MQIsdp' : 'MQTT',
       protocolVersion: Number(protocol), clientId: `${tag}-${name}`, reconnectPeriod: 0, keepalive: 30, ca, properties, ...options
     })
     this.client.on('message', (topic, payload, packet) => {
@@ -88,7 +89,7 @@ for (const message of waiting) {
   await publisher.publish(...message)
   await watcher.expect(...message)
 }
-const after = await new Device('absent', { clean: false }).enter(true)
+const after = await new Device('absent', { clean: false }).enter(protocol !== '3') // MQTT 3.1 has no such flag
 for (const message of waiting) await after.expect(...message)
 await after.leave()
 

@@ -23,3 +23,12 @@ fn paho_in_both_versions_with_both_kinds_of_callbacks_and_over_tls() {
     }
     assert_eq!(gate.process.metric("tidegate_mqtt_wills_total"), 6.0);
 }
+
+#[test]
+fn paho_in_mqtt_3_1() {
+    let mut gate = Gate::start();
+    let mut command = Command::new(python());
+    command.arg("tests/mqtt_clients/paho_story.py").args([&*gate.tcp.to_string(), "old", "3", "2", "-"]);
+    succeeds(&mut command, &gate, "old");
+    gate.stores(STORY);
+}

@@ -1,6 +1,6 @@
 """Eclipse Paho's Python client lives through what a device lives through; the gateway's side is checked by paho.rs.
 
-usage: paho_story.py PORT TAG PROTOCOL(4|5) API(1|2) CA|-
+usage: paho_story.py PORT TAG PROTOCOL(3|4|5) API(1|2) CA|-
 """
 
 import queue
@@ -20,7 +20,7 @@ class Device:
 
     def __init__(self, name, clean=True, user=None, will=None):
         arguments = {"client_id": f"{TAG}-{name}", "protocol": PROTOCOL}
-        if PROTOCOL == 4:
+        if PROTOCOL < 5:
             arguments["clean_session"] = clean
         if hasattr(mqtt, "CallbackAPIVersion"):  # since 2.0
             arguments["callback_api_version"] = mqtt.CallbackAPIVersion(API)
@@ -109,7 +109,7 @@ def main():
     for message in waiting:
         publisher.publish(*message)
         watcher.expect(*message)
-    absent = Device("absent", clean=False).enter(present=True)
+    absent = Device("absent", clean=False).enter(present=PROTOCOL > 3)  # MQTT 3.1 has no such flag
     for message in waiting:
         absent.expect(*message)
     absent.leave()
@@ -120,7 +120,7 @@ def main():
     watcher.expect("will/mortal", "gone", 1)
 
     _, code = Device("stranger", user=("press-7", "wrong")).connect()
-    if PROTOCOL == 4 and API == 1:
+    if PROTOCOL < 5 and API == 1:
         assert (code, mqtt.connack_string(code)) == (4, "Connection Refused: bad user name or password."), code
     else:
         assert (code.value, str(code)) == (134, "Bad user name or password"), code

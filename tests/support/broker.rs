@@ -40,6 +40,16 @@ const NOT_READY: i32 = 75;
 
 static SHARED: Mutex<Weak<Broker>> = Mutex::new(Weak::new());
 
+/// Returns the version of Pulsar that the tests start, or `None` for the default of pulsar.sh.
+pub fn version() -> Option<String> {
+    std::env::var("TIDEGATE_TEST_PULSAR_VERSION").ok().filter(|version| !version.is_empty())
+}
+
+/// Returns whether the tests start a Pulsar that is older than `major.minor`.
+pub fn is_older_than(major: u32, minor: u32) -> bool {
+    version().is_some_and(|version| version.split('.').map(|n| n.parse::<u32>().unwrap()).lt([major, minor]))
+}
+
 impl Broker {
     /// Starts a broker, which takes 3 to 15 s.
     pub fn start() -> Self {
@@ -65,6 +75,7 @@ impl Broker {
         let proxy = options.proxied.then(|| Proxy::start(proxy_port, port));
         let broker = Self { name, port, web_port, tls_ports, dir, admin_token: options.admin_token.clone(), proxy };
         let mut arguments = vec!["--quick".to_owned()];
+        arguments.extend(version().map(|version| format!("--version={version}")));
         for (key, value) in [("--port", port), ("--web-port", web_port), ("--bookie-port", bookie_port)] {
             arguments.extend([key.to_owned(), value.to_string()]);
         }
@@ -206,6 +217,7 @@ impl Broker {
         let url = format!("{}/admin/v2/{path}", self.admin_url());
         let mut request = match method {
             "GET" => return self.get(&url),
+            "DELETE" => ureq::delete(&url).force_send_body(),
             "PUT" => ureq::put(&url),
             "POST" => ureq::post(&url),
             other => panic!("method {other}"),

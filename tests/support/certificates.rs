@@ -1,6 +1,7 @@
 //! Generates a CA and certificates for tests.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
@@ -12,7 +13,7 @@ pub fn certificates(dir: &Path, names: &[&str]) -> [PathBuf; 3] {
     authority.distinguished_name.push(DnType::CommonName, "test authority");
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
-    let key = KeyPair::generate().unwrap();
+    let key = server_key();
     let names: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
     let certificate = CertificateParams::new(names).unwrap().signed_by(&key, &authority).unwrap();
     let files = ["cert.pem", "key.pem", "ca.pem"].map(|f| dir.join(f));
@@ -25,4 +26,13 @@ pub fn certificates(dir: &Path, names: &[&str]) -> [PathBuf; 3] {
     std::fs::write(dir.join("gateway.pem"), gateway.signed_by(&key, &authority).unwrap().pem()).unwrap();
     std::fs::write(dir.join("gateway.key"), key.serialize_pem()).unwrap();
     files
+}
+
+/// Brokers before 3.3 can load only RSA keys, which rcgen cannot generate.
+fn server_key() -> KeyPair {
+    if !super::broker::is_older_than(3, 3) {
+        return KeyPair::generate().unwrap();
+    }
+    let generated = Command::new("openssl").args(["genpkey", "-algorithm", "RSA"]).output().expect("run openssl");
+    KeyPair::from_pem(&String::from_utf8_lossy(&generated.stdout)).unwrap()
 }

@@ -68,8 +68,8 @@ impl Raw {
             let metadata = MessageMetadata { num_messages_in_batch: Some(count), ..self.metadata() }.encode_to_vec();
             self.send(Checksum::Right, &metadata, b"odd").await;
             let metadata = MessageMetadata { num_messages_in_batch: Some(count), ..self.metadata() }.encode_to_vec();
-            // A key that is not UTF-8.
-            self.send(Checksum::Right, &[&metadata[..], b"\x32\x01\xe9"].concat(), b"odd").await;
+            // Field 14, the encryption algorithm, is not UTF-8.
+            self.send(Checksum::Right, &[&metadata[..], b"\x72\x01\xe9"].concat(), b"odd").await;
         }
     }
 

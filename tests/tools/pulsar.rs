@@ -88,8 +88,7 @@ fn nothing_is_provisioned_yet(site: &Site) {
     );
     let found = examined(dir.path(), "cloud", &cloud);
     found.has("provisioned", "error", "create tenant tidegate");
-    // Pulsar's own web server (4.0.7) sends no Date header; a proxy in front of it may.
-    found.has("clock", "ok", "");
+    found.has("clock", "ok", "agrees with");
     let file = dir.path().join("cloud.toml");
     let (code, out, err) = run(Path::new(BINARY), &["provision", "--config", file.to_str().unwrap()]);
     assert_eq!(code, 0, "{out}{err}");

@@ -4,11 +4,14 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use chrono::DateTime;
+use ureq::Body;
+use ureq::http::Response;
 
 use super::finding::Finding;
 use crate::http_agent;
 use tidegate_common::sys::clock::{Clock, EARLIEST_MS};
 use tidegate_common::sys::machine;
+use tidegate_pulsar::admin::Admin;
 
 const NAME: &str = "clock";
 
@@ -30,12 +33,30 @@ const REMEDY: &str =
 ///
 /// Uses the files in `written` and the first of `servers` that responds.
 pub fn check(clock: &Clock, written: &[PathBuf], servers: &[String]) -> Vec<Finding> {
+    check_with(clock, written, || {
+        servers.iter().find_map(|url| Some((url.as_str(), skew(clock, || date(&get(url)?))?)))
+    })
+}
+
+/// Like [`check`], but compares with the time of Pulsar's admin API.
+///
+/// Before Pulsar 4.2, only the responses of the API itself have a `Date`, so the request may need the token.
+pub fn check_with_pulsar(clock: &Clock, written: &[PathBuf], admin: &Admin) -> Vec<Finding> {
+    let ask = || date(&get(&format!("{}/admin/v2/clusters", admin.url()))?).or_else(|| admin.date().ok()?);
+    check_with(clock, written, || Some((admin.url(), skew(clock, ask)?)))
+}
+
+/// `measure` returns a server's URL and how far its clock is ahead, in milliseconds.
+fn check_with<'u>(
+    clock: &Clock,
+    written: &[PathBuf],
+    measure: impl FnOnce() -> Option<(&'u str, i64)>,
+) -> Vec<Finding> {
     let now = clock.unix_ms();
     if let Some(finding) = check_plausible(now, newest(written)) {
         return vec![finding];
     }
-    let measured = servers.iter().find_map(|url| Some((url, skew(clock, url)?)));
-    let mut findings = vec![match measured {
+    let mut findings = vec![match measure() {
         Some((url, skew)) => skew_finding(skew, url),
         None => Finding::ok(NAME, format!("{}; no server was reachable for comparison", text(now))),
     }];
@@ -81,15 +102,21 @@ fn newest(files: &[PathBuf]) -> Option<(i64, PathBuf)> {
     written.max()
 }
 
-/// Returns how far the server's clock is ahead of the local clock, in milliseconds.
-fn skew(clock: &Clock, url: &str) -> Option<i64> {
+fn get(url: &str) -> Option<Response<Body>> {
     // Skip verification: a wrong clock makes every certificate look invalid, and no secret is sent.
-    let agent = http_agent::unverified(REQUEST_TIMEOUT).max_redirects(0).build().new_agent();
+    http_agent::unverified(REQUEST_TIMEOUT).max_redirects(0).build().new_agent().get(url).call().ok()
+}
+
+fn date(response: &Response<Body>) -> Option<String> {
+    Some(response.headers().get("date")?.to_str().ok()?.to_owned())
+}
+
+/// Returns how far a server's clock is ahead of the local clock, in milliseconds. `ask` fetches its `Date` header.
+fn skew(clock: &Clock, ask: impl FnOnce() -> Option<String>) -> Option<i64> {
     let started = Instant::now();
-    let answer = agent.get(url).call().ok()?;
+    let date = ask()?;
     let half_way = i64::try_from(started.elapsed().as_millis() / 2).ok()?;
-    let date = answer.headers().get("date")?.to_str().ok()?;
-    let theirs = DateTime::parse_from_rfc2822(date).ok()?.timestamp_millis();
+    let theirs = DateTime::parse_from_rfc2822(&date).ok()?.timestamp_millis();
     // The `Date` header has whole seconds, so on average 500 ms are truncated.
     Some(theirs + 500 - (clock.unix_ms() - half_way))
 }

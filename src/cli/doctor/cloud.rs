@@ -16,11 +16,12 @@ use tidegate_cloud::sinks::{clickhouse, postgres};
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::CloudConfig;
 use tidegate_config::cloud::{PostgresSink, Sink};
+use tidegate_pulsar::admin::Admin;
 use tidegate_pulsar::admin_error::AdminError;
 use tidegate_pulsar::credentials::Credentials;
 use tidegate_pulsar::names;
 use tidegate_pulsar::provision::desired::ClusterEndpoint;
-use tidegate_pulsar::provision::{Progress, ProvisionPlan, Step, provision};
+use tidegate_pulsar::provision::{Progress, ProvisionError, ProvisionPlan, Step, provision};
 use tidegate_pulsar::wire::Connector;
 
 /// Maximum number of missing provisioning steps that are listed individually.
@@ -33,8 +34,14 @@ pub fn checks(config: CloudConfig, target: &Target) -> Vec<Check> {
     let listen = config.http.listen;
     checks.push(Check::blocking("process", move || vec![process(listen)]));
     let written = target.file.clone().into_iter().chain(std::env::current_exe().ok()).collect::<Vec<_>>();
-    let (servers, here) = (vec![config.pulsar.admin.clone()], clock.clone());
-    checks.push(Check::blocking("clock", move || clock::check(&here, &written, &servers)));
+    let (settings, here) = (config.pulsar.clone(), clock.clone());
+    checks.push(Check::blocking("clock", move || {
+        match Admin::new(&settings.admin, &Credentials::from(&settings), settings.ca_file.as_deref()) {
+            Ok(admin) => clock::check_with_pulsar(&here, &written, &admin),
+            // The other checks report the reason.
+            Err(_) => clock::check(&here, &written, &[settings.admin]),
+        }
+    }));
     checks.extend(config.sinks.iter().map(|sink| match sink {
         Sink::Files(files) => {
             let named = files_of(&config);
@@ -138,6 +145,10 @@ fn provisioned(config: &CloudConfig, file: &str) -> Vec<Finding> {
     let mut seen = PlanCollector { file: file.to_owned(), findings: Vec::new() };
     let why = "events from gateways may be lost or stored twice";
     match provision(config, true, false, Duration::ZERO, &mut seen) {
+        Err(ProvisionError::Conflicts(conflicts)) => {
+            let why = "Pulsar does not match the configuration, and provisioning cannot repair that";
+            conflicts.iter().map(|conflict| Finding::from_error("provisioned", conflict, why, "")).collect()
+        }
         Err(e) => {
             vec![Finding::from_error(
                 "provisioned",

@@ -68,13 +68,15 @@ pub(super) fn show(args: &ShowArgs) -> Result<String, CliError> {
             megabytes(&version["size"]),
             megabytes(&version["pack"]["bytes"]),
             parent,
+            version["self_test_rows"].as_u64().map_or_else(|| "-".to_owned(), |rows| format!("{rows} rows")),
             signer,
             when(version),
             about.join(" "),
         ]
     };
     let rows: Vec<_> = model["versions"].as_array().into_iter().flatten().map(row).collect();
-    let mut out = table(&["VERSION", "SIZE", "NEW", "PARENT", "SIGNED BY", "PUBLISHED", "METADATA"], &rows);
+    let mut out =
+        table(&["VERSION", "SIZE", "NEW", "PARENT", "SELF-TEST", "SIGNED BY", "PUBLISHED", "METADATA"], &rows);
     let publishing = &model["publishing"];
     if publishing.is_object() {
         let (version, at, of) = (&publishing["version"], &publishing["messages"], &publishing["of"]);

@@ -9,7 +9,7 @@ use std::time::Instant;
 use clap::ValueEnum;
 
 use super::super::config::{secret_key, write_output};
-use super::{CliError, parse_name};
+use super::{CliError, parse_name, self_test};
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_fleet::artifact::Envelope;
 use tidegate_fleet::chunks::MODEL_BYTES_MAX;
@@ -64,6 +64,9 @@ pub struct ManifestArgs {
     /// Metadata entry, such as trained_on=lake/2026-10; can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     meta: Vec<(String, String)>,
+    /// JSON file with input rows and the answers from training; an ONNX model that answers differently is refused
+    #[arg(long, value_name = "FILE")]
+    self_test: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -84,7 +87,7 @@ pub(super) fn run(args: &Args) -> Result<String, CliError> {
     write_output(&envelope.encode(), args.out.as_deref(), &format!("version {} of model {}", args.version, args.name))
 }
 
-/// Hashes the model file and returns its signed manifest.
+/// Hashes and tests the model file, and returns its signed manifest.
 pub(super) fn sign_manifest(
     (name, version): (&ModelName, u64),
     file: &Path,
@@ -108,8 +111,11 @@ pub(super) fn sign_manifest(
         None if is_onnx => Format::Onnx,
         Some(FormatArg::Opaque) | None => Format::Opaque,
     };
-    let manifest = Manifest { name: name.clone(), version, format, size, blake3, parent: about.parent, metadata };
-    manifest.sign(&key).map_err(|e| CliError::usage(format!("{}: {e}", file.display())))
+    let (parent, self_test) = (about.parent, about.self_test.as_deref().map(self_test::read_file).transpose()?);
+    let manifest = Manifest { name: name.clone(), version, format, size, blake3, parent, metadata, self_test };
+    let envelope = manifest.sign(&key).map_err(|e| CliError::usage(format!("{}: {e}", file.display())))?;
+    self_test::run(&manifest, file)?;
+    Ok(envelope)
 }
 
 /// Returns the size and BLAKE3 hash of a model file. Fails if the file is empty or too large.
@@ -150,7 +156,12 @@ mod tests {
         let (file, key) = (dir.path().join("m.ONNX"), dir.path().join("k"));
         std::fs::write(&file, b"weights").unwrap();
         std::fs::write(&key, SecretKey::pem_of_seed(&[1; 32]).as_bytes()).unwrap();
-        let about = ManifestArgs { format: None, parent: Some(2), meta: vec![("recall".into(), "0.9".into())] };
+        let about = ManifestArgs {
+            format: None,
+            parent: Some(2),
+            meta: vec![("recall".into(), "0.9".into())],
+            self_test: None,
+        };
         let name = ModelName::parse("press").unwrap();
         let envelope = sign_manifest((&name, 3), &file, &about, &key).unwrap();
         let artifact_keys = vec![SecretKey::from_seed(&[1; 32]).unwrap().public().to_string()];

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::super::cloud_client::{CloudArgs, CloudClient, encode};
 use super::super::config::read;
 use super::manifest::{ManifestArgs, hash_file, sign_manifest};
-use super::{CliError, parse_name};
+use super::{CliError, parse_name, self_test};
 use tidegate_config::overlay::VERSION_MAX;
 use tidegate_fleet::manifest::{ENVELOPE_BYTES_MAX, Manifest, ModelName};
 
@@ -21,11 +21,14 @@ version; use \"tidegate model assign\" or \"tidegate model rollout\" to select t
 
   tidegate model publish press-anomaly model.onnx --sign anna.key
   tidegate model publish press-anomaly model.onnx --version 7 --sign anna.key \\
-      --parent 6 --meta recall=0.91
+      --parent 6 --meta recall=0.91 --self-test self-test.json
   tidegate model publish press-anomaly model.onnx --manifest model.signed
 
 Without --version, the model gets the cloud's highest version plus one. Published versions are immutable: publishing the
 same file again changes nothing, and a different file needs a higher version.
+
+An ONNX export can answer differently from the trained model, without an error. With --self-test, this command and every
+gateway compare its answers with those from training. docs/inference.md shows how to write the file in Python.
 
 If the connection or the cloud fails midway, the file is uploaded again and publishing resumes where it stopped.
 
@@ -47,7 +50,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE", required_unless_present = "manifest", conflicts_with = "manifest")]
     sign: Option<PathBuf>,
     /// Signed manifest from `tidegate model manifest`, instead of --sign
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["format", "parent", "meta"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["format", "parent", "meta", "self_test"])]
     manifest: Option<PathBuf>,
     #[command(flatten)]
     about: ManifestArgs,
@@ -117,6 +120,7 @@ fn envelope(args: &Args, highest: u64) -> Result<String, CliError> {
         if hash_file(&args.file)? != (manifest.size, manifest.blake3) {
             return Err(CliError::usage(format!("{shown} does not match the size and hash in {of}; sign it again")));
         }
+        self_test::run(&manifest, &args.file)?;
         // The manifest must be a single line, because the model's bytes follow the first newline.
         let json: Value = serde_json::from_slice(&bytes).unwrap_or_default();
         return Ok(json.to_string());

@@ -16,6 +16,7 @@ use super::super::cloud_client::table;
 use super::super::{CliError, print};
 use super::DataDirArgs;
 use super::peek::attributes;
+use tidegate_common::event::data::{Data, classify};
 use tidegate_common::event::{EventRef, Timestamp};
 use tidegate_common::sys::files::LockHolder;
 use tidegate_storage::outbox::dead_letters::{DeadLetter, DeadLetterContent, DeadLetterDir, RetryMark};
@@ -254,9 +255,12 @@ fn cloud_event(event: &EventRef<'_>) -> Value {
     let time = event.time.to_string();
     let mut out: Map<String, Value> =
         attributes(event, &time).map(|(name, value)| (name.to_owned(), json!(value))).collect();
-    match serde_json::from_slice::<Value>(event.data) {
-        Ok(data) => out.insert("data".to_owned(), data),
-        Err(_) => out.insert("data_base64".to_owned(), json!(STANDARD.encode(event.data))),
-    };
+    out.extend(match classify(event.datacontenttype, event.data) {
+        Data::Empty => None,
+        // JSON that `Value` cannot hold, such as 1e400, is shown as text.
+        Data::Json(json) => Some(("data".to_owned(), serde_json::from_str(json).unwrap_or_else(|_| json.into()))),
+        Data::Text(text) => Some(("data".to_owned(), text.into())),
+        Data::Binary(bytes) => Some(("data_base64".to_owned(), STANDARD.encode(bytes).into())),
+    });
     Value::Object(out)
 }

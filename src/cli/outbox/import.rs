@@ -10,6 +10,7 @@ use bytes::Bytes;
 use clap::Args;
 
 use super::super::{CliError, print};
+use super::peek::DATA_ATTRIBUTE;
 use super::{DataDirArgs, LANE_ATTRIBUTE};
 use tidegate_common::event::{Event, Timestamp, record};
 use tidegate_common::sys::clock::Clock;
@@ -136,7 +137,8 @@ impl Importer {
     }
 
     async fn import_line(&mut self, line: &Bytes, location: &str) -> Result<(), CliError> {
-        let read = decode(Format::Lines, &self.context, line);
+        let read = |line: &Bytes| decode(Format::Lines, &self.context, line);
+        let read = read(line).or_else(|e| rename_data_attribute(line).and_then(|line| read(&line).ok()).ok_or(e));
         let read =
             read.map_err(|e| CliError::usage(format!("{location}: {}; the preceding lines were imported", e.detail)))?;
         for mut event in read.events {
@@ -167,6 +169,15 @@ impl Importer {
         }
         Ok(())
     }
+}
+
+/// Repairs a line that version 0.2 exported for an event with an attribute named `data`.
+///
+/// That version wrote all attributes as strings before the event's data, so the first match is the attribute.
+fn rename_data_attribute(line: &[u8]) -> Option<Bytes> {
+    let line = std::str::from_utf8(line).ok().filter(|line| line.starts_with(r#"{"specversion":"1.0","id":"#))?;
+    let (before, after) = line.split_once(r#","data":""#)?;
+    Some(format!(r#"{before},"{DATA_ATTRIBUTE}":"{after}"#).into())
 }
 
 fn append_error(error: &AppendError) -> CliError {

@@ -3,20 +3,22 @@
 use std::io::{self, BufWriter, Write};
 use std::ops::ControlFlow;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use serde_json::value::RawValue;
+use serde_json::Value;
 
 use super::super::cloud_client::table;
 use super::super::{CliError, print};
 use super::{DataDirArgs, LANE_ATTRIBUTE};
+use tidegate_common::event::data::{Data, classify, is_json};
 use tidegate_common::event::{EXTENSIONS_MAX, EventRef, Timestamp, pattern, record};
-use tidegate_edge::ingest::decode::{is_json, json_text};
+use tidegate_edge::ingest::decode::json_text;
 use tidegate_storage::outbox::{Damage, EventSelection, OfflineOutbox, Seq, StoredEvent};
 
 /// Maximum number of characters of event data shown in the table.
 const DATA_CHARS_MAX: usize = 60;
+
+/// The name under which an extension attribute named `data` is printed. Version 0.2 accepted and stored that name.
+pub(super) const DATA_ATTRIBUTE: &str = "tgdata";
 
 pub(super) const AFTER_PEEK: &str = "\
   tidegate outbox peek                 the 20 oldest undelivered events of each lane
@@ -138,7 +140,7 @@ pub(super) fn peek(args: &PeekArgs) -> Result<(), CliError> {
         }
         shown.1 += 1;
         match args.json {
-            true => lines.extend(line(lane, event)),
+            true => lines.extend(line(lane, event, classify(event.datacontenttype, event.data))),
             false => rows.push(row(lane, stored, event)),
         }
         ControlFlow::Continue(())
@@ -154,10 +156,13 @@ pub(super) fn peek(args: &PeekArgs) -> Result<(), CliError> {
 }
 
 fn row(lane: &str, stored: &StoredEvent, event: &EventRef<'_>) -> Vec<String> {
-    let text = match std::str::from_utf8(event.data) {
+    let text = match classify(event.datacontenttype, event.data) {
         // Control characters in device data must not reach the terminal.
-        Ok(text) => text.chars().take(DATA_CHARS_MAX + 1).map(|c| if c.is_control() { ' ' } else { c }).collect(),
-        Err(_) => format!("{} bytes", event.data.len()),
+        Data::Json(text) | Data::Text(text) => {
+            text.chars().take(DATA_CHARS_MAX + 1).map(|c| if c.is_control() { ' ' } else { c }).collect()
+        }
+        Data::Binary(bytes) => format!("{} bytes", bytes.len()),
+        Data::Empty => String::new(),
     };
     let cut = text.chars().count() > DATA_CHARS_MAX;
     let data = if cut { text.chars().take(DATA_CHARS_MAX).chain(['…']).collect() } else { text };
@@ -172,7 +177,7 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), CliError> {
     let (mut events, mut written) = (0_u64, Ok(()));
     args.filter.for_each_match(&stopped, |lane, _, event| {
         events += 1;
-        written = out.write_all(&line(lane, event));
+        written = out.write_all(&exact_line(lane, event));
         if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
     match written.and_then(|()| out.flush()) {
@@ -198,34 +203,49 @@ pub(super) fn attributes<'e>(event: &'e EventRef<'e>, time: &'e str) -> impl Ite
         ("datacontenttype", event.datacontenttype),
         ("dataschema", event.dataschema),
     ];
-    standard.into_iter().filter_map(|(name, value)| Some((name, value?))).chain(event.extensions())
+    let extensions = event.extensions().filter_map(move |(name, value)| match name {
+        "data" => event.extensions().all(|(other, _)| other != DATA_ATTRIBUTE).then_some((DATA_ATTRIBUTE, value)),
+        _ => Some((name, value)),
+    });
+    standard.into_iter().filter_map(|(name, value)| Some((name, value?))).chain(extensions)
+}
+
+/// Encodes an event as one line in the CloudEvents JSON format, with `data` as its data.
+fn line(lane: &str, event: &EventRef<'_>, data: Data<'_>) -> Vec<u8> {
+    let mut out = open_object(lane, event).into_bytes();
+    data.write_field(&mut out);
+    out.extend_from_slice(b"}\n");
+    out
 }
 
 /// Encodes an event as one line for `import` or `POST /v1/events`, preserving its data byte for byte.
-fn line(lane: &str, event: &EventRef<'_>) -> Vec<u8> {
+///
+/// Data without a content type needs Base64, because a reader takes `data` without one as `application/json`.
+fn exact_line(lane: &str, event: &EventRef<'_>) -> Vec<u8> {
+    let is_whole = |text: &str| text.len() == event.data.len();
+    let exact = event.datacontenttype.and_then(|name| match classify(Some(name), event.data) {
+        Data::Json(json) if is_json(name) && is_whole(json.trim_ascii()) && !json.contains(['\n', '\r']) => {
+            let line = format!("{},\"data\":{json}}}\n", open_object(lane, event)).into_bytes();
+            // Embedding the data can exceed the JSON nesting limit.
+            Some(line).filter(|line| json_text(line).is_ok())
+        }
+        Data::Text(text) if !is_json(name) && is_whole(text) => Some(line(lane, event, Data::Text(text))),
+        _ => None,
+    });
+    exact.unwrap_or_else(|| line(lane, event, Data::Binary(event.data)))
+}
+
+/// Returns an event's attributes as a JSON object without its closing brace.
+fn open_object(lane: &str, event: &EventRef<'_>) -> String {
     let time = event.time.to_string();
     // Omit the lane attribute if it would be a duplicate or exceed the extension limit, because the event would then be
     // rejected.
     let has_capacity =
         event.extensions().count() < EXTENSIONS_MAX && event.extensions().all(|(name, _)| name != LANE_ATTRIBUTE);
     let lane = has_capacity.then_some((LANE_ATTRIBUTE, lane));
-    let mut out = String::from("{");
-    for (name, value) in attributes(event, &time).chain(lane) {
-        out += &format!("{}:{},", serde_json::Value::from(name), serde_json::Value::from(value));
-    }
-    let raw = raw_json(event).map(|data| format!("{out}\"data\":{data}}}\n"));
-    // Fall back to base64 if embedding the data would exceed the JSON nesting limit.
-    let whole = raw.filter(|line| json_text(line.as_bytes()).is_ok());
-    whole.unwrap_or_else(|| format!("{out}\"data_base64\":\"{}\"}}\n", STANDARD.encode(event.data))).into_bytes()
-}
-
-/// Returns the event's data if it is valid JSON without line breaks or surrounding whitespace, so that it can be
-/// embedded in NDJSON verbatim.
-fn raw_json<'e>(event: &EventRef<'e>) -> Option<&'e str> {
-    let text = std::str::from_utf8(event.data).ok()?;
-    let one_line = event.datacontenttype.is_some_and(is_json) && !text.contains(['\n', '\r']);
-    let raw: &RawValue = serde_json::from_str(text).ok().filter(|_| one_line)?;
-    (raw.get().len() == text.len()).then_some(text)
+    let field = |(name, value): (&str, &str)| format!("{}:{}", Value::from(name), Value::from(value));
+    let fields: Vec<String> = attributes(event, &time).chain(lane).map(field).collect();
+    format!("{{{}", fields.join(","))
 }
 
 #[cfg(test)]
@@ -250,7 +270,7 @@ mod tests {
         };
         let mut bytes = Vec::new();
         record::encode(event, &mut bytes);
-        let line = line("alarms", &record::decode(&bytes).unwrap().0);
+        let line = exact_line("alarms", &record::decode(&bytes).unwrap().0);
         decode(Format::Lines, &context, &line.into()).unwrap().events.remove(0)
     }
 
@@ -275,6 +295,14 @@ mod tests {
             ("\"text\"", Some("text/plain")),
             ("\"text\"", json),
             ("{}", None),
+            ("ON", None),
+            ("ON", json),
+            ("ON", Some("My sensor")),
+            ("21", Some("My sensor")),
+            ("{}\0", json),
+            ("\u{feff}{}", json),
+            ("21 °C\n", Some("text/plain")),
+            ("ON\0", Some("text/plain")),
             ("", None),
             ("\u{0}\n", Some("application/octet-stream")),
             (&deep, json),

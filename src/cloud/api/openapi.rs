@@ -224,7 +224,8 @@ const SCHEMAS: &Schemas = &[
     (
         "ModelVersion",
         "name: string, version: integer, format: onnx|opaque, size: integer, blake3, sha256: string, parent*: integer, \
-         metadata*: {string}, signer: string, revoked*: boolean, by: string, at: time, pack: Pack, versions*: integer",
+         metadata*: {string}, self_test_rows*: integer, signer: string, revoked*: boolean, by: string, at: time, \
+         pack: Pack, versions*: integer",
     ),
     ("Pack", "messages, bytes, chunks: integer"),
     (

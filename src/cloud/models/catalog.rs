@@ -62,7 +62,10 @@ pub struct Pack {
 /// A published model version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version {
+    /// The manifest without its self-test, which only gateways need.
     pub manifest: Manifest,
+    /// Number of rows in the self-test, if the version has one.
+    pub self_test_rows: Option<usize>,
     /// SHA-256 of the model's manifest. It identifies this version when the model is assigned to gateways.
     pub digest: Sha256Digest,
     /// ID of the key whose signature was verified at publication.
@@ -105,7 +108,8 @@ impl Catalog {
     pub fn apply(&mut self, payload: &[u8]) -> Result<&Version, CatalogRejection> {
         let Event { at_ms, by, what } = serde_json::from_slice(payload).map_err(|_| CatalogRejection::Unreadable)?;
         let CatalogEventKind::Published { manifest: envelope, signer, pack } = what;
-        let manifest = Manifest::unverified(envelope.as_bytes()).ok_or(CatalogRejection::Unreadable)?;
+        let mut manifest = Manifest::unverified(envelope.as_bytes()).ok_or(CatalogRejection::Unreadable)?;
+        let self_test_rows = manifest.self_test.take().map(|test| test.inputs.len());
         let envelope = Envelope::decode(envelope.as_bytes()).map_err(|_| CatalogRejection::Unreadable)?;
         let digest = Sha256Digest::of(envelope.unverified_payload());
         self.check_next(&manifest.name, manifest.version)?;
@@ -114,7 +118,7 @@ impl Catalog {
         if model.versions.len() >= VERSIONS_MAX {
             model.versions.pop_front();
         }
-        model.versions.push_back(Version { manifest, digest, signer, by, at_ms, pack });
+        model.versions.push_back(Version { manifest, self_test_rows, digest, signer, by, at_ms, pack });
         model.versions.back().ok_or(CatalogRejection::Unreadable)
     }
 
@@ -172,6 +176,7 @@ mod tests {
             blake3: Hash::of(b"x"),
             parent: None,
             metadata: BTreeMap::new(),
+            self_test: None,
         };
         let manifest = manifest.sign(&SecretKey::from_seed(&[1; 32]).unwrap()).unwrap().encode();
         let pack = Pack { heads: 1, pieces: 1, bytes: 10, chunks: 1, index: Hash::of(b"") };

@@ -26,6 +26,8 @@ struct VersionView {
     parent: Option<u64>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     metadata: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    self_test_rows: Option<usize>,
     signer: String,
     /// Whether the signing key is revoked, so that gateways reject this version.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -76,7 +78,7 @@ impl Models {
     }
 
     fn view(&self, version: &Version) -> VersionView {
-        let Version { manifest, digest, signer, by, at_ms, pack } = version;
+        let Version { manifest, self_test_rows, digest, signer, by, at_ms, pack } = version;
         let id = KeyId::parse(signer).ok();
         let revoked = id.is_some_and(|id| self.0.control.trust().is_ok_and(|trust| trust.is_revoked(id)));
         VersionView {
@@ -88,6 +90,7 @@ impl Models {
             sha256: *digest,
             parent: manifest.parent,
             metadata: manifest.metadata.clone(),
+            self_test_rows: *self_test_rows,
             signer: signer.clone(),
             revoked,
             by: by.clone(),

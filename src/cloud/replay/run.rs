@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::request::{RangeBound, ReplayPlan};
 use super::target::Sink;
 use super::{Progress, ReplayJob};
+use crate::chunked::ChunkJoiner;
 use crate::control::wire::{Cluster, EntryId, Start, TopicError, TopicRange};
 use crate::ndjson::{self, Attributes};
 use crate::stream::FilterInput;
@@ -69,6 +70,7 @@ struct PartitionProgress {
     is_open: bool,
     /// Progress at the last flush, restored if writing to the target fails.
     flushed: Progress,
+    joiner: ChunkJoiner,
 }
 
 impl ReplayTask {
@@ -168,7 +170,16 @@ impl ReplayTask {
             if is_past_end {
                 break;
             }
-            let count = self.handle_entry(plan, entry).await?;
+            // A copy keeps the chunks, because the whole message is too large for a topic.
+            let entry = match entry {
+                Ok(entry) if !matches!(self.sink, Sink::Topic(_)) => at.joiner.join(entry_id, entry).map(Ok),
+                other => Some(other),
+            };
+            at.joiner.forget_through(entry_id);
+            let count = match entry {
+                Some(entry) => self.handle_entry(plan, entry).await?,
+                None => 0,
+            };
             at.last = Some(entry_id);
             since += count;
             if since >= FLUSH_EVENTS || flushed_at.elapsed() > FLUSH_INTERVAL {
@@ -242,10 +253,11 @@ fn encode_and_match(line: &mut Vec<u8>, plan: &ReplayPlan, message: &Payload) ->
     let attributes = Attributes::of(message);
     let (stream, seq) = attributes.position().unzip();
     ndjson::write(line, ndjson::EventOrigin { lane: plan.lane(), stream, seq: seq.unwrap_or(0) }, &attributes, message);
+    let device = attributes.device(message);
     plan.filter.matches(FilterInput {
         lane: plan.lane(),
         node: stream.and_then(|stream| stream.split('.').next()),
-        device: attributes.device(message),
+        device: device.as_deref(),
         ty: attributes.ty,
         line,
     })

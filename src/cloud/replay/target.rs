@@ -117,7 +117,9 @@ impl Copier {
             None => *self.partitions.insert(self.cluster.partitions(&self.topic).await.map_err(ReplayError::Target)?),
         };
         self.round_robin = self.round_robin.wrapping_add(1);
-        let hash = message.metadata.partition_key.as_ref().map_or(self.round_robin, |key| murmur::java(key.as_bytes()));
+        // All chunks of a message have the same UUID, and must go to the same partition.
+        let key = message.metadata.partition_key.as_ref().or(message.metadata.uuid.as_ref());
+        let hash = key.map_or(self.round_robin, |key| murmur::java(key.as_bytes()));
         let index = hash.checked_rem(partitions).unwrap_or(0);
         if self.producers.get(&index).is_some_and(|(_, used)| used.elapsed() > IDLE_MAX)
             && let Some((mut old, _)) = self.producers.remove(&index)

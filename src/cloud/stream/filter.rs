@@ -125,7 +125,11 @@ fn is_value(json: &str, expected: &str) -> bool {
         Some(b'{' | b'[') | None => false,
         Some(_) => {
             let number = |text: &str| text.parse::<f64>().ok().filter(|n| n.is_finite());
-            json == expected || number(json).is_some_and(|is| number(expected) == Some(is))
+            match (json.parse::<i128>(), expected.parse::<i128>()) {
+                // Long serial numbers that differ in their last digits are the same `f64`.
+                (Ok(is), Ok(expected)) => is == expected,
+                _ => json == expected || number(json).is_some_and(|is| number(expected) == Some(is)),
+            }
         }
     }
 }
@@ -221,6 +225,12 @@ mod tests {
         assert!(filter.matches(event("1").filter_input()));
         filter.device = own("dev-1");
         assert!(!filter.matches(event("1").filter_input()), "it has no device");
+    }
+
+    #[test]
+    fn long_integers_are_compared_with_all_their_digits() {
+        let data = r#"{"sim":89014103211118510720}"#;
+        assert!(is_wanted("$.sim", "89014103211118510720", data) && !is_wanted("$.sim", "89014103211118510721", data));
     }
 
     #[test]

@@ -25,10 +25,35 @@ pub const SHADOW_SCORE: &str = "tgshadowscore";
 /// client retries the publish.
 pub const EXPIRATION: &str = "expiration";
 
+/// Extension attribute that holds the Response Topic of an MQTT 5.0 message.
+pub const RESPONSE_TOPIC: &str = "mqttresponsetopic";
+/// Extension attribute that holds the Correlation Data of an MQTT 5.0 message, if the data is text.
+pub const CORRELATION_DATA: &str = "mqttcorrelationdata";
+/// Extension attribute that holds the Correlation Data of an MQTT 5.0 message in base64, if the data is not text.
+pub const CORRELATION_BASE64: &str = "mqttcorrelationbase64";
+/// Extension attribute that counts the properties of an MQTT 5.0 message that did not fit into its event.
+pub const OMITTED: &str = "mqttomitted";
+
+/// Extension attribute that is `true` for a retained MQTT message that a broker replayed. Its age is unknown.
+pub const RETAINED: &str = "retained";
+
 /// Attributes that duplicate detection ignores because they can differ between retries of the same event.
 ///
 /// For example, a client may start a new trace span for each retry.
-const VARIABLE: [&str; 7] = [TRACEPARENT, TRACESTATE, EXPIRATION, MODEL, SCORE, SHADOW_MODEL, SHADOW_SCORE];
+const VARIABLE: [&str; 12] = [
+    RETAINED,
+    TRACEPARENT,
+    TRACESTATE,
+    EXPIRATION,
+    MODEL,
+    SCORE,
+    SHADOW_MODEL,
+    SHADOW_SCORE,
+    RESPONSE_TOPIC,
+    CORRELATION_DATA,
+    CORRELATION_BASE64,
+    OMITTED,
+];
 
 /// The identity (key, source and ID) and content of an event, as compared by duplicate detection.
 #[derive(Clone, Debug)]

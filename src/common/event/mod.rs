@@ -1,6 +1,7 @@
 //! The CloudEvents 1.0 event type with its limits and on-disk format, plus MQTT topic matching. [pure]
 
 pub mod content;
+pub mod data;
 pub mod pattern;
 pub mod record;
 #[cfg(any(test, feature = "testing"))]
@@ -26,6 +27,10 @@ pub const EXTENSIONS_MAX: usize = 32;
 /// Maximum length of an extension attribute name. CloudEvents 1.0 ("Naming conventions") recommends at most 20
 /// characters.
 pub const EXTENSION_NAME_BYTES_MAX: usize = 64;
+
+/// Names that an extension attribute cannot have, because the CloudEvents JSON format uses them at the same level.
+pub const RESERVED_NAMES: [&str; 9] =
+    ["data", "specversion", "id", "source", "type", "subject", "time", "datacontenttype", "dataschema"];
 
 /// A CloudEvents 1.0 event. The fields are named after the specification's context attributes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -121,6 +126,9 @@ fn extension_name(name: &str) -> Result<(), String> {
              digits"
         ));
     }
+    if RESERVED_NAMES.contains(&name) {
+        return Err(format!("CloudEvents 1.0 reserves the attribute name {name:?}; rename the attribute"));
+    }
     Ok(())
 }
 
@@ -146,6 +154,7 @@ mod tests {
         let named = |name: &str| Event { extensions: vec![(name.into(), "v".into())], ..sample("1") };
         assert!(refused(named("Upper")).contains("Upper"));
         assert!(refused(named("")).contains("invalid extension attribute name"));
+        assert!(refused(named("data")).contains("reserves"));
         let twice = vec![("a".into(), "1".into()), ("a".into(), "2".into())];
         assert!(refused(Event { extensions: twice, ..sample("1") }).contains("duplicate"));
         let many = (0..33).map(|i| (format!("e{i}"), String::new())).collect();

@@ -3,6 +3,12 @@
 use chrono::{DateTime, SecondsFormat};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+/// Extension attribute that keeps a time which the sender gave and which could not be the event's time.
+pub const SENT_TIME: &str = "tgsenttime";
+
+/// Start of the year 1900 in milliseconds since the Unix epoch. ClickHouse stores no earlier time.
+const EVENT_TIME_MS_MIN: i64 = -2_208_988_800_000;
+
 /// Nanoseconds since the Unix epoch, which covers the years 1678 to 2262.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(i64);
@@ -31,6 +37,26 @@ impl Timestamp {
         let time = DateTime::parse_from_rfc3339(text)
             .map_err(|e| format!("time {text:?} is not an RFC 3339 time such as 2026-01-31T12:00:00Z: {e}"))?;
         time.timestamp_nanos_opt().map(Self).ok_or_else(|| format!("time {text:?} is outside the years 1678 to 2262"))
+    }
+
+    /// Converts `count` units of `unit_ns` nanoseconds since the Unix epoch into the time of an event. Returns `None`
+    /// outside the years 1900 to 2262.
+    pub fn event_time(count: i64, unit_ns: i64) -> Option<Self> {
+        count.checked_mul(unit_ns).map(Self).filter(|time| time.unix_ms() >= EVENT_TIME_MS_MIN)
+    }
+
+    /// Parses the `time` of an event. Returns `None` for a time outside the years 1900 to 2262, which not every sink
+    /// can store.
+    ///
+    /// Programs send such times for "not set": the year 1 in Go and .NET, 1601 in OPC UA, 1899 in Delphi, or 9999.
+    pub fn parse_event_time(text: &str) -> Result<Option<Self>, String> {
+        // .NET writes its zero time without an offset, and MySQL's has the month 0. So the year alone decides.
+        let year = text.split_once('-').and_then(|(year, _)| year.parse::<u32>().ok().filter(|_| year.len() >= 4));
+        match Self::parse(text) {
+            Ok(time) => Ok(Self::event_time(time.0, 1)),
+            Err(_) if year.is_some_and(|year| !(1900..2262).contains(&year)) => Ok(None),
+            Err(reason) => Err(reason),
+        }
     }
 }
 
@@ -65,6 +91,27 @@ mod tests {
         assert_eq!(Timestamp::from_unix_ms(-1).unix_ms(), -1);
         assert!(Timestamp::parse("yesterday").unwrap_err().contains("yesterday"));
         assert!(Timestamp::parse("0001-01-01T00:00:00Z").unwrap_err().contains("1678"));
+    }
+
+    #[test]
+    fn the_zero_times_of_programs_are_no_event_times() {
+        for zero in [
+            "0001-01-01T00:00:00Z",
+            "0001-01-01T00:00:00",
+            "0000-00-00 00:00:00",
+            "1601-01-01T00:00:00Z",
+            "1899-12-30T00:00:00Z",
+            "9999-12-31T23:59:59.9999999+00:00",
+            "+57971-02-25T00:00:00Z",
+        ] {
+            assert_eq!(Timestamp::parse_event_time(zero), Ok(None), "{zero}");
+        }
+        for time in ["1900-01-01T00:00:00Z", "1970-01-01T00:00:00Z", "2262-01-01T00:00:00Z"] {
+            assert_eq!(Timestamp::parse_event_time(time), Timestamp::parse(time).map(Some));
+        }
+        for wrong in ["", "2026-01-31T12:00:00", "31-01-2026"] {
+            assert!(Timestamp::parse_event_time(wrong).is_err(), "{wrong}");
+        }
     }
 
     proptest! {

@@ -140,6 +140,17 @@ fn check_pattern(pattern: &str) -> Result<(), TopicError> {
     Ok(())
 }
 
+/// Returns whether `topic` belongs to the gateway, so that no client may publish to it: `$SYS`, `$share`, `$dapr` and
+/// everything below them. Other topics that start with `$`, such as `$aws/…`, are ordinary topics.
+///
+/// The exception is `$SYS/broker/connection/+/state`. A mosquitto bridge puts its will there by default, and could not
+/// connect otherwise.
+pub fn is_reserved(topic: &str) -> bool {
+    topic.starts_with('$')
+        && matches!(topic.split('/').next(), Some("$SYS" | "$share" | "$dapr"))
+        && !matches("$SYS/broker/connection/+/state", topic)
+}
+
 /// Returns whether `topic` starts with `$` and `pattern` with a wildcard, in which case they must not match
 /// (MQTT-4.7.2-1).
 pub fn hidden(pattern: &str, topic: &str) -> bool {
@@ -263,6 +274,17 @@ mod tests {
         assert_eq!(shared, Ok((Some("consumer1"), "/finance")));
         let shared = Filter::parse("$share/consumer1/sport/tennis/+").map(|f| (f.group(), f.pattern()));
         assert_eq!(shared, Ok((Some("consumer1"), "sport/tennis/+")));
+    }
+
+    #[test]
+    fn only_the_gateways_own_dollar_topics_are_reserved() {
+        for topic in ["$SYS", "$SYS/broker/uptime", "$SYS/broker/connection/a", "$share/g/a", "$dapr/pubsub/orders"] {
+            assert!(is_reserved(topic), "{topic}");
+        }
+        for topic in ["$aws/things/a", "$iothub/twin/GET/", "$", "$SYSTEM", "a/$SYS", "$SYS/broker/connection/a/state"]
+        {
+            assert!(!is_reserved(topic), "{topic}");
+        }
     }
 
     #[test]

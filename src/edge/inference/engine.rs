@@ -1,8 +1,10 @@
 //! Interface to the inference runtime, which computes one score for each row of numbers.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 use tidegate_common::sys::files;
+use tidegate_common::sys::tasks::panic_message;
 
 /// Maximum size of a model file in bytes. Loading needs several times as much memory, and two versions are loaded
 /// during a switch.
@@ -12,6 +14,27 @@ pub const FILE_BYTES_MAX: u64 = 32 << 20;
 pub trait Engine {
     /// Scores `count` rows, stored consecutively in `rows`. The result is not validated.
     fn run(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, String>;
+
+    /// Like [`Engine::run`], but returns all columns of the output that holds the score, row by row.
+    fn run_all_columns(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, String> {
+        self.run(rows, count)
+    }
+
+    /// Returns the name of the output that holds the score.
+    fn output_name(&self) -> Option<&str> {
+        None
+    }
+}
+
+/// What a model file reveals about its treatment of missing values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GapRule {
+    /// The model has no tree ensemble, or this build cannot read it.
+    Unknown,
+    /// The model has tree ensembles that choose a side for NaN branch by branch.
+    TreesWithRule,
+    /// The model has tree ensembles that send NaN to the same side at every branch.
+    TreesWithoutRule,
 }
 
 /// The number of input features of an ONNX model, and the output tensor and column that hold its score.
@@ -35,6 +58,14 @@ pub const BUILT_IN: EngineFactory = super::onnx::open;
 #[cfg(not(feature = "inference"))]
 pub const BUILT_IN: EngineFactory = |_, _| Err("this build of tidegate does not support inference".to_owned());
 
+#[cfg(feature = "inference")]
+pub use super::onnx::gap_rule;
+
+#[cfg(not(feature = "inference"))]
+pub fn gap_rule(_: &[u8]) -> GapRule {
+    GapRule::Unknown
+}
+
 pub fn read(path: &Path) -> Result<Vec<u8>, String> {
     files::read_at_most(path, FILE_BYTES_MAX)
         .map_err(|e| format!("cannot read model file {}: {e}", path.display()))?
@@ -48,4 +79,9 @@ pub fn run(engine: &mut dyn Engine, rows: &[f32], count: usize) -> Result<Vec<f3
         given if given == count => Ok(scores),
         given => Err(format!("the model returned {given} scores for {count} rows")),
     }
+}
+
+pub(super) fn catch_panic<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(work))
+        .unwrap_or_else(|panic| Err(format!("the model panicked: {}", panic_message(panic.as_ref()))))
 }

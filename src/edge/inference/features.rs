@@ -2,7 +2,9 @@
 
 use serde_json::Value;
 
+use tidegate_common::event::data::{Data, classify};
 use tidegate_config::edge::Inference;
+use tidegate_config::inference::Missing;
 
 /// Maximum size in bytes of event data that is parsed for features. Parsing takes 1 ms per 100 KiB on a small gateway,
 /// and typical machine measurements are a few KiB.
@@ -32,22 +34,21 @@ pub struct FeatureExtractor {
 
 impl FeatureExtractor {
     pub fn new(config: &Inference) -> Self {
-        // The configuration only accepts values within the range of `f32`, so this cast just rounds.
-        #[allow(clippy::cast_possible_truncation)]
-        let missing = config.missing.map(|number| number as f32);
-        Self { pointers: config.fields.clone(), missing }
+        Self { pointers: config.fields.clone(), missing: config.missing.map(Missing::value) }
     }
 
     pub fn columns(&self) -> usize {
         self.pointers.len()
     }
 
-    /// Appends one finite number per column to `rows`. On error, `rows` is left unchanged.
+    /// Appends one number per column to `rows`. Only a gap can be NaN. On error, `rows` is left unchanged.
     pub fn append_row(&self, data: &[u8], rows: &mut Vec<f32>) -> Result<(), FeatureError> {
         if data.len() > DATA_BYTES_MAX {
             return Err(FeatureError::TooLarge);
         }
-        let data: Value = serde_json::from_slice(data).map_err(|_| FeatureError::NotJson)?;
+        // The event's content type is ignored, because `[[inference]]` says that events of this type are JSON.
+        let Data::Json(json) = classify(Some("application/json"), data) else { return Err(FeatureError::NotJson) };
+        let data: Value = serde_json::from_str(json).map_err(|_| FeatureError::NotJson)?;
         let before = rows.len();
         for pointer in &self.pointers {
             match self.column(data.pointer(pointer)) {
@@ -83,7 +84,7 @@ mod tests {
 
     fn fields(pointers: &[&str], missing: Option<f64>) -> FeatureExtractor {
         let fields = pointers.iter().map(|p| (*p).to_owned()).collect();
-        FeatureExtractor::new(&Inference { fields, missing, ..Inference::default() })
+        FeatureExtractor::new(&Inference { fields, missing: missing.map(Missing::Number), ..Inference::default() })
     }
 
     fn row(pointers: &[&str], missing: Option<f64>, data: &str) -> Result<Vec<f32>, FeatureError> {
@@ -100,6 +101,7 @@ mod tests {
         let pointers = ["/motor/rpm/1", "/t", "/on", "/a~1b", "/"];
         assert_eq!(row(&pointers, None, data), Ok(vec![-2.0, 20.5, 1.0, 3.0, 4.0]));
         assert_eq!(row(&["/0"], None, "[5]"), Ok(vec![5.0]));
+        assert_eq!(row(&["/t"], None, "{\"t\":5}\0"), Ok(vec![5.0]), "the closing zero byte of a C string");
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //! If a model fails, hangs, is slow or returns invalid scores, the event is still stored in time, and a metric records
 //! why it has no score. Each model runs on its own thread ([`worker`]), never on a thread that serves connections. A
 //! new version is loaded alongside the active one and replaces it after a successful test run ([`scorer`]). Only files
-//! that match their signed manifest are run ([`verifier`]).
+//! that match their signed manifest are run ([`verifier`]), and only if they pass its [`self_test`].
 //!
 //! Models are ONNX files, run by tract. Builds without the `inference` feature reject a configuration that uses
 //! inference.
@@ -24,6 +24,9 @@ mod onnx;
 mod pending;
 mod score_stats;
 mod scorer;
+pub mod self_test;
+#[cfg(feature = "inference")]
+mod trees;
 mod verifier;
 mod worker;
 
@@ -183,12 +186,12 @@ impl Inference {
         Ok(())
     }
 
-    /// Loads a model version in shadow mode and lets it score incoming events for at most `observe_for`. Unlike
-    /// [`Inference::check`], this ignores failures.
-    pub async fn try_shadow(&self, model: &str, version: u64, observe_for: Duration) {
+    /// Like [`Inference::check`], but for the shadow version.
+    pub async fn check_shadow(&self, model: &str, version: u64, observe_for: Duration) -> Result<(), String> {
         for scorer in self.scorers().iter().filter(|scorer| scorer.config.model == model) {
-            let _ = scorer.check_shadow(version, observe_for).await;
+            scorer.check_shadow(version, observe_for).await?;
         }
+        Ok(())
     }
 
     /// Returns the scoring statistics of `model`, or `None` if no version is loaded.

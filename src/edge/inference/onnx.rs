@@ -3,7 +3,8 @@
 use tract_onnx::prelude::*;
 use tract_onnx::tract_hir::infer::Factoid;
 
-use super::engine::{Engine, ModelShape};
+use super::engine::{Engine, GapRule, ModelShape};
+use super::trees;
 
 type RunnableOnnx = TypedRunnableModel<TypedModel>;
 
@@ -11,6 +12,7 @@ type RunnableOnnx = TypedRunnableModel<TypedModel>;
 struct Onnx {
     plan: RunnableOnnx,
     columns: usize,
+    output: String,
     column: Option<usize>,
     /// Whether rows must be scored one at a time, because the first dimension is fixed or tract cannot make it
     /// symbolic.
@@ -19,17 +21,14 @@ struct Onnx {
 
 /// Loads an ONNX model from `bytes`. The model must have exactly one input, with `shape.columns` columns.
 pub fn open(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, String> {
-    // Loading from memory gives tract no base path, so it cannot read external weight files.
-    let parsed = tract_onnx::onnx().model_for_read(&mut &*bytes).map_err(|e| error_text(&e))?;
-    let (inputs, outputs) = (parsed.inputs.len(), parsed.outputs.len());
+    let mut parsed = parse(bytes).map_err(|e| error_text(&e))?;
+    let inputs = parsed.inputs.len();
     if inputs != 1 {
         return Err(format!(
             "the model has {inputs} inputs; export it with a single input that takes all fields as columns"
         ));
     }
-    if outputs == 0 {
-        return Err("the model has no output".to_owned());
-    }
+    let output = select_output(&mut parsed, shape.output.as_deref())?;
     let declared =
         parsed.input_fact(0).map_err(|e| error_text(&e))?.shape.dims().map(|dim| dim.concretize()).collect::<Vec<_>>();
     let fixed = fixed_rows(&declared, shape.columns)?;
@@ -39,7 +38,37 @@ pub fn open(bytes: &[u8], shape: &ModelShape) -> Result<Box<dyn Engine>, String>
         Some(plan) => plan,
         None => prepare(parsed, shape, false)?,
     };
-    Ok(Box::new(Onnx { plan, columns: shape.columns, column: shape.column, single }))
+    Ok(Box::new(Onnx { plan, columns: shape.columns, output, column: shape.column, single }))
+}
+
+/// Returns what the model in `bytes` reveals about its treatment of missing values.
+pub fn gap_rule(bytes: &[u8]) -> GapRule {
+    let graph = tract_onnx::onnx().proto_model_for_read(&mut &*bytes).ok().and_then(|model| model.graph);
+    graph.as_ref().map_or(GapRule::Unknown, trees::gap_rule)
+}
+
+fn parse(bytes: &[u8]) -> TractResult<InferenceModel> {
+    // Loading from memory gives tract no base path, so it cannot read external weight files.
+    let onnx = tract_onnx::onnx();
+    let mut model = onnx.proto_model_for_read(&mut &*bytes)?;
+    if let Some(graph) = &mut model.graph {
+        trees::correct(graph);
+    }
+    onnx.model_for_proto_model(&model)
+}
+
+/// Reduces the model to the output `name`, or to its last output. Returns the name of that output.
+fn select_output(model: &mut InferenceModel, name: Option<&str>) -> Result<String, String> {
+    let last = model.outputs.last().copied().ok_or("the model has no output")?;
+    let Some(name) = name else {
+        model.set_output_outlets(&[last]).map_err(|e| error_text(&e))?;
+        return Ok(model.outlet_label(last).unwrap_or_default().to_owned());
+    };
+    if model.set_output_names([name]).is_err() {
+        let known: Vec<&str> = model.outputs.iter().filter_map(|output| model.outlet_label(*output)).collect();
+        return Err(format!("the model has no output {name:?}; choose one of {known:?}"));
+    }
+    Ok(name.to_owned())
 }
 
 /// Checks the declared input shape against `columns`, and returns whether the model is limited to one row per run.
@@ -49,7 +78,9 @@ fn fixed_rows(declared: &[Option<TDim>], columns: usize) -> Result<bool, String>
         [] => Ok(false),
         [rows, width] => {
             if let Some(width) = width.filter(|width| usize::try_from(*width) != Ok(columns)) {
-                return Err(format!("the model's input has {width} columns, but inference.fields lists {columns}"));
+                return Err(format!(
+                    "the model's input has {width} columns, but inference.fields or the self-test has {columns}"
+                ));
             }
             match rows {
                 None => Ok(false),
@@ -64,14 +95,7 @@ fn fixed_rows(declared: &[Option<TDim>], columns: usize) -> Result<bool, String>
     }
 }
 
-fn prepare(mut model: InferenceModel, shape: &ModelShape, batched: bool) -> Result<RunnableOnnx, String> {
-    match &shape.output {
-        Some(name) => model.set_output_names([name]).map_err(|e| error_text(&e))?,
-        None => {
-            let last = model.outputs.last().copied().ok_or("the model has no output")?;
-            model.set_output_outlets(&[last]).map_err(|e| error_text(&e))?;
-        }
-    }
+fn prepare(model: InferenceModel, shape: &ModelShape, batched: bool) -> Result<RunnableOnnx, String> {
     let rows = if batched { model.symbols.sym("N").to_dim() } else { 1.to_dim() };
     let input = InferenceFact::dt_shape(f32::datum_type(), [rows, shape.columns.to_dim()]);
     model
@@ -83,37 +107,55 @@ fn prepare(mut model: InferenceModel, shape: &ModelShape, batched: bool) -> Resu
 
 impl Engine for Onnx {
     fn run(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, String> {
-        if rows.len() != count * self.columns {
-            return Err("the row width does not match the model's input".to_owned());
-        }
-        if !self.single {
-            return self.run_batch(rows, count);
-        }
-        let mut scores = Vec::with_capacity(count);
-        for row in rows.chunks(self.columns) {
-            scores.extend(self.run_batch(row, 1)?);
-        }
-        Ok(scores)
+        self.run_rows(rows, count, |numbers, width, scores| {
+            let column = self.column.unwrap_or(width - 1);
+            if column >= width {
+                return Err(format!("the model's output has {width} columns, but inference.column is {column}"));
+            }
+            scores.extend(numbers.iter().skip(column).step_by(width));
+            Ok(())
+        })
+    }
+
+    fn run_all_columns(&mut self, rows: &[f32], count: usize) -> Result<Vec<f32>, String> {
+        self.run_rows(rows, count, |numbers, _, all| {
+            all.extend_from_slice(numbers);
+            Ok(())
+        })
+    }
+
+    fn output_name(&self) -> Option<&str> {
+        Some(&self.output)
     }
 }
 
 impl Onnx {
-    fn run_batch(&self, rows: &[f32], count: usize) -> Result<Vec<f32>, String> {
-        let input = Tensor::from_shape(&[count, self.columns], rows).map_err(|e| error_text(&e))?;
-        let output = self.plan.run(tvec!(input.into_tvalue())).map_err(|e| error_text(&e))?;
-        let output = output.first().ok_or("the model returned no output")?;
-        let output = output.cast_to::<f32>().map_err(|e| error_text(&e))?;
-        let numbers = output.as_slice::<f32>().map_err(|e| error_text(&e))?;
-        let width = match output.shape() {
-            [rows] if *rows == count => 1,
-            [rows, width] if *rows == count && *width > 0 => *width,
-            shape => return Err(format!("the model's output has the unexpected shape {shape:?} for {count} rows")),
-        };
-        let column = self.column.unwrap_or(width - 1);
-        if column >= width {
-            return Err(format!("the model's output has {width} columns, but inference.column is {column}"));
+    /// Runs the model on `count` rows. `keep` receives each run's output and its number of columns, and appends the
+    /// numbers to return.
+    fn run_rows(
+        &self,
+        rows: &[f32],
+        count: usize,
+        keep: impl Fn(&[f32], usize, &mut Vec<f32>) -> Result<(), String>,
+    ) -> Result<Vec<f32>, String> {
+        if rows.len() != count * self.columns {
+            return Err("the row width does not match the model's input".to_owned());
         }
-        Ok(numbers.iter().skip(column).step_by(width).copied().collect())
+        let mut kept = Vec::with_capacity(count);
+        let batch = if self.single { 1 } else { count };
+        for rows in rows.chunks((batch * self.columns).max(1)) {
+            let input = Tensor::from_shape(&[batch, self.columns], rows).map_err(|e| error_text(&e))?;
+            let output = self.plan.run(tvec!(input.into_tvalue())).map_err(|e| error_text(&e))?;
+            let output = output.first().ok_or("the model returned no output")?;
+            let output = output.cast_to::<f32>().map_err(|e| error_text(&e))?;
+            let width = match output.shape() {
+                [rows] if *rows == batch => 1,
+                [rows, width] if *rows == batch && *width > 0 => *width,
+                shape => return Err(format!("the model's output has the unexpected shape {shape:?} for {batch} rows")),
+            };
+            keep(output.as_slice::<f32>().map_err(|e| error_text(&e))?, width, &mut kept)?;
+        }
+        Ok(kept)
     }
 }
 

@@ -5,12 +5,15 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use tokio::sync::oneshot;
+
 use super::engine::{self, EngineFactory, ModelShape};
 use super::features::FeatureExtractor;
 use super::metrics::{InferenceMetrics, RoleMetrics, ScorerMetrics};
 use super::score_stats::{ScoreRecord, ScoreStats};
+use super::self_test;
 use super::verifier::VerifierSlot;
-use super::worker::{Worker, WorkerSettings, WorkerStats};
+use super::worker::{Loader, Worker, WorkerSettings, WorkerStats};
 use tidegate_common::event::Event;
 use tidegate_common::event::pattern::matches;
 use tidegate_config::edge::Inference;
@@ -193,9 +196,12 @@ impl Scorer {
             return;
         }
         match self.load(version).await {
-            Ok(worker) => {
+            Ok((worker, warnings)) => {
                 tracing::info!(model = self.config.model, version, link, "model loaded");
                 slot.set(Some(worker), metrics);
+                for warning in warnings {
+                    tracing::warn!(model = self.config.model, version, link, "{warning}");
+                }
                 *last_load = Some(LoadResult { version, failed: None });
             }
             Err(reason) => {
@@ -235,20 +241,28 @@ impl Scorer {
         true
     }
 
-    async fn load(&self, version: u64) -> Result<Arc<Worker>, String> {
+    /// Starts a worker for a version that passes its self-test. Also returns warnings about what remains untested.
+    async fn load(&self, version: u64) -> Result<(Arc<Worker>, Vec<String>), String> {
         let path = self.dir.join(version.to_string()).join(MODEL);
         let shape = ModelShape {
             columns: self.settings.fields.columns(),
             output: self.config.output.clone(),
             column: self.config.column,
         };
-        let (open, verifier, model) = (self.engine_factory, self.verifier.clone(), self.config.model.clone());
-        let load = Box::new(move || {
+        let (open, verifier, config) = (self.engine_factory, self.verifier.clone(), self.config.clone());
+        let (warn, mut warnings) = oneshot::channel();
+        let load: Loader = Box::new(move || {
             let bytes = engine::read(&path)?;
             let proofs = verifier.get().ok_or("no model verifier is installed yet")?;
-            proofs.check(&model, version, &bytes)?;
-            open(&bytes, &shape)
+            let test = proofs.check(&config.model, version, &bytes)?;
+            let mut engine = open(&bytes, &shape)?;
+            if let Some(test) = &test {
+                self_test::run_as_configured(test, &config, engine.as_mut(), &bytes, open)?;
+            }
+            let _ = warn.send(self_test::warnings_for_gateway(test.as_ref(), &config, engine.as_ref(), &bytes));
+            Ok(engine)
         });
-        Worker::start(version, load, self.settings.clone()).await
+        let worker = Worker::start(version, load, self.settings.clone()).await?;
+        Ok((worker, warnings.try_recv().unwrap_or_default()))
     }
 }

@@ -3,13 +3,16 @@
 
 use std::sync::{Arc, OnceLock};
 
+use tidegate_fleet::self_test::SelfTest;
+
 /// Confirms that model files match their signed manifests.
 pub trait ModelVerifier: Send + Sync {
     /// Returns whether this process has read the model version in full and verified it against its signed manifest.
     fn is_verified(&self, model: &str, version: u64) -> bool;
 
     /// Checks that `bytes` match the model version's signed manifest and that the model is meant for scoring.
-    fn check(&self, model: &str, version: u64, bytes: &[u8]) -> Result<(), String>;
+    /// Returns the manifest's self-test.
+    fn check(&self, model: &str, version: u64, bytes: &[u8]) -> Result<Option<SelfTest>, String>;
 }
 
 /// Shared slot for the [`ModelVerifier`], empty until one is installed.

@@ -3,7 +3,6 @@
 //! A version switch starts a new worker, which replaces the old one when it is ready. The old worker finishes its queue
 //! and exits, so every submitted event is handled by one of the two.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,10 +12,10 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::circuit_breaker::{BreakerTicket, CircuitBreaker};
-use super::engine::{self, Engine};
+use super::engine::{self, Engine, catch_panic};
 use super::failure::ScoreError;
 use super::features::FeatureExtractor;
-use tidegate_common::sys::tasks::{panic_message, thread};
+use tidegate_common::sys::tasks::thread;
 
 /// Maximum number of queued jobs per worker.
 ///
@@ -28,7 +27,7 @@ const QUEUE_MAX: usize = 1024;
 /// Two run the active and shadow versions, and two load their replacements. Two more allow for hung threads.
 const WORKERS_MAX: usize = 6;
 
-/// Timeout for loading a model and running its warm-up.
+/// Timeout for loading a model and running its self-test and warm-up.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Closure that creates the engine. It runs on the worker's thread.
@@ -191,11 +190,6 @@ impl Drop for ThreadCountGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
-}
-
-fn catch_panic<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(work))
-        .unwrap_or_else(|panic| Err(format!("the model panicked: {}", panic_message(panic.as_ref()))))
 }
 
 /// Runs the model on rows of zeros to reject one that cannot run at all. The scores are ignored.

@@ -33,6 +33,22 @@ impl Scoring {
         self.inference.scores_type(ty)
     }
 
+    /// Adds `events` to `batch`. Those that a model scores are also added to `to_score`, with their index in `batch`.
+    pub fn push(
+        &self,
+        events: Vec<Event>,
+        batch: &mut Batch,
+        to_score: &mut Vec<(usize, Event)>,
+    ) -> Result<(), AppendError> {
+        for event in events {
+            batch.push(&event)?;
+            if self.needs_score(&event.ty) {
+                to_score.push((batch.len() - 1, event));
+            }
+        }
+        Ok(())
+    }
+
     /// Runs the inference models on `events` and returns the events with their scores added.
     ///
     /// Any alarms are stored before this returns. Otherwise, an event whose acknowledgment was lost could end up

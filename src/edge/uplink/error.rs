@@ -7,8 +7,8 @@ use std::time::Duration;
 use pulsar::message::proto::ServerError;
 
 use super::resume::StateMismatch;
-use tidegate_pulsar::wire::LinkError;
 use tidegate_pulsar::wire::error::is_limit;
+use tidegate_pulsar::wire::{Address, LinkError};
 use tidegate_storage::outbox::{DeadLetterError, ReadError};
 
 /// Error that interrupts the delivery of a lane.
@@ -21,6 +21,17 @@ pub enum LaneError {
     NoReceipt { broker: String, limit: Duration },
     #[error("topic {topic} has {partitions} partitions, but the limit is {limit}; provision it with fewer partitions")]
     Partitions { topic: String, partitions: usize, limit: usize },
+    #[error(
+        "the cluster is migrating, but {topic} has not moved yet; if this persists, check that partition's \
+         replication backlog"
+    )]
+    Migrating { topic: String },
+    /// The address allowlist does not contain the cluster that the topic has migrated to.
+    #[error(
+        "the cluster has migrated to {to}, but this gateway has not found its configuration there; replicate the \
+         gateway's inbox to that cluster, or set uplink.pulsar to it in the local file"
+    )]
+    SuccessorNotVerified { to: Address },
     /// The broker's receipts or sequence numbers do not match what the gateway has sent.
     #[error("{0}")]
     StateMismatch(#[from] StateMismatch),
@@ -46,7 +57,10 @@ impl LaneError {
             Self::Link(LinkError::Refused { code, message, .. }) => {
                 *code != ServerError::ProducerBusy || is_limit(message)
             }
-            Self::Link(error) => matches!(error, LinkError::OwnerUnreachable { .. }),
+            Self::Link(LinkError::OwnerUnreachable { .. })
+            | Self::Link(LinkError::Migrated { .. } | LinkError::MigratedWithoutAddress { .. })
+            | Self::Migrating { .. }
+            | Self::SuccessorNotVerified { .. } => true,
             _ => false,
         }
     }
@@ -57,6 +71,8 @@ impl LaneError {
             Self::Link(error) => error.class(),
             Self::NoReceipt { .. } => "timeout",
             Self::Partitions { .. } => "configuration",
+            Self::Migrating { .. } => "moved",
+            Self::SuccessorNotVerified { .. } => "not-ours",
             Self::StateMismatch(_) => "doubt",
             Self::Read(_) | Self::DeadLetter(_) => "outbox",
             Self::Unsendable { .. } => "unsendable",

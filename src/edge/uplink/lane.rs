@@ -14,6 +14,7 @@ use super::data_budget::PauseReason;
 use super::deliver::{DeliverySession, SessionEnd};
 use super::error::LaneError;
 use super::metrics::LaneMetrics;
+use super::migration::{self, Migration};
 use super::open::{self, OpenTopic};
 use super::resume::{Effect, Input, NEW_IDENTITY, Resume, Seq};
 use super::shared_schedule::ScheduleHandle;
@@ -23,7 +24,7 @@ use tidegate_common::sys::backoff::Jitter;
 use tidegate_common::sys::clock::Clock;
 use tidegate_config::edge::{Cluster, Compression};
 use tidegate_pulsar::names::Stream;
-use tidegate_pulsar::wire::Connector;
+use tidegate_pulsar::wire::{Address, Connector, LinkError};
 use tidegate_storage::outbox::{DeadLetterWriter, OutboxReader, ReadError, StoredEvent};
 
 /// Bytes to read from the outbox per request, enough for a few batches.
@@ -49,6 +50,9 @@ const REFUSALS_SHORT: u32 = 3;
 /// Status message shown when delivery is blocked because no configured Pulsar address is on the allowlist.
 const NO_ALLOWED_ADDRESS: &str = "events are kept on disk because no broker address in the pushed configuration has been verified to belong to \
      the right cluster";
+
+/// Beginning of the status warning that is shown while events go to a cluster's successor.
+const MIGRATED: &str = "the configured cluster has migrated";
 
 /// Configuration and shared handles of the task that delivers one lane.
 pub struct LaneTask {
@@ -138,22 +142,29 @@ fn prepare(reader: &OutboxReader, resend_window: Duration, cluster_changed: bool
     }
 }
 
-/// Delivers events to one Pulsar cluster until `stop` is canceled, reconnecting as needed.
+/// Delivers events to one Pulsar cluster, or to its successor after a migration, until `stop` is canceled.
 ///
 /// Sequence tracking starts afresh, because each cluster deduplicates independently.
 async fn deliver_to(lane: &LaneTask, cluster: &Cluster, reader: &mut OutboxReader, stop: &CancellationToken) {
-    let mut core = Resume::new(reader.read_start().saturating_sub(1), lane.limits);
+    let fresh = |reader: &OutboxReader| Resume::new(reader.read_start().saturating_sub(1), lane.limits);
+    // `core_at` is the successor whose sequence IDs `core` tracks, or `None` for `cluster` itself.
+    let (mut core, mut core_at) = (fresh(reader), None);
     let mut jitter = Jitter::new(tidegate_common::sys::random::bits());
     let mut allowed = lane.allowed.clone();
-    let producer = lane.stream.producer(&cluster.name);
+    let mut migration = Migration::default();
     let mut refusals = 0;
     lane.links.update(&lane.name, |l| l.cluster = (lane.clusters.len() > 1).then(|| cluster.name.clone()));
     for attempt in 0.. {
+        let successor = migration.target().cloned();
         let opening = async {
             lane.wait_while_paused().await;
             lane.set_state(LinkState::Connecting);
-            let url = lane.url(cluster, attempt, &mut allowed).await?;
-            Some(open::open(&lane.connector, url, &lane.topic, &producer).await)
+            let url = match &successor {
+                Some(address) => address.to_string(),
+                None => lane.url(cluster, attempt, &mut allowed).await?.to_owned(),
+            };
+            let producer = lane.stream.producer(migration::cluster_name(&lane.clusters, cluster, successor.as_ref()));
+            Some(open::open(&lane.connector, &url, &lane.topic, &producer).await)
         };
         let opened = tokio::select! {
             biased;
@@ -164,18 +175,23 @@ async fn deliver_to(lane: &LaneTask, cluster: &Cluster, reader: &mut OutboxReade
         let end = match opened {
             Ok(session) => {
                 refusals = 0;
-                run_session(lane, &mut core, reader, session, stop).await
+                migration.opened();
+                lane.set_successor(successor.as_ref());
+                if core_at != successor {
+                    (core, core_at) = (fresh(reader), successor);
+                }
+                Some(run_session(lane, &mut core, reader, session, stop).await)
             }
             Err(error) => {
-                refusals = if error.is_refusal() { refusals + 1 } else { 0 };
-                SessionEnd::Failed(error)
+                refusals = if error.is_refusal() || successor.is_some() { refusals + 1 } else { 0 };
+                lane.follow_migration(&mut migration, error).map(SessionEnd::Failed)
             }
         };
         match end {
-            SessionEnd::Stopped => break,
-            SessionEnd::Failed(error) => lane.report_error(&error),
-            // The next iteration waits until the pause ends.
-            SessionEnd::Paused => {}
+            Some(SessionEnd::Stopped) => break,
+            Some(SessionEnd::Failed(error)) => lane.report_error(&error),
+            // The next iteration waits until the pause ends, or connects to the successor.
+            Some(SessionEnd::Paused) | None => {}
         }
         tokio::select! {
             biased;
@@ -309,6 +325,35 @@ impl LaneTask {
         }
     }
 
+    /// Updates `migration` after a failure to open the topic. Returns the error to report, or `None` if the lane
+    /// follows a migration notice.
+    fn follow_migration(&self, migration: &mut Migration, error: LaneError) -> Option<LaneError> {
+        let LaneError::Link(LinkError::Migrated { to, .. }) = error else {
+            migration.failed();
+            return Some(error);
+        };
+        if !self.allowed.borrow().allows(&to.to_string()) {
+            migration.failed();
+            return Some(LaneError::SuccessorNotVerified { to });
+        }
+        if migration.announced(&to) && self.log_throttle.should_log(&format!("{MIGRATED} to {to}")) {
+            tracing::warn!(lane = self.name, %to, "{MIGRATED}; events follow it to the new cluster");
+        }
+        None
+    }
+
+    /// Shows or clears the warning that events go to `successor`. A warning about deduplication takes precedence.
+    fn set_successor(&self, successor: Option<&Address>) {
+        let warning = successor.map(|to| {
+            format!(
+                "{MIGRATED} to {to}, which this gateway must learn from the old cluster after each restart; set \
+                 uplink.pulsar to the new cluster before you shut down the old one"
+            )
+        });
+        self.links
+            .update(&self.name, |l| l.warning = l.warning.take().filter(|w| !w.starts_with(MIGRATED)).or(warning));
+    }
+
     /// Waits until no data limit or quiet hours apply. The lane stays disconnected meanwhile, because even an idle
     /// connection uses data.
     async fn wait_while_paused(&self) {
@@ -393,7 +438,7 @@ impl LaneTask {
         if let Some(warning) = &warning {
             tracing::error!(lane = self.name, "{warning}");
         }
-        self.links.update(&self.name, |l| l.warning = warning);
+        self.links.update(&self.name, |l| l.warning = warning.or(l.warning.take().filter(|w| w.starts_with(MIGRATED))));
     }
 
     /// Exports the in-flight counts and the data usage to the metrics and the link status.

@@ -37,9 +37,37 @@ pub struct Producer {
 }
 
 /// Opens a producer called `name` on every partition of `topic`, in the cluster at `url`.
+///
+/// Fails with [`LinkError::Migrated`] only if every partition has migrated.
 pub async fn open(connector: &Connector, url: &str, topic: &str, name: &str) -> Result<OpenTopic, LaneError> {
     let cluster = cluster(connector, url)?;
-    let mut pool = Pool::new(&cluster);
+    let opened = open_producers(&cluster, topic, name).await;
+    if matches!(opened, Err(LaneError::Link(LinkError::Migrated { .. }))) {
+        Box::pin(check_all_migrated(&cluster, topic, name)).await?;
+    }
+    opened
+}
+
+/// Fails unless every partition of `topic` answers a producer with a migration notice.
+///
+/// A partition sends the notice only after it has replicated all its events (Pulsar 4.0.7, `shouldProducerMigrate`).
+/// If the lane moved earlier, its new events would overtake those, and deduplication could drop the older ones.
+async fn check_all_migrated(cluster: &Cluster, topic: &str, name: &str) -> Result<(), LaneError> {
+    let mut pool = Pool::new(cluster);
+    let topics = partitions(&mut pool, topic).await?;
+    for (partition, owner) in topics.iter().zip(pool.owners(&topics).await?) {
+        let open = |id| requests::producer(partition, id, id, name, ProducerAccessMode::Shared);
+        match pool.connection(&owner).await?.request("opening the producer", open).await {
+            Err(LinkError::Migrated { .. }) => {}
+            Err(error) => return Err(error.into()),
+            Ok(_) => return Err(LaneError::Migrating { topic: partition.clone() }),
+        }
+    }
+    Ok(())
+}
+
+async fn open_producers(cluster: &Cluster, topic: &str, name: &str) -> Result<OpenTopic, LaneError> {
+    let mut pool = Pool::new(cluster);
     let topics = partitions(&mut pool, topic).await?;
     let owners = pool.owners(&topics).await?;
     let mut by_broker: HashMap<&BrokerAddress, Vec<usize>> = HashMap::new();
@@ -49,7 +77,7 @@ pub async fn open(connector: &Connector, url: &str, topic: &str, name: &str) -> 
     // Connections that were only used for lookups close when the pool is dropped.
     let groups = by_broker.into_iter().map(|(broker, indices)| {
         let pooled = pool.remove(broker);
-        let (topics, cluster) = (&topics, &cluster);
+        let topics = &topics;
         async move {
             let connection = match pooled {
                 Some(connection) => connection,

@@ -111,7 +111,8 @@ async fn read(
         loop {
             let answer = match frames.next(&mut input) {
                 Ok(Some(Frame::Command(command))) => parse_command(*command),
-                Ok(Some(Frame::Entry(_))) => None,
+                // After a migration notice, the broker closes the producer. It repeats the notice for the next one.
+                Ok(Some(Frame::Entry(_) | Frame::Migrated(_))) => None,
                 Ok(None) => break,
                 Err(e) => return LinkError::protocol(broker, e),
             };

@@ -280,9 +280,9 @@ fn check(
         return Err((ReasonCode::CLIENT_ID_NOT_VALID, "a persistent session requires a client id")); // [MQTT-3.1.3-8]
     }
     match &connect.will {
-        Some(will) if will.message.topic.starts_with('$') => {
+        Some(will) if topic::is_reserved(&will.message.topic) => {
             effects.denied.push(DeniedOperation::Publish(will.message.topic.clone()));
-            Err((ReasonCode::TOPIC_NAME_INVALID, "will on a topic that begins with $"))
+            Err((ReasonCode::TOPIC_NAME_INVALID, "will on a topic that is reserved for the gateway"))
         }
         Some(will) if topic::check_name(&will.message.topic).is_err() => {
             Err((ReasonCode::TOPIC_NAME_INVALID, "will on a topic with too many levels"))

@@ -49,11 +49,11 @@ pub struct DropCounts {
     /// QoS 1 and 2 messages dropped because all queues together exceeded their memory limit, or because an offline
     /// session was evicted.
     pub total: u64,
-    /// Messages that expired before delivery.
+    /// Messages that expired before delivery, or whose session did.
     pub expired: u64,
     /// Messages larger than the subscriber's maximum packet size.
     pub too_large: u64,
-    /// Messages denied because the publisher lacks permission or the topic starts with `$`.
+    /// Messages denied because the publisher lacks permission or the topic is reserved.
     pub not_allowed: u64,
     /// Messages not retained because the count or byte limit for retained messages was reached.
     pub not_retained: u64,

@@ -3,7 +3,9 @@
 use super::queue_budget::SessionUsage;
 use super::record::{AppMessage, BrokerRecord, Millis};
 use super::session::{ClientSession, NEVER, Slot};
-use super::{Broker, BrokerEffects, ClosingConnection, ConnectionId, Source, Timer, reschedule};
+use super::{
+    Broker, BrokerEffects, ClosingConnection, ConnectionId, NOTICE_INTERVAL_MS, Notice, Source, Timer, reschedule,
+};
 use crate::topic::Filter;
 use tidegate_common::event::topic;
 
@@ -76,12 +78,24 @@ impl Broker {
                 }
                 Timer::Session(session) => {
                     if let Some(&slot) = self.by_id.get(&session) {
-                        self.counts.sessions_expired += 1;
-                        self.end_session(now, slot, effects);
+                        self.expire_session(now, slot, effects);
                     }
                 }
             }
         }
+    }
+
+    fn expire_session(&mut self, now: Millis, slot: Slot, effects: &mut BrokerEffects) {
+        let Some(session) = self.sessions.get(slot) else { return };
+        // The messages of shared subscriptions go to other members.
+        let messages = session.waiting().filter(|delivery| delivery.share.is_none()).count() as u64;
+        self.counts.sessions_expired += 1;
+        self.counts.dropped.expired += messages;
+        if messages > 0 && self.expiry_logged_at.is_none_or(|at| now >= at + NOTICE_INTERVAL_MS) {
+            self.expiry_logged_at = Some(now);
+            effects.notices.push(Notice::SessionExpired { client_id: session.client_id.clone(), messages });
+        }
+        self.end_session(now, slot, effects);
     }
 
     /// Detaches the connection from its session, which then ends or waits to be resumed. `is_back` means that a new
@@ -120,6 +134,10 @@ impl Broker {
     /// Marks the session as offline and starts its expiry timer (MQTT 5.0 §3.1.2.11.2).
     pub(super) fn start_expiry(&mut self, now: Millis, slot: Slot, effects: &mut BrokerEffects) {
         let Some(session) = self.sessions.get_mut(slot) else { return };
+        if let Some(through) = session.outgoing.last_sent_qos_1() {
+            // This record comes first, because the next one declares that no other message was sent.
+            effects.records.push(BrokerRecord::OutgoingSent { session: session.id, through });
+        }
         let expiry_s = session.expiry_s;
         session.expires_at = (expiry_s != NEVER).then(|| now + u64::from(expiry_s) * 1000);
         reschedule(&mut self.timers, Timer::Session(session.id), None, session.expires_at);

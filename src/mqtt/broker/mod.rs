@@ -45,7 +45,7 @@ pub use session_memory::{LimitKind, MemoryLimit};
 use session_owners::SessionOwners;
 use table::Table;
 
-use super::packet::{Packet, PacketId, ReasonCode};
+use super::packet::{Packet, PacketId, QoS, ReasonCode};
 use super::topic::retained::Retained;
 use super::topic::subscriptions::Subscriptions;
 
@@ -88,7 +88,7 @@ pub const PLAUSIBLE_DOWNTIME_MAX_MS: Millis = 31 * 86_400_000;
 
 /// Minimum interval between repeated log messages of the same kind, in milliseconds.
 ///
-/// It applies separately to each limit, to each client's queue, and to session evictions.
+/// It applies separately to each limit, to each client's queue, to session evictions, and to expired sessions.
 const NOTICE_INTERVAL_MS: Millis = 60_000;
 
 /// Identifies one client connection. IDs are never reused within a process.
@@ -195,6 +195,8 @@ pub struct BrokerEffects {
     pub published: Vec<LastWill>,
     /// Actions that this connection was denied, for the audit log.
     pub denied: Vec<DeniedOperation>,
+    /// Messages of this connection that were dropped because of their topic, for the log and the metrics.
+    pub refused: Vec<RefusedPublish>,
     /// Wills that were suppressed because their owner lost permission.
     pub withheld: Vec<WithheldWill>,
     /// Conditions to log for the operator.
@@ -239,6 +241,12 @@ pub enum Notice {
         /// Number of sessions evicted since the last such notice.
         sessions: u64,
     },
+    /// A session expired while messages were queued for it.
+    SessionExpired {
+        client_id: Arc<str>,
+        /// Number of queued messages that were dropped.
+        messages: u64,
+    },
     /// The memory limit shared by the message queues of all sessions is nearly reached.
     NearlyFull {
         /// Bytes of queued messages that currently count toward the limit.
@@ -266,6 +274,15 @@ pub struct WithheldWill {
     pub owner: Arc<str>,
     pub client_id: Arc<str>,
     pub topic: Arc<str>,
+}
+
+/// A message that was dropped because of its topic. An MQTT 3.1.1 client gets a normal acknowledgment for it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RefusedPublish {
+    pub topic: Arc<str>,
+    pub qos: QoS,
+    /// The cause and the remedy, for the operator.
+    pub why: &'static str,
 }
 
 /// A client action that the broker denied.
@@ -379,6 +396,7 @@ pub struct Broker {
     /// message.
     unlogged_evictions: u64,
     evictions_logged_at: Option<Millis>,
+    expiry_logged_at: Option<Millis>,
     /// Set by [`Broker::stop`] when the gateway shuts down.
     stopping: bool,
     /// Scratch buffer for routing, reused to avoid an allocation per message.
@@ -434,6 +452,7 @@ impl Broker {
             owners: SessionOwners::default(),
             unlogged_evictions: 0,
             evictions_logged_at: None,
+            expiry_logged_at: None,
             stopping: false,
             targets: Vec::new(),
             no_topic: Arc::from(""),

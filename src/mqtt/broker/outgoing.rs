@@ -20,7 +20,7 @@ pub(super) struct OutgoingDelivery {
     pub retain: bool,
     /// The MQTT packet ID. A QoS 2 message gets it when it is queued, and a QoS 1 message when it is first sent.
     pub packet_id: Option<PacketId>,
-    /// Whether the message may have been sent before. Always set for QoS 1 messages restored from disk.
+    /// Whether the message may have been sent before. Such messages precede all others in a queue.
     pub sent: bool,
     /// Whether PUBREC has arrived. After that, only PUBREL is sent [MQTT-4.3.3-6].
     pub received: bool,
@@ -67,7 +67,7 @@ impl OutgoingDelivery {
             packet_id: self.packet_id.filter(|_| self.qos == QoS::ExactlyOnce),
             subscription_ids: self.subscription_ids.to_vec(),
             received: self.received,
-            sent: self.sent && self.qos == QoS::ExactlyOnce,
+            sent: self.sent,
             share: self.share.clone(),
             id: None,
         }
@@ -234,10 +234,26 @@ impl OutgoingQueue {
         }
     }
 
-    /// Marks the queued QoS 2 messages up to and including `through` as sent.
+    /// Marks the queued messages up to and including `through` as sent.
     pub fn sent_through(&mut self, through: MessageId) {
-        let first = self.queue.iter_mut().take_while(|d| d.id <= through);
-        first.filter(|d| d.qos == QoS::ExactlyOnce).for_each(|d| d.sent = true);
+        self.queue.iter_mut().take_while(|d| d.id <= through).for_each(|d| d.sent = true);
+    }
+
+    /// Returns the last QoS 1 message that was sent on an earlier connection and not acknowledged.
+    pub fn last_sent_qos_1(&self) -> Option<MessageId> {
+        self.queue.iter().take_while(|d| d.sent).filter(|d| d.qos == QoS::AtLeastOnce).last().map(|d| d.id)
+    }
+
+    /// Marks the restored messages that may have been sent without a record of it.
+    ///
+    /// Messages are sent in order, and QoS 1 messages are recorded as sent only when the connection ends. If the
+    /// process died before that (`was_connected`), only a QoS 2 message that was never sent shows where sending stopped.
+    pub fn infer_sent(&mut self, was_connected: bool) {
+        let recorded = self.queue.iter().rfind(|d| !d.is_unseen());
+        let possible = self.queue.iter().take_while(|d| was_connected && (d.qos == QoS::AtLeastOnce || d.sent)).last();
+        if let Some(through) = recorded.into_iter().chain(possible).map(|d| d.id).max() {
+            self.sent_through(through);
+        }
     }
 
     /// Returns the position of the oldest evictable message: one that is not in flight and, for QoS 2, was never sent.

@@ -9,19 +9,11 @@ use super::retained;
 use super::session::Slot;
 use super::session_memory::{self, LimitKind};
 use super::{
-    Broker, BrokerEffects, ConnectionId, DeniedOperation, EventId, KEPT_TOPIC_BYTES_MAX, PublishOutcome, StoreFailure,
-    UNRELEASED_FACTOR,
+    Broker, BrokerEffects, ConnectionId, DeniedOperation, EventId, KEPT_TOPIC_BYTES_MAX, PublishOutcome,
+    RefusedPublish, StoreFailure, UNRELEASED_FACTOR,
 };
 use crate::packet::{Packet, PacketId, Publish, QoS, ReasonCode, Version};
 use tidegate_common::event::topic;
-
-/// The result of the topic and permission checks on a PUBLISH.
-enum Verdict {
-    Accept,
-    Reject(ReasonCode),
-    /// Acknowledge the message, but discard it.
-    Ignore,
-}
 
 impl Broker {
     /// Handles a PUBLISH. The returned records must be on disk before [`Self::stored`] is called for it.
@@ -108,9 +100,10 @@ impl Broker {
         self.counts.received += 1;
         self.counts.received_bytes += publish.payload.len() as u64;
         let topic = self.resolve_topic(now, slot, &publish, effects)?;
-        let verdict = rejection.map_or_else(|| self.check_topic(slot, &topic), Verdict::Reject);
-        if rejection.is_none() && !matches!(verdict, Verdict::Accept) {
+        let refusal = if rejection.is_none() { self.check_topic(slot, &topic) } else { None };
+        if let Some((_, why)) = refusal {
             effects.denied.push(DeniedOperation::Publish(topic.clone()));
+            effects.refused.push(RefusedPublish { topic: topic.clone(), qos: publish.qos, why });
         }
         let packet_id = match (publish.qos, publish.packet_id) {
             (QoS::AtMostOnce, _) => None,
@@ -132,36 +125,22 @@ impl Broker {
         {
             return None;
         }
-        let message = match verdict {
-            Verdict::Accept => {
-                let publisher = self.publisher(slot, &topic, publish.retain);
-                Some(Arc::new(AppMessage { publisher, ..message(now, topic, &publish) }))
+        if let Some(reason) = rejection.or(refusal.map(|(reason, _)| reason)) {
+            let stage = Stage::Rejected(StoreFailure::permanent(reason));
+            match packet_id {
+                Some(id) => self.decline(now, slot, id, publish.qos, stage, effects),
+                None => self.counts.dropped.not_allowed += u64::from(rejection.is_none()),
             }
-            _ => None,
-        };
+            return None;
+        }
+        let publisher = self.publisher(slot, &topic, publish.retain);
+        let message = Arc::new(AppMessage { publisher, ..message(now, topic, &publish) });
         let Some(packet_id) = packet_id else {
-            let Some(message) = message else {
-                self.counts.dropped.not_allowed += u64::from(rejection.is_none());
-                return None;
-            };
             self.deliver(now, &message, slot, None, effects);
             return Some(PublishOutcome::New { message, name: None });
         };
-        match (verdict, message) {
-            (Verdict::Accept, Some(message)) => {
-                let arrival = PublishMeta { packet_id, dup: publish.dup, digest };
-                Some(self.accept_publish(now, slot, arrival, message, effects))
-            }
-            (Verdict::Reject(reason), _) => {
-                let stage = Stage::Rejected(StoreFailure::permanent(reason));
-                self.decline(now, slot, packet_id, publish.qos, stage, effects);
-                None
-            }
-            _ => {
-                self.decline(now, slot, packet_id, publish.qos, Stage::Stored, effects);
-                None
-            }
-        }
+        let arrival = PublishMeta { packet_id, dup: publish.dup, digest };
+        Some(self.accept_publish(now, slot, arrival, message, effects))
     }
 
     /// Returns the topic of a PUBLISH, resolving or registering its topic alias (MQTT 5.0 §3.3.2.3.4).
@@ -231,30 +210,26 @@ impl Broker {
         true
     }
 
-    fn check_topic(&self, slot: Slot, topic: &str) -> Verdict {
-        let Some(connection) = self.sessions.get(slot).and_then(|s| s.connection.as_ref()) else {
-            return Verdict::Ignore;
-        };
-        if topic.starts_with('$') {
-            // `$` topics are reserved for the server (§4.7.2). MQTT 3.1.1 has no error reply, and closing the
-            // connection would only cause a retransmission. No client may publish there, so the message is ignored
-            // [MQTT-3.3.5-2].
-            return match connection.version {
-                Version::V5 => Verdict::Reject(ReasonCode::TOPIC_NAME_INVALID),
-                Version::V311 => Verdict::Ignore,
-            };
+    /// Returns the reason code and an explanation if the client may not publish to `topic`.
+    ///
+    /// MQTT 3.1.1 allows either an acknowledgment or a disconnect [MQTT-3.3.5-2]. The broker acknowledges, because after
+    /// a disconnect the client would resend this message ahead of all others.
+    fn check_topic(&self, slot: Slot, topic: &str) -> Option<(ReasonCode, &'static str)> {
+        if topic::is_reserved(topic) {
+            let why = "$SYS, $share and $dapr are reserved for the gateway; use another topic";
+            return Some((ReasonCode::TOPIC_NAME_INVALID, why));
         }
+        // After decoding, only the number of levels can be wrong.
         if topic::check_name(topic).is_err() {
-            // After decoding, this can only mean too many levels. MQTT 5.0 has a reason code (§3.4.2.1), 3.1.1 does
-            // not.
-            return Verdict::Reject(ReasonCode::TOPIC_NAME_INVALID);
+            return Some((ReasonCode::TOPIC_NAME_INVALID, "the topic has more than 128 levels; use fewer"));
         }
-        if !connection.rules.may_publish(topic) {
-            // MQTT 3.1.1 allows either an acknowledgment or a disconnect [MQTT-3.3.5-2]. We acknowledge, because after
-            // a disconnect the client would resend this message ahead of all others.
-            return Verdict::Reject(ReasonCode::NOT_AUTHORIZED);
+        let connection = self.sessions.get(slot).and_then(|s| s.connection.as_ref());
+        if !connection.is_some_and(|connection| connection.rules.may_publish(topic)) {
+            let why = "the client may not publish to this topic; check its role and its publish list in [identity] or \
+                       the devices file";
+            return Some((ReasonCode::NOT_AUTHORIZED, why));
         }
-        Verdict::Accept
+        None
     }
 
     /// Handles a PUBLISH whose packet ID is already in use. Returns `None` if the ID is free or the QoS 2 message must

@@ -133,10 +133,10 @@ pub enum BrokerRecord {
         /// Recorded here to make the move atomic.
         moved: Option<(SessionId, MessageId)>,
     },
-    /// Outgoing QoS 2 messages up to `through` are about to be sent for the first time.
+    /// The outgoing messages up to `through` count as sent, and get the DUP flag if they are sent after a restart.
     ///
-    /// This record must be on disk first: a sent message is bound to its session, while an unsent one may still expire
-    /// or be reassigned.
+    /// This record must be on disk before a QoS 2 message is first sent: a sent message is bound to its session, while
+    /// an unsent one may still expire or be reassigned. For QoS 1 it is written when the connection ends.
     OutgoingSent {
         session: SessionId,
         through: MessageId,
@@ -180,7 +180,7 @@ pub struct QueuedDelivery {
     pub subscription_ids: Vec<u32>,
     /// Whether the client has replied with PUBREC.
     pub received: bool,
-    /// Whether a QoS 2 message may already have been sent.
+    /// Whether the message may already have been sent.
     pub sent: bool,
     /// The full filter of the shared subscription that matched, if any.
     pub share: Option<Arc<str>>,

@@ -112,7 +112,9 @@ impl Broker {
         };
         let slots: Vec<_> = self.sessions.from(0).map(|(slot, session)| (slot, cut_off(session))).collect();
         for (slot, (in_use, has_will)) in slots {
-            self.update_usage(slot);
+            // A session that never expires has no record of its disconnect, so it counts as connected.
+            let was_connected = self.sessions.get(slot).is_some_and(|session| session.expires_at.is_none());
+            self.update_queue(slot, |outgoing| outgoing.infer_sent(was_connected));
             if in_use {
                 self.start_expiry(now, slot, &mut effects);
             }
@@ -263,8 +265,7 @@ impl Broker {
             qos: queued.qos,
             retain: queued.retain,
             packet_id: queued.packet_id,
-            // A QoS 1 message may have been sent, which is all that DUP claims (MQTT 5.0 §3.3.1.1).
-            sent: queued.qos == QoS::AtLeastOnce || queued.sent,
+            sent: queued.sent,
             received: queued.received,
             subscription_ids: queued.subscription_ids.into(),
             share: queued.share.map(|share| known(&share).unwrap_or(share)),

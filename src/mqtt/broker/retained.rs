@@ -47,6 +47,10 @@ pub(super) struct RetainedUsage {
 }
 
 impl Broker {
+    pub fn retained_message(&self, topic: &str) -> Option<Arc<AppMessage>> {
+        self.retained.get(topic).map(|(retained, _)| retained.message.clone())
+    }
+
     /// Returns `true` if the limits allow retaining the message. `from` is the publisher's session.
     pub(super) fn may_retain(
         &self,

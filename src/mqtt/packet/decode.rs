@@ -37,6 +37,7 @@ use kind::PacketKind;
 #[derive(Clone, Debug)]
 pub struct Decoder {
     version: Option<Version>,
+    is_v31: bool,
     max_packet: u32,
     /// The oversized PUBLISH whose payload [`Decoder::next_or_discard`] is currently discarding.
     oversized: Option<Oversized>,
@@ -57,7 +58,7 @@ impl Decoder {
     /// Creates a decoder that accepts packets of up to `max_packet` bytes, including the fixed header (MQTT 5.0
     /// §3.2.2.3.6).
     pub fn new(max_packet: u32) -> Self {
-        Self { version: None, max_packet, oversized: None }
+        Self { version: None, is_v31: false, max_packet, oversized: None }
     }
 
     pub fn set_max_packet(&mut self, max_packet: u32) {
@@ -67,6 +68,12 @@ impl Decoder {
     /// Returns the protocol version from CONNECT, or `None` before CONNECT is decoded.
     pub fn version(&self) -> Option<Version> {
         self.version
+    }
+
+    /// Returns `true` if the client speaks MQTT 3.1. [`Decoder::version`] reports it as 3.1.1, which has the same
+    /// packets.
+    pub fn is_v31(&self) -> bool {
+        self.is_v31
     }
 
     /// Removes the next packet from `buffer`, or returns `None` if more bytes are needed.
@@ -153,7 +160,8 @@ impl Decoder {
             (PacketKind::Connect, Some(_)) => return Err(forbidden("a second CONNECT (MQTT 5.0 §3.1, 3.1.1 §3.1)")),
             _ => self.connected()?,
         }
-        if flags == expected_flags { Ok(()) } else { Err(FLAGS) }
+        // MQTT 3.1 sets DUP on a repeated PUBREL, SUBSCRIBE or UNSUBSCRIBE, and ignores unused flags (§2.1).
+        if flags == expected_flags || self.is_v31 { Ok(()) } else { Err(FLAGS) }
     }
 
     fn connected(&self) -> Result<(), ProtocolViolation> {
@@ -165,12 +173,12 @@ impl Decoder {
 
     fn packet(&mut self, header: Header, body: &mut PacketReader<'_>) -> Result<Packet, PacketError> {
         let Some(version) = self.version else {
-            let connect = connect::connect(body).and_then(|connect| {
+            let connect = connect::connect(body).and_then(|(connect, is_v31)| {
                 let overlong = header.overlong && connect.version == Version::V5;
-                if overlong { Err((OVERLONG, Some(Version::V5))) } else { Ok(connect) }
+                if overlong { Err((OVERLONG, Some(Version::V5))) } else { Ok((connect, is_v31)) }
             });
-            let connect = connect.map_err(|(fault, version)| reject_connect(fault, version))?;
-            self.version = Some(connect.version);
+            let (connect, is_v31) = connect.map_err(|(fault, version)| reject_connect(fault, version))?;
+            (self.version, self.is_v31) = (Some(connect.version), is_v31);
             return Ok(Packet::Connect(Box::new(connect)));
         };
         if header.overlong && version == Version::V5 {

@@ -23,6 +23,7 @@ pub type PacketId = NonZeroU16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Version {
+    /// MQTT 3.1.1, or 3.1. See [`Decoder::is_v31`].
     V311,
     V5,
 }

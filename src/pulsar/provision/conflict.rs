@@ -49,6 +49,23 @@ pub enum Conflict {
          lane"
     )]
     Partitioned { topic: String, at: String },
+    /// Pulsar 2.10 would create the new partitions without recording their number, and fail every later attempt.
+    #[error(
+        "lane {lane:?} has {actual} partitions at {at} and {desired} in the configuration, but Pulsar {version} \
+         breaks a replicated topic when it adds partitions; upgrade to Pulsar 3.0 or later, set partitions = \
+         {actual}, or use another lane name"
+    )]
+    GrowReplicated { lane: String, at: String, actual: u32, desired: u32, version: String },
+    #[error(
+        "the topic {topic} at {at} is a scalable topic, which Tidegate cannot use; once the cloud has read the old \
+         partitions to their end, run `pulsar-admin scalable-topics delete {topic}` and provision again"
+    )]
+    Scalable { topic: String, at: String },
+    #[error(
+        "the topic {topic} at {at} is terminated, so it accepts no events; once the cloud has read it to its end, \
+         delete it and provision again"
+    )]
+    Terminated { topic: String, at: String },
 }
 
 /// Returns all conflicts between the desired state and the observed clusters.
@@ -71,11 +88,27 @@ pub(super) fn conflicts(desired: &DesiredSetup, observed: &[Observed]) -> Vec<Co
                 all.push(Conflict::UnknownCluster { at: cluster.name.clone(), name: name.clone() });
             }
         }
+        // Only the namespace of the lanes may hold topics of other programs.
+        let lanes = format!("{}/{}/", desired.tenant, names::TELEMETRY);
+        let is_ours = |topic: &&String| {
+            topic.strip_prefix(&lanes).is_none_or(|name| desired.topics.iter().any(|ours| ours.name == name))
+        };
+        let scalable = observed.scalable.iter().filter(is_ours);
+        all.extend(scalable.map(|topic| Conflict::Scalable { topic: topic.clone(), at: cluster.name.clone() }));
         for topic in &desired.topics {
             let Some(existing) = observed.topics.get(&topic.name) else { continue };
             let at = cluster.name.clone();
-            let full = || format!("{}/{}/{}", desired.tenant, names::TELEMETRY, topic.name);
+            let full = || format!("{lanes}{}", topic.name);
             match (topic.partitions, existing.partitions) {
+                _ if observed.scalable.contains(&full()) => {}
+                // A migration terminates every topic, and has its own warning.
+                _ if existing.is_terminated && !observed.is_migrated => {
+                    all.push(Conflict::Terminated { topic: full(), at });
+                }
+                (Some(desired), actual) if (1..desired).contains(&actual) && cannot_grow(observed) => {
+                    let (lane, version) = (topic.lane.clone(), observed.version.clone().unwrap_or_default());
+                    all.push(Conflict::GrowReplicated { lane, at, actual, desired, version });
+                }
                 (Some(_), 0) => all.push(Conflict::NotPartitioned { topic: full(), at }),
                 (Some(expected), actual) if actual > expected => {
                     all.push(Conflict::Shrink { lane: topic.lane.clone(), at, actual, desired: expected });
@@ -89,4 +122,11 @@ pub(super) fn conflicts(desired: &DesiredSetup, observed: &[Observed]) -> Vec<Co
         }
     }
     all
+}
+
+/// Returns whether the lanes' namespace is replicated on a broker before 3.0.
+fn cannot_grow(observed: &Observed) -> bool {
+    let lanes = observed.namespaces.get(names::TELEMETRY);
+    observed.major_version().is_some_and(|major| major < 3)
+        && lanes.is_some_and(|policies| policies.replication_clusters.len() > 1)
 }

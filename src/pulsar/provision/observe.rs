@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::broker::BrokerSettings;
@@ -29,6 +30,19 @@ pub struct Observed {
     pub topics: BTreeMap<String, Topic>,
     /// The broker's settings, or `None` if the token may not read them.
     pub broker: Option<BrokerSettings>,
+    /// The broker's version, such as "4.0.7", if it is known.
+    pub version: Option<String>,
+    /// The scalable topics (Pulsar 5) in the required namespaces, as `tenant/namespace/topic`.
+    pub scalable: Vec<String>,
+    /// Whether the cluster sends its clients to another one (blue/green migration).
+    pub is_migrated: bool,
+}
+
+impl Observed {
+    /// Returns the first number of the broker's version, if it is known.
+    pub fn major_version(&self) -> Option<u32> {
+        self.version.as_ref()?.split('.').next()?.parse().ok()
+    }
 }
 
 /// A tenant as returned by the Pulsar admin API.
@@ -92,6 +106,8 @@ pub struct Topic {
     pub subscriptions: Vec<Option<BTreeSet<String>>>,
     /// Replicators of each partition, keyed by target cluster. Empty if the namespace has only one cluster.
     pub replicators: Vec<BTreeMap<String, Replicator>>,
+    /// Whether a partition is terminated, so that it accepts no more messages.
+    pub is_terminated: bool,
 }
 
 /// Statistics of the replicator that copies a topic to another cluster.
@@ -106,12 +122,13 @@ pub struct Replicator {
 }
 
 pub fn observe(admin: &Admin, desired: &DesiredSetup) -> Result<Observed, AdminError> {
-    let mut observed = Observed { broker: broker(admin)?, ..Observed::default() };
+    let mut observed = Observed { broker: broker(admin)?, version: admin.version()?, ..Observed::default() };
     for name in admin.get::<Vec<String>>("clusters")?.unwrap_or_default() {
         if let Some(data) = admin.get(&format!("clusters/{}", encode(&name)))? {
             observed.known.insert(name, data);
         }
     }
+    observed.is_migrated = is_migrated(admin, &observed);
     let tenant = encode(&desired.tenant);
     observed.tenant = admin.get(&format!("tenants/{tenant}"))?;
     if observed.tenant.is_none() {
@@ -120,6 +137,11 @@ pub fn observe(admin: &Admin, desired: &DesiredSetup) -> Result<Observed, AdminE
     for namespace in &desired.namespaces {
         if let Some(policies) = admin.get(&format!("namespaces/{tenant}/{}", encode(&namespace.name)))? {
             observed.namespaces.insert(namespace.name.clone(), policies);
+            if observed.major_version().is_some_and(|major| major >= 5) {
+                let path = format!("scalable/{tenant}/{}", encode(&namespace.name));
+                let topics = optional::<Vec<String>>(admin, &path).unwrap_or_default();
+                observed.scalable.extend(topics.iter().map(|topic| topic.trim_start_matches("topic://").to_owned()));
+            }
         }
     }
     if let Some(policies) = observed.namespaces.get(names::TELEMETRY) {
@@ -143,6 +165,10 @@ fn observe_topic(admin: &Admin, tenant: &str, name: &str, replicated: bool) -> R
         #[serde(default)]
         replication: BTreeMap<String, Replicator>,
     }
+    #[derive(Deserialize)]
+    struct InternalStats {
+        state: String,
+    }
     let path = format!("persistent/{tenant}/{}/{}", names::TELEMETRY, encode(name));
     let Some(Metadata { partitions }) = admin.get(&format!("{path}/partitions"))? else { return Ok(None) };
     if partitions > PARTITIONS_MAX {
@@ -158,6 +184,8 @@ fn observe_topic(admin: &Admin, tenant: &str, name: &str, replicated: bool) -> R
     let mut topic = Topic { partitions, ..Topic::default() };
     for path in each {
         topic.subscriptions.push(admin.get(&format!("{path}/subscriptions"))?);
+        let state = optional::<InternalStats>(admin, &format!("{path}/internalStats"));
+        topic.is_terminated |= state.is_some_and(|stats| stats.state == "Terminated");
         if replicated {
             // Exclude publishers, since a lane can have thousands.
             let stats = admin.get::<Stats>(&format!("{path}/stats?excludePublishers=true&excludeConsumers=true"))?;
@@ -165,6 +193,19 @@ fn observe_topic(admin: &Admin, tenant: &str, name: &str, replicated: bool) -> R
         }
     }
     Ok(Some(topic))
+}
+
+/// Returns whether the cluster has migrated. Older brokers keep the flag in the cluster's registry entry.
+fn is_migrated(admin: &Admin, observed: &Observed) -> bool {
+    let Some(name) = observed.broker.as_ref().and_then(|broker| broker.cluster.as_ref()) else { return false };
+    let policies = optional::<Map<String, Value>>(admin, &format!("clusters/{}/migrate", encode(name)));
+    policies.iter().chain(observed.known.get(name)).any(|data| data.get("migrated") == Some(&Value::Bool(true)))
+}
+
+/// Fetches something that only improves a diagnosis. Errors are ignored, because the broker may lack the feature and
+/// the token may lack the permission.
+fn optional<T: DeserializeOwned>(admin: &Admin, path: &str) -> Option<T> {
+    admin.get(path).ok().flatten()
 }
 
 /// Reads the broker's settings. Returns `None` if the token is not a superuser's.

@@ -279,6 +279,10 @@ impl<'a> Planner<'a> {
 
     fn subscription(&mut self, observed: &Observed, expected: &Topic, subscription: &String) {
         let existing = observed.topics.get(&expected.name);
+        if observed.is_migrated {
+            // A migrated cluster deletes every subscription that has reached the end.
+            return;
+        }
         let has =
             |of_partition: &Option<BTreeSet<String>>| of_partition.as_ref().is_some_and(|s| s.contains(subscription));
         let present = existing.map_or(0, |t| t.subscriptions.iter().filter(|s| has(s)).count());
@@ -337,6 +341,13 @@ impl<'a> Planner<'a> {
     }
 
     fn broker(&mut self, observed: &Observed) {
+        if observed.is_migrated {
+            self.warn(
+                "the cluster has migrated and sends gateways to its successor; once the cloud has read every topic to \
+                 its end, set pulsar.service and pulsar.admin to the new cluster (docs/pulsar.md)"
+                    .to_owned(),
+            );
+        }
         match &observed.broker {
             Some(broker) => broker.warnings().into_iter().for_each(|text| self.warn(text)),
             None => self.note(

@@ -341,3 +341,35 @@ fn retention_is_rounded_up_and_written_for_people() {
     assert_eq!(Retention { minutes: -1, megabytes: -1 }.to_string(), "forever without a size limit");
     assert_eq!(of(0, 0).to_string(), "nothing");
 }
+
+/// Returns the state of clusters that were provisioned with two partitions.
+fn provisioned(clusters: usize) -> Vec<Observed> {
+    let desired = DesiredSetup::from_config(&config(clusters, 2)).unwrap();
+    let mut seen = fresh(&desired);
+    let first = plan(&desired, &seen).unwrap();
+    perform_all(&mut seen, &first);
+    seen
+}
+
+#[test]
+fn a_replicated_topic_does_not_grow_before_pulsar_3() {
+    for (clusters, version, is_refused) in [(2, "2.10.5", true), (1, "2.10.5", false), (2, "3.0.7", false)] {
+        let mut seen = provisioned(clusters);
+        seen[0].version = Some(version.to_owned());
+        let desired = DesiredSetup { grow: true, ..DesiredSetup::from_config(&config(clusters, 4)).unwrap() };
+        let conflicts = plan(&desired, &seen).err().unwrap_or_default();
+        assert_eq!(matches!(conflicts[..], [Conflict::GrowReplicated { .. }]), is_refused, "{conflicts:?}");
+    }
+}
+
+#[test]
+fn a_scalable_topic_is_a_conflict_unless_it_belongs_to_another_program() {
+    let desired = DesiredSetup::from_config(&config(1, 2)).unwrap();
+    let mut seen = provisioned(1);
+    let [lane, reports, other] =
+        ["telemetry/telemetry", "reports/nodes", "telemetry/other"].map(|topic| format!("tidegate/{topic}"));
+    seen[0].scalable = vec![lane.clone(), reports.clone(), other];
+    seen[0].topics.get_mut("telemetry").unwrap().is_terminated = true;
+    let expected = [lane, reports].map(|topic| Conflict::Scalable { topic, at: "c0".to_owned() });
+    assert_eq!(plan(&desired, &seen).unwrap_err(), expected);
+}

@@ -29,8 +29,8 @@ use crate::credentials::Credentials;
 use tidegate_common::security::tls;
 use tidegate_config::edge;
 
-/// The Pulsar protocol version announced in the handshake. 19 is the newest in the `pulsar` crate's PulsarApi.proto.
-const PROTOCOL_VERSION: i32 = 19;
+/// The Pulsar protocol version announced in the handshake. From 20 on, brokers announce cluster migrations.
+const PROTOCOL_VERSION: i32 = 20;
 
 /// Maximum message size in bytes if the broker does not announce a limit (Pulsar's default).
 const MESSAGE_MAX_DEFAULT: usize = 5 << 20;
@@ -150,6 +150,7 @@ pub enum Event {
 /// An established connection to a broker. Its futures are cancel-safe: the next call resumes a partial read or write.
 pub struct Connection {
     io: Box<dyn Io>,
+    is_tls: bool,
     /// Bytes read and not yet decoded.
     input: BytesMut,
     /// Encoded frames that have not been written to the socket yet.
@@ -200,6 +201,7 @@ impl Connector {
         let stream = CountingStream { stream: dial(address).await?, traffic: self.traffic.clone() };
         let io: Box<dyn Io> = if address.tls { self.secure(stream, address).await? } else { Box::new(stream) };
         let mut connection = Connection::new(io, broker, self.credentials.clone());
+        connection.is_tls = address.tls;
         connection.handshake(self.identity.is_some(), proxied).await?;
         Ok(connection)
     }
@@ -291,6 +293,7 @@ impl Connection {
     fn new(io: Box<dyn Io>, broker: String, credentials: Credentials) -> Self {
         Self {
             io,
+            is_tls: false,
             input: BytesMut::new(),
             output: BytesMut::new(),
             is_unflushed: false,
@@ -476,6 +479,9 @@ impl Connection {
             return Poll::Pending;
         }
         match self.frames.next(&mut self.input) {
+            Ok(Some(Frame::Migrated(notice))) => {
+                return Poll::Ready(Event::Lost(notice.into_error(&self.broker, self.is_tls)));
+            }
             Ok(Some(frame)) => return Poll::Ready(Event::Frame(frame)),
             Ok(None) => {}
             Err(e) => return Poll::Ready(Event::Lost(LinkError::protocol(&self.broker, e))),
@@ -542,7 +548,10 @@ impl Connection {
 /// stack trace.
 pub fn refused(broker: &str, what: impl Into<String>, code: i32, message: String) -> LinkError {
     let code = ServerError::try_from(code).unwrap_or(ServerError::UnknownError);
-    let message = message.lines().next().unwrap_or_default().chars().take(300).collect();
+    let message: String = message.lines().next().unwrap_or_default().chars().take(300).collect();
+    // Some brokers report a missing topic as an authorization error (`ServerCnx.handlePartitionMetadataRequest`).
+    let is_missing = ["not exist", "not found", "NotFound", "DoesNotExist"].iter().any(|words| message.contains(words));
+    let code = if code == ServerError::AuthorizationError && is_missing { ServerError::TopicNotFound } else { code };
     LinkError::Refused { broker: broker.to_owned(), what: what.into(), code, message }
 }
 

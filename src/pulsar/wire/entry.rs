@@ -4,7 +4,6 @@
 use std::io::Read as _;
 
 use bytes::{Buf as _, Bytes};
-use prost::Message as _;
 use pulsar::message::proto::{CompressionType, MessageMetadata, SingleMessageMetadata};
 
 /// A single message or a batch, as stored in a Pulsar topic.
@@ -67,7 +66,7 @@ impl Payload {
         self.is_chunk() || !self.metadata.encryption_keys.is_empty()
     }
 
-    fn is_chunk(&self) -> bool {
+    pub fn is_chunk(&self) -> bool {
         self.metadata.num_chunks_from_msg.is_some_and(|chunks| chunks > 1)
     }
 
@@ -151,7 +150,7 @@ fn split(batch: &MessageMetadata, count: i32, mut data: Bytes, limits: &Limits) 
             let max = limits.metadata_bytes;
             EntryError::Unsupported(format!("the metadata of the batch's messages exceeds {max} bytes"))
         })?;
-        let single = SingleMessageMetadata::decode(&single[..]).map_err(EntryError::damaged)?;
+        let single = super::metadata::of_batched(&single).map_err(EntryError::damaged)?;
         let size = usize::try_from(single.payload_size).ok().filter(|size| *size <= data.len()).ok_or_else(cut_off)?;
         let message = data.split_to(size);
         if !single.compacted_out.unwrap_or(false) {
@@ -161,7 +160,7 @@ fn split(batch: &MessageMetadata, count: i32, mut data: Bytes, limits: &Limits) 
     Ok(messages)
 }
 
-/// Builds the metadata of one message in a batch. Only numeric fields are copied from the batch's metadata, because it
+/// Builds the metadata of one message in a batch. Only small fields are copied from the batch's metadata, because it
 /// can be megabytes in size and a batch can have 100,000 messages.
 fn message_metadata(batch: &MessageMetadata, single: SingleMessageMetadata) -> MessageMetadata {
     MessageMetadata {
@@ -170,7 +169,10 @@ fn message_metadata(batch: &MessageMetadata, single: SingleMessageMetadata) -> M
         partition_key_b64_encoded: single.partition_key_b64_encoded,
         ordering_key: single.ordering_key,
         event_time: single.event_time,
+        null_value: single.null_value,
         publish_time: batch.publish_time,
+        // Brokers number schema versions with 64 bits.
+        schema_version: batch.schema_version.as_ref().filter(|version| version.len() <= size_of::<u64>()).cloned(),
         ..MessageMetadata::default()
     }
 }

@@ -1,5 +1,6 @@
 //! Tests batches and compressed messages with correct and forged sizes and counts.
 
+use prost::Message as _;
 use pulsar::message::proto::EncryptionKeys;
 
 use super::*;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pulsar::message::proto::ServerError;
 
+use super::connection::Address;
 use super::frame::WireError;
 use crate::credentials::CredentialsError;
 use tidegate_common::security::tls::TlsError;
@@ -75,6 +76,14 @@ pub enum LinkError {
         what: &'static str,
         topic: String,
     },
+    /// The operator has moved the topic to the cluster at `to` (blue/green migration).
+    #[error("the cluster of {broker} has migrated to {to}; set uplink.pulsar to the new cluster (docs/pulsar.md)")]
+    Migrated { broker: String, to: Address },
+    #[error(
+        "the cluster of {broker} has migrated, but names no new address that this client can use; set uplink.pulsar \
+         to the new cluster, or repeat the migration with a service URL for TLS"
+    )]
+    MigratedWithoutAddress { broker: String },
     #[error(
         "found no configuration for this gateway on {broker}, so this may be the wrong cluster; correct \
          uplink.pulsar, or assign the configuration again if the cluster lost it"
@@ -114,14 +123,18 @@ fn advice(code: ServerError, words: &str) -> &'static str {
             "; check uplink.token, uplink.token_file or uplink.certificate_file: the credentials are missing, \
              expired or for another cluster"
         }
-        E::AuthorizationError => "; grant the missing permission to the token's role (docs/security.md)",
+        // Brokers check permissions first, so a client without one cannot learn whether the topic exists.
+        E::AuthorizationError => {
+            "; grant the missing permission to the token's role (docs/security.md). If the topic was deleted, so were \
+             its permissions: run `tidegate provision` and `tidegate access grant`"
+        }
         E::ProducerBusy => {
             "; another process uses this gateway's identity (a copied disk?), or the broker has not dropped our \
-             previous connection yet, which takes a few seconds"
+             previous connection yet, which takes seconds, or up to a minute before Pulsar 3.0"
         }
         E::ConsumerBusy => {
             "; another process consumes with this gateway's identity (a copied disk?), or the broker has not dropped \
-             our previous connection yet, which takes a few seconds"
+             our previous connection yet, which takes seconds, or up to a minute on older brokers"
         }
         E::ProducerBlockedQuotaExceededError | E::ProducerBlockedQuotaExceededException => {
             "; the topic's backlog quota is exceeded: check for a subscription that is not consuming"
@@ -131,7 +144,8 @@ fn advice(code: ServerError, words: &str) -> &'static str {
         }
         E::NotAllowedError => "; see the policies of the topic and its namespace (maxMessageSize)",
         E::TopicTerminatedError => {
-            "; the topic was terminated: once the cloud has read it to its end, delete it and run `tidegate provision`"
+            "; the topic was terminated: once the cloud has read it to its end, delete it and run `tidegate provision`. \
+             Pulsar 5 also terminates a topic that it turns into a scalable topic, which Tidegate cannot use"
         }
         E::TooManyRequests => "; the broker is overloaded, which is usually temporary",
         _ => "",
@@ -150,7 +164,7 @@ impl LinkError {
             Self::Timeout { .. } | Self::Silent { .. } => "timeout",
             Self::Lost { .. } => "lost",
             Self::Protocol { .. } | Self::Redirects { .. } => "protocol",
-            Self::Closed { .. } => "moved",
+            Self::Closed { .. } | Self::Migrated { .. } | Self::MigratedWithoutAddress { .. } => "moved",
             Self::NoAssignment { .. } => "not-ours",
             Self::Refused { code, .. } => match code {
                 E::AuthenticationError | E::AuthorizationError => "not-allowed",

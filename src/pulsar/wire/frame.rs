@@ -12,6 +12,7 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use pulsar::message::proto::{BaseCommand, CommandMessage, CommandSend, MessageMetadata, base_command};
 
 use super::entry::{EntryError, Payload, take_sized};
+use super::migration::{MigrationNotice, TOPIC_MIGRATED};
 use tidegate_common::sys::crc32c::CRC32C;
 
 /// Maximum frame size in bytes on a connection without consumers. The longest commands carry an error message.
@@ -58,6 +59,8 @@ pub fn command(out: &mut BytesMut, command: &BaseCommand) {
 pub enum Frame {
     Command(Box<BaseCommand>),
     Entry(Box<Entry>),
+    /// A [`Connection`](super::Connection) reports this frame as an error instead of returning it.
+    Migrated(Box<MigrationNotice>),
 }
 
 /// An entry of a topic as a consumer receives it.
@@ -116,13 +119,16 @@ impl Frames {
         }
         let mut rest = input.split_to(size + 4).freeze();
         rest.advance(4);
-        let command = take_sized(&mut rest).ok_or_else(|| WireError("a command longer than its frame".to_owned()))?;
+        let encoded = take_sized(&mut rest).ok_or_else(|| WireError("a command longer than its frame".to_owned()))?;
         // Decodes from a slice, because each further buffer type would add a copy of this large decoder to the program.
-        let mut command = BaseCommand::decode(&command[..]).map_err(|e| WireError(e.to_string()))?;
+        let mut command = BaseCommand::decode(&encoded[..]).map_err(|e| WireError(e.to_string()))?;
         Ok(Some(match command.message.take() {
             Some(to) => {
                 let (permits, payload) = read_message(rest);
                 Frame::Entry(Box::new(Entry { command: to, permits, payload }))
+            }
+            None if command.r#type == TOPIC_MIGRATED as i32 => {
+                Frame::Migrated(Box::new(MigrationNotice::decode(&encoded)))
             }
             None => Frame::Command(Box::new(command)),
         }))
@@ -173,9 +179,8 @@ fn read_message(mut rest: Bytes) -> (Option<i32>, Result<Payload, EntryError>) {
     if !is_sound {
         return (Some(batch_size(&metadata)), Err(EntryError::Checksum));
     }
-    match MessageMetadata::decode(&metadata[..]) {
+    match super::metadata::of_entry(&metadata) {
         Ok(metadata) => (Some(metadata.num_messages_in_batch.unwrap_or(1)), Ok(Payload { metadata, data: rest })),
-        // A key or a property may not be UTF-8, which proto2 clients and brokers do not check.
         Err(e) => (
             Some(batch_size(&metadata)),
             Err(EntryError::Damaged(format!("the entry's metadata cannot be decoded: {e}"))),
@@ -223,6 +228,7 @@ pub fn entry(out: &mut BytesMut, to: CommandMessage, metadata: &[u8], data: &[u8
 pub fn next_command(input: &mut BytesMut) -> Result<Option<BaseCommand>, WireError> {
     Ok(Frames::default().next(input)?.map(|frame| match frame {
         Frame::Command(command) => *command,
+        Frame::Migrated(_) => BaseCommand { r#type: TOPIC_MIGRATED as i32, ..BaseCommand::default() },
         Frame::Entry(entry) => BaseCommand { message: Some(entry.command), ..BaseCommand::default() },
     }))
 }

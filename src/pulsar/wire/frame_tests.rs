@@ -46,7 +46,7 @@ fn without_checksum(message: &[u8]) -> BytesMut {
 fn next_entry(input: &mut BytesMut) -> Option<Entry> {
     match frames().next(input).unwrap()? {
         Frame::Entry(entry) => Some(*entry),
-        Frame::Command(command) => panic!("{command:?}"),
+        other => panic!("{other:?}"),
     }
 }
 
@@ -62,6 +62,7 @@ fn seen(bytes: &[u8], pieces: &[usize]) -> (Vec<String>, usize) {
         while let Some(frame) = frames.next(&mut input).unwrap() {
             seen.push(match frame {
                 Frame::Command(command) => format!("command {}", command.r#type),
+                Frame::Migrated(notice) => format!("{notice:?}"),
                 Frame::Entry(entry) => {
                     let payload = entry.payload.map(|payload| payload.data.len()).map_err(|e| e.reason());
                     format!("{} {:?} {payload:?}", entry.command.message_id.entry_id, entry.permits)
@@ -131,7 +132,9 @@ proptest! {
 fn only_a_whole_message_with_unreadable_metadata_is_taken_for_unreadable() {
     let mut good = with_key(b"caf");
     assert!(next_entry(&mut good).unwrap().payload.is_ok());
-    let bad = with_key(b"caf\xe9");
+    assert!(next_entry(&mut with_key(b"caf\xe9")).unwrap().payload.unwrap().metadata.partition_key_b64_encoded());
+    // Field 14, the encryption algorithm, is not UTF-8.
+    let bad = delivered(5, &[&metadata().encode_to_vec()[..], b"\x72\x01\xe9"].concat(), b"data");
     for len in 0..bad.len() {
         assert!(next_entry(&mut BytesMut::from(&bad[..len])).is_none());
     }
@@ -159,7 +162,7 @@ fn a_message_without_a_checksum_is_read() {
 fn what_a_batch_is_counted_for_is_found_whatever_else_is_there() {
     for count in [None, Some(0), Some(1000), Some(i32::MAX), Some(-1), Some(i32::MIN)] {
         let says = MessageMetadata { num_messages_in_batch: count, ..metadata() }.encode_to_vec();
-        let odd = [&b"\x32\x01\xe9"[..], &says, b"\x32\x01\xe9"].concat();
+        let odd = [&b"\x72\x01\xe9"[..], &says, b"\x72\x01\xe9"].concat();
         assert!(MessageMetadata::decode(&odd[..]).is_err());
         for metadata in [says, odd] {
             for size in [9, 3 << 20] {

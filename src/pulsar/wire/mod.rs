@@ -1,8 +1,8 @@
 //! Tidegate's Pulsar client, shared by the uplink, the control link, model downloads and the cloud.
 //!
 //! A [`Connection`] talks to one broker: it writes and reads frames, answers pings, and detects a dead broker. A
-//! [`Cluster`] finds the broker of a topic. The modules `requests`, `lookup`, `frame`, `entry`, `keep_alive` and
-//! `permits` contain protocol logic without I/O.
+//! [`Cluster`] finds the broker of a topic. The modules `requests`, `lookup`, `frame`, `entry`, `keep_alive`,
+//! `migration` and `permits` contain protocol logic without I/O.
 //!
 //! We use only the message types of the `pulsar` crate (6.9.1), because its client
 //! - trusts public CAs in addition to private ones, supports no client certificates and sets no sequence IDs,
@@ -16,6 +16,8 @@ pub mod error;
 pub mod frame;
 pub mod keep_alive;
 pub mod lookup;
+mod metadata;
+pub mod migration;
 pub mod permits;
 pub mod requests;
 pub mod traffic;

@@ -148,6 +148,11 @@ impl ConsumerDriver {
                 Some(Frame::Command(command)) if command.close_consumer.is_some() => {
                     return Err(TopicError::Closed { topic: self.topic });
                 }
+                Some(Frame::Command(command)) if command.reached_end_of_topic.is_some() => tracing::warn!(
+                    topic = self.topic,
+                    "the topic was terminated or turned into a scalable topic, so gateways cannot deliver to it; run \
+                     `tidegate doctor` for the way back"
+                ),
                 // The only request on this connection is the one that closes the consumer.
                 Some(Frame::Command(command)) if command.success.is_some() => return Ok(()),
                 Some(Frame::Entry(entry)) => {

@@ -138,7 +138,7 @@ impl EntryReader {
             frame = self.connection.next().await?;
         }
         match frame {
-            None => Ok(None),
+            None | Some(Frame::Migrated(_)) => Ok(None),
             Some(Frame::Command(command)) if command.close_consumer.is_some() => {
                 Err(TopicError::Closed { topic: self.topic.clone() })
             }

@@ -196,6 +196,8 @@ pub fn append(out: &mut BytesMut, sender: (u64, &str, u64), publish_time_ms: u64
 }
 
 /// Like [`append`], but copies the key, properties and event time from `like`.
+///
+/// A chunk or an encrypted entry was not unpacked, so it also keeps what a consumer needs to unpack it.
 pub fn append_like(
     out: &mut BytesMut,
     (producer_id, name, sequence_id): (u64, &str, u64),
@@ -203,15 +205,32 @@ pub fn append_like(
     like: &MessageMetadata,
     data: &[u8],
 ) {
-    let send = CommandSend { producer_id, sequence_id, num_messages: Some(1), ..CommandSend::default() };
-    let metadata = MessageMetadata {
+    let mut metadata = MessageMetadata {
         partition_key: like.partition_key.clone(),
         partition_key_b64_encoded: like.partition_key_b64_encoded,
         ordering_key: like.ordering_key.clone(),
         properties: like.properties.clone(),
         event_time: like.event_time,
+        null_value: like.null_value,
         ..Sender { producer_id, name, publish_time_ms }.metadata(sequence_id)
     };
+    if like.num_chunks_from_msg() > 1 || !like.encryption_keys.is_empty() {
+        metadata = MessageMetadata {
+            compression: like.compression,
+            uncompressed_size: like.uncompressed_size,
+            num_messages_in_batch: like.num_messages_in_batch,
+            encryption_keys: like.encryption_keys.clone(),
+            encryption_algo: like.encryption_algo.clone(),
+            encryption_param: like.encryption_param.clone(),
+            uuid: like.uuid.clone(),
+            chunk_id: like.chunk_id,
+            num_chunks_from_msg: like.num_chunks_from_msg,
+            total_chunk_msg_size: like.total_chunk_msg_size,
+            ..metadata
+        };
+    }
+    let num_messages = metadata.num_messages_in_batch.or(Some(1));
+    let send = CommandSend { producer_id, sequence_id, num_messages, ..CommandSend::default() };
     frame::message(out, send, |out| {
         // Encoding cannot fail, because `BytesMut` grows as needed.
         let _ = metadata.encode(out);

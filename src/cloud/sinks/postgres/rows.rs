@@ -5,8 +5,9 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 
 use crate::audit::STREAM_BYTES_MAX;
-use crate::ndjson::{self, Content};
+use crate::ndjson;
 use crate::sinks::Event;
+use tidegate_common::event::data::Data;
 
 /// Column names, in the order in which each row lists its values.
 pub const COLUMNS: [&str; 12] =
@@ -42,7 +43,7 @@ impl Rows {
     pub fn add(&mut self, event: &Event<'_>) -> usize {
         let (start, attributes) = (self.text.len(), event.attributes);
         self.key(event);
-        self.text(attributes.device(event.payload));
+        self.text(attributes.device(event.payload).as_deref());
         self.text(attributes.ty);
         self.text(Some(&attributes.time(event.payload).to_string()));
         self.text(attributes.id);
@@ -50,14 +51,14 @@ impl Rows {
         let (mut data, mut bytes) = (None, None);
         let mut scratch = std::mem::take(&mut self.scratch);
         scratch.clear();
-        match attributes.content(event.payload) {
-            Content::Empty => {}
-            Content::Json(json) => data = Some(json),
-            Content::Text(text) => {
+        match attributes.data(event.payload) {
+            Data::Empty => {}
+            Data::Json(json) => data = Some(json.as_bytes()),
+            Data::Text(text) => {
                 ndjson::string(&mut scratch, text);
                 data = Some(&scratch);
             }
-            Content::Bytes(raw) => bytes = Some(raw),
+            Data::Binary(raw) => bytes = Some(raw),
         }
         self.field(data);
         self.hex(bytes);
@@ -243,7 +244,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_in_a_field_stays_in_it(id in "[\\x00-\\x1f\\\\a-d]{0,20}", text in "[\\x00-\\x1f\\\\N.]{0,20}") {
+        fn whatever_is_in_a_field_stays_in_it(id in "[\\x00-\\x1f\\\\a-d]{0,20}", text in "[\\x01-\\x1f\\\\N.]{0,20}") {
             let columns = row(&[("ce_id", &id), ("ce_type", &text), ("content-type", "text/x")], text.as_bytes());
             prop_assert_eq!(columns[7].as_deref(), Some(&*id));
             prop_assert_eq!(columns[5].as_deref(), Some(&*text));

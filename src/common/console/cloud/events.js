@@ -86,9 +86,14 @@ export function events(view, _, query) {
   };
 }
 
+/** Keeps the digits of a number that JavaScript would round or print differently, if the browser can. */
+function keepDigits(_, value, context) {
+  return typeof value === "number" && context?.source && String(value) !== context.source ? JSON.rawJSON(context.source) : value;
+}
+
 function parse(text) {
   try {
-    return JSON.parse(text);
+    return JSON.parse(text, keepDigits);
   } catch {
     return { data: text };
   }

@@ -13,6 +13,7 @@ use tidegate_downlink::agent::store::PendingModels;
 use tidegate_downlink::trial::AssignmentNumber;
 use tidegate_fleet::artifact::ModelAssignment;
 use tidegate_fleet::report::{MODELS_NOT_STORED, ModelOutcome, ModelStatus, ReportBody};
+use tidegate_pulsar::wire::Address;
 
 /// Time limit for retrying a failed write of the list of assigned models.
 ///
@@ -34,6 +35,8 @@ pub(super) struct ModelReports {
     changed_at: Option<Instant>,
     /// The model list that could not be saved: its sequence number and the time of the first failure.
     unstored: Option<(AssignmentNumber, Instant)>,
+    /// The address of the cluster that the control link has followed a migration to.
+    successor: Option<Address>,
 }
 
 /// Schedule for more frequent status reports after a model change, so that the cloud sees problems early. Each pair is
@@ -46,7 +49,15 @@ const FAST_REPORT_SCHEDULE: [(Duration, Duration); 2] =
 impl ModelReports {
     pub(super) fn new(models: Option<Models>) -> Self {
         let models = models.map(|models| (models.clone(), models.subscribe()));
-        Self { models, starting: None, queued_seq: 0, present: Vec::new(), changed_at: None, unstored: None }
+        Self {
+            models,
+            starting: None,
+            queued_seq: 0,
+            present: Vec::new(),
+            changed_at: None,
+            unstored: None,
+            successor: None,
+        }
     }
 
     pub(super) fn from_receiver(mut receiver: oneshot::Receiver<Option<Models>>) -> Self {
@@ -180,7 +191,21 @@ impl<G: Reconfigurable> ConfigAgent<G> {
             && self.running.trial.is_none()
             && self.fallback_search.is_none()
         {
-            models.set_link(self.settings.clone());
+            let mut settings = self.settings.clone();
+            if let Some((settings, successor)) = settings.as_mut().zip(self.models.successor.clone()) {
+                settings.addresses = vec![successor];
+            }
+            models.set_link(settings);
+        }
+    }
+
+    /// Lets model downloads follow a cluster migration. `at` is the address at which the control link read the inbox.
+    pub(super) fn follow_inbox(&mut self, at: &Address) {
+        let is_configured = self.settings.as_ref().is_none_or(|settings| settings.addresses.contains(at));
+        let successor = (!is_configured).then(|| at.clone());
+        if self.models.successor != successor {
+            self.models.successor = successor;
+            self.update_model_link();
         }
     }
 

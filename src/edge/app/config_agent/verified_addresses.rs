@@ -64,6 +64,7 @@ impl<G: Reconfigurable> ConfigAgent<G> {
         if generation < self.connection.since {
             return;
         }
+        self.follow_inbox(&at);
         let needed = self.required_assignment();
         let Some(number) = number.filter(|number| *number >= needed.unwrap_or_default()) else {
             if needed.is_some() && (self.fallback_search.is_some() || !self.verified_addresses.contains(&at)) {

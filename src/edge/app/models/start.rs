@@ -16,6 +16,7 @@ use tidegate_config::edge::Model;
 use tidegate_downlink::commands::Publisher;
 use tidegate_fleet::artifact::TrustStore;
 use tidegate_fleet::manifest::ModelName;
+use tidegate_fleet::self_test::SelfTest;
 use tidegate_models::desired::{DesiredModels, RECORD_BYTES_MAX};
 use tidegate_models::store::{self, Files, ModelStore, StoreError, disk};
 
@@ -27,7 +28,7 @@ impl inference::ModelVerifier for StoreVerifier {
         ModelName::parse(model).is_some_and(|name| self.0.has(&(name, version)))
     }
 
-    fn check(&self, model: &str, version: u64, bytes: &[u8]) -> Result<(), String> {
+    fn check(&self, model: &str, version: u64, bytes: &[u8]) -> Result<Option<SelfTest>, String> {
         let name = ModelName::parse(model).ok_or("invalid model name")?;
         self.0.check(&(name, version), bytes).map_err(|e| e.to_string())
     }

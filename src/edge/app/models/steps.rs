@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::hooks::{self, VersionChange};
-use crate::inference::Inference;
+use crate::inference::{Inference, self_test};
 use tidegate_config::edge::Model;
 use tidegate_downlink::commands::Publisher;
 use tidegate_downlink::link::Settings;
@@ -21,6 +21,9 @@ use tidegate_models::store::{Files, ModelStore, StoreError, Version};
 
 /// Maximum time for which a new model version is observed on live events before it counts as healthy.
 const OBSERVATION_TIME: Duration = Duration::from_secs(5);
+
+/// Reason code for a version whose answers differ from those in its manifest.
+const SELF_TEST: &str = "self-test";
 
 #[derive(Clone)]
 pub struct StepContext {
@@ -101,8 +104,12 @@ impl StepContext {
         }
         self.store.with(move |store| store.set_shadow(&verified.name().clone(), Some(&verified))).await?;
         // Run the shadow version now, so that a crash happens before the step is recorded as done.
-        self.inference.try_shadow(desired.assigned.name.as_str(), desired.assigned.version, OBSERVATION_TIME).await;
-        Ok(StepOutcome::Done)
+        let (name, version) = (desired.assigned.name.as_str(), desired.assigned.version);
+        match self.inference.check_shadow(name, version, OBSERVATION_TIME).await {
+            Err(detail) if self_test::is_failure(&detail) => Ok(StepOutcome::Failing { reason: SELF_TEST, detail }),
+            // The rollout's gates judge all other faults of a shadow version.
+            _ => Ok(StepOutcome::Done),
+        }
     }
 
     async fn activate(&self, desired: &DesiredVersion, shadowed: bool) -> Result<StepOutcome, FetchError> {
@@ -129,7 +136,8 @@ impl StepContext {
         };
         // Check the version before the hooks announce it.
         if let Err(detail) = self.inference.check(&change.name, version, OBSERVATION_TIME).await {
-            return Ok(StepOutcome::Failing { reason: "unhealthy", detail });
+            let reason = if self_test::is_failure(&detail) { SELF_TEST } else { "unhealthy" };
+            return Ok(StepOutcome::Failing { reason, detail });
         }
         let Some(model) = self.hooks_of(&change) else { return Ok(StepOutcome::Done) };
         let started = Instant::now();

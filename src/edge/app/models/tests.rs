@@ -96,7 +96,16 @@ pub(in crate::app) fn config(dir: &Path) -> EdgeConfig {
 fn put(store: &mut ModelStore<Files>, trust: &TrustStore, version: u64, file: &[u8]) {
     let (size, blake3) = (file.len() as u64, Hash::of(file));
     let format = Format::Onnx;
-    let manifest = Manifest { name: name(), version, format, size, blake3, parent: None, metadata: BTreeMap::new() };
+    let manifest = Manifest {
+        name: name(),
+        version,
+        format,
+        size,
+        blake3,
+        parent: None,
+        metadata: BTreeMap::new(),
+        self_test: None,
+    };
     let signed = SignedManifest::verify(manifest.sign(&key()).unwrap().encode().as_bytes(), trust).unwrap();
     let cut = chunks::split(file, ChunkSizes::STANDARD).unwrap();
     let layout = PackLayout::of(&signed, &cut, &[], PIECE_BYTES_MAX).unwrap();

@@ -19,11 +19,12 @@ use super::pending::Pending;
 use super::unpack::Incoming;
 use super::{CommandAck, ControlLinkMetrics, LinkEvent, LinkTarget, ReportError, ReportRequest, Settings, Status};
 use tidegate_common::observe::status::LinkState;
+use tidegate_common::sys::backoff::Jitter;
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_pulsar::wire::connection::{Event, auth_response};
 use tidegate_pulsar::wire::frame::{self, Sender};
-use tidegate_pulsar::wire::{Connection, Frame, LinkError};
+use tidegate_pulsar::wire::{Address, Connection, Frame, LinkError};
 
 /// Channels that connect the link's task to its [`Link`](super::Link) handles and to the event receiver.
 pub(super) struct TaskChannels {
@@ -49,6 +50,8 @@ const LOGGED_MAX: usize = 16;
 
 struct Task {
     core: Option<LinkCore>,
+    /// The settings that the task was given. After a migration, those of `core` have one more address.
+    configured: Option<Settings>,
     /// Incremented whenever the state machine in `core` is replaced, so that acknowledgments meant for the old one are
     /// ignored.
     epoch: u64,
@@ -128,7 +131,12 @@ pub(super) async fn run(
             Event::Received => Input::Received(wire),
             Event::Frame(Frame::Command(command)) => Input::Command(wire, command),
             Event::Frame(Frame::Entry(entry)) => Input::Message(wire, Box::new(Incoming::from(*entry))),
+            Event::Lost(LinkError::Migrated { broker, to }) => {
+                task.follow_migration(broker, to).await;
+                continue;
+            }
             Event::Lost(error) => Input::Lost(wire, error),
+            Event::Frame(Frame::Migrated(_)) => continue,
         });
     }
     task.close().await;
@@ -144,6 +152,7 @@ impl Task {
     ) -> Self {
         Self {
             core: None,
+            configured: None,
             epoch: 0,
             generation: 0,
             address_changes: 0,
@@ -306,7 +315,7 @@ impl Task {
     async fn set(&mut self, target: LinkTarget) {
         let moves = std::mem::replace(&mut self.address_changes, target.address_changes) != target.address_changes;
         self.generation = target.generation;
-        if target.settings.as_ref() == self.core.as_ref().map(LinkCore::settings) {
+        if target.settings == self.configured {
             match &self.core {
                 Some(core) if core.is_connected() => self.pending.set_state(Ok(())),
                 // Report the next failure again for the new generation.
@@ -319,17 +328,36 @@ impl Task {
             return;
         }
         self.close().await;
+        self.configured.clone_from(&target.settings);
         let Some(settings) = target.settings else {
             self.set_state(LinkState::Off);
             self.pending.set_state(Err(ReportError::Off.to_string()));
             return;
         };
-        self.start(settings);
+        self.start(settings, Instant::now());
     }
 
-    fn start(&mut self, settings: Settings) {
+    /// Moves the link to the cluster at `to`, which `broker` has named as its successor.
+    ///
+    /// The state machine is replaced, because its message positions belong to the old cluster. The configured addresses
+    /// remain as alternatives, because the old cluster may name a corrected address.
+    async fn follow_migration(&mut self, broker: String, to: Address) {
+        let Some(mut settings) = self.configured.clone() else { return };
+        settings.addresses.retain(|address| *address != to);
+        settings.addresses.insert(0, to.clone());
+        let text = self.record_failure(None, &LinkError::Migrated { broker, to });
+        let logged = std::mem::take(&mut self.logged);
+        self.close().await;
+        self.logged = logged;
+        self.pending.set_state(Err(text));
+        // The delay spreads out the fleet, and slows down two clusters that name each other.
+        let delay = Jitter::new(random::bits()).up_to(settings.retry_max);
+        self.start(settings, Instant::now() + delay);
+    }
+
+    fn start(&mut self, settings: Settings, at: Instant) {
         self.set_state(LinkState::Connecting);
-        self.core = Some(LinkCore::new(settings, random::bits(), Instant::now()));
+        self.core = Some(LinkCore::new(settings, random::bits(), at));
         self.handle(Input::Time);
     }
 

@@ -1,5 +1,6 @@
 //! Tests scoring end to end with scripted models. The `onnx` module uses real ones.
 
+mod self_test;
 mod switch;
 mod trouble;
 
@@ -20,6 +21,7 @@ use tidegate_common::event::testing::sample;
 use tidegate_common::observe::metrics::Metrics;
 use tidegate_config::EdgeConfig;
 use tidegate_config::edge::Inference as Config;
+use tidegate_fleet::self_test::SelfTest;
 
 /// Test fixture with a gateway's models. Each model file is a short script.
 pub(crate) struct Site {
@@ -37,8 +39,8 @@ impl ModelVerifier for AllButLies {
         version < UNPROVEN
     }
 
-    fn check(&self, _: &str, _: u64, bytes: &[u8]) -> Result<(), String> {
-        if bytes == FORGED { Err("it is forged".to_owned()) } else { Ok(()) }
+    fn check(&self, _: &str, _: u64, bytes: &[u8]) -> Result<Option<SelfTest>, String> {
+        if bytes == FORGED { Err("it is forged".to_owned()) } else { Ok(None) }
     }
 }
 
@@ -48,7 +50,7 @@ pub(super) const UNPROVEN: u64 = 1000;
 /// File contents that fail verification.
 pub(super) const FORGED: &[u8] = b"times 1000";
 
-/// A scripted model: "times 2", "nan", "panic", "sleep 50", "hang" or "fail above 3".
+/// A scripted model: "times 2", "batch", "nan", "panic", "sleep 50", "hang" or "fail above 3".
 pub(super) struct Words {
     columns: usize,
     text: String,
@@ -73,6 +75,7 @@ impl Engine for Words {
         let tried = rows.iter().all(|number| *number == 0.0);
         match verb {
             "times" => Ok(sums().map(|sum| sum * number).collect()),
+            "batch" => Ok(sums().map(|sum| sum * count as f32).collect()),
             "nan" => Ok(vec![f32::NAN; count]),
             "few" if !tried => Ok(Vec::new()),
             "panic" if !tried => panic!("on a row"),

@@ -7,10 +7,8 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::time::Duration;
 
+use crate::ingest::mapping::properties::VIA;
 use tidegate_mqtt::broker::record::AppMessage;
-
-/// MQTT user property that names the gateway that republished a bridged message.
-pub const VIA: &str = "tidegate-via";
 
 /// Maximum number of identical messages within [`SPAN`] before a loop is suspected.
 ///

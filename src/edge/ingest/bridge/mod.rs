@@ -124,6 +124,7 @@ impl BridgeManager {
         let store = store::BridgeWriter {
             upstream: self.upstream.clone(),
             origin: self.upstream.origin("", &bridge.name).trusted(),
+            replays: self.upstream.last_values().of_bridge(&bridge.name),
             local: bridge.local.then(|| self.local.clone()),
             node: config.node.id.clone(),
             report: report.clone(),

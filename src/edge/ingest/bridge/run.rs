@@ -342,9 +342,10 @@ impl BridgeSession {
 
     fn accept(&mut self, delivery: IncomingPublish) {
         let IncomingPublish { handle, dup, message } = delivery;
+        let digest = digest(&message);
         let ticket = match handle {
             None => self.window.ticket(),
-            Some(handle) => match self.window.arrived(handle, dup, digest(0, &message)) {
+            Some(handle) => match self.window.arrived(handle, dup, digest) {
                 ArrivalKind::New(ticket) => ticket,
                 ArrivalKind::Duplicate => {
                     self.report.metrics.repeated.inc();
@@ -358,13 +359,13 @@ impl BridgeSession {
             self.window.stored(ticket);
             return;
         }
-        if self.loop_detector.record(digest(0, &message), self.started.elapsed()) {
+        if self.loop_detector.record(digest, self.started.elapsed()) {
             self.report.warn_loop(&message.topic);
         }
         let bytes = message.payload.len() + message.topic.len();
-        let event_id = self.event_id(ticket, &message);
+        let event_id = EventId { session: self.id_seed, number: ticket };
         // The channel has capacity: it holds `in_flight` jobs, and the caller checked `can_store()`.
-        if self.jobs.try_send(StoreJob { ticket, message, event_id }).is_ok() {
+        if self.jobs.try_send(StoreJob { ticket, message, event_id, arrival: None, decoded: None }).is_ok() {
             self.unstored.insert(ticket, bytes);
             self.unstored_bytes += bytes;
         }
@@ -376,24 +377,13 @@ impl BridgeSession {
     fn reject_oversized(&mut self, delivery: &IncomingPublish, bytes: usize) {
         let IncomingPublish { handle, dup, message } = delivery;
         if let Some(handle) = *handle
-            && let ArrivalKind::New(ticket) = self.window.arrived(handle, *dup, digest(0, message))
+            && let ArrivalKind::New(ticket) = self.window.arrived(handle, *dup, digest(message))
         {
             self.window.stored(ticket);
         }
         let why =
             format!("the packet has {bytes} bytes, the limit for a bridge is {PACKET_BYTES_MAX}; split the message");
         self.report.rejected(&message.topic, &why);
-    }
-
-    /// Returns the event ID for a message.
-    ///
-    /// Retained messages are resent for every new subscription or session. Their ID depends only on topic and payload,
-    /// so the outbox stores them once within its deduplication window.
-    fn event_id(&self, ticket: MessageTicket, message: &AppMessage) -> EventId {
-        if message.retain {
-            return EventId { session: digest(1, message), number: digest(2, message) };
-        }
-        EventId { session: self.id_seed, number: ticket }
     }
 
     /// Awaits `work` while continuing to process confirmations of messages written to disk. Returns `None` if the
@@ -426,9 +416,9 @@ fn are_disjoint(topics: &[String]) -> bool {
 }
 
 /// Returns a 64-bit hash of the topic and payload.
-fn digest(seed: u8, message: &AppMessage) -> u64 {
+fn digest(message: &AppMessage) -> u64 {
     let mut hasher = DefaultHasher::new();
-    (seed, &message.topic, &message.payload).hash(&mut hasher);
+    (&message.topic, &message.payload).hash(&mut hasher);
     hasher.finish()
 }
 

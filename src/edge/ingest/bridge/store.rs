@@ -14,8 +14,9 @@ use super::loop_detection;
 use super::status::BridgeReporter;
 use super::window::MessageTicket;
 use crate::ingest::busy_retry::BUSY_RETRY;
-use crate::ingest::mqtt::event_forwarder::{EventForwarder, ForwardError, ForwardErrorKind, MessageOrigin};
+use crate::ingest::mqtt::event_forwarder::{EventForwarder, ForwardError, MessageEvents, MessageOrigin};
 use crate::ingest::mqtt::local_publisher::LocalPublisher;
+use crate::ingest::retained::{Age, Arrival, ReplayDetector};
 use tidegate_common::event::Event;
 use tidegate_mqtt::broker::EventId;
 use tidegate_mqtt::broker::record::AppMessage;
@@ -42,12 +43,17 @@ pub struct StoreJob {
     pub message: AppMessage,
     /// ID of the resulting event. It makes retried appends idempotent.
     pub event_id: EventId,
+    /// Whether the message is live or a replay. The writer sets it.
+    pub arrival: Option<Arrival>,
+    /// The lane and the events of the first attempt, if later messages could change them. The writer sets it.
+    pub decoded: Option<(String, Vec<Event>)>,
 }
 
 /// Task that turns one bridge's messages into events and appends them to the outbox.
 pub struct BridgeWriter {
     pub upstream: EventForwarder,
     pub origin: MessageOrigin,
+    pub replays: ReplayDetector,
     /// Publisher for local subscribers, if the bridge has `local = true`.
     pub local: Option<LocalPublisher>,
     /// Node ID used to mark locally published messages for loop detection.
@@ -68,7 +74,7 @@ impl BridgeWriter {
     pub async fn run(mut self) -> Result<(), Infallible> {
         let mut round = Vec::new();
         while self.jobs.recv_many(&mut round, ROUND_MAX).await > 0 {
-            self.publish_locally(&round).await;
+            self.admit(&mut round).await;
             // After a rejected append, new messages wait until all earlier ones are stored.
             let mut more = !self.report.is_waiting();
             loop {
@@ -97,23 +103,40 @@ impl BridgeWriter {
                 {
                     round.push(job);
                 }
-                self.publish_locally(round.get(had..).unwrap_or_default()).await;
+                self.admit(round.get_mut(had..).unwrap_or_default()).await;
             }
         }
         Ok(())
     }
 
-    /// Publishes messages to local subscribers, without waiting for the disk.
-    async fn publish_locally(&self, jobs: &[StoreJob]) {
+    /// Classifies new messages, and publishes them to local subscribers without waiting for the disk.
+    async fn admit(&self, jobs: &mut [StoreJob]) {
+        for job in jobs.iter_mut() {
+            let arrival = self.replays.arrive(&job.message);
+            if arrival.age == Age::Replay {
+                job.event_id = arrival.event_id();
+            }
+            job.arrival = Some(arrival);
+        }
         if let Some(local) = &self.local {
             local.wait_for_capacity().await;
-            let marked = |job: &StoreJob| {
-                let mut message = job.message.clone();
-                loop_detection::mark(&mut message, &self.node);
-                message
-            };
-            local.publish_bridged(jobs.iter().map(marked).collect());
+            local.publish_bridged(jobs.iter().filter_map(|job| self.local_copy(local, job)).collect());
         }
+    }
+
+    /// Returns the message for local subscribers, or `None` if it repeats the value that is already retained here.
+    ///
+    /// A live message never has the retain flag. It counts as retained if its topic has had a retained message before.
+    /// MQTT 5.0 could keep the flag (Retain As Published), but then a replay would look like a live message.
+    fn local_copy(&self, local: &LocalPublisher, job: &StoreJob) -> Option<AppMessage> {
+        let arrival = job.arrival?;
+        let kept = local.retained(&job.message.topic).filter(|kept| loop_detection::is_ours(kept, &self.node));
+        if arrival.age == Age::Known && kept.as_ref().is_some_and(|kept| kept.payload == job.message.payload) {
+            return None;
+        }
+        let mut message = AppMessage { retain: arrival.is_retained || kept.is_some(), ..job.message.clone() };
+        loop_detection::mark(&mut message, &self.node);
+        Some(message)
     }
 
     /// Makes one attempt to write the messages in `jobs` to the outbox. If `more` is set, also writes messages that
@@ -126,14 +149,17 @@ impl BridgeWriter {
         loop {
             tokio::select! {
                 Some((of_append, answer)) = in_flight.next_result() => match answer {
-                    Ok(_) => self.finish(&of_append).await,
+                    Ok(_) => {
+                        self.upstream.last_values().stored(of_append.iter().filter_map(|job| job.arrival.as_ref()));
+                        self.finish(&of_append).await;
+                    }
                     Err(e) => in_flight.reject(of_append, e),
                 },
                 received = self.jobs.recv_many(jobs, ROUND_MAX),
                     if more && in_flight.failed.is_none() && !in_flight.sent.is_empty() =>
                 {
                     more = received > 0;
-                    self.publish_locally(jobs).await;
+                    self.admit(jobs).await;
                     self.submit(jobs, &mut in_flight, more).await;
                 }
                 else => break,
@@ -168,8 +194,8 @@ impl BridgeWriter {
         let mut lanes: Vec<LaneBatch> = Vec::new();
         // Count messages that are not forwarded too, because they are acknowledged in order behind the stored ones.
         in_flight.waiting += jobs.len();
-        for job in jobs.drain(..) {
-            match self.add(&mut lanes, &job) {
+        for mut job in jobs.drain(..) {
+            match self.add(&mut lanes, &mut job) {
                 Ok(Some(lane)) => lane.jobs.push(job),
                 Ok(None) => done.push(job),
                 Err(refused) => {
@@ -197,22 +223,22 @@ impl BridgeWriter {
         }
     }
 
-    /// Adds the event for `job` to its lane's batch. Returns `None` if the message is not forwarded to any lane.
+    /// Adds the events for `job` to their lane's batch. Returns `None` if the message is not forwarded to any lane.
     fn add<'l>(
         &self,
         lanes: &'l mut Vec<LaneBatch>,
-        job: &StoreJob,
+        job: &mut StoreJob,
     ) -> Result<Option<&'l mut LaneBatch>, ForwardError> {
         let rules = self.upstream.rules();
-        let event = match rules.event(&self.origin, &job.message, Some(job.event_id)) {
-            // The publisher cannot be notified of invalid properties, so store the payload as plain data.
-            Err(refused) if refused.kind == ForwardErrorKind::Invalid && job.message.properties.is_some() => {
-                let plain = AppMessage { properties: None, ..job.message.clone() };
-                rules.event(&self.origin, &plain, Some(job.event_id)).map_err(|_| refused)?
-            }
-            event => event?,
+        let (writer, events) = if let Some((lane, events)) = &job.decoded {
+            (rules.lanes().choose(Some(lane.as_str()), events.first().map_or("", |e| e.ty.as_str())), events.clone())
+        } else {
+            let built =
+                rules.events(&self.origin.of_arrival(job.arrival.as_ref()), &job.message, Some(job.event_id))?;
+            let Some(MessageEvents { writer, events, depends_on_order }) = built else { return Ok(None) };
+            job.decoded = depends_on_order.then(|| (writer.lane().to_owned(), events.clone()));
+            (writer, events)
         };
-        let Some((writer, event)) = event else { return Ok(None) };
         let at = lanes.iter().position(|lane| lane.writer.lane() == writer.lane()).unwrap_or_else(|| {
             lanes.push(LaneBatch {
                 writer: writer.clone(),
@@ -224,10 +250,7 @@ impl BridgeWriter {
             lanes.len() - 1
         });
         let Some(lane) = lanes.get_mut(at) else { return Ok(None) };
-        lane.batch.push(&event)?;
-        if rules.scoring().needs_score(&event.ty) {
-            lane.to_score.push((lane.batch.len() - 1, event));
-        }
+        rules.scoring().push(events, &mut lane.batch, &mut lane.to_score)?;
         Ok(Some(lane))
     }
 }
@@ -315,6 +338,7 @@ mod tests {
         let (done, stored) = mpsc::channel(100);
         let store = BridgeWriter {
             origin: upstream.origin("", "old").trusted(),
+            replays: upstream.last_values().of_bridge("old"),
             upstream,
             local: None,
             node: "n".to_owned(),
@@ -342,7 +366,7 @@ mod tests {
             expires_at: None,
             publisher: None,
         };
-        StoreJob { ticket, message, event_id: EventId { session: 1, number: ticket } }
+        StoreJob { ticket, message, event_id: EventId { session: 1, number: ticket }, arrival: None, decoded: None }
     }
 
     /// Covers storing every message, and storing one in four while the rest stay local.
@@ -376,6 +400,33 @@ mod tests {
                 sent = timeout(Duration::from_secs(60), other_broker) => sent.unwrap(),
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_retry_does_not_decode_sparkplug_data_with_a_later_birth() {
+        let (_dir, mut config) = testing::config(&["telemetry"]);
+        config.mappings = vec![Mapping { payload: tidegate_config::edge::Payload::SparkplugB, ..Mapping::default() }];
+        let outbox = testing::open(&config);
+        let (store, _jobs, _stored) = store(&config, &outbox);
+        let sparkplug = |kind: &str, payload: &[u8]| {
+            let mut job = job(1, payload.to_vec());
+            job.message.topic = format!("spBv1.0/g/{kind}/n").into();
+            job
+        };
+        // Both births define the alias 1, and the data uses it.
+        let mut jobs = [
+            sparkplug("NBIRTH", b"\x12\x07\x0a\x03Old\x10\x01"),
+            sparkplug("NDATA", b"\x12\x04\x10\x01\x70\x01"),
+            sparkplug("NBIRTH", b"\x12\x07\x0a\x03New\x10\x01"),
+        ];
+        for job in &mut jobs {
+            store.add(&mut Vec::new(), job).unwrap();
+        }
+        let mut retry = Vec::new();
+        store.add(&mut retry, &mut jobs[1]).unwrap().unwrap().batch.submit().unwrap().await.unwrap();
+        let events = outbox.reader("telemetry").unwrap().read(1, 1 << 20).await.unwrap();
+        let data = String::from_utf8_lossy(record::decode(&events[0].record).unwrap().0.data).into_owned();
+        assert!(data.contains("\"name\":\"Old\""), "{data}");
     }
 
     /// The outbox has space for the second message but not for the first.

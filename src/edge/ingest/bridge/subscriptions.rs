@@ -5,8 +5,7 @@
 //! 5.0 can limit retained messages to new subscriptions, and the bridge requests that too, but one mechanism for both
 //! versions is simpler.
 //!
-//! Retained messages are still resent after a lost session. Unchanged ones are stored once within
-//! `outbox.dedup_window`, because their event ID is derived from topic and payload. See `run`.
+//! Retained messages are still resent after a lost session. `ingest::retained` recognizes unchanged ones.
 
 use std::path::{Path, PathBuf};
 

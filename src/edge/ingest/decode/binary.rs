@@ -59,7 +59,7 @@ impl Attributes {
         // Validate JSON now, while the sender can still be told. An empty body is allowed, because libraries set a
         // content type even for events without data.
         if !body.is_empty() && draft.datacontenttype.as_deref().is_some_and(is_json) {
-            json::peek(body)?;
+            json::peek(&json::trim(body))?;
         }
         context.finish(draft, Some(TYPE_DEFAULT))
     }

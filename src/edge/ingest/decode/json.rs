@@ -1,5 +1,6 @@
 //! Checks the encoding, syntax and nesting depth of JSON bodies before they are decoded. [pure]
 
+use bytes::Bytes;
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 
 use crate::ingest::rejection::{Rejection, RejectionKind};
@@ -13,6 +14,13 @@ pub const DEPTH_MAX: usize = 128;
 pub struct Peek {
     /// Whether the text is an object with a `specversion` key, which marks a CloudEvent.
     pub has_specversion: bool,
+}
+
+/// Returns `body` without the closing zero bytes of a C string and without a byte order mark (RFC 8259 §8.1).
+pub fn trim(body: &Bytes) -> Bytes {
+    let start = if body.starts_with("\u{feff}".as_bytes()) { "\u{feff}".len() } else { 0 };
+    let end = body.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    body.slice(start..end)
 }
 
 /// Validates that `body` is a single JSON value within [`DEPTH_MAX`], and scans its top-level keys.

@@ -3,12 +3,19 @@
 use hyper::header::{CONTENT_TYPE, HeaderMap};
 
 use super::binary::Attributes;
+use super::influx::InfluxOptions;
 use crate::ingest::rejection::{Rejection, RejectionKind};
+pub use tidegate_common::event::data::{essence, is_json};
 
 #[derive(Debug)]
 pub enum Format {
     /// JSON data of a single event. Holds the content type as it was sent.
     Plain(String),
+    /// `text/plain`, which many programs send for any body, so that the bytes decide. Holds the content type as it was
+    /// sent.
+    Text(String),
+    /// Influx line protocol on one of InfluxDB's write endpoints, whatever the content type.
+    Influx(InfluxOptions),
     /// NDJSON with one event per line.
     Lines,
     /// A single CloudEvent in the JSON format (structured mode).
@@ -57,32 +64,14 @@ impl Format {
         }
         match content_type {
             Some(sent) if is("application/json") => utf8(content_type).map(|()| Self::Plain(sent.to_owned())),
+            Some(sent) if is("text/plain") => Ok(Self::Text(sent.to_owned())),
             _ => Err(unsupported(essence)),
         }
     }
 }
 
-/// Returns `true` for `*/json` and `*/*+json`, the JSON content types of the CloudEvents JSON format (§3.1).
-pub fn is_json(content_type: &str) -> bool {
-    let essence = essence(content_type);
-    let subtype = essence.split_once('/').map_or("", |(_, subtype)| subtype);
-    subtype.eq_ignore_ascii_case("json") || ends_with(subtype, "+json")
-}
-
-/// Returns the content type without its parameters, such as `application/json` for `application/json; charset=utf-8`.
-pub fn essence(content_type: &str) -> &str {
-    content_type.split(';').next().unwrap_or_default().trim()
-}
-
 fn starts_with(text: &str, prefix: &str) -> bool {
     text.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
-}
-
-fn ends_with(text: &str, suffix: &str) -> bool {
-    text.len()
-        .checked_sub(suffix.len())
-        .and_then(|at| text.get(at..))
-        .is_some_and(|end| end.eq_ignore_ascii_case(suffix))
 }
 
 /// Rejects any `charset` parameter that is not compatible with UTF-8, which JSON requires (RFC 8259 §8.1).
@@ -115,7 +104,7 @@ fn unsupported(essence: &str) -> Rejection {
     Rejection::new(
         RejectionKind::UnsupportedMediaType,
         format!(
-            "{what}; send application/json, application/x-ndjson, application/cloudevents+json, \
+            "{what}; send application/json, application/x-ndjson, text/plain, application/cloudevents+json, \
              application/cloudevents-batch+json, or any other type with the event's attributes in ce-* headers"
         ),
     )

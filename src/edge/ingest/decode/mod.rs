@@ -6,6 +6,7 @@
 //! | `application/x-ndjson` | each line: a CloudEvent if it has `specversion`, else plain data | `data`, or the line |
 //! | `application/cloudevents+json` | the body (structured mode) | `data` or `data_base64` |
 //! | `application/cloudevents-batch+json` | each element of the array | the same |
+//! | `text/plain` | as for NDJSON if the body or each line is JSON; each line of Influx line protocol; else the body | the JSON, or the text |
 //! | any other, with `ce-*` headers | the body (binary mode) | the body |
 //!
 //! Defaults for missing attributes: id → UUIDv7 (marked as generated); source → `/devices/<subject>`, without a subject
@@ -13,17 +14,21 @@
 //! subject → the device of the path, else `?subject=`. A subject that contradicts the path is rejected.
 
 mod binary;
+mod influx;
 mod json;
 mod media;
 mod structured;
 
 use bytes::Bytes;
 
+use tidegate_common::event::data::{Data, classify};
+use tidegate_common::event::time::SENT_TIME;
 use tidegate_common::event::{EXTENSIONS_MAX, Event, Timestamp};
 use tidegate_common::sys::random;
 
 use super::rejection::{ItemPosition, Rejection, RejectionKind};
 pub use binary::Attributes;
+pub use influx::InfluxOptions;
 pub use json::text as json_text;
 pub use media::{Format, essence, is_json};
 pub(in crate::ingest) use structured::{BASE64, json_data, one as structured_event};
@@ -59,6 +64,8 @@ struct PartialEvent {
     ty: Option<String>,
     subject: Option<String>,
     time: Option<Timestamp>,
+    /// The sender's `time` if it is out of range, such as the zero time of Go and .NET.
+    unusable_time: Option<String>,
     datacontenttype: Option<String>,
     dataschema: Option<String>,
     extensions: Vec<(String, String)>,
@@ -73,7 +80,12 @@ impl PartialEvent {
                 return Err(format!("specversion {value:?} is not supported; send CloudEvents \"1.0\""));
             }
             "specversion" => std::mem::replace(&mut self.specversion, true),
-            "time" => self.time.replace(Timestamp::parse(&value)?).is_some(),
+            "time" if self.time.is_some() || self.unusable_time.is_some() => true,
+            "time" => {
+                self.time = Timestamp::parse_event_time(&value)?;
+                self.unusable_time = self.time.is_none().then_some(value);
+                false
+            }
             "id" => self.id.replace(value).is_some(),
             "source" => self.source.replace(value).is_some(),
             "type" => self.ty.replace(value).is_some(),
@@ -98,7 +110,11 @@ impl PartialEvent {
 impl Context {
     /// Applies the defaults and validates the event. `ty` is the type to use if neither the event nor the request has
     /// one.
-    fn finish(&self, draft: PartialEvent, ty: Option<&str>) -> Result<Event, Rejection> {
+    fn finish(&self, mut draft: PartialEvent, ty: Option<&str>) -> Result<Event, Rejection> {
+        if let Some(time) = draft.unusable_time.filter(|_| draft.extensions.len() < EXTENSIONS_MAX) {
+            draft.extensions.retain(|(name, _)| name != SENT_TIME);
+            draft.extensions.push((SENT_TIME.to_owned(), time));
+        }
         let subject = self.resolve_subject(draft.subject)?;
         let ty = draft.ty.or_else(|| self.ty.clone()).or_else(|| ty.map(str::to_owned)).ok_or_else(|| {
             Rejection::new(RejectionKind::InvalidEvent, "attribute \"type\" is missing; CloudEvents 1.0 requires it")
@@ -161,7 +177,7 @@ pub const SEGMENT: &percent_encoding::AsciiSet = &percent_encoding::CONTROLS
 
 #[derive(Debug)]
 pub struct Decoded {
-    /// The events in body order. Never empty.
+    /// The events in body order. Only a CloudEvents batch and an InfluxDB write can be empty.
     pub events: Vec<Event>,
     /// Position of each event in the body, for error messages.
     pub positions: ItemPositions,
@@ -189,17 +205,20 @@ impl ItemPositions {
     }
 }
 
-/// Decodes all events in `body`, or returns the first error. A body without events is an error.
+/// Decodes all events in `body`, or returns the first error. A body without events is an error, unless it is a
+/// CloudEvents batch or an InfluxDB write.
 ///
 /// Where the format allows it, event data is a slice of `body` instead of a copy.
 pub fn decode(format: Format, context: &Context, body: &Bytes) -> Result<Decoded, Rejection> {
     let event = match format {
-        Format::Lines => return lines(context, body),
+        Format::Lines => return lines(context, &json::trim(body)),
+        Format::Text(datacontenttype) => return text(datacontenttype, context, body),
+        Format::Influx(options) => return influx::decode(&options, context, body),
         Format::Batch => {
             let events = structured::batch(context, body)?;
             return Ok(Decoded { events, positions: ItemPositions::Indexes });
         }
-        Format::Plain(datacontenttype) => plain(&datacontenttype, context, body)?,
+        Format::Plain(datacontenttype) => plain(&datacontenttype, context, &json::trim(body))?,
         Format::Structured => structured::one(context, body)?,
         Format::Binary(attributes) => attributes.event(context, body)?,
     };
@@ -217,6 +236,26 @@ fn plain(datacontenttype: &str, context: &Context, body: &Bytes) -> Result<Event
     let data = body.clone();
     let draft = PartialEvent { datacontenttype: Some(datacontenttype.to_owned()), data, ..PartialEvent::default() };
     context.finish(draft, Some(TYPE_DEFAULT))
+}
+
+/// Decodes a `text/plain` body, which is JSON, lines of JSON objects, Influx line protocol, or the text of one event.
+fn text(datacontenttype: String, context: &Context, body: &Bytes) -> Result<Decoded, Rejection> {
+    let is_object = |line: &str| line.starts_with('{') && matches!(classify(None, line.as_bytes()), Data::Json(_));
+    let is_lines = |text: &str| {
+        text.trim_ascii_start().starts_with('{')
+            && text.lines().map(str::trim_ascii).all(|line| line.is_empty() || is_object(line))
+    };
+    let event = match classify(None, body) {
+        Data::Empty => return Err(no_event()),
+        Data::Json(_) => decode_line(context, &json::trim(body))?,
+        Data::Text(text) if is_lines(text) => return lines(context, &json::trim(body)),
+        _ if influx::is_line_protocol(body) => return influx::decode(&InfluxOptions::default(), context, body),
+        Data::Text(_) | Data::Binary(_) => {
+            let (datacontenttype, data) = (Some(datacontenttype), body.clone());
+            context.finish(PartialEvent { datacontenttype, data, ..PartialEvent::default() }, Some(TYPE_DEFAULT))?
+        }
+    };
+    Ok(Decoded { events: vec![event], positions: ItemPositions::Single })
 }
 
 fn lines(context: &Context, body: &Bytes) -> Result<Decoded, Rejection> {

@@ -11,7 +11,7 @@ use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess,
 use serde_json::value::RawValue;
 
 use super::media::is_json;
-use super::{Context, PartialEvent, json, no_event, too_many};
+use super::{Context, PartialEvent, json, too_many};
 use crate::ingest::rejection::{ItemPosition, Rejection, RejectionKind};
 use tidegate_common::event::Event;
 
@@ -23,14 +23,15 @@ pub const BASE64: GeneralPurpose = GeneralPurpose::new(
 
 /// Decodes a structured-mode body, which holds a single event.
 pub fn one(context: &Context, body: &Bytes) -> Result<Event, Rejection> {
+    let body = &json::trim(body);
     let mut json = serde_json::Deserializer::from_str(json::text(body)?);
     let draft = EventVisitor { body }.deserialize(&mut json).and_then(|draft| json.end().map(|()| draft));
     finish(context, draft.map_err(|e| json::rejection(&e))?)
 }
 
-/// Decodes a JSON array of events, preserving their order.
+/// Decodes a JSON array of events, preserving their order. The array may be empty (JSON format §4.2).
 pub fn batch(context: &Context, body: &Bytes) -> Result<Vec<Event>, Rejection> {
-    let mut progress = Progress::default();
+    let (body, mut progress) = (&json::trim(body), Progress::default());
     let mut json = serde_json::Deserializer::from_str(json::text(body)?);
     let all = Batch { body, max: context.max_events, progress: &mut progress };
     let drafts = json.deserialize_seq(all).and_then(|drafts| json.end().map(|()| drafts));
@@ -38,9 +39,6 @@ pub fn batch(context: &Context, body: &Bytes) -> Result<Vec<Event>, Rejection> {
         Progress { too_many: true, .. } => too_many(context.max_events),
         Progress { current, .. } => json::rejection(&e).at(current.map(ItemPosition::Index)),
     })?;
-    if drafts.is_empty() {
-        return Err(no_event());
-    }
     let events = drafts.into_iter().enumerate();
     events.map(|(i, draft)| finish(context, draft).map_err(|e| e.at(Some(ItemPosition::Index(i))))).collect()
 }

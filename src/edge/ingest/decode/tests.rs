@@ -82,7 +82,8 @@ fn every_refusal_names_its_event() {
 
 #[test]
 fn a_body_of_nothing_or_of_too_much_is_refused() {
-    assert_eq!(refused("application/cloudevents-batch+json", "[]").kind, RejectionKind::MalformedBody);
+    assert_eq!(refused("application/cloudevents-batch+json", "").kind, RejectionKind::MalformedBody);
+    assert_eq!(refused("text/plain", "").kind, RejectionKind::MalformedBody);
     assert_eq!(refused("application/x-ndjson", " \n\r\n").kind, RejectionKind::MalformedBody);
     assert_eq!(refused("application/json", "").kind, RejectionKind::MalformedBody);
     assert_eq!(run("application/x-ndjson", &context(), "1\n2\n3\n").unwrap().events.len(), 3);
@@ -172,7 +173,8 @@ proptest! {
         for content_type in ["application/json", "application/x-ndjson", "application/cloudevents+json",
                              "application/cloudevents-batch+json"] {
             if let Ok(decoded) = run(content_type, &context(), &body) {
-                prop_assert!(!decoded.events.is_empty());
+                let is_empty_batch = content_type.contains("batch") && body.replace([' ', '\n'], "") == "[]";
+                prop_assert_eq!(decoded.events.is_empty(), is_empty_batch);
             }
         }
     }

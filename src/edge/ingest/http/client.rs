@@ -117,8 +117,8 @@ impl<'a> Credential<'a> {
         let unknown = Self::Unknown(header.as_bytes());
         let Some((scheme, rest)) = header.to_str().ok().and_then(|text| text.split_once(' ')) else { return unknown };
         let rest = rest.trim_start_matches(' ');
-        // Scheme names are case-insensitive (RFC 9110 §11.1).
-        if scheme.eq_ignore_ascii_case("bearer") {
+        // Scheme names are case-insensitive (RFC 9110 §11.1). InfluxDB's clients call a bearer token "Token".
+        if scheme.eq_ignore_ascii_case("bearer") || scheme.eq_ignore_ascii_case("token") {
             return Self::Bearer(rest);
         }
         if !scheme.eq_ignore_ascii_case("basic") {

@@ -13,10 +13,12 @@ use super::ServerState;
 use super::body::{Bounds, memory_full, read_body};
 use super::client::{self, ClientAuth};
 use super::commit::COMMIT_TIMEOUT;
+use super::cross_site;
 use super::inflate::{self, Encoding};
+use super::influx;
 use super::memory_budget::MemoryReservation;
 use super::problem::{self, FullResponse};
-use crate::ingest::decode::{self, Context, Decoded, Format, ItemPositions};
+use crate::ingest::decode::{self, Context, Decoded, Format, InfluxOptions, ItemPositions};
 use crate::ingest::identity::{DeniedAction, Identity};
 use crate::ingest::rejection::{Rejection, RejectionKind};
 use crate::ingest::{trace, url};
@@ -44,13 +46,17 @@ const EVENT_BYTES: usize = size_of::<Event>();
 pub enum Target<'a> {
     Events,
     Device(&'a str),
+    /// The write endpoint of InfluxDB 1 or 2.
+    Influx,
 }
 
 impl<'a> Target<'a> {
     /// Parses a URL path, ignoring one trailing slash as warp does.
     pub fn parse(path: &'a str) -> Option<Self> {
-        let rest = path.strip_prefix("/v1/")?;
-        let rest = rest.strip_suffix('/').unwrap_or(rest);
+        let path = path.strip_suffix('/').unwrap_or(path);
+        let Some(rest) = path.strip_prefix("/v1/") else {
+            return matches!(path, "/write" | "/api/v2/write").then_some(Self::Influx);
+        };
         if rest == "events" {
             return Some(Self::Events);
         }
@@ -73,7 +79,8 @@ pub(super) struct LaneReceipt {
 pub async fn post(shared: &ServerState, caller: &ClientAuth, request: Request<Incoming>) -> (FullResponse, bool) {
     let started = Instant::now();
     let (head, mut body) = request.into_parts();
-    let job = read_request(shared, caller, &head, &mut body).await;
+    let is_influx = Target::parse(head.uri.path()) == Some(Target::Influx);
+    let job = read_request(shared, caller, &head, &mut body, is_influx).await;
     // `is_end_stream` is never true for a chunked body, so also check whether the request was read completely.
     let body_left = job.is_err() && !body.is_end_stream();
     let stored = match job {
@@ -81,7 +88,9 @@ pub async fn post(shared: &ServerState, caller: &ClientAuth, request: Request<In
         Err(rejection) => Err(rejection),
     };
     let response = match stored {
-        Ok(receipt) => accepted(&receipt),
+        Ok(_) if is_influx => problem::empty_response(StatusCode::NO_CONTENT),
+        Ok(Some(receipt)) => accepted(&receipt),
+        Ok(None) => problem::json_response(StatusCode::ACCEPTED, "{\"accepted\":0}\n".to_owned()),
         Err(rejection) => {
             shared.counters.count_rejection(rejection.kind);
             let info = rejection.kind.info();
@@ -89,7 +98,7 @@ pub async fn post(shared: &ServerState, caller: &ClientAuth, request: Request<In
                 shared.gateway.authenticator.count_denied(info.slug);
             }
             tracing::debug!(path = head.uri.path(), status = rejection.kind.info().status, %rejection, "rejected a request");
-            problem::respond(&rejection)
+            if is_influx { influx::respond(&rejection) } else { problem::respond(&rejection) }
         }
     };
     shared.counters.duration.observe(started.elapsed().as_secs_f64());
@@ -102,12 +111,18 @@ async fn read_request(
     caller: &ClientAuth,
     head: &Parts,
     body: &mut Incoming,
+    is_influx: bool,
 ) -> Result<DecodeJob, Rejection> {
     let http = shared.gateway.http.current();
     let identity = caller.authenticate(&shared.gateway.authenticator, &head.headers).await?;
     let encoding = Encoding::from_headers(&head.headers)?;
-    let format = Format::from_headers(&head.headers)?;
-    let context = context(shared, &identity, head)?;
+    let mut format =
+        if is_influx { Format::Influx(InfluxOptions::default()) } else { Format::from_headers(&head.headers)? };
+    if matches!(format, Format::Text(_) | Format::Influx(_)) {
+        // A browser sends `text/plain` to another site without a CORS preflight, unlike all other formats.
+        cross_site::check(&head.headers)?;
+    }
+    let context = context(shared, &identity, head, &mut format)?;
     let mut lease = shared.budget.reserve_for(&identity.sender());
     let bounds = Bounds { max_bytes: http.max_body, timeout: http.body_timeout };
     let raw = read_body(body, bounds, &mut lease).await?;
@@ -115,12 +130,15 @@ async fn read_request(
     Ok(DecodeJob { raw, encoding, format, context, identity, lease, max_inflated: http.max_inflated, trace })
 }
 
-/// Decodes the body and appends its events to the outbox.
-async fn store(shared: &ServerState, mut work: DecodeJob, started: Instant) -> Result<LaneReceipt, Rejection> {
+/// Decodes the body and appends its events to the outbox. Returns `None` for an empty batch.
+async fn store(shared: &ServerState, mut work: DecodeJob, started: Instant) -> Result<Option<LaneReceipt>, Rejection> {
     let (identity, request_trace) = (work.identity.clone(), RequestTrace { started, trace: work.trace.take() });
     let (decoded, lease) =
         if work.is_light() { work.run() } else { run_blocking(shared, &identity, move || work.run()).await }?;
-    append_events(shared, &identity, (decoded, request_trace), lease, None).await
+    if decoded.events.is_empty() {
+        return admit(shared, &identity, 0, 0).map(|()| None);
+    }
+    append_events(shared, &identity, (decoded, request_trace), lease, None).await.map(Some)
 }
 
 pub(super) struct RequestTrace {
@@ -254,7 +272,7 @@ fn mixed(event: &Event, first: &str, other: &str) -> Rejection {
     )
 }
 
-fn context(shared: &ServerState, identity: &Identity, head: &Parts) -> Result<Context, Rejection> {
+fn context(shared: &ServerState, identity: &Identity, head: &Parts, format: &mut Format) -> Result<Context, Rejection> {
     let device = match Target::parse(head.uri.path()) {
         Some(Target::Device(encoded)) => Some(
             percent_decode_str(encoded)
@@ -279,6 +297,11 @@ fn context(shared: &ServerState, identity: &Identity, head: &Parts) -> Result<Co
         max_events: shared.gateway.http.current().max_batch,
     };
     for (name, value) in url::query_pairs(head.uri.query().unwrap_or_default()) {
+        if let Format::Influx(options) = format
+            && options.set(name, url::decode_query_value(name, value)?)?
+        {
+            continue;
+        }
         parameter(&mut context, name, value)?;
     }
     // Check before reading the body, since all its events must belong to this device.
@@ -344,7 +367,14 @@ impl DecodeJob {
             None => self.raw,
             Some(encoding) => inflate::inflate(encoding, &self.raw, self.max_inflated, &mut self.lease)?,
         };
-        Ok((decode::decode(self.format, &self.context, &body)?, self.lease))
+        let may_convert = matches!(self.format, Format::Text(_) | Format::Influx(_));
+        let decoded = decode::decode(self.format, &self.context, &body)?;
+        if may_convert {
+            // The JSON of Influx lines takes the place of the body, and is larger.
+            let data_bytes: usize = decoded.events.iter().map(|event| event.data.len()).sum();
+            self.lease.grow(data_bytes.saturating_sub(body.len())).map_err(memory_full)?;
+        }
+        Ok((decoded, self.lease))
     }
 }
 

@@ -22,6 +22,7 @@ mod devices;
 mod events;
 mod history;
 mod inflate;
+mod influx;
 pub(in crate::ingest) mod memory_budget;
 mod metrics;
 #[cfg(test)]

@@ -6,7 +6,9 @@
 
 use serde_json::{Map, Value, json};
 
+use tidegate_common::event::{ATTRIBUTE_BYTES_MAX, EXTENSION_NAME_BYTES_MAX};
 use tidegate_common::openapi::{self, Schemas, content, reference};
+use tidegate_downlink::commands::command::{CONTENT_TYPE_BYTES_MAX, DEVICE_BYTES_MAX, ID_BYTES_MAX, NAME_BYTES_MAX};
 
 struct Operation {
     /// The method and path, such as `GET /v1/status`.
@@ -15,8 +17,8 @@ struct Operation {
     id: &'static str,
     /// The summary, also used as the description of successful responses.
     text: &'static str,
-    /// Query parameters as pairs of name and description.
-    query: &'static [(&'static str, &'static str)],
+    /// Query parameters and request headers.
+    query: &'static [Parameter],
     /// Schema name or media type of the request body, or empty if there is no body.
     body: &'static str,
     /// Comma-separated success responses, each a status code with an optional schema name or media type.
@@ -25,15 +27,22 @@ struct Operation {
     rejections: &'static str,
 }
 
+/// A name, a schema name and a description. A name that starts with a capital letter is a header.
+type Parameter = (&'static str, &'static str, &'static str);
+
 /// Special value of the `body` field for operations that accept events in any supported content type.
 const EVENTS: &str = "events";
 
-const EVENT_DEFAULTS: &[(&str, &str)] = &[
-    ("type", "Default type for events that have none"),
-    ("subject", "Default subject (the device) for events that have none"),
-    ("source", "Default source for events that have none"),
+const EVENT_DEFAULTS: &[Parameter] = &[
+    ("type", "Attribute", "Default type for events that have none"),
+    ("subject", "Attribute", "Default subject (the device) for events that have none"),
+    ("source", "Attribute", "Default source for events that have none"),
 ];
-const WAIT: (&str, &str) = ("wait", "Maximum time to wait for a change, such as 30s");
+const WAIT: Parameter =
+    ("wait", "Duration", "Maximum time to wait for a change. The gateway shortens it to commands.max_wait");
+const IF_MATCH: Parameter = ("If-Match", "EntityTags", "Changes the configuration only if it has one of these tags");
+const IF_NONE_MATCH: Parameter =
+    ("If-None-Match", "EntityTags", "Changes the configuration only if it has none of these tags");
 const INGEST_ERRORS: &str = "400 401 403 408 413 415 429 500 503";
 const COMMAND_ERRORS: &str = "400 401 403 404 408 409 413 415 429 500 503 507";
 const CONFIG_CHANGE_ERRORS: &str = "400 401 403 404 408 409 412 413 415 429 500 503 507";
@@ -64,7 +73,11 @@ const OPERATIONS: &[Operation] = &[
         id: "takeCommands",
         text: "Returns the device's waiting commands with \"wait\" or \"Accept: application/json\", and otherwise \
              streams them as Server-Sent Events",
-        query: &[WAIT, ("after", "ID of the last command that the device has received")],
+        query: &[
+            WAIT,
+            ("after", "CommandId", "ID of the last command that the device has received"),
+            ("Last-Event-ID", "CommandId", "Like \"after\". An event stream client sends it when it reconnects"),
+        ],
         body: "",
         responses: "200 Commands",
         rejections: COMMAND_ERRORS,
@@ -110,7 +123,7 @@ const OPERATIONS: &[Operation] = &[
         route: "GET /v1/devices/{device}/config",
         id: "takeConfig",
         text: "Returns the device's configuration. With \"If-None-Match\" and \"wait\", waits until it changes",
-        query: &[WAIT],
+        query: &[WAIT, ("If-None-Match", "EntityTags", "ETag of the configuration that the device already has")],
         body: "",
         responses: "200 */*, 304",
         rejections: COMMAND_ERRORS,
@@ -119,7 +132,7 @@ const OPERATIONS: &[Operation] = &[
         route: "PUT /v1/devices/{device}/config",
         id: "setConfig",
         text: "Sets the device's configuration, conditionally with \"If-Match\". Operators only",
-        query: &[],
+        query: &[IF_MATCH, IF_NONE_MATCH],
         body: "*/*",
         responses: "200 ConfigSet, 201 ConfigSet",
         rejections: CONFIG_CHANGE_ERRORS,
@@ -128,7 +141,7 @@ const OPERATIONS: &[Operation] = &[
         route: "DELETE /v1/devices/{device}/config",
         id: "removeConfig",
         text: "Removes the device's configuration, conditionally with \"If-Match\". Operators only",
-        query: &[],
+        query: &[IF_MATCH, IF_NONE_MATCH],
         body: "",
         responses: "204",
         rejections: CONFIG_CHANGE_ERRORS,
@@ -137,7 +150,7 @@ const OPERATIONS: &[Operation] = &[
         route: "GET /v1/devices",
         id: "devices",
         text: "Lists devices that have sent events, are in the devices file, or have an MQTT session",
-        query: &[("name", "Lists only devices whose name contains this text")],
+        query: &[("name", "Attribute", "Lists only devices whose name contains this text")],
         body: "",
         responses: "200 Devices",
         rejections: "400 401 403 429 503",
@@ -201,16 +214,21 @@ const OPERATIONS: &[Operation] = &[
 
 const SCHEMAS: &Schemas = &[
     ("Problem", "type, title: string, status: integer, detail: string, index*, line*: integer"),
-    ("Accepted", "accepted: integer, lane: string, first, last, repeated*: integer"),
+    ("Accepted", "accepted: integer, lane*: string, first*, last*, repeated*: integer"),
     ("Commands", "commands: [Command]"),
     (
         "Command",
-        "id, device, name: string, state: waiting|done|failed|rejected|expired|cancelled, created, expires, ended*: time, \
-         datacontenttype*: string, data*: any, data_base64*: string, detail*: any",
+        "id: #CommandId, device: #DeviceName, name: #CommandName, \
+         state: waiting|done|failed|rejected|expired|cancelled, created, expires, ended*: time, \
+         datacontenttype*: #ContentType, data*: any, data_base64*: #Base64, detail*: any",
     ),
-    ("CommandOrder", "name: string, id*, expires_in*: string?, data*: any, data_base64*, datacontenttype*: string?"),
+    (
+        "CommandOrder",
+        "name: #CommandName, id*: #CommandId?, expires_in*: #Duration?, data*: any, data_base64*: #Base64?, \
+         datacontenttype*: #ContentType?",
+    ),
     ("Result", "status*: done|failed|rejected?, detail*: any"),
-    ("Answered", "id: string, state: done|failed|rejected"),
+    ("Answered", "id: #CommandId, state: done|failed|rejected"),
     ("ConfigSet", "version: integer, changed: boolean"),
     ("Devices", "devices: [Device], left_out: integer, forgotten: boolean"),
     (
@@ -244,7 +262,8 @@ const SCHEMAS: &Schemas = &[
     ("Waiting", "waiting, unreported, configs, devices, held_bytes: integer"),
     (
         "Bridge",
-        "connected: boolean, since_ms: integer, last_error: string?, last_error_ms: integer?, messages, unacknowledged, refused: integer",
+        "connected: boolean, since_ms: integer, last_error: string?, last_error_ms: integer?, messages, unacknowledged, \
+         refused: integer, waiting, warning: string?",
     ),
     ("Mqtt", "connections, sessions, subscriptions, retained, retained_bytes, queued, queued_bytes: integer"),
     ("Identity", "mode: open|required, devices: integer, devices_file_error*, jwt_key_file_error*: string"),
@@ -256,9 +275,56 @@ const SCHEMAS: &Schemas = &[
     ("Ready", "ready: boolean, warnings*: [string]"),
 ];
 
+/// Returns the schemas of strings with a format. A `maxLength` counts characters, while the gateway counts bytes.
+fn string_formats() -> Value {
+    let string = |pattern: &str, max: usize, text: &str, example: &str| {
+        let text = format!("{text}. At most {max} bytes");
+        json!({ "type": "string", "pattern": pattern, "maxLength": max, "description": text, "examples": [example] })
+    };
+    let control = r"\x00-\x1f\x7f-\x9f";
+    let (text, device) = (format!("^[^{control}]+$"), format!("^[^{control}/+#$][^{control}/+#]*$"));
+    let id = r"^([A-Za-z0-9_~-][A-Za-z0-9._~-]*|\.[A-Za-z0-9_~-]|\.[A-Za-z0-9._~-]{2,})$";
+    let units = ["d", "h", "min", "s"].map(|unit| format!(r"([0-9]+(\.[0-9]{{1,3}})? ?{unit} ?)?")).concat();
+    json!({
+        "Attribute": string(&text, ATTRIBUTE_BYTES_MAX, "Text without control characters", "press-7"),
+        "DeviceName": string(&device, DEVICE_BYTES_MAX, "A name without /, + or # that does not start with $", "press-7"),
+        "CommandId": string(id, ID_BYTES_MAX, "Letters, digits and - _ . ~, but not . or .. alone", "1"),
+        "CommandName": string(&text, NAME_BYTES_MAX, "Text without control characters", "reboot"),
+        "ContentType": string("^[ -~]+$", CONTENT_TYPE_BYTES_MAX, "A media type", "application/json"),
+        "Duration": {
+            "type": "string", "minLength": 2, "pattern": format!("^{units}([0-9]+ ?ms)?$"), "examples": ["500ms", "1h 30min"],
+            "description": "Numbers with the units d, h, min, s or ms, the largest first. This is not ISO 8601",
+        },
+        "EntityTags": { "type": "string", "description": "Comma-separated values of the ETag header, or * for any" },
+        "Base64": { "type": "string", "contentEncoding": "base64" },
+    })
+}
+
+/// Returns the content of the command stream. OpenAPI 3.1 cannot describe the items of a stream, so this uses the
+/// extension that stands for `itemSchema` of 3.2.
+fn command_stream() -> Value {
+    let text = "Server-Sent Events without end. Each event has the name \"command\", the command's ID as its id, and a \
+                Command in JSON as its data. An idle stream carries a comment every 15 s";
+    let command = json!({
+        "id": "1", "device": "press-7", "name": "reboot", "state": "waiting",
+        "created": "2026-01-31T12:00:00Z", "expires": "2026-02-01T12:00:00Z",
+    });
+    let data =
+        json!({ "type": "string", "contentMediaType": "application/json", "contentSchema": reference("Command") });
+    json!({
+        "schema": { "type": "string", "description": text },
+        "example": format!("retry: 2000\n: listening\n\nid: 1\nevent: command\ndata: {command}\n\n"),
+        "x-oai-itemSchema": {
+            "type": "object",
+            "required": ["id", "event", "data"],
+            "properties": { "id": reference("CommandId"), "event": { "const": "command" }, "data": data },
+        },
+    })
+}
+
 /// Returns the schema of the CloudEvents JSON format (1.0, §2 and §3). Additional properties are extension attributes.
 fn cloud_event() -> Value {
-    let text = json!({ "type": "string", "minLength": 1 });
+    let text = reference("Attribute");
     json!({
         "type": "object",
         "required": ["id", "source", "specversion", "type"],
@@ -267,6 +333,7 @@ fn cloud_event() -> Value {
             "specversion": { "const": "1.0" }, "time": { "type": "string", "format": "date-time" },
             "data": {}, "data_base64": { "type": "string", "contentEncoding": "base64" },
         },
+        "propertyNames": { "pattern": format!("^([a-z0-9]{{1,{EXTENSION_NAME_BYTES_MAX}}}|data_base64)$") },
         "additionalProperties": { "type": ["string", "integer", "boolean"] },
     })
 }
@@ -276,26 +343,41 @@ fn events() -> Value {
     json!({
         "application/json": { "schema": {}, "example": { "temperature": 21.5 } },
         "application/x-ndjson": { "schema": { "type": "string" }, "example": "{\"temperature\":21.5}\n{\"temperature\":21.6}\n" },
+        "text/plain": { "schema": { "type": "string" }, "example": "ON" },
         "application/cloudevents+json": { "schema": event },
         "application/cloudevents-batch+json": { "schema": { "type": "array", "items": event } },
     })
 }
 
-fn parameter(name: &str, location: &str, text: &str) -> Value {
-    let schema = json!({ "type": "string", "minLength": 1 });
+fn parameter((name, schema, text): Parameter, location: &str) -> Value {
+    let schema = reference(schema);
     json!({ "name": name, "in": location, "required": location == "path", "description": text, "schema": schema })
 }
 
+fn header(ty: &str, text: &str) -> Value {
+    json!({ "description": text, "schema": { "type": ty } })
+}
+
 fn operation(operation: &Operation, path: &str) -> Value {
-    let in_path = path.split('{').skip(1).filter_map(|rest| rest.split('}').next());
-    let in_path = in_path.map(|name| parameter(name, "path", ""));
-    let parameters: Vec<Value> =
-        in_path.chain(operation.query.iter().map(|(name, text)| parameter(name, "query", text))).collect();
+    // The subject of an event may be any text, but commands also travel on MQTT topics.
+    let device = if operation.body == EVENTS { "Attribute" } else { "DeviceName" };
+    let in_path = [("device", device, "Name of the device"), ("id", "CommandId", "ID of the command")];
+    let in_path = in_path.into_iter().filter(|(name, ..)| path.contains(&format!("{{{name}}}")));
+    let location = |name: &str| if name.starts_with(char::is_uppercase) { "header" } else { "query" };
+    let others = operation.query.iter().map(|other| parameter(*other, location(other.0)));
+    let parameters: Vec<Value> = in_path.map(|level| parameter(level, "path")).chain(others).collect();
     let mut responses = Map::new();
     for answer in operation.responses.split(", ") {
         let (status, what) = answer.split_once(' ').unwrap_or((answer, ""));
         let content = if what.is_empty() { json!({}) } else { content(what) };
-        responses.insert(status.to_owned(), json!({ "description": operation.text, "content": content }));
+        let mut response = json!({ "description": operation.text, "content": content });
+        match operation.id {
+            "takeCommands" => response["content"]["text/event-stream"] = command_stream(),
+            "sendCommand" => response["headers"]["Location"] = header("string", "Path of the command"),
+            "takeConfig" | "setConfig" => response["headers"]["ETag"] = header("string", "Tag of the configuration"),
+            _ => {}
+        }
+        responses.insert(status.to_owned(), response);
     }
     for status in operation.rejections.split_whitespace() {
         responses.insert(status.to_owned(), openapi::error_response());
@@ -322,13 +404,17 @@ fn document() -> Value {
     }
     let mut schemas = openapi::schemas(SCHEMAS);
     schemas.insert("CloudEvent".to_owned(), cloud_event());
+    schemas.extend(string_formats().as_object().unwrap().clone());
     let security = json!({
         "token": { "type": "http", "scheme": "bearer" },
         "password": { "type": "http", "scheme": "basic" },
         "certificate": { "type": "mutualTLS" },
     });
     let (title, refused) = ("Tidegate gateway API", "The request was rejected. The problem document gives the reason");
-    openapi::document(title, &paths, &schemas, &security, refused)
+    let mut document = openapi::document(title, &paths, &schemas, &security, refused);
+    let retry_after = header("integer", "Seconds to wait before a retry. Sent with status 429 and 503");
+    document["components"]["responses"]["Refused"]["headers"]["Retry-After"] = retry_after;
+    document
 }
 
 #[test]

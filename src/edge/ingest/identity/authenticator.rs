@@ -294,7 +294,7 @@ impl Authenticator {
         let mut rounds = 0;
         let (state, result) = loop {
             let state = self.state();
-            let who = match self.check_credentials(&state, &presented).await {
+            let who = match self.check_credentials(&state, &presented.with_user_as_token(&state)).await {
                 Ok(who) => who,
                 Err(no) => break (state, Err(no)),
             };
@@ -319,8 +319,9 @@ impl Authenticator {
             Err(LoginDenied { denied, device }) => {
                 self.record_denial_metrics(denied.reason());
                 let device = device.as_deref();
-                let unknown = presented.user.filter(|user| device.is_none() && state.directory.named(user).is_none());
-                let claimed = presented.user.filter(|_| unknown.is_none());
+                let user = presented.loggable_user(&state);
+                let unknown = user.filter(|user| device.is_none() && state.directory.named(user).is_none());
+                let claimed = user.filter(|_| unknown.is_none());
                 let what = matches!(denied, Denied::Rejected(_)).then(|| denied.to_string());
                 self.0.audit.record(&Entry {
                     reason: denied.reason(),
@@ -399,8 +400,7 @@ impl Authenticator {
         state: &AuthSnapshot,
         presented: &PresentedCredentials<'_>,
     ) -> Result<Principal, LoginDenied> {
-        let secret = presented.bearer.map(str::as_bytes).or(presented.secret).filter(|secret| !secret.is_empty());
-        let who = match (secret, presented.certificate) {
+        let who = match (presented.given_secret(), presented.certificate) {
             // Deny even certificates and JWTs, because the unreadable file may disable the device.
             (Some(_), _) | (_, Some(_)) if state.lacks_devices() => {
                 return Err(Denied::NotReady { wait: UNREAD_WAIT }.into());

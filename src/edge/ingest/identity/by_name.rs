@@ -45,6 +45,16 @@ impl Authenticator {
         }
     }
 
+    /// Returns `true` if the device `owner` may currently use the subject of another device.
+    pub fn may_speak_for(&self, owner: &str, subject: &str) -> bool {
+        let state = self.state();
+        match state.current_access(owner) {
+            CurrentAccess::Denied => false,
+            CurrentAccess::ByToken => state.policy.open,
+            CurrentAccess::Granted(rights, _) => rights.may_use_subject(owner, subject),
+        }
+    }
+
     /// Counts and logs an MQTT will message that was discarded because its client may no longer publish to the topic.
     pub fn record_withheld(&self, withheld: &WithheldWill) {
         let WithheldWill { owner, client_id, topic } = withheld;

@@ -31,6 +31,7 @@ mod quota_table;
 mod reload;
 mod revocation;
 pub mod secrets;
+mod user_name;
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -57,6 +58,7 @@ pub struct PresentedCredentials<'a> {
     /// The DER-encoded leaf of a client certificate that TLS has verified.
     pub certificate: Option<&'a [u8]>,
     /// The user name. It must be the device's name for a password login, and can be any value for a token login.
+    /// Without a password, it may be the token itself.
     pub user: Option<&'a str>,
     /// A password, or a token sent in the password field.
     pub secret: Option<&'a [u8]>,

@@ -1,8 +1,7 @@
 //! Applies `[[mapping]]` rules to events that apps publish through the Dapr API. [pure]
 //!
-//! Such an event is mapped as if it had arrived on the topic `$dapr/<pubsub>/<topic>`. As with all `$` topics (MQTT 5.0
-//! §4.7.2), a filter must name that first level, so `#` and `+/orders` match only device messages. MQTT clients cannot
-//! publish to these topics.
+//! Such an event is mapped as if it had arrived on the topic `$dapr/<pubsub>/<topic>`. A filter must name that first
+//! level, so `#` and `+/orders` match only device messages. MQTT clients cannot publish to these topics.
 
 use super::{Mapper, Sender};
 use tidegate_config::edge::Payload;
@@ -27,15 +26,15 @@ impl Mapper {
     /// topic to Pulsar.
     pub fn dapr(&self, pubsub: &str, topic: &str, sender: Sender<'_>) -> Option<DaprMapping> {
         let topic = format!("{PREFIX}{pubsub}/{topic}");
-        let Some(rule) = self.rules.iter().find(|rule| rule.dapr && rule.filter.matches(&topic)) else {
+        let Some((rule, found)) = self.rules.iter().filter(|rule| rule.dapr).find_map(|rule| rule.find(&topic)) else {
             return Some(DaprMapping::default());
         };
         let target = rule.target.as_ref()?;
         let text = |text: &Option<Box<str>>| text.as_deref().map(str::to_owned);
         Some(DaprMapping {
             lane: text(&target.lane),
-            ty: target.ty.as_ref().map(|t| t.fill(&topic, sender)),
-            subject: target.subject.as_ref().map(|t| t.fill(&topic, sender)),
+            ty: target.ty.as_ref().map(|t| t.fill(found, sender)),
+            subject: target.subject.as_ref().map(|t| t.fill(found, sender)),
             is_cloudevent: target.payload == Payload::CloudEvents,
             content_type: text(&target.content_type),
         })
@@ -53,7 +52,7 @@ mod tests {
     use crate::ingest::mapping::Route;
     use tidegate_config::edge::{Mapping, UnmappedPolicy};
 
-    const SENDER: Sender<'_> = Sender { device: "shop", client: "shop" };
+    const SENDER: Sender<'_> = Sender { device: "shop", client: "shop", user_hash: "" };
 
     fn mapper(mappings: &[Mapping]) -> Mapper {
         Mapper::new(mappings, &[], UnmappedPolicy::Upstream)

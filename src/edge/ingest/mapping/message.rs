@@ -7,7 +7,7 @@
 //! | user property `specversion` (5.0) | binary mode (§3.1): user properties are attributes, the payload is data |
 //! | any other | type and subject come from the route, the payload is data |
 //!
-//! Without `specversion`, user properties are passed to local subscribers only and are not part of the event.
+//! The remaining properties are added afterward, by [`properties`](super::properties).
 
 use bytes::Bytes;
 
@@ -205,6 +205,7 @@ fn decode_structured(context: &Context, content_type: Option<&str>, payload: &By
 /// Sets the `mqtttopic` attribute to the actual topic, replacing any value that the sender supplied.
 fn set_topic_attribute(event: &mut Event, topic: &str) -> Result<(), MappingError> {
     event.extensions.retain(|(name, _)| name != TOPIC_EXTENSION);
+    super::properties::rename_gateway_attributes(event);
     if event.extensions.len() == EXTENSIONS_MAX {
         let max = EXTENSIONS_MAX - 1;
         let reason = format!("more than {max} extension attributes besides {TOPIC_EXTENSION:?}; send fewer");

@@ -7,19 +7,23 @@
 //!            any other topic            type = mqtt.message, subject = the device that sent it, else the topic
 //! ```
 //!
-//! Topics that start with `$` are reserved for the broker and are never forwarded upstream. Events from Dapr calls are
-//! mapped as if they had arrived on `$dapr/…`, by rules that name that level (see [`dapr`]).
+//! Unlike in a subscription, `#` also matches `$aws/…`. Only the gateway's reserved topics are never forwarded. Events
+//! from Dapr calls are mapped as if they had arrived on `$dapr/…`, by rules that name that level
+//! (see [`dapr`]).
 
 pub mod dapr;
-mod filter;
 mod message;
+pub mod properties;
 mod template;
+mod topic_properties;
 
 pub use message::{FallbackId, MappingError, MessageView, TOPIC_EXTENSION, event, source};
+pub use topic_properties::TopicProperties;
 
-use filter::{Filter, level_named};
 use template::{Template, dotted};
-use tidegate_config::edge::{Lane, Mapping, Payload, UnmappedPolicy};
+use tidegate_common::event::topic::is_reserved;
+use tidegate_config::edge::{Lane, Mapping, Payload, RetainedPolicy, UnmappedPolicy};
+use tidegate_config::filter::{Filter, Match, level_named};
 
 /// Default event type, used if neither the topic nor its mapping gives one.
 pub const TYPE_DEFAULT: &str = "mqtt.message";
@@ -30,6 +34,14 @@ pub struct Sender<'a> {
     pub device: &'a str,
     /// The MQTT client ID, or the name of the bridge.
     pub client: &'a str,
+    /// The [`user_hash`] of an anonymous client's user name, or empty.
+    pub user_hash: &'a str,
+}
+
+/// Returns a name for the clients that log in with `user_name`. The user name itself may be a secret.
+pub fn user_hash(user_name: &str) -> String {
+    let [a, b, c, d, e, f, g, h, ..] = tidegate_common::sys::digest::sha256(user_name.as_bytes());
+    format!("user-{:016x}", u64::from_be_bytes([a, b, c, d, e, f, g, h]))
 }
 
 /// Whether a message is forwarded upstream, in addition to being delivered to local subscribers.
@@ -50,6 +62,10 @@ pub struct UpstreamRoute<'m> {
     pub ty: String,
     /// Default `subject` if the message has none.
     pub subject: String,
+    /// Whether the sender needs the permission to speak for `subject`.
+    pub verify_subject: bool,
+    /// The number of bytes at the end of the topic that are URL-encoded properties.
+    pub property_bytes: usize,
     /// Default `datacontenttype` if the message has none.
     pub content_type: Option<&'m str>,
     /// Whether the payload is plain data or a structured CloudEvent.
@@ -79,8 +95,17 @@ struct Target {
     lane: Option<Box<str>>,
     ty: Option<Template>,
     subject: Option<Template>,
+    verify_subject: bool,
+    topic_properties: bool,
     content_type: Option<Box<str>>,
+    retained: RetainedPolicy,
     payload: Payload,
+}
+
+impl Rule {
+    fn find<'r: 't, 't>(&'r self, topic: &'t str) -> Option<(&'r Self, Match<'t>)> {
+        Some((self, self.filter.find(topic)?))
+    }
 }
 
 impl Target {
@@ -89,10 +114,13 @@ impl Target {
         let device = level_named(topic, "device").map(|_| "{device}");
         Self {
             lane: mapping.lane.as_deref().map(Into::into),
-            ty: mapping.r#type.as_deref().map(|text| Template::new(text, topic)),
+            ty: mapping.r#type.as_deref().map(|text| Template::new(text, topic).with_dots()),
             subject: mapping.subject.as_deref().or(device).map(|text| Template::new(text, topic)),
+            verify_subject: mapping.verify_subject,
+            topic_properties: mapping.topic_properties,
             content_type: mapping.content_type.as_deref().map(Into::into),
             payload: mapping.payload,
+            retained: mapping.retained,
         }
     }
 }
@@ -116,20 +144,28 @@ impl Mapper {
     /// Decides whether a message on `topic` is forwarded to Pulsar, and with which lane and attributes. The first
     /// matching `[[mapping]]` rule applies.
     pub fn route(&self, topic: &str, sender: Sender<'_>) -> Route<'_> {
-        if topic.starts_with('$') {
+        if is_reserved(topic) {
             return Route::Local;
         }
-        let Some(rule) = self.rules.iter().find(|rule| rule.filter.matches(topic)) else {
+        let Some((rule, found)) = self.rules.iter().find_map(|rule| rule.find(topic)) else {
             return self.unmapped(topic, sender);
         };
         let Some(target) = &rule.target else { return Route::Local };
         Route::Upstream(UpstreamRoute {
             lane: target.lane.as_deref().or_else(|| self.lane_of(topic)),
-            ty: target.ty.as_ref().map_or_else(|| TYPE_DEFAULT.to_owned(), |t| t.fill(topic, sender)),
-            subject: target.subject.as_ref().map_or_else(|| sender_or_topic(sender, topic), |t| t.fill(topic, sender)),
+            ty: target.ty.as_ref().map_or_else(|| TYPE_DEFAULT.to_owned(), |t| t.fill(found, sender)),
+            subject: target.subject.as_ref().map_or_else(|| sender_or_topic(sender, topic), |t| t.fill(found, sender)),
+            verify_subject: target.verify_subject,
+            property_bytes: if target.topic_properties { found.rest().len() } else { 0 },
             content_type: target.content_type.as_deref(),
             payload: target.payload,
         })
+    }
+
+    /// Returns whether replayed retained messages on `topic` stay local.
+    pub fn skips_retained(&self, topic: &str) -> bool {
+        let rule = self.rules.iter().find_map(|rule| rule.find(topic));
+        rule.and_then(|(rule, _)| rule.target.as_ref()).is_some_and(|target| target.retained == RetainedPolicy::Skip)
     }
 
     /// Routes a message that matches no `[[mapping]]` rule. If a lane's `mqtt` filter matches the topic, that lane is
@@ -144,7 +180,15 @@ impl Mapper {
             Some((device, None)) => (TYPE_DEFAULT.to_owned(), device.to_owned()),
             None => (TYPE_DEFAULT.to_owned(), sender_or_topic(sender, topic)),
         };
-        Route::Upstream(UpstreamRoute { lane, ty, subject, content_type: None, payload: Payload::Data })
+        Route::Upstream(UpstreamRoute {
+            lane,
+            ty,
+            subject,
+            verify_subject: false,
+            property_bytes: 0,
+            content_type: None,
+            payload: Payload::Data,
+        })
     }
 
     fn lane_of(&self, topic: &str) -> Option<&str> {

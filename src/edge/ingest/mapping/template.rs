@@ -1,16 +1,22 @@
 //! Expands the `{name}` placeholders in mapping templates from a message's topic and sender. [pure]
 
-use super::filter::level_named;
 use super::{Sender, dapr};
+use tidegate_config::filter::{Match, level_named};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum TemplatePart {
     Text(Box<str>),
-    /// The topic level at this zero-based position.
+    /// The text that the filter's level at this zero-based position matches.
     Level(usize),
+    /// The same text, with each `/` replaced by `.`.
+    DottedLevel(usize),
     /// The whole topic, with each `/` replaced by `.`.
     Topic,
     Client,
+    /// The device's name, or else the client ID.
+    Sender,
+    /// The device's name, or else the hash of its user name, or else the client ID.
+    User,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,6 +36,8 @@ impl Template {
                 ("topic", _) => TemplatePart::Topic,
                 ("client", _) => TemplatePart::Client,
                 (_, Some(level)) => TemplatePart::Level(level),
+                ("sender", None) => TemplatePart::Sender,
+                ("user", None) => TemplatePart::User,
                 (_, None) => TemplatePart::Text(format!("{{{name}}}").into()),
             });
             rest = after;
@@ -40,15 +48,28 @@ impl Template {
         Self(parts.into())
     }
 
+    /// Makes a name that matches several levels expand with `.` between them, as event types are written.
+    pub fn with_dots(mut self) -> Self {
+        for part in &mut self.0 {
+            if let TemplatePart::Level(level) = *part {
+                *part = TemplatePart::DottedLevel(level);
+            }
+        }
+        self
+    }
+
     /// Expands the template for one message.
-    pub fn fill(&self, topic: &str, sender: Sender<'_>) -> String {
+    pub fn fill(&self, found: Match<'_>, sender: Sender<'_>) -> String {
         let mut out = String::new();
         for part in &self.0 {
             match part {
                 TemplatePart::Text(text) => out.push_str(text),
-                TemplatePart::Level(level) => out.push_str(topic.split('/').nth(*level).unwrap_or_default()),
-                TemplatePart::Topic => push_dotted(&mut out, dapr::app_topic(topic)),
-                TemplatePart::Client => out.push_str(sender.client),
+                TemplatePart::Level(level) => out.push_str(found.level(*level)),
+                TemplatePart::DottedLevel(level) => push_dotted(&mut out, found.level(*level)),
+                TemplatePart::Topic => push_dotted(&mut out, dapr::app_topic(found.topic)),
+                TemplatePart::Sender | TemplatePart::User if !sender.device.is_empty() => out.push_str(sender.device),
+                TemplatePart::User if !sender.user_hash.is_empty() => out.push_str(sender.user_hash),
+                TemplatePart::Client | TemplatePart::Sender | TemplatePart::User => out.push_str(sender.client),
             }
         }
         out
@@ -85,8 +106,10 @@ mod tests {
 
     #[test]
     fn names_are_filled_in() {
-        let sender = Sender { device: "d", client: "c-1" };
-        let fill = |text: &str| Template::new(text, "plants/{plant}/+/{device}/#").fill("plants/7/x/press/a/b", sender);
+        let sender = Sender { device: "d", client: "c-1", user_hash: "" };
+        let pattern = "plants/{plant}/+/{device}/#";
+        let filter = tidegate_config::filter::Filter::new(pattern);
+        let fill = |text: &str| Template::new(text, pattern).fill(filter.find("plants/7/x/press/a/b").unwrap(), sender);
         assert_eq!(fill("{plant}.{device}"), "7.press");
         assert_eq!(fill("t-{topic}!"), "t-plants.7.x.press.a.b!");
         assert_eq!(fill("{client}"), "c-1");

@@ -6,8 +6,8 @@ use super::*;
 use tidegate_common::event::{Event, Timestamp};
 use tidegate_mqtt::packet::ReasonCode;
 
-const DEVICE: Sender<'static> = Sender { device: "press-7", client: "c 1" };
-const NOBODY: Sender<'static> = Sender { device: "", client: "c 1" };
+const DEVICE: Sender<'static> = Sender { device: "press-7", client: "c 1", user_hash: "" };
+const NOBODY: Sender<'static> = Sender { device: "", client: "c 1", user_hash: "" };
 
 fn mapping(topic: &str) -> Mapping {
     Mapping { topic: topic.into(), ..Mapping::default() }
@@ -47,6 +47,15 @@ fn without_mappings_topics_speak_for_themselves() {
 }
 
 #[test]
+fn dollar_topics_are_mapped_like_others() {
+    assert_eq!(upstream(&defaults(), "$aws/things/a/shadow/update", DEVICE).subject, "press-7");
+    let all = Mapping { r#type: Some("any".into()), ..mapping("#") };
+    let mapper = Mapper::new(&[mapping("$aws/things/{device}/#"), all], &[], UnmappedPolicy::Local);
+    assert_eq!(upstream(&mapper, "$aws/things/a/shadow/update", DEVICE).subject, "a");
+    assert_eq!(upstream(&mapper, "$iothub/twin/GET/", DEVICE).ty, "any");
+}
+
+#[test]
 fn the_first_mapping_counts() {
     let mappings = [
         Mapping { upstream: false, ..mapping("plants/+/secret/#") },
@@ -69,6 +78,8 @@ fn the_first_mapping_counts() {
             lane: Some("fast"),
             ty: "t.speed".into(),
             subject: "1.press".into(),
+            verify_subject: false,
+            property_bytes: 0,
             content_type: Some("application/json"),
             payload: Payload::CloudEvents,
         }

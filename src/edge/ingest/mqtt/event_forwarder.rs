@@ -2,6 +2,7 @@
 //!
 //! Both the MQTT listener and the bridges use this module.
 
+use std::borrow::Cow;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -9,17 +10,21 @@ use crate::inference::Inference;
 use crate::ingest::busy_retry;
 use crate::ingest::device_activity::DeviceActivity;
 use crate::ingest::identity::{self, Authenticator, Identity};
-use crate::ingest::mapping::{self, FallbackId, Mapper, MappingError, MessageView, Route, Sender};
+use crate::ingest::mapping::{self, FallbackId, Mapper, MappingError, MessageView, Route, Sender, properties};
+use crate::ingest::payload::sparkplug::Sparkplug;
+use crate::ingest::payload::{Decoders, MessageContext};
+use crate::ingest::retained::{self, Age, Arrival, LastValues};
 use crate::ingest::router::{Router, Table};
 use crate::ingest::scoring::Scoring;
 use crate::ingest::trace;
-use tidegate_common::event::{Event, Timestamp};
+use tidegate_common::event::{Event, Timestamp, topic};
 use tidegate_common::sys::clock::Clock;
 use tidegate_common::sys::random;
 use tidegate_config::EdgeConfig;
+use tidegate_config::edge::Payload;
 use tidegate_mqtt::broker::record::AppMessage;
 use tidegate_mqtt::broker::{EventId, StoreFailure};
-use tidegate_mqtt::packet::{QoS, ReasonCode, Version};
+use tidegate_mqtt::packet::{Properties, QoS, ReasonCode, Version};
 use tidegate_storage::journal::JournalError;
 use tidegate_storage::outbox::{AppendError, OutboxWriter};
 
@@ -39,6 +44,17 @@ pub struct ForwardingRules {
     clock: Clock,
     scoring: Scoring,
     device_activity: DeviceActivity,
+    last_values: LastValues,
+    decoders: Arc<Decoders>,
+}
+
+/// The events of one message, and their lane.
+pub struct MessageEvents<'r> {
+    pub writer: &'r OutboxWriter,
+    /// Never empty. If there are several, each fits the lane, so a batch takes either all of them or none.
+    pub events: Vec<Event>,
+    /// Whether the message would give other events after a later message, as a Sparkplug birth causes.
+    pub depends_on_order: bool,
 }
 
 /// The MQTT client or bridge that sent a message. Created once per connection.
@@ -48,17 +64,20 @@ pub struct ForwardingRules {
 pub struct MessageOrigin {
     device: String,
     client: String,
+    user_hash: String,
     /// The default CloudEvent `source`, or an error message if the client ID is too long to form one.
     source: Result<String, String>,
     subject_rule: SubjectRule,
+    age: Age,
 }
 
 /// How to treat a CloudEvent whose subject differs from the one that its topic maps to.
 #[derive(Clone, Debug)]
 enum SubjectRule {
-    /// Use the subject derived from the MQTT topic. This applies to will messages, because the permissions of a
-    /// disconnected client are no longer known.
+    /// Use the subject derived from the MQTT topic.
     UseTopic,
+    /// Use the subject derived from the MQTT topic. The client is disconnected, so its permissions are looked up by name.
+    Will(Authenticator),
     /// Use the event's subject. This applies to bridges, which carry the events of another broker's clients.
     Trust,
     /// Keep the event's subject if the client is permitted to use it. Otherwise, reject the message.
@@ -98,11 +117,22 @@ pub enum ForwardErrorKind {
     Quota,
     /// The event has a subject that the sender may not use.
     Subject,
+    /// The topic is reserved or has too many levels, or the sender may not publish to it.
+    Topic,
 }
 
 impl ForwardErrorKind {
-    pub const ALL: [Self; 8] =
-        [Self::Invalid, Self::TooLarge, Self::Full, Self::Busy, Self::Disk, Self::Closed, Self::Quota, Self::Subject];
+    pub const ALL: [Self; 9] = [
+        Self::Invalid,
+        Self::TooLarge,
+        Self::Full,
+        Self::Busy,
+        Self::Disk,
+        Self::Closed,
+        Self::Quota,
+        Self::Subject,
+        Self::Topic,
+    ];
 
     /// Returns the value of the `reason` metric label.
     pub fn name(self) -> &'static str {
@@ -115,6 +145,7 @@ impl ForwardErrorKind {
             Self::Closed => "closed",
             Self::Quota => "quota",
             Self::Subject => "subject",
+            Self::Topic => "topic",
         }
     }
 }
@@ -150,7 +181,7 @@ impl ForwardError {
             // PUBACK and PUBREC have no reason code for an oversized message (MQTT 5.0 §3.4.2.1).
             Kind::Full | Kind::Busy | Kind::Quota | Kind::TooLarge => ReasonCode::QUOTA_EXCEEDED,
             Kind::Disk | Kind::Closed | Kind::Invalid => ReasonCode::IMPLEMENTATION_SPECIFIC,
-            Kind::Subject => ReasonCode::NOT_AUTHORIZED,
+            Kind::Subject | Kind::Topic => ReasonCode::NOT_AUTHORIZED,
         };
         Self { reason, text, kind }
     }
@@ -208,9 +239,46 @@ impl MessageOrigin {
         Self { subject_rule: SubjectRule::Trust, ..self }
     }
 
+    /// Marks the sender as the disconnected owner of a will.
+    #[must_use]
+    pub fn of_will(self, authenticator: &Authenticator) -> Self {
+        Self { subject_rule: SubjectRule::Will(authenticator.clone()), ..self }
+    }
+
+    /// Sets the [`mapping::user_hash`] of the client's user name.
+    #[must_use]
+    pub fn with_user_hash(self, user_hash: String) -> Self {
+        Self { user_hash, ..self }
+    }
+
+    /// Puts the sender's name in front of a `subject` that it may not use.
+    ///
+    /// The event is kept, each subject stays in order, and no other device's events are mixed with it.
+    fn confine(&self, subject: &mut String) {
+        let is_permitted = match &self.subject_rule {
+            _ if self.device.is_empty() || self.device == *subject => true,
+            SubjectRule::UseTopic => false,
+            SubjectRule::Will(authenticator) => authenticator.may_speak_for(&self.device, subject),
+            SubjectRule::Trust => true,
+            SubjectRule::Authorize(_, identity, _) => identity.may_speak_for(subject),
+        };
+        if !is_permitted {
+            *subject = format!("{}/{subject}", self.device);
+        }
+    }
+
+    /// Returns the origin of one bridged message. A replay is marked, or stays local if it is known or its mapping
+    /// skips it.
+    pub fn of_arrival(&self, arrival: Option<&Arrival>) -> Cow<'_, Self> {
+        match arrival {
+            Some(arrival) if arrival.age != Age::Live => Cow::Owned(Self { age: arrival.age, ..self.clone() }),
+            _ => Cow::Borrowed(self),
+        }
+    }
+
     fn apply_subject_rule(&self, event: &mut Event, topic_subject: String, qos: QoS) -> Result<(), ForwardError> {
         match &self.subject_rule {
-            SubjectRule::UseTopic => event.subject = Some(topic_subject),
+            SubjectRule::UseTopic | SubjectRule::Will(_) => event.subject = Some(topic_subject),
             SubjectRule::Trust => {}
             SubjectRule::Authorize(_, identity, _) if identity.may_speak_for(event.key()) => {}
             SubjectRule::Authorize(gate, identity, Version::V5) if qos != QoS::AtMostOnce => {
@@ -236,19 +304,42 @@ impl MessageOrigin {
 impl EventForwarder {
     pub fn new(config: &EdgeConfig, router: &Router, clock: Clock, inference: Inference) -> Self {
         let scoring = Scoring::new(inference, router.clone());
-        Self(Arc::new(RwLock::new(Arc::new(ForwardingRules::new(config, router, clock, scoring)))))
+        let last_values = LastValues::open(&config.node.data_dir);
+        Self(Arc::new(RwLock::new(Arc::new(ForwardingRules::new(
+            config,
+            router,
+            clock,
+            scoring,
+            last_values,
+            Arc::default(),
+        )))))
     }
 
     /// Switches to the mappings of `config` and the current lanes of `router`.
     pub fn set(&self, config: &EdgeConfig, router: &Router) {
         let before = self.rules();
-        let rules = ForwardingRules::new(config, router, before.clock.clone(), before.scoring.clone());
+        let rules = ForwardingRules::new(
+            config,
+            router,
+            before.clock.clone(),
+            before.scoring.clone(),
+            self.last_values(),
+            before.decoders.clone(),
+        );
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(rules);
     }
 
     /// Returns a snapshot of the forwarding rules. Use the same snapshot for all messages from one socket read.
     pub fn rules(&self) -> Arc<ForwardingRules> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub fn sparkplug(&self) -> Arc<Sparkplug> {
+        self.rules().decoders.sparkplug.clone()
+    }
+
+    pub fn last_values(&self) -> LastValues {
+        self.rules().last_values.clone()
     }
 
     /// Creates the [`MessageOrigin`] for an MQTT client ID or bridge name. `device` is empty for an anonymous client.
@@ -258,8 +349,10 @@ impl EventForwarder {
         MessageOrigin {
             device: device.to_owned(),
             client: client.to_owned(),
+            user_hash: String::new(),
             source: mapping::source(&self.rules().node, client),
             subject_rule: SubjectRule::UseTopic,
+            age: Age::Live,
         }
     }
 
@@ -279,11 +372,11 @@ impl EventForwarder {
         name: Option<EventId>,
     ) -> Result<bool, ForwardError> {
         let rules = self.rules();
-        let Some((writer, event)) = rules.event(origin, message, name)? else { return Ok(false) };
-        let (mut batch, needs_score) = (writer.sent_by(origin.sender()).batch(), rules.scoring.needs_score(&event.ty));
-        batch.push(&event)?;
-        if needs_score {
-            batch = rules.scoring.score_batch(batch, vec![(0, event)]).await;
+        let Some(MessageEvents { writer, events, .. }) = rules.events(origin, message, name)? else { return Ok(false) };
+        let (mut batch, mut to_score) = (writer.sent_by(origin.sender()).batch(), Vec::new());
+        rules.scoring.push(events, &mut batch, &mut to_score)?;
+        if !to_score.is_empty() {
+            batch = rules.scoring.score_batch(batch, to_score).await;
         }
         let receipt = busy_retry::submit(&mut batch, tokio::time::Instant::now() + BUSY_MAX).await?;
         receipt.await?;
@@ -292,51 +385,110 @@ impl EventForwarder {
 }
 
 impl ForwardingRules {
-    fn new(config: &EdgeConfig, router: &Router, clock: Clock, scoring: Scoring) -> Self {
+    fn new(
+        config: &EdgeConfig,
+        router: &Router,
+        clock: Clock,
+        scoring: Scoring,
+        last_values: LastValues,
+        decoders: Arc<Decoders>,
+    ) -> Self {
         let mapper = Mapper::new(&config.mappings, &config.lanes, config.mqtt.unmapped);
         let (lanes, device_activity) = (router.table(), router.device_activity().clone());
-        Self { mapper, lanes, node: config.node.id.clone(), clock, scoring, device_activity }
+        Self { mapper, lanes, node: config.node.id.clone(), clock, scoring, device_activity, last_values, decoders }
     }
 
     pub fn mapper(&self) -> &Mapper {
         &self.mapper
     }
 
+    pub fn lanes(&self) -> &Table {
+        &self.lanes
+    }
+
     pub fn scoring(&self) -> &Scoring {
         &self.scoring
     }
 
-    /// Builds the event for `message` and selects its lane. Returns `None` if the topic is local only.
+    /// Builds the events for `message` and selects their lane. Returns `None` if the topic is local only.
     ///
     /// `name` is an ID that stays the same when the message is retransmitted.
-    pub fn event(
+    pub fn events(
         &self,
         origin: &MessageOrigin,
         message: &AppMessage,
         name: Option<EventId>,
-    ) -> Result<Option<(&OutboxWriter, Event)>, ForwardError> {
-        let sender = Sender { device: &origin.device, client: &origin.client };
-        let Route::Upstream(route) = self.mapper.route(&message.topic, sender) else { return Ok(None) };
+    ) -> Result<Option<MessageEvents<'_>>, ForwardError> {
+        if topic::is_reserved(&message.topic) {
+            let text = "$SYS, $share and $dapr are reserved for the gateway; remove the filter from bridge.topics";
+            return Err(ForwardError::new(ForwardErrorKind::Topic, text.to_owned()));
+        }
+        if origin.age == Age::Known || origin.age == Age::Replay && self.mapper.skips_retained(&message.topic) {
+            return Ok(None);
+        }
+        // A sender that gets no answer cannot correct invalid properties, so its payload is stored as plain data.
+        let is_answered = matches!(origin.subject_rule, SubjectRule::Authorize(..)) && message.qos != QoS::AtMostOnce;
+        match self.build_events(origin, message, name, message.properties.as_deref()) {
+            Err(refused)
+                if refused.kind == ForwardErrorKind::Invalid && message.properties.is_some() && !is_answered =>
+            {
+                self.build_events(origin, message, name, None).map_err(|_| refused)
+            }
+            built => built,
+        }
+    }
+
+    /// Builds the events for `message`. Only `describing` can set its content type or make it a CloudEvent.
+    fn build_events(
+        &self,
+        origin: &MessageOrigin,
+        message: &AppMessage,
+        name: Option<EventId>,
+        describing: Option<&Properties>,
+    ) -> Result<Option<MessageEvents<'_>>, ForwardError> {
+        let sender = Sender { device: &origin.device, client: &origin.client, user_hash: &origin.user_hash };
+        let Route::Upstream(mut route) = self.mapper.route(&message.topic, sender) else { return Ok(None) };
+        if route.verify_subject {
+            origin.confine(&mut route.subject);
+        }
+        let (topic, encoded) = message.topic.split_at(message.topic.len() - route.property_bytes);
+        let in_topic = mapping::TopicProperties::parse(encoded);
+        route.content_type = in_topic.as_ref().and_then(|p| p.content_type.as_deref()).or(route.content_type);
+        let indicated = describing.and_then(|p| properties::indicated_content_type(p, &message.payload));
+        route.content_type = route.content_type.or(indicated);
         let source =
             origin.source.as_ref().map_err(|text| ForwardError::new(ForwardErrorKind::Invalid, text.clone()))?;
-        let properties = message.properties.as_deref();
         let view = MessageView {
-            topic: &message.topic,
+            topic,
             payload: &message.payload,
-            content_type: properties.and_then(|p| p.content_type.as_deref()),
-            user: properties.map_or(&[], |p| &p.user),
+            content_type: describing.and_then(|p| p.content_type.as_deref()),
+            user: describing.map_or(&[], |p| &p.user),
         };
         let id = name
             .map_or_else(|| FallbackId::Random(random::uuid_v7()), |name| FallbackId::Stable(format_event_id(name)));
-        let (lane, topic_subject) = (route.lane, route.subject.clone());
-        let mut event = mapping::event(route, view, source, Timestamp::from_unix_ms(self.clock.unix_ms()), id)?;
+        let (lane, topic_subject, format) = (route.lane, route.subject.clone(), route.payload);
+        let now = Timestamp::from_unix_ms(self.clock.unix_ms());
+        let mut event = mapping::event(route, view, source, now, id)?;
         if event.subject.as_ref() != Some(&topic_subject) {
             origin.apply_subject_rule(&mut event, topic_subject, message.qos)?;
         }
+        if origin.age == Age::Replay {
+            retained::mark(&mut event);
+        }
         self.device_activity.record(event.key());
         let writer = self.lanes.choose(lane, &event.ty);
-        trace::attach(trace::from_properties(view.user).as_ref(), &mut event, writer.record_bytes_max());
-        Ok(Some((writer, event)))
+        let (sent, bytes_max) = (message.properties.as_deref(), writer.record_bytes_max());
+        trace::attach(sent.and_then(|p| trace::from_properties(&p.user)).as_ref(), &mut event, bytes_max);
+        if let Some(in_topic) = &in_topic {
+            in_topic.attach(&mut event, bytes_max);
+        }
+        if let Some(sent) = sent {
+            properties::attach(&mut event, sent, view.user.iter().any(|(name, _)| name == "specversion"), bytes_max);
+        }
+        let is_bridged = matches!(origin.subject_rule, SubjectRule::Trust);
+        let context = MessageContext { message, sender: origin.sender(), is_bridged, now, event_bytes_max: bytes_max };
+        let events = self.decoders.decode(format, event, &context);
+        Ok(Some(MessageEvents { writer, events, depends_on_order: format == Payload::SparkplugB }))
     }
 }
 
@@ -349,7 +501,6 @@ fn format_event_id(name: EventId) -> String {
 mod tests {
     use super::*;
     use tidegate_common::observe::metrics::Metrics;
-    use tidegate_mqtt::packet::Properties;
     use tidegate_storage::outbox::testing;
 
     /// A disconnected client's right to publish for another device cannot be checked. A bridged broker has already
@@ -370,7 +521,9 @@ mod tests {
             expires_at: None,
             publisher: None,
         };
-        let subject = |origin: &MessageOrigin| upstream.rules().event(origin, &will, None).unwrap().unwrap().1.subject;
+        let subject = |origin: &MessageOrigin| {
+            upstream.rules().events(origin, &will, None).unwrap().unwrap().events.remove(0).subject
+        };
         let origin = upstream.origin("press-7", "c");
         assert_eq!(subject(&origin).as_deref(), Some("press-7"));
         assert_eq!(subject(&origin.trusted()).as_deref(), Some("press-8"));

@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::shared_broker::SharedBroker;
 use tidegate_common::event::Event;
+use tidegate_common::event::topic::is_reserved;
 use tidegate_config::EdgeConfig;
 use tidegate_downlink::commands::{TopicOwner, Topics};
 use tidegate_mqtt::broker::record::AppMessage;
@@ -40,6 +41,11 @@ impl LocalPublisher {
     /// Returns up to `max` clients that have a session, for the status page.
     pub fn clients(&self, max: usize) -> Vec<Client> {
         self.broker.clients(max)
+    }
+
+    /// Returns the retained message of `topic`.
+    pub fn retained(&self, topic: &str) -> Option<Arc<AppMessage>> {
+        self.broker.retained(topic)
     }
 
     /// Returns the reason why the session journal is currently failing, if it is.
@@ -75,7 +81,7 @@ impl LocalPublisher {
     }
 
     /// Publishes messages that arrived over a bridge. Clients that are themselves bridges do not receive them, which
-    /// prevents loops.
+    /// prevents loops. Messages on reserved topics are skipped.
     pub fn publish_bridged(&self, messages: Vec<AppMessage>) {
         self.publish_from(Source::Bridge, messages);
     }
@@ -84,6 +90,9 @@ impl LocalPublisher {
         for mut message in messages {
             if self.commands.owner(&message.topic) != TopicOwner::Anybody {
                 tracing::debug!(topic = %message.topic, "did not publish a message locally because its topic is reserved for commands");
+                continue;
+            }
+            if source == Source::Bridge && is_reserved(&message.topic) {
                 continue;
             }
             if !self.broker.journal().has_capacity() {
@@ -135,7 +144,7 @@ fn fill(template: &str, event: &Event) -> String {
     }
     out += rest;
     if out.starts_with('$') && !template.starts_with('$') {
-        // `$` topics are reserved for the broker (§4.7.2), so a device name must not create one.
+        // A device name must not create a reserved topic, or one that `#` does not match (§4.7.2).
         out.replace_range(..1, "_");
     }
     out

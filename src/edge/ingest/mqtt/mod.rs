@@ -1,4 +1,4 @@
-//! Implements the MQTT server for ingest and local messaging: versions 3.1.1 and 5.0 over TCP, TLS and
+//! Implements the MQTT server for ingest and local messaging: versions 3.1, 3.1.1 and 5.0 over TCP, TLS and
 //! WebSocket. [pure]
 //!
 //! ```text
@@ -86,6 +86,8 @@ pub struct MqttServerState {
     pub counters: metrics::MqttMetrics,
     /// Throttles log lines about messages that can never be stored.
     pub dropped: LogThrottle,
+    /// Throttles log lines about messages on forbidden topics.
+    pub refused_topics: LogThrottle,
     /// Memory for messages waiting to be written to the outbox ([`STORING_BYTES_MAX`]).
     pub storing: MemoryBudget,
     /// Memory for partial packets and unacknowledged messages ([`INBOUND_BYTES_MAX`]).
@@ -135,6 +137,7 @@ impl MqttServerState {
             tls,
             mqtt: config.mqtt.clone(),
             dropped: LogThrottle::default(),
+            refused_topics: LogThrottle::default(),
             storing: MemoryBudget::new(STORING_BYTES_MAX, counters.memory()),
             inbound: MemoryBudget::new(INBOUND_BYTES_MAX, counters.memory()),
             outbound: MemoryBudget::new(OUTBOUND_BYTES_MAX, counters.memory()),

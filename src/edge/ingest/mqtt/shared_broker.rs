@@ -8,6 +8,7 @@ mod commands;
 mod connection_handle;
 mod start;
 mod tasks;
+mod unstored_wills;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,7 +26,7 @@ use crate::ingest::identity::Authenticator;
 use tidegate_mqtt::broker::record::{AppMessage, BrokerRecord, Millis};
 use tidegate_mqtt::broker::{
     Broker, BrokerEffects, Client, ConnectionId, Counts, DeniedOperation, LastWill, Notice, PLAUSIBLE_DOWNTIME_MAX_MS,
-    Source,
+    RefusedPublish, Source,
 };
 use tidegate_mqtt::packet::{Packet, PacketId, ReasonCode};
 use tidegate_storage::journal::{AppendError, Journal, JournalError, Position};
@@ -59,6 +60,7 @@ struct Inner {
     will_sender: mpsc::Sender<(LastWill, MemoryReservation)>,
     /// Memory budget for queued wills, limited to [`QUEUED_WILL_BYTES_MAX`].
     will_budget: MemoryBudget,
+    unstored_wills: unstored_wills::UnstoredWills,
     /// Receiving end of the will queue, held here until the background tasks start.
     will_receiver: Mutex<Option<mpsc::Receiver<(LastWill, MemoryReservation)>>>,
 }
@@ -79,6 +81,8 @@ pub struct ConnectionEffects {
     pub replies: Vec<Packet>,
     /// Actions that this connection was denied, for the audit log.
     pub denied: Vec<DeniedOperation>,
+    /// Messages of this connection that were dropped because of their topic.
+    pub refused: Vec<RefusedPublish>,
     /// Reason strings for negative acknowledgments, by packet ID.
     pub reason_strings: Vec<(PacketId, &'static str)>,
     /// Size in bytes of the next outgoing message, if it did not fit into the connection's output buffer.
@@ -108,6 +112,7 @@ impl SharedBroker {
             deadline_changed: Notify::new(),
             will_sender,
             will_budget: MemoryBudget::new(QUEUED_WILL_BYTES_MAX, Gauge::default()),
+            unstored_wills: unstored_wills::UnstoredWills::default(),
             will_receiver: Mutex::new(Some(receiver)),
         }));
         let downtime_ms = shared.0.session_store.downtime_ms();
@@ -151,6 +156,10 @@ impl SharedBroker {
 
     pub fn counts(&self) -> Counts {
         self.lock().broker.counts()
+    }
+
+    pub fn retained(&self, topic: &str) -> Option<Arc<AppMessage>> {
+        self.lock().broker.retained_message(topic)
     }
 
     /// Returns up to `max` clients that have a session.
@@ -239,6 +248,7 @@ impl SharedBroker {
             kick,
             published,
             denied,
+            refused,
             withheld,
             notices,
             reason_strings,
@@ -250,6 +260,7 @@ impl SharedBroker {
             replies,
             close,
             denied,
+            refused,
             reason_strings,
             needed_bytes,
             poll_later,
@@ -269,17 +280,14 @@ impl SharedBroker {
         if !background_records.is_empty() && effects.journal_error.is_none() {
             self.append_background(background_records);
         }
-        let mut woken = Vec::with_capacity(wake.len());
-        for other in wake {
-            if other == connection {
-                effects.wake = true;
-            } else {
-                woken.extend(state.open.get(&other).cloned());
-            }
-        }
+        effects.wake = wake.contains(&connection);
+        let woken: Vec<_> =
+            wake.iter().filter(|id| **id != connection).filter_map(|id| state.open.get(id).cloned()).collect();
         let kicked: Vec<_> =
             kick.into_iter().filter_map(|(id, why)| Some((state.open.get(&id)?.clone(), why))).collect();
         let sooner = state.rearm();
+        // Register under the lock, so that the client's next connection cannot miss its will.
+        published.iter().for_each(|will| self.0.unstored_wills.insert(will));
         drop(state);
         woken.iter().for_each(|signal| signal.wake());
         kicked.iter().for_each(|(signal, reason)| signal.end(*reason));
@@ -288,7 +296,7 @@ impl SharedBroker {
         }
         notices.iter().for_each(log_notice);
         withheld.iter().for_each(|withheld| self.0.authenticator.record_withheld(withheld));
-        published.into_iter().for_each(|will| self.queue_will(will));
+        published.iter().for_each(|will| self.queue_will(will));
         (result, effects)
     }
 
@@ -302,10 +310,11 @@ impl SharedBroker {
         let _ = self.0.session_store.append(&records);
     }
 
-    fn queue_will(&self, will: LastWill) {
-        let (topic, mut lease) = (will.message.topic.clone(), self.0.will_budget.reserve());
-        if lease.grow(will.bytes).is_err() || self.0.will_sender.try_send((will, lease)).is_err() {
-            tracing::error!(%topic, "the queue of MQTT will messages is full; one will message is not forwarded \
+    fn queue_will(&self, will: &LastWill) {
+        let mut lease = self.0.will_budget.reserve();
+        if lease.grow(will.bytes).is_err() || self.0.will_sender.try_send((will.clone(), lease)).is_err() {
+            self.0.unstored_wills.remove([will]);
+            tracing::error!(topic = %will.message.topic, "the queue of MQTT will messages is full; one will message is not forwarded \
                  upstream");
         }
     }
@@ -339,6 +348,12 @@ fn log_notice(notice: &Notice) {
             "removed the MQTT session that was offline longest because there are too many sessions \
              (mqtt.max_sessions) or one identity has too many overlapping subscriptions (100 times \
              identity.max_connections)"
+        ),
+        Notice::SessionExpired { client_id, messages } => tracing::warn!(
+            %client_id,
+            messages,
+            "an MQTT session expired, so its queued messages were dropped; raise the client's session expiry or \
+             mqtt.session_expiry_max"
         ),
         Notice::NearlyFull { bytes, bytes_max } => tracing::warn!(
             bytes,

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::assembly_lock::Version;
 use tidegate_fleet::hash::Hash;
 use tidegate_fleet::manifest::{Format, Manifest};
+use tidegate_fleet::self_test::SelfTest;
 
 /// Error returned when a model file fails the checks made before it is loaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -18,9 +19,9 @@ pub enum VerifyError {
     Changed,
 }
 
-/// Hash and format of each verified version on disk. Clones share the map.
+/// The manifest of each verified version on disk. Clones share the map.
 #[derive(Clone, Debug, Default)]
-pub struct VerifiedVersions(Arc<Mutex<BTreeMap<Version, (Hash, Format)>>>);
+pub struct VerifiedVersions(Arc<Mutex<BTreeMap<Version, Arc<Manifest>>>>);
 
 impl VerifiedVersions {
     pub fn has(&self, version: &Version) -> bool {
@@ -28,11 +29,11 @@ impl VerifiedVersions {
     }
 
     /// Checks that `bytes` match the hash recorded when this model version was verified, and that the model is in ONNX
-    /// format.
-    pub fn check(&self, version: &Version, bytes: &[u8]) -> Result<(), VerifyError> {
-        let (hash, format) = self.lock().get(version).copied().ok_or(VerifyError::NotVerified)?;
-        match format {
-            Format::Onnx if Hash::of(bytes) == hash => Ok(()),
+    /// format. Returns the self-test of its manifest.
+    pub fn check(&self, version: &Version, bytes: &[u8]) -> Result<Option<SelfTest>, VerifyError> {
+        let manifest = self.lock().get(version).cloned().ok_or(VerifyError::NotVerified)?;
+        match manifest.format {
+            Format::Onnx if Hash::of(bytes) == manifest.blake3 => Ok(manifest.self_test.clone()),
             Format::Onnx => Err(VerifyError::Changed),
             Format::Opaque => Err(VerifyError::Format),
         }
@@ -40,14 +41,14 @@ impl VerifiedVersions {
 
     pub(super) fn add(&self, manifest: &Manifest) {
         let version = (manifest.name.clone(), manifest.version);
-        self.lock().insert(version, (manifest.blake3, manifest.format));
+        self.lock().insert(version, Arc::new(manifest.clone()));
     }
 
     pub(super) fn remove(&self, version: &Version) {
         self.lock().remove(version);
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Version, (Hash, Format)>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Version, Arc<Manifest>>> {
         // Poisoning is harmless, because every operation leaves the map consistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -68,12 +69,13 @@ mod tests {
             blake3: Hash::of(b"bytes"),
             parent: None,
             metadata: BTreeMap::new(),
+            self_test: None,
         };
         let (proofs, of) = (VerifiedVersions::default(), |version| (ModelName::parse("m").unwrap(), version));
         assert_eq!(proofs.check(&of(1), b"bytes"), Err(VerifyError::NotVerified));
         proofs.add(&manifest(1, Format::Onnx));
         proofs.clone().add(&manifest(2, Format::Opaque));
-        assert_eq!(proofs.check(&of(1), b"bytes"), Ok(()));
+        assert_eq!(proofs.check(&of(1), b"bytes"), Ok(None));
         assert_eq!(proofs.check(&of(1), b"byteS"), Err(VerifyError::Changed));
         assert_eq!(proofs.check(&of(2), b"bytes"), Err(VerifyError::Format));
         proofs.remove(&of(1));

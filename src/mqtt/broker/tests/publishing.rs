@@ -107,20 +107,34 @@ fn what_the_shell_refuses_is_answered_in_its_turn_and_reaches_nobody() {
     assert_eq!(refuse(&mut site, third).replies, [Packet::Pubrec(over)]);
 }
 
-/// Paho `test_dollar_topics`: the 3.1.1 client waits for its PUBACK.
 #[test]
-fn topics_that_begin_with_a_dollar_are_the_gateways_own() {
+fn no_client_may_publish_to_a_reserved_topic() {
     let mut site = Site::new();
     let a = site.connect(connect("a"));
-    site.subscribe(a, vec![filter("$t", AtLeastOnce), filter("#", AtLeastOnce)]);
-    assert_eq!(site.send(a, message("$t", AtLeastOnce, "x")), Some(ReasonCode::TOPIC_NAME_INVALID));
-    assert_eq!(site.send(a, message("$t", ExactlyOnce, "x")), Some(ReasonCode::TOPIC_NAME_INVALID));
-    assert_eq!(site.send(a, message("$t", AtMostOnce, "x")), None);
+    site.subscribe(a, vec![filter("$SYS/t", AtLeastOnce), filter("#", AtLeastOnce)]);
+    assert_eq!(site.send(a, message("$SYS/t", AtLeastOnce, "x")), Some(ReasonCode::TOPIC_NAME_INVALID));
+    assert_eq!(site.send(a, message("$SYS/t", ExactlyOnce, "x")), Some(ReasonCode::TOPIC_NAME_INVALID));
+    assert_eq!(site.send(a, message("$SYS/t", AtMostOnce, "x")), None);
     let b = site.connect(v311("b", true));
-    assert_eq!(site.send(b, message("$t", AtLeastOnce, "x")), Some(ReasonCode::SUCCESS));
-    assert_eq!(site.send(b, message("$t", ExactlyOnce, "x")), Some(ReasonCode::SUCCESS));
+    assert_eq!(site.send(b, message("$SYS/t", AtLeastOnce, "x")), Some(ReasonCode::SUCCESS));
+    assert_eq!(site.send(b, message("$SYS/t", ExactlyOnce, "x")), Some(ReasonCode::SUCCESS));
     assert!(site.take(a).is_empty());
     assert_eq!(site.broker.counts().dropped.not_allowed, 5);
+}
+
+/// Paho `test_dollar_topics`.
+#[test]
+fn a_dollar_topic_reaches_only_filters_that_name_its_first_level() {
+    let mut site = Site::new();
+    let (named, all) = (site.connect(connect("named")), site.connect(connect("all")));
+    site.subscribe(named, vec![filter("$aws/#", AtLeastOnce)]);
+    site.subscribe(all, vec![filter("#", AtLeastOnce)]);
+    let device = site.connect(with_will(v311("device", true), "$aws/will", 0));
+    site.send(device, Publish { retain: true, ..message("$aws/t", AtLeastOnce, "x") });
+    site.lose(device);
+    site.subscribe(all, vec![filter("+/t", AtLeastOnce)]);
+    assert_eq!(site.payloads(named), ["x", "gone"]);
+    assert!(site.take(all).is_empty());
 }
 
 #[test]

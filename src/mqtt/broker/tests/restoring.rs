@@ -80,9 +80,57 @@ fn after_a_crash_everything_is_there_again() {
     assert_eq!(received.iter().map(|p| &p.payload[..]).collect::<Vec<_>>(), [b"1", b"2"]);
     assert!(received.iter().all(|p| p.properties.as_ref().unwrap().subscription_ids == [5]));
     let dup: Vec<_> = received.iter().map(|p| (p.qos, p.dup)).collect();
-    assert_eq!(dup, [(AtLeastOnce, true), (ExactlyOnce, false)], "of QoS 1 nobody knows whether it was sent");
+    assert_eq!(dup, [(AtLeastOnce, false), (ExactlyOnce, false)], "the client was offline, so nothing was sent");
     site.subscribe(s, vec![filter("r", AtMostOnce)]);
     assert_eq!(site.payloads(s), ["kept"]);
+}
+
+/// Resumes session "s" and returns the DUP flags of its messages, without acknowledging them.
+fn dup_flags(site: &mut Site) -> Vec<bool> {
+    let (s, _) = site.resumes(lasting("s"));
+    site.taken(s).iter().map(|p| p.dup).collect()
+}
+
+#[test]
+fn after_a_restart_only_messages_that_were_sent_have_the_dup_flag() {
+    for is_compacted in [false, true] {
+        let mut site = Site::new();
+        let (s, p) = (site.connect(lasting("s")), site.connect(connect("p")));
+        site.subscribe(s, vec![filter("t", AtLeastOnce)]);
+        site.send(p, message("t", AtLeastOnce, "sent"));
+        assert_eq!(site.taken(s).len(), 1);
+        site.send(p, message("t", AtLeastOnce, "queued while connected"));
+        site.lose(s);
+        site.send(p, message("t", AtLeastOnce, "queued while offline"));
+        if is_compacted {
+            site.records = site.broker.compact(CompactionCursor::default(), 1 << 20).0;
+        }
+        site.restart();
+        site.restart();
+        assert_eq!(dup_flags(&mut site), [true, false, false]);
+    }
+}
+
+#[test]
+fn after_a_crash_the_messages_that_a_connected_client_may_have_seen_have_the_dup_flag() {
+    let mut site = Site::new();
+    let (s, p) = (site.connect(lasting("s")), site.connect(connect("p")));
+    site.subscribe(s, vec![filter("t", ExactlyOnce)]);
+    for qos in [AtLeastOnce, ExactlyOnce, AtLeastOnce] {
+        site.send(p, message("t", qos, "x"));
+    }
+    site.restart();
+    site.restart();
+    assert_eq!(dup_flags(&mut site), [true, false, false], "nothing passes a QoS 2 message that was never sent");
+}
+
+#[test]
+fn a_session_that_expires_with_queued_messages_is_reported() {
+    let mut site = Site::new();
+    waiting(&mut site);
+    site.pass(3600);
+    assert_eq!(site.notices, [Notice::SessionExpired { client_id: "s".into(), messages: 2 }]);
+    assert_eq!(site.broker.counts().dropped.expired, 2);
 }
 
 #[test]

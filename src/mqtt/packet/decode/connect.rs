@@ -24,36 +24,49 @@ mod flag {
 /// A protocol violation, with the protocol version to use for the CONNACK if it is already known.
 type ConnectError = (ProtocolViolation, Option<Version>);
 
-pub(super) fn connect(packet: &mut PacketReader<'_>) -> Result<Connect, ConnectError> {
-    let (version, bridge) = protocol(packet)?;
-    let connect = rest(packet, version).map_err(|fault| (fault, Some(version)))?;
-    Ok(Connect { bridge, ..connect })
+/// The protocol level of MQTT 3.1, whose packets have the layout of 3.1.1.
+const LEVEL_3_1: u8 = 3;
+
+/// The bit of the protocol level that marks a bridge (mosquitto's `try_private`). In mosquitto 2.0.11, bridges of 5.0 do
+/// not set it.
+const BRIDGE: u8 = 0x80;
+
+/// Decodes a CONNECT, and returns with it whether the client speaks MQTT 3.1.
+pub(super) fn connect(packet: &mut PacketReader<'_>) -> Result<(Connect, bool), ConnectError> {
+    let (version, level) = protocol(packet)?;
+    let is_v31 = level & !BRIDGE == LEVEL_3_1;
+    let connect = rest(packet, version, is_v31).map_err(|fault| (fault, Some(version)))?;
+    Ok((Connect { bridge: level & BRIDGE != 0, ..connect }, is_v31))
 }
 
-/// Reads the protocol name and level, returning the version and whether the client is a bridge (§3.1.2.1, §3.1.2.2 in
-/// both standards).
-fn protocol(packet: &mut PacketReader<'_>) -> Result<(Version, bool), ConnectError> {
+/// Reads the protocol name and level, returning the version and the level (§3.1.2.1, §3.1.2.2 in both standards).
+fn protocol(packet: &mut PacketReader<'_>) -> Result<(Version, u8), ConnectError> {
     const UNSUPPORTED: ProtocolViolation = violation(
         ReasonCode::UNSUPPORTED_PROTOCOL_VERSION,
-        "only MQTT 3.1.1 and 5.0 are supported (MQTT 5.0 §3.1.2.2)",
+        "only MQTT 3.1, 3.1.1 and 5.0 are supported (MQTT 5.0 §3.1.2.2)",
     );
     let unknown = |fault| (fault, None);
     let name = packet.string().map_err(unknown)?;
     let level = packet.u8().map_err(unknown)?;
     match (name, level) {
-        // Bit 7 marks a bridge (mosquitto's `try_private`; seen in 2.0.11, where bridges of 5.0 do not set it).
-        ("MQTT", 0x04 | 0x84) => Ok((Version::V311, level == 0x84)),
-        ("MQTT", 5) => Ok((Version::V5, false)),
+        ("MQTT", 0x04 | 0x84) | ("MQIsdp", 0x03 | 0x83) => Ok((Version::V311, level)),
+        ("MQTT", 5) => Ok((Version::V5, level)),
         // A bridge retries without bit 7 if it is rejected in the version that the other bits name.
         ("MQTT", level) if level & 0x7F >= 5 => Err((UNSUPPORTED, Some(Version::V5))),
-        // "MQIsdp" is MQTT 3.1, which uses the same CONNACK as 3.1.1.
-        ("MQTT", _) | ("MQIsdp", 3) => Err((UNSUPPORTED, Some(Version::V311))),
+        ("MQTT", _) => Err((UNSUPPORTED, Some(Version::V311))),
         _ => Err((malformed("the protocol name is not MQTT (MQTT 5.0 §3.1.2.1, 3.1.1 §3.1.2.1)"), None)),
     }
 }
 
-fn rest(packet: &mut PacketReader<'_>, version: Version) -> Result<Connect, ProtocolViolation> {
-    let flags = packet.u8()?;
+fn rest(packet: &mut PacketReader<'_>, version: Version, is_v31: bool) -> Result<Connect, ProtocolViolation> {
+    let mut flags = packet.u8()?;
+    if is_v31 {
+        // MQTT 3.1 ignores unused flags (§3.1).
+        flags &= !flag::RESERVED;
+        if flags & flag::WILL == 0 {
+            flags &= !(flag::WILL_QOS | flag::WILL_RETAIN);
+        }
+    }
     check_flags(flags, version)?;
     let mut connect = Connect {
         version,
@@ -82,10 +95,12 @@ fn rest(packet: &mut PacketReader<'_>, version: Version) -> Result<Connect, Prot
     if flags & flag::WILL != 0 {
         connect.will = Some(will(packet, flags, version)?);
     }
-    if flags & flag::USER_NAME != 0 {
+    // In MQTT 3.1, the packet may end before a user name or password that the flags announce (§3.1).
+    let is_left_out = |packet: &PacketReader<'_>| is_v31 && packet.is_empty();
+    if flags & flag::USER_NAME != 0 && !is_left_out(packet) {
         connect.user_name = Some(packet.string()?.to_owned());
     }
-    if flags & flag::PASSWORD != 0 {
+    if flags & flag::PASSWORD != 0 && !is_left_out(packet) {
         connect.password = Some(Bytes::copy_from_slice(packet.binary()?));
     }
     packet.end()?;

@@ -27,6 +27,25 @@ fn a_bridge_of_3_1_1_says_so() {
 }
 
 #[test]
+fn mqtt_3_1_may_set_unused_flags_and_leave_out_announced_credentials() {
+    let of = |level: u8, flags: u8| connect(&[b"\0\x06MQIsdp", &[level, flags][..], b"\0\0\0\x01c"].concat());
+    let plain = connect(b"\0\x04MQTT\x04\x02\0\0\0\x01c");
+    for flags in [0x02, 0x03, 0x2A, 0x82, 0xC2] {
+        assert_eq!(of(3, flags), plain, "{flags:#x}");
+    }
+    assert!(of(0x83, 0x02).bridge);
+}
+
+#[test]
+fn mqtt_3_1_repeats_pubrel_and_subscribe_with_the_dup_flag() {
+    let connect = packet(0x10, b"\0\x06MQIsdp\x03\x02\0\0\0\x01c");
+    let bytes = [connect, packet(0x6A, b"\0\x01"), packet(0x8A, b"\0\x02\0\x01t\x01")].concat();
+    let (mut decoder, mut buffer) = (Decoder::new(100), BytesMut::from(&bytes[..]));
+    let packets: Vec<_> = std::iter::from_fn(|| decoder.next(&mut buffer).unwrap()).collect();
+    assert!(matches!(packets[..], [Packet::Connect(_), Packet::Pubrel(_), Packet::Subscribe(_)]), "{packets:?}");
+}
+
+#[test]
 fn a_password_needs_no_user_name_in_5_0() {
     let connect = connect(b"\0\x04MQTT\x05\x42\0\0\0\0\0\0\x01p");
     assert_eq!((connect.user_name, connect.password.as_deref()), (None, Some(&b"p"[..])));

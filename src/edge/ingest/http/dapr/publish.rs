@@ -117,7 +117,7 @@ fn publish_call(call: &DaprCall<'_>, pubsub: String, topic: String) -> Result<en
         let detail = format!("topic is empty in pubsub {pubsub}");
         return Err(DaprError::new("ERR_TOPIC_NAME_EMPTY", Rejection::new(RejectionKind::NotFound, detail)));
     }
-    let sender = Sender { device: call.who.name(), client: call.app() };
+    let sender = Sender { device: call.who.name(), client: call.app(), user_hash: "" };
     let Some(mapped) = gateway.upstream.rules().mapper().dapr(&pubsub, &topic, sender) else {
         let detail =
             format!("topic {topic} is not allowed for app id {}: a [[mapping]] keeps the topic local", call.app());

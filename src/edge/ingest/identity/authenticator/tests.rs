@@ -82,6 +82,19 @@ async fn a_device_that_changes_meanwhile_is_judged_by_the_new_file() {
 }
 
 #[tokio::test]
+async fn a_user_name_alone_is_a_token_only_if_it_is_known_or_looks_like_one() {
+    let tokens = vec![secrets::token_hash(b"imported")];
+    let gate = gate(vec![Device { name: "a".into(), tokens, ..Device::default() }]);
+    assert_eq!(gate.authenticate(shown("imported", "")).await.unwrap().name(), "a");
+    for (user, denied) in [("a", Denied::NoCredential), ("tgd_old", Denied::BadCredential)] {
+        assert_eq!(gate.authenticate(shown(user, "")).await.unwrap_err(), denied);
+    }
+    // Next to a certificate, an unknown user name must not become a failed login.
+    let with_certificate = PresentedCredentials { certificate: Some(b"der"), ..shown("tgd_old", "") };
+    assert_eq!(with_certificate.with_user_as_token(&gate.state()).given_secret(), None);
+}
+
+#[tokio::test]
 async fn a_right_password_does_not_pay_for_guessing_anothers() {
     let gate = gate(vec![device("mine", "right"), device("other", "secret")]);
     let after = gate.state().policy.config.lockout_after;

@@ -78,24 +78,12 @@ impl Connection {
     }
 }
 
-/// Stores a command result. Permanent failures are logged and acknowledged, because an MQTT 3.1.1 client would
-/// otherwise be disconnected and resend forever.
+/// Stores a command result. A malformed result, or one for an unknown command, is a permanent failure.
 async fn store_result(commands: &Commands, device: &str, id: &str, payload: &[u8]) -> Result<(), ForwardError> {
-    let outcome = match result::parse(payload) {
-        Ok(outcome) => outcome,
-        Err(reason) => {
-            tracing::warn!(device, command = id, reason, "dropped a command result that cannot be parsed");
-            return Ok(());
-        }
-    };
-    match commands.answer(device, id, &outcome).await {
-        Ok(_) => Ok(()),
-        Err(CommandError::Unknown { .. }) => {
-            tracing::info!(device, command = id, "dropped a device's response to an unknown command");
-            Ok(())
-        }
-        Err(e) => Err(forward_error(&e)),
-    }
+    let outcome = result::parse(payload).map_err(|reason| {
+        ForwardError::new(ForwardErrorKind::Invalid, format!("the command result cannot be parsed: {reason}"))
+    })?;
+    commands.answer(device, id, &outcome).await.map(drop).map_err(|e| forward_error(&e))
 }
 
 fn forward_error(e: &CommandError) -> ForwardError {
@@ -104,6 +92,7 @@ fn forward_error(e: &CommandError) -> ForwardError {
         CommandError::NotStored(EventStoreError::Busy(_)) => ForwardErrorKind::Busy,
         CommandError::NotStored(EventStoreError::TooLarge(_)) => ForwardErrorKind::TooLarge,
         CommandError::NotStored(EventStoreError::Closed(_)) => ForwardErrorKind::Closed,
+        CommandError::Unknown { .. } => ForwardErrorKind::Invalid,
         _ => ForwardErrorKind::Disk,
     };
     ForwardError::new(kind, e.to_string())

@@ -91,10 +91,10 @@ async fn handshake(
 ) -> Result<Box<Connection>, OpenError> {
     let mut pending = open_transport(&shared, kind, stream, peer).await?;
     let connect = match first_packet(&shared, &mut pending).await? {
-        Ok(connect) => connect,
+        Ok(connect) => without_token_as_client_id(&shared, connect),
         Err((answer, reason)) => return Err(refuse(&mut pending.stream, answer, reason).await),
     };
-    let version = connect.version;
+    let (version, is_bridge) = (connect.version, connect.bridge);
     let (identity, guard) = match authenticate(&shared, &pending, &connect, peer).await {
         Ok(known) => known,
         Err((reason, why)) => return Err(refuse(&mut pending.stream, Some((refused(reason), version)), why).await),
@@ -105,6 +105,8 @@ async fn handshake(
         let answer = refused(ReasonCode::SERVER_UNAVAILABLE);
         return Err(refuse(&mut pending.stream, Some((answer, version)), why).await);
     }
+    let user_name = connect.user_name.as_deref().filter(|name| !name.is_empty() && identity.name().is_empty());
+    let user_hash = user_name.map(crate::ingest::mapping::user_hash).unwrap_or_default();
     let handle = shared.broker.register_connection();
     let who = ClientIdentity { owner: identity.name().into(), rules: Arc::new(identity.clone()) };
     // Stay well below the connect timeout, or the client would be cut off, reconnect and wait again.
@@ -117,10 +119,11 @@ async fn handshake(
     let client = connack.assigned_client_id.clone().unwrap_or(client);
     let keep_alive_s = connack.server_keep_alive_s.unwrap_or(requested_keep_alive_s);
     let PendingConnection { stream, decoder, input, .. } = pending;
-    let origin = shared.forwarder.origin(identity.name(), &client);
+    let origin = shared.forwarder.origin(identity.name(), &client).with_user_hash(user_hash);
     let mut connection = Box::new(Connection {
         unacked_reservation: shared.inbound.reserve_for(&identity.sender()),
         origin: origin.authorized_by(&shared.authenticator, &identity, version),
+        bridge: is_bridge.then(|| shared.forwarder.last_values().of_incoming_bridge(identity.name(), &client).into()),
         handle,
         stream,
         decoder,
@@ -158,6 +161,16 @@ async fn handshake(
         connection.start_final_read(Some(ReasonCode::SERVER_SHUTTING_DOWN));
     }
     Ok(connection)
+}
+
+/// Replaces a client ID that is the device's token with the device's name, because client IDs appear in logs and
+/// events. Some ThingsBoard clients send the token as both user name and client ID.
+fn without_token_as_client_id(shared: &MqttServerState, connect: Connect) -> Connect {
+    let token = connect.user_name.as_deref().filter(|user| *user == connect.client_id);
+    match token.and_then(|token| shared.authenticator.token_owner(token)) {
+        Some(client_id) => Connect { client_id, ..connect },
+        None => connect,
+    }
 }
 
 /// Audits a CONNECT that the broker rejected, and returns the CONNACK to send and the reason.

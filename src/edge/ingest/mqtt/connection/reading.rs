@@ -17,7 +17,7 @@ use super::Connection;
 use super::appends::AppendBatch;
 use crate::ingest::http::memory_budget::MemoryReservation;
 use crate::ingest::identity::{self, QuotaExceeded};
-use crate::ingest::mqtt::event_forwarder::{ForwardError, ForwardErrorKind};
+use crate::ingest::mqtt::event_forwarder::{ForwardError, ForwardErrorKind, MessageEvents};
 use crate::ingest::mqtt::metrics::MessageOutcome;
 use crate::ingest::mqtt::shared_broker::ConnectionEffects;
 use crate::ingest::mqtt::transport::Transport;
@@ -405,26 +405,27 @@ impl Connection {
             if self.try_start_command_result(&message, qos, id) {
                 continue;
             }
-            let put = match rules.event(&self.origin, &message, name) {
+            let arrival = self.bridge.as_mut().and_then(|bridge| bridge.arrive(&message, now));
+            let put = match rules.events(&self.origin.of_arrival(arrival.as_ref()), &message, name) {
                 Ok(None) => Ok(None),
-                Ok(Some((writer, event))) => {
+                Ok(Some(MessageEvents { writer, events, .. })) => {
                     let at = batches.iter().position(|load| load.batch.lane() == writer.lane()).unwrap_or_else(|| {
                         batches.push(AppendBatch::new(writer.sent_by(&self.identity.sender()).batch()));
                         batches.len() - 1
                     });
-                    let needs_score = rules.scoring().needs_score(&event.ty);
-                    let put = batches[at].batch.push(&event).map(|()| Some(at)).map_err(ForwardError::from);
-                    if needs_score && put.is_ok() {
-                        let index = batches[at].batch.len() - 1;
-                        batches[at].to_score.push((index, event));
-                    }
-                    put
+                    let load = &mut batches[at];
+                    rules
+                        .scoring()
+                        .push(events, &mut load.batch, &mut load.to_score)
+                        .map(|()| Some(at))
+                        .map_err(ForwardError::from)
                 }
                 Err(refused) => Err(refused),
             };
             match put {
                 Ok(Some(at)) => {
                     batches[at].add_message(qos, id);
+                    batches[at].retained.extend(arrival);
                     if name.is_some() {
                         // The event ID may have been journaled by an earlier connection, so fall back to the journal's
                         // current end.

@@ -6,7 +6,7 @@ use crate::ingest::identity::{Authenticator, DeniedAction, Identity};
 use crate::ingest::mqtt::event_forwarder::{ForwardError as Refusal, ForwardErrorKind};
 use crate::ingest::mqtt::metrics::MessageOutcome;
 use crate::ingest::mqtt::shared_broker::ConnectionEffects;
-use tidegate_mqtt::broker::{DeniedOperation, StoreFailure};
+use tidegate_mqtt::broker::{DeniedOperation, RefusedPublish, StoreFailure};
 use tidegate_mqtt::packet::{Packet, PacketId, QoS, ReasonCode, Version};
 
 /// Estimated memory per unacknowledged message, in bytes: the broker's state plus a possible reason string.
@@ -41,6 +41,7 @@ impl Connection {
             after,
             mut replies,
             denied,
+            refused,
             reason_strings,
             needed_bytes: _,
             poll_later: _,
@@ -55,6 +56,7 @@ impl Connection {
         self.reason_strings.extend(reason_strings.into_iter().map(|(id, words)| (id, words.to_owned())));
         self.may_have_output |= wake;
         audit_denied(&self.shared.authenticator, &self.identity, &denied);
+        refused.iter().for_each(|message| self.count_refused_topic(message));
         if let Some(e) = journal_error {
             // Close without replying, so that the client retries the request.
             return self.end(ReasonCode::IMPLEMENTATION_SPECIFIC, &e.to_string());
@@ -65,6 +67,10 @@ impl Connection {
                 self.required_position = None;
             }
             self.add_reason_strings(&mut replies);
+            if let Some(Packet::Connack(connack)) = replies.first_mut() {
+                // In MQTT 3.1, the byte with this flag is reserved (§3.2).
+                connack.session_present &= !self.decoder.is_v31();
+            }
             if let Err(reason) = self.output.push_ordered(&mut replies, self.required_position) {
                 tracing::error!(%reason, "cannot encode a reply to an MQTT client");
                 self.end(ReasonCode::IMPLEMENTATION_SPECIFIC, "the server cannot encode a reply");
@@ -98,7 +104,11 @@ impl Connection {
 
     /// Acknowledges or rejects a batch of MQTT messages after the attempt to write them to the outbox has finished.
     pub(super) fn handle_append_outcome(&mut self, append: AppendOutcome) {
-        let AppendOutcome { counts, ids, received_at, result } = append;
+        let AppendOutcome { counts, ids, retained, received_at, result } = append;
+        if let (Some(bridge), Ok(())) = (&mut self.bridge, &result) {
+            bridge.extend_burst(received_at, tokio::time::Instant::now());
+            self.shared.forwarder.last_values().stored(&retained);
+        }
         let outcome = match &result {
             Ok(()) => MessageOutcome::Forwarded,
             Err(refused) => MessageOutcome::Rejected(refused.kind),
@@ -166,9 +176,24 @@ impl Connection {
                 );
             }
         }
-        let acknowledged = is_permanent && id.is_some() && self.decoder.version() == Some(Version::V311);
-        let outcome =
-            if acknowledged { MessageOutcome::Lost(refused.kind) } else { MessageOutcome::Rejected(refused.kind) };
+        self.count_unstored(qos, refused.kind, is_permanent && id.is_some());
+    }
+
+    /// Counts and logs a message that the broker dropped because of its topic.
+    fn count_refused_topic(&self, message: &RefusedPublish) {
+        let (client, why) = (self.origin.client(), message.why);
+        // The topic is not part of the key, because some clients put a request ID into every topic.
+        if self.shared.refused_topics.should_log(&format!("{client} {why}")) {
+            let topic: String = message.topic.chars().take(TOPIC_CHARS_MAX).collect();
+            tracing::warn!(client, topic, why, "dropped an MQTT message because of its topic");
+        }
+        self.count_unstored(message.qos, ForwardErrorKind::Topic, message.qos != QoS::AtMostOnce);
+    }
+
+    /// Counts a message as lost if `is_answered` and the client cannot tell the answer from success, else as rejected.
+    fn count_unstored(&self, qos: QoS, kind: ForwardErrorKind, is_answered: bool) {
+        let is_lost = is_answered && self.decoder.version() == Some(Version::V311);
+        let outcome = if is_lost { MessageOutcome::Lost(kind) } else { MessageOutcome::Rejected(kind) };
         self.shared.counters.count_outcome(qos, outcome, 1);
     }
 }

@@ -29,7 +29,7 @@ impl ConnectionHandle {
     /// input.
     ///
     /// That input may contain messages, and a DISCONNECT that discards the will and can end the session
-    /// [MQTT-3.14.4-3].
+    /// [MQTT-3.14.4-3]. Also waits up to `until` for the client's will to be stored, so that no new message overtakes it.
     pub async fn connect(&self, connect: Connect, who: ClientIdentity, until: Instant) -> ConnectionEffects {
         let (client_id, owner) = (connect.client_id.clone(), who.owner.clone());
         let (mut connecting, mut caught_up) = (Some((connect, who)), None);
@@ -44,7 +44,10 @@ impl ConnectionHandle {
                 }
                 previous
             });
-            let Some(previous) = previous else { return effects };
+            let Some(previous) = previous else {
+                let _ = tokio::time::timeout_at(until, self.broker.0.unstored_wills.wait(owner, &client_id)).await;
+                return effects;
+            };
             self.broker.catch_up(previous, until).await;
             caught_up = Some(previous);
         }
@@ -140,6 +143,7 @@ impl BrokerGuard<'_> {
             kick,
             published,
             denied,
+            refused,
             withheld,
             notices,
             reason_strings,
@@ -154,6 +158,7 @@ impl BrokerGuard<'_> {
         append(&mut self.effects.kick, kick);
         append(&mut self.effects.published, published);
         append(&mut self.effects.denied, denied);
+        append(&mut self.effects.refused, refused);
         append(&mut self.effects.withheld, withheld);
         append(&mut self.effects.notices, notices);
         append(&mut self.effects.reason_strings, reason_strings);

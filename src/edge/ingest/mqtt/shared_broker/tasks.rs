@@ -223,16 +223,16 @@ impl WillForwarder {
 
     /// Stores will messages in arrival order, waiting for the disk only once per batch.
     ///
-    /// A failed network switch triggers thousands of wills. They must be stored before the messages that the clients
-    /// send after reconnecting.
+    /// A failed network switch triggers thousands of wills, and their clients wait for them when they reconnect.
     async fn store(&self, wills: &mut Vec<(LastWill, MemoryReservation)>) {
         let wills = std::mem::take(wills);
         join_all(wills.iter().map(|(will, _)| self.store_one(will))).await;
+        self.broker.0.unstored_wills.remove(wills.iter().map(|(will, _)| will));
     }
 
     async fn store_one(&self, will: &LastWill) {
         let LastWill { message, client_id, owner, .. } = will;
-        let origin = self.forwarder.origin(owner, client_id);
+        let origin = self.forwarder.origin(owner, client_id).of_will(&self.broker.0.authenticator);
         let outcome = match self.forwarder.store(&origin, message, None).await {
             Ok(true) => MessageOutcome::Forwarded,
             Ok(false) => MessageOutcome::Local,

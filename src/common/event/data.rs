@@ -1,0 +1,217 @@
+//! Decides whether an event's data is JSON, text or binary. Sinks, the command line and models all use this rule. [pure]
+//!
+//! | content type | the data is |
+//! |---|---|
+//! | none, or not of the form `type/subtype` | decided by the bytes: see [`classify`] |
+//! | `*/json`, `*/*+json` | any JSON value; invalid JSON is text or binary |
+//! | `text/*`, XML, YAML, NDJSON, forms, or any type with a `charset` | text; binary if it is not UTF-8 or has a zero byte inside |
+//! | any other | binary |
+//!
+//! The outbox and Pulsar always hold the bytes as they were sent.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::value::RawValue;
+
+/// Subtypes and suffixes of content types that are text although they do not start with `text/`.
+const TEXT_SUBTYPES: [&str; 7] = ["xml", "yaml", "x-yaml", "toml", "ndjson", "x-ndjson", "x-www-form-urlencoded"];
+
+/// The data of an event, by what it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Data<'a> {
+    Empty,
+    /// One valid JSON value as it was sent, without a byte order mark and closing zero bytes.
+    Json(&'a str),
+    /// Text without closing zero bytes. It contains no zero byte, which PostgreSQL could not store.
+    Text(&'a str),
+    Binary(&'a [u8]),
+}
+
+/// Classifies `bytes`. A content type wins, as far as the bytes allow.
+///
+/// Without one, JSON objects and arrays are JSON, and so are numbers that print back as they came. Other UTF-8, such as
+/// `ON`, `true`, `007` and `12e4`, is text unless it has control characters that no text has.
+pub fn classify<'a>(content_type: Option<&str>, bytes: &'a [u8]) -> Data<'a> {
+    if bytes.is_empty() {
+        return Data::Empty;
+    }
+    let binary = Data::Binary(bytes);
+    let Ok(whole) = std::str::from_utf8(bytes) else { return binary };
+    // C programs often send the zero byte that ends a string, or the rest of a zeroed buffer.
+    let text = whole.trim_end_matches('\0');
+    // .NET and PowerShell write a byte order mark, which a parser may ignore (RFC 8259 §8.1).
+    let json = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let is_valid = || serde_json::from_str::<&RawValue>(json).is_ok();
+    match content_type.filter(|name| name.contains('/')) {
+        Some(name) if is_json(name) && is_valid() => Data::Json(json),
+        Some(name) if is_json(name) => {
+            if is_text(whole, text) {
+                Data::Text(text)
+            } else {
+                binary
+            }
+        }
+        Some(name) if is_text_type(name) && !text.contains('\0') => Data::Text(text),
+        Some(_) => binary,
+        None if json.trim_ascii_start().starts_with(['{', '[']) && is_valid() => Data::Json(json),
+        None if !is_text(whole, text) => binary,
+        None if prints_back(json.trim_ascii()) && is_valid() => Data::Json(json),
+        None => Data::Text(text),
+    }
+}
+
+/// Returns `true` for `*/json` and `*/*+json`, the JSON content types of the CloudEvents JSON format (§3.1).
+pub fn is_json(content_type: &str) -> bool {
+    suffix(content_type).eq_ignore_ascii_case("json")
+}
+
+/// Returns the content type without its parameters, such as `application/json` for `application/json; charset=utf-8`.
+pub fn essence(content_type: &str) -> &str {
+    content_type.split(';').next().unwrap_or_default().trim()
+}
+
+impl Data<'_> {
+    /// Appends `,"data":…` or `,"data_base64":"…"` to a JSON object on one line. Appends nothing for empty data.
+    ///
+    /// JSON loses only the whitespace between its tokens. Its numbers stay the same, digit for digit.
+    pub fn write_field(self, out: &mut Vec<u8>) {
+        match self {
+            Self::Empty => {}
+            Self::Json(json) => {
+                out.extend_from_slice(b",\"data\":");
+                compact(out, json.as_bytes());
+            }
+            Self::Text(text) => {
+                out.extend_from_slice(b",\"data\":");
+                // Writing to a Vec cannot fail.
+                let _ = serde_json::to_writer(out, text);
+            }
+            Self::Binary(bytes) => {
+                out.extend_from_slice(b",\"data_base64\":\"");
+                let start = out.len();
+                out.resize(start + bytes.len().div_ceil(3) * 4, 0);
+                // Encoding cannot fail, because the slice has exactly the encoded length.
+                let _ = STANDARD.encode_slice(bytes, &mut out[start..]);
+                out.push(b'"');
+            }
+        }
+    }
+}
+
+/// Returns the subtype of a content type, or only its structured syntax suffix if it has one (RFC 6838 §4.2.8).
+fn suffix(content_type: &str) -> &str {
+    let subtype = essence(content_type).split_once('/').map_or("", |(_, subtype)| subtype);
+    subtype.rsplit('+').next().unwrap_or(subtype)
+}
+
+fn is_text_type(content_type: &str) -> bool {
+    let starts =
+        |text: &str, start: &str| text.trim_start().get(..start.len()).is_some_and(|s| s.eq_ignore_ascii_case(start));
+    starts(content_type, "text/")
+        || TEXT_SUBTYPES.iter().any(|name| suffix(content_type).eq_ignore_ascii_case(name))
+        || content_type.split(';').skip(1).any(|parameter| starts(parameter, "charset="))
+}
+
+/// Returns whether UTF-8 that nobody declared as text is text. `text` is `whole` without its closing zero bytes.
+fn is_text(whole: &str, text: &str) -> bool {
+    // Small little-endian integers also end in zero bytes: 55 in 16 bits is `7` and a zero byte.
+    let is_terminated_string = whole.len() == text.len() + 1 && text.len() > 1;
+    // The "binary data bytes" of the WHATWG MIME Sniffing Standard, §3. Short Protobuf messages are often valid UTF-8.
+    let is_binary = |byte| matches!(byte, 0x00..=0x08 | 0x0b | 0x0e..=0x1a | 0x1c..=0x1f);
+    (whole.len() == text.len() || is_terminated_string) && !text.bytes().any(is_binary)
+}
+
+/// Returns whether a program that reads `text` as a 64-bit number would print the same text again.
+fn prints_back(text: &str) -> bool {
+    if text.contains('.') {
+        let digits = text.strip_suffix(".0").unwrap_or(text);
+        return text.parse::<f64>().is_ok_and(|number| number.to_string() == digits);
+    }
+    let range = i128::from(i64::MIN)..=i128::from(u64::MAX);
+    text.parse::<i128>().is_ok_and(|number| range.contains(&number) && number.to_string() == text)
+}
+
+/// Copies valid JSON without the whitespace between its tokens.
+fn compact(out: &mut Vec<u8>, json: &[u8]) {
+    let space = |b: &u8| matches!(b, b' ' | b'\n' | b'\r' | b'\t');
+    let mut rest = json;
+    while let Some(at) = rest.iter().position(|b| *b == b'"' || space(b)) {
+        out.extend_from_slice(&rest[..at]);
+        if rest[at] == b'"' {
+            let end = at + 1 + string_length(&rest[at + 1..]);
+            out.extend_from_slice(&rest[at..end]);
+            rest = &rest[end..];
+        } else {
+            rest = &rest[at + 1..];
+        }
+    }
+    out.extend_from_slice(rest);
+}
+
+/// Returns the length of a JSON string, from after its opening quote up to and including its closing quote.
+fn string_length(bytes: &[u8]) -> usize {
+    let mut at = 0;
+    while let Some(&b) = bytes.get(at) {
+        match b {
+            b'"' => return at + 1,
+            b'\\' => at += 2,
+            _ => at += 1,
+        }
+    }
+    bytes.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_a_content_type_the_bytes_decide() {
+        for content_type in [None, Some("My sensor")] {
+            let of = |text: &'static str| classify(content_type, text.as_bytes());
+            for json in ["{}", " [1e3, 2.50]\n", "0", "-7", "21.5", "21.0", "21.5\r\n", "18446744073709551615"] {
+                assert_eq!(of(json), Data::Json(json));
+            }
+            let words = ["ON", "21 °C", "cpu,host=a load=1 1\n", "true", "null", "\"a\"", "{", "{\"t\":NaN}", " "];
+            let codes = ["007", "12e4", "1E5", "1.10", "+1", "-0", "1.", ".5", "1.2.0", "89014103211118510720"];
+            for text in words.into_iter().chain(codes).chain(["\u{1b}[31mhot", "0.12345678901234567890"]) {
+                assert_eq!(of(text), Data::Text(text));
+            }
+            for bytes in [&b"\xff"[..], b"\x08\x2a", b"\0", b"7\0", b"AB\0\0", b"a\0b", b"21 \xb0C"] {
+                assert_eq!(classify(content_type, bytes), Data::Binary(bytes));
+            }
+            assert_eq!(of(""), Data::Empty);
+        }
+    }
+
+    #[test]
+    fn closing_zero_bytes_and_a_byte_order_mark_are_not_data() {
+        for content_type in [None, Some("application/json")] {
+            for sent in ["{\"a\":1}\0", "{\"a\":1}\0\0\0", "\u{feff}{\"a\":1}"] {
+                assert_eq!(classify(content_type, sent.as_bytes()), Data::Json("{\"a\":1}"));
+            }
+            assert_eq!(classify(content_type, b"21.5\0"), Data::Json("21.5"));
+            assert_eq!(classify(content_type, b"ON\0"), Data::Text("ON"));
+        }
+        assert_eq!(classify(Some("text/plain"), b"7\0\0"), Data::Text("7"));
+    }
+
+    #[test]
+    fn a_content_type_wins_as_far_as_the_bytes_allow() {
+        for (content_type, sent, expected) in [
+            ("application/json", "12e4", Data::Json("12e4")),
+            ("Application/Vnd.X+JSON; v=1", "true", Data::Json("true")),
+            ("application/json", "offline", Data::Text("offline")),
+            ("application/json", "\u{1}", Data::Binary(b"\x01")),
+            ("text/plain", "{}", Data::Text("{}")),
+            ("text/plain", "\u{2}21\u{3}", Data::Text("\u{2}21\u{3}")),
+            ("text/plain; charset=utf-16le", "O\0N\0", Data::Binary(b"O\0N\0")),
+            ("application/soap+xml", "<a/>", Data::Text("<a/>")),
+            ("application/x-log; Charset=UTF-8", "21", Data::Text("21")),
+            ("application/octet-stream", "{}\0", Data::Binary(b"{}\0")),
+            ("application/cbor", "aa", Data::Binary(b"aa")),
+        ] {
+            assert_eq!(classify(Some(content_type), sent.as_bytes()), expected, "{content_type}");
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Expands `[[mapping]] preset = "…"` into the ordinary mappings that the files in `presets/` list. [pure]
+//!
+//! In those files, `{base}` stands for the base topic, and the key `base_topic` gives its default.
+
+use super::device_rules::check_template;
+use super::document::Document;
+use super::edge::Mapping;
+use super::env::Env;
+use super::reader::{ConfigReader, KeyPath};
+use super::table::Section;
+
+macro_rules! presets {
+    ($($name:literal),*) => {
+        /// The values of `mapping.preset`.
+        pub(super) const NAMES: &[(&str, &str)] = &[$(($name, $name)),*];
+        const FILES: &[(&str, &str)] = &[$(($name, include_str!(concat!("presets/", $name, ".toml")))),*];
+    };
+}
+
+presets!(
+    "zigbee2mqtt",
+    "home-assistant",
+    "sparkplug-b",
+    "tasmota",
+    "shelly",
+    "chirpstack",
+    "thingsboard",
+    "aws-iot",
+    "azure-iot",
+    "telegraf"
+);
+
+/// Returns the mappings that the `[[mapping]]` table at `index` stands for: those of its preset, or else itself.
+///
+/// The table's other keys replace those of the preset's upstream mappings. A template replaces only where the topic has
+/// every level that it names.
+pub(super) fn expand(table: &Mapping, index: usize, reader: &ConfigReader<'_>) -> Vec<Mapping> {
+    let Some(mut mappings) = table.preset.and_then(|name| read(name, table.base_topic.as_deref())) else {
+        return vec![table.clone()];
+    };
+    let is_set = |key| reader.is_set(KeyPath::in_table::<Mapping>(index, key));
+    for mapping in mappings.iter_mut().filter(|mapping| mapping.upstream) {
+        mapping.verify_subject = true;
+        for (own, given) in [(&mut mapping.r#type, &table.r#type), (&mut mapping.subject, &table.subject)] {
+            if given.as_deref().is_some_and(|template| check_template(template, &mapping.topic).is_ok()) {
+                own.clone_from(given);
+            }
+        }
+        macro_rules! replace {
+            ($($key:ident),*) => {
+                $(if is_set(stringify!($key)) {
+                    mapping.$key.clone_from(&table.$key);
+                })*
+            };
+        }
+        replace!(upstream, lane, content_type, payload, retained, verify_subject);
+        mapping.topic_properties &= table.topic_properties || !is_set("topic_properties");
+    }
+    mappings
+}
+
+fn read(name: &'static str, base_topic: Option<&str>) -> Option<Vec<Mapping>> {
+    let (_, text) = FILES.iter().find(|(known, _)| *known == name)?;
+    let (document, env) = (Document::new(name, (*text).to_owned()), Env::empty());
+    let root = document.parse().ok()?;
+    let base = base_topic.or_else(|| root.get("base_topic")?.get_ref().as_str())?.trim_end_matches('/');
+    let prefix = if base.is_empty() { String::new() } else { format!("{base}/") };
+    let rebased = |text: &str| text.replace("{base}/", &prefix);
+    ConfigReader::new(&document, &root, &env).tables(Mapping::NAME, |fields| {
+        let mapping = Mapping::read(fields);
+        let (topic, subject) = (rebased(&mapping.topic), mapping.subject.as_deref().map(rebased));
+        Some(Mapping { preset: Some(name), topic, subject, ..mapping })
+    })
+}
+
+/// Formats a mapping for `tidegate check`. A preset's mapping shows its keys, because the operator's file does not.
+pub(super) fn describe(mapping: &Mapping, only_lane: Option<&str>) -> String {
+    let (topic, destination) = (&mapping.topic, if mapping.upstream { "upstream" } else { "local" });
+    let Some(preset) = mapping.preset else { return format!("mapping {topic}: {destination}") };
+    let mut line = format!("preset {preset}: {topic}: {destination}");
+    if mapping.upstream {
+        let shown = Mapping {
+            lane: mapping.lane.clone().or_else(|| only_lane.map(str::to_owned)),
+            subject: mapping.subject.clone().or_else(|| Some("{device}".to_owned())),
+            ..mapping.clone()
+        };
+        let defaults = Mapping { preset: mapping.preset, topic: topic.clone(), ..Mapping::default() }.values();
+        let keys = shown.values().into_iter().filter(|value| !defaults.contains(value));
+        line.extend(keys.filter_map(|(key, value)| Some(format!(", {key} = {}", value?))));
+    }
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::edge::{EdgeConfig, Payload, RetainedPolicy};
+    use crate::overlay::{PushedDocument, check_alone};
+
+    fn load(text: &str) -> Result<(Vec<Mapping>, String), String> {
+        let read = EdgeConfig::read(&Document::new("f", text.to_owned()), &Env::empty().on_host("edge"));
+        let (config, warnings) = read.map_err(|errors| errors.to_string())?;
+        Ok((config.mappings, warnings.iter().map(ToString::to_string).collect()))
+    }
+
+    fn preset(name: &str, more: &str) -> Vec<Mapping> {
+        load(&format!("[[mapping]]\npreset = \"{name}\"\n{more}")).unwrap().0
+    }
+
+    fn on<'m>(mappings: &'m [Mapping], topic: &str) -> &'m Mapping {
+        mappings.iter().find(|mapping| mapping.topic == topic).unwrap()
+    }
+
+    #[test]
+    fn every_preset_is_a_list_of_ordinary_mappings() {
+        for (name, text) in FILES {
+            let (_, tables) = text.split_once("\n\n").unwrap();
+            let (plain, warnings) = load(&tables.replace("{base}", "b")).unwrap();
+            assert_eq!(warnings, "", "{name}");
+            let expanded = preset(name, "base_topic = \"b\"");
+            let as_preset = |m: Mapping| Mapping { preset: Some(*name), verify_subject: m.upstream, ..m };
+            assert_eq!(expanded, plain.into_iter().map(as_preset).collect::<Vec<_>>());
+            for mapping in expanded.iter().filter(|mapping| mapping.upstream) {
+                assert!(mapping.subject.is_some() || mapping.topic.contains("{device"), "{mapping:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn keys_beside_a_preset_replace_those_of_its_upstream_mappings() {
+        let keys =
+            "base_topic = \"{site}/z2m/\"\nsubject = \"{site}.{device}\"\nretained = \"store\"\nlane = \"telemetry\"";
+        let mappings = preset("zigbee2mqtt", keys);
+        let state = on(&mappings, "{site}/z2m/{device...}");
+        assert_eq!((state.subject.as_deref(), state.lane.as_deref()), (Some("{site}.{device}"), Some("telemetry")));
+        assert_eq!((state.retained, state.r#type.as_deref()), (RetainedPolicy::Store, Some("zigbee2mqtt.state")));
+        assert_eq!(on(&mappings, "{site}/z2m/bridge/state").subject.as_deref(), Some("{site}/z2m/bridge"));
+        assert!(!on(&mappings, "{site}/z2m/bridge/#").upstream);
+        assert!(preset("telegraf", "payload = \"data\"").iter().all(|mapping| mapping.payload == Payload::Data));
+    }
+
+    #[test]
+    fn a_mistake_beside_a_preset_is_reported_once_at_its_line() {
+        for (keys, expected) in [
+            ("preset = \"zigbee2mqt\"", "f:4:10: mapping.preset: \"zigbee2mqt\" is unknown; did you mean"),
+            ("preset = \"tasmota\"\ntopic = \"a/#\"", "f:5:9: mapping.topic: cannot be combined with preset"),
+            ("preset = \"tasmota\"\nbase_topic = \"a/#\"", "f:5:14: mapping.base_topic: "),
+            ("preset = \"tasmota\"\nbase_topic = \"{kind}\"", "f:5:14: mapping.base_topic: "),
+            ("preset = \"tasmota\"\nsubject = \"{site}\"", "f:5:11: mapping.subject: {site} is not a level"),
+            ("preset = \"tasmota\"\nlane = \"none\"", "f:5:8: mapping.lane: there is no lane"),
+            ("topic = \"a\"\nbase_topic = \"b\"", "f:5:14: mapping.base_topic: has no effect without preset"),
+            ("topic = \"a\"\ntopic_properties = true", "f:5:20: mapping.topic_properties: needs a topic"),
+            ("topic = \"{a...}/{b...}\"", "f:4:9: mapping.topic: "),
+            ("type = \"t\"", "f:3:1: mapping.topic: is missing"),
+        ] {
+            let errors = load(&format!("[[mapping]]\npreset = \"shelly\"\n[[mapping]]\n{keys}")).unwrap_err();
+            assert!(errors.starts_with(expected) && errors.lines().count() == 1, "{errors}");
+        }
+    }
+
+    #[test]
+    fn an_override_behind_its_preset_gets_a_warning() {
+        let preset = "[[mapping]]\npreset = \"zigbee2mqtt\"\n";
+        for topic in ["zigbee2mqtt/bridge/logging", "zigbee2mqtt/hall/#", "zigbee2mqtt/{device...}/action"] {
+            let own = format!("[[mapping]]\ntopic = \"{topic}\"\n");
+            assert!(load(&format!("{preset}{own}")).unwrap().1.contains("move this [[mapping]] before it"), "{topic}");
+            assert_eq!(load(&format!("{own}{preset}")).unwrap().1, "");
+        }
+        assert_eq!(load(&format!("{preset}[[mapping]]\ntopic = \"#\"")).unwrap().1, "");
+    }
+
+    #[test]
+    fn a_pushed_document_expands_its_presets_and_a_policy_sees_the_result() {
+        let text = "[[mapping]]\npreset = \"aws-iot\"";
+        let pushed = check_alone(PushedDocument { name: "p", text }).unwrap();
+        assert_eq!(pushed.config.mappings, preset("aws-iot", ""));
+        let input = crate::diff::policy_input(&pushed);
+        let last = input["mapping"].as_array().unwrap().last().unwrap();
+        assert_eq!((last["topic"].as_str(), last["upstream"].as_bool()), (Some("$aws/#"), Some(false)));
+    }
+}

@@ -1,0 +1,66 @@
+//! Tests the self-test and its warnings with scripted models.
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::inference::engine::GapRule;
+use crate::inference::self_test::{self, is_failure};
+use tidegate_config::inference::Missing;
+
+/// A self-test for a model that adds its two inputs. Training replaced gaps with 10.
+fn sums() -> Value {
+    json!({"inputs": [[null, 1], [1, 2], [3, 4]], "outputs": {"y": [11, 3, 7]}, "missing": 10, "fields": ["a", "b"]})
+}
+
+fn run(test: Value, model: &str, config: &Config) -> Result<(), String> {
+    let shape = ModelShape { columns: 2, output: None, column: None };
+    let (test, mut serving) = (serde_json::from_value(test).unwrap(), words(model.as_bytes(), &shape).unwrap());
+    self_test::run_as_configured(&test, config, serving.as_mut(), model.as_bytes(), words)
+}
+
+#[test]
+fn a_wrong_model_fails_its_self_test_with_row_output_and_both_values() {
+    assert_eq!(run(sums(), "times 1", &anomaly()), Ok(()));
+    for (model, told) in [
+        ("times 2", "for 3 of 3 rows: row 1, output \"y\", column 0: expected 3, got 6; check the export"),
+        ("nan", "expected 3, got NaN"),
+        ("batch", "expected 3, got 9; each row alone is right"),
+        ("few", "has 0 values per row, but the self-test has 1"),
+        ("limit 5", "cannot compute the output \"y\": too much"),
+        ("panic", "the model panicked"),
+    ] {
+        let error = run(sums(), model, &anomaly()).unwrap_err();
+        assert!(is_failure(&error) && error.contains(told), "{model}: {error}");
+    }
+}
+
+#[test]
+fn a_configuration_that_feeds_the_model_differently_from_training_fails_the_self_test() {
+    let fields = |fields: &[&str]| Config { fields: fields.iter().map(|f| (*f).to_owned()).collect(), ..anomaly() };
+    let missing = |missing| Config { missing: Some(missing), ..anomaly() };
+    assert_eq!(run(sums(), "times 1", &missing(Missing::Number(10.0))), Ok(()));
+    for (config, told) in [
+        (missing(Missing::Number(0.0)), "expected 11, got 1; only rows with a gap differ, and the model received 0 "),
+        (missing(Missing::Nan), "the model received NaN"),
+        (fields(&["/b", "/a"]), "\"/b\" is column 0 of inference.fields, but was column 1 in training"),
+        (fields(&["/a"]), "its rows have 2 values, but inference.fields lists 1"),
+    ] {
+        let error = run(sums(), "times 1", &config).unwrap_err();
+        assert!(is_failure(&error) && error.contains(told), "{error}");
+    }
+}
+
+#[test]
+fn a_self_test_that_proves_little_causes_a_warning() {
+    let warnings = |test: Value, gap_rule| {
+        let test: Option<SelfTest> = serde_json::from_value(test).unwrap();
+        self_test::warnings_for_author(test.as_ref(), gap_rule).join("\n")
+    };
+    let without_gap = |answers: [u8; 2]| json!({"inputs": [[1], [2]], "outputs": {"y": answers}});
+    assert_eq!(warnings(sums(), GapRule::TreesWithoutRule), "");
+    assert_eq!(warnings(without_gap([0, 1]), GapRule::Unknown), "");
+    assert!(warnings(Value::Null, GapRule::Unknown).contains("has no self-test"));
+    assert!(warnings(without_gap([0, 0]), GapRule::Unknown).contains("the same answer in output \"y\""));
+    assert!(warnings(without_gap([0, 1]), GapRule::TreesWithoutRule).contains("skl2onnx drops it"));
+    assert!(warnings(without_gap([0, 1]), GapRule::TreesWithRule).contains("inference.missing = \"nan\""));
+}

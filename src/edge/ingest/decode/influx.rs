@@ -1,0 +1,124 @@
+//! Decodes a request body in Influx line protocol into one event per line.
+//!
+//! An invalid line among valid ones becomes an event with the attribute `decodeerror`. A rejection would cost the valid
+//! lines: Telegraf either drops a rejected batch, or repeats it without end.
+
+use bytes::Bytes;
+
+use super::{Context, Decoded, ItemPositions, PartialEvent, TYPE_DEFAULT, too_many};
+use crate::ingest::payload::error_extension;
+use crate::ingest::payload::influx::{Point, lines};
+use crate::ingest::rejection::{ItemPosition, Rejection, RejectionKind};
+use tidegate_common::event::Timestamp;
+
+/// Name of the extension attribute that holds the bucket or database of an InfluxDB write.
+const BUCKET_EXTENSION: &str = "influxbucket";
+
+/// Maximum size of the JSON from one request, in bytes. It is twice the default of `http.max_body`.
+const JSON_BYTES_MAX: usize = 32 << 20;
+
+/// Number of lines by which a `text/plain` body is recognized.
+const SAMPLE_LINES: usize = 8;
+
+/// Maximum length of a tag `host` that becomes the subject, which is that of a DNS name.
+const HOST_BYTES_MAX: usize = 253;
+
+/// The query parameters of an InfluxDB write.
+#[derive(Debug)]
+pub struct InfluxOptions {
+    /// The unit of the timestamps, in nanoseconds.
+    unit_ns: i64,
+    bucket: Option<String>,
+}
+
+impl Default for InfluxOptions {
+    fn default() -> Self {
+        Self { unit_ns: 1, bucket: None }
+    }
+}
+
+impl InfluxOptions {
+    /// Applies a query parameter of InfluxDB 1 or 2. Returns `false` for any other parameter.
+    pub fn set(&mut self, name: &str, value: String) -> Result<bool, Rejection> {
+        match name {
+            "precision" => {
+                self.unit_ns = match value.as_str() {
+                    "" | "n" | "ns" => 1,
+                    "u" | "us" => 1_000,
+                    "ms" => 1_000_000,
+                    "s" => 1_000_000_000,
+                    "m" => 60_000_000_000,
+                    "h" => 3_600_000_000_000,
+                    _ => {
+                        let detail = format!("unknown precision {value:?}; use ns, us, ms, s, m or h");
+                        return Err(Rejection::new(RejectionKind::BadRequest, detail));
+                    }
+                };
+            }
+            "db" | "bucket" => self.bucket = Some(value).filter(|name| !name.is_empty()),
+            "org" | "orgID" | "rp" | "consistency" => {}
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+}
+
+/// Returns `true` if at least half of the first lines of `body` are line protocol.
+pub fn is_line_protocol(body: &[u8]) -> bool {
+    let sample: Vec<bool> = lines(body).take(SAMPLE_LINES).map(|line| line.point.is_ok()).collect();
+    !sample.is_empty() && 2 * sample.iter().filter(|is_valid| **is_valid).count() >= sample.len()
+}
+
+/// Decodes the lines of `body`, which may have none. Fails if all of them are invalid.
+pub fn decode(options: &InfluxOptions, context: &Context, body: &Bytes) -> Result<Decoded, Rejection> {
+    let (mut events, mut numbers, mut json_bytes, mut first_error) = (Vec::new(), Vec::new(), 0, None);
+    for line in lines(body) {
+        if events.len() == context.max_events {
+            return Err(too_many(context.max_events));
+        }
+        let position = Some(ItemPosition::Line(line.number));
+        let mut draft = match line.point {
+            Ok(point) => {
+                json_bytes += point.json.len();
+                draft(point, options, context)
+            }
+            Err(reason) => {
+                let (data, extensions) = (body.slice_ref(line.text), vec![error_extension(&reason)]);
+                first_error
+                    .get_or_insert(Rejection { position, ..Rejection::new(RejectionKind::MalformedBody, reason) });
+                PartialEvent {
+                    datacontenttype: Some("text/plain".to_owned()),
+                    data,
+                    extensions,
+                    ..PartialEvent::default()
+                }
+            }
+        };
+        if json_bytes > JSON_BYTES_MAX {
+            let detail = format!("the lines exceed the limit of {JSON_BYTES_MAX} bytes as JSON; send several requests");
+            return Err(Rejection::new(RejectionKind::InflatedTooLarge, detail));
+        }
+        draft.extensions.extend(options.bucket.clone().map(|name| (BUCKET_EXTENSION.to_owned(), name)));
+        events.push(context.finish(draft, Some(TYPE_DEFAULT)).map_err(|e| e.at(position))?);
+        numbers.push(line.number);
+    }
+    match first_error {
+        Some(error) if json_bytes == 0 => Err(error),
+        _ => Ok(Decoded { events, positions: ItemPositions::Lines(numbers) }),
+    }
+}
+
+fn draft(point: Point<'_>, options: &InfluxOptions, context: &Context) -> PartialEvent {
+    let time = point.timestamp.and_then(|count| Timestamp::event_time(count, options.unit_ns));
+    let has_subject = context.device.is_some() || context.subject.is_some();
+    let host =
+        point.host.filter(|host| !has_subject && host.len() <= HOST_BYTES_MAX && !host.contains(char::is_control));
+    PartialEvent {
+        subject: host.map(String::from),
+        time,
+        unusable_time: point.timestamp.filter(|_| time.is_none()).map(|count| count.to_string()),
+        datacontenttype: Some("application/json".to_owned()),
+        data: point.json.into(),
+        ..PartialEvent::default()
+    }
+}

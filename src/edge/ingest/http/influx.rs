@@ -1,0 +1,21 @@
+//! Shapes the error responses of InfluxDB's write endpoints, `/write` and `/api/v2/write`. [pure]
+
+use hyper::StatusCode;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+
+use super::problem::{self, FullResponse};
+use crate::ingest::rejection::Rejection;
+
+/// Renders a rejection for InfluxDB's clients, which show the key `error` (version 1) or `message` (version 2).
+///
+/// Telegraf's output for version 1 drops its batch after any 4xx status, so 429 becomes 503.
+pub fn respond(rejection: &Rejection) -> FullResponse {
+    let (mut response, detail) = (problem::respond(rejection), &*rejection.detail);
+    if response.status() == StatusCode::TOO_MANY_REQUESTS {
+        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    }
+    let body = serde_json::json!({"code": rejection.kind.info().slug, "message": detail, "error": detail});
+    *response.body_mut() = body.to_string().into();
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}

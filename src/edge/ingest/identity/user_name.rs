@@ -1,0 +1,49 @@
+//! Recognizes tokens that clients send as their user name, as ThingsBoard devices do, and keeps them out of logs.
+
+use super::authenticator::{AuthSnapshot, Authenticator};
+use super::{PresentedCredentials, jwt, secrets};
+
+impl Authenticator {
+    /// Returns the name of the device in the devices file that has `token`.
+    pub fn token_owner(&self, token: &str) -> Option<String> {
+        self.state().directory.with_token(token.as_bytes()).map(|listed| listed.device.name.clone())
+    }
+}
+
+impl<'a> PresentedCredentials<'a> {
+    /// Returns the bearer token or the password, unless it is empty.
+    pub(super) fn given_secret(&self) -> Option<&'a [u8]> {
+        self.bearer.map(str::as_bytes).or(self.secret).filter(|secret| !secret.is_empty())
+    }
+
+    /// Moves the user name into the place of the password, if it came alone and is a token.
+    ///
+    /// Other user names stay, because many clients send one next to a certificate, or to a gateway in open mode.
+    pub(super) fn with_user_as_token(self, state: &AuthSnapshot) -> Self {
+        let is_token = |user: &&str| {
+            state.directory.with_token(user.as_bytes()).is_some()
+                || self.certificate.is_none() && state.directory.named(user).is_none() && looks_like_token(user)
+        };
+        match self.user.filter(|_| self.given_secret().is_none()).filter(is_token) {
+            Some(token) => Self { user: None, secret: Some(token.as_bytes()), bearer: None, ..self },
+            None => self,
+        }
+    }
+
+    /// Returns the user name for the audit log, or `None` if it may be a token.
+    ///
+    /// A token that another system issued can have any form, so an unknown name without a password is never logged.
+    pub(super) fn loggable_user(&self, state: &AuthSnapshot) -> Option<&'a str> {
+        let may_be_token = |user: &str| {
+            self.given_secret().is_none_or(|secret| secret == user.as_bytes())
+                || looks_like_token(user)
+                || state.directory.with_token(user.as_bytes()).is_some()
+        };
+        self.user.filter(|user| state.directory.named(user).is_some() || !may_be_token(user))
+    }
+}
+
+fn looks_like_token(text: &str) -> bool {
+    // Every JWT header starts with `{"`, which tells it from a host name such as eye.plant.example.
+    text.starts_with(secrets::TOKEN_PREFIX) || text.starts_with("eyJ") && jwt::looks_like_jwt(text)
+}

@@ -1,0 +1,270 @@
+//! Converts Influx line protocol into JSON, line by line. [pure]
+//!
+//! ```text
+//! cpu,host=a idle=97.5,cores=4i 1700000000000000000
+//! {"measurement":"cpu","tags":{"host":"a"},"fields":{"idle":97.5,"cores":4}}
+//! ```
+//!
+//! Outside string values, a backslash escapes only a delimiter. Telegraf 1.37 relies on that: it sends the tag
+//! `\\server\share` as it is. The crate `influxdb-line-protocol` 2.0 drops one of these backslashes, and it rejects
+//! CRLF.
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+
+use super::json::{JsonWriter, Result};
+use tidegate_common::sys::text::truncate;
+
+/// Maximum number of tags, and of fields, in one line. It bounds the memory that finds duplicate keys.
+const KEYS_MAX: usize = 10_000;
+
+/// Maximum size of one line as JSON, which is the highest value of `outbox.max_event`.
+const JSON_BYTES_MAX: usize = 4 << 20;
+
+/// Maximum length of the input that an error message quotes.
+const QUOTE_BYTES_MAX: usize = 40;
+
+/// A line that is neither blank nor a comment. A string value may contain line breaks.
+pub struct Line<'a> {
+    /// Number of the line on which it starts, counted from 1.
+    pub number: usize,
+    pub text: &'a [u8],
+    pub point: Result<Point<'a>>,
+}
+
+/// A valid line.
+pub struct Point<'a> {
+    pub json: Vec<u8>,
+    /// Time since the Unix epoch, in the sender's precision.
+    pub timestamp: Option<i64>,
+    /// The tag `host`, with which Telegraf names the machine.
+    pub host: Option<Cow<'a, str>>,
+}
+
+/// Returns the lines of `payload`. After an invalid line, parsing continues behind the next line break.
+pub fn lines(payload: &[u8]) -> impl Iterator<Item = Line<'_>> {
+    // Windows tools start with a byte order mark, and C firmware ends with the zero byte of its string.
+    let mut rest = payload.strip_prefix("\u{feff}".as_bytes()).unwrap_or(payload);
+    while let [front @ .., 0] = rest {
+        rest = front;
+    }
+    // `valid` is the start of `rest`, up to the first byte that is not UTF-8.
+    let (mut valid, mut next_number) = ("", 1);
+    std::iter::from_fn(move || {
+        while !rest.is_empty() {
+            if valid.is_empty() {
+                valid = rest.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+            }
+            let (first, mut parser) = (rest.iter().find(|byte| !b" \t\r".contains(*byte)), Parser(valid));
+            let mut point = (!matches!(first, None | Some(b'\n' | b'#'))).then(|| parser.point());
+            let parsed = if matches!(point, Some(Ok(_))) { valid.len() - parser.0.len() } else { 0 };
+            let end = memchr::memchr(b'\n', &rest[parsed..]).map_or(rest.len(), |at| parsed + at);
+            if end > valid.len() {
+                point = point.map(|_| Err("the line is not UTF-8; convert its text to UTF-8".to_owned()));
+            }
+            let (number, text) = (next_number, &rest[..end]);
+            next_number += 1 + memchr::memchr_iter(b'\n', text).count();
+            (rest, valid) = (rest.get(end + 1..).unwrap_or_default(), valid.get(end + 1..).unwrap_or_default());
+            if let Some(point) = point {
+                return Some(Line { number, text, point: point.map_err(|reason| format!("line {number}: {reason}")) });
+            }
+        }
+        None
+    })
+}
+
+/// The input that is not parsed yet.
+struct Parser<'a>(&'a str);
+
+impl<'a> Parser<'a> {
+    /// Parses one line, and stops in front of its line break.
+    fn point(&mut self) -> Result<Point<'a>> {
+        let (mut json, mut keys, mut host) = (JsonWriter::new(JSON_BYTES_MAX), HashSet::new(), None);
+        self.0 = self.0.trim_start_matches([' ', '\t', '\r']);
+        json.open(b'{')?;
+        json.key("measurement")?.value(self.name("a measurement", b", ", b", ")?)?;
+        json.key("tags")?.open(b'{')?;
+        while self.skip(',') {
+            let key = self.key("a tag key", &mut keys)?;
+            let value = self.name("a tag value", b", ", b",= ")?;
+            json.key(&key)?.value(&value)?;
+            if key == "host" {
+                host = Some(value);
+            }
+        }
+        json.close(b'}')?;
+        json.key("fields")?.open(b'{')?;
+        keys.clear();
+        self.0 = self.0.trim_start_matches(' ');
+        while keys.is_empty() || self.skip(',') {
+            let key = self.key("a field key", &mut keys)?;
+            self.field_value(json.key(&key)?)?;
+        }
+        json.close(b'}')?;
+        json.close(b'}')?;
+        Ok(Point { json: json.finish(), timestamp: self.timestamp()?, host })
+    }
+
+    /// Parses a key and its `=`.
+    fn key(&mut self, what: &str, seen: &mut HashSet<Cow<'a, str>>) -> Result<Cow<'a, str>> {
+        let key = self.name(what, b",= ", b",= ")?;
+        if !self.skip('=') {
+            return Err(self.expected(&format!("\"=\" after {what}")));
+        }
+        if seen.len() == KEYS_MAX {
+            return Err(format!("more than {KEYS_MAX} tags or fields; split the line"));
+        }
+        if !seen.insert(key.clone()) {
+            return Err(format!("duplicate key {:?}; send each key once", truncate(&key, QUOTE_BYTES_MAX)));
+        }
+        Ok(key)
+    }
+
+    /// Parses text that is not empty, up to one of `ends` or the end of the line.
+    fn name(&mut self, what: &str, ends: &[u8], escaped: &[u8]) -> Result<Cow<'a, str>> {
+        let name = self.until(|byte| byte == b'\n' || ends.contains(&byte), escaped);
+        if name.is_empty() { Err(self.expected(what)) } else { Ok(name) }
+    }
+
+    fn field_value(&mut self, json: &mut JsonWriter) -> Result {
+        if self.skip('"') {
+            let text = self.until(|byte| byte == b'"', b"\"\\");
+            return if self.skip('"') { json.value(text) } else { Err(self.expected("a closing quote")) };
+        }
+        let (word, rest) = self.0.split_at(self.0.find([',', ' ', '\t', '\r', '\n']).unwrap_or(self.0.len()));
+        let written = match word {
+            "t" | "T" | "true" | "True" | "TRUE" => Some(json.value(true)),
+            "f" | "F" | "false" | "False" | "FALSE" => Some(json.value(false)),
+            _ => match (word.strip_suffix('i'), word.strip_suffix('u')) {
+                (Some(digits), _) => digits.parse::<i64>().ok().map(|n| json.value(n)),
+                (_, Some(digits)) => digits.parse::<u64>().ok().map(|n| json.value(n)),
+                _ => word.parse::<f64>().ok().filter(|n| n.is_finite()).map(|n| json.value(n)),
+            },
+        };
+        written.ok_or_else(|| self.expected("a 64-bit number, a boolean or a quoted string"))??;
+        self.0 = rest;
+        Ok(())
+    }
+
+    /// Parses the rest of the line behind the fields.
+    fn timestamp(&mut self) -> Result<Option<i64>> {
+        let (tail, rest) = self.0.split_at(self.0.find('\n').unwrap_or(self.0.len()));
+        let timestamp = match tail.trim_ascii() {
+            "" => None,
+            digits => {
+                let number = digits.parse::<i64>().ok().filter(|_| tail.starts_with(' '));
+                Some(number.ok_or_else(|| self.expected("a 64-bit timestamp"))?)
+            }
+        };
+        self.0 = rest;
+        Ok(timestamp)
+    }
+
+    /// Takes the text in front of the first ASCII byte that `is_end` accepts. A backslash escapes the bytes in
+    /// `escaped`.
+    fn until(&mut self, is_end: impl Fn(u8) -> bool, escaped: &[u8]) -> Cow<'a, str> {
+        let (text, bytes) = (self.0, self.0.as_bytes());
+        let (mut unescaped, mut copied, mut at) = (String::new(), 0, 0);
+        while let Some(&byte) = bytes.get(at).filter(|byte| !is_end(**byte)) {
+            if byte == b'\\' && bytes.get(at + 1).is_some_and(|next| escaped.contains(next)) {
+                unescaped.push_str(&text[copied..at]);
+                at += 1;
+                copied = at;
+            }
+            at += 1;
+        }
+        self.0 = &text[at..];
+        if copied == 0 { Cow::Borrowed(&text[..at]) } else { Cow::Owned(unescaped + &text[copied..at]) }
+    }
+
+    fn skip(&mut self, expected: char) -> bool {
+        self.0.strip_prefix(expected).map(|rest| self.0 = rest).is_some()
+    }
+
+    fn expected(&self, what: &str) -> String {
+        let found = match truncate(self.0, QUOTE_BYTES_MAX).lines().next().unwrap_or_default() {
+            "" => "the end of the line".to_owned(),
+            text => format!("{text:?}"),
+        };
+        format!("expected {what}, found {found}; write lines such as cpu,host=a idle=97.5,cores=4i")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn parsed(text: impl AsRef<[u8]>) -> Vec<(usize, Result<Value>)> {
+        let json = |point: Point<'_>| serde_json::from_slice::<Value>(&point.json).unwrap();
+        lines(text.as_ref()).map(|line| (line.number, line.point.map(json))).collect()
+    }
+
+    fn one(text: &str) -> Result<Value> {
+        parsed(text).remove(0).1
+    }
+
+    #[test]
+    fn every_type_of_field_keeps_its_value() {
+        let line = r#"m a=1,b=-1.5e3,c=.5,d=-9223372036854775808i,e=18446744073709551615u,f=T,g=false,h="007",i="""#;
+        let fields = json!({
+            "a": 1.0, "b": -1500.0, "c": 0.5, "d": i64::MIN, "e": u64::MAX, "f": true, "g": false, "h": "007", "i": ""
+        });
+        assert_eq!(one(line), Ok(json!({"measurement": "m", "tags": {}, "fields": fields})));
+    }
+
+    #[test]
+    fn a_backslash_escapes_only_delimiters() {
+        let line = r#"a\ b\,c,k\=\ 1=v\,\=°,share=\\server\x,id=12e4 f\ 1="q\"\\ \n,=" 5"#;
+        let tags = json!({"k= 1": "v,=°", "share": r"\\server\x", "id": "12e4"});
+        assert_eq!(one(line), Ok(json!({"measurement": "a b,c", "tags": tags, "fields": {"f 1": r#"q"\ \n,="#}})));
+    }
+
+    #[test]
+    fn comments_blank_lines_and_line_breaks_in_strings_are_counted() {
+        let found = parsed("\u{feff}# a=\"\r\n\r\n m s=\"1\n2\" -7 \r\nm s=\"open\nm v=1\r\n\0");
+        let numbers: Vec<_> = found.iter().map(|(number, point)| (*number, point.is_ok())).collect();
+        assert_eq!(numbers, [(3, true), (5, false), (6, true)]);
+        assert_eq!(found[0].1.as_ref().unwrap()["fields"]["s"], "1\n2");
+    }
+
+    #[test]
+    fn bytes_that_are_not_utf_8_cost_only_their_line() {
+        let found = parsed(b"m v=1\nm s=\"21 \xb0C\"\n# \xb0\n\xb0\nm v=1\xb0\nm v=2");
+        let numbers: Vec<_> = found.iter().map(|(number, point)| (*number, point.is_ok())).collect();
+        assert_eq!(numbers, [(1, true), (2, false), (4, false), (5, false), (6, true)]);
+    }
+
+    #[test]
+    fn an_invalid_line_says_what_was_expected() {
+        let many: Vec<_> = (0..=KEYS_MAX).map(|n| format!("f{n}=1")).collect();
+        for (line, words) in [
+            ("ON", "a field key, found the end of the line"),
+            ("21 °C", "\"=\" after a field key"),
+            (",t=1 v=1", "a measurement"),
+            ("m,t= v=1", "a tag value"),
+            ("m v=1,", "a field key"),
+            ("m v=open", "found \"open\""),
+            ("m v=NaN", "a 64-bit number"),
+            ("m v=1e999", "a 64-bit number"),
+            ("m v=9223372036854775808i", "a 64-bit number"),
+            ("m v=1 12:00", "timestamp"),
+            ("m v=\"a\"5", "timestamp"),
+            ("m v=1,v=2", "duplicate key \"v\""),
+            (format!("m {}", many.join(",")).as_str(), "more than 10000"),
+        ] {
+            let error = one(line).unwrap_err();
+            assert!(error.contains(words), "{error}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_text_gives_valid_json_or_errors(text in r#"(m|°|1|i| v=|[ ,="\\\n\r#?]){0,24}"#) {
+            let found = parsed(text.as_bytes().iter().map(|b| if *b == b'?' { 0xff } else { *b }).collect::<Vec<_>>());
+            prop_assert!(found.windows(2).all(|pair| pair[0].0 < pair[1].0));
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Keeps the births across restarts, in one file per edge node.
+//!
+//! An edge node behind a bridge does not notice a restart of the gateway, so it does not repeat its birth messages.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use super::births::{BYTES_MAX, Birth, Births, Definition, Node};
+use tidegate_common::sys::files;
+
+/// Maximum size of a file. JSON needs up to six bytes for one byte of a name.
+const FILE_BYTES_MAX: u64 = 6 * BYTES_MAX as u64;
+
+#[derive(Serialize, Deserialize)]
+struct NodeFile<Text, Definitions> {
+    key: Text,
+    owner: Text,
+    session: Option<u64>,
+    births: Vec<(Text, Definitions)>,
+}
+
+/// The directory of the files, and what they contain.
+pub struct SavedBirths {
+    dir: PathBuf,
+    nodes: HashMap<String, Arc<Node>>,
+}
+
+impl SavedBirths {
+    /// Adds the saved nodes to `births`, with blocking I/O. A damaged file is deleted.
+    pub fn load(dir: PathBuf, births: &mut Births) -> Self {
+        let mut saved = Self { dir, nodes: HashMap::new() };
+        for path in fs::read_dir(&saved.dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
+            match read(&path).filter(|(key, _)| saved.path(key) == path) {
+                Some((key, node)) => {
+                    births.change(&key, |empty| *empty = node.clone());
+                    saved.nodes.insert(key, Arc::new(node));
+                }
+                None => {
+                    tracing::warn!(file = %path.display(), "deleting a Sparkplug birth file that cannot be read");
+                    let _ = fs::remove_file(&path);
+                }
+            }
+        }
+        saved
+    }
+
+    /// Writes the nodes that have changed and deletes those that are gone, with blocking I/O. Returns the bytes written.
+    pub fn save(&mut self, mut nodes: HashMap<String, Arc<Node>>) -> io::Result<usize> {
+        // Delete first: if a write fails, no names are better than outdated ones.
+        let outdated = self.nodes.iter().filter(|(key, node)| nodes.get(*key) != Some(*node));
+        for key in outdated.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            files::remove_if_exists(&self.path(&key))?;
+            self.nodes.remove(&key);
+        }
+        nodes.retain(|key, _| !self.nodes.contains_key(key));
+        let mut written = 0;
+        for (key, node) in nodes {
+            let births = node.births().map(|(device, birth)| (device, birth.definitions())).collect();
+            let file = NodeFile { key: key.as_str(), owner: node.owner.as_str(), session: node.session, births };
+            let bytes = serde_json::to_vec(&file)?;
+            files::create_dir_durable(&self.dir)?;
+            files::replace(&self.path(&key), &bytes)?;
+            written += bytes.len();
+            self.nodes.insert(key, node);
+        }
+        Ok(written)
+    }
+
+    fn path(&self, key: &str) -> PathBuf {
+        self.dir.join(format!("{}.json", blake3::hash(key.as_bytes())))
+    }
+}
+
+fn read(path: &Path) -> Option<(String, Node)> {
+    let bytes = files::read_at_most(path, FILE_BYTES_MAX).ok()??;
+    let file: NodeFile<String, Vec<Definition>> = serde_json::from_slice(&bytes).ok()?;
+    let mut node = Node::default();
+    (node.owner, node.session) = (file.owner, file.session);
+    for (device, definitions) in file.births {
+        node.set(&device, Some(Arc::new(Birth::new(definitions))));
+    }
+    Some((file.key, node))
+}

@@ -1,0 +1,250 @@
+//! Remembers the last value of each bridged topic, and decides whether a message is a replay of it. [pure]
+//!
+//! ```text
+//! file:  HEAD · (topic hash u64 · payload hash u64 · changes u32 · is_retained u8) per topic · CRC-32C u32
+//! ```
+//! Numbers are little-endian. The hashes must be the same in every version.
+
+use std::collections::HashMap;
+
+use tidegate_common::sys::crc32c::CRC32C;
+use tidegate_common::sys::digest::sha256;
+use tidegate_common::sys::fields::FieldReader;
+use tidegate_mqtt::broker::EventId;
+use tidegate_mqtt::broker::record::{self, AppMessage};
+
+/// Maximum number of topics of all bridges together. They take about 7 MB of memory.
+const TOPICS_MAX: usize = 100_000;
+
+const HEAD: &[u8] = b"tidegate last values 1\n";
+const ENTRY_BYTES: usize = 21;
+
+/// Size of the file of a full table, in bytes.
+pub const FILE_BYTES_MAX: usize = HEAD.len() + TOPICS_MAX * ENTRY_BYTES + 4;
+
+/// The payload hash of a topic without a value. [`record::digest`] never returns it.
+const NO_VALUE: u64 = 0;
+
+/// The hashes of a message's sender and topic, and of its payload.
+#[derive(Clone, Copy, Debug)]
+pub struct Value {
+    topic: u64,
+    payload: u64,
+}
+
+impl Value {
+    pub fn new(sender: &[u8], message: &AppMessage) -> Self {
+        let [a, b, c, d, e, f, g, h, ..] = sha256(&[sender, message.topic.as_bytes()].concat());
+        let topic = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
+        Self { topic, payload: record::digest(&message.topic, &message.payload) }
+    }
+}
+
+/// The sender's evidence about the age of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Evidence {
+    Live,
+    Replay,
+    /// The message is live, was queued, or is the one replay that its topic gets on each connection.
+    Unclear,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Age {
+    /// The message was published while the bridge was subscribed.
+    #[default]
+    Live,
+    /// The message is a retained value of unknown age that is not stored yet.
+    Replay,
+    /// The message is a replay of the last value of its topic.
+    Known,
+}
+
+/// A message as the table has classified it.
+#[derive(Clone, Copy, Debug)]
+pub struct Arrival {
+    pub value: Value,
+    pub age: Age,
+    /// Whether the remote broker has ever replayed a retained message on this topic.
+    pub is_retained: bool,
+    changes: u32,
+}
+
+impl Arrival {
+    /// Returns the event ID for a replay. It stays the same until another value of the topic is stored, so the outbox
+    /// recognizes the replay if the gateway was killed before it saved the table.
+    pub fn event_id(&self) -> EventId {
+        EventId { session: self.value.topic ^ self.value.payload, number: self.changes.into() }
+    }
+}
+
+/// The kind of changes that the file lacks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Unsaved {
+    #[default]
+    Nothing,
+    LiveValues,
+    Replays,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    /// The last payload that reached the outbox. Only this one is saved, or a crash could suppress an unstored value.
+    stored: u64,
+    changes: u32,
+    is_retained: bool,
+    /// The bridge task or connection to which `seen` and `awaits_replay` apply.
+    reader: u64,
+    /// The last payload that arrived, which may still be in flight to the outbox.
+    seen: u64,
+    awaits_replay: bool,
+}
+
+#[derive(Debug, Default)]
+pub struct Table {
+    entries: HashMap<u64, Entry>,
+    pub unsaved: Unsaved,
+}
+
+impl Table {
+    /// Classifies a message. Call it once per message, in order of arrival. `reader` must not be 0.
+    pub fn arrive(&mut self, reader: u64, value: Value, evidence: Evidence) -> Arrival {
+        if self.entries.len() >= TOPICS_MAX && !self.entries.contains_key(&value.topic) {
+            self.evict();
+        }
+        let entry = self.entries.entry(value.topic).or_default();
+        if entry.reader != reader {
+            (entry.reader, entry.seen, entry.awaits_replay) = (reader, entry.stored, entry.stored != NO_VALUE);
+        }
+        let previous = std::mem::replace(&mut entry.seen, value.payload);
+        let age = match evidence {
+            Evidence::Replay if previous == value.payload => Age::Known,
+            Evidence::Replay => Age::Replay,
+            Evidence::Unclear if previous == NO_VALUE => Age::Replay,
+            Evidence::Unclear if previous == value.payload && entry.awaits_replay => {
+                entry.awaits_replay = false;
+                Age::Known
+            }
+            Evidence::Unclear | Evidence::Live => Age::Live,
+        };
+        if evidence == Evidence::Replay && !entry.is_retained {
+            (entry.is_retained, self.unsaved) = (true, Unsaved::Replays);
+        }
+        Arrival { value, age, is_retained: entry.is_retained, changes: entry.changes }
+    }
+
+    /// Records that a message has reached the outbox.
+    pub fn stored(&mut self, arrival: &Arrival) {
+        let Value { topic, payload } = arrival.value;
+        if let Some(entry) = self.entries.get_mut(&topic).filter(|entry| entry.stored != payload) {
+            (entry.stored, entry.changes) = (payload, entry.changes.wrapping_add(1));
+            let change = if arrival.age == Age::Live { Unsaved::LiveValues } else { Unsaved::Replays };
+            self.unsaved = self.unsaved.max(change);
+        }
+    }
+
+    /// Forgets a quarter of the topics. Those that are known to be retained go last.
+    fn evict(&mut self) {
+        let mut excess = TOPICS_MAX / 4;
+        for is_retained in [false, true] {
+            self.entries.retain(|_, entry| {
+                let goes = excess > 0 && entry.is_retained == is_retained;
+                excess -= usize::from(goes);
+                !goes
+            });
+        }
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = HEAD.to_vec();
+        for (topic, entry) in self.entries.iter().filter(|(_, e)| e.stored != NO_VALUE || e.is_retained) {
+            out.extend_from_slice(&topic.to_le_bytes());
+            out.extend_from_slice(&entry.stored.to_le_bytes());
+            out.extend_from_slice(&entry.changes.to_le_bytes());
+            out.push(entry.is_retained.into());
+        }
+        let sum = CRC32C.checksum(&out);
+        out.extend_from_slice(&sum.to_le_bytes());
+        out
+    }
+
+    /// Returns `None` if the file is damaged or has another format.
+    pub fn decode(file: &[u8]) -> Option<Self> {
+        let (covered, sum) = file.split_last_chunk::<4>()?;
+        let entries = covered.strip_prefix(HEAD).filter(|_| CRC32C.checksum(covered) == u32::from_le_bytes(*sum))?;
+        let entry = |bytes: &[u8]| {
+            let mut from = FieldReader(bytes);
+            let (topic, stored, changes, is_retained) = (from.u64()?, from.u64()?, from.u32()?, from.bool()?);
+            Some((topic, Entry { stored, changes, is_retained, ..Entry::default() }))
+        };
+        Some(Self { entries: entries.chunks(ENTRY_BYTES).map(entry).collect::<Option<_>>()?, ..Self::default() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Age::{Known, Live, Replay};
+    use super::*;
+
+    /// Passes payloads of one topic through the table, and stores each.
+    fn ages(table: &mut Table, reader: u64, evidence: Evidence, payloads: &[u64]) -> Vec<Age> {
+        let store = |&payload: &u64| {
+            let arrival = table.arrive(reader, Value { topic: 0, payload }, evidence);
+            table.stored(&arrival);
+            arrival.age
+        };
+        payloads.iter().map(store).collect()
+    }
+
+    #[test]
+    fn a_replay_is_known_only_while_it_is_the_last_value() {
+        let table = &mut Table::default();
+        assert_eq!(ages(table, 1, Evidence::Replay, &[7, 7]), [Replay, Known]);
+        assert_eq!(ages(table, 1, Evidence::Live, &[7, 8]), [Live, Live]);
+        assert_eq!(ages(table, 2, Evidence::Replay, &[8, 7]), [Known, Replay]);
+    }
+
+    #[test]
+    fn an_incoming_bridge_loses_one_repeat_per_topic_and_connection() {
+        let table = &mut Table::default();
+        assert_eq!(ages(table, 1, Evidence::Unclear, &[7, 7]), [Replay, Live]);
+        assert_eq!(ages(table, 2, Evidence::Unclear, &[7, 7]), [Known, Live]);
+        assert_eq!(ages(table, 3, Evidence::Unclear, &[8, 9, 9]), [Live, Live, Known], "two were queued");
+    }
+
+    #[test]
+    fn a_value_that_was_not_stored_is_new_to_the_next_connection_and_after_a_restart() {
+        let mut table = Table::default();
+        ages(&mut table, 1, Evidence::Replay, &[7]);
+        table.arrive(1, Value { topic: 0, payload: 8 }, Evidence::Live);
+        let file = table.encode();
+        assert_eq!(ages(&mut table, 2, Evidence::Unclear, &[8]), [Live]);
+        assert_eq!(ages(&mut Table::decode(&file).unwrap(), 1, Evidence::Replay, &[8]), [Replay]);
+        assert_eq!(ages(&mut Table::decode(&file).unwrap(), 1, Evidence::Replay, &[7]), [Known]);
+    }
+
+    #[test]
+    fn a_damaged_file_is_not_read() {
+        let mut table = Table::default();
+        ages(&mut table, 1, Evidence::Replay, &[7]);
+        let file = table.encode();
+        for at in 0..file.len() {
+            let mut flipped = file.clone();
+            flipped[at] ^= 1;
+            assert!(Table::decode(&flipped).is_none() && Table::decode(&file[..at]).is_none(), "{at}");
+        }
+    }
+
+    #[test]
+    fn a_flood_of_topics_stays_within_the_limit_and_spares_retained_ones() {
+        let mut table = Table::default();
+        ages(&mut table, 1, Evidence::Replay, &[7]);
+        for topic in 1..2 * TOPICS_MAX as u64 {
+            let arrival = table.arrive(1, Value { topic, payload: 1 }, Evidence::Live);
+            table.stored(&arrival);
+            assert!(table.entries.len() <= TOPICS_MAX);
+        }
+        assert!(table.encode().len() <= FILE_BYTES_MAX);
+        assert_eq!(ages(&mut table, 2, Evidence::Replay, &[7]), [Known]);
+    }
+}

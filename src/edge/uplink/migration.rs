@@ -1,0 +1,82 @@
+//! Chooses between a configured cluster and the successor that it names after a blue/green migration. [pure]
+//!
+//! The successor is kept only in memory. After a restart, the configured cluster names it again.
+
+use tidegate_config::edge::Cluster;
+use tidegate_pulsar::wire::Address;
+
+/// The successor of one lane's cluster, and whether the next connection attempt goes there.
+#[derive(Debug, Default)]
+pub struct Migration {
+    successor: Option<Address>,
+    /// Whether the last attempt at the successor failed.
+    has_failed: bool,
+}
+
+impl Migration {
+    /// Returns the successor if the next attempt goes there, or `None` for the configured cluster.
+    pub fn target(&self) -> Option<&Address> {
+        self.successor.as_ref().filter(|_| !self.has_failed)
+    }
+
+    /// Records that a cluster has named `successor`. Returns whether that address is new.
+    pub fn announced(&mut self, successor: &Address) -> bool {
+        self.has_failed = false;
+        self.successor.replace(successor.clone()).as_ref() != Some(successor)
+    }
+
+    /// Records that the topic could not be opened. Attempts then alternate between both clusters, because the
+    /// configured one may be gone, or may name a corrected address.
+    pub fn failed(&mut self) {
+        self.has_failed = !self.has_failed;
+    }
+
+    /// Records that the topic was opened. If the configured cluster opened it, the migration was withdrawn.
+    pub fn opened(&mut self) {
+        self.successor = self.target().cloned();
+        self.has_failed = false;
+    }
+}
+
+/// Returns the cluster name for the producer name at `successor`, to which the cluster `from` has migrated.
+///
+/// It is the name that the configuration will use for that address, so that deduplication continues there: the name of
+/// a standby cluster with this address, or else the name of `from`.
+pub fn cluster_name<'c>(clusters: &'c [Cluster], from: &'c Cluster, successor: Option<&Address>) -> &'c str {
+    let is_successor = |url: &String| successor.is_some() && Address::parse(url).ok().as_ref() == successor;
+    &clusters.iter().find(|cluster| cluster.urls.iter().any(is_successor)).unwrap_or(from).name
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lane_stays_at_the_successor_and_asks_the_old_cluster_only_after_a_failure() {
+        let green = Address::parse("pulsar://green").unwrap();
+        let mut migration = Migration::default();
+        migration.failed();
+        assert_eq!(migration.target(), None);
+        assert!(migration.announced(&green));
+        migration.opened();
+        assert_eq!(migration.target(), Some(&green));
+        for expected in [None, Some(&green), None] {
+            migration.failed();
+            assert_eq!(migration.target(), expected);
+        }
+        assert!(!migration.announced(&green));
+        migration.failed();
+        migration.opened();
+        migration.failed();
+        migration.failed();
+        assert_eq!(migration.target(), None, "the old cluster has accepted the producer again");
+    }
+
+    #[test]
+    fn a_successor_that_is_a_standby_cluster_keeps_its_own_name() {
+        let cluster = |name: &str| Cluster { name: name.to_owned(), urls: vec![format!("pulsar://{name}")] };
+        let clusters = [cluster("east"), cluster("west")];
+        let name = |url| cluster_name(&clusters, &clusters[0], Address::parse(url).ok().as_ref());
+        assert_eq!([name("pulsar://west:6650"), name("pulsar://green"), name("")], ["west", "east", "east"]);
+    }
+}

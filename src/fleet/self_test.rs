@@ -1,0 +1,229 @@
+//! A model's self-test: input rows in its manifest, with the answers that the model gave in training. [pure]
+//!
+//! ```json
+//! {"inputs":[[20.5,0.1],[null,3.2]],"outputs":{"label":[0,1],"probabilities":[[0.9,0.1],[0.2,0.8]]}}
+//! ```
+//! A converter or the runtime can change a model's answers without an error. Only a comparison reveals that.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of rows. A gateway runs each row twice per output whenever it loads the model.
+pub const ROWS_MAX: usize = 64;
+
+/// Maximum number of tested outputs. The model is loaded once for each.
+pub const OUTPUTS_MAX: usize = 4;
+
+/// Maximum length of an output's name in bytes, so that a failure fits into a rollout's status.
+pub const OUTPUT_NAME_BYTES_MAX: usize = 128;
+
+/// Default tolerance. It covers the rounding of a model that was trained with 64-bit floats and runs with 32-bit ones.
+pub const TOLERANCE_DEFAULT: f32 = 1e-4;
+
+/// Maximum tolerance. It is enough for quantized models, and still tells the labels 0 and 1 apart.
+pub const TOLERANCE_MAX: f32 = 0.1;
+
+/// Input rows and the answers that a model must give for them.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SelfTest {
+    /// Rows of equal length. `None` is a gap: a value that is missing.
+    pub inputs: Vec<Vec<Option<Number>>>,
+    /// One answer per row, by the name of the model's output.
+    pub outputs: BTreeMap<String, Vec<Answer>>,
+    /// Names of the input columns, in order. Empty if unknown.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fields: Vec<String>,
+    /// The number that replaced each gap in training. If `None`, the model received gaps as NaN.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing: Option<f32>,
+    /// Largest allowed difference from an answer. For answers beyond ±1, it is a fraction of the answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tolerance: Option<f32>,
+}
+
+// JSON has no NaN, so every number equals itself.
+impl Eq for SelfTest {}
+
+/// A value in a self-test. Booleans count as 1 and 0, as they do in events.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged, expecting = "expected a number, true, false or null")]
+pub enum Number {
+    Float(f32),
+    Flag(bool),
+}
+
+/// The values of one model output for one input row.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged, expecting = "expected a number or a list of numbers as the answer for a row")]
+pub enum Answer {
+    One(Number),
+    Columns(Vec<Number>),
+}
+
+/// A value in which a model differs from its self-test. Rows and columns count from 0.
+#[derive(Clone, Copy, Debug)]
+pub struct Mismatch {
+    pub row: usize,
+    pub column: usize,
+    pub expected: f32,
+    pub actual: f32,
+    pub has_gap: bool,
+}
+
+impl Number {
+    fn value(self) -> f32 {
+        match self {
+            Self::Float(number) => number,
+            Self::Flag(flag) => f32::from(u8::from(flag)),
+        }
+    }
+}
+
+impl Answer {
+    pub fn columns(&self) -> &[Number] {
+        match self {
+            Self::One(number) => std::slice::from_ref(number),
+            Self::Columns(numbers) => numbers,
+        }
+    }
+}
+
+impl SelfTest {
+    /// Validates the shape and the limits. The error is a sentence fragment that follows "the self-test".
+    pub fn check(&self) -> Result<(), String> {
+        let (rows, width) = (self.inputs.len(), self.width());
+        if !(1..=ROWS_MAX).contains(&rows) {
+            return Err(format!("has {rows} rows, expected 1 to {ROWS_MAX}"));
+        }
+        if width == 0 || self.inputs.iter().any(|row| row.len() != width) {
+            return Err("has input rows that are empty or differ in length".to_owned());
+        }
+        if !self.fields.is_empty() && self.fields.len() != width {
+            return Err(format!("names {} fields for rows of {width} values", self.fields.len()));
+        }
+        if !(1..=OUTPUTS_MAX).contains(&self.outputs.len()) {
+            return Err(format!("has {} outputs, expected 1 to {OUTPUTS_MAX}", self.outputs.len()));
+        }
+        for (name, answers) in &self.outputs {
+            if name.len() > OUTPUT_NAME_BYTES_MAX {
+                return Err(format!("has an output name over {OUTPUT_NAME_BYTES_MAX} bytes"));
+            }
+            if answers.len() != rows {
+                return Err(format!("has {} answers in output {name:?} for {rows} rows", answers.len()));
+            }
+            let columns = answers.first().map_or(0, |answer| answer.columns().len());
+            if columns == 0 || answers.iter().any(|answer| answer.columns().len() != columns) {
+                return Err(format!("has answers in output {name:?} that are empty or differ in length"));
+            }
+        }
+        let answers = self.outputs.values().flatten().flat_map(Answer::columns);
+        let numbers = self.inputs.iter().flatten().flatten().chain(answers).map(|number| number.value());
+        if !numbers.chain(self.missing).all(f32::is_finite) {
+            return Err("has a number outside the range of a 32-bit float".to_owned());
+        }
+        match self.tolerance.filter(|tolerance| !(0.0..=TOLERANCE_MAX).contains(tolerance)) {
+            Some(tolerance) => Err(format!("has the tolerance {tolerance}, expected 0 to {TOLERANCE_MAX}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the number of values in an input row.
+    pub fn width(&self) -> usize {
+        self.inputs.first().map_or(0, Vec::len)
+    }
+
+    pub fn has_gap(&self) -> bool {
+        self.inputs.iter().any(|row| row.contains(&None))
+    }
+
+    /// Returns all input rows one after the other, with `gap` in place of each missing value.
+    pub fn rows(&self, gap: f32) -> Vec<f32> {
+        self.inputs.iter().flatten().map(|number| number.map_or(gap, Number::value)).collect()
+    }
+
+    /// Compares `answers` with the values that a model returned for all rows. Returns the first mismatch of each row.
+    pub fn mismatches(&self, answers: &[Answer], actual: &[f32]) -> Vec<Mismatch> {
+        let tolerance = self.tolerance.unwrap_or(TOLERANCE_DEFAULT);
+        let first_of_row = |(row, (inputs, answer)): (usize, (&Vec<Option<Number>>, &Answer))| {
+            answer.columns().iter().enumerate().find_map(|(column, expected)| {
+                let expected = expected.value();
+                let actual = actual.get(row * answer.columns().len() + column).copied().unwrap_or(f32::NAN);
+                let is_close = (actual - expected).abs() <= tolerance * expected.abs().max(1.0);
+                (!is_close).then(|| Mismatch { row, column, expected, actual, has_gap: inputs.contains(&None) })
+            })
+        };
+        self.inputs.iter().zip(answers).enumerate().filter_map(first_of_row).collect()
+    }
+
+    /// Returns a field that `pointers` lists in another column than the self-test does: its JSON pointer, its column
+    /// there, and its column in the self-test. Names that only one side knows are not compared.
+    pub fn misplaced_field<'p>(&self, pointers: &'p [String]) -> Option<(&'p str, usize, usize)> {
+        pointers.iter().enumerate().find_map(|(column, pointer)| {
+            let is_it = |name: &String| name.trim_start_matches('/') == pointer.trim_start_matches('/');
+            let trained = self.fields.iter().position(is_it)?;
+            (!self.fields.get(column).is_some_and(is_it)).then_some((pointer.as_str(), column, trained))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn with(key: &str, value: Value) -> SelfTest {
+        let mut test = json!({"inputs": [[1, true], [null, 2.5]], "outputs": {"y": [[0, 1000], [false, 1]]}});
+        test[key] = value;
+        serde_json::from_value(test).unwrap()
+    }
+
+    #[test]
+    fn a_wrong_shape_or_an_exceeded_limit_is_named() {
+        assert_eq!(with("missing", json!(0)).check(), Ok(()));
+        let long = "y".repeat(OUTPUT_NAME_BYTES_MAX + 1);
+        for (key, value, words) in [
+            ("inputs", json!([]), "0 rows"),
+            ("inputs", json!(vec![[1]; ROWS_MAX + 1]), "65 rows, expected 1 to 64"),
+            ("inputs", json!([[], []]), "empty"),
+            ("inputs", json!([[1], [1, 2]]), "differ in length"),
+            ("inputs", json!([[1], [1e39]]), "32-bit float"),
+            ("outputs", json!({}), "0 outputs"),
+            ("outputs", json!({"a": [], "b": [], "c": [], "d": [], "e": []}), "5 outputs"),
+            ("outputs", json!({long: [1, 2]}), "name over 128 bytes"),
+            ("outputs", json!({"y": [1]}), "1 answers in output \"y\" for 2 rows"),
+            ("outputs", json!({"y": [1, [1, 2]]}), "differ in length"),
+            ("outputs", json!({"y": [[], []]}), "empty"),
+            ("fields", json!(["a"]), "1 fields for rows of 2"),
+            ("tolerance", json!(1), "tolerance 1,"),
+            ("tolerance", json!(-0.5), "tolerance -0.5,"),
+        ] {
+            let why = with(key, value).check().unwrap_err();
+            assert!(why.contains(words), "{why}");
+        }
+    }
+
+    #[test]
+    fn the_tolerance_grows_with_the_answer_and_nan_matches_nothing() {
+        let differing = |test: &SelfTest, actual: [f32; 4]| -> Vec<(usize, usize, bool)> {
+            test.mismatches(&test.outputs["y"], &actual).iter().map(|m| (m.row, m.column, m.has_gap)).collect()
+        };
+        let test = with("missing", Value::Null);
+        assert_eq!(test.rows(-1.0), [1.0, 1.0, -1.0, 2.5]);
+        assert_eq!(differing(&test, [0.00005, 1000.05, 0.0, 1.0]), []);
+        assert_eq!(differing(&test, [0.0, 1000.2, 0.0002, 7.0]), [(0, 1, false), (1, 0, true)]);
+        assert_eq!(differing(&test, [0.0, 1000.0, 0.0, f32::NAN]), [(1, 1, true)]);
+        assert_eq!(differing(&with("tolerance", json!(0.01)), [0.0, 1000.2, 0.0002, 1.0]), []);
+    }
+
+    #[test]
+    fn only_a_known_field_in_another_column_is_misplaced() {
+        let test = with("fields", json!(["load", "/motor/rpm"]));
+        let pointers = |pointers: [&str; 2]| pointers.map(str::to_owned);
+        assert_eq!(test.misplaced_field(&pointers(["/load", "/motor/rpm"])), None);
+        assert_eq!(test.misplaced_field(&pointers(["/last", "/drehzahl"])), None);
+        assert_eq!(test.misplaced_field(&pointers(["/motor/rpm", "/load"])), Some(("/motor/rpm", 0, 1)));
+    }
+}

@@ -1,0 +1,194 @@
+//! Tests the decoders for Sparkplug B and Influx line protocol against the real binary.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+use tidegate_common::event::Event;
+
+use crate::support::mosquitto::Mosquitto;
+use crate::support::mqtt::{Client, Options, PATIENCE, Reply};
+use crate::support::outbox::events_in;
+use crate::support::ports::free_port;
+use crate::support::process::Tidegate;
+
+const MAPPINGS: &str = "[[mapping]]\ntopic = \"spBv1.0/#\"\npayload = \"sparkplug-b\"\n\
+                        [[mapping]]\ntopic = \"lines/#\"\npayload = \"influx\"\n";
+
+/// Defines the alias 1 as the Int16 "Heat".
+const BIRTH: &[u8] = b"\x12\x0a\x0a\x04Heat\x10\x01\x20\x02";
+
+/// Has the timestamp 1700000000000, and the value -5 for the alias 1.
+const DATA: &[u8] = b"\x08\x80\xd0\x95\xff\xbc\x31\x12\x08\x10\x01\x50\xfb\xff\xff\xff\x0f";
+
+const LINES: &str = "cpu,host=web-1 idle=97.5 1700000000000000001\nmem,host=web-1 free=5i 1700000000000000002\n";
+
+struct Gateway {
+    process: Tidegate,
+    mqtt: SocketAddr,
+    data_dir: PathBuf,
+    _dir: tempfile::TempDir,
+}
+
+impl Gateway {
+    fn start(sections: &str) -> Self {
+        let (dir, mqtt) = (tempfile::tempdir().unwrap(), SocketAddr::from(([127, 0, 0, 1], free_port())));
+        let data_dir = dir.path().join("data");
+        let config = format!("[node]\ndata_dir = {data_dir:?}\n[mqtt]\nlisten = \"{mqtt}\"\n{sections}");
+        let mut process = Tidegate::start(Path::new(env!("CARGO_BIN_EXE_tidegate")), "edge", dir.path(), &config);
+        process.wait_ready(PATIENCE);
+        Self { process, mqtt, data_dir, _dir: dir }
+    }
+
+    fn kill_and_restart(&mut self) {
+        self.process.kill9();
+        self.process.restart();
+        self.process.wait_ready(PATIENCE);
+    }
+
+    fn wait_for_status(&mut self, pointer: &str, value: &Value) {
+        let is_there =
+            |process: &Tidegate| process.get("/v1/status").is_some_and(|s| s.pointer(pointer) == Some(value));
+        self.process.wait_for(pointer, PATIENCE, is_there);
+    }
+
+    /// Posts `text/plain`, and returns the status and the body of the response.
+    fn post(&self, path: &str, header: (&str, &str), body: impl AsRef<[u8]>) -> (u16, String) {
+        let request = ureq::post(format!("{}{path}", self.process.url())).config().http_status_as_error(false).build();
+        let request = request.header("content-type", "text/plain; charset=utf-8").header(header.0, header.1);
+        let mut response = request.send(body.as_ref()).unwrap();
+        (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
+    }
+
+    async fn events(mut self) -> Vec<Event> {
+        assert_eq!(self.process.terminate(PATIENCE), Some(0));
+        events_in(&self.data_dir, "telemetry").await
+    }
+}
+
+const TELEGRAF: (&str, &str) = ("user-agent", "Telegraf");
+
+fn data(event: &Event) -> Value {
+    serde_json::from_slice(&event.data).unwrap()
+}
+
+fn extension<'e>(event: &'e Event, name: &str) -> Option<&'e str> {
+    event.extensions.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
+}
+
+fn assert_are_lines(events: &[Event]) {
+    let found: Vec<_> = events.iter().map(|event| (event.time.unix_ns(), data(event))).collect();
+    let cpu = json!({"measurement": "cpu", "tags": {"host": "web-1"}, "fields": {"idle": 97.5}});
+    let mem = json!({"measurement": "mem", "tags": {"host": "web-1"}, "fields": {"free": 5}});
+    assert_eq!(found, [(1_700_000_000_000_000_001, cpu), (1_700_000_000_000_000_002, mem)]);
+}
+
+fn assert_is_heat(event: &Event) {
+    assert_eq!(data(event)["metrics"], json!([{"name": "Heat", "alias": 1, "type": "Int16", "value": -5}]));
+    assert_eq!((event.time.unix_ms(), extension(event, "decodeerror")), (1_700_000_000_000, None));
+}
+
+#[tokio::test]
+async fn a_sparkplug_node_whose_birth_was_missed_is_asked_once_to_repeat_it() {
+    let gateway = Gateway::start(MAPPINGS);
+    let mut commands = Client::connect(gateway.mqtt, Options::v311("commands")).await;
+    commands.subscribe("spBv1.0/g/NCMD/+", 0).await;
+    let mut node = Client::connect(gateway.mqtt, Options::v311("node")).await;
+    for topic in ["DDATA/n/oven", "DDATA/n/oven", "NDATA/other"] {
+        node.publish_and_wait(&format!("spBv1.0/g/{topic}"), DATA).await;
+    }
+    for expected in ["spBv1.0/g/NCMD/n", "spBv1.0/g/NCMD/other"] {
+        let Reply::Publish { topic, payload, .. } = commands.next().await else { panic!("no command") };
+        assert!(topic == expected && String::from_utf8_lossy(&payload).contains("Node Control/Rebirth"), "{topic}");
+    }
+    node.publish_and_wait("spBv1.0/g/DBIRTH/n/oven", BIRTH).await;
+    node.publish_and_wait("spBv1.0/g/DDATA/n/oven", DATA).await;
+    let events = gateway.events().await;
+    assert_eq!(events.len(), 5);
+    assert_eq!(data(&events[0])["metrics"], json!([{"alias": 1, "raw": 4_294_967_291_u32}]));
+    assert!(extension(&events[0], "decodeerror").is_some());
+    assert_is_heat(&events[4]);
+}
+
+#[tokio::test]
+async fn a_bridge_decodes_both_formats_and_its_aliases_survive_a_kill() {
+    let broker = Mosquitto::start();
+    let mut gateway = Gateway::start(&format!("{MAPPINGS}[[bridge]]\nname = \"site\"\nurl = \"{}\"\n", broker.url()));
+    gateway.wait_for_status("/bridges/0/connected", &json!(true));
+    let mut node = Client::connect(SocketAddr::from(([127, 0, 0, 1], broker.port())), Options::v311("node")).await;
+    // The other broker does not send QoS 0 again after the kill.
+    node.publish("spBv1.0/g/NBIRTH/n", BIRTH, 0).await;
+    gateway.wait_for_status("/lanes/0/last_seq", &json!(1));
+    let dir = gateway.data_dir.join("sparkplug");
+    let files = || std::fs::read_dir(&dir).into_iter().flatten().flatten();
+    let is_saved = || files().any(|file| file.path().extension().is_some_and(|end| end == "json"));
+    gateway.process.wait_for("the saved birth", PATIENCE, |_| is_saved());
+    gateway.kill_and_restart();
+    node.publish_and_wait("spBv1.0/g/NDATA/n", DATA).await;
+    node.publish_and_wait("lines/web-1", LINES).await;
+    gateway.wait_for_status("/lanes/0/last_seq", &json!(4));
+    let events = gateway.events().await;
+    assert_is_heat(&events[1]);
+    assert_are_lines(&events[2..]);
+}
+
+#[tokio::test]
+async fn the_lines_of_a_qos_2_message_are_stored_once_however_often_it_is_sent() {
+    let mut gateway = Gateway::start(MAPPINGS);
+    for round in 0..3 {
+        let mut client = Client::connect(gateway.mqtt, Options::new("a").stays()).await;
+        let publish = client.publish_bytes("lines/web-1", LINES.as_bytes(), 2, false, round > 0, 9);
+        client.write(&publish).await;
+        assert!(matches!(client.next().await, Reply::Pubrec { id: 9, reason: 0 | 0x10, .. }));
+        if round == 0 {
+            gateway.kill_and_restart();
+        }
+    }
+    assert_are_lines(&gateway.events().await);
+}
+
+#[tokio::test]
+async fn a_message_that_cannot_be_decoded_is_acknowledged_and_stored_as_it_came() {
+    let gateway = Gateway::start(MAPPINGS);
+    let mut client = Client::connect(gateway.mqtt, Options::new("a")).await;
+    client.publish_and_wait("spBv1.0/g/NDATA/n", &DATA[..12]).await;
+    client.publish_and_wait("lines/a", "21 °C").await;
+    assert!(gateway.process.log().contains("cannot fully decode a payload"));
+    let events = gateway.events().await;
+    assert_eq!(events.iter().map(|event| &event.data[..]).collect::<Vec<_>>(), [&DATA[..12], "21 °C".as_bytes()]);
+    assert!(events.iter().all(|event| extension(event, "decodeerror").is_some()));
+}
+
+#[tokio::test]
+async fn influx_lines_in_plain_text_become_events_and_other_text_stays_text() {
+    let gateway = Gateway::start("");
+    let (status, body) = gateway.post("/v1/events", TELEGRAF, LINES);
+    assert!(status == 202 && body.contains("\"accepted\":2"), "{status} {body}");
+    assert_eq!(gateway.post("/v1/devices/d/events", TELEGRAF, b"log,host=a s=\"21 \xb0C\"\nlog,host=a n=1").0, 202);
+    assert_eq!(gateway.post("/v1/events", TELEGRAF, "door open\nexit code=1\nbye").0, 202);
+    let events = gateway.events().await;
+    assert_are_lines(&events[..2]);
+    let subjects: Vec<_> = events.iter().map(|event| event.subject.as_deref()).collect();
+    assert_eq!(subjects, [Some("web-1"), Some("web-1"), Some("d"), Some("d"), None]);
+    assert_eq!(&events[2].data[..], b"log,host=a s=\"21 \xb0C\"");
+    assert!(extension(&events[2], "decodeerror").unwrap().starts_with("line 1: "));
+    assert_eq!(events[4].data, "door open\nexit code=1\nbye");
+}
+
+#[tokio::test]
+async fn the_write_endpoints_of_influxdb_take_a_precision_and_a_bucket() {
+    let gateway = Gateway::start("");
+    let token = ("authorization", "Token");
+    assert_eq!(gateway.post("/write?db=plant&precision=s", TELEGRAF, "m v=1 1700000000").0, 204);
+    assert_eq!(gateway.post("/api/v2/write?org=&bucket=plant&precision=ms", token, "m v=1 1700000000000").0, 204);
+    assert_eq!(gateway.post("/write", ("origin", "https://other.example"), "m v=1").0, 403);
+    for (path, body, words) in [("/write", "\nm v=", "line 2: expected"), ("/write?precision=d", "m v=1", "precision")]
+    {
+        let (status, text) = gateway.post(path, TELEGRAF, body);
+        let error: Value = serde_json::from_str(&text).unwrap();
+        assert!(status == 400 && error["error"].as_str().unwrap().contains(words), "{status} {text}");
+    }
+    let events = gateway.events().await;
+    let found: Vec<_> = events.iter().map(|event| (event.time.unix_ms(), extension(event, "influxbucket"))).collect();
+    assert_eq!(found, [(1_700_000_000_000, Some("plant")); 2]);
+}
