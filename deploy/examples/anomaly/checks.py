@@ -17,7 +17,7 @@ from lake import Readings, Scored, marked, readings, seconds
 from report import judge
 from series import FIELDS, Series
 from simulate import Factory, events, stretches
-from train import ALARM_ABOVE, network, parts, to_model, train
+from train import ALARM_ABOVE, network, parts, self_test, to_model, train
 from worth import count, threshold_for
 
 
@@ -75,6 +75,10 @@ class Training(unittest.TestCase):
         clear = np.abs(inner - trained.threshold) > 1e-5
         self.assertTrue(((score > ALARM_ABOVE) == (inner > trained.threshold))[clear].all())
         self.assertTrue((np.diff(score[np.argsort(inner)]) >= -1e-4).all(), "the shift keeps the order")
+        test = self_test(trained, self.rows, list("abcdef"))
+        tested = session.run(["score"], {session.get_inputs()[0].name: np.array(test["inputs"], np.float32)})[0][:, 0]
+        np.testing.assert_allclose(tested, test["outputs"]["score"], rtol=0, atol=test["tolerance"])
+        self.assertTrue(tested.min() < ALARM_ABOVE < tested.max(), "the self-test has readings on both sides")
 
     def test_the_same_readings_give_the_same_network(self) -> None:
         one, other = (network(self.rows, self.faults >= 0, 1).predict_proba(self.rows) for _ in range(2))

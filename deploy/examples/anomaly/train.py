@@ -11,6 +11,9 @@ Training also chooses the threshold, by three-fold cross-validation split by mac
 that reaches the requested recall, then trains the final network on all readings. The model shifts its scores so that
 the threshold is always 0.5. A new version therefore needs no new configuration, and active and shadow versions are
 comparable.
+
+Next to model.onnx, the script writes model.self-test.json: some readings and the scores that training gave them.
+Publishing and every gateway refuse the model if the ONNX file scores them differently.
 """
 
 import argparse
@@ -39,6 +42,7 @@ HIDDEN, NETWORKS = 16, 2
 BATCH, STEPS, LEARNING_RATE = 512, 2500, 0.004
 ALARM_ABOVE = 0.5  # the same for every model, after the shift
 OPSET, IR_VERSION = 13, 8
+SELF_TEST_ROWS = 32
 
 
 @dataclass
@@ -52,6 +56,11 @@ class Trained:
     def scores(self, rows: np.ndarray) -> np.ndarray:
         """Returns the unshifted scores: the probability of a fault."""
         return self.network.predict_proba(rows)[:, 1]
+
+    @property
+    def pivot(self) -> float:
+        """The threshold, kept away from 0 and 1 so that the shift can divide by both distances."""
+        return min(max(self.threshold, 1e-6), 1 - 1e-6)
 
 
 def network(rows: np.ndarray, faulty: np.ndarray, seed: int) -> MLPClassifier:
@@ -116,7 +125,7 @@ def to_model(trained: Trained, columns: int) -> bytes:
     # Without zipmap the probabilities are a tensor.
     example = np.zeros((1, columns), np.float32)
     model = to_onnx(trained.network, example, options={"zipmap": False}, target_opset={"": OPSET, "ai.onnx.ml": 1})
-    t = min(max(trained.threshold, 1e-6), 1 - 1e-6)
+    t = trained.pivot
     half = ALARM_ABOVE
     constants = {
         "column": [0, 1],
@@ -146,14 +155,33 @@ def to_model(trained: Trained, columns: int) -> bytes:
     return model.SerializeToString()
 
 
+def self_test(trained: Trained, rows: np.ndarray, fields: list[str]) -> dict[str, object]:
+    """Returns readings from the whole range of scores, with the scores that the ONNX file must give them.
+
+    No row has a gap: the network takes none, and the gateways do not score an event that lacks a field.
+    """
+    scores = np.interp(trained.scores(rows), [0, trained.pivot, 1], [0, ALARM_ABOVE, 1])
+    chosen = [np.abs(scores - wanted).argmin() for wanted in np.linspace(0, 1, SELF_TEST_ROWS)]
+    # The shift magnifies rounding errors if the threshold is close to 0 or 1.
+    tolerance = min(1e-4 + 1e-6 / min(trained.pivot, 1 - trained.pivot), 0.1)
+    outputs = {"score": scores[chosen].tolist()}
+    return {"inputs": rows[chosen].tolist(), "outputs": outputs, "fields": fields, "tolerance": tolerance}
+
+
+def self_test_path(model: str) -> Path:
+    """Returns the path of the self-test that belongs to a model file."""
+    return Path(model).with_suffix(".self-test.json")
+
+
 def day(time: float) -> str:
     """Formats a time as a date."""
     return str(np.datetime64(int(time), "s").astype("datetime64[D]"))
 
 
 def publish(options: argparse.Namespace, told: dict[str, str]) -> str | None:
-    """Signs and publishes the model, with its metrics in the manifest. Returns an error message or None."""
+    """Signs and publishes the model, with its metrics and self-test. Returns an error message or None."""
     command = [options.tidegate, "model", "publish", options.publish, options.out, "--sign", options.sign]
+    command += ["--self-test", str(self_test_path(options.out))]
     command += ["--version", str(options.version)] if options.version else []
     command += ["--parent", str(options.parent)] if options.parent else []
     command += ["--cloud", options.cloud] if options.cloud else []
@@ -215,6 +243,7 @@ def main() -> str | None:
     except ValueError as error:
         return str(error)
     Path(options.out).write_bytes(to_model(trained, len(fields)))
+    self_test_path(options.out).write_text(json.dumps(self_test(trained, readings.rows, fields)) + "\n")
     machines, crossed = len(set(readings.machines)), trained.crossed
     told = {
         "trained_on": f"{len(readings.rows)} readings of {machines} machines, {int(readings.faulty.sum())} faulty",

@@ -4,6 +4,9 @@
   publish.py anna.key press-anomaly 7 model.onnx http://127.0.0.1:8900
   publish.py anna.key press-anomaly 7 model.onnx pulsar://127.0.0.1:6650 [TENANT]
 
+If model.self-test.json exists next to model.onnx, it becomes the manifest's self-test (see docs/inference.md). This
+script does not run the self-test. Gateways do, when they load the model.
+
 For HTTP, set TIDEGATE_CLOUD_TOKEN to an operator's token or to the content of the cloud's local.token.
 
 Requires cryptography and blake3, plus requests (HTTP) or pulsar-client (Pulsar)."""
@@ -16,10 +19,14 @@ key, name, version, path, to, *tenant = sys.argv[1:]
 model = pathlib.Path(path).read_bytes()
 
 # The manifest identifies the model by size and hash. Metadata is free-form, such as training data or accuracy.
-payload = json.dumps({
+fields = {
     "name": name, "version": int(version), "format": "onnx" if path.endswith(".onnx") else "opaque",
     "size": len(model), "blake3": blake3(model).hexdigest(), "metadata": {"trained_on": "lake/2026-10"},
-}).encode()
+}
+if (self_test := pathlib.Path(path).with_suffix(".self-test.json")).exists():
+    # Python writes a gap as NaN, but JSON needs null.
+    fields["self_test"] = json.loads(self_test.read_text(), parse_constant={"NaN": None}.__getitem__)
+payload = json.dumps(fields, separators=(",", ":")).encode()
 # DSSE signs the payload type and the payload, each prefixed with its length.
 signature = load_pem_private_key(pathlib.Path(key).read_bytes(), None).sign(
     b"DSSEv1 %d %s %d %s" % (len(KIND), KIND.encode(), len(payload), payload))
