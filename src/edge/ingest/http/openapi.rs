@@ -2,7 +2,7 @@
 //! update the file.
 //!
 //! `tests/ingest_http/openapi.rs` checks against a running gateway that responses have no undocumented fields. The Dapr
-//! calls are documented by Dapr and are not included.
+//! calls and InfluxDB's write endpoints are documented by their makers and are not included.
 
 use serde_json::{Map, Value, json};
 
@@ -344,6 +344,7 @@ fn events() -> Value {
         "application/json": { "schema": {}, "example": { "temperature": 21.5 } },
         "application/x-ndjson": { "schema": { "type": "string" }, "example": "{\"temperature\":21.5}\n{\"temperature\":21.6}\n" },
         "text/plain": { "schema": { "type": "string" }, "example": "ON" },
+        "text/plain": { "schema": { "type": "string", "description": "JSON, Influx line protocol or other text" }, "example": "open" },
         "application/cloudevents+json": { "schema": event },
         "application/cloudevents-batch+json": { "schema": { "type": "array", "items": event } },
     })

@@ -154,13 +154,18 @@ async fn handshake(
         write_closed: false,
         shared,
     });
+    start(&mut connection, effects);
+    Ok(connection)
+}
+
+/// Sends the CONNACK, and handles the packets that arrived together with the CONNECT.
+fn start(connection: &mut Connection, effects: ConnectionEffects) {
     connection.apply_effects(effects);
     connection.decode();
     // Shutdown may have signaled all connections before this one was registered.
     if connection.shared.tasks.stopping().is_cancelled() {
         connection.start_final_read(Some(ReasonCode::SERVER_SHUTTING_DOWN));
     }
-    Ok(connection)
 }
 
 /// Replaces a client ID that is the device's token with the device's name, because client IDs appear in logs and
