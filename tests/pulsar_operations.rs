@@ -1,4 +1,4 @@
-//! Tests what gateways and the doctor do after an operator has migrated a cluster or terminated a topic.
+//! Tests what gateways, the cloud and provisioning do after an operator has migrated a cluster or terminated a topic.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::support::broker::{Broker, Options};
+use crate::support::cloud::Cloud;
 use crate::support::edge::{Edge, config};
+use crate::support::gateway::PARTITIONS;
 use crate::support::process::{Tidegate, run};
 use crate::support::{eventually, system, topic};
 use tidegate_pulsar::wire::Address;
@@ -26,7 +28,7 @@ fn post(edge: &Tidegate, numbers: std::ops::Range<u64>) {
 /// Returns the numbers of the events in a cluster, after checking that each device's are in order and appear once.
 fn stored(broker: &Broker) -> Vec<u64> {
     let mut by_device: BTreeMap<String, Vec<u64>> = BTreeMap::new();
-    for partition in 0..2 {
+    for partition in 0..PARTITIONS {
         let name = format!("persistent://tidegate/telemetry/telemetry-partition-{partition}");
         for message in topic::read(&broker.service_url(), &name, 0) {
             let data: Value = serde_json::from_str(&message.data).unwrap();
@@ -41,7 +43,7 @@ fn stored(broker: &Broker) -> Vec<u64> {
 
 /// Runs `tidegate provision --dry-run` for the lane "telemetry", and returns its exit code and output.
 fn dry_run(dir: &Path, broker: &Broker, tenant: &str) -> (i32, String) {
-    let (file, toml) = (dir.join("dry-run.toml"), system::cloud_toml(broker, &["telemetry"], 2));
+    let (file, toml) = (dir.join("dry-run.toml"), system::cloud_toml(broker, &["telemetry"], PARTITIONS));
     std::fs::write(&file, toml.replace("[pulsar]\n", &format!("[pulsar]\ntenant = {tenant:?}\n"))).unwrap();
     let (code, out, err) = run(Path::new(BINARY), &["provision", "--dry-run", "--config", &file.to_string_lossy()]);
     (code, out + &err)
@@ -54,14 +56,17 @@ async fn events_and_the_control_link_follow_a_cluster_migration() {
     let (blue, green) = (Broker::start_with(Options { conf, ..Options::default() }), green.join().unwrap());
     let dir = tempfile::tempdir().unwrap();
     for broker in [&blue, &green] {
-        system::provision(Path::new(BINARY), dir.path(), broker, 2);
+        system::provision(Path::new(BINARY), dir.path(), broker, PARTITIONS);
         broker.create_namespace("restricted/telemetry");
         broker.create_partitioned_topic("restricted/telemetry/telemetry", 2);
     }
     let mut edge = Tidegate::start(Path::new(BINARY), "edge", dir.path(), &system::edge_toml(dir.path(), &blue));
+    let start_cloud = |broker| Cloud::start(broker, "tidegate", &["telemetry"], &dir.path().join("cloud"));
+    let mut cloud = start_cloud(&blue);
     edge.wait_ready(WITHIN);
     post(&edge, 0..50);
     edge.wait_drained(WITHIN);
+    cloud.wait_delivered(50);
 
     let successor = json!({ "serviceUrl": green.admin_url(), "brokerServiceUrl": green.service_url() });
     blue.admin("POST", &format!("clusters/{}/migrate?migrated=true", blue.cluster()), &successor.to_string());
@@ -89,9 +94,11 @@ async fn events_and_the_control_link_follow_a_cluster_migration() {
         let link = &status["downlink"]["link"];
         status["lanes"][0]["link"]["state"] == "up" && link["state"] == "up" && link["last_error"].is_string()
     });
-    // Pulsar's own reader follows a migration, so end it first. The topics stay terminated.
-    blue.admin("POST", &format!("clusters/{}/migrate?migrated=false", blue.cluster()), &successor.to_string());
-    let at_blue = stored(&blue);
+    let at_green = stored(&green).len() as u64;
+    cloud.wait_for("/v1/audit", |audit| audit["totals"]["delivered"].as_u64() >= Some(sent + 50 - at_green));
+    let remedy = format!("{warning}; set pulsar.service to the new cluster");
+    eventually("the cloud names the successor", WITHIN, || cloud.log().contains(&remedy), |said| *said).await;
+    cloud.stop();
     blue.kill9();
     post(&edge, sent + 50..sent + 100);
     edge.wait_for("to deliver without the old cluster", WITHIN, |edge| {
@@ -99,7 +106,8 @@ async fn events_and_the_control_link_follow_a_cluster_migration() {
     });
     let at_green = stored(&green);
     assert!(at_green.ends_with(&(sent..sent + 100).collect::<Vec<_>>()) && at_green[0] >= 50, "{at_green:?}");
-    assert!((0..sent).all(|n| at_blue.contains(&n) || at_green.contains(&n)), "{at_blue:?} and {at_green:?}");
+    let audit = start_cloud(&green).wait_delivered(sent as usize + 100);
+    assert_eq!(audit["totals"]["missing"], 0, "{audit:#}");
 }
 
 async fn only_an_allowed_successor_gets_events(blue: &Broker, green: &Broker) {
@@ -125,7 +133,7 @@ async fn only_an_allowed_successor_gets_events(blue: &Broker, green: &Broker) {
 fn provisioning_names_a_terminated_partition() {
     let (broker, dir) = (Broker::shared(), tempfile::tempdir().unwrap());
     broker.create_namespace("terminated/telemetry");
-    broker.create_partitioned_topic("terminated/telemetry/telemetry", 2);
+    broker.create_partitioned_topic("terminated/telemetry/telemetry", PARTITIONS);
     broker.admin("POST", "persistent/terminated/telemetry/telemetry-partition-1/terminate", "");
     let (code, said) = dry_run(dir.path(), &broker, "terminated");
     assert!(code != 0 && said.contains("terminated/telemetry/telemetry at shared is terminated"), "{code}: {said}");
