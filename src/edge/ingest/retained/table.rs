@@ -93,11 +93,11 @@ struct Entry {
     stored: u64,
     changes: u32,
     is_retained: bool,
-    /// The bridge task or connection to which `seen` and `awaits_replay` apply.
+    /// The bridge task or connection to which `seen` and `expects_replay` apply.
     reader: u64,
     /// The last payload that arrived, which may still be in flight to the outbox.
     seen: u64,
-    awaits_replay: bool,
+    expects_replay: bool,
 }
 
 #[derive(Debug, Default)]
@@ -114,15 +114,15 @@ impl Table {
         }
         let entry = self.entries.entry(value.topic).or_default();
         if entry.reader != reader {
-            (entry.reader, entry.seen, entry.awaits_replay) = (reader, entry.stored, entry.stored != NO_VALUE);
+            (entry.reader, entry.seen, entry.expects_replay) = (reader, entry.stored, entry.stored != NO_VALUE);
         }
         let previous = std::mem::replace(&mut entry.seen, value.payload);
         let age = match evidence {
             Evidence::Replay if previous == value.payload => Age::Known,
             Evidence::Replay => Age::Replay,
             Evidence::Unclear if previous == NO_VALUE => Age::Replay,
-            Evidence::Unclear if previous == value.payload && entry.awaits_replay => {
-                entry.awaits_replay = false;
+            Evidence::Unclear if previous == value.payload && entry.expects_replay => {
+                entry.expects_replay = false;
                 Age::Known
             }
             Evidence::Unclear | Evidence::Live => Age::Live,
