@@ -114,7 +114,7 @@ async fn a_sparkplug_node_whose_birth_was_missed_is_asked_once_to_repeat_it() {
 async fn a_bridge_decodes_both_formats_and_its_aliases_survive_a_kill() {
     let broker = Mosquitto::start();
     let mut gateway = Gateway::start(&format!("{MAPPINGS}[[bridge]]\nname = \"site\"\nurl = \"{}\"\n", broker.url()));
-    gateway.wait_for_status("/bridges/0/connected", &json!(true));
+    gateway.wait_for_status("/bridges/site/connected", &json!(true));
     let mut node = Client::connect(SocketAddr::from(([127, 0, 0, 1], broker.port())), Options::v311("node")).await;
     // The other broker does not send QoS 0 again after the kill.
     node.publish("spBv1.0/g/NBIRTH/n", BIRTH, 0).await;

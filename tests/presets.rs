@@ -72,7 +72,7 @@ const TOPICS: &[(&str, &str)] = &[
     ("v1/devices/me/telemetry", "thingsboard.telemetry of client-1"),
     ("v2/a", "thingsboard.attributes of client-1"),
     ("v1/devices/me/attributes/request/1", ""),
-    ("v1/gateway/telemetry", "thingsboard.gateway.telemetry of client-1"),
+    ("v1/gateway/telemetry", "thingsboard.telemetry of client-1"),
     ("/provision/request", ""),
     ("$aws/things/press-7/shadow/update", "aws.shadow.update of press-7"),
     ("$aws/things/press-7/shadow/name/motor/update", "aws.shadow.motor.update of press-7"),
@@ -95,7 +95,9 @@ async fn all_presets_together_give_each_topic_its_type_and_device() {
     }
     let events = events(site);
     for (topic, expected) in TOPICS {
-        let stored: Vec<String> = events.iter().filter(|event| event["mqtttopic"] == *topic).map(label).collect();
+        let without_properties = topic.trim_end_matches("a=1");
+        let stored: Vec<String> =
+            events.iter().filter(|event| event["mqtttopic"] == without_properties).map(label).collect();
         assert_eq!(stored.concat(), *expected, "{topic}");
     }
 }
@@ -155,6 +157,25 @@ async fn anonymous_thingsboard_devices_are_told_apart_by_their_tokens_without_re
     assert_eq!(events[0]["subject"], events[2]["subject"]);
     assert_ne!(events[0]["subject"], events[1]["subject"]);
     assert!(!json!(events).to_string().contains("secret"));
+}
+
+#[tokio::test]
+async fn each_device_behind_a_thingsboard_gateway_gets_its_own_subject() {
+    let devices = device("hub", "publish = [\"v1/gateway/#\"]\nspeaks_for = [\"Pump *\"]");
+    let site = Site::start("mode = \"required\"", &devices, &presets(&["thingsboard"]));
+    let mut client = site.client(with_token(Options::v311(""), "hub")).await;
+    for (kind, payload) in [
+        ("connect", r#"{"device": "Pump 1", "type": "pump"}"#),
+        ("telemetry", r#"{"Pump 1": [{"ts": 1, "values": {"rpm": 9}}], "press-7": [{"rpm": 8}]}"#),
+        ("attributes", r#"{"Pump 1": {}, "Pump \n": {}}"#),
+    ] {
+        client.publish_and_wait(&format!("v1/gateway/{kind}"), payload).await;
+    }
+    let events = events(site);
+    let expected = ["connect of Pump 1", "telemetry of Pump 1", "telemetry of hub/press-7", "attributes of hub"];
+    assert_eq!(events.iter().map(label).collect::<Vec<_>>(), expected.map(|event| format!("thingsboard.{event}")));
+    assert_eq!(events[1]["data"], json!([{"ts": 1, "values": {"rpm": 9}}]));
+    assert!(events[3]["decodeerror"].is_string(), "{}", events[3]);
 }
 
 #[tokio::test]

@@ -269,13 +269,15 @@ section! {
         content_type: Option<String> = None, key(Optional(Text(256))).example("\"application/json\"");
         /// Format of the payload. "data" uses it as the event's data. "cloudevents" parses it as a CloudEvent in JSON,
         /// which also happens for any message with the content type application/cloudevents+json. "sparkplug-b"
-        /// decodes Sparkplug B into JSON. "influx" turns each line of Influx line protocol into a JSON event. A payload
-        /// that these two cannot decode is stored unchanged, with the reason in the attribute `decodeerror`.
+        /// decodes Sparkplug B into JSON. "influx" turns each line of Influx line protocol into a JSON event.
+        /// "thingsboard-gateway" makes one event for each device that a ThingsBoard gateway reports. A payload that
+        /// these three cannot decode is stored unchanged, with the reason in the attribute `decodeerror`.
         payload: Payload = Payload::Data, key(OneOf(&[
             ("data", Payload::Data),
             ("cloudevents", Payload::CloudEvents),
             ("sparkplug-b", Payload::SparkplugB),
             ("influx", Payload::Influx),
+            ("thingsboard-gateway", Payload::ThingsBoardGateway),
         ]));
         /// Handling of retained messages that a broker replays for a new subscription, and whose age is unknown.
         /// "store" stores each value once, with the attribute retained = "true". "skip" does not send them to Pulsar.
@@ -303,6 +305,8 @@ pub enum Payload {
     SparkplugB,
     /// The payload is Influx line protocol. Each line becomes a JSON event.
     Influx,
+    /// The payload is a message of ThingsBoard's gateway API. Each device in it gets an event with its own subject.
+    ThingsBoardGateway,
 }
 
 section! {

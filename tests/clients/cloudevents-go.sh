@@ -64,3 +64,4 @@ expect "both modes carry data and attributes" 'map(select(.type == "sdk") | [.su
 expect "a time is kept, and the zero time becomes the time of arrival" \
   'map(.time | sub("\\.[0-9]+"; "") | if now - fromdate < 3600 then "arrival" else . end)' \
   '["2026-01-01T12:00:00Z", "arrival", "2026-01-01T12:00:00Z", "arrival", "arrival", "2026-01-01T12:00:00Z"]'
+expect "the zero time is kept as an attribute" 'map(.tgsenttime // empty)' '["0001-01-01T00:00:00Z"]'

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use super::Broker;
 use super::outgoing::{self, OutgoingDelivery};
-use super::record::{BrokerRecord, MessageId, SessionId};
+use super::record::{BrokerRecord, MessageId, QueuedDelivery, SessionId};
 use super::session::{ClientSession, Slot};
+use crate::packet::QoS;
 
 /// Approximate size of a record in bytes, excluding strings and payloads.
 const RECORD_BYTES: usize = 64;
@@ -91,6 +92,13 @@ fn state_bytes(session: &ClientSession) -> usize {
         + session.will.as_ref().map_or(0, |will| outgoing::bytes(&will.message))
 }
 
+/// Returns the journal entry for a delivery. Like the other records, it marks a QoS 1 message as sent only once the
+/// connection has ended.
+fn delivery_record(session: &ClientSession, delivery: &OutgoingDelivery) -> QueuedDelivery {
+    let sent = delivery.sent && (delivery.qos == QoS::ExactlyOnce || session.expires_at.is_some());
+    QueuedDelivery { sent, ..delivery.to_record(session.id) }
+}
+
 /// Writes a session snapshot with as much of its queue as fits into `left` bytes.
 fn compact_session(
     slot: Slot,
@@ -110,7 +118,7 @@ fn compact_session(
             break;
         }
         size += delivery.bytes();
-        state.queue.push((delivery.id, delivery.message.clone(), delivery.to_record(session.id)));
+        state.queue.push((delivery.id, delivery.message.clone(), delivery_record(session, delivery)));
     }
     records.push(BrokerRecord::Session(Box::new(state)));
     *bytes += size;
@@ -133,7 +141,7 @@ fn compact_queue(
             *bytes += size;
             return Position::Queue { slot, session: session.id, after: last };
         }
-        let to = vec![delivery.to_record(session.id)];
+        let to = vec![delivery_record(session, delivery)];
         let (id, message) = (delivery.id, delivery.message.clone());
         records.push(BrokerRecord::Queued { id, message, to, received: None, moved: None });
         size += RECORD_BYTES + delivery.bytes();

@@ -486,8 +486,12 @@ impl ForwardingRules {
             properties::attach(&mut event, sent, view.user.iter().any(|(name, _)| name == "specversion"), bytes_max);
         }
         let is_bridged = matches!(origin.subject_rule, SubjectRule::Trust);
-        let context = MessageContext { message, sender: origin.sender(), is_bridged, now, event_bytes_max: bytes_max };
+        let (sender, confine) = (origin.sender(), &|subject: &mut String| origin.confine(subject));
+        let context = MessageContext { message, sender, is_bridged, confine, now, event_bytes_max: bytes_max };
         let events = self.decoders.decode(format, event, &context);
+        if format == Payload::ThingsBoardGateway {
+            events.iter().for_each(|event| self.device_activity.record(event.key()));
+        }
         Ok(Some(MessageEvents { writer, events, depends_on_order: format == Payload::SparkplugB }))
     }
 }

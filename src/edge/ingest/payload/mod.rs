@@ -1,4 +1,5 @@
 //! Decodes the payloads that are useless as bytes, Sparkplug B and Influx line protocol, into JSON events.
+//! Also splits the messages of ThingsBoard gateways by device.
 //!
 //! Architecture invariant: decoding never rejects an MQTT message. A payload that cannot be decoded is stored
 //! unchanged, with the reason in the attribute `decodeerror`.
@@ -6,6 +7,7 @@
 pub mod influx;
 mod json;
 pub mod sparkplug;
+mod thingsboard;
 
 use std::sync::Arc;
 
@@ -42,6 +44,8 @@ pub struct MessageContext<'a> {
     /// The name of the device or bridge.
     pub sender: &'a str,
     pub is_bridged: bool,
+    /// Changes a subject that the payload names into one that the sender may use.
+    pub confine: &'a dyn Fn(&mut String),
     pub now: Timestamp,
     /// Maximum size of one event in the outbox, in bytes.
     pub event_bytes_max: u64,
@@ -63,7 +67,7 @@ pub struct Decoders {
 impl Decoders {
     /// Converts `raw`, whose data is the payload of a message, into one or more events.
     ///
-    /// If there are several, each fits the outbox. They keep the type and the subject, so they share a lane.
+    /// If there are several, each fits the outbox. They keep the type, so they share a lane.
     pub fn decode(&self, format: Payload, mut raw: Event, context: &MessageContext<'_>) -> Vec<Event> {
         let bytes_max =
             || (record::encoded_len(&raw) + raw.data.len().saturating_mul(GROWTH_MAX)).min(DECODED_BYTES_MAX);
@@ -72,6 +76,7 @@ impl Decoders {
             // An empty message clears a retained one.
             _ if raw.data.is_empty() => return vec![raw],
             Payload::SparkplugB => self.sparkplug.decode(&raw, context, bytes_max()).map(|event| vec![event]),
+            Payload::ThingsBoardGateway => thingsboard::events(&raw, context, bytes_max()),
             Payload::Influx => influx_events(&raw, context, bytes_max()),
         };
         let fitting = decoded.and_then(|events| match events.iter().all(|event| context.fits(event)) {

@@ -48,7 +48,14 @@ fn decode(decoders: &Decoders, format: Payload, sender: &str, topic: &str, paylo
     let now = Timestamp::from_unix_ms(NOW_MS);
     let raw =
         Event { data: message.payload.clone(), datacontenttype: None, time: now, time_is_ours: true, ..sample("m") };
-    let context = MessageContext { message: &message, sender, is_bridged: true, now, event_bytes_max: 64 << 10 };
+    let context = MessageContext {
+        message: &message,
+        sender,
+        is_bridged: true,
+        confine: &|_| {},
+        now,
+        event_bytes_max: 64 << 10,
+    };
     let events = decoders.decode(format, raw, &context);
     events.iter().for_each(|event| event.check().unwrap());
     events

@@ -60,7 +60,7 @@ fn each_promise_comes_with_its_record() {
     assert!(matches!(records(&site.packet(a, unsuback))[..], [BrokerRecord::Unsubscribed { .. }]));
     assert!(matches!(
         records(&site.broker.closed(site.now, a))[..],
-        [BrokerRecord::SessionExpiry { expires_at: Some(_), .. }]
+        [BrokerRecord::OutgoingSent { .. }, BrokerRecord::SessionExpiry { expires_at: Some(_), .. }]
     ));
 }
 

@@ -105,9 +105,7 @@ async fn handshake(
         let answer = refused(ReasonCode::SERVER_UNAVAILABLE);
         return Err(refuse(&mut pending.stream, Some((answer, version)), why).await);
     }
-    let user_name = connect.user_name.as_deref().filter(|name| !name.is_empty() && identity.name().is_empty());
-    let user_hash = user_name.map(crate::ingest::mapping::user_hash).unwrap_or_default();
-    let handle = shared.broker.register_connection();
+    let (user_hash, handle) = (anonymous_user_hash(&connect, &identity), shared.broker.register_connection());
     let who = ClientIdentity { owner: identity.name().into(), rules: Arc::new(identity.clone()) };
     // Stay well below the connect timeout, or the client would be cut off, reconnect and wait again.
     let max_wait = PREVIOUS_MAX.min(shared.mqtt.connect_timeout / 2);
@@ -166,6 +164,12 @@ fn start(connection: &mut Connection, effects: ConnectionEffects) {
     if connection.shared.tasks.stopping().is_cancelled() {
         connection.start_final_read(Some(ReasonCode::SERVER_SHUTTING_DOWN));
     }
+}
+
+/// Returns the hash of an anonymous client's user name, or an empty text.
+fn anonymous_user_hash(connect: &Connect, identity: &Identity) -> String {
+    let user_name = connect.user_name.as_deref().filter(|name| !name.is_empty() && identity.name().is_empty());
+    user_name.map(crate::ingest::mapping::user_hash).unwrap_or_default()
 }
 
 /// Replaces a client ID that is the device's token with the device's name, because client IDs appear in logs and

@@ -178,7 +178,7 @@ impl Births {
     fn evict(&mut self) {
         let mut by_age: Vec<_> = self.nodes.iter().map(|(key, (node, used))| (*used, key, node)).collect();
         by_age.sort_unstable_by_key(|(used, ..)| std::cmp::Reverse(*used));
-        let mut owners: HashMap<&str, (usize, Vec<(&String, usize)>)> = HashMap::new();
+        let mut owners: HashMap<&str, (usize, Vec<_>)> = HashMap::new();
         for (_, key, node) in by_age {
             let (bytes, nodes) = owners.entry(&node.owner).or_default();
             *bytes += node.bytes();
