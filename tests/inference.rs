@@ -210,7 +210,6 @@ async fn events_of_every_way_in_are_scored_and_an_alarm_is_made_once() {
 /// Posts the rows of a self-test file as events. Returns their scores, and the labels that scikit-learn gave them.
 async fn labels(mut gateway: Gateway, file: &str) -> (Vec<Value>, Vec<Value>) {
     let test: Value = serde_json::from_str(&String::from_utf8(model(file)).unwrap().replace("NaN", "null")).unwrap();
-    gateway.wait_said("the model has no self-test");
     for (n, row) in test["inputs"].as_array().unwrap().iter().enumerate() {
         gateway.post(&n.to_string(), &row[0], &row[1]);
     }
@@ -235,7 +234,9 @@ async fn a_gap_can_reach_the_rule_that_boosted_trees_have_for_it() {
 
 #[test]
 fn a_gateway_warns_when_untested_gaps_reach_a_forest() {
-    Gateway::scoring("gaps-dropped.onnx", "missing = 0").wait_said("the model's trees have no rule for missing values");
+    let mut gateway = Gateway::scoring("gaps-dropped.onnx", "missing = 0");
+    gateway.wait_said("the model has no self-test");
+    gateway.wait_said("the model's trees have no rule for missing values");
 }
 
 #[test]

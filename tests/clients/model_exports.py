@@ -10,7 +10,8 @@ import onnxmltools
 from lightgbm import LGBMClassifier
 from onnxmltools.convert.common.data_types import FloatTensorType
 from skl2onnx import to_onnx
-from sklearn import ensemble, impute, linear_model, naive_bayes, neighbors, neural_network, pipeline, preprocessing, tree
+from sklearn import ensemble, impute, linear_model, naive_bayes, neighbors, neural_network, pipeline
+from sklearn import preprocessing, tree
 from xgboost import XGBClassifier, XGBRFClassifier
 
 # What the command must print for each kind of export.

@@ -19,3 +19,18 @@ pub fn respond(rejection: &Rejection) -> FullResponse {
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
+
+#[cfg(test)]
+mod tests {
+    use hyper::header::RETRY_AFTER;
+
+    use super::*;
+    use crate::ingest::rejection::RejectionKind;
+
+    #[test]
+    fn a_client_that_must_wait_gets_a_status_after_which_it_keeps_its_batch() {
+        let response = respond(&Rejection::new(RejectionKind::QuotaExceeded, "wait"));
+        assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert!(response.headers().contains_key(RETRY_AFTER));
+    }
+}
