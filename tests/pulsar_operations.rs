@@ -51,7 +51,8 @@ fn dry_run(dir: &Path, broker: &Broker, tenant: &str) -> (i32, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_and_the_control_link_follow_a_cluster_migration() {
-    let conf = vec!["clusterMigrationCheckDurationSeconds=1".to_owned()];
+    // A migrated broker blocks a thread for each client that it redirects (4.0.7, `getMigratedClusterUrl`).
+    let conf = ["clusterMigrationCheckDurationSeconds=1", "numExecutorThreadPoolSize=32"].map(str::to_owned).to_vec();
     let green = std::thread::spawn(Broker::start);
     let (blue, green) = (Broker::start_with(Options { conf, ..Options::default() }), green.join().unwrap());
     let dir = tempfile::tempdir().unwrap();
@@ -74,7 +75,7 @@ async fn events_and_the_control_link_follow_a_cluster_migration() {
     let status = |edge: &Tidegate| edge.get("/v1/status").unwrap_or_default();
     let warning = format!("has migrated to {}", green.service_url());
     while !status(&edge)["lanes"][0]["link"]["warning"].as_str().is_some_and(|text| text.contains(&warning)) {
-        assert!(begun.elapsed() < WITHIN, "the lane has not followed: {}", status(&edge));
+        assert!(begun.elapsed() < WITHIN, "the lane has not followed:\n{}", edge.log_tail());
         post(&edge, sent..sent + 5);
         sent += 5;
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -26,13 +26,6 @@
       <groupId>org.apache.pulsar</groupId>
       <artifactId>pulsar-broker</artifactId>
       <version>${pulsar.version}</version>
-      <exclusions>
-        <!-- The client for etcd is large, unused here, and cannot be downloaded for every version. -->
-        <exclusion>
-          <groupId>org.apache.pulsar</groupId>
-          <artifactId>jetcd-core-shaded</artifactId>
-        </exclusion>
-      </exclusions>
     </dependency>
   </dependencies>
   <profiles>

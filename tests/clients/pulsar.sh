@@ -7,7 +7,8 @@ version=${1:?usage: pulsar.sh VERSION}
 need zstdcat=zstd
 readonly EVENTS=2000 TOPIC=tidegate/telemetry/telemetry
 
-read -r port web_port bookie_port cloud_port < <(free_ports 4)
+# The ports stay unused during downloads and kills, so they lie below the range that outgoing connections use.
+read -r port web_port bookie_port cloud_port http_port < <(shuf -i 10000-19999 -n 5 | xargs)
 pulsar() { "$root/deploy/pulsar/pulsar.sh" "$@" --dir "$work/pulsar" >>"$work/pulsar.log" 2>&1; }
 trap 'status=$?; pulsar kill || true; set +e; (exit $status); clean_up' EXIT
 http() { curl -fsS --noproxy '*' -H 'content-type: application/json' "$@"; }
@@ -77,6 +78,7 @@ send 1 500
 wait_for 120 lane '.link.state == "up" and .backlog_events == 0'
 send 501 1000
 kill -9 "$gateway"
+wait "$gateway" 2>/dev/null || true
 run_gateway
 send 1001 1500
 pulsar kill
