@@ -132,7 +132,9 @@ fn every_listed_client_has_a_result_and_a_test_or_script_that_exists() {
         );
         assert!(!quoted(shown_by).is_empty(), "no test or script: {row}");
     }
-    for script in files("tests/clients", "sh").iter().filter(|script| !script.ends_with("lib.sh")) {
+    // pulsar.sh runs brokers, which docs/pulsar.md lists.
+    let is_client = |script: &&PathBuf| !script.ends_with("lib.sh") && !script.ends_with("pulsar.sh");
+    for script in files("tests/clients", "sh").iter().filter(is_client) {
         assert!(
             proofs.iter().any(|proof| Path::new(proof) == script),
             "docs/clients.md has no row for {}",
