@@ -55,7 +55,7 @@ GO
 export GOMODCACHE=$client_dir/modules GOFLAGS=-modcacherw
 { go mod init press && go get github.com/cloudevents/sdk-go/v2@v2.16.2 && go build -o press .; } >go.log 2>&1
 
-start_gateway </dev/null
+start_gateway <<<"# the defaults"
 ./press "http://127.0.0.1:$http_port/v1/devices/press-7/events"
 stop_gateway
 

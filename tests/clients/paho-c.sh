@@ -41,7 +41,7 @@ int main(int argc, char **argv) {
 C
 cc -o firmware firmware.c -I "$paho/usr/include" "$paho"/usr/lib/*/libpaho-mqtt3c.a -pthread
 
-start_gateway </dev/null
+start_gateway <<<"# the defaults"
 ./firmware "tcp://127.0.0.1:$mqtt_port" mqtt-3.1 3
 ./firmware "tcp://127.0.0.1:$mqtt_port" mqtt-3.1.1 4
 wait_for_events 6
